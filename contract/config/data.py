@@ -2,8 +2,9 @@
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any, Literal
 
 from pydantic import Field
 
@@ -13,6 +14,9 @@ from contract.config.copies import Service
 
 INDEX = "index.json"
 INDEX_VERSION = 1
+CONVERSATIONS_VERSION = 2
+CONVERSATIONS = "conversations"  # "kind" in the index
+SUPERVISED_BIT = 1 << 31  # set on the tokens of a conversation that are labels
 TOKENIZER = "tokenizer.json"  # beside the index, unless the tokens are bytes
 _SCHEME = "s3://"
 _BUCKET = re.compile(r"s3://(?P<bucket>[A-Za-z0-9.\-_]+)(?:/(?P<prefix>[^\s?#]*))?\Z")
@@ -51,6 +55,9 @@ class Data(Section):
     corpora: list[Corpus] = Field(default_factory=list)
     """Several directories instead of `path`, mixed by weight. All must have the same tokenizer: prepare the others with
     `--tokenizer` and the first."""
+    long_records: Literal["truncate", "skip"] = "truncate"
+    """What happens to a conversation that does not fit [batch] sequence_length: its end is cut off, or it is left out.
+    `check`, `submit` and the training log report how many are affected."""
     evaluate_interval_steps: int = Field(default=0, ge=0)
     """Steps between two evaluations on the held-out part; 0 never evaluates. Every evaluation costs forward passes."""
     evaluate_samples: int = Field(default=64, ge=1)
@@ -110,14 +117,31 @@ def other_tokenizers(names: Sequence[str], kept: Sequence[tuple[bytes, bytes | N
     ]
 
 
+def holds_conversations(index: Mapping[str, Any]) -> bool:
+    """Whether this index describes conversations rather than a stream of text."""
+    return bool(index.get("version") == CONVERSATIONS_VERSION and index.get("kind") == CONVERSATIONS)
+
+
+def _version_problem(index: Mapping[str, Any], where: str | Path) -> str:
+    if index.get("version") == INDEX_VERSION or holds_conversations(index):
+        return ""
+    known = f"{INDEX_VERSION}, {CONVERSATIONS_VERSION} ({CONVERSATIONS})"
+    return f"{where}: {INDEX} has format version {index.get('version')!r}, this program reads {known}"
+
+
+def _files(index: Mapping[str, Any], split: str) -> list[Mapping[str, Any]]:
+    part = index["splits"][split]
+    return [*part["shards"], part["lengths"]] if holds_conversations(index) else list(part["shards"])
+
+
 def index_problem(content: bytes, where: str) -> str:
     """Why a data set with this index cannot be trained from, "" when nothing is known against it."""
     try:
         index = json.loads(content)
-        if index.get("version") != INDEX_VERSION:
-            return f"{where}: {INDEX} has format version {index.get('version')!r}, this program reads {INDEX_VERSION}"
+        if problem := _version_problem(index, where):
+            return problem
         for split in ("train", "validation"):
-            for shard in index["splits"][split]["shards"]:
+            for shard in _files(index, split):
                 int(shard["bytes"])
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         return f"{where}: {INDEX} cannot be read: {type(error).__name__}: {error}"
@@ -133,10 +157,10 @@ def data_problem(path: Path) -> str:
         index = files.read_json(path / INDEX)
         if index is None:
             return f"{path}: no prepared data there (no {INDEX}); `ciuic trainer prepare-data` makes it"
-        if index.get("version") != INDEX_VERSION:
-            return f"{path}: {INDEX} has format version {index.get('version')!r}, this program reads {INDEX_VERSION}"
+        if problem := _version_problem(index, path):
+            return problem
         for split in ("train", "validation"):
-            for shard in index["splits"][split]["shards"]:
+            for shard in _files(index, split):
                 size = (path / shard["file"]).stat().st_size
                 if size != shard["bytes"]:
                     return f"{path}: {shard['file']} has {size} bytes, the index says {shard['bytes']}"
