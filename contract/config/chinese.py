@@ -346,4 +346,35 @@ HOT = Book(
         "{word}: from {least} to {most}": "{word}：应在 {least} 到 {most} 之间",
     }
 )
-PROBLEMS = Book(_READING, _VALUES, _RUN, _TRAINING, _DATA, _DEEPSPEED)
+_EXCEED = "{count} of {total} conversations exceed batch.sequence_length = {length} and are "
+_EXCEED_ZH = "{total} 条对话中有 {count} 条超过 batch.sequence_length = {length}，"
+LONG_RECORDS: Mapping[str, str] = MappingProxyType(
+    {
+        f"{prefix}{_EXCEED}{action} (the longest has {{longest}} tokens)": (
+            f"{prefix_zh}{_EXCEED_ZH}将被{action_zh}（最长的有 {{longest}} 个 token）"
+        )
+        for prefix, prefix_zh in (("", ""), ("warning: {path}: ", "警告：{path}："))
+        for action, action_zh in (("truncated", "截断"), ("skipped", "跳过"))
+    }
+)
+_FINE_TUNING: Mapping[str, str] = MappingProxyType(
+    {
+        "or set epochs instead": "也可以改设 epochs",
+        "set only one of steps, tokens and epochs": "steps、tokens 和 epochs 只能设置一个",
+        "the data size of a custom script is unknown; set run.steps": "无法得知自定义脚本的数据量；请设置 run.steps",
+        "cannot determine the data size: {why}": "无法确定数据量：{why}",
+        "the data yields no sample of batch.sequence_length": "按当前的 batch.sequence_length，数据凑不出一个样本",
+        "{file} does not match the index; prepare the data again": "{file} 与索引不符；请重新准备数据",
+        "no usable conversation is held out; set data.evaluate_interval_steps = 0": (
+            "验证集中没有可用的对话；请设置 data.evaluate_interval_steps = 0"
+        ),
+        "no conversation fits batch.sequence_length (the longest has {n} tokens)": (
+            "所有对话都超过 batch.sequence_length（最长的有 {n} 个 token）"
+        ),
+        (
+            "DeepSeek-V4 compresses attention across neighbouring tokens, so packed conversations would see each "
+            "other; train it on text, or use a custom script ([job] command)"
+        ): "DeepSeek-V4 的注意力会压缩相邻的 token，打包后的对话无法相互隔离；请用文本数据训练，或使用自定义脚本（[job] command）",
+    }
+)
+PROBLEMS = Book(LONG_RECORDS, _FINE_TUNING, _READING, _VALUES, _RUN, _TRAINING, _DATA, _DEEPSPEED)

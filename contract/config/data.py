@@ -109,12 +109,18 @@ def _other_tokenizers(paths: list[Path]) -> list[str]:
 
 def other_tokenizers(names: Sequence[str], kept: Sequence[tuple[bytes, bytes | None]]) -> list[str]:
     """Corpora whose tokens mean something else than those of the first; `kept`: index and tokenizer of each."""
-    found = [(json.loads(index).get("tokenizer"), tokenizer) for index, tokenizer in kept]
+    found = [(_vocabulary(index), tokenizer) for index, tokenizer in kept]
     return [
         f"{name} has another tokenizer than {names[0]}; prepare it again with --tokenizer {names[0]}"
         for name, its in zip(names, found, strict=True)
         if its != found[0]
     ]
+
+
+def _vocabulary(index: bytes) -> dict[str, Any]:
+    """What an index says about its token ids. Only conversations have an end-of-turn token, and they mix with text."""
+    described = json.loads(index).get("tokenizer") or {}
+    return {key: value for key, value in described.items() if key != "end_of_turn"}
 
 
 def holds_conversations(index: Mapping[str, Any]) -> bool:

@@ -20,15 +20,25 @@ class Run(Section):
     root: str = "runs"
     """Directory of all runs, on the shared file system. Relative: to where `submit` is called."""
     steps: Annotated[int, Field(ge=0)] = 0
-    """Optimiser steps to train for. Set either this or `tokens`; 0 means "not set"."""
+    """Optimiser steps to train for. Set one of `steps`, `tokens` and `epochs`; 0 means "not set"."""
     tokens: Annotated[int, Field(ge=0)] = 0
-    """Tokens to train on. Set either this or `steps`; 0 means "not set"."""
+    """Tokens to train on, the padding of packed conversations included; 0 means "not set"."""
+    epochs: Annotated[float, Field(ge=0, le=1e6)] = 0.0
+    """Passes over the training data, rounded up to whole steps; fractions are allowed, 0 means "not set". `steps` and
+    `tokens` are computed from it."""
+    epoch_samples: Annotated[int, Field(ge=0)] = 0
+    """Samples in one epoch, all corpora together. Computed when `epochs` is set; leave it out of a recipe."""
     seed: Annotated[int, Field(ge=0, lt=2**31)] = 1234
     """Seed of initialisation, data order and dropout."""
 
     def contradictions(self) -> list[str]:
+        if self.epochs:
+            given = (self.steps or self.tokens) and not self.epoch_samples
+            return ["epochs: set only one of steps, tokens and epochs"] if given else []
         if (self.steps > 0) == (self.tokens > 0):
-            return [f"steps: set exactly one of steps ({self.steps}) and tokens ({self.tokens})"]
+            return [
+                f"steps: set exactly one of steps ({self.steps}) and tokens ({self.tokens}); or set epochs instead"
+            ]
         return []
 
 

@@ -8,6 +8,7 @@ from contract.config.alerts import Alerts
 from contract.config.base import Section
 from contract.config.batch import Batch
 from contract.config.checkpoint import Checkpoint
+from contract.config.conversations import conversation_problems
 from contract.config.copies import Backup, Mirror
 from contract.config.data import Data
 from contract.config.deepspeed import DeepSpeed
@@ -70,6 +71,13 @@ def _batch_divides(config: RunConfig) -> list[str]:
 
 def _data_is_there(config: RunConfig) -> list[str]:
     return [] if config.job.command else [f"data.{text}" for text in config.data.missing()]
+
+
+def _conversations_fit(config: RunConfig) -> list[str]:
+    if config.job.command:
+        return []
+    length = config.batch.sequence_length
+    return conversation_problems(config.data, family=config.model.family, sequence_length=length)
 
 
 def _stage_fits(config: RunConfig) -> list[str]:
@@ -177,6 +185,7 @@ def _scale_exists(config: RunConfig) -> list[str]:
 BETWEEN: tuple[tuple[frozenset[str], Callable[[RunConfig], list[str]]], ...] = (
     (frozenset({"batch", "job"}), _batch_divides),
     (frozenset({"data", "job"}), _data_is_there),
+    (frozenset({"data", "job", "model", "batch"}), _conversations_fit),
     (frozenset({"deepspeed", "precision", "job"}), _stage_fits),
     (frozenset({"deepspeed", "job", "model", "optimizer", "batch"}), _experts_divide),
     (frozenset({"batch", "deepspeed"}), _balance_is_measurable),

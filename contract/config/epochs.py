@@ -1,0 +1,68 @@
+"""Converts `run.epochs` into `run.steps` and `run.tokens`, which the trainer, the schedule and the supervisor read."""
+
+import json
+import math
+import os
+from contextlib import closing
+from fractions import Fraction
+from typing import Any
+
+from contract.config.conversations import packing_of, record_lengths
+from contract.config.data import INDEX, holds_conversations
+from contract.config.whole import RunConfig
+
+_LENGTHS = ("steps", "tokens", "epochs")
+
+
+def replace_length(run: dict[str, Any], key: str) -> None:
+    """After `--set run.KEY=…` on this [run] table: epochs replace steps and tokens, and the other way round."""
+    if key not in _LENGTHS:
+        return
+    if run[key] and run.get("epochs"):
+        run.update({other: 0 for other in _LENGTHS if other != key})
+    elif key == "epochs" and run.get("epoch_samples") and run.get("steps"):
+        run["tokens"] = 0  # both were derived; the steps remain as the target
+
+
+def with_epochs(config: RunConfig, *, trained: RunConfig | None = None) -> tuple[RunConfig, list[str]]:
+    """The configuration with the target that its epochs amount to, and problems as `section.key: sentence`.
+
+    `trained` is the previous configuration of a run that has a checkpoint. If the steps of a run differ in size,
+    their number is unknown and the target is in tokens only.
+    """
+    run, batch = config.run, config.batch
+    if run.epochs and config.job.command:
+        return config, ["run.epochs: the data size of a custom script is unknown; set run.steps"]
+    if not run.epochs or run.contradictions() or config.data.contradictions() or config.data.missing():
+        return config, []  # the sections report their own problems
+    try:
+        samples = (trained.run.epoch_samples if trained else 0) or sum(
+            _samples(config, corpus.path) for corpus in config.data.sources
+        )
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        return config, [f"run.epochs: cannot determine the data size: {error}"]
+    if not samples:
+        return config, ["run.epochs: the data yields no sample of batch.sequence_length"]
+    wanted = math.ceil(Fraction(str(run.epochs)) * samples)
+    resized = trained is not None and (
+        not trained.run.steps or trained.batch.global_batch_size != batch.global_batch_size
+    )
+    steps = 0 if resized or batch.adaptive == "grow" else -(-wanted // batch.global_batch_size)
+    tokens = steps * batch.tokens_per_step or wanted * batch.sequence_length
+    resolved = run.model_copy(update={"steps": steps, "tokens": tokens, "epoch_samples": samples})
+    return config.model_copy(update={"run": resolved}), []
+
+
+def _samples(config: RunConfig, path: str) -> int:
+    """The training samples of one corpus."""
+    from contract.sources import open_source  # noqa: PLC0415 - it imports this package
+
+    length = config.batch.sequence_length
+    with closing(open_source(path, config.data.store, os.environ)) as source:
+        if problem := source.problem():
+            raise OSError(problem)
+        index = json.loads(source.whole(INDEX))
+        split = index["splits"]["train"]
+        if holds_conversations(index):
+            return packing_of(record_lengths(split, source.whole), config.data, length).sequences
+    return max(0, sum(int(shard["tokens"]) for shard in split["shards"]) - 1) // length
