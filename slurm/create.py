@@ -10,7 +10,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
 from contract import files
-from contract.config import ConfigError, Problem, RunConfig, digest, dump
+from contract.config import ConfigError, Problem, RunConfig, digest, dump, hub
 from contract.control import Control, write_control
 from contract.events import AttemptIntended, AttemptSubmitted, RunCreated, SubmitFailed
 from contract.files import FileLock
@@ -46,10 +46,10 @@ def create_run(config: RunConfig, root: Path) -> RunDir:
     """Make the directory of a new run: configuration, control.json and journal, complete or not at all.
 
     Raises:
-        ConfigError: the configuration asks for what cannot be submitted from here.
+        ConfigError: the configuration asks for what cannot be submitted from here, or the model cannot be downloaded.
         OSError: the directory cannot be written.
     """
-    problems = submission_problems(config, root)
+    problems = submission_problems(config, root) or _fetch_model(config)
     if problems:
         raise ConfigError(config.run.name, problems)
     root.mkdir(parents=True, exist_ok=True)
@@ -113,6 +113,16 @@ def package_version() -> str:
         return version("ciuic")
     except PackageNotFoundError:
         return "unknown"
+
+
+def _fetch_model(config: RunConfig) -> list[Problem]:
+    """Download the weights of a hub model here: compute nodes may have no network."""
+    if config.model.init_from and not config.job.command:
+        try:
+            hub.fetch_weights(Path(config.model.init_from))
+        except hub.HubError as error:
+            return [Problem(where="model.init_from", what=str(error))]
+    return []
 
 
 def _fill(place: RunDir, run_id: str, config: RunConfig) -> None:

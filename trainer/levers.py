@@ -10,7 +10,7 @@ from transformers import masking_utils
 
 from contract.config import RunConfig
 from contract.config.memory import Memory
-from trainer.attention import kernel_for
+from trainer.attention import head_sizes, kernel_for
 from trainer.errors import ConfigError
 from trainer.head import ChunkedHead
 from trainer.model import EXPERTS
@@ -76,8 +76,8 @@ def _cpu_has_bf16() -> bool:
     return bool(torch.backends.mkldnn.is_available() and torch.ops.mkldnn._is_mkldnn_bf16_supported())  # noqa: SLF001 - no other way to ask
 
 
-def check_levers(engine: Any, config: RunConfig) -> None:
-    """Say what this run's speed rests on.
+def check_levers(engine: Any, config: RunConfig, *, packed: bool = False) -> None:
+    """Say what this run's speed rests on. `packed`: a sequence holds several records.
 
     Raises:
         ConfigError: the experts would be asked one by one, each with a wait for the device.
@@ -87,8 +87,8 @@ def check_levers(engine: Any, config: RunConfig) -> None:
         log.warning(
             "V4's indexers keep the weights that they have: transformers computes their choice without a gradient"
         )
-    experts = settings._experts_implementation  # noqa: SLF001 - no other way to ask
-    if experts != EXPERTS:
+    experts = "none" if config.model.dense else settings._experts_implementation  # noqa: SLF001 - no other way to ask
+    if not config.model.dense and experts != EXPERTS:
         raise ConfigError(f"[model] this transformers runs the experts as {experts!r}, not as {EXPERTS!r}")
     dtype = _DTYPES[config.precision.dtype]
     if engine.device.type == "cpu" and dtype is torch.bfloat16 and not _cpu_has_bf16():
@@ -106,12 +106,11 @@ def check_levers(engine: Any, config: RunConfig) -> None:
         experts = f"{experts} divided over {config.deepspeed.expert_parallel} ranks"
     memory, attention = config.memory, settings._attn_implementation  # noqa: SLF001
     # V4's attention has sinks, which torch's kernels do not know: transformers computes it by itself.
-    kernel = kernel_for(settings, engine.device, dtype) if attention != "eager" else None
+    kernel = kernel_for(settings, engine.device, dtype, packed=packed) if attention != "eager" else None
     if engine.device.type == "cuda" and kernel == SDPBackend.MATH:
         log.warning(
             "no fast attention kernel takes heads of %d and %d here: memory grows with the square of the length",
-            settings.qk_nope_head_dim + settings.qk_rope_head_dim,
-            settings.v_head_dim,
+            *head_sizes(settings),
         )
     log.info(
         "levers: experts %s, attention %s (%s), %s (%s), layers %s, recomputed: %s, loss %s, throughput timer of DeepSpeed %s",

@@ -1,14 +1,15 @@
-"""A DeepSeek network from the configuration, by the classes of transformers."""
+"""A network from the configuration, by the classes of transformers."""
 
 import hashlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
-from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
-from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3ForCausalLM
+from huggingface_hub.errors import StrictDataclassError
+from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING
 
 from contract.config.model import Model
+from contract.models.settings import DENSE_FAMILIES, for_training
 from trainer.division import Division
 from trainer.errors import ConfigError
 from trainer.indexers import INDEXED
@@ -17,26 +18,12 @@ from trainer.randomness import threaded
 
 EXPERTS = "grouped_mm"  # one product over all experts; "eager" asks the device for each expert's tokens
 ROUTER_BIAS = "e_score_correction_bias"
+_REJECTED = (StrictDataclassError, ValueError, TypeError, KeyError)  # how transformers refuses a setting
 
 
 def config_class(model_type: str) -> Any:
-    """The class of configurations of this type in transformers.
-
-    Imported here and not above: runs of another type need not wait for it.
-    """
-    if model_type == "deepseek_v2":
-        from transformers.models.deepseek_v2.configuration_deepseek_v2 import DeepseekV2Config
-
-        return DeepseekV2Config
-    if model_type == "deepseek_v32":
-        from transformers.models.deepseek_v32.configuration_deepseek_v32 import DeepseekV32Config
-
-        return DeepseekV32Config
-    if model_type == "deepseek_v4":
-        from transformers.models.deepseek_v4.configuration_deepseek_v4 import DeepseekV4Config
-
-        return DeepseekV4Config
-    return DeepseekV3Config
+    """The class of configurations of this type in transformers, which imports it on first use."""
+    return CONFIG_MAPPING[model_type]
 
 
 def model_class(model_type: str, *, ahead: bool = False) -> Any:
@@ -45,30 +32,20 @@ def model_class(model_type: str, *, ahead: bool = False) -> Any:
         from trainer.ahead import AheadDeepseekV3
 
         return AheadDeepseekV3
-    if model_type == "deepseek_v2":
-        from transformers.models.deepseek_v2.modeling_deepseek_v2 import DeepseekV2ForCausalLM
-
-        return DeepseekV2ForCausalLM
-    if model_type == "deepseek_v32":
-        from transformers.models.deepseek_v32.modeling_deepseek_v32 import DeepseekV32ForCausalLM
-
-        return DeepseekV32ForCausalLM
-    if model_type == "deepseek_v4":
-        from transformers.models.deepseek_v4.modeling_deepseek_v4 import DeepseekV4ForCausalLM
-
-        return DeepseekV4ForCausalLM
-    return DeepseekV3ForCausalLM
+    return MODEL_FOR_CAUSAL_LM_MAPPING[config_class(model_type)]
 
 
 def implementations(model_type: str) -> dict[str, str]:
     """How transformers is to compute experts and attention of networks of this type."""
+    if model_type in DENSE_FAMILIES:
+        return {}
     chosen = {"experts_implementation": EXPERTS}
     return chosen | {"attn_implementation": INDEXED} if model_type == "deepseek_v32" else chosen
 
 
 def predicts_ahead(config: Any) -> bool:
     """Whether a network of this configuration has the layer that predicts one token further."""
-    return bool(getattr(config, "num_mtp_layers", 0))
+    return config.model_type == "deepseek_v3" and bool(getattr(config, "num_mtp_layers", 0))
 
 
 def started_architecture(
@@ -77,12 +54,13 @@ def started_architecture(
     """The configuration of transformers for a run that starts from weights with this config.json.
 
     Raises:
-        ConfigError: the data does not fit the weights.
+        ConfigError: transformers cannot build this model, or the data does not fit it.
     """
-    plain = {
-        key: its for key, its in settings.items() if key != "quantization_config"
-    }  # we train in our own formats
-    config = config_class(settings["model_type"]).from_dict(plain)
+    plain = for_training(settings)
+    try:
+        config = config_class(plain["model_type"]).from_dict(plain)
+    except _REJECTED as error:
+        raise _rejected(error) from error
     if config.vocab_size < vocab_size:
         raise ConfigError(
             f"[model] vocab_size: the config.json knows {config.vocab_size} tokens, the prepared data uses {vocab_size}"
@@ -164,15 +142,16 @@ def build_model(
     In float32. With `divided`, DeepSpeed's JSON under ZeRO 3, every rank keeps its part of each weight alone, in the
     format of the run: no rank ever has more of the whole than one module's own parameters. All ranks must call it then.
     """
-    kind = model_class(config.model_type, ahead=predicts_ahead(config))
-    with torch.device("meta"):  # names and shapes
-        model: Any = kind._from_config(config, **implementations(config.model_type))  # noqa: SLF001 - AutoModel's own way
+    model = _skeleton(config)
+    tied = model.lm_head if config.tie_word_embeddings else None
     if published is not None:
         published.check(model)
     division = Division(model, divided) if divided is not None else None
     filled = filled and (division is None or division.leads)
     with torch.no_grad(), threaded():
         for name, module in model.named_modules():
+            if module is tied:  # gets the embedding's weight below
+                continue
             torch.manual_seed(_seed(seed, name))
             module.to_empty(device="cpu", recurse=False) if division is None else division.open(module)
             taken = _taken(name, module, published)
@@ -188,10 +167,26 @@ def build_model(
             if division is not None:
                 division.close(module)
             built()
-    model.tie_weights()  # a head that is the embedding's was filled for itself
+    model.tie_weights()
     torch.manual_seed(seed)
     found: torch.nn.Module = model.train()
     return found
+
+
+def _skeleton(config: Any) -> Any:
+    """The network without memory: names and shapes. Always float32; DeepSpeed casts it to the run's precision."""
+    kind = model_class(config.model_type, ahead=predicts_ahead(config))
+    try:
+        with torch.device("meta"):
+            return kind._from_config(config, dtype=torch.float32, **implementations(config.model_type))  # noqa: SLF001 - AutoModel's own way
+    except _REJECTED as error:
+        raise _rejected(error) from error
+
+
+def _rejected(error: Exception) -> ConfigError:
+    return ConfigError(
+        f"[model] transformers rejects the model's configuration: {type(error).__name__}: {error}"
+    )
 
 
 def _seed(seed: int, name: str) -> int:

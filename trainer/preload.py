@@ -17,6 +17,7 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # numpy's BLAS starts thread
 os.environ.setdefault("HF_HUB_OFFLINE", "1")  # models are built from the config, nothing is downloaded
 # torch renames collectives that DeepSpeed calls; nothing that a user could act on.
 warnings.filterwarnings("ignore", category=FutureWarning, module=r"torch\.distributed\..*")
+gc.disable()  # the imports create many objects and hardly any garbage
 
 import torch
 
@@ -36,6 +37,9 @@ transformers.utils.import_utils.is_torchao_available = lambda *_: False
 transformers.utils.is_torchao_available = transformers.utils.import_utils.is_torchao_available
 
 import transformers.models.deepseek_v3.modeling_deepseek_v3
+import transformers.models.llama.modeling_llama
+import transformers.models.qwen2.modeling_qwen2
+import transformers.models.qwen3.modeling_qwen3
 
 from trainer import assembly, ops
 from trainer.trackers import curves
@@ -45,5 +49,6 @@ ops.never_compile_unused()
 logging.getLogger("DeepSpeed").setLevel(logging.WARNING)
 # DeepSpeed collects garbage a dozen times while it builds an engine, each time through all that is imported (0.5 s).
 gc.freeze()
+gc.enable()
 
 __all__ = ["assembly", "deepspeed", "torch", "transformers"]

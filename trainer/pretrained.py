@@ -4,7 +4,6 @@
 nothing but the run directory.
 """
 
-import json
 import logging
 from pathlib import Path
 from typing import Any
@@ -14,21 +13,15 @@ import transformers
 
 from contract import files
 from contract.config.model import Model
-from contract.config.pretrained import CONFIG, config_file, differences, shape_in
+from contract.config.pretrained import config_file, differences, shape_in
 from contract.layout import RunDir
+from contract.models.folder import CONFIG, GENERATION_CONFIG, TOKENIZER_FILES, read_object, weight_files
 from trainer.errors import ConfigError
 from trainer.model import implementations, model_class
 
 log = logging.getLogger(__name__)
 
-_TOKENIZER = (
-    "tokenizer.json",
-    "tokenizer_config.json",
-    "special_tokens_map.json",
-    "added_tokens.json",
-    "generation_config.json",
-    "chat_template.jinja",
-)
+_TOKENIZER = (*TOKENIZER_FILES, GENERATION_CONFIG)
 _RECORD = "start.json"
 
 
@@ -42,7 +35,7 @@ def start_settings(run: RunDir, shape: Model) -> dict[str, Any] | None:
         return None
     for path in (run.start / CONFIG, config_file(shape)):
         try:
-            found: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
+            found = read_object(path)
         except FileNotFoundError:
             continue
         except (OSError, ValueError) as error:
@@ -51,7 +44,9 @@ def start_settings(run: RunDir, shape: Model) -> dict[str, Any] | None:
         if problems := problems or differences(shape, taken):
             raise ConfigError("; ".join(problems))
         return found
-    raise ConfigError(f"[model] {config_file(shape)} is not there")
+    raise ConfigError(
+        f"[model] {config_file(shape)} is not there; the model folder (for a hub name, HF_HOME) must be on storage that all nodes share"
+    )
 
 
 def load_weights(directory: Path, config: Any) -> torch.nn.Module:
@@ -101,7 +96,7 @@ def record_start(run: RunDir, shape: Model) -> None:
         content = files.read_bytes(source / name)
         if content is not None:
             files.create_file(run.start / name, content)
-    weights = {path.name: path.stat().st_size for path in sorted(source.glob("*.safetensors"))}
+    weights = {path.name: path.stat().st_size for path in weight_files(source) if path.exists()}
     files.create_json(run.start / _RECORD, {"version": 1, "path": str(source), "weights": weights})
 
 

@@ -3,22 +3,54 @@
 DeepSeek publishes V3 and later ones in fp8, with a scale for each block of weights: both are multiplied out here.
 """
 
-import json
 import logging
+import pickle
 import re
-from collections.abc import Iterator
+import zipfile
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 from safetensors import SafetensorError, safe_open
 
+from contract.models.folder import CONFIG, read_object, weight_files, weights_problem
 from trainer.errors import ConfigError
 from trainer.reshape.hub import parts
 
 log = logging.getLogger(__name__)
 
 _SCALE = "_scale_inv"
+_EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Entry:
+    """A tensor in a weight file."""
+
+    shape: tuple[int, ...]
+    read: Callable[[], torch.Tensor]
+
+
+def _entries(path: Path) -> dict[str, _Entry]:
+    """The tensors of a safetensors or PyTorch file, which is memory-mapped. Pickled code is never run."""
+    try:
+        if path.suffix == ".safetensors":
+            file: Any = safe_open(path, framework="pt")
+            return {
+                name: _Entry(
+                    shape=tuple(file.get_slice(name).get_shape()), read=partial(file.get_tensor, name)
+                )
+                for name in file.offset_keys()
+            }
+        tensors = torch.load(path, map_location="cpu", weights_only=True, mmap=zipfile.is_zipfile(path))
+        return {name: _Entry(shape=tuple(value.shape), read=value.detach) for name, value in tensors.items()}
+    except (pickle.UnpicklingError, AttributeError, LookupError, EOFError) as error:
+        raise ConfigError(f"[model] init_from: {path} is damaged or holds more than plain tensors") from error
+    except (OSError, ValueError, RuntimeError, SafetensorError) as error:
+        raise ConfigError(f"[model] init_from: {path} cannot be loaded: {error}") from error
 
 
 class Published:
@@ -27,13 +59,14 @@ class Published:
     def __init__(self, directory: Path) -> None:
         """Raises ConfigError: a file cannot be read."""
         self.directory = directory
-        self._files: dict[str, Any] = {}
+        if problem := weights_problem(directory):
+            raise ConfigError(f"[model] init_from: {problem}; every node must be able to read this folder")
+        self._files: dict[str, _Entry] = {}
+        for path in weight_files(directory):
+            self._files |= _entries(path)
         try:
-            for path in sorted(directory.glob("*.safetensors")):
-                file: Any = safe_open(path, framework="pt")
-                self._files |= dict.fromkeys(file.keys(), file)
-            settings = json.loads((directory / "config.json").read_text(encoding="utf-8"))
-        except (OSError, ValueError, SafetensorError) as error:
+            settings = read_object(directory / CONFIG)
+        except (OSError, ValueError) as error:
             raise ConfigError(f"[model] init_from: {directory} cannot be loaded: {error}") from error
         self._block = (settings.get("quantization_config") or {}).get("weight_block_size", [128, 128])
 
@@ -49,6 +82,13 @@ class Published:
             ConfigError: some are not.
         """
         wanted = model.state_dict()
+        if model.config.tie_word_embeddings:
+            del wanted[_HEAD]
+            self._tie()
+        if any(name.endswith(".weight_scale") for name in self._files):
+            raise ConfigError(
+                f"[model] init_from: {self.directory} is quantised without block scales; convert it to bf16 first"
+            )
         used = {part for name, value in wanted.items() for part, _ in parts(name, tuple(value.shape))}
         missing = {name for name in wanted if not self.has(name)}
         further = {name for name in wanted if name.startswith(_further(model))}
@@ -72,11 +112,20 @@ class Published:
         for part, place in parts(name, tuple(target.shape)):
             target[place].copy_(self._read(part))
 
+    def _tie(self) -> None:
+        """Keep a tied weight under the embedding's name. Files have it under either name or both."""
+        head = self._files.pop(_HEAD, None)
+        if head is not None and not torch.equal(self._files.setdefault(_EMBEDDING, head).read(), head.read()):
+            raise ConfigError(
+                f"[model] init_from: the embedding and the output head in {self.directory} differ; set "
+                "tie_word_embeddings to false in its config.json"
+            )
+
     def _of_another_size(self, wanted: dict[str, Any]) -> Iterator[str]:
         for name, value in wanted.items():
             for part, place in parts(name, tuple(value.shape)):
                 there = part in self._files
-                if there and tuple(self._files[part].get_slice(part).get_shape()) != value[place].shape:
+                if there and self._files[part].shape != value[place].shape:
                     yield name
                     break
                 if not there and self.has(name):  # one of the experts
@@ -84,10 +133,10 @@ class Published:
                     break
 
     def _read(self, name: str) -> torch.Tensor:
-        value: torch.Tensor = self._files[name].get_tensor(name)
+        value: torch.Tensor = self._files[name].read()
         if name + _SCALE not in self._files:
             return value
-        scale = self._files[name + _SCALE].get_tensor(name + _SCALE).float()
+        scale = self._files[name + _SCALE].read().float()
         for dimension, size in enumerate(self._block):
             scale = scale.repeat_interleave(size, dimension).narrow(dimension, 0, value.shape[dimension])
         return value.float().mul_(scale)

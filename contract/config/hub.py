@@ -7,7 +7,7 @@ nodes need no network.
 import os
 import re
 from collections.abc import Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 from contract.models.folder import (
@@ -86,13 +86,16 @@ def fetch_weights(folder: Path) -> None:
 
 
 def _snapshot(repository: str, revision: str) -> Path:
-    from huggingface_hub import try_to_load_from_cache  # noqa: PLC0415 - slow, and most commands need no hub
+    import huggingface_hub as client  # noqa: PLC0415 - slow, and most commands need no hub
 
     try:
+        # The download's own first request has no timeout, and a firewall may drop packets silently.
+        client.model_info(repository, revision=revision, timeout=client.constants.HF_HUB_ETAG_TIMEOUT)
         return _download(repository, revision, _SMALL_FILES, cache=None, progress=False)
     except Exception as error:  # as in fetch_weights
-        # transformers caches only the files it reads, which the client takes for an incomplete snapshot.
-        cached = isinstance(error, OSError) and try_to_load_from_cache(repository, CONFIG, revision=revision)
+        cached = None
+        with suppress(OSError, ValueError):
+            cached = client.try_to_load_from_cache(repository, CONFIG, revision=revision)
         if isinstance(cached, str):
             return Path(cached).parent
         raise HubError(

@@ -1,17 +1,19 @@
 """The shape of [model] where it comes from elsewhere: a preset, or a config.json in Hugging Face format."""
 
-import json
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from pydantic import ValidationError
 
+from contract.config import hub
 from contract.config.model import PRESETS, Model
+from contract.models.folder import CONFIG, read_object, weights_problem
+from contract.models.settings import DENSE_FAMILIES, FAMILIES, family_of, setting_problems
 from contract.plain import required
 
-ARCHITECTURES = ("deepseek_v2", "deepseek_v3", "deepseek_v32", "deepseek_v4")
-CONFIG = "config.json"
+ARCHITECTURES = FAMILIES
 
 # Our key → their names for it (older files have other ones), and what their null means.
 _KEYS: Mapping[str, tuple[tuple[str, ...], int | None]] = {
@@ -40,7 +42,12 @@ _INDEXERS: Mapping[str, tuple[tuple[str, ...], int | None]] = {
     "index_heads": (("index_n_heads",), None),
     "index_head_dim": (("index_head_dim",), None),
 }
-_CHOSEN = "index_topk"  # of no weight's size: may be another than the weights were trained with
+_BALANCE: Mapping[str, tuple[tuple[str, ...], int | None]] = {"balance_loss_weight": (("aux_loss_alpha",), 0)}
+_DENSE = ("vocab_size", "hidden_size", "intermediate_size", "layers", "attention_heads", "initializer_range")
+_OPTIONAL = frozenset({"initializer_range", "balance_loss_weight"})
+_CHOSEN = frozenset(
+    {"index_topk", "balance_loss_weight"}
+)  # no weight's size depends on them: the recipe may differ
 # Other parts take their place in V4; transformers' configuration has them.
 _NOT_IN_V4 = frozenset(
     {
@@ -69,21 +76,35 @@ def shaped(model: Model) -> tuple[Model, list[str]]:
     if model.preset:
         taken = {key: its for key, its in PRESETS[model.preset].items() if key not in model.model_fields_set}
     elif named:
-        key, path = named[0], config_file(model)
+        key = named[0]
+        try:
+            model = _located(model, key)
+        except hub.HubError as error:
+            return model, [f"model.{key}: {error}"]
+        path = config_file(model)
         found, problems = _read(path, weights=bool(model.init_from))
         if not problems:
             taken, problems = shape_in(found)
-            problems = [f"{path}: {text}" for text in problems]
+            problems = [f"{path}: {text}" for text in problems or setting_problems(found)]
         if problems:
             return model, [f"model.{key}: {text}" for text in problems]
         problems = differences(model, taken)
-        if _CHOSEN in model.model_fields_set:
-            taken.pop(_CHOSEN, None)
+        taken = {key: its for key, its in taken.items() if key not in _CHOSEN & model.model_fields_set}
     family = taken.get("family", model.family)
     problems += _foreign(model, family)
     if family == "deepseek_v2":
         taken["router_bias_speed"] = 0.0
     return model.model_copy(update=taken), problems
+
+
+def _located(model: Model, key: str) -> Model:
+    """[model] with a local path under `key`: a folder for `init_from`, a file for `hf_config`."""
+    place = getattr(model, key)
+    if hub.is_name(place):
+        place = str(hub.resolve(place, weights=False))
+    if key == "hf_config" and os.path.isdir(place):  # noqa: PTH112 - Path's raises for an overlong name
+        place = str(Path(place) / CONFIG)
+    return model.model_copy(update={key: place})
 
 
 def _foreign(model: Model, family: str) -> list[str]:
@@ -101,30 +122,37 @@ def _foreign(model: Model, family: str) -> list[str]:
 
 def config_file(model: Model) -> Path:
     """The config.json that `hf_config` or `init_from` names."""
-    return Path(model.hf_config) if model.hf_config else Path(model.init_from) / CONFIG
+    return model.config_file or Path(CONFIG)
 
 
 def shape_in(found: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
     """The keys of [model] as this config.json has them, and what is wrong with it."""
     taken: dict[str, Any] = {}
     problems: list[str] = []
-    family = found.get("model_type")
-    keys = {**_KEYS, **(_INDEXERS if family == "deepseek_v32" else {})}
-    if family == "deepseek_v4":
-        keys = {key: its for key, its in keys.items() if key not in _NOT_IN_V4}
-    for key, (names, null) in keys.items():
+    family = family_of(found)
+    for key, (names, null) in _keys_of(family).items():
         name = next((name for name in names if name in found), None)
         if name is None:
-            problems.append(f"{names[0]} is missing")
+            problems += [] if key in _OPTIONAL else [f"{names[0]} is missing"]
             continue
         value = null if found[name] is None else found[name]
         try:
             taken[key] = getattr(Model.model_validate({key: value}), key)
         except ValidationError as error:
             problems.append(f"{name} is {value!r}; {required(error.errors(include_url=False)[0])}")
-    if family in ARCHITECTURES:
+    if family:
         taken["family"] = family
+    if family in DENSE_FAMILIES and "layers" in taken:
+        taken["dense_layers"] = taken["layers"]
     return taken, problems
+
+
+def _keys_of(family: str) -> Mapping[str, tuple[tuple[str, ...], int | None]]:
+    if family in DENSE_FAMILIES:
+        return {key: _KEYS[key] for key in _DENSE}
+    if family == "deepseek_v4":
+        return {key: its for key, its in _KEYS.items() if key not in _NOT_IN_V4}
+    return {**_KEYS, **{"deepseek_v2": _BALANCE, "deepseek_v32": _INDEXERS}.get(family, {})}
 
 
 def differences(model: Model, taken: Mapping[str, Any]) -> list[str]:
@@ -132,34 +160,34 @@ def differences(model: Model, taken: Mapping[str, Any]) -> list[str]:
     return [
         f"model.{key}: is {getattr(model, key)!r}, but {config_file(model)} has {value!r}; leave the key out"
         for key, value in taken.items()
-        if key in model.model_fields_set and key != _CHOSEN and getattr(model, key) != value
+        if key in model.model_fields_set and key not in _CHOSEN and getattr(model, key) != value
     ]
 
 
 def _quantised(found: Mapping[str, Any]) -> bool:
     """Whether the weights are in a form that the start cannot multiply out: DeepSeek's own fp8 it can, not V4's."""
     form = found.get("quantization_config") or {}
-    return bool(form) and (form.get("quant_method") != "fp8" or found.get("model_type") == "deepseek_v4")
+    method = form.get("quant_method") if isinstance(form, dict) else None
+    return bool(form) and (method != "fp8" or family_of(found) == "deepseek_v4")
 
 
 def _read(path: Path, *, weights: bool) -> tuple[dict[str, Any], list[str]]:
     """The config.json, and what is wrong with it, or with the weights beside it."""
     try:
-        found = json.loads(path.read_text(encoding="utf-8"))
+        found = read_object(path)
     except (OSError, ValueError) as error:
         return {}, [f"{path} cannot be read: {error}"]
-    if not isinstance(found, dict) or found.get("model_type") not in ARCHITECTURES:
-        kind = found.get("model_type") if isinstance(found, dict) else None
-        return {}, [f"{path.parent} holds a {kind!r} model; {', '.join(ARCHITECTURES)} can be trained"]
+    if not family_of(found):
+        kind, known = found.get("model_type"), ", ".join(ARCHITECTURES)
+        return {}, [
+            f"{path} describes a {kind!r} model, and the built-in trainer supports {known}; run your own training script with [job] command (docs/en/training.md)"
+        ]
     problems = []
     if weights and _quantised(found):
         problems.append(
             f"the weights in {path.parent} are quantised; convert them to bf16 first (DeepSeek's fp8_cast_bf16.py)"
         )
-    if found.get("tie_word_embeddings"):
-        problems.append(
-            f"{path.parent} shares the embedding with the head (tie_word_embeddings), which is not supported"
-        )
-    if weights and not any(path.parent.glob("*.safetensors")):
-        problems.append(f"{path.parent} has no *.safetensors files")
+    # The weights of a hub snapshot are fetched at submission.
+    if weights and not hub.cache_of(path.parent) and (problem := weights_problem(path.parent)):
+        problems.append(problem)
     return found, problems

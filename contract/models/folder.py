@@ -64,8 +64,13 @@ def weight_files(folder: Path) -> list[Path]:
     for present in (all, any):
         for paths in sets:
             if present(path.exists() for path in paths):
-                return paths
+                return _unlisted(folder, paths) + paths
     return sorted(folder.glob("*.safetensors")) or sorted(folder.glob("pytorch_model*.bin"))
+
+
+def _unlisted(folder: Path, paths: list[Path]) -> list[Path]:
+    """Further safetensors files, such as a separate MTP layer. They load first, so the listed files take precedence."""
+    return sorted(set(folder.glob("*.safetensors")) - set(paths)) if paths[0].suffix == ".safetensors" else []
 
 
 def weights_problem(folder: Path) -> str:

@@ -34,6 +34,7 @@ _MIXTURE = {
     "n_routed_experts": 4,
     "n_shared_experts": 1,
     "num_experts_per_tok": 2,
+    "routed_scaling_factor": 1.0,
     "n_group": 1,
     "topk_group": 1,
 }

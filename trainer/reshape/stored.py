@@ -347,6 +347,7 @@ def _open(directory: Path, ranks: int, order: Callable[[Mapping[str, int]], Sequ
         files[int(path.name.partition("rank_")[2].partition("_")[0])] = path
     if not files:
         states = _mapped(directory / "mp_rank_00_model_states.pt")
+        _drop_tied_head(states["module"])
         buffers = set(states.get("buffer_names") or ())
         weights = {name: tensor.dim() for name, tensor in states["module"].items() if name not in buffers}
         return _Plain(states, order(weights))
@@ -365,6 +366,13 @@ def _open(directory: Path, ranks: int, order: Callable[[Mapping[str, int]], Sequ
     else:
         found = _Consecutive(_mapped(directory / "mp_rank_00_model_states.pt"), ranks, load)
     return _Joined(found) if found.model_states.get("ds_autoep_layers") else found
+
+
+def _drop_tied_head(weights: dict[str, torch.Tensor]) -> None:
+    """A state dict lists a tied weight under both names; the optimizer knows it as the embedding only."""
+    head, embedding = weights.get("lm_head.weight"), weights.get("model.embed_tokens.weight")
+    if head is not None and embedding is not None and head.data_ptr() == embedding.data_ptr():
+        del weights["lm_head.weight"]
 
 
 def _mapped(path: Path) -> dict[str, Any]:

@@ -1,0 +1,63 @@
+"""Warnings of `check` and `submit` about the model: above all, keys of config.json that training does not follow."""
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from contract.config import RunConfig
+from contract.config.model import Model
+from contract.models.compatibility import unverified
+from contract.models.folder import read_object
+from contract.models.settings import DENSE_FAMILIES
+
+# Keys that the publishers' own model code reads and transformers' classes do not → the values these classes implement.
+_MIXTURE = {"moe_layer_freq": (1,), "seq_aux": (True,), "router_jitter_noise": (0,)}
+_V3 = {**_MIXTURE, "scoring_func": ("sigmoid",), "topk_method": ("noaux_tc",)}
+_IMPLEMENTED: Mapping[str, Mapping[str, tuple[object, ...]]] = {
+    "deepseek_v2": {**_MIXTURE, "scoring_func": ("softmax",), "norm_topk_prob": (False,)},
+    "deepseek_v3": _V3,
+    "deepseek_v32": _V3,
+    "deepseek_v4": _MIXTURE,
+    **{family: {"rope_interleaved": (False,), "use_mrope": (False,)} for family in DENSE_FAMILIES},
+}
+_DROPOUTS = dict.fromkeys(("hidden_dropout", "hidden_dropout_prob", "resid_pdrop", "embd_pdrop"), (0,))
+
+
+def model_warnings(config: RunConfig) -> Iterator[str]:
+    """A sentence for each thing about the model that the user probably does not expect."""
+    model = config.model
+    if config.job.command:
+        return
+    if model.family == "deepseek_v2" and model.dense_layers < model.layers and not model.balance_loss_weight:
+        yield "warning: model.balance_loss_weight is 0, so nothing balances the experts of DeepSeek-V2"
+    if model.config_file is None:
+        return
+    settings = read_object(model.config_file)
+    yield from _not_implemented(model, settings)
+    for key, setting in _left_to_the_recipe(config):
+        if settings.get(key):
+            yield f"warning: config.json: {key} = {json.dumps(settings[key])} is not applied; the recipe decides this with {setting}"
+    for place in unverified(model, config.data):
+        yield f"warning: no tokenizer.json can be read in {place}, so the data's tokenizer was not compared with the model's"
+
+
+def _not_implemented(model: Model, settings: Mapping[str, Any]) -> Iterator[str]:
+    implemented = {**_IMPLEMENTED[model.family], **_DROPOUTS}
+    if model.family != "deepseek_v3":
+        implemented["num_nextn_predict_layers"] = (0,)
+    for key, values in implemented.items():
+        if settings.get(key) not in (None, *values):
+            given, used = json.dumps(settings[key]), json.dumps(values[0])
+            yield f"warning: config.json: {key} = {given} is not supported; the model trains as with {used}"
+
+
+def _left_to_the_recipe(config: RunConfig) -> Iterator[tuple[str, str]]:
+    """(key of config.json, setting) for features that the recipe leaves off."""
+    model = config.model
+    if not model.dense and not model.balance_loss_weight:
+        yield "aux_loss_alpha", "model.balance_loss_weight"
+        yield "router_aux_loss_coef", "model.balance_loss_weight"
+    if model.family == "deepseek_v3" and not model.mtp_loss_weight:
+        yield "num_nextn_predict_layers", "model.mtp_loss_weight"
+    if config.memory.recompute == "none":
+        yield "gradient_checkpointing", "memory.recompute"

@@ -1,0 +1,64 @@
+"""A published config.json: which architecture it describes, and the settings that the model is built from."""
+
+from collections.abc import Mapping
+from typing import Any
+
+MIXTURE_FAMILIES = ("deepseek_v2", "deepseek_v3", "deepseek_v32", "deepseek_v4")
+DENSE_FAMILIES = ("llama", "qwen2", "qwen3")
+FAMILIES = (*MIXTURE_FAMILIES, *DENSE_FAMILIES)
+
+_FAMILY_OF_CLASS = {
+    "DeepseekV2ForCausalLM": "deepseek_v2",
+    "DeepseekV3ForCausalLM": "deepseek_v3",
+    "DeepseekV32ForCausalLM": "deepseek_v32",
+}
+# How the publisher stored or ran the model. The recipe decides these for a run.
+_RUNTIME_KEYS = frozenset(
+    {
+        "dtype",
+        "torch_dtype",
+        "quantization_config",
+        "auto_map",
+        "attn_implementation",
+        "_attn_implementation",
+        "gradient_checkpointing",
+        "output_attentions",
+        "output_hidden_states",
+        "output_router_logits",
+        "return_dict",
+    }
+)
+
+
+def family_of(settings: Mapping[str, Any]) -> str:
+    """The supported architecture, "" for any other. Kimi-K2 and others use a DeepSeek class under their own type."""
+    if settings.get("model_type") in FAMILIES:
+        return str(settings["model_type"])
+    classes = settings.get("architectures")
+    return _FAMILY_OF_CLASS.get(str(classes[0]), "") if isinstance(classes, list) and classes else ""
+
+
+def for_training(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """The settings to hand to transformers."""
+    kept = {key: value for key, value in settings.items() if key not in _RUNTIME_KEYS}
+    kept["model_type"] = family_of(settings)
+    if kept["model_type"] != "deepseek_v4" and kept.get("num_key_value_heads") is None:
+        # transformers would take the head count of one particular published size.
+        kept["num_key_value_heads"] = kept["num_attention_heads"]
+    return kept
+
+
+def setting_problems(settings: Mapping[str, Any]) -> list[str]:
+    """Unusable values among the keys that [model] has no counterpart for. The shape must be valid."""
+    found = [
+        f"{key} is {value!r}; it must be a positive integer"
+        for key in ("num_key_value_heads", "head_dim", "max_position_embeddings")
+        if (value := settings.get(key)) is not None and (type(value) is not int or value < 1)
+    ]
+    heads, shared = settings["num_attention_heads"], settings.get("num_key_value_heads") or 1
+    if not found and family_of(settings) in DENSE_FAMILIES and heads % shared:
+        found.append(f"num_attention_heads ({heads}) is not a multiple of num_key_value_heads ({shared})")
+    padding, rows = settings.get("pad_token_id"), settings["vocab_size"]
+    if isinstance(padding, int) and padding >= rows:
+        found.append(f"pad_token_id ({padding}) is outside the vocabulary of {rows} tokens")
+    return found
