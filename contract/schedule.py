@@ -12,6 +12,7 @@ from typing import Any
 
 from contract.config.schedule import Schedule
 from contract.config.whole import RunConfig
+from contract.deepspeed_schedules import one_cycle, one_cycle_betas, range_test
 
 EMBEDDING = "embedding"
 INNER = ("lr_layer_quarter", "lr_layer_half", "lr_layer_three_quarters")  # rates in the metrics, by depth
@@ -22,6 +23,7 @@ _FALLS: Mapping[str, Callable[[float], float]] = MappingProxyType(
         "cosine": lambda p: (1 + math.cos(math.pi * p)) / 2,
         "quarter_cosine": lambda p: math.cos(math.pi * p / 2),
         "constant": lambda _: 1.0,
+        "linear": lambda p: 1 - p,
     }
 )
 
@@ -35,6 +37,7 @@ class Course:
     layers: int
     warmup: int
     end: int
+    tokens_per_step: int = 1
 
     @property
     def groups(self) -> tuple[str, ...]:
@@ -62,18 +65,43 @@ class Course:
 
         `annealed` is how far adaptive annealing has come, as a share of the training; None: as far as the tokens.
         """
-        warmup = self.warmup_of(group)
-        if tokens < warmup:
-            return self.peak * tokens / warmup
-        at = tokens if annealed is None else max(warmup, annealed * self.end)
+        wanted, warmup, step = self.schedule, self.warmup_of(group), self.tokens_per_step
+        if wanted.kind == "one_cycle":
+            return self.peak * one_cycle(wanted.one_cycle, wanted.floor_ratio, self._steps_before(tokens))
+        if wanted.kind == "range_test":
+            return self.peak * range_test(wanted.range_test, self._steps_before(tokens))
+        # DeepSpeed's counter starts at -1 and advances after the update, so step n sees n - 2.
+        # Its logarithm and its cosine add one to that, and its cosine scheduler starts with a rate of 0.
+        lag = step if wanted.deepspeed_timing else 0
+        if lag and warmup and wanted.kind == "cosine" and tokens <= step:
+            return 0.0
+        if max(0, tokens - 2 * lag) < warmup:
+            return self._during_warmup(tokens - (lag if wanted.warmup_type == "log" else 2 * lag), warmup)
+        at = tokens if annealed is None else annealed * self.end
+        at = max(warmup, at - (lag if wanted.kind == "cosine" else 2 * lag))
         rest = self.end - warmup
         if rest <= 0:  # a warm-up as long as the run
-            return self._after_warmup(float(at > warmup))
+            return self._after_warmup(float(at > warmup or wanted.deepspeed_timing))
         return self._after_warmup(min(1.0, (at - warmup) / rest))
+
+    def betas(self, tokens: int) -> tuple[float, float] | None:
+        """Adam's betas in the step after which `tokens` are consumed; None if the schedule leaves them alone."""
+        if self.schedule.kind != "one_cycle" or not self.schedule.one_cycle.cycle_momentum:
+            return None
+        return one_cycle_betas(self.schedule.one_cycle, self._steps_before(tokens))
 
     def rates(self, tokens: int, annealed: float | None = None) -> tuple[float, ...]:
         """The rates of all groups, in the order of `groups`."""
         return tuple(self.rate(group, tokens, annealed) for group in range(len(self.groups)))
+
+    def _steps_before(self, tokens: int) -> float:
+        return max(0.0, tokens / self.tokens_per_step - 1)
+
+    def _during_warmup(self, tokens: int, warmup: float) -> float:
+        start, step = self.peak * self.schedule.warmup_min_ratio, self.tokens_per_step
+        if self.schedule.warmup_type == "linear":
+            return start + (self.peak - start) * max(0, tokens) / warmup
+        return start + (self.peak - start) * min(1.0, math.log(max(1, tokens / step), max(2, warmup / step)))
 
     def _after_warmup(self, progress: float) -> float:
         wanted = self.schedule
@@ -98,6 +126,7 @@ def course_of(config: RunConfig) -> Course:
         layers=config.model.layers,
         warmup=wanted.warmup * unit,
         end=wanted.length * unit or target,
+        tokens_per_step=per_step,
     )
 
 

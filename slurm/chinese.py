@@ -3,7 +3,9 @@
 from collections.abc import Mapping
 from types import MappingProxyType
 
+from contract.config.chinese import LONG_RECORDS
 from contract.language import Book
+from contract.models.chinese import MODELS
 
 _SUBMISSION: Mapping[str, str] = MappingProxyType(
     {
@@ -69,7 +71,41 @@ _DOUBTS: Mapping[str, str] = MappingProxyType(
         "warning: checkpoint.interval_steps: {n} is more than the run's {steps} steps; a failure loses all of them": (
             "警告：checkpoint.interval_steps：{n} 超过任务的 {steps} 步；一次故障就会丢失全部进度"
         ),
+        "warning: {key}: {why}": "警告：{key}：{why}",
+        (
+            "warning: optimizer.lr: not set, and the default learning rate of {rate} is meant for a tiny model trained from scratch; "
+            "fine-tuning usually needs 1e-5 to 1e-4"
+        ): "警告：optimizer.lr：未设置；默认学习率 {rate} 只适合从头训练的小模型，微调通常使用 1e-5 到 1e-4",
+        "warning: schedule.warmup: the warm-up of {n} steps does not end within the run's {steps} steps": "警告：schedule.warmup：预热需要 {n} 步，而任务总共只有 {steps} 步",
+        "warning: schedule.length: the learning rate is at its minimum after {n} of {steps} steps": "警告：schedule.length：任务共 {steps} 步，学习率在第 {n} 步就降到最低",
+        "warning: job.environment: {name} is not set here; unless the node sets it, it is not expanded": "警告：job.environment：本机未设置 {name}；若节点上也未设置，则不会展开",
+        "warning: job.command: ${name} is passed literally; use `bash -c` to expand it on the node": "警告：job.command：${name} 将原样传入；如需在节点上展开，请使用 `bash -c`",
+        "warning: job.sbatch: ${name} is passed literally, as in an #SBATCH line": "警告：job.sbatch：${name} 将原样传入，与 #SBATCH 行相同",
+    }
+)
+_SUMMARY: Mapping[str, str] = MappingProxyType(
+    {
+        "model: {family}, parameters are counted when training starts": "模型：{family}，参数量在训练开始时统计",
+        "model: {family}, {n} parameters": "模型：{family}，参数量 {n}",
+        "model: {family}, {n} parameters ({active} active per token)": "模型：{family}，参数量 {n}（每个 token 激活 {active}）",
+        "precision: {dtype}": "精度：{dtype}",
+        "ZeRO stage: {stage}": "ZeRO 阶段：{stage}",
+        "batch: {n} sequences of {length} tokens (micro-batch {micro} × accumulation {steps} × ranks {ranks})": (
+            "批量：{n} 条序列，每条 {length} 个 token（micro-batch {micro} × 梯度累积 {steps} × rank 数 {ranks}）"
+        ),
+        "length: {steps} steps, {tokens} tokens": "训练量：{steps} 步，{tokens} 个 token",
+        "{length} (epochs: {epochs})": "{length}（{epochs} 个 epoch）",
+        "optimizer: {name}, betas {first} and {second}, weight decay {decay}, gradient clipping {clipping}": (
+            "优化器：{name}，betas {first} 和 {second}，权重衰减 {decay}，梯度裁剪 {clipping}"
+        ),
+        "learning rate: {rate}": "学习率：{rate}",
+        "{value} (default)": "{value}（默认值）",
+        "schedule: {kind}, {warmup}, final rate {rate}": "学习率调度：{kind}，{warmup}，最终学习率 {rate}",
+        "{shape} warm-up over {n} steps": "{shape} 预热 {n} 步",
+        "{warmup} (layer-wise)": "{warmup}（逐层）",
+        "no warm-up": "无预热",
     }
 )
 
-SUBMISSION = Book(_SUBMISSION, _DRY_RUN, _PLOT, _DOUBTS)
+SUBMISSION = Book(_SUBMISSION, _DRY_RUN, _PLOT, _DOUBTS, MODELS, LONG_RECORDS)
+SUMMARY = Book(_SUMMARY)

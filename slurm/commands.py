@@ -15,7 +15,7 @@ from slurm.commands_tune import tune
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from contract.config import RunConfig
+    from contract.config import Problem, RunConfig
     from slurm.create import Outcome
 
 ConfigPath = Annotated[
@@ -44,7 +44,10 @@ def check(
     json_output: Annotated[bool, typer.Option("--json", help="With --plot: the curves as JSON.")] = False,
     lang: Lang = "",  # noqa: ARG001 — its callback sets what `told` reads
 ) -> None:
-    """Validate a recipe and print every problem at once (exit 78)."""
+    """Validate a recipe and print the settings it results in, or every problem at once (exit 78)."""
+    from slurm.chinese import SUMMARY
+    from slurm.summary import summary
+
     if json_output and not plot:
         raise typer.BadParameter("--json goes with --plot")
     if plot:
@@ -54,6 +57,8 @@ def check(
     _warn(loaded)
     job = loaded.job
     _tell(f"{config}: in order: {job.nodes} × {job.ranks_per_node} workers, executor {job.executor}")
+    for line in summary(loaded):
+        typer.echo(f"  {SUMMARY.told(line)}")
 
 
 def submit(
@@ -153,6 +158,12 @@ def _warn(config: "RunConfig") -> None:
         _tell(doubt, err=True)
 
 
+def _warn_of_setting(problem: "Problem") -> None:
+    from contract.config.chinese import PROBLEMS
+
+    _tell(f"warning: {problem.where}: {PROBLEMS.told(problem.what)}", err=True)
+
+
 def _tell(text: str, *, err: bool = False) -> None:
     """In the reader's language."""
     from slurm.chinese import SUBMISSION
@@ -164,7 +175,7 @@ def _load(path: Path, overrides: list[str] | None, *, only: frozenset[str] = fro
     from contract.config import ConfigError, load
 
     try:
-        return load(path, overrides or (), only=only)
+        return load(path, overrides or (), only=only, warn=_warn_of_setting)
     except ConfigError as error:
         typer.echo(error.told(), err=True)
         raise typer.Exit(ExitCode.CONFIG) from error

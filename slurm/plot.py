@@ -7,7 +7,9 @@ from typing import Any
 from contract.config import RunConfig
 
 # What bends the curves. A recipe can be drawn before its data is there and whatever else is wrong with it.
-NEEDED = frozenset({"file", "run", "schedule", "model", "batch", "optimizer"})
+NEEDED = frozenset(
+    {"file", "run", "schedule", "model", "batch", "optimizer", "deepspeed.config", "deepspeed.scheduler"}
+)
 
 _HEIGHT = 8
 _MARGIN = 11  # the scale at the left

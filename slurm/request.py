@@ -146,7 +146,7 @@ def build_request(run: RunDir, config: RunConfig, attempt: int, exclude: Sequenc
         exclude=tuple(dict.fromkeys([*job.exclude, *exclude])),
         export=tuple(
             name
-            for name in dict.fromkeys([*EXPORTED, *mirror, *config.trackers.variables, *job.export])
+            for name in dict.fromkeys([*EXPORTED, *mirror, *config.trackers.variables, *job.inherited])
             if name not in secrets and not (job.image and name in NOT_INSIDE)
         ),
         sbatch=dict(job.sbatch),

@@ -3,6 +3,7 @@
 Later attempts are handed in by the supervisor, which has activated no environment and loaded no module.
 """
 
+import os
 from collections.abc import Mapping
 
 from contract import files
@@ -15,10 +16,19 @@ VERSION = 1
 def keep(run: RunDir, job: Job, environment: Mapping[str, str]) -> None:
     """Write down the lists of directories that the first attempt inherits. No other variable: it may be a secret."""
     names = ["PATH", "LD_LIBRARY_PATH"]
-    if job.executor == "local" or "PYTHONPATH" in job.export:
+    if job.executor == "local" or "PYTHONPATH" in job.inherited:
         names.append("PYTHONPATH")
     paths = {name: environment[name] for name in names if environment.get(name)}
-    files.create_json(run.search_paths, {"version": VERSION, "paths": paths})
+    # Variables such as SCRATCH that job.environment refers to. The name of an existing directory is not a secret.
+    referenced = {
+        name: environment.get(name, "") for name in job.inherited if name not in {*names, *job.export}
+    }
+    folders = {
+        name: value
+        for name, value in referenced.items()
+        if value.startswith("/") and os.access(f"{value}/", os.F_OK)
+    }
+    files.create_json(run.search_paths, {"version": VERSION, "paths": paths, "directories": folders})
 
 
 def restored(run: RunDir, job: Job, environment: Mapping[str, str]) -> dict[str, str]:
@@ -27,9 +37,9 @@ def restored(run: RunDir, job: Job, environment: Mapping[str, str]) -> dict[str,
     Raises:
         ValueError: the file is damaged (the message names it).
     """
-    found = dict(environment)
-    kept = None if job.image else files.read_json(run.search_paths)
-    for name, first in kept["paths"].items() if kept else ():
+    kept = files.read_json(run.search_paths) or {}
+    found = {**environment, **kept.get("directories", {})}
+    for name, first in kept["paths"].items() if kept and not job.image else ():
         directories = f"{first}:{found.get(name, '')}".split(":")
         found[name] = ":".join(dict.fromkeys(filter(None, directories)))
     return found

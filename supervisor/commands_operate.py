@@ -166,11 +166,13 @@ def _ask(
 def _tried(run: "RunDir", settings: Sequence[str], saved: int | None) -> tuple[list[str], Sequence[object]]:
     """The settings of a resume as the supervisor needs them, and what they change. Raises ConfigError."""
     from contract.config import read_resolved
-    from contract.config.amend import amended, anchored
+    from contract.config.amend import amended, anchored, expanded
     from slurm.chinese import SUBMISSION
     from slurm.doubts import missing_files
 
-    amend = partial(amended, read_resolved(run.config), source=run.run_id, saved=saved)
+    stored = read_resolved(run.config)
+    settings = expanded(stored, settings, source=run.run_id)
+    amend = partial(amended, stored, source=run.run_id, saved=saved)
     whole = anchored(settings, amend(settings)[1], Path.cwd())
     config, changes = amend(whole)
     for doubt in missing_files(config.job):

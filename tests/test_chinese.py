@@ -15,7 +15,7 @@ from contract.config.chinese import PROBLEMS
 from contract.config.whole import RunConfig
 from contract.language import Book, piecewise
 from contract.plain import _PATTERNS
-from slurm.chinese import SUBMISSION
+from slurm.chinese import SUBMISSION, SUMMARY
 from slurm.node.chinese import NODE
 from supervisor.doctor.chinese import FINDINGS
 from trainer.chinese import TRAINER
@@ -34,6 +34,9 @@ def english(said: str) -> bool:
 # Whose sentences → the book that tells them. Names of folders mean every module in them.
 SPEAKERS = {
     "contract/config": PROBLEMS,
+    "contract/config/deepspeed_json": PROBLEMS,
+    "contract/config/recipe": PROBLEMS,
+    "slurm/summary.py": SUMMARY,
     "slurm/create.py": PROBLEMS,
     "slurm/commands.py": SUBMISSION,
     "slurm/doubts.py": SUBMISSION,

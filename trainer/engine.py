@@ -83,6 +83,8 @@ def deepspeed_config(config: RunConfig, *, ranks: int) -> dict[str, Any]:
             raise ConfigError(f"[deepspeed] {key} is {merged[key]}, but {where} makes it {ours[key]}")
     if merged["zero_optimization"]["stage"] == 0 and dtype != "fp32":
         raise ConfigError(f"[deepspeed] zero_stage: 0 with {dtype} loses optimizer state in DeepSpeed; use 1")
+    if merged["zero_optimization"]["stage"] < 2:  # a run can be resumed with a lower stage than its JSON had
+        merged["zero_optimization"]["overlap_comm"] = False
     return merged
 
 

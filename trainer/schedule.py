@@ -23,8 +23,11 @@ class Rates:
         """
         course = self._course.rates(tokens, annealed_at(self._pace, self._course, tokens))
         rates = [rate * factor for rate in course]
+        betas = self._course.betas(tokens)
         for group, position in zip(engine.optimizer.param_groups, self._positions, strict=True):
             group["lr"] = rates[position]
+            if betas:
+                group["betas"] = betas
         inner = {name: rates[1 + layer] for name, layer in self._course.inner.items()}
         return {"lr": rates[-1], "lr_embedding": rates[0], **inner}
 

@@ -8,8 +8,10 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from contract.config.feed import fed
+from contract.config.epochs import with_epochs
+from contract.config.feed import translate
 from contract.config.load import ConfigError, Problem, anchored_command, contradictions, override, problem_of
+from contract.config.recipe.overrides import expand_override
 from contract.config.whole import RunConfig
 
 _ORDER = "it decides which data comes next, and steps would lose or repeat samples"
@@ -21,6 +23,8 @@ FIXED: Mapping[str, str] = {
     "job.executor": _IDENTITY,
     "data.path": _ORDER,
     "data.corpora": _ORDER,
+    "data.long_records": _ORDER,
+    "run.epoch_samples": _ORDER,
     "batch.sequence_length": _ORDER,
     "deepspeed.config": "the run has taken its JSON in; set single keys, as deepspeed.zero_stage=3 or deepspeed.inline.KEY=VALUE",
     "model.preset": "the shape stands in the other keys of [model]",
@@ -82,6 +86,7 @@ def amended(
         raise ConfigError(
             source, [problem_of(item, value) for item in error.errors(include_url=False)]
         ) from error
+    found, sentences = with_epochs(found, trained=config if saved is not None else None)
     # Keys of DeepSpeed's that an earlier version took, and this one refuses, go on as they did.
     same = found.deepspeed.inline == config.deepspeed.inline
     problems = [
@@ -89,9 +94,10 @@ def amended(
         for problem in contradictions(found, frozenset())
         if not (same and problem.where.startswith("deepspeed.inline."))
     ]
-    if not same:
-        said_twice = (text.partition(": ") for text in fed(found)[1])
-        problems += [Problem(where=key, what=what) for key, _, what in said_twice]
+    if not same:  # only checked: the stored settings are not translated again
+        translation, reported = translate(found), {problem.where for problem in problems}
+        sentences += [text for text in translation.problems if text.partition(": ")[0] not in reported]
+    problems += _problems(sentences)
     if saved is not None and 0 < found.run.steps <= saved and found.run.steps != config.run.steps:
         problems += [
             Problem(where="run.steps", what=f"the run has a checkpoint of step {saved}: name a later one")
@@ -101,6 +107,22 @@ def amended(
     if problems:
         raise ConfigError(source, problems)
     return found, tuple(_settings(before, found.model_dump(mode="json")))
+
+
+def expanded(config: RunConfig, overrides: Sequence[str], *, source: str) -> list[str]:
+    """The overrides with `~` and variables expanded here: the supervisor has another environment.
+
+    Raises:
+        ConfigError: a variable is not set, or holds a credential.
+    """
+    results = [expand_override(item, config) for item in overrides]
+    if problems := _problems([text for _, found in results for text in found]):
+        raise ConfigError(source, problems)
+    return [item for item, _ in results]
+
+
+def _problems(sentences: Sequence[str]) -> list[Problem]:
+    return [Problem(where=key, what=what) for key, _, what in (text.partition(": ") for text in sentences)]
 
 
 def anchored(overrides: Sequence[str], changes: Sequence[Setting], here: Path) -> list[str]:

@@ -3,7 +3,10 @@
 from collections.abc import Mapping
 from types import MappingProxyType
 
+from contract.config.deepspeed_json.chinese import TRANSLATION
+from contract.config.recipe.chinese import RECIPE
 from contract.language import Book
+from contract.models.chinese import MODELS
 
 _READING: Mapping[str, str] = MappingProxyType(
     {
@@ -259,17 +262,11 @@ _DEEPSPEED: Mapping[str, str] = MappingProxyType(
         "is {value}; a table was expected": "现为 {value}；应为表",
         "belongs into nothing: {why}": "不能设置：{why}",
         "belongs into gradient_clipping": "应写在 gradient_clipping 中",
-        "take it out and write {section}": "请去掉它，改写 {section}",
-        "take it out": "请去掉它",
-        "{lines} and [optimizer] lr = {rate}": "{lines}，以及 [optimizer] lr = {rate}",
-        "works with ZeRO 2 and 3 only": "只在 ZeRO 2 和 3 下可用",
         "{key} is there twice": "{key} 出现了两次",
         "leave one of the two out": "两处只留一处",
-        "JSON has no comments, and no comma after the last entry": "JSON 不能有注释，最后一项后面不能有逗号",
         "updates that run late are not supported": "不支持滞后的更新",
         "the run's metrics files have a line for each step": "任务的指标文件每步都有一行",
         "the trainer looks at the norm in each step": "训练程序每步都要看梯度范数",
-        "AdamW has it always": "AdamW 总是带有它",
         "true or false was expected": "应为 true 或 false",
         "'cpu' or 'none' was expected": "应为 'cpu' 或 'none'",
         (
@@ -377,4 +374,16 @@ _FINE_TUNING: Mapping[str, str] = MappingProxyType(
         ): "DeepSeek-V4 的注意力会压缩相邻的 token，打包后的对话无法相互隔离；请用文本数据训练，或使用自定义脚本（[job] command）",
     }
 )
-PROBLEMS = Book(LONG_RECORDS, _FINE_TUNING, _READING, _VALUES, _RUN, _TRAINING, _DATA, _DEEPSPEED)
+PROBLEMS = Book(
+    LONG_RECORDS,
+    _FINE_TUNING,
+    _READING,
+    _VALUES,
+    _RUN,
+    _TRAINING,
+    _DATA,
+    _DEEPSPEED,
+    TRANSLATION,
+    RECIPE,
+    MODELS,
+)

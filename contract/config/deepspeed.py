@@ -1,19 +1,20 @@
 """[deepspeed]: ZeRO, communication, and DeepSpeed's own JSON. Nothing here imports DeepSpeed."""
 
-import json
 from pathlib import Path
 from typing import Any
 
 from pydantic import Field
 
 from contract.config.base import Section
-from contract.config.deepspeed_keys import asked_for, unusable
+from contract.config.deepspeed_keys import AUTO, asked_for, unusable
+from contract.config.recipe.text import parse_json, read_text
+from contract.plain import plainly
 
 
 class DeepSpeed(Section):
-    """How states are divided over the ranks. Keys of the JSON beat our defaults, never an explicit key of ours.
+    """How states are divided over the ranks. A DeepSpeed JSON has the meaning that it has for DeepSpeed.
 
-    What the JSON says about batch, precision, clipping and AdamW goes into [batch], [precision] and [optimizer].
+    Its batch, precision, clipping, optimizer and scheduler go into [batch], [precision], [optimizer] and [schedule].
     """
 
     zero_stage: int = Field(default=2, ge=0, le=3)
@@ -47,19 +48,21 @@ class DeepSpeed(Section):
         Raises:
             ValueError: the file is missing, unreadable or not a JSON object; the message is `config: sentence`.
         """
+        return without_auto(asked_for(self.document()))
+
+    def document(self) -> dict[str, Any]:
+        """The file or the table as written, except for nulls, which mean the default. Raises like `settings`."""
         if not self.config:
-            return asked_for(_decided(self.inline))
+            return self.inline
         try:
-            value = json.loads(Path(self.config).read_bytes(), object_pairs_hook=_told_once)
-        except json.JSONDecodeError as error:
-            raise ValueError(
-                f"config: {self.config}: {error}; JSON has no comments, and no comma after the last entry"
-            ) from error
-        except (OSError, ValueError) as error:
+            value = _without_nulls(parse_json(read_text(Path(self.config))))
+        except OSError as error:
             raise ValueError(f"config: {self.config}: {error}") from error
+        except ValueError as error:
+            raise ValueError(f"config: {self.config}: {plainly(error)}") from error
         if not isinstance(value, dict):
             raise ValueError(f"config: {self.config}: a JSON object was expected")  # noqa: TRY004
-        return asked_for(_decided(value))
+        return value
 
     def contradictions(self) -> list[str]:
         """Problems between keys of this section, the JSON file included."""
@@ -74,26 +77,21 @@ class DeepSpeed(Section):
             settings = self.settings()
         except ValueError as error:
             return [*found, str(error)]
-        theirs, zero = unusable(settings), settings.get("zero_optimization")
-        if self.zero_stage < 2 and isinstance(zero, dict) and zero.get("overlap_comm"):
-            theirs.append("zero_optimization.overlap_comm: works with ZeRO 2 and 3 only; take it out")
-        return [*found, *(f"{'config' if self.config else 'inline'}.{text}" for text in theirs)]
+        return [*found, *(f"{'config' if self.config else 'inline'}.{text}" for text in unusable(settings))]
 
 
-def _told_once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """A JSON object. Of a key that is there twice, the parser would take the last in silence."""
-    found: dict[str, Any] = {}
-    for key, value in pairs:
-        if key in found:
-            raise ValueError(f"{key} is there twice; leave one of the two out")
-        found[key] = value
-    return found
-
-
-def _decided(settings: dict[str, Any]) -> dict[str, Any]:
+def without_auto(settings: dict[str, Any]) -> dict[str, Any]:
     """Without "auto", which other trainers fill in. `data_types` has an "auto" of DeepSpeed's own."""
     return {
-        key: _decided(value) if isinstance(value, dict) and key != "data_types" else value
+        key: without_auto(value) if isinstance(value, dict) and key != "data_types" else value
         for key, value in settings.items()
-        if value != "auto"
+        if value != AUTO
     }
+
+
+def _without_nulls(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _without_nulls(inner) for key, inner in value.items() if inner is not None}
+    return (
+        [_without_nulls(inner) for inner in value if inner is not None] if isinstance(value, list) else value
+    )

@@ -7,6 +7,7 @@ import difflib
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+AUTO = "auto"  # the Hugging Face Trainer fills these in from its arguments, we from the recipe
 # Top-level keys whose value becomes that of a key of ours (contract/config/feed.py).
 OWNED: Mapping[str, str] = {
     "train_batch_size": "batch.global_batch_size",
@@ -17,7 +18,7 @@ OWNED: Mapping[str, str] = {
 # Tables that are read into our sections as well.
 TAKEN: frozenset[str] = frozenset({"optimizer", "fp16", "bf16", "bfloat16", "fp8"})
 _DIVIDES = "nothing: the trainer divides gradients itself"
-# Keys whose meaning belongs to us: refused, with the place where it is said, unless they switch nothing on.
+# Keys whose meaning belongs to us, with the setting that replaces each. They never reach DeepSpeed.
 ELSEWHERE: Mapping[str, str] = {
     "activation_checkpointing": "[memory] recompute",
     "autotuning": "nothing: `ciuic trainer fit` looks for the micro-batch",
@@ -37,6 +38,7 @@ ELSEWHERE: Mapping[str, str] = {
     "prescale_gradients": _DIVIDES,
     "scheduler": "[schedule]",
     "seed": "[run] seed",
+    "sequence_parallel_size": "nothing: sequence parallelism is not supported",
     "tensor_parallel": "nothing: tensor parallelism is not supported",
     "tensorboard": "[trackers]",
     "torch_autocast": "[precision]",
@@ -195,7 +197,7 @@ FLOPS: frozenset[str] = frozenset(
         "top_modules",
     }
 )
-_TABLES: Mapping[str, frozenset[str]] = {
+TABLES: Mapping[str, frozenset[str]] = {
     "data_types": frozenset({"grad_accum_dtype", "keep_in_fp32_modules"}),
     "flops_profiler": FLOPS,
     "timers": frozenset({"throughput"}),
@@ -209,6 +211,12 @@ _TABLES: Mapping[str, frozenset[str]] = {
     "optimizer": OPTIMIZER,
 }
 KNOWN: frozenset[str] = frozenset({*OWNED, *TAKEN, *PASSED})
+# Values that leave a feature off, although they are not false.
+_NEUTRAL: Mapping[str, object] = {
+    "gradient_predivide_factor": 1,
+    "gradient_allreduce_op": "mean",
+    "sequence_parallel_size": 1,
+}
 
 
 def asked_for(settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -218,28 +226,30 @@ def asked_for(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _switches_on(key: str, value: Any) -> bool:
-    if isinstance(value, dict):
-        return bool(
-            value["enabled"] if "enabled" in value else any(_switches_on(*item) for item in value.items())
-        )
-    return bool(value) and (key, value) != ("gradient_predivide_factor", 1)
+    if not isinstance(value, dict):
+        return bool(value) and value not in (AUTO, _NEUTRAL.get(key))
+    if key == "tensor_parallel" and value.get("autotp_size") in (0, 1):
+        return False
+    if key == "compile" and value.get("disable") is False:
+        return True
+    if "enabled" in value:
+        return _switches_on(key, value["enabled"])
+    return any(_switches_on(*item) for item in value.items())
 
 
 def unusable(settings: Mapping[str, Any]) -> list[str]:
-    """What cannot be used of these settings, as `key: sentence`."""
+    """What cannot be passed to DeepSpeed without translation, as `key: sentence`."""
     found: list[str] = []
     for key, value in settings.items():
-        if key == "scheduler":
-            found.append(f"{key}: take it out and write {_schedule_like(value)}")
-        elif key in ELSEWHERE:
+        if key in ELSEWHERE:
             found.append(f"{key}: belongs into {ELSEWHERE[key]}")
         elif key in REMOVED:
             found.append(f"{key}: DeepSpeed has removed this feature; take the key out")
         elif key not in KNOWN:
             found.append(
-                f"{key}: DeepSpeed has no such top-level key (it would ignore it silently){_close(key, KNOWN)}"
+                f"{key}: DeepSpeed has no such top-level key (it would ignore it silently){suggestion(key, KNOWN)}"
             )
-        elif key in _TABLES:
+        elif key in TABLES:
             found += _in_table(key, value)
     return found
 
@@ -247,43 +257,20 @@ def unusable(settings: Mapping[str, Any]) -> list[str]:
 def _in_table(name: str, value: Any) -> list[str]:
     if not isinstance(value, dict):
         return [f"{name}: is {value!r}; a table was expected"]
-    known, found = _TABLES[name], []
+    known, found = TABLES[name], []
     for key, inner in value.items():
         if key not in known:
-            found.append(f"{name}.{key}: unknown key{_close(key, known)}")
+            found.append(f"{name}.{key}: unknown key{suggestion(key, known)}")
         elif name == "zero_optimization" and key in _ZERO_ELSEWHERE:
             found.append(f"{name}.{key}: belongs into {_ZERO_ELSEWHERE[key]}")
         elif key == "compute_grad_norm" and not inner:
             found.append(f"{name}.{key}: is {inner!r}; the trainer looks at the norm in each step")
-        elif f"{name}.{key}" in _TABLES and inner is not None:
+        elif f"{name}.{key}" in TABLES and inner is not None:
             found += _in_table(f"{name}.{key}", inner)
     return found
 
 
-# DeepSpeed's scheduler → the curve of ours that does the same after the warm-up.
-_CURVES: Mapping[str, str] = {
-    "WarmupLR": 'kind = "constant"',
-    "WarmupDecayLR": 'kind = "wsd", decay_share = 1.0, floor_ratio = 0.0',
-    "WarmupCosineLR": 'kind = "cosine"',
-}
-# Its parameters → our keys.
-_COURSE: Mapping[str, str] = {
-    "warmup_num_steps": "warmup",
-    "total_num_steps": "length",
-    "cos_min_ratio": "floor_ratio",
-}
-
-
-def _schedule_like(table: Any) -> str:
-    """What [schedule] says in the place of DeepSpeed's scheduler."""
-    table = table if isinstance(table, dict) else {}
-    params = table.get("params") or {}
-    said = [_CURVES.get(table.get("type", ""), 'kind = "cosine"'), "layerwise = false"]
-    said += [f"{ours} = {params[theirs]}" for theirs, ours in _COURSE.items() if theirs in params]
-    rate = f" and [optimizer] lr = {params['warmup_max_lr']}" if "warmup_max_lr" in params else ""
-    return f"[schedule] {', '.join(said)}{rate}"
-
-
-def _close(key: str, known: Iterable[str]) -> str:
+def suggestion(key: str, known: Iterable[str]) -> str:
+    """The end of a message that names a similar key; "" if there is none."""
     close = difflib.get_close_matches(key, sorted(known), n=1)
     return f'; did you mean "{close[0]}"?' if close else ""

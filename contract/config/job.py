@@ -1,9 +1,11 @@
 """[job] and [node]: what is asked of Slurm (or of this machine) and how each node is set up."""
 
+from collections.abc import Mapping
 from typing import Annotated, Literal
 
 from pydantic import Field, StringConstraints
 
+from contract import variables
 from contract.config.base import Section
 
 # What Slurm takes as a name. No blanks, quotes or shell characters: refused here, not repaired later.
@@ -51,14 +53,15 @@ class Job(Section):
     cpus_per_node: Annotated[int, Field(ge=0)] = 0
     """CPU cores asked for on each node; 0 leaves it to the partition."""
     time_limit_min: Annotated[int, Field(ge=1)] = 7 * 24 * 60
-    """Time limit of one job, in minutes. A run that needs longer chains jobs by itself."""
+    """Time limit of one job, in minutes or as for `sbatch --time` ("2-00:00:00").
+    A run that needs longer chains jobs by itself."""
     signal_before_limit_s: Annotated[int, Field(ge=10, le=65_000)] = 300
     """So many seconds before the limit the workers are told to save. Slurm may be 60 s early."""
     partition: Word = ""
     account: Word = ""
     qos: Word = ""
     exclude: list[Word] = Field(default_factory=list)
-    """Nodes never to use, on top of those that the supervisor excludes on evidence."""
+    """Nodes never to use (names, or ranges such as "gpu[01-04]"), on top of those that the supervisor excludes on evidence."""
     image: str = ""
     """Container image to run in, with ciuic in it (`make image`): a .sqsh file or [USER@][REGISTRY#]NAME for pyxis, a
     .sif file for Apptainer; "" runs on the node itself."""
@@ -70,7 +73,7 @@ class Job(Section):
     """Further directories that the container sees, as "/path" or "/path:/path/inside". The run's, the data's and
     [node] stage are there already, under the same paths as outside."""
     sbatch: dict[SbatchKey, SbatchValue] = Field(default_factory=dict)
-    """Further sbatch options, as `key = "value"`; the ones that ciuic sets itself are refused."""
+    """Further sbatch options, as `key = "value"` or `flag = true`; the ones that ciuic sets itself are refused."""
     command: list[str] = Field(default_factory=list)
     """Program of each worker; empty means ciuic's trainer. It gets the usual RANK, WORLD_SIZE, MASTER_*, and starts in
     the run's directory; files that are named here are looked for beside the recipe, then where you submit."""
@@ -80,7 +83,26 @@ class Job(Section):
     """Names of environment variables of the submitter that workers should see. Values are never written down:
     the supervisor, which submits the later attempts, needs them in its environment too."""
     environment: dict[VariableName, str] = Field(default_factory=dict)
-    """Variables for the workers, with their values (no secrets: this file is copied)."""
+    """Variables for the workers, with their values (no secrets: this file is copied). `$NAME` and `~` are expanded
+    on the node, so the values that they stand for are not stored."""
+    expand_variables: bool = True
+    """false takes `$NAME` and `~` in `environment` and `command` literally, as runs without this setting do."""
+
+    def environment_on(self, node: Mapping[str, str]) -> dict[str, str]:
+        """`environment` as the workers get it on a node that has these variables."""
+        return variables.assign(self.environment, node) if self.expand_variables else dict(self.environment)
+
+    def undefined_on(self, node: Mapping[str, str]) -> list[str]:
+        """Variables that `environment` refers to and that this node lacks."""
+        values = self.environment_on(dict.fromkeys(node, "-")).values() if self.expand_variables else ()
+        return sorted({name for value in values for name in variables.referenced(value)})
+
+    @property
+    def inherited(self) -> list[str]:
+        """Variables that the job takes from the submitter: `export`, and those that `environment` refers to."""
+        values = self.environment.values() if self.expand_variables else ()
+        names = (name for value in values for name in variables.referenced(value))
+        return [*self.export, *(name for name in names if not variables.node_specific(name))]
 
     @property
     def world_size(self) -> int:

@@ -4,7 +4,7 @@ import difflib
 import hashlib
 import os
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, get_args, get_origin
@@ -12,12 +12,19 @@ from typing import Any, get_args, get_origin
 import tomli_w
 from pydantic import BaseModel, ValidationError
 
+from contract.config import hub
 from contract.config.chinese import PROBLEMS
 from contract.config.data import in_storage
-from contract.config.feed import fed, rest
+from contract.config.epochs import replace_length, with_epochs
+from contract.config.feed import translate
 from contract.config.pretrained import shaped
+from contract.config.recipe.expansion import expand
+from contract.config.recipe.overrides import parse_override
+from contract.config.recipe.text import NestingError, check_depth, parse_toml, read_text
+from contract.config.recipe.values import SLURM_ADVICE, coerce
 from contract.config.whole import BETWEEN, RunConfig
 from contract.language import spoken
+from contract.models.compatibility import data_problems
 from contract.plain import plainly, required
 
 
@@ -49,83 +56,114 @@ class ConfigError(ValueError):
         return f"{self.source}：{len(self.problems)} 个问题\n{lines}"
 
 
-def load(path: Path, overrides: Sequence[str] = (), *, only: frozenset[str] = frozenset()) -> RunConfig:
+def load(
+    path: Path,
+    overrides: Sequence[str] = (),
+    *,
+    only: frozenset[str] = frozenset(),
+    warn: Callable[[Problem], None] | None = None,
+) -> RunConfig:
     """The configuration in this file, with `a.b=value` overrides (values in TOML syntax, bare words are strings).
 
     `only` names the sections that the caller is going to read: problems of others are passed over, and a section
-    that is wrong in itself has its defaults then. Empty: all.
+    that is wrong in itself has its defaults then. Empty: all. `warn` is called for each setting of the DeepSpeed JSON
+    that has no effect or is replaced.
 
     Raises:
         ConfigError: with every problem found.
     """
     try:
-        text = path.read_text(encoding="utf-8")
+        value = parse_toml(read_text(path))
     except FileNotFoundError as error:
         what = f"there is no file {path.absolute()}"
         raise ConfigError(str(path), [Problem(where="file", what=what)]) from error
     except OSError as error:
         raise ConfigError(str(path), [Problem(where="file", what=error.strerror or str(error))]) from error
-    except UnicodeDecodeError as error:
+    except ValueError as error:
         raise ConfigError(str(path), [Problem(where="file", what=plainly(error))]) from error
-    try:
-        value = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(str(path), [Problem(where="file", what=f"not TOML: {error}")]) from error
     problems = [problem for item in overrides if (problem := override(value, item))]
     if problems:
         raise ConfigError(str(path), problems)
-    return parse(value, source=str(path), bases=(path.resolve().parent, Path.cwd()), only=only)
+    return parse(value, source=str(path), bases=(path.resolve().parent, Path.cwd()), only=only, warn=warn)
 
 
 def override(value: dict[str, Any], item: str) -> Problem | None:
     """Put `section.key=value` into the mapping; returns what is wrong with it."""
-    key, equals, text = item.partition("=")
-    names = key.strip().split(".")
-    if not equals or not all(names):
-        return Problem(where=f"--set {item}", what="write it as section.key=value")
+    where = f"--set {item:.200}"
     try:
-        new = tomllib.loads(f"v = {text.strip()}")["v"]
-    except tomllib.TOMLDecodeError:
-        new = text.strip()
+        names, new = parse_override(item)
+    except ValueError as error:
+        return Problem(where=where, what=str(error))
     table = value
     for name in names[:-1]:
         inner = table.setdefault(name, {})
         if not isinstance(inner, dict):
-            return Problem(where=f"--set {item}", what=f"{name} is not a table")
+            return Problem(where=where, what=f"{name} is not a table")
         table = inner
     table[names[-1]] = new
+    if names[:-1] == ["run"]:
+        replace_length(table, names[-1])
     return None
 
 
 def parse(
-    value: Mapping[str, Any], *, source: str, bases: Sequence[Path], only: frozenset[str] = frozenset()
+    value: Mapping[str, Any],
+    *,
+    source: str,
+    bases: Sequence[Path],
+    only: frozenset[str] = frozenset(),
+    warn: Callable[[Problem], None] | None = None,
 ) -> RunConfig:
     """The configuration in this mapping; `bases` are the directories in which a relative path is looked for.
 
-    `only` as in `load`.
+    `only` and `warn` as in `load`.
 
     Raises:
         ConfigError: with every problem found: in each section, between sections, and in what they refer to.
     """
     try:
-        config = RunConfig.model_validate(value)
-        problems: list[Problem] = []
-        broken: frozenset[str] = frozenset()
-    except ValidationError as error:
-        problems = [problem_of(item, value) for item in error.errors(include_url=False)]
-        broken = frozenset(str(item["loc"][0]) for item in error.errors(include_url=False) if item["loc"])
-        config = _sound_part(value, broken)
-    config, contradicting = fed(_anchored(config, bases))
+        check_depth(value)
+    except NestingError as error:
+        raise ConfigError(source, [Problem(where="file", what=str(error))]) from error
+    config, problems, broken = _validated(value, bases)
+    translation = translate(_anchored(config, bases))
+    config, found = translation.config, translation.problems
     if not config.job.command:
         model, more = shaped(config.model)
-        config, contradicting = config.model_copy(update={"model": model}), [*contradicting, *more]
-    problems += [_sentence("", text) for text in contradicting]
+        config, found = config.model_copy(update={"model": model}), [*found, *more]
+    if not broken & {"run", "data", "batch", "job"} and (not only or "run" in only):
+        config, more = with_epochs(config)
+        found += more
+    problems += [_sentence("", text) for text in found]
     problems += contradictions(config, broken)
+    if not (problems or only or config.job.command):
+        found = data_problems(config.model, config.data, config.batch.sequence_length)
+        problems = [_sentence("", text) for text in found]
     if only:
-        problems = [found for found in problems if found.where.partition(".")[0] in only]
+        problems = [
+            item for item in problems if f"{item.where}.".startswith(tuple(f"{name}." for name in only))
+        ]
     if problems:
         raise ConfigError(source, problems)
-    return _self_contained(config)
+    if warn:
+        for text in translation.warnings:
+            warn(_sentence("", text))
+    return config
+
+
+def _validated(
+    value: Mapping[str, Any], bases: Sequence[Path]
+) -> tuple[RunConfig, list[Problem], frozenset[str]]:
+    """The sections that are valid by themselves, the problems of the others, and their names."""
+    value, unexpanded = expand(coerce(value, RunConfig), bases)
+    problems = [_sentence("", text) for text in unexpanded]
+    broken = frozenset(problem.where.partition(".")[0] for problem in problems)
+    try:
+        RunConfig.model_validate(value)
+    except ValidationError as error:
+        problems += [problem_of(item, value) for item in error.errors(include_url=False)]
+        broken |= {str(item["loc"][0]) for item in error.errors(include_url=False) if item["loc"]}
+    return _sound_part(value, broken), problems, broken
 
 
 def _sound_part(value: Mapping[str, Any], broken: frozenset[str]) -> RunConfig:
@@ -140,12 +178,13 @@ def _sound_part(value: Mapping[str, Any], broken: frozenset[str]) -> RunConfig:
 
 
 def _anchored(config: RunConfig, bases: Sequence[Path]) -> RunConfig:
-    """Paths made absolute and the JSON taken in: the run may be resumed from anywhere, without the recipe's folder."""
+    """Paths made absolute: the run may be resumed from anywhere, without the recipe's folder."""
     corpora = [c.model_copy(update={"path": _anchor(c.path, bases)}) for c in config.data.corpora]
     data = config.data.model_copy(update={"path": _anchor(config.data.path, bases), "corpora": corpora})
     deepspeed = config.deepspeed.model_copy(update={"config": _anchor(config.deepspeed.config, bases)})
-    places = {key: _anchor(getattr(config.model, key), bases) for key in ("init_from", "hf_config")}
-    model = config.model.model_copy(update={key: place for key, place in places.items() if place})
+    named = {key: text for key in ("init_from", "hf_config") if (text := getattr(config.model, key))}
+    places = {key: _anchor(text, bases) for key, text in named.items() if not hub.is_name(text, bases)}
+    model = config.model.model_copy(update=places)
     job = config.job.model_copy(update={"command": anchored_command(config.job.command, bases)})
     return config.model_copy(update={"data": data, "deepspeed": deepspeed, "model": model, "job": job})
 
@@ -164,22 +203,11 @@ def anchored_command(command: Sequence[str], bases: Sequence[Path]) -> list[str]
     return found
 
 
-def _self_contained(config: RunConfig) -> RunConfig:
-    """DeepSpeed's JSON moves into the configuration: the run must not depend on a file that somebody edits later."""
-    try:
-        settings = config.deepspeed.settings()
-    except ValueError:  # passed over by a caller that does not read the section
-        return config
-    inline = settings if config.job.command else rest(settings)
-    deepspeed = config.deepspeed.model_copy(update={"inline": inline, "config": ""})
-    return config.model_copy(update={"deepspeed": deepspeed})
-
-
 def _anchor(path: str, bases: Sequence[Path]) -> str:
     if not path or Path(path).is_absolute() or in_storage(path):
         return path
     tried = [(base / path).resolve() for base in bases]
-    return str(next((place for place in tried if place.exists()), tried[0] if tried else path))
+    return str(next(filter(os.path.exists, tried), tried[0] if tried else path))
 
 
 def contradictions(config: RunConfig, broken: frozenset[str]) -> list[Problem]:
@@ -195,6 +223,8 @@ def contradictions(config: RunConfig, broken: frozenset[str]) -> list[Problem]:
     for needs, check in BETWEEN:
         if not needs & broken:
             found += [_sentence("", text) for text in check(config)]
+    if config.job.command:  # a custom script may use any feature of DeepSpeed
+        return [problem for problem in found if not problem.where.startswith("deepspeed.inline.")]
     return found
 
 
@@ -210,7 +240,8 @@ def problem_of(item: Any, value: Any) -> Problem:
         return Problem(where=where, what=f"unknown key{_did_you_mean(item['loc'])}")
     shown = repr(item["input"])
     shown = shown if len(shown) <= 80 else shown[:77] + "..."
-    return Problem(where=where, what=f"is {shown}; {required(item)}")
+    advice = SLURM_ADVICE.get(tuple(item["loc"][:2])) if isinstance(item["input"], str) else None
+    return Problem(where=where, what=f"is {shown}; {advice or required(item)}")
 
 
 def _as_written(location: Sequence[str | int], value: Any) -> list[str]:
@@ -289,6 +320,8 @@ def read_resolved(path: Path) -> RunConfig:
     """
     try:
         value = tomllib.loads(path.read_text(encoding="utf-8"))
+        if isinstance(job := value.setdefault("job", {}), dict):
+            job.setdefault("expand_variables", False)  # the version that wrote it took `$NAME` literally
         return _known_part(value)
     except FileNotFoundError as error:
         what = f"there is no file {path.absolute()}"

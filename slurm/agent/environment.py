@@ -51,7 +51,8 @@ def base_environment(
     # Unbuffered from the warm process on: a fork's streams are made before its output is a pipe.
     streams = {"PYTHONSAFEPATH": safe, "PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8:backslashreplace"}
     copies = {} if stage is None else {staged.VARIABLE: str(stage)}
-    return defaults | kept | devices | copies | job.environment | streams
+    node = defaults | kept | devices | copies
+    return node | job.environment_on(node) | streams
 
 
 def visible_devices(environment: Mapping[str, str], gpus: int, index: int, *, local: bool) -> str:

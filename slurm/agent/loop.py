@@ -69,9 +69,11 @@ class Agent:
         link = choose_link(
             local=me.local,
             wanted=config.node.interface,
-            environment={**os.environ, **config.job.environment},
+            environment={**os.environ, **config.job.environment_on(os.environ)},
         )
-        self._staging = Staging(run, config, {**os.environ, **config.job.environment}, self._tell)
+        self._staging = Staging(
+            run, config, {**os.environ, **config.job.environment_on(os.environ)}, self._tell
+        )
         self._preflight = Preflight(place.path, config, me, os.environ, self._tell)
         self._measuring = Measuring(run, attempt, config, me, self._tell)
         self._news = News(run, attempt, local=me.local, tell=self._tell)
@@ -105,6 +107,8 @@ class Agent:
             self._tell(link.note)
         if unset := [name for name in config.job.export if name not in self._crew.environment]:
             self._tell(f"job.export: whoever handed in this attempt had not set {', '.join(unset)}")
+        if unset := config.job.undefined_on(self._crew.environment):
+            self._tell(f"job.environment: not set on this node, so not expanded: {', '.join(unset)}")
         remove_pages(run, me.node)
 
     def work(self) -> int:

@@ -208,9 +208,10 @@ def test_a_program_of_ones_own_does_not_become_our_trainer(tmp_path: Path) -> No
         amended(load(tmp_path / "run.toml"), ["job.command=[]"], source="r", saved=4)
 
 
-def test_an_unknown_deepspeed_key_is_an_error_not_a_silent_pass(tmp_path: Path) -> None:
-    found = _problems(tmp_path, GOOD + "[deepspeed.inline]\nzero_optimisation = 1\n")
-    assert "zero_optimisation" in str(found)
+def test_an_unknown_deepspeed_key_is_a_warning_not_a_silent_pass(tmp_path: Path) -> None:
+    found = []
+    load(_written(tmp_path, GOOD + "[deepspeed.inline]\nzero_optimisation = 1\n"), warn=found.append)
+    assert [warning.where for warning in found] == ["deepspeed.zero_optimisation"]
 
 
 @pytest.mark.parametrize("path", sorted(Path("configs").glob("*.toml")), ids=lambda path: path.name)

@@ -23,13 +23,13 @@ FP16_ZERO2 = {
 }
 
 
-def loaded(tmp_path: Path, settings: dict, text: str = "", ranks: int = 2) -> RunConfig:
+def loaded(tmp_path: Path, settings: dict, text: str = "", ranks: int = 2, warn=None) -> RunConfig:
     (tmp_path / "ds.json").write_text(json.dumps(settings))
     recipe = tmp_path / "run.toml"
     recipe.write_text(
         f'[run]\nsteps = 1\n[job]\nranks_per_node = {ranks}\n[deepspeed]\nconfig = "ds.json"\n{text}'
     )
-    return load(recipe, only=frozenset(RunConfig.model_fields) - {"data"})
+    return load(recipe, only=frozenset(RunConfig.model_fields) - {"data"}, warn=warn)
 
 
 def problems(tmp_path: Path, settings: dict, text: str = "", ranks: int = 2) -> dict[str, str]:
@@ -142,8 +142,6 @@ def test_any_two_of_the_batch_give_the_third(tmp_path: Path) -> None:
         ({"zero_optimization": {"stge": 2}}, "zero_optimization.stge", 'did you mean "stage"?'),
         ({"fp16": {"enable": True}}, "fp16.enable", 'did you mean "enabled"?'),
         ({"fp8": {"enabled": True, "margin": 1}}, "fp8.margin", "unknown key"),
-        ({"fp16": True}, "fp16", "a table was expected"),
-        ({"nebula": {"enabled": True}}, "nebula", "removed"),
         (
             {"activation_checkpointing": {"cpu_checkpointing": True}},
             "activation_checkpointing",
@@ -159,17 +157,15 @@ def test_any_two_of_the_batch_give_the_third(tmp_path: Path) -> None:
         (
             {"zero_optimization": {"stage": 1, "overlap_comm": True}},
             "zero_optimization.overlap_comm",
-            "take it out",
-        ),
-        (
-            {"scheduler": {"type": "WarmupDecayLR", "params": {"warmup_num_steps": 9, "warmup_max_lr": 0.1}}},
-            "scheduler",
-            'kind = "wsd", decay_share = 1.0, floor_ratio = 0.0, layerwise = false, warmup = 9 and [optimizer] lr = 0.1',
+            "not used with ZeRO stage 1",
         ),
     ],
 )
 def test_keys_that_nobody_would_read(tmp_path, settings, where, told) -> None:
-    assert told in problems(tmp_path, settings)[f"deepspeed.config.{where}"]
+    found = []
+    config = loaded(tmp_path, settings, warn=found.append)
+    assert told in {warning.where: warning.what for warning in found}[f"deepspeed.{where}"]
+    assert config.deepspeed.inline == {}
 
 
 @pytest.mark.parametrize(
@@ -178,19 +174,23 @@ def test_keys_that_nobody_would_read(tmp_path, settings, where, told) -> None:
         ({"fp8": {"enabled": True, "format": "E4M3"}}, "deepspeed.fp8.format"),
         ({"fp16": {"enabled": True}, "bf16": {"enabled": True}}, "deepspeed.fp16"),
         ({"train_batch_size": "many"}, "deepspeed.train_batch_size"),
-        ({"bf16": {"enabled": "false"}}, "deepspeed.bf16.enabled"),
+        ({"bf16": {"enabled": "perhaps"}}, "deepspeed.bf16.enabled"),
         (
-            {"zero_optimization": {"offload_param": {"device": "nvme"}}},
+            {"zero_optimization": {"stage": 3, "offload_param": {"device": "nvme"}}},
             "deepspeed.zero_optimization.offload_param.device",
         ),
         (
-            {"optimizer": {"type": "Adam", "params": {"adam_w_mode": False}}},
+            {"optimizer": {"type": "Adam", "params": {"adam_w_mode": False, "weight_decay": 0.1}}},
             "deepspeed.optimizer.params.adam_w_mode",
         ),
         ({"gradient_accumulation_steps": 0}, "deepspeed.gradient_accumulation_steps"),
         ({"optimizer": {"type": "Lamb"}}, "deepspeed.optimizer.type"),
         ({"optimizer": {"type": "Muon"}}, "deepspeed.optimizer.type"),
-        ({"optimizer": {"type": "AdamW", "params": {"momentum": 1}}}, "deepspeed.optimizer.params.momentum"),
+        ({"optimizer": {"type": "AdamW", "params": {"amsgrad": True}}}, "deepspeed.optimizer.params.amsgrad"),
+        ({"fp16": True}, "deepspeed.config.fp16"),
+        ({"nebula": {"enabled": True}}, "deepspeed.config.nebula"),
+        ({"tensor_parallel": {"autotp_size": 2}}, "deepspeed.config.tensor_parallel"),
+        ({"scheduler": {"type": "StepLR"}}, "deepspeed.scheduler.type"),
     ],
 )
 def test_values_that_cannot_be_used(tmp_path, settings, where) -> None:
@@ -242,7 +242,7 @@ def test_optimizer_auto_and_switched_off_formats(tmp_path: Path) -> None:
     assert config.optimizer.weight_decay == 0.1
     assert config.precision.dtype == "fp32"
     assert config.deepspeed.inline == {}
-    assert loaded(tmp_path, {"fp16": {"enabled": False}}).precision.dtype == "bf16"
+    assert loaded(tmp_path, {"fp16": {"enabled": False}}).precision.dtype == "fp32"
 
 
 def test_a_json_that_is_not_there(tmp_path: Path) -> None:
@@ -252,7 +252,7 @@ def test_a_json_that_is_not_there(tmp_path: Path) -> None:
         load(recipe)
     assert load(recipe, only=frozenset({"run"})).run.steps == 1
     for text, told in (
-        ('{"seed": 1,}', "no comma after the last"),
+        ('{"seed": 1,', "not JSON: .* line 1"),
         ('{"fp16": {}, "fp16": {}}', "there twice"),
     ):
         (tmp_path / "ds.json").write_text(text)
@@ -260,7 +260,7 @@ def test_a_json_that_is_not_there(tmp_path: Path) -> None:
             load(recipe)
     (tmp_path / "ds.json").write_text('{"zero_optimization": {"stage": 0}}')
     with pytest.raises(ConfigError, match="0 with bf16 loses optimizer state"):
-        load(recipe)
+        load(recipe, ["deepspeed.zero_stage=0", "precision.dtype=bf16"])
 
 
 def test_another_program_reads_its_json_itself(tmp_path: Path) -> None:

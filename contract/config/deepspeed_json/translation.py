@@ -1,0 +1,87 @@
+"""The state of one translation, and the rules for a setting that both the recipe and the JSON have."""
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from pydantic import ValidationError
+
+from contract.config.recipe.values import coerce
+from contract.config.whole import RunConfig
+from contract.plain import required
+
+
+@dataclass
+class Translation:
+    """The configuration as it is filled in. Problems and warnings are `section.key: sentence`.
+
+    `where` is always one of our settings, `source` the key of the JSON that a value comes from.
+    """
+
+    config: RunConfig
+    problems: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+    @property
+    def from_file(self) -> bool:
+        """A file has DeepSpeed's defaults for what it omits; [deepspeed.inline] only adds to the recipe."""
+        return bool(self.config.deepspeed.config)
+
+    def is_set(self, where: str) -> bool:
+        """Whether the recipe or the JSON has given the setting a value."""
+        section, key = where.split(".")
+        return key in getattr(self.config, section).model_fields_set
+
+    def get(self, where: str) -> Any:
+        """The current value."""
+        section, key = where.split(".")
+        return getattr(getattr(self.config, section), key)
+
+    def put(self, where: str, value: Any) -> None:
+        """Set a value that is known to be valid."""
+        name, key = where.split(".")
+        section = getattr(self.config, name).model_copy(update={key: value})
+        self.config = self.config.model_copy(update={name: section})
+
+    def default(self, where: str, value: Any) -> None:
+        """Set the value unless there is one."""
+        if not self.is_set(where):
+            self.put(where, value)
+
+    def give(self, where: str, value: Any, source: str) -> None:
+        """Set the JSON's value; a different one in the recipe is a problem."""
+        if (wanted := self._valid(where, value, source)) is None:
+            return
+        if self.is_set(where) and (ours := self.get(where)) != wanted:
+            self.problems.append(
+                f"{where}: is {ours!r}, but the DeepSpeed JSON's {source} says {wanted!r}; leave one of the two out"
+            )
+        else:
+            self.put(where, wanted)
+
+    def replace(self, where: str, value: Any, source: str) -> None:
+        """Set the JSON's value; a different one in the recipe is replaced with a warning."""
+        if (wanted := self._valid(where, value, source)) is None:
+            return
+        if self.is_set(where) and (ours := self.get(where)) != wanted:
+            self.warnings.append(
+                f"{where}: {ours!r} is replaced by {wanted!r} from the DeepSpeed JSON's {source}"
+            )
+        self.put(where, wanted)
+
+    def refuse(self, source: str, value: Any, reason: str) -> None:
+        """Report a value of the JSON that cannot be used."""
+        self.problems.append(f"deepspeed.{source}: is {value!r:.80}; {reason}")
+
+    def ignore(self, source: str, reason: str) -> None:
+        """Report a key of the JSON that has no effect."""
+        self.warnings.append(f"deepspeed.{source}: has no effect; {reason}")
+
+    def _valid(self, where: str, value: Any, source: str) -> Any:
+        name, key = where.split(".")
+        section = type(getattr(self.config, name))
+        try:
+            return getattr(section.model_validate(coerce({key: value}, section)), key)
+        except ValidationError as error:
+            for item in error.errors(include_url=False):
+                self.refuse(".".join([source, *map(str, item["loc"][1:])]), item["input"], required(item))
+            return None

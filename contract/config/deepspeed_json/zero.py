@@ -1,0 +1,63 @@
+"""The JSON's `zero_optimization` as the stage and the offload settings of [deepspeed]."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from contract.config.deepspeed_json.translation import Translation
+from contract.config.deepspeed_keys import AUTO
+
+# Offload table → the switch that older versions of DeepSpeed had for it.
+OFFLOADS: Mapping[str, str] = {"offload_optimizer": "cpu_offload", "offload_param": "cpu_offload_param"}
+_LOWEST_STAGE: Mapping[str, int] = {
+    "offload_optimizer": 1,
+    "cpu_offload": 1,
+    "overlap_comm": 2,
+    "offload_param": 3,
+    "cpu_offload_param": 3,
+}
+_STAGE = "deepspeed.zero_stage"
+
+
+def translate_zero(translation: Translation, zero: Mapping[str, Any]) -> dict[str, Any]:
+    """Set stage and offloading, once the precision is known. Returns the table without keys that the stage ignores."""
+    in_recipe = translation.is_set(_STAGE)
+    _stage(translation, zero)
+    stage, kept = translation.get(_STAGE), dict(zero)
+    for key, lowest in _LOWEST_STAGE.items():
+        if stage < lowest and _requested(zero.get(key)):
+            del kept[key]
+            translation.ignore(f"zero_optimization.{key}", f"it is not used with ZeRO stage {stage}")
+    _offload(translation, kept)
+    if stage == 0 and not in_recipe and (dtype := translation.config.precision.dtype) != "fp32":
+        translation.put(_STAGE, 1)
+        translation.warnings.append(
+            f"{_STAGE}: stage 1 is used, because stage 0 with {dtype} loses optimizer state in DeepSpeed"
+        )
+    return kept
+
+
+def _stage(translation: Translation, zero: Mapping[str, Any]) -> None:
+    ours = translation.config.deepspeed
+    if zero.get("stage", AUTO) != AUTO:
+        translation.give(_STAGE, zero["stage"], "zero_optimization.stage")
+        if translation.get(_STAGE) == 0:
+            translation.default("precision.dtype", "fp32")
+    elif "stage" not in zero and translation.from_file:
+        needs_zero = ours.expert_parallel > 1 or ours.offload_optimizer
+        if not needs_zero and not any(_requested(zero.get(key)) for key in _LOWEST_STAGE):
+            translation.default(_STAGE, 0)
+
+
+def _requested(value: Any) -> bool:
+    return (value.get("device") if isinstance(value, dict) else value) not in (None, False, "none", AUTO)
+
+
+def _offload(translation: Translation, zero: Mapping[str, Any]) -> None:
+    for key, old in OFFLOADS.items():
+        device, source = zero.get(key, {}).get("device", AUTO), f"zero_optimization.{key}.device"
+        if device in ("cpu", "none"):
+            translation.give(f"deepspeed.{key}", device == "cpu", source)
+        elif device != AUTO:
+            translation.refuse(source, device, "'cpu' or 'none' was expected")
+        elif zero.get(old, AUTO) != AUTO:
+            translation.give(f"deepspeed.{key}", zero[old], f"zero_optimization.{old}")

@@ -1,0 +1,134 @@
+"""Read TOML and JSON settings files, with limits on size and nesting. Errors are ValueErrors of one sentence."""
+
+import codecs
+import contextlib
+import json
+import re
+import tomllib
+import unicodedata
+from pathlib import Path
+from typing import Any
+
+MAX_BYTES = 1 << 20
+MAX_DEPTH = 32
+# UTF-32 first: its little-endian mark starts with that of UTF-16.
+_MARKS = {
+    (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE): "utf-32",
+    (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE): "utf-16",
+}
+# tomllib needs quadratic time and memory for a dotted key, so a very long one must not reach it.
+_LONG_KEY = re.compile(r"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){100}""")
+_LOOKALIKES = dict(zip("\u201c\u201d\u2018\u2019\u3010\u3011\u3002\u2013\u2212", "\"\"''[].--", strict=True))
+
+
+class NestingError(ValueError):
+    """The input is nested too deeply."""
+
+    def __init__(self) -> None:
+        super().__init__(f"tables and lists are nested more than {MAX_DEPTH} levels deep")
+
+
+class WrittenFloat(float):
+    """A float that keeps its spelling: as the value of an environment variable, 3.10 is not 3.1."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+
+def read_text(path: Path) -> str:
+    """The text of a file in UTF-8, GB2312, or UTF-16/32 with a byte order mark. Raises OSError or ValueError."""
+    with path.open("rb") as file:
+        data = file.read(MAX_BYTES + 1)
+    if len(data) > MAX_BYTES:
+        raise ValueError(f"larger than {MAX_BYTES >> 20} MiB, which is too large for a configuration file")
+    encoding = next((name for marks, name in _MARKS.items() if data.startswith(marks)), "utf-8-sig")
+    try:
+        text = data.decode(encoding)
+    except UnicodeDecodeError:
+        data.decode("gb2312")  # all of GBK would also accept, and garble, most Latin-1 text
+        text = data.decode("gbk")
+    return re.sub(r"\r\n?", "\n", text)
+
+
+def parse_toml(text: str) -> dict[str, Any]:
+    """The TOML document, with `WrittenFloat` for its floats."""
+    if _LONG_KEY.search(text):
+        raise NestingError
+    try:
+        value = tomllib.loads(text, parse_float=WrittenFloat)
+    except RecursionError:
+        raise NestingError from None
+    except ValueError as error:
+        place = re.search(r"line (\d+), column (\d+)", str(error))
+        hint = _hint(text, int(place[1]), int(place[2])) if place else ""
+        raise ValueError(f"not TOML: {error}{hint}") from error
+    check_depth(value)
+    return value
+
+
+def parse_json(text: str) -> Any:
+    """The JSON document. Comments and trailing commas are allowed, because DeepSpeed reads its file as Hjson."""
+    try:
+        value = _json_or_hjson(text)
+    except RecursionError:
+        raise NestingError from None
+    check_depth(value)
+    return value
+
+
+def check_depth(value: Any, depth: int = 0) -> None:
+    """Raise NestingError if the value is too deep for code that walks it recursively."""
+    if depth > MAX_DEPTH:
+        raise NestingError
+    if isinstance(value, dict | list):
+        for inner in value.values() if isinstance(value, dict) else value:
+            check_depth(inner, depth + 1)
+
+
+def _json_or_hjson(text: str) -> Any:
+    try:
+        return json.loads(text, object_pairs_hook=_object)
+    except json.JSONDecodeError as error:
+        import hjson  # noqa: PLC0415 - rarely needed, and every command imports this module
+
+        hint = _hint(text, error.lineno, error.colno)
+        with contextlib.suppress(hjson.HjsonDecodeError, IndexError, OverflowError):
+            if value := hjson.loads(text, object_pairs_hook=_unquoted_object):
+                return value
+        raise ValueError(
+            f"not JSON: {error.msg} (at line {error.lineno}, column {error.colno}){hint}"
+        ) from error
+
+
+def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """A JSON object without duplicate keys, of which the parser would silently keep the last."""
+    found: dict[str, Any] = {}
+    for key, value in pairs:
+        if key in found:
+            raise ValueError(f"{key} is there twice; leave one of the two out")
+        found[key] = value
+    return found
+
+
+def _unquoted_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Hjson makes curly quotes and full-width spaces part of an unquoted key, which would then be ignored."""
+    for key, _ in pairs:
+        if advice := _replacement(key[:1]):
+            raise ValueError(f"not JSON: {key[:80]}; {advice}")
+    return _object(pairs)
+
+
+def _hint(text: str, line: int, column: int) -> str:
+    """Name the character of this line that only looks like syntax: the one at the error, else the last before it."""
+    before = text.split("\n")[line - 1][:column]
+    return next((f"; {advice}" for char in reversed(before) if (advice := _replacement(char))), "")
+
+
+def _replacement(char: str) -> str:
+    if char.isascii():
+        return ""
+    name = f"U+{ord(char):04X} ({unicodedata.name(char, '?')})"
+    if unicodedata.category(char) == "Cf":
+        return f"remove the invisible character {name}"
+    plain = _LOOKALIKES.get(char) or unicodedata.normalize("NFKC", char)
+    return f"replace the character {char} {name} with {plain!r}" if plain.isascii() else ""
