@@ -15,7 +15,7 @@ from transformers.models.deepseek_v3.modeling_deepseek_v3 import (
     DeepseekV3RMSNorm,
 )
 
-from trainer.head import summed_cross_entropy
+from trainer.head import select_rows, summed_cross_entropy
 
 
 class AheadLayer(DeepseekV3DecoderLayer):  # type: ignore[misc]
@@ -54,24 +54,44 @@ class AheadDeepseekV3(DeepseekV3ForCausalLM):  # type: ignore[misc]
         return bool(DeepseekV3ForCausalLM._can_set_experts_implementation())  # noqa: SLF001
 
     def forward(
-        self, input_ids: torch.Tensor | None = None, *, ahead: torch.Tensor | None = None, **named: Any
+        self,
+        input_ids: torch.Tensor | None = None,
+        *,
+        ahead: torch.Tensor | None = None,
+        ahead_rows: torch.Tensor | None = None,
+        **named: Any,
     ) -> Any:
         """The network's output. `ahead`: for each token but the last, the one after the next; its loss is kept.
 
+        For packed samples, `ahead` has labels only for the flat positions `ahead_rows`.
         All within one pass, so that ZeRO-3 has gathered what is used.
         """
         if ahead is None or input_ids is None:
             return super().forward(input_ids=input_ids, **named)
-        state = self.model(input_ids=input_ids, use_cache=False).last_hidden_state
+        positions = named.get("position_ids")
+        state = self.model(input_ids=input_ids, position_ids=positions, use_cache=False).last_hidden_state
         logits = self.lm_head(state)
-        self.ahead_loss = summed_cross_entropy(self.lm_head, self._further(input_ids[:, 1:], state), ahead)
+        further = self._further(input_ids[:, 1:], state, positions)
+        if ahead_rows is not None:
+            further = select_rows(further, ahead_rows)
+        self.ahead_loss = summed_cross_entropy(self.lm_head, further, ahead)
         return MoeCausalLMOutputWithPast(logits=logits)
 
-    def _further(self, tokens: torch.Tensor, state: torch.Tensor) -> torch.Tensor:
+    def _further(
+        self, tokens: torch.Tensor, state: torch.Tensor, positions: torch.Tensor | None
+    ) -> torch.Tensor:
         embedded = self.model.embed_tokens(tokens)
-        places = torch.arange(1, 1 + tokens.shape[1], device=tokens.device).unsqueeze(0)
+        if positions is None:
+            positions = torch.arange(state.shape[1], device=tokens.device).unsqueeze(0)
+        # A record's last position gets the next record's first token, but has no label and nothing attends to it.
+        positions = positions[:, :-1]
+        places = positions + 1
         mask = create_causal_mask(
-            config=self.config, inputs_embeds=embedded, attention_mask=None, cache=None, position_ids=places
+            config=self.config,
+            inputs_embeds=embedded,
+            attention_mask=None,
+            cache=None,
+            position_ids=positions,
         )
         further: torch.Tensor = self.model.layers[self.config.num_hidden_layers](
             embedded,

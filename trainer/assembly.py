@@ -21,7 +21,7 @@ from trainer.batch.measure import Nothing, gauge_of
 from trainer.cadence import Cadence, failures_so_far
 from trainer.checkpoint import Checkpoints
 from trainer.data.batches import Batches
-from trainer.data.corpora import Reader, open_split, order_of
+from trainer.data.corpora import Reader, is_packed, open_split, order_of
 from trainer.distributed import Ranks
 from trainer.engine import build_engine, deepspeed_config
 from trainer.evaluate import Evaluation
@@ -101,7 +101,7 @@ def assemble(
     watch = Watch(limit=guard.norm_limit)
     engine = build_engine(config, given.settings, model, layout, watch)
     groups = groups_of(engine.module, config.model.layers, layout)
-    check_levers(engine, config)
+    check_levers(engine, config, packed=is_packed(reader))
     rates = Rates(course_of(config), groups)
     control = batch_control(config, worker, ranks, page)
     checkpoints.attach(engine, {"rates": rates, "guard": guard, "batch": control}, skip_windows=windows)
@@ -137,6 +137,7 @@ def assemble(
             active=worker.leads,
             device=page.device,
             tracking=_tracking(config, worker, resumed_at=progress.step),
+            epoch_tokens=config.run.epoch_samples * config.batch.sequence_length,
         ),
         page=page,
         stop=stop,

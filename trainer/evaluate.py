@@ -7,9 +7,12 @@ import torch
 from contract.config import RunConfig
 from contract.page import WorkerPage
 from contract.states import Phase
-from trainer.data.batches import stack
+from trainer.data.batches import micro_batch, stack
 from trainer.data.corpora import Reader
+from trainer.data.packed import IGNORED, LABELS, token_counts
+from trainer.data.packed_reader import ConversationReader
 from trainer.distributed import Ranks
+from trainer.errors import ConfigError
 from trainer.step import summed_loss
 
 
@@ -18,25 +21,34 @@ class Evaluation:
 
     All ranks run the same number of forward passes (ZeRO-3 gathers weights in each), so the wanted number of samples
     is rounded up to whole micro-batches. They are spread evenly over the held-out part, repeating when it is smaller.
+    Repeated conversations count once, except in a mixture, where repetition carries the weights.
     """
 
     def __init__(self, config: RunConfig, reader: Reader, ranks: Ranks) -> None:
         size = config.batch.micro_batch_size
         portions = -(-config.data.evaluate_samples // (size * ranks.size))
         total = portions * size * ranks.size
-        numbers = reader.spread(total)[ranks.rank :: ranks.size]
-        self._batches = [stack(reader, numbers[at : at + size]) for at in range(0, len(numbers), size)]
+        numbers, mine = reader.spread(total), range(ranks.rank, total, ranks.size)
+        samples = stack(reader, [numbers[at] for at in mine])
+        if isinstance(reader, ConversationReader):
+            repeated = torch.tensor([at > 0 and numbers[at] == numbers[at - 1] for at in mine])
+            samples[repeated, LABELS] = IGNORED
+        self._batches = [micro_batch(part) for part in samples.split(size)]
+        (self._supervised,) = ranks.sums(sum(token_counts(batch)[2] for batch in self._batches))
+        if not self._supervised:
+            raise ConfigError(
+                "[batch] sequence_length: truncation removes every held-out answer; raise it, "
+                "or set data.evaluate_interval_steps = 0"
+            )
         self._ranks = ranks
 
     def loss(self, engine: Any, page: WorkerPage, *, step: int) -> float:
-        """Mean loss per held-out token over all ranks, the same number on every rank."""
+        """Mean loss per supervised held-out token over all ranks, the same number on every rank."""
         engine.eval()
-        total, tokens = 0.0, 0
+        total = 0.0
         with torch.no_grad():
             for number, batch in enumerate(self._batches):
                 page.mark(step=step, phase=Phase.EVALUATE, micro_step=number)
                 total += float(summed_loss(engine, batch.to(self._ranks.device)))
-                tokens += batch.shape[0] * (batch.shape[1] - 1)
         engine.train()
-        all_loss, all_tokens = self._ranks.sums(total, tokens)
-        return all_loss / all_tokens
+        return self._ranks.sums(total)[0] / self._supervised

@@ -44,6 +44,23 @@ class ChunkedHead(torch.nn.Linear):  # type: ignore[misc]
         return torch.nn.functional.cross_entropy(logits.float(), targets, reduction="sum")
 
 
+def select_rows(hidden: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
+    """The states at these flat positions of (samples, length, width), with shape (1, rows, width)."""
+    return hidden.flatten(0, 1).index_select(0, rows).unsqueeze(0)
+
+
+@contextmanager
+def only_rows(head: torch.nn.Module, rows: torch.Tensor) -> Iterator[None]:
+    """Restrict the head's next call to these positions: prompts and padding need no logits."""
+
+    def select(_head: torch.nn.Module, inputs: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor]:
+        hook.remove()  # multi-token prediction calls the head again, with other positions
+        return (select_rows(inputs[0], rows),)
+
+    with head.register_forward_pre_hook(select) as hook:
+        yield
+
+
 def summed_cross_entropy(head: torch.nn.Module, hidden: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     """The loss of predicting these targets by this head, summed, in float32."""
     if isinstance(head, ChunkedHead):

@@ -76,15 +76,16 @@ class Indexers:
             for attention in self._layers:
                 attention.watched = False
 
-    def loss(self) -> torch.Tensor | None:
+    def loss(self, records: torch.Tensor | None = None) -> torch.Tensor | None:
         """The weighted loss of the pass just watched: summed over its tokens, the mean over the layers.
 
         Computed here and not in the pass, so that a recomputed activation needs none of it.
+        `records`: of packed samples, (samples, length); 0 marks padding, which does not count.
         """
         looks, self._looks = self._looks, []
         if not looks:
             return None
-        return self._weight * torch.stack([distance(look) for look in looks]).mean()
+        return self._weight * torch.stack([distance(look, records) for look in looks]).mean()
 
     def forget(self) -> None:
         """What was seen belongs to a step that begins again."""
@@ -139,12 +140,13 @@ def given_weights(
     return torch.cat(portions, dim=1)
 
 
-def distance(look: Look) -> torch.Tensor:
+def distance(look: Look, records: torch.Tensor | None = None) -> torch.Tensor:
     """Kullback-Leibler distance from what the attention gave to what the indexer thought, summed over the tokens."""
     scores = thoughts(look.indexer, *look.given).gather(-1, look.chosen)
     thought = scores.masked_fill(~look.seen, -math.inf).log_softmax(dim=-1)
     lost = look.weights * (look.weights.clamp_min(1e-12).log() - thought)
-    return torch.where(look.seen, lost, 0.0).sum()
+    counted = look.seen if records is None else look.seen & (records > 0).unsqueeze(-1)
+    return torch.where(counted, lost, 0.0).sum()
 
 
 def thoughts(

@@ -1,5 +1,6 @@
 """The training loop. `train` is the whole story of a run; each line's detail has a module of its own."""
 
+import logging
 import time
 from dataclasses import dataclass, replace
 from typing import Any
@@ -29,6 +30,8 @@ from trainer.progress import Progress
 from trainer.routers import Routers
 from trainer.schedule import Rates
 from trainer.step import Instruments, Outcome, Wishes, refuse_broken_weights, take_step
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -158,8 +161,14 @@ class Training:
     def settle(self, outcome: Outcome, taken: Taken, before: Progress) -> None:
         """Learn from a step that was applied, or let the guard decide about one that was not."""
         if outcome.fault is None:
-            self.guard.accept(outcome.grad_norm)
-            self.rates.observe(before.tokens + outcome.tokens, outcome.loss)
+            if outcome.supervised_tokens == 0:
+                log.warning(
+                    "step %d has no supervised token: truncation removed its answers; raise batch.sequence_length",
+                    before.step + 1,
+                )
+            else:
+                self.guard.accept(outcome.grad_norm)
+                self.rates.observe(before.tokens + outcome.tokens, outcome.loss)
             self.watch.last = where("", before.step, taken.start, taken.end).strip()
             self.watch.sound = weights_are_finite(self.engine)
             return

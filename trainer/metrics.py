@@ -32,8 +32,13 @@ class Metrics:
         active: bool,
         device: Callable[[], Mapping[str, Any]],
         tracking: Tracking | None = None,
+        epoch_tokens: int = 0,
     ) -> None:
-        """`device`: the newest figures of this rank's GPU, as the node agent gives them; empty without one."""
+        """`device`: the newest figures of this rank's GPU, as the node agent gives them; empty without one.
+
+        `epoch_tokens`: the tokens of one epoch; 0 leaves `epoch` out of the lines.
+        """
+        self._epoch_tokens = epoch_tokens
         self._device = device
         self._sample = -1
         self._file = None
@@ -87,6 +92,7 @@ class Metrics:
             "global_batch": plan.global_batch,
             "micro_steps": plan.micro_steps,
             "loss_scale": outcome.loss_scale,
+            **self._data_figures(progress, outcome),
         }
         if outcome.balance_loss is not None:
             line["balance_loss"] = _number(outcome.balance_loss)
@@ -108,6 +114,14 @@ class Metrics:
         self._try(self._write_waiting)
         if self._tracking is not None:
             self._tracking.write(line)
+
+    def _data_figures(self, progress: Progress, outcome: Outcome) -> dict[str, float]:
+        named = {
+            "epoch": round(progress.tokens / self._epoch_tokens, 4) if self._epoch_tokens else None,
+            "useful_tokens": outcome.useful_tokens,
+            "supervised_tokens": outcome.supervised_tokens,
+        }
+        return {name: value for name, value in named.items() if value is not None}
 
     def _device_figures(self) -> dict[str, float]:
         """Of rank 0's GPU, 0 to 1; each look at the driver stands in one line only."""

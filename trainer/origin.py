@@ -42,10 +42,12 @@ def changes(before: str, now: RunConfig) -> list[str]:
         ValueError: that is no TOML.
     """
     old, new = dict(_leaves(tomllib.loads(before))), dict(_leaves(tomllib.loads(configuration.dump(now))))
+    # A setting that the older version did not have is unchanged while it has its default.
+    defaults = dict(_leaves(RunConfig().model_dump(mode="json")))
     return [
         f"{key}: {_shown(old, key)} → {_shown(new, key)}"
         for key in sorted(old.keys() | new.keys())
-        if old.get(key, _MISSING) != new.get(key, _MISSING)
+        if old.get(key, defaults.get(key, _MISSING)) != new.get(key, _MISSING)
     ]
 
 

@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 from contract.config.model import Model
+from trainer.data.packed import Packed
 from trainer.errors import ConfigError
 from trainer.model import ROUTER_BIAS
 
@@ -57,6 +58,7 @@ class Routers:
         self._counts = torch.zeros(len(self._routers), experts, dtype=torch.int64, device=device)
         self._logits: list[torch.Tensor] = []
         self._watching = False
+        self._packed: Packed | None = None
         self._gated: torch.Tensor | None = None
         for layer, router in enumerate(self._routers):
             gate = getattr(router, "gate", None)
@@ -72,7 +74,12 @@ class Routers:
         if not self._watching:
             return
         places = chosen.detach().flatten()
-        self._counts[layer].scatter_add_(0, places, torch.ones_like(places))
+        if self._packed is None:
+            counted = torch.ones_like(places)
+        else:
+            useful = _records_of(self._packed, logits) > 0
+            counted = useful.unsqueeze(1).expand(-1, chosen.shape[-1]).flatten().long()
+        self._counts[layer].scatter_add_(0, places, counted)
         if self._weight:
             self._logits.append(logits)
 
@@ -91,9 +98,12 @@ class Routers:
         return bool(self._weight and self._routers)
 
     @contextmanager
-    def watching(self) -> Iterator[None]:
-        """Around a forward pass of the training. Passes that recompute activations, or evaluate, do not count."""
-        self._watching = True
+    def watching(self, packed: Packed | None = None) -> Iterator[None]:
+        """Around a forward pass of the training. Passes that recompute activations, or evaluate, do not count.
+
+        `packed`: the micro-batch, if it is packed; its padding does not count.
+        """
+        self._watching, self._packed = True, packed
         try:
             yield
         finally:
@@ -110,6 +120,8 @@ class Routers:
             return None
         losses = [
             sequence_loss(logits, sequences, experts_per_token=router.top_k, affinity=_affinity_of(router))
+            if self._packed is None
+            else _record_loss(logits, self._packed, router)
             for logits, router in zip(seen, self._routers, strict=True)
         ]
         return self._weight * torch.stack(losses).sum()
@@ -135,6 +147,26 @@ class Routers:
         found = load_of(self._counts.tolist())
         self._counts.zero_()
         return found
+
+
+def _records_of(packed: Packed, logits: torch.Tensor) -> torch.Tensor:
+    """The record of each token that a router saw; the multi-token prediction layer sees one token less per sample."""
+    whole = logits.shape[:-1].numel() == packed.records.numel()
+    return (packed.records if whole else packed.ahead_records).flatten()
+
+
+def _record_loss(logits: torch.Tensor, packed: Packed, router: Any) -> torch.Tensor:
+    """`sequence_loss` with each packed record as a sequence of its own, and without the padding."""
+    experts, records = logits.shape[-1], _records_of(packed, logits)
+    scores = _affinity_of(router)(logits.float().view(-1, experts))
+    with torch.no_grad():
+        # Only integers are scattered: on a GPU, the order of a floating-point sum would vary between runs.
+        cells = (records.unsqueeze(1) * experts + scores.topk(router.top_k, dim=-1).indices).flatten()
+        counts = cells.new_zeros((packed.record_count + 1) * experts)
+        counts = counts.scatter_add_(0, cells, torch.ones_like(cells)).view(-1, experts)
+        share = counts * experts / counts.sum(dim=1, keepdim=True).clamp_min(1)
+        share[0].zero_()
+    return (share[records] * scores / scores.sum(dim=-1, keepdim=True)).sum()
 
 
 def _has_bias(router: torch.nn.Module) -> bool:

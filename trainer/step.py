@@ -11,13 +11,15 @@ from torch.profiler import record_function
 from contract.page import WorkerPage
 from contract.states import Phase
 from trainer.ahead import AheadDeepseekV3, take_ahead_loss
+from trainer.attention import separate_records
 from trainer.batch.clock import Clock
 from trainer.data.batches import Window
+from trainer.data.packed import Packed
 from trainer.distributed import Ranks
 from trainer.engine import gradient_norm, loss_scale
 from trainer.errors import NoMemoryError, NumericsError
 from trainer.guard import Fault, FaultKind, where
-from trainer.head import ChunkedHead
+from trainer.head import ChunkedHead, only_rows
 from trainer.indexers import Indexers
 from trainer.norms import Watch, drop_gradient, forget_gradient
 from trainer.profiling.summary import PART
@@ -61,11 +63,12 @@ class Instruments:
 
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """What all ranks know after a step. `loss` is the mean over the global batch's tokens.
+    """What all ranks know after a step. `loss` is the mean over the global batch's supervised tokens.
 
     `balance_loss` is the same of the routers' loss, `ahead_loss` that of predicting one token further, before its
     weight, `indexer_loss` that of the indexers. They are trained on and no part of `loss`; None: there is none.
     With a `fault` the weights are what they were, and `loss` or `grad_norm` need not be finite.
+    `tokens` includes padding; `useful_tokens` (no padding) and `supervised_tokens` are None unless samples are packed.
     """
 
     loss: float
@@ -78,24 +81,35 @@ class Outcome:
     ahead_loss: float | None = None
     indexer_loss: float | None = None
     load: Load | None = None
+    useful_tokens: int | None = None
+    supervised_tokens: int | None = None
 
 
-def summed_loss(engine: Any, batch: torch.Tensor) -> torch.Tensor:
-    """Cross-entropy summed over the targets of (samples, length + 1) tokens, in float32.
+def summed_loss(engine: Any, batch: torch.Tensor | Packed) -> torch.Tensor:
+    """Cross-entropy summed over the targets of (samples, length + 1) tokens or of packed samples, in float32.
 
     A network that predicts one token further keeps that loss aside while it trains.
     """
-    module, inputs = engine.module, {"input_ids": batch[:, :-1], "use_cache": False}
-    if isinstance(module, AheadDeepseekV3) and module.training:
-        inputs["ahead"] = batch[:, 2:]
-    if isinstance(module.lm_head, ChunkedHead):
-        with module.lm_head.towards(batch[:, 1:]):
-            chunked: torch.Tensor = engine(**inputs).logits
+    module = engine.module
+    predicts_ahead = isinstance(module, AheadDeepseekV3) and module.training
+    if not isinstance(batch, Packed):
+        ahead = {"ahead": batch[:, 2:]} if predicts_ahead else {}
+        return _forward(engine, batch[:, 1:], input_ids=batch[:, :-1], **ahead)
+    ahead = {"ahead": batch.ahead_labels, "ahead_rows": batch.ahead_rows} if predicts_ahead else {}
+    with separate_records(), only_rows(module.lm_head, batch.rows):
+        return _forward(engine, batch.labels, input_ids=batch.inputs, position_ids=batch.positions, **ahead)
+
+
+def _forward(engine: Any, labels: torch.Tensor, **inputs: torch.Tensor) -> torch.Tensor:
+    head = engine.module.lm_head
+    if isinstance(head, ChunkedHead):
+        with head.towards(labels):
+            chunked: torch.Tensor = engine(**inputs, use_cache=False).logits
         return chunked
-    logits = engine(**inputs).logits
+    logits = engine(**inputs, use_cache=False).logits
     with record_function(PART + "loss"):
         return torch.nn.functional.cross_entropy(
-            logits.float().flatten(0, 1), batch[:, 1:].flatten(), reduction="sum"
+            logits.float().flatten(0, 1), labels.flatten(), reduction="sum"
         )
 
 
@@ -110,8 +124,9 @@ def take_step(
 ) -> Outcome:
     """Train on one window; `step` steps have been done before it.
 
-    The gradient is that of the mean over all tokens of the window, however the ranks divide it: DeepSpeed averages
-    over ranks, so each rank's sum is scaled by ranks / tokens of all.
+    The gradient is that of the mean over the supervised tokens of the window, however the ranks divide it: DeepSpeed
+    averages over ranks, so each rank's sum is scaled by ranks / supervised tokens of all. The losses of routers and
+    indexers are means over all tokens but padding.
 
     Raises:
         NoMemoryError: a rank ran out of memory. With `redo` wished and without collectives inside a pass (ZeRO 0 and 1) on
@@ -121,13 +136,21 @@ def take_step(
     """
     page, watch, routers = instruments.page, instruments.watch, instruments.routers
     page.mark(step=step, phase=Phase.FORWARD)  # who waits here has its data: the one that has not is behind
-    tokens, unsound = _agreed(ranks, page, window.tokens, not watch.sound)
+    tokens, useful, supervised, unsound = _agreed(ranks, page, *window.counts, not watch.sound)
+    labels, packed = max(1.0, supervised), isinstance(window.micro_batches[0], Packed)
     refuse_broken_weights(ranks, watch, unsound)
     sums, short = [0.0] * _LOSSES, ""
     routers.forget()
     instruments.indexers.forget()
     try:
-        sums = _accumulate(engine, window, ranks.device, instruments, step=step, weight=ranks.size / tokens)
+        sums = _accumulate(
+            engine,
+            window,
+            ranks.device,
+            instruments,
+            step=step,
+            weights=(ranks.size / labels, labels / useful),
+        )
     except RuntimeError as error:
         short = _memory_error(error)
         if not short:
@@ -149,16 +172,18 @@ def take_step(
         text = f"the loss is not finite{_culprits(ranks, fine=math.isfinite(sums[0]))}"
         fault = Fault(kind=FaultKind.NOT_FINITE, text=text)
     return Outcome(
-        loss=summed / tokens,
+        loss=summed / labels,
         grad_norm=gradient_norm(engine),
         tokens=int(tokens),
         agreed=Wishes(*(number > 0 for number in told)),
         fault=fault,
         loss_scale=scale,
-        balance_loss=balance / tokens if routers.have_loss else None,
-        ahead_loss=ahead / tokens if instruments.ahead_weight else None,
-        indexer_loss=indexed / tokens if instruments.indexers else None,
+        balance_loss=balance / useful if routers.have_loss else None,
+        ahead_loss=ahead / labels if instruments.ahead_weight else None,
+        indexer_loss=indexed / useful if instruments.indexers else None,
         load=routers.settle(applied=fault is None),
+        useful_tokens=int(useful) if packed else None,
+        supervised_tokens=int(supervised) if packed else None,
     )
 
 
@@ -194,35 +219,39 @@ def _accumulate(
     instruments: Instruments,
     *,
     step: int,
-    weight: float,
+    weights: tuple[float, float],
 ) -> list[float]:
-    """The gradient of this rank's micro-batches, each loss times `weight`. Returns the sums of the losses.
+    """The gradient of this rank's micro-batches. Returns the sums of the losses.
 
-    They are added up on the device, which nobody waits for between two passes: the host runs ahead until the sums
+    `weights`: the factor on the whole loss, and a further one on the losses of routers and indexers.
+    The sums are added up on the device, which nobody waits for between two passes: the host runs ahead until the sums
     are read, and tells by the page what it has asked for. A loss that is not finite makes the whole gradient so: DeepSpeed's own check then drops the update on all ranks and
     clears what was accumulated. No rank has to ask another before its backward pass.
     """
     page, clock, routers = instruments.page, instruments.clock, instruments.routers
     sums = torch.zeros(_LOSSES, dtype=torch.float64, device=device)
-    for number, batch in enumerate(window.micro_batches):
+    weight, auxiliary = weights
+    for number, on_host in enumerate(window.micro_batches):
         page.mark(step=step, phase=Phase.FORWARD, micro_step=number)
         clock.mark()
-        with routers.watching(), instruments.indexers.watching():
-            loss = summed_loss(engine, batch.to(device, non_blocking=True))
-        balance, ahead = routers.balance_loss(batch.shape[0]), take_ahead_loss(engine.module)
-        indexed = instruments.indexers.loss()
+        batch = on_host.to(device, non_blocking=True)
+        packed = batch if isinstance(batch, Packed) else None
+        with routers.watching(packed), instruments.indexers.watching():
+            loss = summed_loss(engine, batch)
+        balance, ahead = routers.balance_loss(len(batch)), take_ahead_loss(engine.module)
+        indexed = instruments.indexers.loss(None if packed is None else packed.records)
         clock.mark()
         page.mark(step=step, phase=Phase.BACKWARD, micro_step=number)
         sums[0] += loss.detach()
         if balance is not None:
             sums[1] += balance.detach()
-            loss = loss + balance
+            loss = loss + auxiliary * balance
         if ahead is not None:
             sums[2] += ahead.detach()
             loss = loss + instruments.ahead_weight * ahead
         if indexed is not None:
             sums[3] += indexed.detach()
-            loss = loss + indexed
+            loss = loss + auxiliary * indexed
         engine.backward(
             loss * torch.where(torch.isfinite(loss.detach()), weight, math.nan), scale_wrt_gas=False
         )

@@ -154,15 +154,25 @@ def index_problem(content: bytes, where: str) -> str:
     return ""
 
 
+def _unprepared(path: Path) -> str:
+    command = f"`ciuic trainer prepare-data OUT --source {path} --tokenizer MODEL`"
+    prefix = str(path).removesuffix(".bin").removesuffix(".idx")
+    if Path(f"{prefix}.idx").is_file() or any(path.glob("*.idx")):
+        return f"{path} is Megatron data; import it without tokenizing again: {command}"
+    if path.is_file():
+        return f"{path} is a file, not a prepared directory; prepare it first: {command}"
+    return f"{path}: no prepared data there (no {INDEX}); `ciuic trainer prepare-data` makes it"
+
+
 def data_problem(path: Path) -> str:
     """Why the directory cannot be trained from, "" when it can. Cheap: reads the index and looks at sizes.
 
     A directory without an index is one that no preparation finished, and counts as missing.
     """
     try:
-        index = files.read_json(path / INDEX)
+        index = None if path.is_file() else files.read_json(path / INDEX)
         if index is None:
-            return f"{path}: no prepared data there (no {INDEX}); `ciuic trainer prepare-data` makes it"
+            return _unprepared(path)
         if problem := _version_problem(index, path):
             return problem
         for split in ("train", "validation"):

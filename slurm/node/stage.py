@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from contract import files, staged
-from contract.config.data import INDEX
+from contract.config.data import INDEX, holds_conversations
 from contract.copies.stream import ahead
 from contract.sampling import Sampler
 from contract.sources import Source
@@ -59,6 +59,8 @@ class Progress:
 def in_order_of_use(index: dict[str, Any], *, length: int, seed: int, position: int) -> list[Shard]:
     """The shards as a run needs them that goes on at this sampler position; those of no sample soon come last."""
     shards = staged.shards_of(index)
+    if holds_conversations(index):  # every sample draws on many shards
+        return shards
     counts = [int(item["tokens"]) for item in index["splits"]["train"]["shards"]]
     samples = (sum(counts) - 1) // length
     if samples < 1:

@@ -131,7 +131,7 @@ def _measured(config: RunConfig, limit: int) -> dict[str, Any]:
     )
     wishes = Wishes(stop=False, save=False, redo=False)
     for step in range(2):
-        window, started = data.window(step * cut.global_batch, cut), time.perf_counter()
+        window, started = data.window(step * cut.global_batch, cut).fully_supervised(), time.perf_counter()
         outcome = take_step(engine, window, ranks, instruments, step=step, wishes=wishes)
         seconds = time.perf_counter() - started
     if accelerator == "cuda":

@@ -9,22 +9,33 @@ from contract.sampling import Sampler, Taken
 from trainer.background import Background
 from trainer.batch.plan import Plan
 from trainer.data.corpora import Reader
+from trainer.data.packed import Packed, token_counts
 
 
 @dataclass(frozen=True, kw_only=True)
 class Window:
-    """The micro-batches of one rank for one step: each (micro_batch, sequence_length + 1) token numbers, int64.
+    """The micro-batches of one rank for one step: each (micro_batch, sequence_length + 1) token numbers, or `Packed`.
 
     `taken` are the positions of all ranks together.
     """
 
-    micro_batches: tuple[torch.Tensor, ...]
+    micro_batches: tuple[torch.Tensor | Packed, ...]
     taken: Taken
 
     @property
     def tokens(self) -> int:
-        """Targets that this rank trains on in this step."""
-        return sum(batch.shape[0] * (batch.shape[1] - 1) for batch in self.micro_batches)
+        """Positions that this rank computes in this step, padding included."""
+        return self.counts[0]
+
+    @property
+    def counts(self) -> list[int]:
+        """This rank's positions in this step: all, not padding, supervised."""
+        return [sum(column) for column in zip(*map(token_counts, self.micro_batches), strict=True)]
+
+    def fully_supervised(self) -> "Window":
+        """The window with a label at every position: the most memory that samples of this shape can need."""
+        batches = (its.fully_supervised() if isinstance(its, Packed) else its for its in self.micro_batches)
+        return Window(micro_batches=tuple(batches), taken=self.taken)
 
 
 class Batches:
@@ -73,10 +84,10 @@ class Batches:
         micro_batches = []
         for portion in self._portions:
             numbers = [self._sampler.sample(taken.positions[at]) for at in portion]
-            micro_batches.append(self._ready(stack(self._reader, numbers)))
+            micro_batches.append(self._ready(micro_batch(stack(self._reader, numbers))))
         return Window(micro_batches=tuple(micro_batches), taken=taken)
 
-    def _ready(self, batch: torch.Tensor) -> torch.Tensor:
+    def _ready(self, batch: torch.Tensor | Packed) -> torch.Tensor | Packed:
         """For a GPU in locked memory: from any other, the copy would first wait for all that the device has to do."""
         if self._device.type != "cuda":
             return batch
@@ -86,6 +97,11 @@ class Batches:
             return batch.pin_memory()
 
 
+def micro_batch(samples: torch.Tensor) -> torch.Tensor | Packed:
+    """Stacked samples in the form that a forward pass takes."""
+    return Packed.of(samples) if samples.ndim == 3 else samples
+
+
 def stack(reader: Reader, samples: list[int]) -> torch.Tensor:
-    """These samples as one int64 tensor (samples, length + 1)."""
+    """These samples as one int64 tensor: (samples, length + 1), or (samples, 4, length) if packed."""
     return torch.from_numpy(np.stack([reader.sample(number) for number in samples]))

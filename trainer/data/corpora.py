@@ -10,10 +10,13 @@ import numpy as np
 import numpy.typing as npt
 
 from contract.config import RunConfig
-from contract.config.data import Data, other_tokenizers
+from contract.config.conversations import family_problem
+from contract.config.data import SUPERVISED_BIT, Data, holds_conversations, other_tokenizers
 from contract.sampling import Sampler, sampler_of
 from contract.sources import open_source
-from trainer.data.reader import TokenReader
+from trainer.data.packed import pack
+from trainer.data.packed_reader import ConversationReader
+from trainer.data.reader import SplitReader, TokenReader, read_index
 from trainer.errors import ConfigError
 
 log = logging.getLogger(__name__)
@@ -26,7 +29,7 @@ class Reader(Protocol):
     vocab_size: int
 
     def sample(self, number: int) -> npt.NDArray[np.int64]:
-        """Tokens of one sample, shape (length + 1,)."""
+        """One sample: text with shape (length + 1,), or packed records with shape (4, length)."""
         ...
 
     def spread(self, count: int) -> list[int]:
@@ -37,18 +40,22 @@ class Reader(Protocol):
 class Corpora:
     """One split of several directories that have the same tokenizer."""
 
-    def __init__(self, readers: Sequence[TokenReader], weights: Sequence[float]) -> None:
+    def __init__(self, readers: Sequence[SplitReader], weights: Sequence[float]) -> None:
         self._readers = readers
         self._weights = weights
         self.counts = [reader.samples for reader in readers]
         self.samples = sum(self.counts)
         self.vocab_size = readers[0].vocab_size
+        self.packed = any(map(is_packed, readers))
 
     def sample(self, number: int) -> npt.NDArray[np.int64]:
-        """Tokens of one sample, shape (length + 1,)."""
+        """One sample. Mixed with conversations, text is packed as one fully supervised record."""
         for reader in self._readers:
             if number < reader.samples:
-                return reader.sample(number)
+                sample = reader.sample(number)
+                if self.packed and not is_packed(reader):
+                    return pack([sample | SUPERVISED_BIT], len(sample) - 1)
+                return sample
             number -= reader.samples
         raise IndexError(number)
 
@@ -64,6 +71,11 @@ class Corpora:
         return found
 
 
+def is_packed(reader: Reader) -> bool:
+    """Whether this reader's samples are packed records."""
+    return reader.packed if isinstance(reader, Corpora) else isinstance(reader, ConversationReader)
+
+
 def open_split(config: RunConfig, split: str, stage: Path | None) -> Reader:
     """The reader of this split: "train" or "validation". `stage` is the node's own disk.
 
@@ -74,18 +86,22 @@ def open_split(config: RunConfig, split: str, stage: Path | None) -> Reader:
     readers = open_each(config.data, split, length=config.batch.sequence_length, stage=stage)
     if wrong := other_tokenizers([its.path for its in sources], [reader.kept for reader in readers]):
         raise ConfigError(f"[data] corpora: {wrong[0]}")
+    if any(map(is_packed, readers)) and (problem := family_problem(config.model.family)):
+        raise ConfigError(f"[model] family: {problem}")
     return readers[0] if len(readers) == 1 else Corpora(readers, [its.weight for its in sources])
 
 
-def open_each(data: Data, split: str, *, length: int, stage: Path | None = None) -> list[TokenReader]:
+def open_each(data: Data, split: str, *, length: int, stage: Path | None = None) -> list[SplitReader]:
     """A reader for each directory.
 
     Raises:
         ConfigError: one cannot be trained from.
     """
     return [
-        TokenReader(open_source(its.path, data.store, os.environ), split, length=length, stage=stage)
-        for its in data.sources
+        ConversationReader(source, split, data, length=length, stage=stage)
+        if holds_conversations(read_index(source)[0])
+        else TokenReader(source, split, length=length, stage=stage)
+        for source in (open_source(its.path, data.store, os.environ) for its in data.sources)
     ]
 
 

@@ -3,6 +3,7 @@
 import bisect
 import json
 import logging
+from abc import ABC, abstractmethod
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from contract import staged
-from contract.config.data import INDEX, TOKENIZER
+from contract.config.data import INDEX, TOKENIZER, holds_conversations
 from contract.sources import FolderSource, Source
 from contract.staged import Shard
 from trainer.errors import ConfigError
@@ -19,7 +20,12 @@ from trainer.errors import ConfigError
 log = logging.getLogger(__name__)
 
 
-def _read_index(source: Source) -> tuple[dict[str, Any], bytes]:
+def read_index(source: Source) -> tuple[dict[str, Any], bytes]:
+    """The index of a data set, parsed and as stored.
+
+    Raises:
+        ConfigError: the data set is missing or incomplete.
+    """
     if problem := source.problem():
         raise ConfigError(f"[data] path: {problem}")
     content = source.whole(INDEX)
@@ -90,7 +96,29 @@ def _remove(path: Path) -> None:
         log.warning("%s cannot be removed: %s", path, error)
 
 
-class TokenReader:
+class SplitReader(ABC):
+    """The shards of one split, read as numbered samples."""
+
+    samples: int
+
+    def __init__(self, source: Source, split: str, stage: Path | None) -> None:
+        self._index, content = read_index(source)
+        names = {item["file"] for item in self._index["splits"][split]["shards"]}
+        self._shards = [shard for shard in staged.shards_of(self._index) if shard.file in names]
+        self.kept = (content, _optional(source, TOKENIZER))
+        self.bytes = ShardReader(source, None if stage is None else staged.place(stage, content))
+        self.vocab_size = int(self._index["tokenizer"]["vocab_size"])
+
+    def spread(self, count: int) -> list[int]:
+        """So many sample numbers, evenly spread, repeating when there are fewer samples."""
+        return [number * self.samples // count for number in range(count)]
+
+    @abstractmethod
+    def sample(self, number: int) -> npt.NDArray[np.int64]:
+        """One sample."""
+
+
+class TokenReader(SplitReader):
     """One split of a prepared directory as samples of a fixed length.
 
     Sample i covers tokens [i·length, i·length + length + 1): inputs and, shifted by one, targets. `stage` is the node's
@@ -104,25 +132,19 @@ class TokenReader:
             ConfigError: it cannot be trained from.
         """
         source = FolderSource(source) if isinstance(source, Path) else source
-        index, content = _read_index(source)
-        self._dtype = np.dtype(index["dtype"])
-        names = {item["file"] for item in index["splits"][split]["shards"]}
-        self._shards = [shard for shard in staged.shards_of(index) if shard.file in names]
-        self.kept = (content, _optional(source, TOKENIZER))
-        self.bytes = ShardReader(source, None if stage is None else staged.place(stage, content))
+        super().__init__(source, split, stage)
+        if holds_conversations(self._index):
+            raise ConfigError(f"[data] path: {source.where} holds conversations, not text")
+        self._dtype = np.dtype(self._index["dtype"])
         self._counts = [shard.size // self._dtype.itemsize for shard in self._shards]
         self._ends = list(accumulate(self._counts))
         self._length = length
-        self.vocab_size = int(index["tokenizer"]["vocab_size"])
-        self.samples = (self._ends[-1] - 1) // length
+        tokens = sum(self._counts)
+        self.samples = (tokens - 1) // length
         if self.samples < 1:
             raise ConfigError(
-                f"[data] path: {source.where}: {split} has {self._ends[-1]} tokens, a sample needs {length + 1}"
+                f"[data] path: {source.where}: {split} has {tokens} tokens, a sample needs {length + 1}"
             )
-
-    def spread(self, count: int) -> list[int]:
-        """So many sample numbers, evenly spread, repeating when there are fewer samples."""
-        return [number * self.samples // count for number in range(count)]
 
     def sample(self, number: int) -> npt.NDArray[np.int64]:
         """Tokens of one sample, shape (length + 1,).

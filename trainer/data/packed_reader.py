@@ -1,0 +1,74 @@
+"""Reads prepared conversations as packed samples."""
+
+import bisect
+import logging
+from itertools import accumulate
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+
+from contract.config.conversations import WORD, empty_split, packing_of, record_lengths, too_long
+from contract.config.data import Data
+from contract.sampling import permuted
+from contract.sources import Source
+from trainer.data.packed import pack
+from trainer.data.reader import SplitReader
+from trainer.errors import ConfigError
+
+log = logging.getLogger(__name__)
+
+
+class ConversationReader(SplitReader):
+    """One split of conversation data. A sample depends only on the data, the length and `data.long_records`."""
+
+    def __init__(
+        self, source: Source, split: str, data: Data, *, length: int, stage: Path | None = None
+    ) -> None:
+        """Pack the records; this reads their lengths only and keeps 8 bytes for each.
+
+        Raises:
+            ConfigError: the split is damaged or yields no sample.
+        """
+        super().__init__(source, split, stage)
+        try:
+            lengths = record_lengths(self._index["splits"][split], source.whole)
+        except OSError as error:
+            raise ConfigError(f"[data] path: {source.where}: {error}") from error
+        self._packing = packing = packing_of(lengths, data, length)
+        if problem := empty_split(split, packing):
+            raise ConfigError(f"[data] path: {source.where}: {problem}")
+        self.samples, self._length = packing.sequences, length
+        counts = np.asarray(lengths)
+        # Byte offsets of the records, shortest first. Truncated ones directly follow those that fill a sample.
+        order = np.argsort(counts, kind="stable")
+        self._offsets = ((np.cumsum(counts, dtype=np.int64) - counts) * WORD)[order]
+        firsts = np.searchsorted(counts[order], [size + 1 for size in packing.sizes])
+        self._first_of_size = dict(zip(packing.sizes, firsts.tolist(), strict=True))
+        self._shard_starts = [0, *accumulate(shard.size for shard in self._shards)]
+        log.info(
+            "data: %s (%s): %d conversations packed into %d samples, %.1f %% padding",
+            source.where,
+            split,
+            packing.sizes.total(),
+            self.samples,
+            100 * (1 - packing.density),
+        )
+        if warning := too_long(packing, data, length):
+            log.warning("data: %s (%s): %s", source.where, split, warning)
+
+    def sample(self, number: int) -> npt.NDArray[np.int64]:
+        """One packed sample, shape (4, length).
+
+        Raises:
+            OSError: its records cannot be read.
+        """
+        return pack([self._record(*member) for member in self._packing.members(number)], self._length)
+
+    def _record(self, size: int, index: int) -> npt.NDArray[np.uint32]:
+        # Shuffled, so that a source sorted by topic does not fill a sample with one topic.
+        index = permuted(index, self._packing.sizes[size], size)
+        offset = int(self._offsets[self._first_of_size[size] + index])
+        shard = bisect.bisect_right(self._shard_starts, offset) - 1
+        content = self.bytes.read(self._shards[shard], offset - self._shard_starts[shard], (size + 1) * WORD)
+        return np.frombuffer(content, dtype="<u4")
