@@ -356,6 +356,12 @@ LONG_RECORDS: Mapping[str, str] = MappingProxyType(
 )
 _FINE_TUNING: Mapping[str, str] = MappingProxyType(
     {
+        "{path} is Megatron data; import it without tokenizing again: {command}": (
+            "{path} 是 Megatron 数据；无需重新分词即可导入：{command}"
+        ),
+        "{path} is a file, not a prepared directory; prepare it first: {command}": (
+            "{path} 是文件，不是准备好的数据目录；请先运行：{command}"
+        ),
         "or set epochs instead": "也可以改设 epochs",
         "set only one of steps, tokens and epochs": "steps、tokens 和 epochs 只能设置一个",
         "the data size of a custom script is unknown; set run.steps": "无法得知自定义脚本的数据量；请设置 run.steps",
