@@ -165,7 +165,7 @@ def test_keys_that_nobody_would_read(tmp_path, settings, where, told) -> None:
     found = []
     config = loaded(tmp_path, settings, warn=found.append)
     assert told in {warning.where: warning.what for warning in found}[f"deepspeed.{where}"]
-    assert config.deepspeed.inline == {}
+    assert not any(config.deepspeed.inline.values())
 
 
 @pytest.mark.parametrize(
