@@ -19,6 +19,7 @@ from slurm.chinese import SUBMISSION, SUMMARY
 from slurm.node.chinese import NODE
 from supervisor.doctor.chinese import FINDINGS
 from trainer.chinese import TRAINER
+from trainer.data.preparation.chinese import PREPARATION
 
 ROOT = Path(__file__).parents[1]
 ENGLISH = re.compile(r"[a-z]{2,} [a-z]{2,} [a-z]{2,}")
@@ -55,7 +56,9 @@ SPEAKERS = {
     "trainer/batch/fit.py": TRAINER,
     "trainer/commands.py": TRAINER,
     "trainer/commands_fit.py": TRAINER,
-    "trainer/data/prepare.py": TRAINER,
+    "trainer/data/ingest": PREPARATION,
+    "trainer/data/preparation": PREPARATION,
+    "trainer/data/prepare.py": PREPARATION,
 }
 # Said by the command line itself (help, wrong usage), or read by machines.
 UNTOLD = {"Option", "Argument", "Typer", "BadParameter", "compile", "Field", "check_output"}

@@ -42,16 +42,7 @@ _FIT: Mapping[str, str] = MappingProxyType(
 _PREPARING: Mapping[str, str] = MappingProxyType(
     {
         "prepare-data: {what}": "prepare-data：{what}",
-        "{target}: {train} tokens to train on, {held} held out, vocabulary {vocabulary}": (
-            "{target}：训练用 {train} 个 token，留出 {held} 个，词表 {vocabulary}"
-        ),
-        "at least two documents are needed: one to train on, one to hold out": (
-            "至少需要两个文档：一个用来训练，一个留出"
-        ),
-        "{target} exists and holds other data; remove it or choose another directory": (
-            "{target} 已存在，里面是别的数据；请删掉它或换一个目录"
-        ),
-        "{source}: neither a file nor a directory": "{source}：既不是文件也不是目录",
+        "interrupted. Run the same command to continue": "已中断。再次运行同一命令即可继续",
     }
 )
 

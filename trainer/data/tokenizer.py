@@ -39,17 +39,38 @@ class ByteTokenizer:
         return ""
 
 
-class BpeTokenizer:
+class LibraryTokenizer:
+    """Any tokenizer.json; `library` is the object of the tokenizers package."""
+
+    kind: str
+    vocab_size: int
+    end: int
+
+    def __init__(self, content: str) -> None:
+        from tokenizers import Tokenizer as Library
+
+        self.library = Library.from_str(content)
+
+    def encode(self, text: str) -> list[int]:
+        """Token numbers of the text."""
+        numbers: list[int] = self.library.encode(text).ids
+        return numbers
+
+    def file_content(self) -> str:
+        """tokenizer.json, as transformers and the tokenizers package read it."""
+        content: str = self.library.to_str(pretty=True)
+        return content
+
+
+class BpeTokenizer(LibraryTokenizer):
     """Byte-level BPE in the format of the tokenizers package (tokenizer.json)."""
 
     kind = "bpe"
 
     def __init__(self, content: str) -> None:
-        from tokenizers import Tokenizer as Library
-
-        self._library = Library.from_str(content)
-        self.vocab_size: int = self._library.get_vocab_size()
-        end = self._library.token_to_id(END_TOKEN)
+        super().__init__(content)
+        self.vocab_size: int = self.library.get_vocab_size()
+        end = self.library.token_to_id(END_TOKEN)
         if end is None:
             raise ValueError(f"the tokenizer has no {END_TOKEN}")
         self.end: int = end
@@ -71,13 +92,3 @@ class BpeTokenizer:
         )
         library.train_from_iterator(texts, trainer)
         return cls(library.to_str())
-
-    def encode(self, text: str) -> list[int]:
-        """Token numbers of the text."""
-        numbers: list[int] = self._library.encode(text).ids
-        return numbers
-
-    def file_content(self) -> str:
-        """tokenizer.json, as transformers and the tokenizers package read it."""
-        content: str = self._library.to_str(pretty=True)
-        return content

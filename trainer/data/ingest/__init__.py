@@ -1,0 +1,1 @@
+"""Reading source files: discovery, compression, text encodings, file formats and record layouts."""

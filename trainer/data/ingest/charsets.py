@@ -1,0 +1,139 @@
+"""Strict, streaming text decoding with encoding detection.
+
+A wrong guess would corrupt the corpus, and general-purpose detectors always answer. So a legacy encoding is accepted
+only when it yields everyday characters; charset-normalizer supplies the suggestion for everything else.
+"""
+
+import codecs
+import re
+from collections.abc import Iterator
+from functools import cache
+from typing import IO
+
+from trainer.data.ingest.errors import PrepareError
+
+_BLOCK_BYTES = 1 << 18
+_SAMPLE_BYTES = 1 << 16
+_BOMS = (
+    ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
+    ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
+    ((codecs.BOM_UTF8,), "utf-8-sig"),
+)
+_WESTERN = frozenset("àáâãäåæçèéêëìíîïñòóôõöøùúûüßœÀÁÂÃÄÅÆÇÈÉÊËÍÎÑÓÔÕÖØÚÜŒ€£¥©®™°±×½¼²µ§·•–—…‘’“”„«»¡¿ºª\xa0")
+_ASCII = re.compile(r"[\x00-\x7f]+")
+_HIGH_BYTES = re.compile(rb"[\x80-\xff]+")
+
+
+class TextDecoder:
+    """Iterates over a byte stream as blocks of text. `fallback` is the encoding of files that are not UTF-8."""
+
+    def __init__(self, stream: IO[bytes], name: str, fallback: str = "") -> None:
+        self._stream, self._name, self._fallback = stream, name, fallback
+        self._line = 1
+        self.encoding = ""  # stays empty while everything is ASCII
+
+    def __iter__(self) -> Iterator[str]:
+        block = self._stream.read(_BLOCK_BYTES)
+        self.encoding = _unicode_encoding(block, self._fallback)
+        while block and not self.encoding and block.isascii():
+            yield self._checked(block.decode("ascii"))
+            block = self._stream.read(_BLOCK_BYTES)
+        if not block:
+            return
+        block += self._stream.read(_SAMPLE_BYTES)
+        self.encoding = self.encoding or self._detect(block)
+        decoder = codecs.getincrementaldecoder(self.encoding)()
+        try:
+            while block:
+                yield self._checked(decoder.decode(block))
+                block = self._stream.read(_BLOCK_BYTES)
+            decoder.decode(b"", final=True)
+        except UnicodeError as error:
+            if isinstance(error, UnicodeDecodeError):
+                self._line += error.object[: error.start].decode(self.encoding, "replace").count("\n")
+            raise PrepareError(
+                f"{self._name}:{self._line}: not valid {self.encoding}. Repair the line or set --encoding"
+            ) from error
+
+    def _checked(self, text: str) -> str:
+        if (position := text.find("\0")) >= 0:
+            line = self._line + text.count("\n", 0, position)
+            raise PrepareError(f"{self._name}:{line}: binary data where text was expected")
+        self._line += text.count("\n")
+        return text
+
+    def _detect(self, block: bytes) -> str:
+        first = next(_HIGH_BYTES.finditer(block)).start()
+        sample = block[first : first + _SAMPLE_BYTES]
+        if _is_mostly_utf8(sample):
+            return "utf-8"
+        if encoding := self._fallback or _legacy_encoding(sample):
+            return encoding
+        from charset_normalizer import from_bytes
+
+        line = self._line + block.count(b"\n", 0, first)
+        self._checked(block.decode("latin-1"))
+        guess = from_bytes(block).best()
+        raise PrepareError(
+            f"{self._name}:{line}: not UTF-8, and the encoding is uncertain. Repair the line or name the "
+            f"encoding, for example --encoding {guess.encoding if guess else 'gb18030'}"
+        )
+
+
+def _unicode_encoding(head: bytes, fallback: str) -> str:
+    """The encoding that a byte order mark or UTF-16 line ends reveal; "" if there is none."""
+    for marks, encoding in _BOMS:
+        if head.startswith(marks):
+            return encoding
+    if fallback and codecs.lookup(fallback).name.startswith(("utf-16", "utf-32", "iso2022", "hz")):
+        return fallback
+    if b"\0" in head:
+        for encoding in ("utf-16-le", "utf-16-be"):
+            text = head[:_SAMPLE_BYTES].decode(encoding, "replace")
+            familiar = sum(character.isascii() or character in _common_chinese() for character in text)
+            if "\n" in text and "".join(text.split()).isprintable() and familiar > 0.9 * len(text):
+                return encoding
+    return ""
+
+
+def _non_ascii(sample: bytes, encoding: str) -> str:
+    return _ASCII.sub("", sample.decode(encoding, "replace"))
+
+
+def _is_mostly_utf8(sample: bytes) -> bool:
+    """True for damaged UTF-8 too, which must be reported instead of being read as something else."""
+    invalid = len(sample) - len(sample.decode("utf-8", "ignore").encode())
+    if not invalid:
+        return True
+    # Two-byte UTF-8 sequences occur in GBK by chance; a clean run of several characters hardly does.
+    valid = _non_ascii(sample, "utf-8")
+    return "\ufffd" not in valid[:8] or len(valid.replace("\ufffd", "").encode()) >= 4 * invalid
+
+
+@cache
+def _common_chinese() -> frozenset[str]:
+    """Punctuation and the frequently used characters of GB 2312 and Big5."""
+    ranges = (("gbk", 0xA1A1, 0xA3FE, 0xA1), ("gbk", 0xB0A1, 0xD7F9, 0xA1), ("big5", 0xA440, 0xC67E, 0x40))
+    return frozenset(
+        code.to_bytes(2).decode(encoding, "ignore")
+        for encoding, first, last, lowest_trail in ranges
+        for code in range(first, last + 1)
+        if code & 0xFF >= lowest_trail
+    )
+
+
+def _share(text: str, characters: frozenset[str]) -> float:
+    return sum(character in characters for character in text) / max(len(text), 1)
+
+
+def _legacy_encoding(sample: bytes) -> str:
+    runs = _HIGH_BYTES.findall(sample)
+    if sum(map(len, runs)) < 1.5 * len(runs):  # single accented letters among ASCII
+        has_utf8 = not sample.decode("utf-8", "ignore").isascii()
+        return "cp1252" if not has_utf8 and _share(_non_ascii(sample, "cp1252"), _WESTERN) > 0.97 else ""
+    korean = _non_ascii(sample, "euc_kr")  # Hangul has the same codes as common Chinese characters
+    if len(set(korean)) >= 10 and sum("가" <= character <= "힣" for character in korean) > 0.95 * len(korean):
+        return ""
+    scores = {name: _share(_non_ascii(sample, name), _common_chinese()) for name in ("gb18030", "cp950")}
+    best = max(scores, key=scores.__getitem__)
+    return best if scores[best] >= 0.85 else ""

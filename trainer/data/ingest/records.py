@@ -1,0 +1,81 @@
+"""One reader for every source format."""
+
+from collections.abc import Generator, Iterator
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from trainer.data.ingest.charsets import TextDecoder
+from trainer.data.ingest.errors import PrepareError, RecordError
+from trainer.data.ingest.json_records import JsonRecords
+from trainer.data.ingest.layouts import parse_record
+from trainer.data.ingest.megatron import token_documents
+from trainer.data.ingest.streams import Format, SourceFile, Stream, open_stream
+from trainer.data.ingest.tables import arrow_records, csv_records
+from trainer.data.ingest.text import documents
+
+
+class Record(NamedTuple):
+    """`value` is a string, a `Conversation` or an array of token ids; `layout` names the keys it came from."""
+
+    where: str
+    layout: str
+    value: Any
+
+
+@dataclass(kw_only=True)
+class Reader:
+    """Reads files, and collects in `encodings` those that were not UTF-8."""
+
+    text_field: str = ""
+    encoding: str = ""
+    encodings: dict[str, str] = field(default_factory=dict)
+    _stream: Stream | None = None
+
+    @property
+    def position(self) -> int:
+        """Bytes consumed of the file being read."""
+        return 0 if self._stream is None or self._stream.raw.closed else self._stream.raw.tell()
+
+    def records(self, file: SourceFile) -> Generator[Record, None, None]:
+        """The file's records in order.
+
+        Raises:
+            PrepareError: something cannot be read; the message has the file and line.
+        """
+        name = str(file)
+        structured = not file.is_text and file.format is not Format.MEGATRON
+        for line, raw in self.values(file):
+            try:
+                layout, value = parse_record(raw, self.text_field) if structured else ("", raw)
+            except RecordError as error:
+                raise PrepareError(f"{name}:{line}: {error}") from error
+            yield Record(f"{name}:{line}", layout, value)
+
+    def values(self, file: SourceFile) -> Generator[tuple[int, Any], None, None]:
+        """(line, row or document number, uninterpreted value)."""
+        if file.format is Format.MEGATRON:  # token ids can look like a compression header
+            with file.path.open("rb") as raw:
+                self._stream = Stream(content=raw, raw=raw)
+                yield from token_documents(raw, file.path)
+            return
+        with open_stream(file) as stream:
+            self._stream = stream
+            match file.format:
+                case Format.PARQUET | Format.ARROW:
+                    yield from arrow_records(stream, file)
+                case Format.JSON:
+                    yield from JsonRecords(self._text(stream, file), str(file))
+                case Format.CSV:
+                    yield from csv_records(self._text(stream, file), file, self.text_field)
+                case Format.STDLIB:
+                    text = stream.content.read().decode(errors="replace")
+                    yield from enumerate(documents([text], cut_lines=False), 1)
+                case _:
+                    yield from enumerate(documents(self._text(stream, file)), 1)
+
+    def _text(self, stream: Stream, file: SourceFile) -> Iterator[str]:
+        decoder = TextDecoder(stream.content, str(file), self.encoding)
+        for block in decoder:
+            if decoder.encoding not in {"", "utf-8", "utf-8-sig"}:
+                self.encodings[str(file)] = decoder.encoding
+            yield block

@@ -1,0 +1,102 @@
+"""Source files as byte streams. Compression is detected from the content, not from the name."""
+
+import bz2
+import gzip
+import lzma
+import re
+import zipfile
+import zlib
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path, PurePath
+from typing import IO, Any
+
+from trainer.data.ingest.errors import PrepareError
+
+COMPRESSION_SUFFIXES = frozenset({".gz", ".gzip", ".bz2", ".xz", ".lzma", ".zst", ".zstd", ".lz4"})
+_MAGIC = re.compile(
+    rb"(?P<gzip>\x1f\x8b)|(?P<bz2>BZh[1-9](?:1AY&SY|\x17rE8P))|(?P<xz>\xfd7zXZ\0|\]\0\0[^\0])"
+    rb"|(?P<zstd>\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18)|(?P<lz4>\x04\x22\x4d\x18)"
+)
+
+
+class Format(StrEnum):
+    TEXT = "text"
+    STDLIB = "stdlib"  # text with deliberately invalid test files in it: undecodable bytes are replaced
+    JSON = "json"
+    CSV = "csv"
+    PARQUET = "parquet"
+    ARROW = "arrow"
+    MEGATRON = "megatron"
+    UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class SourceFile:
+    """A file, or a `member` of a zip archive. `name` is relative to its source and sets the reading order."""
+
+    name: str
+    path: Path
+    size: int
+    member: str = ""
+    format: Format = Format.UNKNOWN
+
+    def __str__(self) -> str:
+        return str(self.path / self.member).encode(errors="backslashreplace").decode()
+
+    @property
+    def suffix(self) -> str:
+        """The lower-case suffix under any compression suffix."""
+        name = PurePath(self.name.lower())
+        return name.with_suffix("").suffix if name.suffix in COMPRESSION_SUFFIXES else name.suffix
+
+    @property
+    def is_text(self) -> bool:
+        return self.format in {Format.TEXT, Format.STDLIB}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Stream:
+    """`content` is decompressed; the position of `raw` measures progress."""
+
+    content: IO[bytes]
+    raw: IO[bytes]
+
+
+@contextmanager
+def open_stream(file: SourceFile) -> Iterator[Stream]:
+    """Open a file. Decompression errors inside the block become a `PrepareError` that names it."""
+    try:
+        with ExitStack() as stack:
+            raw: IO[bytes] = stack.enter_context(file.path.open("rb"))
+            if file.member:
+                raw = stack.enter_context(stack.enter_context(zipfile.ZipFile(raw)).open(file.member))
+            yield Stream(content=stack.enter_context(_decompress(raw)), raw=raw)
+    except (OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, NotImplementedError) as error:
+        if getattr(error, "errno", None) is not None:
+            raise
+        raise unreadable(file, error) from error
+
+
+def unreadable(file: SourceFile, error: Exception) -> PrepareError:
+    return PrepareError(f"{file}: the file is damaged or incomplete: {error}")
+
+
+def _decompress(raw: IO[bytes]) -> Any:
+    magic = _MAGIC.match(raw.read(16))
+    raw.seek(0)
+    match magic and magic.lastgroup:
+        case None:
+            return raw
+        case "gzip":
+            return gzip.open(raw)
+        case "bz2":
+            return bz2.open(raw)
+        case "xz":
+            return lzma.open(raw)
+        case codec:
+            import pyarrow as pa
+
+            return pa.CompressedInputStream(pa.PythonFile(raw, mode="r"), codec)

@@ -1,0 +1,115 @@
+"""CSV, Parquet and Arrow files as (line or row number, record)."""
+
+import csv
+import io
+import shutil
+import tempfile
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
+from itertools import chain, islice
+from typing import IO, Any
+
+from trainer.data.ingest.errors import PrepareError
+from trainer.data.ingest.layouts import has_layout
+from trainer.data.ingest.streams import Format, SourceFile, Stream, unreadable
+
+_BATCH_ROWS = 256
+_HEADER_SEARCH_LINES = 10
+
+
+def csv_records(blocks: Iterable[str], file: SourceFile, text_field: str) -> Iterator[tuple[int, Any]]:
+    """Rows by column name. All cells stay text."""
+    csv.field_size_limit(1 << 30)
+    lines = _lines(blocks)
+    head = list(islice(lines, _HEADER_SEARCH_LINES))
+    start, delimiter = _find_header(head, "\t,;|" if file.suffix == ".tsv" else ",;\t|", text_field)
+    rows = csv.reader(chain(head[start:], lines), delimiter=delimiter, strict=True)
+    header: list[str] = []
+    line = start + 1
+    try:
+        for row in rows:
+            if not header:
+                header = _column_names(row, f"{file}:{line}")
+            elif "".join(row).strip() and row != header:
+                if len(row) < len(header) or any(row[len(header) :]):
+                    raise PrepareError(f"{file}:{line}: {len(row)} cells, but the header has {len(header)}")
+                yield line, dict(zip(header, row, strict=False))
+            line = start + rows.line_num + 1
+    except csv.Error as error:
+        raise PrepareError(f"{file}:{line}: invalid CSV: {error}") from error
+
+
+def _column_names(row: list[str], where: str) -> list[str]:
+    names = [name.strip() for name in row]
+    if repeated := [name for name in names if name and names.count(name) > 1]:
+        raise PrepareError(f"{where}: two columns are named {repeated[0]!r}")
+    return names
+
+
+def _lines(blocks: Iterable[str]) -> Iterator[str]:
+    pending = ""
+    for block in filter(None, blocks):
+        *complete, pending = io.StringIO(pending + block, newline="")
+        yield from complete
+    if pending:
+        yield pending
+
+
+def _find_header(lines: list[str], delimiters: str, text_field: str) -> tuple[int, str]:
+    """(line index, delimiter) of the header. Title lines above it must have fewer cells."""
+    for delimiter in delimiters:
+        widest = 0
+        for number, line in enumerate(lines):
+            cells = [cell.strip() for cell in next(csv.reader([line], delimiter=delimiter)) if cell.strip()]
+            known = text_field in cells if text_field else has_layout(dict.fromkeys(cells, ""))
+            if known and len(cells) > widest:
+                return number, delimiter
+            widest = max(widest, len(cells))
+    return 0, max(delimiters, key="".join(lines[:1]).count)
+
+
+def arrow_records(stream: Stream, file: SourceFile) -> Iterator[tuple[int, Any]]:
+    """Rows of a Parquet file, an Arrow file or an Arrow stream."""
+    import pyarrow as pa
+
+    with ExitStack() as stack:
+        source = stream.content
+        if source is not stream.raw or file.member:  # these formats need random access
+            source = stack.enter_context(tempfile.TemporaryFile())
+            shutil.copyfileobj(stream.content, source)
+            source.seek(0)
+        try:
+            rows = (
+                row
+                for batch in _batches(source, file.format)
+                for start in range(0, batch.num_rows, _BATCH_ROWS)
+                for row in batch.slice(start, _BATCH_ROWS).to_pylist()
+            )
+            yield from enumerate(map(_without_padding, rows), 1)
+        except (pa.ArrowException, ValueError) as error:
+            raise unreadable(file, error) from error
+
+
+def _without_padding(value: Any, *, nested: bool = False) -> Any:
+    """Arrow pads each struct with the keys of all other rows; those nulls must not appear in tool calls."""
+    if isinstance(value, list):
+        return [_without_padding(item, nested=True) for item in value]
+    if isinstance(value, dict):
+        kept = ((key, item) for key, item in value.items() if item is not None or not nested)
+        return {key: _without_padding(item, nested=True) for key, item in kept}
+    return value
+
+
+def _batches(source: IO[bytes], kind: Format) -> Iterator[Any]:
+    from pyarrow import ipc, parquet
+
+    is_arrow_file = source.read(6) == b"ARROW1"
+    source.seek(0)
+    if kind is Format.PARQUET:
+        table = parquet.ParquetFile(source, buffer_size=1 << 20, pre_buffer=False)
+        yield from table.iter_batches(_BATCH_ROWS, use_threads=False)
+    elif is_arrow_file:
+        reader = ipc.open_file(source)
+        yield from map(reader.get_batch, range(reader.num_record_batches))
+    else:
+        yield from ipc.open_stream(source)

@@ -1,0 +1,1 @@
+"""Records to token shards: tokenizers, chat templates, splits, parallel encoding and resumable output."""

@@ -1,0 +1,191 @@
+"""Runs a preparation: find the files, encode them in parallel, write the shards, publish the directory."""
+
+import time
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import xxhash
+
+from contract import files
+from contract.config.data import (
+    CONVERSATIONS,
+    CONVERSATIONS_VERSION,
+    INDEX,
+    INDEX_VERSION,
+    TOKENIZER,
+    data_problem,
+)
+from trainer.data.ingest.discovery import Inventory
+from trainer.data.ingest.errors import PrepareError
+from trainer.data.ingest.records import Reader
+from trainer.data.ingest.streams import Format
+from trainer.data.preparation import workspace
+from trainer.data.preparation.encoders import AnyTokenizer, ConversationEncoder, Encoded, Encoder
+from trainer.data.preparation.plan import Plan, Progress
+from trainer.data.preparation.published import TEMPLATE, PublishedTokenizer
+from trainer.data.preparation.settings import Options, Recipe, check_settings
+from trainer.data.preparation.shards import SplitWriter
+from trainer.data.preparation.splits import require_enough
+from trainer.data.preparation.summary import Outcome, describe_note
+from trainer.data.preparation.vocabulary import own_tokenizer, resolve_tokenizer
+from trainer.data.preparation.workers import ordered_map
+
+CHECKPOINT_INTERVAL_S = 2.0
+
+
+def run(
+    sources: Sequence[Path],
+    target: Path,
+    recipe: Recipe,
+    options: Options,
+    progress: Progress = lambda *_: None,
+) -> Outcome:
+    """Prepare `target`, continue an interrupted preparation, or find it done.
+
+    Raises:
+        PrepareError: the input is invalid, or `target` holds something else.
+    """
+    check_settings(recipe, options)
+    recipe, published = resolve_tokenizer(recipe, options)
+    reader = Reader(text_field=options.text_field, encoding=options.encoding)
+    inventory = Inventory(sources, reader, exclude=(target, workspace.partial_folder(target)))
+    encoder = _published_encoder(inventory, published, options)
+    plan = Plan(inventory.files, reader, recipe)
+    fingerprint = _fingerprint(plan.scan(progress), published, options)
+    outcome = Outcome(index={}, files=len(plan.files), skipped=inventory.skipped)
+    if index := _finished_index(target, fingerprint):
+        return replace(outcome, index=index)
+    with workspace.workspace(target) as folder:
+        state = workspace.restore(folder, fingerprint)
+        resumed = state.records
+        encoder = encoder or Encoder(own_tokenizer(recipe, plan, folder, progress), options.max_length)
+        _store_tokenizer(encoder.tokenizer, folder)
+        job = _Job(folder, state, plan, encoder, recipe)
+        job.encode(options.workers, progress)
+        index = job.index()
+        workspace.publish(folder, target, index)
+    return replace(outcome, index=index, resumed_records=resumed)
+
+
+def _published_encoder(
+    inventory: Inventory, published: PublishedTokenizer | None, options: Options
+) -> Encoder | None:
+    """Check that the sources and the tokenizer fit together."""
+    if not inventory.files:
+        skipped = [f"skipped {path}: {reason}" for path, reason in inventory.skipped.items()]
+        raise PrepareError("\n".join(["the sources hold nothing to train on", *skipped[:10]]))
+    if not options.tokenizer and any(file.format is Format.MEGATRON for file in inventory.files):
+        raise PrepareError(
+            "Megatron data does not record its vocabulary. Set --tokenizer to the one that made it"
+        )
+    if not inventory.conversations:
+        return Encoder(published, options.max_length) if published else None
+    if not published or TEMPLATE not in published.files:
+        raise PrepareError(
+            "conversations need a chat template. Set --tokenizer to a chat model, add --chat-template, or read "
+            "one field as plain text with --text-field"
+        )
+    return ConversationEncoder(published, options.max_length)
+
+
+def _fingerprint(of_input: str, published: PublishedTokenizer | None, options: Options) -> str:
+    settings = (options.text_field, options.encoding, options.max_length)
+    if not published and not any(settings):
+        return of_input
+    tokenizer = b"\0".join(published.files.values()) if published else b""
+    return xxhash.xxh3_128_hexdigest(ascii((of_input, settings)).encode() + tokenizer)
+
+
+def _finished_index(target: Path, fingerprint: str) -> dict[str, Any] | None:
+    index = None if data_problem(target) else files.read_json(target / INDEX)
+    if index and index.get("fingerprint") == fingerprint:
+        return index
+    if target.exists() and (not target.is_dir() or target.is_mount() or any(target.iterdir())):
+        raise PrepareError(f"{target} exists and holds other data; remove it or choose another directory")
+    return None
+
+
+def _store_tokenizer(tokenizer: AnyTokenizer, folder: Path) -> None:
+    if isinstance(tokenizer, PublishedTokenizer):
+        for name, content in tokenizer.files.items():
+            (folder / name).parent.mkdir(exist_ok=True)
+            files.replace_file(folder / name, content)
+    elif text := tokenizer.file_content():
+        files.replace_file(folder / TOKENIZER, text.encode())
+
+
+class _Job:
+    def __init__(
+        self, folder: Path, state: workspace.State, plan: Plan, encoder: Encoder, recipe: Recipe
+    ) -> None:
+        self._folder, self._state, self._plan, self._encoder = folder, state, plan, encoder
+        self._share = recipe.validation_share
+        self._conversations = isinstance(encoder, ConversationEncoder)
+        self._writers = {
+            name: SplitWriter(
+                folder,
+                name,
+                split,
+                dtype=encoder.dtype,
+                limit=recipe.shard_tokens,
+                conversations=self._conversations,
+            )
+            for name, split in state.splits.items()
+        }
+
+    def encode(self, workers: int, progress: Progress) -> None:
+        progress("Tokenizing", self._state.position.done, self._plan.size)
+        saved = time.monotonic()
+        with (
+            closing(self._plan.batches(self._state.position)) as batches,
+            closing(ordered_map(self._encoder, batches, workers)) as results,
+        ):
+            for encoded in results:
+                self._append(encoded)
+                if time.monotonic() - saved >= CHECKPOINT_INTERVAL_S:
+                    self._sync()
+                    workspace.checkpoint(self._folder, self._state)
+                    saved = time.monotonic()
+                progress("Tokenizing", encoded.end.done, self._plan.size)
+        self._sync()
+
+    def _append(self, encoded: Encoded) -> None:
+        state, lengths = self._state, np.array(encoded.lengths, np.int64)
+        held = np.fromiter(
+            map(self._plan.holds_out, range(state.records, state.records + len(lengths))), bool
+        )
+        for name, chosen in (("train", ~held), ("validation", held)):
+            self._writers[name].append(encoded.tokens[np.repeat(chosen, lengths)], lengths[chosen])
+        for note, where in encoded.notes:
+            state.notes.setdefault(note.value, {"count": 0, "first": where})["count"] += 1
+        for layout, count in encoded.layouts.items():
+            state.layouts[layout] = state.layouts.get(layout, 0) + count
+        state.position = encoded.end
+
+    def _sync(self) -> None:
+        self._state.encodings |= self._plan.reader.encodings
+        for writer in self._writers.values():
+            writer.sync()
+
+    def index(self) -> dict[str, Any]:
+        state = self._state
+        try:
+            require_enough(state.records, self._share)
+        except PrepareError as error:
+            reasons = (describe_note(name, note) for name, note in state.notes.items())
+            raise PrepareError("\n".join([str(error), *reasons])) from None
+        conversations = {"version": CONVERSATIONS_VERSION, "kind": CONVERSATIONS}
+        report = {"layouts": state.layouts, "encodings": state.encodings, "notes": state.notes}
+        return {
+            **(conversations if self._conversations else {"version": INDEX_VERSION}),
+            "dtype": self._encoder.dtype,
+            "tokenizer": self._encoder.description,
+            "documents": {name: split.records for name, split in state.splits.items()},
+            "splits": {name: writer.index_entry() for name, writer in self._writers.items()},
+            "fingerprint": state.fingerprint,
+            **{key: value for key, value in report.items() if value},
+        }

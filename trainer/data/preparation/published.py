@@ -1,0 +1,136 @@
+"""Published tokenizers.
+
+transformers loads and saves one once, so that the token ids are the ones it produces at inference. Everything after
+that works from the saved files, which are also stored beside the shards.
+"""
+
+import json
+import sys
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from contract.config import hub
+from contract.config.data import INDEX, TOKENIZER
+from contract.models.folder import TOKENIZER_FILES
+from trainer.data.ingest.charsets import TextDecoder
+from trainer.data.ingest.errors import PrepareError
+from trainer.data.preparation.settings import Options
+from trainer.data.preparation.workers import in_child
+from trainer.data.tokenizer import LibraryTokenizer
+
+SETTINGS = "tokenizer_config.json"
+TEMPLATE = "chat_template.jinja"
+TOOL_TEMPLATE = "additional_chat_templates/tool_use.jinja"
+_USUAL_EOS = ("<｜end▁of▁sentence｜>", "<|endoftext|>", "<|end_of_text|>", "<eos>", "</s>", "<|end|>")
+
+
+class PublishedTokenizer(LibraryTokenizer):
+    """`files` are in Hugging Face format; `prefix` is what the tokenizer puts before a text, usually BOS or nothing."""
+
+    kind = "huggingface"
+
+    def __init__(self, files: Mapping[str, bytes]) -> None:
+        super().__init__(files[TOKENIZER].decode())
+        self.files = files
+        self.special_tokens: dict[str, str] = {
+            name: value["content"] if isinstance(value, dict) else value
+            for name, value in json.loads(files[SETTINGS]).items()
+            if name.endswith("_token") and isinstance(value, str | dict)
+        }
+        self.end: int = self.library.token_to_id(self.special_tokens["eos_token"])
+        self.vocab_size: int = max(self.library.get_vocab().values()) + 1
+        self.library.no_truncation()
+        self.library.no_padding()
+        probe = self.library.encode("a")
+        self.prefix: list[int] = probe.ids[: [*probe.special_tokens_mask, 0].index(0)]
+        self.library.post_processor = None  # it would trim white space from the offsets
+
+    def file_content(self) -> str:
+        return self.files[TOKENIZER].decode()
+
+
+def load_published(options: Options) -> PublishedTokenizer:
+    files = _files(options.tokenizer, options.eos_token)
+    if options.chat_template:
+        files.pop(TOOL_TEMPLATE, None)
+        files[TEMPLATE] = _template(options.chat_template)
+    return PublishedTokenizer(files)
+
+
+def _template(name: str) -> bytes:
+    path = Path(name)
+    if path.is_file() and path.suffix != ".json":
+        with path.open("rb") as file:
+            return "".join(TextDecoder(file, name)).encode()
+    if template := _files(name, "").get(TEMPLATE):
+        return template
+    raise PrepareError(f"--chat-template: {name} has no chat template")
+
+
+def _files(name: str, eos_token: str) -> dict[str, bytes]:
+    try:
+        path = Path(name) if Path(name).is_file() else hub.resolve(name, weights=False)
+    except hub.HubError as error:
+        raise PrepareError(str(error)) from error
+    if path.name in TOKENIZER_FILES and path.with_name(SETTINGS).is_file():
+        path = path.parent
+    if (path / INDEX).is_file() and (path / SETTINGS).is_file() and not eos_token:
+        return _read_saved(path)  # unchanged, so that both corpora can be mixed
+    if path.is_dir() and not any((path / file).is_file() for file in TOKENIZER_FILES):
+        raise PrepareError(f"{name}: no tokenizer files and no prepared data there")
+    if "torch" in sys.modules or "transformers" in sys.modules:
+        return _convert(path, eos_token)
+    return in_child(lambda place: _convert_without_torch(place, eos_token), path)
+
+
+def _convert_without_torch(path: Path, eos_token: str) -> dict[str, bytes]:
+    """AutoTokenizer imports torch if it can, which costs seconds and 250 MB. Hiding it is final for the process."""
+    import gc
+    import os
+
+    gc.disable()
+    os.environ["TRANSFORMERS_NO_ADVISORY_WARNINGS"] = "1"
+    sys.modules["torch"] = None  # type: ignore[assignment]
+    return _convert(path, eos_token)
+
+
+def _convert(path: Path, eos_token: str) -> dict[str, bytes]:
+    try:
+        tokenizer = _load(path)
+        vocabulary = tokenizer.backend_tokenizer.get_vocab()
+    except Exception as error:  # the tokenizers library raises plain Exception
+        raise PrepareError(f"{path}: the tokenizer cannot be loaded: {error}") from None
+    if len(vocabulary) <= len(
+        tokenizer.all_special_tokens
+    ):  # transformers builds one from the settings alone
+        raise PrepareError(f"{path}: no tokenizer files and no prepared data there")
+    usual = (token for token in _USUAL_EOS if token in tokenizer.get_added_vocab())
+    eos_token = eos_token or tokenizer.eos_token or next(usual, "")
+    if eos_token not in vocabulary:
+        raise PrepareError(f"{path}: the end-of-text token is unknown. Set --eos-token to one of its tokens")
+    tokenizer.eos_token = eos_token
+    for key in ("tokenizer_file", "auto_map"):  # they point to files that are not copied
+        tokenizer.init_kwargs.pop(key, None)
+    with tempfile.TemporaryDirectory() as folder:
+        tokenizer.save_pretrained(folder)
+        return _read_saved(Path(folder))
+
+
+def _load(path: Path) -> Any:
+    from transformers import AutoTokenizer, PreTrainedTokenizerFast
+
+    if path.is_file():
+        return PreTrainedTokenizerFast(tokenizer_file=str(path))
+    try:
+        return AutoTokenizer.from_pretrained(path, trust_remote_code=False)
+    except Exception:  # custom code or an unknown config.json; tokenizer.json is complete without either
+        if not (path / TOKENIZER).is_file():
+            raise
+        return PreTrainedTokenizerFast.from_pretrained(path)
+
+
+def _read_saved(folder: Path) -> dict[str, bytes]:
+    names = (TOKENIZER, SETTINGS, TEMPLATE, TOOL_TEMPLATE)
+    return {name: (folder / name).read_bytes() for name in names if (folder / name).is_file()}

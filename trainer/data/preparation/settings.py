@@ -1,0 +1,51 @@
+"""Settings of a preparation."""
+
+import codecs
+from dataclasses import dataclass
+
+from trainer.data.ingest.errors import PrepareError
+
+
+@dataclass(frozen=True, kw_only=True)
+class Recipe:
+    """What decides about the content of a prepared directory.
+
+    `vocab_size` 0 keeps bytes; else a BPE of that size is trained. `validation_share` of the bytes, in whole
+    documents, is held out. `shard_tokens` is the most that one file holds. `cap_bytes` 0 takes everything.
+    `tokenizer` is the content of a tokenizer.json to use instead of training one.
+    """
+
+    vocab_size: int = 1024
+    validation_share: float = 0.05
+    shard_tokens: int = 64 << 20
+    cap_bytes: int = 0
+    tokenizer: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Options:
+    """How sources are read and tokenized; the fields match the options of `prepare-data`.
+
+    `tokenizer` is a folder, a tokenizer.json or a hub name, and takes precedence over the recipe.
+    """
+
+    tokenizer: str = ""
+    chat_template: str = ""
+    eos_token: str = ""
+    text_field: str = ""
+    encoding: str = ""
+    max_length: int = 0
+    workers: int = 0
+
+
+def check_settings(recipe: Recipe, options: Options) -> None:
+    if not 0 <= recipe.validation_share < 1:
+        raise PrepareError(
+            f"--validation is {recipe.validation_share:g}, but must be at least 0 and below 1 (0.05 is 5 %)"
+        )
+    if (options.chat_template or options.eos_token) and not options.tokenizer:
+        raise PrepareError("--chat-template and --eos-token need a published --tokenizer")
+    try:
+        "a".encode(codecs.lookup(options.encoding or "utf-8").name)
+    except (LookupError, ValueError) as error:
+        raise PrepareError(f"--encoding: {options.encoding!r} is not a known text encoding") from error

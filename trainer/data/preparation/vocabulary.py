@@ -1,0 +1,75 @@
+"""Chooses the tokenizer of a preparation: published, from prepared data, plain bytes, or newly trained."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from contract import files
+from contract.config.data import INDEX, TOKENIZER, data_problem
+from trainer.data.ingest.errors import PrepareError
+from trainer.data.preparation.plan import Plan, Progress
+from trainer.data.preparation.published import SETTINGS, PublishedTokenizer, load_published
+from trainer.data.preparation.settings import Options, Recipe
+from trainer.data.tokenizer import BpeTokenizer, ByteTokenizer
+
+_TRAINING_BYTES = 64 << 20  # BPE training holds every distinct word in memory
+
+
+def recipe_like(prepared: Path, recipe: Recipe) -> Recipe:
+    """The recipe with the tokenizer of a prepared directory, so that the two can be mixed.
+
+    Raises:
+        PrepareError: nothing is prepared there, or its tokenizer is a published one.
+    """
+    if problem := data_problem(prepared):
+        raise PrepareError(problem)
+    if (prepared / SETTINGS).is_file():
+        raise PrepareError(f"{prepared} has a published tokenizer: pass it as Options.tokenizer")
+    content = files.read_bytes(prepared / TOKENIZER)
+    if content is None:
+        return replace(recipe, vocab_size=0)
+    return replace(recipe, vocab_size=0, tokenizer=content.decode())
+
+
+def resolve_tokenizer(recipe: Recipe, options: Options) -> tuple[Recipe, PublishedTokenizer | None]:
+    """The effective recipe, and the published tokenizer if the options name one."""
+    if not options.tokenizer:
+        return recipe, None
+    path = Path(options.tokenizer)
+    folder = path.parent if path.name == TOKENIZER else path
+    customized = options.chat_template or options.eos_token
+    if (folder / INDEX).is_file() and not (folder / SETTINGS).is_file() and not customized:
+        return recipe_like(folder, recipe), None
+    return replace(recipe, vocab_size=0, tokenizer=""), load_published(options)
+
+
+def own_tokenizer(
+    recipe: Recipe, plan: Plan, folder: Path, progress: Progress
+) -> ByteTokenizer | BpeTokenizer:
+    """The recipe's tokenizer. One that an interrupted run left in `folder` is not trained again."""
+    if content := recipe.tokenizer or (files.read_bytes(folder / TOKENIZER) or b"").decode():
+        return BpeTokenizer(content)
+    if not recipe.vocab_size:
+        return ByteTokenizer()
+    return BpeTokenizer.train(_training_sample(plan, progress), vocab_size=recipe.vocab_size)
+
+
+def _training_sample(plan: Plan, progress: Progress) -> Iterator[str]:
+    """The training split, evenly thinned out if it is large."""
+    sample: list[bytes] = []
+    size, stride = 0, 1
+    texts = (
+        (record.value, end)
+        for record, end in plan.records()
+        if isinstance(record.value, str) and record.value
+    )
+    for number, (text, end) in enumerate(texts):
+        if number % stride or plan.holds_out(number):
+            continue
+        progress("Training the tokenizer", end.done + plan.reader.position, plan.size)
+        sample.append(text[: 1 << 20].encode(errors="replace"))
+        size += len(sample[-1])
+        if size > _TRAINING_BYTES:
+            sample, stride = sample[::2], stride * 2
+            size = sum(map(len, sample))
+    return map(bytes.decode, sample)
