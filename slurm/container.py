@@ -3,7 +3,7 @@
 import shlex
 from pathlib import Path
 
-from contract.config import RunConfig
+from contract.config import RunConfig, hub
 from contract.config.data import in_storage
 from contract.layout import RunDir
 
@@ -15,6 +15,8 @@ def inside(config: RunConfig, root: Path) -> list[str]:
     """The directories of a run that the container must see, under the same path as outside."""
     data = [its.path for its in config.data.sources if its.path and not in_storage(its.path)]
     model = [config.model.init_from, config.model.hf_config]
+    if config.model.config_file and (cache := hub.cache_of(config.model.config_file.parent)):
+        model = [str(cache)]  # a snapshot's files are links into the cache
     # A stage with a variable in it is known on the node only: its disk is then to be named in [job] mounts.
     stage = [config.node.stage] if "$" not in config.node.stage else []
     wanted = (str(root), *data, *model, *stage, config.backup.directory)

@@ -38,6 +38,7 @@ SPEAKERS = {
     "contract/config/deepspeed_json": PROBLEMS,
     "contract/config/recipe": PROBLEMS,
     "slurm/summary.py": SUMMARY,
+    "contract/models": PROBLEMS,
     "slurm/create.py": PROBLEMS,
     "slurm/commands.py": SUBMISSION,
     "slurm/doubts.py": SUBMISSION,

@@ -101,30 +101,9 @@ def config_of(data: Path, case: Case, *, tiny: bool) -> Any:
 
 def flops_per_token(model: Any, vocabulary: int, length: int) -> float:
     """Of forward and backward pass together, for the [model] section."""
-    heads, query = model.attention_heads, model.qk_nope_head_dim + model.qk_rope_head_dim
-    queries = (
-        model.q_lora_rank * (model.hidden_size + heads * query)
-        if model.q_lora_rank
-        else model.hidden_size * heads * query
-    )
-    attention = (
-        queries
-        + model.hidden_size * (model.kv_lora_rank + model.qk_rope_head_dim)
-        + model.kv_lora_rank * heads * (model.qk_nope_head_dim + model.v_head_dim)
-        + heads * model.v_head_dim * model.hidden_size
-    )
-    experts = (
-        (model.experts_per_token + model.shared_experts) * 3 * model.hidden_size * model.moe_intermediate_size
-    )
-    mixture = experts + model.hidden_size * model.routed_experts
-    dense = 3 * model.hidden_size * model.intermediate_size
-    products = (
-        model.layers * attention
-        + model.dense_layers * dense
-        + (model.layers - model.dense_layers) * mixture
-        + vocabulary * model.hidden_size
-    )
-    return float(6 * products + 6 * model.layers * heads * (query + model.v_head_dim) * length / 2)
+    from contract.models import size
+
+    return size.flops_per_token(model, vocabulary, length)
 
 
 def reachable_flops(device: Any) -> float:
