@@ -20,7 +20,7 @@ from contract.config.feed import translate
 from contract.config.pretrained import shaped
 from contract.config.recipe.expansion import expand
 from contract.config.recipe.overrides import parse_override
-from contract.config.recipe.text import NestingError, check_depth, parse_toml, read_text
+from contract.config.recipe.text import LimitError, check_limits, parse_toml, read_text
 from contract.config.recipe.values import SLURM_ADVICE, coerce
 from contract.config.whole import BETWEEN, RunConfig
 from contract.language import spoken
@@ -122,8 +122,8 @@ def parse(
         ConfigError: with every problem found: in each section, between sections, and in what they refer to.
     """
     try:
-        check_depth(value)
-    except NestingError as error:
+        check_limits(value)
+    except LimitError as error:
         raise ConfigError(source, [Problem(where="file", what=str(error))]) from error
     config, problems, broken = _validated(value, bases)
     translation = translate(_anchored(config, bases))

@@ -7,6 +7,7 @@ RECIPE: Mapping[str, str] = MappingProxyType(
     {
         "tables and lists are nested more than {n} levels deep": "表和列表的嵌套超过 {n} 层",
         "larger than {n} MiB, which is too large for a configuration file": "文件超过 {n} MiB，不像是配置文件",
+        "a number is too large": "有数字过大",
         "not JSON: {why}": "不是有效的 JSON：{why}",
         "remove the invisible character {name}": "请删除不可见字符 {name}",
         "replace the character {char} {name} with {plain}": "请把字符 {char} {name} 改为 {plain}",

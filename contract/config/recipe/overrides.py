@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from contract.config.recipe.expansion import expand
-from contract.config.recipe.text import NestingError, check_depth, parse_toml
+from contract.config.recipe.text import LimitError, check_limits, parse_toml
 from contract.config.recipe.values import coerce, type_at
 from contract.config.whole import RunConfig
 
@@ -19,11 +19,11 @@ def parse_override(item: str) -> tuple[list[str], Any]:
     kind = type_at(RunConfig, names)
     try:
         value = parse_toml(f"v = {text}")["v"]
-    except NestingError:
-        raise
-    except ValueError:
+    except ValueError as error:
+        if isinstance(error, LimitError) and kind is not str:
+            raise
         value = text
-    check_depth(value, len(names))
+    check_limits(value, len(names))
     if names[:-1] == ["job", "sbatch"] and isinstance(value, bool):
         return names, value and ""
     if kind is str and not isinstance(value, str | list | dict):

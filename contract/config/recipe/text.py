@@ -11,6 +11,7 @@ from typing import Any
 
 MAX_BYTES = 1 << 20
 MAX_DEPTH = 32
+_TOO_DEEP = f"tables and lists are nested more than {MAX_DEPTH} levels deep"
 # UTF-32 first: its little-endian mark starts with that of UTF-16.
 _MARKS = {
     (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE): "utf-32",
@@ -21,11 +22,8 @@ _LONG_KEY = re.compile(r"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+
 _LOOKALIKES = dict(zip("\u201c\u201d\u2018\u2019\u3010\u3011\u3002\u2013\u2212", "\"\"''[].--", strict=True))
 
 
-class NestingError(ValueError):
-    """The input is nested too deeply."""
-
-    def __init__(self) -> None:
-        super().__init__(f"tables and lists are nested more than {MAX_DEPTH} levels deep")
+class LimitError(ValueError):
+    """The input is nested too deeply or holds an absurd number."""
 
 
 class WrittenFloat(float):
@@ -53,16 +51,16 @@ def read_text(path: Path) -> str:
 def parse_toml(text: str) -> dict[str, Any]:
     """The TOML document, with `WrittenFloat` for its floats."""
     if _LONG_KEY.search(text):
-        raise NestingError
+        raise LimitError(_TOO_DEEP)
     try:
         value = tomllib.loads(text, parse_float=WrittenFloat)
     except RecursionError:
-        raise NestingError from None
+        raise LimitError(_TOO_DEEP) from None
     except ValueError as error:
         place = re.search(r"line (\d+), column (\d+)", str(error))
         hint = _hint(text, int(place[1]), int(place[2])) if place else ""
         raise ValueError(f"not TOML: {error}{hint}") from error
-    check_depth(value)
+    check_limits(value)
     return value
 
 
@@ -71,18 +69,20 @@ def parse_json(text: str) -> Any:
     try:
         value = _json_or_hjson(text)
     except RecursionError:
-        raise NestingError from None
-    check_depth(value)
+        raise LimitError(_TOO_DEEP) from None
+    check_limits(value)
     return value
 
 
-def check_depth(value: Any, depth: int = 0) -> None:
-    """Raise NestingError if the value is too deep for code that walks it recursively."""
+def check_limits(value: Any, depth: int = 0) -> None:
+    """Raise LimitError if the value is too deep to walk recursively, or an integer too large to compute with."""
     if depth > MAX_DEPTH:
-        raise NestingError
+        raise LimitError(_TOO_DEEP)
+    if isinstance(value, int) and abs(value) >= 10**30:
+        raise LimitError("a number is too large")
     if isinstance(value, dict | list):
         for inner in value.values() if isinstance(value, dict) else value:
-            check_depth(inner, depth + 1)
+            check_limits(inner, depth + 1)
 
 
 def _json_or_hjson(text: str) -> Any:

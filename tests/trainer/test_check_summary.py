@@ -1,0 +1,68 @@
+"""What `check` and `submit` print about a fine-tuning recipe."""
+
+import contextvars
+import json
+
+import pytest
+import typer
+from typer.testing import CliRunner
+
+from slurm.commands import mount
+from tests.trainer.tiny_published import model_folder
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    """Without a tokenizer, so that it accepts the byte corpus."""
+    folder = model_folder(tmp_path_factory.mktemp("model"))
+    for path in folder.glob("tokenizer*"):
+        path.unlink()
+    return folder
+
+
+@pytest.fixture
+def ciuic(tmp_path, model, corpus):
+    document = {
+        "comment": "ignored",
+        "gradient_accumulation_steps": 2,
+        "scheduler": {"type": "WarmupLR", "params": {"warmup_max_lr": "auto", "warmup_num_steps": 100}},
+    }
+    (tmp_path / "ds.json").write_text(json.dumps(document))
+    recipe = tmp_path / "recipe.toml"
+    recipe.write_text(
+        f'run.steps = 1e3\nmodel.init_from = "{model}"\ndata.path = "{corpus}"\ndeepspeed.config = "ds.json"'
+    )
+    app = typer.Typer()
+    mount(app)
+
+    def run(*words, lang="en"):
+        result = contextvars.copy_context().run(
+            CliRunner().invoke, app, [*words, str(recipe), "--lang", lang]
+        )
+        assert result.exit_code == 0, result.output
+        return result
+
+    return run
+
+
+def test_check_prints_the_resulting_settings(ciuic, model):
+    from safetensors.torch import load_file
+
+    weights = sum(tensor.numel() for tensor in load_file(model / "model.safetensors").values())
+    lines = {line.strip() for line in ciuic("check", "--set", "optimizer.lr=2e-5").stdout.splitlines()}
+    assert lines >= {
+        f"model: llama, {weights:,} parameters",
+        "precision: fp32",
+        "batch: 16 sequences of 128 tokens (micro-batch 8 × accumulation 2 × ranks 1)",
+        "learning rate: 2e-05",
+        "schedule: constant, log warm-up over 100 steps, final rate 2e-05",
+    }
+    assert "学习率：0.003（默认值）" in ciuic("check", lang="zh").stdout
+
+
+@pytest.mark.parametrize("command", [["check"], ["submit", "--dry-run"]])
+def test_warnings(ciuic, command):
+    assert "optimizer.lr: not set, and the default learning rate of 0.003" in ciuic(*command).stderr
+    assert "optimizer.lr" not in ciuic(*command, "--set", "optimizer.lr=2e-5").stderr
+    assert "warm-up of 100 steps does not end" in ciuic(*command, "--set", "run.steps=50").stderr
+    assert "警告：deepspeed.comment：不起作用" in ciuic(*command, lang="zh").stderr
