@@ -19,7 +19,7 @@ def pack(records: Sequence[npt.NDArray[Any]], length: int) -> npt.NDArray[np.int
 
     Positions restart in each record and in the padding. Records are numbered from 1; padding has number 0.
     """
-    sample = np.zeros((4, length), dtype=np.int64)
+    sample: npt.NDArray[np.int64] = np.zeros((4, length), dtype=np.int64)
     sample[LABELS] = IGNORED
     start = 0
     for number, words in enumerate(records, start=1):

@@ -43,8 +43,8 @@ class ConversationReader(SplitReader):
         # Byte offsets of the records, shortest first. Truncated ones directly follow those that fill a sample.
         order = np.argsort(counts, kind="stable")
         self._offsets = ((np.cumsum(counts, dtype=np.int64) - counts) * WORD)[order]
-        firsts = np.searchsorted(counts[order], [size + 1 for size in packing.sizes])
-        self._first_of_size = dict(zip(packing.sizes, firsts.tolist(), strict=True))
+        firsts = np.searchsorted(counts[order], np.array(list(packing.sizes)) + 1)
+        self._first_of_size = dict(zip(packing.sizes, np.ravel(firsts).tolist(), strict=True))
         self._shard_starts = [0, *accumulate(shard.size for shard in self._shards)]
         log.info(
             "data: %s (%s): %d conversations packed into %d samples, %.1f %% padding",
