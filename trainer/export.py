@@ -5,7 +5,6 @@ Needs no rank and no engine; reads whatever number of ranks and ZeRO stage wrote
 
 import argparse
 import json
-import os
 import shutil
 import sys
 from collections.abc import Sequence
@@ -24,9 +23,8 @@ from contract import config as configuration
 from contract import files, manifest
 from contract.layout import RunDir
 from contract.manifest import Bounds, Checkpoint
-from contract.sources import open_source
-from trainer import pretrained
-from trainer.data.tokenizer import END_TOKEN
+from contract.models.folder import TOKENIZER_FILES
+from contract.models.inference import inference_files
 from trainer.errors import ReadError, TrainerError
 from trainer.groups import Layout, counted_by
 from trainer.model import config_class, model_class
@@ -68,7 +66,8 @@ def export(run: RunDir, *, step: int, target: Path | None, dtype: str) -> Export
     own: dict[str, Any] = torch.load(found.path / "rank-00000.pt", weights_only=False)
     layout = Layout(own.get("groups", Layout.BY_DECAY))
     stored = open_stored(found.path, ranks=what.world_size, order=lambda d: counted_by(d, layout))
-    settings = _settings(own, stored) | {"dtype": str(DTYPES[dtype]).removeprefix("torch.")}
+    settings = _settings(own, stored)
+    settings["dtype"] = settings["torch_dtype"] = str(DTYPES[dtype]).removeprefix("torch.")
     place.parent.mkdir(parents=True, exist_ok=True)
     lock = files.FileLock(place.with_name(f".{place.name}.lock"))
     if not lock.acquire():
@@ -78,7 +77,7 @@ def export(run: RunDir, *, step: int, target: Path | None, dtype: str) -> Export
     try:
         aside.mkdir()
         size = write_weights(aside, hub_tensors(stored, DTYPES[dtype]))
-        tokenizer, extra = _copy_tokenizer(run, aside)
+        tokenizer, extra = _write_inference_files(run, settings, aside)
         (aside / "config.json").write_text(json.dumps(settings | extra, indent=1) + "\n")
         sync_all(aside)
         aside.rename(place)
@@ -116,7 +115,8 @@ def _settings(own: dict[str, Any], stored: Stored) -> dict[str, Any]:
         )
     config = config_class(own["architecture"]["model_type"]).from_dict(own["architecture"])
     ahead = any(name.startswith(f"model.layers.{config.num_hidden_layers}.") for name in stored.shapes)
-    config.num_mtp_layers = int(ahead)  # checkpoints of older versions say one, and have none
+    if config.model_type == "deepseek_v3":
+        config.num_mtp_layers = int(ahead)  # checkpoints of older versions say one, and have none
     kind = model_class(config.model_type, ahead=ahead)
     with torch.device("meta"):
         model = kind._from_config(config)  # noqa: SLF001 - AutoModel's own way
@@ -124,28 +124,35 @@ def _settings(own: dict[str, Any], stored: Stored) -> dict[str, Any]:
     if not change.none:
         raise ReadError(f"the checkpoint does not hold the model that it describes: {change.sentence()}")
     settings: dict[str, Any] = config.to_dict()
-    settings.pop("_name_or_path", None)
+    for key in ("_name_or_path", "auto_map"):  # the publisher's Python files are not exported
+        settings.pop(key, None)
+    if "num_nextn_predict_layers" in settings:
+        settings["num_nextn_predict_layers"] = int(ahead)
+    settings |= _legacy_rope(settings.get("rope_parameters") or {})
     return settings | {"architectures": [model_class(config.model_type).__name__], "use_cache": True}
 
 
-def _copy_tokenizer(run: RunDir, target: Path) -> tuple[tuple[str, ...], dict[str, Any]]:
-    """The tokenizer's files, and what config.json says of it; nothing where it is plain bytes."""
-    kept = pretrained.tokenizer_files(run)
-    for path in kept:
-        shutil.copyfile(path, target / path.name)
-    if kept:
-        return tuple(path.name for path in kept), {}
-    data = configuration.read_resolved(run.config).data
-    source = open_source(data.sources[0].path, data.store, os.environ)
+def _legacy_rope(rope: dict[str, Any]) -> dict[str, Any]:
+    """The rotary settings under their names in transformers 4, which would silently use its defaults without them."""
+    if "rope_theta" not in rope:
+        return {}
+    scaling = {key: value for key, value in rope.items() if key != "rope_theta"}
+    scaled = rope.get("rope_type", "default") != "default"
+    return {"rope_theta": rope["rope_theta"]} | ({"rope_scaling": scaling} if scaled else {})
+
+
+def _write_inference_files(
+    run: RunDir, settings: dict[str, Any], target: Path
+) -> tuple[tuple[str, ...], dict[str, Any]]:
+    """Write tokenizer and generation config. Returns the tokenizer's files, if any, and its ids for config.json."""
     try:
-        index = json.loads(source.whole("index.json"))
-        (target / "tokenizer.json").write_bytes(source.whole("tokenizer.json"))
-    except FileNotFoundError:
-        return (), {}
-    end = index["tokenizer"]["end"]
-    facts = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": END_TOKEN}
-    (target / "tokenizer_config.json").write_text(json.dumps(facts, indent=1) + "\n")
-    return ("tokenizer.json", "tokenizer_config.json"), {"eos_token_id": end, "bos_token_id": None}
+        found = inference_files(run, settings)
+    except ValueError as error:
+        raise ExportError(f"the run's tokenizer or generation config cannot be read: {error}") from error
+    for name, content in found.files.items():
+        (target / name).write_bytes(content)
+    has_tokenizer = any(name in TOKENIZER_FILES for name in found.files)
+    return tuple(found.files) if has_tokenizer else (), dict(found.token_ids)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -16,6 +16,7 @@ from contract.config.model import Model
 from contract.config.pretrained import config_file, differences, shape_in
 from contract.layout import RunDir
 from contract.models.folder import CONFIG, GENERATION_CONFIG, TOKENIZER_FILES, read_object, weight_files
+from contract.models.inference import keep_data_tokenizer
 from trainer.errors import ConfigError
 from trainer.model import implementations, model_class
 
@@ -89,6 +90,10 @@ def record_start(run: RunDir, shape: Model) -> None:
     """Keep what later starts and the export need of the weights' directory, and what it was. Harmless when repeated."""
     source = config_file(shape).parent
     run.start.mkdir(exist_ok=True)
+    try:
+        keep_data_tokenizer(run)
+    except OSError as error:  # no reason not to train: the export then reads the data itself
+        log.warning("the data's tokenizer was not copied into the run directory: %s", error)
     if shape.hf_config:
         files.create_file(run.start / CONFIG, Path(shape.hf_config).read_bytes())
         return

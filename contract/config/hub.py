@@ -90,7 +90,7 @@ def _snapshot(repository: str, revision: str) -> Path:
 
     try:
         # The download's own first request has no timeout, and a firewall may drop packets silently.
-        client.model_info(repository, revision=revision, timeout=client.constants.HF_HUB_ETAG_TIMEOUT)
+        client.HfApi().model_info(repository, revision=revision, timeout=client.constants.HF_HUB_ETAG_TIMEOUT)
         return _download(repository, revision, _SMALL_FILES, cache=None, progress=False)
     except Exception as error:  # as in fetch_weights
         cached = None

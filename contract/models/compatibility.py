@@ -27,21 +27,30 @@ class DataTokenizer:
     files: Mapping[str, bytes]
 
 
-def data_tokenizer(path: str, data: "Data") -> DataTokenizer | None:
-    """The tokenizer of the data set in this folder or bucket; None if that cannot be read from here."""
+def read_data_tokenizer(path: str, data: "Data") -> DataTokenizer:
+    """The tokenizer of the data set in this folder or bucket.
+
+    Raises:
+        OSError, ValueError: it cannot be read.
+    """
     from contract.sources import open_source  # noqa: PLC0415 - it imports contract.config
 
     files = {}
+    with closing(open_source(path, data.store, os.environ)) as source:
+        index = json.loads(source.whole("index.json"))
+        for name in TOKENIZER_FILES:
+            with suppress(FileNotFoundError):
+                files[name] = source.whole(name)
+    return DataTokenizer(index=index, files=files)
+
+
+def data_tokenizer(path: str, data: "Data") -> DataTokenizer | None:
+    """The same, or None if it cannot be read from here: whoever checks a recipe may have no key for the bucket."""
     try:
-        with closing(open_source(path, data.store, os.environ)) as source:
-            index = json.loads(source.whole("index.json"))
-            int(index["tokenizer"]["vocab_size"])
-            for name in TOKENIZER_FILES:
-                with suppress(FileNotFoundError):
-                    files[name] = source.whole(name)
+        found = read_data_tokenizer(path, data)
+        return found if found.index["tokenizer"]["vocab_size"] > 0 else None
     except (OSError, ValueError, LookupError, TypeError):
         return None
-    return DataTokenizer(index=index, files=files)
 
 
 def model_tokenizer(folder: Path) -> dict[str, bytes]:

@@ -200,7 +200,12 @@ SAVING = {"recompute": "all", "loss_chunk_tokens": 16}
 @pytest.mark.parametrize(
     ("family", "settings", "deepspeed", "memory"),
     [
-        ("llama", TIED, {"zero_stage": 0}, {}),
+        (
+            "llama",
+            {**TIED, "rope_theta": 50.0, "rope_scaling": {"type": "linear", "factor": 4.0}},
+            {"zero_stage": 0},
+            {},
+        ),
         (
             "qwen2",
             TIED,
@@ -219,13 +224,18 @@ def test_training_resharding_and_export_agree_with_transformers(
     bench, tmp_path, corpus, family, settings, deepspeed, memory
 ):
     folder = model_folder(tmp_path / "model", family, dtype="bfloat16", **settings)
+    rope = theirs(folder).config.rope_parameters
+    change_config(folder, auto_map={"AutoConfig": "absent.Config"})
     run = fine_tuning(bench, folder, deepspeed=deepspeed, memory=memory)
     expected = list(plain_training_losses(folder, configuration.read_resolved(run.run.config)))
     run.train()
     assert run.losses() == pytest.approx(expected, rel=1e-5)
     shutil.rmtree(folder)
-    exported = theirs(export(run.run, step=-1, target=None, dtype="fp32").path)
+    path = export(run.run, step=-1, target=None, dtype="fp32").path
+    written, exported = json.loads((path / "config.json").read_text()), theirs(path)
+    assert (written["rope_theta"], written.get("auto_map")) == (rope["rope_theta"], None)
     assert loss_of(exported, corpus, 8) == pytest.approx(run.merged()[4]["val_loss"], rel=1e-5)
+    assert exported.config.rope_parameters == rope
     assert (exported.lm_head.weight is exported.model.embed_tokens.weight) == bool(settings)
     run.world_size = 1
     assert "carried over" in run.train(CIUIC_MAX_STEP="2").text()
