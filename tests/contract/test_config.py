@@ -7,6 +7,7 @@ import pytest
 
 from contract.config import ConfigError, dump, load, parse, read_resolved
 from contract.config.amend import amended
+from tests.contract.models.recipes import write_model
 
 GOOD = '[run]\nname = "tiny"\nsteps = 10\n[job]\ncommand = ["true"]\n'
 
@@ -217,8 +218,11 @@ def test_an_unknown_deepspeed_key_is_a_warning_not_a_silent_pass(tmp_path: Path)
 @pytest.mark.parametrize("path", sorted(Path("configs").glob("*.toml")), ids=lambda path: path.name)
 def test_every_recipe_is_sound(path: Path, tmp_path: Path) -> None:
     value = tomllib.loads(path.read_text())
+    if "init_from" in value.get("model", {}):  # a local stand-in for the hub's model, and no data of another
+        value["model"]["init_from"] = str(write_model(tmp_path / "model"))
+        value["data"]["path"] = str(tmp_path / "unprepared")
     try:
-        parse(value, source=str(path), bases=[Path.cwd()])
+        parse(value, source=str(path), bases=[path.parent.resolve(), Path.cwd()])
     except ConfigError as error:
         # The data of a recipe is prepared by its user; everything else must be right.
         assert {problem.where for problem in error.problems} == {"data.path"}  # noqa: PT017

@@ -20,7 +20,7 @@ KEPT = HERE / "tests" / "data" / "sbatch"
 
 def script(recipe: Path) -> str:
     """As on every machine: the run lies under /shared, Python is PYTHON. The data need not be there."""
-    config = load(recipe, ["job.command=['any']"])
+    config = load(recipe, ["job.command=['any']", "run.epochs=0", "run.tokens=0", "run.steps=100000"])
     text = render_dry_run(RunDir(path=Path("/shared/runs") / f"{config.run.name}-dry-run"), config)
     return text.replace(shlex.quote(sys.executable), "PYTHON")
 

@@ -1,0 +1,172 @@
+"""What `check` and `submit` accept, refuse and report about a published model and its data."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from contract.config import load
+from contract.config.model import Model
+from contract.config.pretrained import differences, shape_in, shaped
+from contract.models.notes import model_warnings
+from contract.models.size import count, parameter_count
+from tests.contract.models.recipes import edit_json, recipe, refusal, write_data, write_model
+from tests.trainer.tiny_published import model_settings
+
+
+@pytest.fixture
+def place(tmp_path):
+    write_model(tmp_path / "model")
+    write_data(tmp_path / "data")
+    return tmp_path
+
+
+def merges_as_strings(tokenizer):
+    tokenizer["model"]["merges"] = [" ".join(pair) for pair in tokenizer["model"]["merges"]]
+    tokenizer["model"]["vocab"] = dict(sorted(tokenizer["model"]["vocab"].items()))
+
+
+@pytest.mark.parametrize(
+    "change",
+    [merges_as_strings, lambda tokenizer: tokenizer["added_tokens"].append({"id": 310, "content": "<tool>"})],
+)
+def test_the_same_tokenizer_saved_differently_or_extended_is_accepted(place, change):
+    edit_json(place / "data" / "tokenizer.json", change)
+    assert list(model_warnings(recipe(place))) == []
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        (
+            lambda tokenizer: tokenizer["added_tokens"][1].update(content="<User>"),
+            "id 1 is '<User>' in the data",
+        ),
+        (
+            lambda tokenizer: tokenizer["model"]["vocab"].popitem(),
+            "it has 299 tokens and the model's has 300",
+        ),
+        (lambda tokenizer: tokenizer["model"]["merges"].reverse(), "merge rules differ"),
+        (lambda tokenizer: tokenizer.pop("model"), "is unreadable"),
+    ],
+)
+def test_another_tokenizer_is_refused(place, change, reason):
+    edit_json(place / "data" / "tokenizer.json", change)
+    assert reason in refusal(place)
+
+
+@pytest.mark.parametrize("data", [{"text": "other words entirely"}, {"index": {"kind": "bytes"}}])
+def test_the_tokenizer_matters_only_with_weights(place, data):
+    write_data(place / "other", **data)
+    assert f"--tokenizer {place / 'model'}" in refusal(place, data={"corpora": [{"path": "other"}]})
+    assert recipe(place, data={"path": "other"}, model={"hf_config": "model"}).model.family == "llama"
+
+
+def test_a_vocabulary_in_the_older_two_files_is_compared(place):
+    folder = place / "model"
+    bpe = json.loads((folder / "tokenizer.json").read_text())["model"]
+    (folder / "tokenizer.json").unlink()
+    assert "was not compared" in next(model_warnings(recipe(place)))
+    (folder / "vocab.json").write_text(json.dumps(bpe["vocab"]))
+    (folder / "merges.txt").write_text("\n".join(["#version: 0.2", *map(" ".join, bpe["merges"])]))
+    assert list(model_warnings(recipe(place))) == []
+    edit_json(folder / "vocab.json", lambda vocab: vocab.update(a=vocab["b"], b=vocab["a"]))
+    assert "'a' in the data and 'b' in the model" in refusal(place)
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ({"model_type": "deepseek"}, "config.json describes a 'deepseek' model"),
+        ({"model_type": "gpt2", "architectures": ["GPT2LMHeadModel"]}, "[job] command"),
+        ({"vocab_size": 280}, "vocab_size is 280"),
+        ({"max_position_embeddings": 4}, "batch.sequence_length"),
+        ({"num_key_value_heads": 3}, "not a multiple"),
+        ({"head_dim": "8"}, "positive integer"),
+        ({"pad_token_id": 320}, "outside the vocabulary"),
+        ({"quantization_config": "awq"}, "quantised"),
+    ],
+)
+def test_an_unusable_config_json_is_refused(place, settings, reason):
+    write_model(place / "model", **settings)
+    assert reason in refusal(place)
+
+
+def test_a_dense_model_needs_a_config_json_and_takes_no_expert_settings(place):
+    assert "set hf_config or init_from" in refusal(place, model={"family": "qwen2"})
+    assert "has no experts" in refusal(place, model={"init_from": "model", "routed_experts": 16})
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_config_json_saved_on_windows(place, encoding):
+    (place / "model" / "config.json").write_text(json.dumps(model_settings("qwen3")), encoding=encoding)
+    assert recipe(place).model.family == "qwen3"
+
+
+def test_incomplete_downloads_are_refused(place):
+    weights = place / "model" / "model.safetensors"
+    weights.write_text("version https://git-lfs.github.com/spec/v1\n")
+    assert "git lfs pull" in refusal(place)
+    weights.unlink()
+    assert "has no *.safetensors files" in refusal(place)
+    weights.with_name("1.bin").touch()
+    weights.with_name("pytorch_model.bin.index.json").write_text(
+        '{"weight_map": {"a": "1.bin", "b": "2.bin"}}'
+    )
+    assert "2.bin is missing" in refusal(place)
+
+
+def test_v2_takes_its_balance_loss_from_config_json_unless_the_recipe_sets_it(place):
+    write_model(place / "model", "deepseek_v2", aux_loss_alpha=0.003, seq_aux=True)
+    config = recipe(place)
+    assert (config.model.balance_loss_weight, list(model_warnings(config))) == (0.003, [])
+    config = recipe(place, model={"init_from": "model", "balance_loss_weight": 0.0})
+    assert "nothing balances the experts" in next(model_warnings(config))
+    stored = Model.model_validate(config.model.model_dump())
+    assert differences(stored, shape_in(model_settings("deepseek_v2", aux_loss_alpha=0.003))[0]) == []
+
+
+def test_keys_without_effect_are_reported(place):
+    keys = {
+        "moe_layer_freq": 2,
+        "scoring_func": "softmax",
+        "aux_loss_alpha": 0.1,
+        "num_nextn_predict_layers": 1,
+    }
+    write_model(place / "model", "deepseek_v3", topk_method="noaux_tc", **keys)
+    assert [warning.split()[2] for warning in model_warnings(recipe(place))] == list(keys)
+
+
+def test_the_presets_have_their_published_sizes():
+    v3, lite = (
+        count(model, model.vocab_size)
+        for model, _ in map(shaped, (Model(preset="v3"), Model(preset="v2-lite")))
+    )
+    assert (v3.total // 10**9, v3.active // 10**9, lite.total // 10**8) == (671, 37, 157)
+
+
+QWEN_7B = {
+    "vocab_size": 152064, "hidden_size": 3584, "intermediate_size": 18944, "num_hidden_layers": 28,
+    "num_attention_heads": 28, "num_key_value_heads": 4, "head_dim": 128,
+}  # fmt: skip
+V2_LITE = {
+    "vocab_size": 102400, "hidden_size": 2048, "intermediate_size": 10944, "moe_intermediate_size": 1408,
+    "num_hidden_layers": 27, "num_attention_heads": 16, "q_lora_rank": None, "kv_lora_rank": 512,
+    "qk_nope_head_dim": 128, "qk_rope_head_dim": 64, "v_head_dim": 128, "n_routed_experts": 64,
+    "n_shared_experts": 2, "num_experts_per_tok": 6, "aux_loss_alpha": 0.001,
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("name", "family", "shape", "parameters"),
+    [
+        ("r1-distill-qwen-7b", "qwen2", QWEN_7B, 7_615_616_512),
+        ("deepseek-v2-lite", "deepseek_v2", V2_LITE, 15_706_484_224),
+    ],
+)
+def test_the_fine_tuning_recipes_load_with_the_published_shapes(place, name, family, shape, parameters):
+    model = write_model(place / "model", family, max_position_embeddings=131072, **shape)
+    path = Path(__file__).parents[3] / "configs" / f"finetune-{name}.toml"
+    config = load(path, [f"model.init_from={model}", f"data.path={place / 'data'}", "run.epochs=1000"])
+    assert parameter_count(config).total == parameters
+    assert list(model_warnings(config)) == []

@@ -1,0 +1,138 @@
+"""Hub names, with the real client against a local server."""
+
+import hashlib
+import json
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+from huggingface_hub import constants
+
+from contract.config import ConfigError, hub, read_resolved
+from slurm.container import inside
+from slurm.create import create_run
+from tests.contract.models.recipes import recipe, refusal, write_data, write_model
+
+NAME, FIRST, SECOND = "owner/tiny", "a" * 40, "b" * 40
+FROM_HUB = {"model": {"init_from": NAME}}
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        _, known, rest = self.path.partition("?")[0].partition(f"/{NAME}/")
+        if not known or self.server.status:
+            self.send_error(self.server.status or 404)
+            return
+        kind, revision, *file = rest.split("/")
+        commit = list(self.server.commits)[-1] if revision == "main" else revision
+        files = self.server.commits[commit]
+        tree = [
+            {"type": "file", "path": name, "size": len(body), "oid": digest(body)}
+            for name, body in files.items()
+        ]
+        listing = tree if kind == "tree" else {"id": NAME, "sha": commit}
+        body = files[file[0]] if kind == "resolve" else json.dumps(listing).encode()
+        self.send_response(200)
+        for key, value in {
+            "Content-Length": len(body),
+            "ETag": digest(body),
+            "X-Repo-Commit": commit,
+        }.items():
+            self.send_header(key, value)
+        self.end_headers()
+        self.wfile.write(body if self.command == "GET" else b"")
+
+    def do_HEAD(self):
+        self.do_GET()
+
+    def log_message(self, *_):
+        pass
+
+
+def digest(body):
+    return hashlib.sha1(body).hexdigest()
+
+
+@pytest.fixture
+def server(tmp_path, monkeypatch):
+    write_data(tmp_path / "data")
+    files = {path.name: path.read_bytes() for path in write_model(tmp_path / "model").iterdir()}
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.commits = {FIRST: files | {"pytorch_model.bin": b"older", "modeling.py": b"code"}}
+        server.status = 0
+        address = f"http://127.0.0.1:{server.server_port}"
+        settings = {
+            "HUGGINGFACE_CO_URL_TEMPLATE": constants.HUGGINGFACE_CO_URL_TEMPLATE.replace(
+                constants.ENDPOINT, address
+            ),
+            "ENDPOINT": address,
+            "HF_HUB_CACHE": str(tmp_path / "cache"),
+            "HF_HUB_OFFLINE": False,
+            "HF_HUB_DISABLE_IMPLICIT_TOKEN": True,
+            "HF_HUB_DISABLE_TELEMETRY": True,
+        }
+        for name, value in settings.items():
+            monkeypatch.setattr(constants, name, value)
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield server
+        server.shutdown()
+
+
+def names(folder):
+    return {path.name for path in Path(folder).iterdir()} - {
+        "config.json",
+        "tokenizer.json",
+        "tokenizer_config.json",
+    }
+
+
+def test_check_fetches_no_weights_and_submit_those_of_the_checked_commit(server, tmp_path):
+    config = recipe(tmp_path, **FROM_HUB)
+    assert (config.model.family, names(config.model.init_from)) == ("llama", set())
+    server.commits[SECOND] = server.commits[FIRST] | {"model.safetensors": b"newer"}
+    run = create_run(config, tmp_path / "runs")
+    assert hub.resolve(NAME, weights=True).name == SECOND
+    folder = Path(read_resolved(run.config).model.init_from)
+    assert folder == hub.resolve(f"{NAME}@{FIRST}", weights=False)
+    assert names(folder) == {"model.safetensors"}
+    weights = (folder / "model.safetensors").resolve()
+    assert weights.read_bytes() == b"weights"
+    assert any(weights.is_relative_to(mount) for mount in inside(config, tmp_path / "runs"))
+
+
+def test_pytorch_shards_are_fetched_if_there_are_no_safetensors(server):
+    files = server.commits[FIRST]
+    del files["model.safetensors"], files["pytorch_model.bin"]
+    shards = {
+        "pytorch_model.bin.index.json": b'{"weight_map": {"a": "1.bin", "b": "2.bin"}}',
+        "1.bin": b"1",
+        "2.bin": b"2",
+    }
+    files |= shards | {"training_args.bin": b"3"}
+    assert names(hub.resolve(NAME, weights=True)) == set(shards)
+
+
+def test_the_cache_serves_when_the_hub_is_down(server, tmp_path):
+    server.status = 503
+    assert "HF_ENDPOINT" in refusal(tmp_path, **FROM_HUB)
+    server.status = 0
+    folder = hub.resolve(NAME, weights=True)
+    server.status = 503
+    assert hub.resolve(NAME, weights=True) == folder
+
+
+def test_a_failed_download_creates_no_run(server, tmp_path, monkeypatch):
+    config = recipe(tmp_path, **FROM_HUB)
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    with pytest.raises(ConfigError, match="cannot be downloaded: HF_HUB_OFFLINE is set"):
+        create_run(config, tmp_path / "runs")
+    assert not (tmp_path / "runs").exists()
+
+
+def test_a_folder_takes_precedence_and_an_unknown_name_is_explained(server, tmp_path):
+    folder = write_model(tmp_path / NAME)
+    assert recipe(tmp_path, **FROM_HUB).model.init_from == str(folder)
+    assert "check the name" in refusal(tmp_path, model={"init_from": "owner/typo"})
+    with pytest.raises(hub.HubError, match="neither a folder nor a hub name"):
+        hub.resolve("./owner/typo", weights=False)
