@@ -95,23 +95,24 @@ def _enclose(text: str, number: int, label: str) -> str:
 
 def _anchor_message(message: Message, number: int, as_string: bool, empty: str | None) -> Message:
     result = dict(message)
-    block = _THINK_BLOCK.fullmatch(message["content"])
-    if block:
-        reasoning, answer = _enclose(block[2], number, "think"), _enclose(block[3], number, "text")
-        result["content"] = f"{block[1]}{reasoning}{_THINK_END}{answer}"
+    content, reasoning = message["content"], result.pop("reasoning_content", "")
+    block = _THINK_BLOCK.fullmatch(content)
+    if block and (block[2].strip() or not reasoning):  # some data sets store the reasoning in both places
+        inside = _enclose(block[2], number, "think")
+        if not inside.strip():
+            inside = inside[:1] + _anchor(number, "think") + inside[1:]
+        result["content"] = f"{block[1]}{inside}{_THINK_END}{_enclose(block[3], number, 'text')}"
     else:
-        result["content"] = _enclose(message["content"], number, "text")
-    if block and block[2].strip():
-        result.pop("reasoning_content", None)  # some data sets store the reasoning in both places
-    elif "reasoning_content" in message:
-        result["reasoning_content"] = _enclose(message["reasoning_content"], number, "think")
+        result["content"] = _enclose(block[3].lstrip() if block else content, number, "text")
+        if reasoning:
+            result["reasoning_content"] = _enclose(reasoning, number, "think")
     if "tool_calls" in message:
         result |= {"content": result["content"] or empty, "tool_calls": []}
         for position, call in enumerate(message["tool_calls"]):
             name, arguments = call["function"]["name"], call["function"]["arguments"]
             if as_string and not isinstance(arguments, str):
                 arguments = json.dumps(arguments, ensure_ascii=False, default=str)
-            function = {"name": name + _anchor(number, f"call{position}"), "arguments": arguments}
+            function = {"name": _enclose(name, number, f"call{position}"), "arguments": arguments}
             result["tool_calls"].append({**call, "function": function})
     return result
 

@@ -78,6 +78,7 @@ _SUMMARY = {
     "conversations skipped because --max-length leaves no answer": "因按 --max-length 截断后没有回答而跳过的对话",
     "records truncated to --max-length": "按 --max-length 截断的记录",
     "conversations whose tool definitions the chat template does not use": "工具定义未被对话模板使用的对话",
+    "conversations in which the chat template omits an end-of-turn token": "对话模板漏掉了轮次结束 token 的对话",
     "Megatron documents that do not end with the end-of-text token": "末尾没有文本结束 token 的 Megatron 文档",
     "decoded {path} as {encoding}": "已按 {encoding} 解码 {path}",
     "skipped {path}: {reason}": "已跳过 {path}：{reason}",

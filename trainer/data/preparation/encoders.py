@@ -29,6 +29,7 @@ class Note(StrEnum):
     ANSWER_CUT_OFF = "answer_cut_off"
     TRUNCATED = "truncated"
     TOOLS_IGNORED = "tools_ignored"
+    UNCLOSED_TURN = "unclosed_turn"
     NO_END_TOKEN = "no_end_token"  # noqa: S105
 
 
@@ -152,6 +153,8 @@ class ConversationEncoder(Encoder):
         if not supervised:
             notes.append(Note.NO_ANSWER)
             return ()
+        if not all(text[start:end].rstrip().endswith(template.stops) for start, end in spans):
+            notes.append(Note.UNCLOSED_TURN)
         if value.tools and not template.reads_tools:
             notes.append(Note.TOOLS_IGNORED)
         return tokens

@@ -36,8 +36,7 @@ def render_with_spans(template: ChatTemplate, conversation: Conversation) -> tup
 
 def _close(template: ChatTemplate, text: str, end: int) -> int:
     """Extend a span over the end-of-turn token, if only white space or the end of a think block precedes it."""
-    for ending in template.endings:
-        ending = ending.lstrip()  # noqa: PLW2901
+    for ending in map(str.lstrip, template.endings):
         position = text.find(ending, end)
         if position >= 0 and strip_anchors(text[end:position]).strip() in {"", "</think>"}:
             return position + len(ending)

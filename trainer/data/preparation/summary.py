@@ -20,6 +20,7 @@ _NOTES = {
     Note.ANSWER_CUT_OFF: "conversations skipped because --max-length leaves no answer",
     Note.TRUNCATED: "records truncated to --max-length",
     Note.TOOLS_IGNORED: "conversations whose tool definitions the chat template does not use",
+    Note.UNCLOSED_TURN: "conversations in which the chat template omits an end-of-turn token",
     Note.NO_END_TOKEN: "Megatron documents that do not end with the end-of-text token",
 }
 _SKIPS = (Note.EMPTY, Note.NO_ANSWER, Note.ANSWER_CUT_OFF)

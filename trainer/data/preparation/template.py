@@ -41,11 +41,14 @@ class ChatTemplate:
         self.has_prompt = prompt != bare or without_prefill(prompt) == without_prefill(opening)
         header = prompt if self.has_prompt else opening
         self.headers = [header, without_prefill(header)]
+        if header.startswith(opening) and not opening.startswith(self.headers[1]):  # another kind of prefill
+            self.headers.append(opening)
         last = self._through_end_of_turn(closing) or closing.rstrip()
         earlier = last if middle.startswith(last) else self._through_end_of_turn(middle)
         if earlier and last.startswith(earlier):  # the rest closes the conversation, not the turn
             last = earlier
         self.endings = [ending for ending in (last, earlier) if ending]
+        self.stops = (self.eos, *(ending.strip() for ending in self.endings))
 
     def _through_end_of_turn(self, text: str) -> str:
         if self.eos in text:
