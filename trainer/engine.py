@@ -83,8 +83,6 @@ def deepspeed_config(config: RunConfig, *, ranks: int) -> dict[str, Any]:
             raise ConfigError(f"[deepspeed] {key} is {merged[key]}, but {where} makes it {ours[key]}")
     if merged["zero_optimization"]["stage"] == 0 and dtype != "fp32":
         raise ConfigError(f"[deepspeed] zero_stage: 0 with {dtype} loses optimizer state in DeepSpeed; use 1")
-    if merged["zero_optimization"]["stage"] < 2:  # a run can be resumed with a lower stage than its JSON had
-        merged["zero_optimization"]["overlap_comm"] = False
     return merged
 
 
@@ -115,6 +113,9 @@ def build_engine(
     plain = settings["zero_optimization"]["stage"] == 0
     if plain:
         settings = settings | {"gradient_clipping": 0.0}
+    # A run can be resumed with a lower stage than its JSON had.
+    if settings["zero_optimization"]["stage"] < 2:
+        settings = _overlay(settings, {"zero_optimization": {"overlap_comm": False}})
 
     def made(_parameters: Any) -> torch.optim.Optimizer:
         """Called when DeepSpeed has put other modules in the place of some."""

@@ -3,6 +3,7 @@
 A setting that the recipe leaves out takes the JSON's value; one that it sets must agree, except in [schedule].
 """
 
+import json
 from collections.abc import Mapping
 from typing import Any
 
@@ -47,9 +48,22 @@ def translate(config: RunConfig) -> Translation:
         feed.warnings.append(
             "precision.dtype: the DeepSpeed JSON enables neither bf16 nor fp16, so the run uses fp32"
         )
+    feed.problems += [
+        f"deepspeed.{key}: contains NaN, infinity or invalid Unicode"
+        for key in remaining
+        if not _storable(remaining[key])
+    ]
     feed.put("deepspeed.inline", remaining)
     feed.put("deepspeed.config", "")
     return feed
+
+
+def _storable(value: Any) -> bool:
+    try:
+        json.dumps(value, allow_nan=False, ensure_ascii=False, default=str).encode()
+    except ValueError:
+        return False
+    return True
 
 
 def _sections(feed: Translation, settings: dict[str, Any]) -> dict[str, Any]:

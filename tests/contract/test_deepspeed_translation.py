@@ -102,6 +102,7 @@ def test_a_custom_script_may_use_what_the_trainer_cannot(translate):
         ('{"a":' * 3000 + "1" + "}" * 3000, "nested more than"),
         ('{"a":' * 300 + "1" + "}" * 300, "nested more than"),
         ("{}" + " " * (1 << 20), "too large"),
+        ('{"steps_per_print": NaN}', "contains NaN"),
         ("", "not JSON"),
         ("{ /* never closed", "not JSON"),
         ("{“fp16”: {“enabled”: true}}", "U\\+201C"),

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from contract.config import dump, parse, read_resolved
+from contract.config.amend import amended
 from contract.schedule import course_of
 
 STEPS = 40
@@ -120,3 +121,19 @@ def test_the_momentum_of_one_cycle_reaches_the_optimizer(tmp_path, bench, stage)
         losses.append(run.losses())
     assert losses[0][0] == losses[1][0]
     assert losses[0][-1] != losses[1][-1]
+
+
+@pytest.mark.train
+@pytest.mark.slow
+def test_the_schedule_continues_after_a_resume_with_a_lower_stage(tmp_path, bench):
+    params = {"warmup_num_steps": 6}
+    file = write_json(tmp_path, "WarmupLR", params, zero_optimization={"stage": 2, "overlap_comm": True})
+    run = bench(deepspeed=file, run={"steps": 4})
+    run.train()
+    overrides = ["run.steps=8", "deepspeed.zero_stage=1"]
+    run.run.config.write_text(
+        dump(amended(read_resolved(run.run.config), overrides, source="run", saved=4)[0])
+    )
+    run.train()
+    expected = [rate for rate, *_ in reference("WarmupLR", params, 8)]
+    assert [line["lr"] for line in run.steps(2)] == pytest.approx(expected[4:])

@@ -25,7 +25,8 @@ TRANSLATION: Mapping[str, str] = MappingProxyType(
         "only decoupled weight decay is supported": "只支持解耦的权重衰减",
         "this variant of AdamW is not supported": "不支持 AdamW 的这种变体",
         "a list of two numbers was expected": "应为含两个数的列表",
-        "a number, true or false was expected": "应为数字、true 或 false",
+        "contains NaN, infinity or invalid Unicode": "含有 NaN、无穷大或无效的 Unicode",
+        'a number, "auto", true or false was expected': '应为数字、"auto"、true 或 false',
         "autocast is not used, the model runs in {dtype} with fp32 master weights": (
             "不使用 autocast，模型以 {dtype} 计算，主权重为 fp32"
         ),

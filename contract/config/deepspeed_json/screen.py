@@ -74,5 +74,5 @@ def _number(translation: Translation, name: str, value: Any) -> Any:
     for kind in (bool, int, float):
         if not isinstance(converted := coerce(value, kind), str):
             return converted
-    translation.refuse(name, value, "a number, true or false was expected")
+    translation.refuse(name, value, 'a number, "auto", true or false was expected')
     return AUTO
