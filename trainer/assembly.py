@@ -173,7 +173,7 @@ def _network(given: Plan, worker: Worker, point: ResumePoint, page: WorkerPage) 
     """The network: new, or at the first start of a run that asks for it with Hugging Face weights."""
     wanted = given.config.model
     if worker.leads and not point.checkpoint and (wanted.init_from or wanted.hf_config):
-        record_start(worker.run, wanted)
+        record_start(worker.run, wanted, given.config.data)
     begins = bool(wanted.init_from) and not point.checkpoint
     if begins and wanted.family == "deepseek_v4":  # published under other names, which transformers knows
         return load_weights(Path(wanted.init_from), given.shape)

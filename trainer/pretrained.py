@@ -12,6 +12,7 @@ import torch
 import transformers
 
 from contract import files
+from contract.config.data import Data
 from contract.config.model import Model
 from contract.config.pretrained import config_file, differences, shape_in
 from contract.layout import RunDir
@@ -86,12 +87,13 @@ def load_weights(directory: Path, config: Any) -> torch.nn.Module:
     return found
 
 
-def record_start(run: RunDir, shape: Model) -> None:
+def record_start(run: RunDir, shape: Model, data: Data | None = None) -> None:
     """Keep what later starts and the export need of the weights' directory, and what it was. Harmless when repeated."""
     source = config_file(shape).parent
     run.start.mkdir(exist_ok=True)
     try:
-        keep_data_tokenizer(run)
+        if data is not None:
+            keep_data_tokenizer(run, data)
     except OSError as error:  # no reason not to train: the export then reads the data itself
         log.warning("the data's tokenizer was not copied into the run directory: %s", error)
     if shape.hf_config:

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from contract import files
-from contract.config import read_resolved
-from contract.config.data import INDEX, TOKENIZER, holds_conversations
+from contract.config import ConfigError, read_resolved
+from contract.config.data import INDEX, TOKENIZER, Data, holds_conversations
 from contract.layout import RunDir
 from contract.models.compatibility import (
     DataTokenizer,
@@ -33,9 +33,9 @@ class InferenceFiles:
     token_ids: Mapping[str, Any]
 
 
-def keep_data_tokenizer(run: RunDir) -> None:
+def keep_data_tokenizer(run: RunDir, data: Data) -> None:
     """Copy the data's tokenizer into the run: by the time of an export the data may be gone or prepared anew."""
-    found = _trained_with(run)
+    found = _tokenizer_of(data)
     if found is None:
         return
     folder = run.start / _KEPT
@@ -74,10 +74,17 @@ def inference_files(run: RunDir, settings: Mapping[str, Any]) -> InferenceFiles:
 
 
 def _trained_with(run: RunDir) -> DataTokenizer | None:
+    """The run's copy of the data's tokenizer. Without one the data is read, if it still exists."""
+    try:
+        return data_tokenizer(str(run.start / _KEPT), Data()) or _tokenizer_of(read_resolved(run.config).data)
+    except (OSError, ConfigError):
+        if model_tokenizer(run.start):  # the starting model's is enough for an export
+            return None
+        raise
+
+
+def _tokenizer_of(data: Data) -> DataTokenizer | None:
     """Of several corpora, the first with conversations counts: it has the chat template."""
-    data = read_resolved(run.config).data
-    if kept := data_tokenizer(str(run.start / _KEPT), data):
-        return kept
     found = []
     for corpus in data.sources:
         with suppress(FileNotFoundError):

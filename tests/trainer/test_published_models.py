@@ -274,3 +274,36 @@ def test_a_real_model_from_the_hub():
     assert_same_logits(folder, reference)
     model, _ = shaped(Model(init_from=str(folder)))
     assert count(model, model.vocab_size).total == reference.num_parameters()
+
+
+YARN = {
+    "type": "yarn",
+    "factor": 4,
+    "beta_fast": 32,
+    "mscale": 0.707,
+    "mscale_all_dim": 0.707,
+    "original_max_position_embeddings": 128,
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("family", "type_name"), [("deepseek_v2", "deepseek_v2"), ("deepseek_v3", "kimi_k2")]
+)
+def test_a_config_json_in_the_older_style_survives_training_and_export(
+    bench, tmp_path, corpus, family, type_name
+):
+    folder = model_folder(tmp_path / "model", family, dtype="bfloat16")
+    older = model_settings(
+        family, rope_theta=50000, rope_scaling=YARN, torch_dtype="bfloat16", aux_loss_alpha=0.001
+    )
+    classes = json.loads((folder / "config.json").read_text())["architectures"]
+    older |= {"model_type": type_name, "architectures": classes, "num_nextn_predict_layers": 1}
+    (folder / "config.json").write_text(json.dumps(older))
+    run = fine_tuning(bench, folder, deepspeed={"zero_stage": 2, "expert_parallel": 2})
+    run.train()
+    path = export(run.run, step=-1, target=None, dtype="fp32").path
+    exported = theirs(path)
+    assert YARN.items() <= exported.config.rope_parameters.items()
+    assert loss_of(exported, corpus, 8) == pytest.approx(run.merged()[4]["val_loss"], rel=1e-5)
+    assert_same_logits(path, exported)

@@ -40,7 +40,9 @@ def test_the_models_own_files_are_kept_and_it_stops_where_it_was_taught_to(run, 
 def test_the_datas_chat_template_wins_even_after_the_data_is_deleted(run, tmp_path):
     (run.start / "chat_template.jinja").write_text("published")
     write_data(tmp_path / "data", template="trained")
-    keep_data_tokenizer(run)
+    run.config.unlink()  # a trainer started by hand has none
+    assert inference_files(run, SETTINGS).files["chat_template.jinja"] == b"published"
+    keep_data_tokenizer(run, recipe(tmp_path).data)
     shutil.rmtree(tmp_path / "data")
     files = inference_files(run, SETTINGS).files
     assert json.loads(files["tokenizer_config.json"])["chat_template"] == "trained"
