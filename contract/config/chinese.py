@@ -219,15 +219,9 @@ _TRAINING: Mapping[str, str] = MappingProxyType(
             "现为 {ours}，而 {path} 中是 {theirs}；请去掉这个键"
         ),
         "{path} cannot be read: {why}": "无法读取 {path}：{why}",
-        "{path} holds a {kind} model; {known} can be trained": "{path} 是 {kind} 模型；能训练的是 {known}",
-        "{known} can be trained": "能训练的是 {known}",
         "the weights in {path} are quantised; convert them to bf16 first (DeepSeek's fp8_cast_bf16.py)": (
             "{path} 中的权重是量化过的；请先转成 bf16（DeepSeek 的 fp8_cast_bf16.py）"
         ),
-        "{path} shares the embedding with the head (tie_word_embeddings), which is not supported": (
-            "{path} 的嵌入与输出层共享（tie_word_embeddings），不支持"
-        ),
-        "{path} has no *.safetensors files": "{path} 中没有 *.safetensors 文件",
     }
 )
 
