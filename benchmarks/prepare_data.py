@@ -1,6 +1,6 @@
 """Speed and memory of `prepare-data`, beside bare `encode_batch_fast` and `datasets.map` on the same cores.
 
-    python -P benchmarks/prepare_data.py [--mb 100] [--large-mb 1000] [--tokenizer MODEL] [--write]
+    python -P benchmarks/prepare_data.py [--mb 100] [--large-mb 1000] [--tokenizer MODEL] [--no-write]
 
 `prepare-data` and `datasets` are timed as whole commands. The bare peer is timed in its encoding calls only: no
 start-up, reading or writing. All must produce the same number of tokens. Memory is the peak proportional set size of
@@ -178,7 +178,7 @@ def main():
         "--tokenize-large", action="store_true", help="use the tokenizer for the large input too"
     )
     parser.add_argument("--tokenizer", default="", help="hub name or folder; by default one is trained")
-    parser.add_argument("--write", action="store_true", help="put the table into docs/benchmarks.md")
+    parser.add_argument("--no-write", action="store_true", help="leave docs/benchmarks.md unchanged")
     parser.add_argument("--peer", nargs=3, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.peer:
@@ -189,7 +189,7 @@ def main():
         for line in table(Path(folder), arguments):
             print(line, flush=True)
             lines.append(line)
-    if arguments.write:
+    if not arguments.no_write:
         text = "\n".join(lines)
         put("prepare_data", text)
 

@@ -82,6 +82,10 @@ REASONING = {
         "{% if loop.last %}<think>\n{{ m.reasoning_content or m.content.rpartition('</think>')[0][7:] | trim }}"
         "\n</think>\n\n{% endif %}" + ANSWER
     ),
+    "marked-answer-only": template(
+        "{% set parts = m.content.rpartition('\n') %}{{ parts[0] + parts[1] }}"
+        "{% generation %}{{ parts[2] }}${% endgeneration %}"
+    ),
     "marked": template("{% generation %}" + ANSWER + "{% endgeneration %}"),
 }
 
@@ -230,6 +234,12 @@ def test_a_tokenizer_file(tmp_path):
 def test_an_end_of_turn_token_other_than_eos_is_recorded(tmp_path):
     index = prepared(*arguments(tmp_path, [chat("q", "a")], template("{{ m.content }}\n" + START)))
     assert (index["tokenizer"]["end"], index["tokenizer"]["end_of_turn"]) == (2, 1)
+
+
+def test_gaps_of_a_template_are_reported(tmp_path):
+    source = tool_template().replace(END, "{{ eos_token if m.content }}")
+    index = prepared(*arguments(tmp_path, [{"messages": tool_chat({}), "tools": [{"name": "f"}]}], source))
+    assert set(index["notes"]) == {"unclosed_turn", "tools_ignored"}
 
 
 def test_summary(tmp_path):

@@ -55,6 +55,7 @@ FORMS = {
     "windows.jsonl": jsonl(RECORDS, ensure_ascii=False).replace("\n", "\r\n\r\n").encode("utf-16"),
     "excel.csv": ("sep=;\n" + as_csv(";") + ";\n").encode("gbk"),
     "bom.csv": as_csv(",").encode("utf-8-sig"),
+    "spaced.csv": as_csv("|").replace("|", ", "),
     "a.tsv": as_csv("\t"),
     "a.parquet": as_table(parquet.ParquetWriter),
     "a.parquet.gz": gzip.compress(as_table(parquet.ParquetWriter)),
@@ -149,12 +150,20 @@ def test_json_survives_any_block_boundary():
 
 
 def test_a_dataset_folder_reports_what_it_skips(tmp_path):
-    others = {"README.md": "x", "info.json": "{}", "a.png": "x", "._a.jsonl": "\0", "empty.jsonl": ""}
+    others = {
+        "README.md": "x",
+        "load.py": "x",
+        "info.json": "{}",
+        "a.png": "x",
+        "._a.jsonl": "\0",
+        "empty.jsonl": "",
+    }
     for name, content in {"a.jsonl": LINES + b'{"text": null}', **others}.items():
         write(tmp_path / "in" / name, content)
     index = prepared(tmp_path / "out", tmp_path / "in")
     assert texts(tmp_path / "out") == TEXTS
     assert {Path(file["path"]).name for file in index["summary"]["skipped_files"]} == set(others)
+    assert index["summary"]["unused_fields"] == ["id"]
     assert index["notes"] == {"empty": {"count": 1, "first": f"{tmp_path}/in/a.jsonl:4"}}
     assert "a.png：不支持的文件类型" in invoke(tmp_path / "out", tmp_path / "in", "--lang", "zh").stdout
     write(tmp_path / "in/b.json", '[{"x": 1}, {"x": 2}]')

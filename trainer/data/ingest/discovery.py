@@ -20,6 +20,8 @@ from trainer.data.ingest.streams import COMPRESSION_SUFFIXES, Format, SourceFile
 _DOCUMENTATION = re.compile(r"(readme|licen[cs]e|notice|changelog|citation)([-_.].*)?", re.IGNORECASE)
 _CACHE = re.compile(r"(^|/)(site-packages/|\.git/|\.cache/|\._|cache-\w+\.arrow$)")
 _HIDDEN = re.compile(r"(^|/)\.[^./]")
+_CODE_SUFFIXES = frozenset({".py", ".toml", ".c", ".h", ".cpp", ".js"})
+_CODE_TREE_FILES = 10
 _METADATA_BYTES = 1 << 20
 
 
@@ -61,7 +63,7 @@ class Inventory:
     """
 
     def __init__(self, sources: Sequence[Path], reader: Reader, exclude: Sequence[Path] = ()) -> None:
-        self._reader = replace(reader, encodings={})
+        self._reader = replace(reader, encodings={})  # shares `unused`; skipped files report no encoding
         self._exclude = {path.resolve() for path in exclude}
         self.skipped: dict[str, Skip] = {}
         self.conversations = False
@@ -133,7 +135,8 @@ class Inventory:
         texts = [file for file in files if file.is_text]
         data, failures = self._probe([file for file in files if not file.is_text], alone=len(files) == 1)
         prose = sum(file.size for file in texts if not _DOCUMENTATION.fullmatch(PurePath(file.name).name))
-        is_text_tree = not data and prose > sum(file.size for file in failures)
+        is_code = sum(file.suffix in _CODE_SUFFIXES for file in texts) >= _CODE_TREE_FILES
+        is_text_tree = (is_code or not data) and prose > sum(file.size for file in (*failures, *data))
         for file, error in failures.items():
             if is_text_tree and file.suffix in TEXT_SUFFIXES:  # such as package.json in source code
                 texts.append(replace(file, format=Format.TEXT))
@@ -141,7 +144,7 @@ class Inventory:
                 self.skipped[str(file)] = Skip.METADATA
             elif not self._is_metadata(file) or all(map(self._is_metadata, failures)):
                 raise error
-        return data + [file for file in texts if not data or self._belongs_to_data(file)]
+        return data + [file for file in texts if not data or self._belongs_to_data(file, is_code)]
 
     def _probe(
         self, files: list[SourceFile], *, alone: bool
@@ -166,8 +169,13 @@ class Inventory:
         small_json = file.suffix == ".json" and file.size < _METADATA_BYTES
         return small_json and count_json_values(file, self._reader, 2) == 1
 
-    def _belongs_to_data(self, file: SourceFile) -> bool:
-        if _DOCUMENTATION.fullmatch(PurePath(file.name).name) or _HIDDEN.search(file.name):
+    def _belongs_to_data(self, file: SourceFile, is_code: bool) -> bool:
+        is_loading_script = file.suffix in _CODE_SUFFIXES and not is_code
+        if (
+            is_loading_script
+            or _DOCUMENTATION.fullmatch(PurePath(file.name).name)
+            or _HIDDEN.search(file.name)
+        ):
             self.skipped[str(file)] = Skip.METADATA
         elif self.conversations:
             self.skipped[str(file)] = Skip.NOT_CONVERSATIONS

@@ -70,6 +70,17 @@ def parse_record(record: Any, text_field: str) -> tuple[str, str | Conversation]
     return "/".join(layout), _conversation(fields, layout)
 
 
+def unused_fields(record: Any, layout: str, value: str | Conversation) -> list[str]:
+    """Keys of a record that `parse_record`, which returned `layout` and `value`, does not read."""
+    used = {layout.lower(), layout.lower().partition(".")[0], *layout.split("/")}
+    if isinstance(value, Conversation):
+        used |= {"system", "system_prompt", "tools", "functions"}
+        if (layout,) not in _CHATS:
+            used |= {"input", "context", "history", *REASONING_KEYS}
+    keys = record if isinstance(record, dict) else ()
+    return [key for key in keys if key and key.strip().lower() not in used]
+
+
 def _fields(record: Mapping[str, Any]) -> dict[str, Any]:
     return {key.strip().lower(): value for key, value in record.items()}
 

@@ -58,7 +58,7 @@ def _from_json(value: Any) -> Any:
 
 
 def parse_message(turn: Any) -> Message:
-    if not isinstance(turn, dict) or not turn.keys() & {"role", "from"}:
+    if not isinstance(turn, dict) or not (turn.get("role") or turn.get("from")):
         raise RecordError("each message needs role and content, or from and value")
     speaker = str(turn.get("role") or turn.get("from"))
     role = _ROLES.get(speaker.strip().lower())

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from trainer.data.ingest.charsets import TextDecoder
 from trainer.data.ingest.errors import PrepareError, RecordError
 from trainer.data.ingest.json_records import JsonRecords
-from trainer.data.ingest.layouts import parse_record
+from trainer.data.ingest.layouts import parse_record, unused_fields
 from trainer.data.ingest.megatron import token_documents
 from trainer.data.ingest.streams import Format, SourceFile, Stream, open_stream
 from trainer.data.ingest.tables import arrow_records, csv_records
@@ -24,11 +24,12 @@ class Record(NamedTuple):
 
 @dataclass(kw_only=True)
 class Reader:
-    """Reads files, and collects in `encodings` those that were not UTF-8."""
+    """Reads files. Collects the `encodings` other than UTF-8, and the `unused` fields of each file's first record."""
 
     text_field: str = ""
     encoding: str = ""
     encodings: dict[str, str] = field(default_factory=dict)
+    unused: set[str] = field(default_factory=set)
     _stream: Stream | None = None
 
     @property
@@ -44,11 +45,13 @@ class Reader:
         """
         name = str(file)
         structured = not file.is_text and file.format is not Format.MEGATRON
-        for line, raw in self.values(file):
+        for count, (line, raw) in enumerate(self.values(file)):
             try:
                 layout, value = parse_record(raw, self.text_field) if structured else ("", raw)
             except RecordError as error:
                 raise PrepareError(f"{name}:{line}: {error}") from error
+            if not count:
+                self.unused.update(unused_fields(raw, layout, value))
             yield Record(f"{name}:{line}", layout, value)
 
     def values(self, file: SourceFile) -> Generator[tuple[int, Any], None, None]:

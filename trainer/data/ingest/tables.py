@@ -23,7 +23,8 @@ def csv_records(blocks: Iterable[str], file: SourceFile, text_field: str) -> Ite
     lines = _lines(blocks)
     head = list(islice(lines, _HEADER_SEARCH_LINES))
     start, delimiter = _find_header(head, "\t,;|" if file.suffix == ".tsv" else ",;\t|", text_field)
-    rows = csv.reader(chain(head[start:], lines), delimiter=delimiter, strict=True)
+    spaced = f"{delimiter} " in "".join(head[start : start + 1])
+    rows = csv.reader(chain(head[start:], lines), delimiter=delimiter, skipinitialspace=spaced, strict=True)
     header: list[str] = []
     line = start + 1
     try:

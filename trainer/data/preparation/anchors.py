@@ -32,6 +32,12 @@ class Anchored:
     text: str
     turns: dict[int, Span]
 
+    def next_anchor(self, position: int) -> int:
+        return next(_ANCHOR.finditer(self.text, position)).start()
+
+    def last_anchor(self, number: int) -> str:
+        return list(_ANCHOR.finditer(self.text, *self.turns[number]))[-1][0]
+
 
 def render_anchored(template: ChatTemplate, conversation: Conversation) -> Anchored:
     """Render without losing anything.

@@ -70,6 +70,7 @@ _SUMMARY = {
     "tokens: {all}, of which {supervised} supervised": "token：{all} 个，其中 {supervised} 个计入损失",
     "longest conversation: {tokens} tokens": "最长的对话：{tokens} 个 token",
     "fields read: {fields}": "读取的字段：{fields}",
+    "fields not used: {fields}": "未使用的字段：{fields}",
     "continued an interrupted run after {records} records": "已从中断处继续，此前完成 {records} 条记录",
     "warning: more tokens are held out than trained on. Check --validation": "警告：留出的 token 多于训练用的 token。请检查 --validation",
     "{what}: {count}, the first at {where}": "{what}：{count} 条，首次出现于 {where}",

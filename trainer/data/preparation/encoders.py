@@ -52,7 +52,7 @@ class Encoder:
 
     def __call__(self, batch: Batch) -> Encoded:
         result = Encoded(end=batch.end)
-        arrays = [np.empty(0, self.dtype)]
+        arrays: list[Any] = [np.empty(0, self.dtype)]
         for record in batch.records:
             notes: list[Note] = []
             tokens = self._located(record, notes)
@@ -142,7 +142,7 @@ class ConversationEncoder(Encoder):
         answered = any(message["role"] == "assistant" for message in value.messages)
         text, spans = render_with_spans(template, value) if answered else ("", [])
         text.encode()  # the library reports a surrogate as a type error
-        encoding = self._library.encode(text, add_special_tokens=False)
+        encoding: Any = self._library.encode(text, add_special_tokens=False)
         positions, supervised = range(len(encoding)), False
         tokens = np.fromiter(encoding.ids, np.uint32, len(positions))
         for start, end in spans:  # a token that overlaps a span is a label; the first token cannot be one

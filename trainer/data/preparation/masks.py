@@ -25,8 +25,9 @@ def render_with_spans(template: ChatTemplate, conversation: Conversation) -> tup
             (start, _close(template, text, end))
             for start, end in template.marked_spans(anchored.messages, tools)
         ]
-    # transformers misplaces generation blocks that are inside a macro.
-    if not all(any(start < last <= end for start, end in spans) for _, last in targets):
+    # transformers misplaces generation blocks that are inside a macro, and some templates leave reasoning outside them.
+    anchors = [position for first, last in targets for position in (anchored.next_anchor(first), last - 1)]
+    if not all(any(start <= position < end for start, end in spans) for position in anchors):
         spans = _infer_spans(template, anchored, tools)
     if spans and not template.endings and not text[spans[-1][1] :].strip():
         text = text[: spans[-1][1]] + template.eos  # without an end token the model would never stop
@@ -85,7 +86,7 @@ def _prompt_tails(template: ChatTemplate, anchored: Anchored, tools: list[Any], 
 def _end_of_calls(template: ChatTemplate, anchored: Anchored, tools: list[Any], number: int) -> int:
     """Tool calls end where the rendering would end if this message were the last."""
     last = anchored.turns[number][1]
-    anchor = anchored.text[anchored.text.rindex("\ufdd0", 0, last) : last]
+    anchor = anchored.last_anchor(number)
     tail = template.render(anchored.messages[: number + 1], tools).partition(anchor)[2]
     shared = commonprefix([tail, anchored.text[last : last + len(tail)]])  # noqa: RUF071 - not paths
     ends = [shared.rindex(ending) + len(ending) for ending in template.endings if ending in shared]

@@ -56,7 +56,9 @@ def run(
     encoder = _published_encoder(inventory, published, options)
     plan = Plan(inventory.files, reader, recipe)
     fingerprint = _fingerprint(plan.scan(progress), published, options)
-    outcome = Outcome(index={}, files=len(plan.files), skipped=inventory.skipped)
+    outcome = Outcome(
+        index={}, files=len(plan.files), skipped=inventory.skipped, unused_fields=sorted(reader.unused)
+    )
     if index := _finished_index(target, fingerprint):
         return replace(outcome, index=index)
     with workspace.workspace(target) as folder:

@@ -4,7 +4,9 @@ transformers loads and saves one once, so that the token ids are the ones it pro
 that works from the saved files, which are also stored beside the shards.
 """
 
+import gc
 import json
+import os
 import sys
 import tempfile
 from collections.abc import Mapping
@@ -39,8 +41,9 @@ class PublishedTokenizer(LibraryTokenizer):
             for name, value in json.loads(files[SETTINGS]).items()
             if name.endswith("_token") and isinstance(value, str | dict)
         }
-        self.end: int = self.library.token_to_id(self.special_tokens["eos_token"])
-        self.vocab_size: int = max(self.library.get_vocab().values()) + 1
+        vocabulary = self.library.get_vocab()
+        self.end: int = vocabulary[self.special_tokens["eos_token"]]
+        self.vocab_size: int = max(vocabulary.values()) + 1
         self.library.no_truncation()
         self.library.no_padding()
         probe = self.library.encode("a")
@@ -87,9 +90,6 @@ def _files(name: str, eos_token: str) -> dict[str, bytes]:
 
 def _convert_without_torch(path: Path, eos_token: str) -> dict[str, bytes]:
     """AutoTokenizer imports torch if it can, which costs seconds and 250 MB. Hiding it is final for the process."""
-    import gc
-    import os
-
     gc.disable()
     os.environ["TRANSFORMERS_NO_ADVISORY_WARNINGS"] = "1"
     sys.modules["torch"] = None  # type: ignore[assignment]

@@ -37,6 +37,7 @@ class Outcome:
     index: dict[str, Any]
     files: int
     skipped: Mapping[str, str]
+    unused_fields: list[str]
     resumed_records: int = 0
 
 
@@ -52,6 +53,7 @@ def summarize(target: Path, outcome: Outcome) -> dict[str, Any]:
         "truncated": notes.get(Note.TRUNCATED, 0),
         "skipped_records": sum(notes.get(name, 0) for name in _SKIPS),
         "skipped_files": [{"path": path, "reason": str(reason)} for path, reason in outcome.skipped.items()],
+        "unused_fields": outcome.unused_fields,
         "resumed_records": outcome.resumed_records,
         "sample": _sample(target, index),
     }
@@ -130,6 +132,8 @@ def _counts(target: Path, index: dict[str, Any], summary: dict[str, Any]) -> Ite
         yield f"longest conversation: {summary['longest_record']:,} tokens"
     if layouts := ", ".join(f"{name} ({count:,})" for name, count in index.get("layouts", {}).items()):
         yield f"fields read: {layouts}"
+    if summary["unused_fields"]:
+        yield f"fields not used: {', '.join(summary['unused_fields'])}"
     if summary["resumed_records"]:
         yield f"continued an interrupted run after {summary['resumed_records']:,} records"
     yield from (describe_note(name, note) for name, note in index.get("notes", {}).items())

@@ -13,6 +13,7 @@ from trainer.data.preparation.settings import Options, Recipe
 from trainer.data.tokenizer import BpeTokenizer, ByteTokenizer
 
 _TRAINING_BYTES = 64 << 20  # BPE training holds every distinct word in memory
+_NON_ASCII_COST = 12
 
 
 def recipe_like(prepared: Path, recipe: Recipe) -> Recipe:
@@ -54,6 +55,11 @@ def own_tokenizer(
     return BpeTokenizer.train(_training_sample(plan, progress), vocab_size=recipe.vocab_size)
 
 
+def _cost(text: bytes) -> int:
+    """In scripts without spaces nearly every "word" is distinct, so their bytes count more."""
+    return len(text) + _NON_ASCII_COST * (len(text) - len(text.decode("ascii", "ignore")))
+
+
 def _training_sample(plan: Plan, progress: Progress) -> Iterator[str]:
     """The training split, evenly thinned out if it is large."""
     sample: list[bytes] = []
@@ -68,8 +74,8 @@ def _training_sample(plan: Plan, progress: Progress) -> Iterator[str]:
             continue
         progress("Training the tokenizer", end.done + plan.reader.position, plan.size)
         sample.append(text[: 1 << 20].encode(errors="replace"))
-        size += len(sample[-1])
+        size += _cost(sample[-1])
         if size > _TRAINING_BYTES:
             sample, stride = sample[::2], stride * 2
-            size = sum(map(len, sample))
+            size = sum(map(_cost, sample))
     return map(bytes.decode, sample)
