@@ -151,7 +151,7 @@ def ciuic(case: Case) -> list[Step]:
 def trl(case: Case) -> list[Step]:
     """SFTTrainer with packing and loss on the assistant's tokens; a step ends when it is logged."""
     import torch
-    from datasets import Dataset
+    from datasets import Dataset  # type: ignore[import-untyped]
     from transformers import PrinterCallback, TrainerCallback
     from trl import SFTConfig, SFTTrainer
 

@@ -25,12 +25,12 @@ INDEXED = {"index_n_heads": 32, "index_head_dim": 16}
 class Engine:
     """A model with its instruments, called as DeepSpeed's engine is."""
 
-    def __init__(self, family, settings, mtp, memory):
+    def __init__(self, family, settings, mtp, memory, device="cpu"):
         wanted = Model(mtp_loss_weight=mtp, balance_loss_weight=1.0, router_bias_speed=0.0, index_topk=4)
         settings = model_settings(family, initializer_range=0.2, **settings)
         shape = started_architecture(settings, wanted, vocab_size=257, sequence_length=24)
-        self.module = thrifty(build_model(shape, seed=1), memory)
-        self.routers = Routers(self.module, wanted, torch.device("cpu"))
+        self.module = thrifty(build_model(shape, seed=1), memory).to(device)
+        self.routers = Routers(self.module, wanted, torch.device(device))
         self.indexers = Indexers(self.module, wanted)
 
     def __call__(self, **inputs):
@@ -78,6 +78,15 @@ def test_packed_records_equal_separate_ones(family, settings, mtp, memory):
     together = engine.results([packed_of(records[:3], records[3:])])
     apart = engine.results([torch.from_numpy(record - SUPERVISED_BIT)[None] for record in records])
     torch.testing.assert_close(together, apart, rtol=1e-4, atol=2e-4)
+
+
+def test_a_packed_pass_reads_nothing_from_the_device():
+    """Meta tensors have no values: a read on the host, which would stall a GPU, raises."""
+    engine = Engine("deepseek_v3", {}, 0.3, Memory(), device="meta")
+    engine.module.bfloat16()
+    batch = packed_of([np.array(record) for record in records_of([9, 7])])
+    losses = engine.losses(batch.to(torch.device("meta")))
+    assert (losses.is_meta, losses.shape) == (True, (3,))
 
 
 def test_only_answers_are_labels_and_records_do_not_predict_each_other():
