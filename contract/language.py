@@ -8,6 +8,7 @@ import os
 import re
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
+from functools import cached_property
 
 LANGUAGES = ("en", "zh")
 _CHOSEN: ContextVar[str] = ContextVar("language", default="")
@@ -35,12 +36,19 @@ class Book:
     """English sentences → Chinese ones, both with `{fields}`. A field may hold a sentence of the book itself."""
 
     def __init__(self, *pages: Mapping[str, str]) -> None:
-        self.forms = forms = {english: chinese for page in pages for english, chinese in page.items()}
+        self.forms = {english: chinese for page in pages for english, chinese in page.items()}
+
+    @cached_property
+    def _forms(self) -> list[tuple[re.Pattern[str], str]]:
+        """Compiled on first use: most processes translate nothing."""
         # The sentence that says most by itself is meant, not one that would take anything.
-        ordered = sorted(forms, key=lambda form: len(_FIELD.sub("", form)), reverse=True)
-        self._forms = [(_pattern(english), forms[english]) for english in ordered]
+        ordered = sorted(self.forms, key=lambda form: len(_FIELD.sub("", form)), reverse=True)
+        return [(_pattern(english), self.forms[english]) for english in ordered]
+
+    @cached_property
+    def _mere_signs(self) -> set[re.Pattern[str]]:
         # `{name}: {why}` also fits the words of others; it is ours when a part of it is.
-        self._mere_signs = {_pattern(form) for form in forms if not re.search("[a-z]", _FIELD.sub("", form))}
+        return {_pattern(form) for form in self.forms if not re.search("[a-z]", _FIELD.sub("", form))}
 
     def chinese(self, text: str) -> str:
         """The text in Chinese, as far as it is ours; the words of others stay."""

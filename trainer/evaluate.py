@@ -9,8 +9,8 @@ from contract.page import WorkerPage
 from contract.states import Phase
 from trainer.data.batches import micro_batch, stack
 from trainer.data.corpora import Reader
-from trainer.data.packed import IGNORED, LABELS, token_counts
-from trainer.data.packed_reader import ConversationReader
+from trainer.data.packed import token_counts
+from trainer.data.packed_reader import IGNORED, LABELS, ConversationReader
 from trainer.distributed import Ranks
 from trainer.errors import ConfigError
 from trainer.step import summed_loss

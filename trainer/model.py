@@ -152,14 +152,14 @@ def build_model(
         for name, module in model.named_modules():
             if module is tied:  # gets the embedding's weight below
                 continue
-            torch.manual_seed(_seed(seed, name))
+            torch.default_generator.manual_seed(_seed(seed, name))
             module.to_empty(device="cpu", recurse=False) if division is None else division.open(module)
             taken = _taken(name, module, published)
             for parameter in module.parameters(recurse=False) if not filled else taken.values():
                 parameter._is_hf_initialized = True  # noqa: SLF001 - transformers' own word for it
             model._initialize_weights(module)  # noqa: SLF001 - as transformers itself, module by module
             if hasattr(module, "tid2eid"):
-                torch.manual_seed(_seed(seed, name))  # whatever was drawn before, or not
+                torch.default_generator.manual_seed(_seed(seed, name))  # whatever was drawn before, or not
                 _spread(module)
             for full, value in taken.items():
                 if published is not None and (filled or not isinstance(value, torch.nn.Parameter)):

@@ -6,6 +6,7 @@ exception) stays as it was said.
 
 import re
 from collections.abc import Iterable, Mapping
+from functools import cache
 from types import MappingProxyType
 
 from contract.events import Body, Judged
@@ -286,8 +287,12 @@ _RULES: tuple[tuple[str, str], ...] = (
     ),
 )
 _NAMED = MappingProxyType({"state": STATES, "severity": SEVERITIES, "verdict": VERDICTS, "verb": REQUESTS})
-_COMPILED = tuple((re.compile(pattern, re.DOTALL), form) for pattern, form in _RULES)
 _EMPTY = re.compile(r"（）|：$")
+
+
+@cache
+def _compiled() -> tuple[tuple[re.Pattern[str], str], ...]:
+    return tuple((re.compile(pattern, re.DOTALL), form) for pattern, form in _RULES)
 
 
 def failures_in_chinese(bodies: Iterable[Body]) -> Mapping[str, str]:
@@ -306,7 +311,7 @@ def chinese(reason: str, failures: Mapping[str, str]) -> str:
     """The reason in Chinese, as far as we said it; the words of others stay."""
     if reason in failures:
         return failures[reason]
-    for pattern, form in _COMPILED:
+    for pattern, form in _compiled():
         found = pattern.fullmatch(reason)
         if found:
             parts = {name: _part(name, value or "", failures) for name, value in found.groupdict().items()}

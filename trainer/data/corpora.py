@@ -14,8 +14,7 @@ from contract.config.conversations import family_problem
 from contract.config.data import SUPERVISED_BIT, Data, holds_conversations, other_tokenizers
 from contract.sampling import Sampler, sampler_of
 from contract.sources import open_source
-from trainer.data.packed import pack
-from trainer.data.packed_reader import ConversationReader
+from trainer.data.packed_reader import ConversationReader, pack
 from trainer.data.reader import SplitReader, TokenReader, read_index
 from trainer.errors import ConfigError
 

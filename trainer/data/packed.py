@@ -1,37 +1,12 @@
-"""Sequences that hold several records, and the micro-batches made of them."""
+"""Micro-batches of packed samples."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
 from typing import Any, Self
 
-import numpy as np
-import numpy.typing as npt
 import torch
 
-from contract.config.data import SUPERVISED_BIT
-
-IGNORED = -100  # the label that cross_entropy skips
-INPUTS, LABELS, POSITIONS, RECORDS = range(4)  # the rows of a packed sample
-
-
-def pack(records: Sequence[npt.NDArray[Any]], length: int) -> npt.NDArray[np.int64]:
-    """One sample, shape (4, length), of records whose labels carry SUPERVISED_BIT.
-
-    Positions restart in each record and in the padding. Records are numbered from 1; padding has number 0.
-    """
-    sample: npt.NDArray[np.int64] = np.zeros((4, length), dtype=np.int64)
-    sample[LABELS] = IGNORED
-    start = 0
-    for number, words in enumerate(records, start=1):
-        tokens = words.astype(np.int64) & (SUPERVISED_BIT - 1)
-        end = start + len(tokens) - 1
-        sample[INPUTS, start:end] = tokens[:-1]
-        sample[LABELS, start:end] = np.where(words[1:] >= SUPERVISED_BIT, tokens[1:], IGNORED)
-        sample[POSITIONS, start:end] = np.arange(end - start)
-        sample[RECORDS, start:end] = number
-        start = end
-    sample[POSITIONS, start:] = np.arange(length - start)
-    return sample
+from trainer.data.packed_reader import IGNORED
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -2,21 +2,46 @@
 
 import bisect
 import logging
+from collections.abc import Sequence
 from itertools import accumulate
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from contract.config.conversations import WORD, empty_split, packing_of, record_lengths, too_long
-from contract.config.data import Data
+from contract.config.data import SUPERVISED_BIT, Data
 from contract.sampling import permuted
 from contract.sources import Source
-from trainer.data.packed import pack
 from trainer.data.reader import SplitReader
 from trainer.errors import ConfigError
 
 log = logging.getLogger(__name__)
+
+
+IGNORED = -100  # the label that cross_entropy skips
+INPUTS, LABELS, POSITIONS, RECORDS = range(4)  # the rows of a packed sample
+
+
+def pack(records: Sequence[npt.NDArray[Any]], length: int) -> npt.NDArray[np.int64]:
+    """One sample, shape (4, length), of records whose labels carry SUPERVISED_BIT.
+
+    Positions restart in each record and in the padding. Records are numbered from 1; padding has number 0.
+    """
+    sample: npt.NDArray[np.int64] = np.zeros((4, length), dtype=np.int64)
+    sample[LABELS] = IGNORED
+    start = 0
+    for number, words in enumerate(records, start=1):
+        tokens = words.astype(np.int64) & (SUPERVISED_BIT - 1)
+        end = start + len(tokens) - 1
+        sample[INPUTS, start:end] = tokens[:-1]
+        sample[LABELS, start:end] = np.where(words[1:] >= SUPERVISED_BIT, tokens[1:], IGNORED)
+        sample[POSITIONS, start:end] = np.arange(end - start)
+        sample[RECORDS, start:end] = number
+        start = end
+    sample[POSITIONS, start:] = np.arange(length - start)
+    return sample
 
 
 class ConversationReader(SplitReader):

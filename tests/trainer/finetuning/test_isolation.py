@@ -10,7 +10,8 @@ from contract.config.model import Model
 from tests.conversation_shards import records_of
 from tests.trainer.tiny_published import model_settings
 from trainer.ahead import take_ahead_loss
-from trainer.data.packed import IGNORED, Packed, pack
+from trainer.data.packed import Packed
+from trainer.data.packed_reader import IGNORED, pack
 from trainer.indexers import Indexers
 from trainer.levers import thrifty
 from trainer.model import build_model, started_architecture

@@ -14,7 +14,7 @@ from slurm.agent.staging_child import stagers_of, turn
 from tests.conversation_shards import records_of, write_shards
 from tests.storage import CREDENTIALS
 from trainer.data.corpora import open_split
-from trainer.data.packed import IGNORED
+from trainer.data.packed_reader import IGNORED
 
 LENGTH = 24
 STORED = records_of([2 + number * 7 % 33 for number in range(80)])
