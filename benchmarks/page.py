@@ -27,6 +27,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
+
 from benchmarks.document import put
 from benchmarks.supervisor import Field, Running, one_round
 from supervisor.adapters.leadership import take

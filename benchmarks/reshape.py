@@ -20,10 +20,13 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
+
 from benchmarks.document import put
 from contract.config import dump, load
 from contract.layout import RunDir
 from contract.manifest import directories
+from tests.ports import free_port
 
 HERE = Path(__file__).resolve().parent.parent
 SETTINGS = (
@@ -78,7 +81,7 @@ def measure(row: Row, place: Path, tries: int) -> None:
     for number in range(tries):
         copy, universal = place / f"run-{number}", place / f"universal-{number}"
         shutil.copytree(source, copy)
-        _, text = run([*torchrun, "--master-port", "29713", sys.executable, *trainer, str(copy)])
+        _, text = run([*torchrun, "--master-port", str(free_port()), sys.executable, *trainer, str(copy)])
         found = re.search(r"carried over .* in ([0-9.]+) s", text)
         if found is None:
             raise SystemExit(f"nothing was carried over\n{text}")

@@ -24,6 +24,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
+
 from benchmarks.document import put
 from contract import event_lines
 from contract import events as ev
