@@ -1,14 +1,22 @@
 """Marks by folder (what is pure or small is `quick`, real training is `train`), and the object store of the session."""
 
 import gc
+import os
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.cleanup import no_descendants_left
 from tests.nvml import Gpus, library
 from tests.processes import Processes
 from tests.storage import Proxy, program, server
+
+pytest_plugins = ["tests.scheduling"]
+
+# Thread pools spin while they wait, which takes the CPU from the other workers' tests.
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 # How long an example takes is the machine's business: a busy one is no failure.
 settings.register_profile("ciuic", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -35,10 +43,45 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.quick)
 
 
+def pytest_collection() -> None:
+    gc.disable()  # imports make little garbage, and searching for it takes seconds
+
+
 def pytest_collection_finish() -> None:
     # Otherwise each full collection of garbage walks through all of torch, and stops whichever test is being timed.
-    gc.collect()
     gc.freeze()
+    gc.enable()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def clean_machine():
+    """No job, daemon or server outlives the test run, however it ends."""
+    with no_descendants_left():
+        yield
+
+
+@pytest.fixture(scope="session")
+def corpus(tmp_path_factory):
+    """Byte tokens of the fixed test corpus."""
+    from tests.corpus import prepared
+
+    return prepared(tmp_path_factory.mktemp("corpus"))
+
+
+@pytest.fixture(scope="session")
+def extensions(tmp_path_factory) -> Path:
+    """An empty directory for compiled operators: it must stay empty."""
+    return tmp_path_factory.mktemp("extensions")
+
+
+@pytest.fixture(scope="session")
+def warm(extensions):
+    """The fork server of training ranks."""
+    from tests.trainer.conftest import Warm
+
+    process = Warm(extensions)
+    yield process
+    process.close()
 
 
 @pytest.fixture

@@ -15,6 +15,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import traceback
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -31,6 +32,7 @@ class Forks:
 
     def __init__(self, script: Path, environment: Mapping[str, str] | None = None) -> None:
         self._errors = tempfile.TemporaryFile("w+")  # noqa: SIM115 - as long as we
+        self._lock = threading.Lock()
         own = {
             "PYTHONPATH": str(REPOSITORY),
             "PYTHONDONTWRITEBYTECODE": "1",
@@ -56,15 +58,25 @@ class Forks:
         self._errors.close()
 
     def start(
-        self, *arguments: str, stopped: bool = False, environment: Mapping[str, str] | None = None
+        self,
+        *arguments: str,
+        stopped: bool = False,
+        environment: Mapping[str, str] | None = None,
+        timeout: float = 0,
     ) -> "Run":
-        command = {"arguments": arguments, "stopped": stopped, "environment": environment or {}}
+        command = {
+            "arguments": arguments,
+            "stopped": stopped,
+            "environment": environment or {},
+            "timeout": timeout,
+        }
         return Run(pid=self.ask(**command), forks=self)
 
     def ask(self, **command: object) -> int:
-        self._process.stdin.write(json.dumps(command) + "\n")
-        self._process.stdin.flush()
-        line = self._process.stdout.readline()
+        with self._lock:
+            self._process.stdin.write(json.dumps(command) + "\n")
+            self._process.stdin.flush()
+            line = self._process.stdout.readline()
         assert line, f"the script cannot be imported:\n{self.errors()}"
         return int(line)
 
@@ -122,6 +134,7 @@ def _serve(script: str) -> None:
         else:
             answer = os.fork()
             if answer == 0:
+                signal.setitimer(signal.ITIMER_REAL, command["timeout"])
                 _child(script, command["arguments"], command["environment"], stopped=command["stopped"])
             if command["stopped"]:
                 os.waitpid(answer, os.WUNTRACED)

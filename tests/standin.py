@@ -25,7 +25,7 @@ come from the environment variable STANDIN_ARGS (`[job] environment`), which are
     --gather-s S         seconds for which rank 0 waits for the others (default 60)
     --ignore-usr1        keep SIGUSR1 at its default, as a program that knows nothing of saving
     --child              start a child process that outlives the worker unless its group is killed
-    --hurry FILE         once this file exists, steps take no time
+    --hurry FILE         once this file exists, steps take no time and periodic saves stop
     --chatter N          lines of output of every rank at every step (default 0)
 
 Ranks are tied together as in a collective: rank 0 listens on MASTER_ADDR:MASTER_PORT, every step is a round trip of
@@ -46,10 +46,10 @@ import subprocess
 import sys
 import threading
 import time
+import tomllib
 from pathlib import Path
 
 from contract import files
-from contract.config import read_resolved
 from contract.layout import RunDir
 from contract.manifest import Bounds, Manifest, Shard, candidates, digest_file, publish
 from contract.page import page_from_environment
@@ -209,9 +209,10 @@ class Standin:
         self.step, self.state, self.position = 0, SEED, 0
         self.saved_at, self.stop = -1, False
         self.orders_seen, self.orders_done = 0, set()
-        config = read_resolved(self.run.config)
-        self.steps = options.steps or config.run.steps
-        self.interval = options.save_every or config.checkpoint.interval_steps or 100
+        # Importing contract.config would triple the start-up time of every rank.
+        config = tomllib.loads(self.run.config.read_text(encoding="utf-8"))
+        self.steps = options.steps or config["run"]["steps"]
+        self.interval = options.save_every or config["checkpoint"]["interval_steps"] or 100
 
     def main(self) -> int:
         if not self.options.ignore_usr1:
@@ -300,13 +301,14 @@ class Standin:
         self._suffer(step, in_data=True)
         self.page.mark(step=self.step, phase=Phase.FORWARD, micro_step=1)
         self._suffer(step, in_data=False)
-        if not (self.options.hurry and Path(self.options.hurry).exists()):
+        hurry = bool(self.options.hurry) and Path(self.options.hurry).exists()
+        if not hurry:
             time.sleep(self.options.step_time)
         for line in range(self.options.chatter):
             print(f"step {step} line {line}", flush=True)
         self.page.mark(step=self.step, phase=Phase.BACKWARD, micro_step=1)
-        wishes = [self.stop, self._ordered_to_save()]
-        self.told_to_stop, self.told_to_save = self.group.round(
+        wishes = [self.stop, self._ordered_to_save(), hurry]
+        self.told_to_stop, self.told_to_save, self.hurry = self.group.round(
             wishes, lambda values: [any(column) for column in zip(*values.values(), strict=True)]
         )
         self.state = advance(self.state, self.position)
@@ -361,7 +363,7 @@ class Standin:
 
     def _save_now(self) -> bool:
         due = (
-            self.step % self.interval == 0
+            (self.step % self.interval == 0 and not self.hurry)
             or self.step == self.steps
             or self.told_to_stop
             or self.told_to_save

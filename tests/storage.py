@@ -4,7 +4,6 @@ import contextlib
 import ctypes
 import json
 import os
-import random
 import signal
 import socket
 import subprocess
@@ -14,6 +13,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from importlib import metadata
 from pathlib import Path
+
+from tests.ports import free_ports
 
 KEY = "TESTACCESSKEY7Q3Z"
 SECRET = "test-secret-5ab1c0ffee42"
@@ -31,18 +32,6 @@ def program() -> str:
     except metadata.PackageNotFoundError:
         return ""
     return next((str(path.locate().resolve()) for path in installed if path.name == "weed"), "")
-
-
-def free_ports(number: int) -> list[int]:
-    """Below the range from which the kernel takes ports for connections, all held until the last is found."""
-    with contextlib.ExitStack() as held:
-        found: list[int] = []
-        while len(found) < number:
-            probe = held.enter_context(socket.socket())
-            with contextlib.suppress(OSError):
-                probe.bind((_LOCAL, random.randrange(12_000, 32_000)))
-                found.append(probe.getsockname()[1])
-    return found
 
 
 @contextlib.contextmanager

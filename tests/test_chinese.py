@@ -4,7 +4,6 @@ import ast
 import os
 import re
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,6 +17,7 @@ from contract.plain import _PATTERNS
 from slurm.chinese import SUBMISSION, SUMMARY
 from slurm.node.chinese import NODE
 from supervisor.doctor.chinese import FINDINGS
+from tests.cli import run_ciuic
 from trainer.chinese import TRAINER
 from trainer.data.preparation.chinese import PREPARATION
 
@@ -171,14 +171,7 @@ def test_the_sentence_that_says_most_is_meant_and_the_words_of_others_stay() -> 
 
 
 def ciuic(*arguments, **environment) -> subprocess.CompletedProcess:
-    return subprocess.run(
-        [sys.executable, "-P", "-m", "ciuic", *map(str, arguments)],
-        env={**os.environ, **environment},
-        capture_output=True,
-        text=True,
-        timeout=100,
-        check=False,
-    )
+    return run_ciuic(*map(str, arguments), env=os.environ | environment)
 
 
 def test_the_commands_speak_the_language_that_is_asked_for(tmp_path) -> None:

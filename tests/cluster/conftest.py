@@ -1,10 +1,9 @@
-"""A real Slurm for this session, and runs of the stand-in (or of the real trainer) on it."""
+"""A real Slurm for each test module, and runs of the stand-in (or of the real trainer) on it."""
 
 import contextlib
 import os
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -30,6 +29,9 @@ from slurm.create import create_run, first_attempt
 from slurm.queue import Job, SlurmQueue
 from slurm.words import Row
 from supervisor.demo.robot import Robot
+from tests.cleanup import afterwards
+from tests.cli import Command, run_ciuic
+from tests.cluster import slurm_cluster
 from tests.cluster.slurm_cluster import PACKAGES, Cluster, missing_programs
 
 pytest.register_assert_rewrite("tests.cluster.faults")
@@ -46,7 +48,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.slurm)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
     """Four nodes without accounting."""
     missing = missing_programs()
@@ -65,11 +67,11 @@ def running(up: Callable[[Cluster], None]) -> Iterator[Cluster]:
     before = os.environ.get("SLURM_CONF")
     os.environ["SLURM_CONF"] = str(made.conf)
     try:
-        up(made)
-        yield made
+        with afterwards(sys.executable, "-P", slurm_cluster.__file__, "down", f"--directory={directory}"):
+            up(made)
+            yield made
+            made.down()  # from here, so that the daemons are reaped
     finally:
-        made.down()
-        shutil.rmtree(directory, ignore_errors=True)
         os.environ.pop("SLURM_CONF")
         if before is not None:
             os.environ["SLURM_CONF"] = before
@@ -81,7 +83,7 @@ def wait_for(look: Callable[[], T], seconds: float, what: Callable[[], str] | st
     while not (found := look()):
         if time.monotonic() > deadline:
             pytest.fail(f"not within {seconds:g} s: {what if isinstance(what, str) else what()}")
-        time.sleep(0.05)
+        time.sleep(0.1)
     return found
 
 
@@ -97,7 +99,7 @@ class Field:
         self.hurry = folder / "hurry"  # the stand-in makes haste once this file exists
         self.path = ""  # put before PATH for supervisors
         self.runs: list[RunDir] = []
-        self._supervisors: list[subprocess.Popen[bytes]] = []
+        self._supervisors: list[Command] = []
 
     # runs
 
@@ -158,15 +160,8 @@ class Field:
         path = f"{self.path}:{os.environ['PATH']}" if self.path else os.environ["PATH"]
         return {**os.environ, "CIUIC_WECOM_KEY": KEY, "CIUIC_ROOT": str(self.root.path), "PATH": path}
 
-    def supervise(self) -> subprocess.Popen[bytes]:
-        with self.log.open("ab") as log:
-            process = subprocess.Popen(
-                [sys.executable, "-P", "-m", "ciuic", "supervise"],
-                env=self.environment,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+    def supervise(self) -> Command:
+        process = Command("supervise", env=self.environment, stdout=self.log, stderr=self.log)
         self._supervisors.append(process)
         return process
 
@@ -178,14 +173,7 @@ class Field:
         self._supervisors.clear()
 
     def ciuic(self, *arguments: str) -> str:
-        done = subprocess.run(
-            [sys.executable, "-P", "-m", "ciuic", *arguments],
-            env=self.environment,
-            capture_output=True,
-            text=True,
-            timeout=120,
-            check=False,
-        )
+        done = run_ciuic(*arguments, env=self.environment)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 

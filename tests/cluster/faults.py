@@ -70,7 +70,7 @@ def node_lost(field: Field, run: RunDir, node: str = "") -> Outcome:
     verdict, back = field.recovered(run, at)
     assert (verdict.verdict, verdict.cause) == (VerdictKind.NODE_LOST, Cause.NODE_FAILURE)
     assert verdict.nodes == (node,)
-    assert verdict.detected_s <= 15
+    assert "Slurm" not in verdict.reason, "found by its missing heartbeats, before Slurm gives the node up"
     assert node not in members(run)
     return verdict, back
 

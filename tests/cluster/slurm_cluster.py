@@ -29,6 +29,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # run by hand, wit
 
 from tests.cluster import accounting
 from tests.cluster.accounting import Accounting
+from tests.ports import free_ports
 
 PROGRAMS = ("slurmctld", "slurmd", "sbatch", "squeue", "munged")
 PACKAGES = "slurmctld slurmd slurm-client munge"
@@ -52,7 +53,7 @@ SelectTypeParameters=CR_Core
 JobAcctGatherType=jobacct_gather/none
 {storage}
 SlurmdParameters=config_overrides
-SchedulerParameters=sched_interval=2,bf_interval=2
+SchedulerParameters=sched_interval=1,bf_interval=2,batch_sched_delay=0
 ReturnToService=2
 KillWait=5
 SlurmdTimeout=30
@@ -102,16 +103,6 @@ def _user() -> str:
 
 def _path() -> str:
     return os.environ.get("PATH", "") + ":/usr/sbin:/sbin"
-
-
-def _free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        found = []
-        for _ in range(count):
-            listener = stack.enter_context(socket.socket())
-            listener.bind(("127.0.0.1", 0))
-            found.append(listener.getsockname()[1])
-        return found
 
 
 def wait_until(condition: Callable[[], object], seconds: float, what: str) -> None:
@@ -195,7 +186,7 @@ class Cluster:
         self._wait(lambda: self._idle() == set(self.nodes), 60, "idle nodes", daemons)
 
     def _write(self, nodes: int, cpus: int, gpus: int, *, storage: str, min_job_age: int) -> None:
-        controller, *ports = _free_ports(nodes + 1)
+        controller, *ports = free_ports(nodes + 1)
         host = socket.gethostname().split(".")[0]
         lines = [
             f"NodeName=n{index} NodeHostname={host} NodeAddr=127.0.0.1 Port={port} "
@@ -243,7 +234,7 @@ class Cluster:
 
     def _write_accounting(self) -> str:
         """The accounting's files; returns its lines for slurm.conf."""
-        port, storage_port = _free_ports(2)
+        port, storage_port = free_ports(2)
         Accounting(directory=self.directory).write(user=_user(), port=port, storage_port=storage_port)
         return accounting.STORAGE.format(port=port, directory=self.directory)
 
@@ -469,13 +460,14 @@ def main() -> int:
     parser.add_argument("node", nargs="?", default="")
     parser.add_argument("--keep", action="store_true", help="leave the node's processes alive")
     parser.add_argument("--accounting", action="store_true", help="up: with slurmdbd and MariaDB")
+    parser.add_argument("--directory", type=Path, default=default_directory(), help=argparse.SUPPRESS)
     options = parser.parse_args()
     missing = missing_programs((*PROGRAMS, *(accounting.PROGRAMS if options.accounting else ())))
     if missing:
         packages = f"{PACKAGES} {accounting.PACKAGES}" if options.accounting else PACKAGES
         print(f"missing: {', '.join(missing)}; on Debian: apt-get install {packages}", file=sys.stderr)
         return 1
-    cluster = Cluster(directory=default_directory())
+    cluster = Cluster(directory=options.directory)
     if options.action in {"kill-node", "start-node"} and (
         not cluster.conf.exists() or options.node not in cluster.nodes
     ):

@@ -101,6 +101,7 @@ def completes(field: Field, run: RunDir, story: list[faults.Outcome]) -> None:
     assert history(run).alerts_failed == 0
 
 
+@pytest.mark.slow
 def test_a_node_that_is_back_before_slurm_has_missed_it(field: Field) -> None:
     run = field.submit(field.config("--step-time", "0.05", run={"steps": STEPS}, job={"spare_nodes": 1}))
     field.supervise()

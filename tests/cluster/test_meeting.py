@@ -3,9 +3,9 @@
 import pytest
 
 from contract import events as ev
-from contract.layout import RunDir
 from contract.states import Cause
-from tests.cluster.conftest import Field, bodies, events, history, losses
+from tests.cluster.conftest import Field, bodies, history, losses
+from tests.matrix import cases
 from tests.standin import expected_losses
 
 pytestmark = pytest.mark.timeout(200)
@@ -21,35 +21,23 @@ FAULTS = {
 }
 
 
-def test_ranks_that_do_not_meet_are_named_and_meet_the_next_time(field: Field) -> None:
-    """Four runs of four ranks on two nodes beside each other, each with its own reason not to begin."""
-    runs: dict[str, RunDir] = {}
-    for name, (arguments, *_) in FAULTS.items():
-        config = field.config(
-            *arguments,
-            "--gather-s",
-            str(WITHIN_S),
-            run={"steps": STEPS, "name": name},
-            job={"ranks_per_node": 2},
-        )
-        runs[name] = field.submit(config)
+@pytest.mark.parametrize("name", cases(FAULTS, default=["port", "missing"]))
+def test_ranks_that_do_not_meet_are_named_and_meet_the_next_time(field: Field, name: str) -> None:
+    """Four ranks on two nodes."""
+    arguments, cause, rank, place, said = FAULTS[name]
+    config = field.config(
+        *arguments, "--gather-s", str(WITHIN_S), run={"steps": STEPS}, job={"ranks_per_node": 2}
+    )
+    run = field.submit(config)
     field.supervise()
-    for name, (_, cause, rank, place, said) in FAULTS.items():
-        run = runs[name]
-        assert field.until_end(run) == "completed", name
-        verdicts = bodies(run, ev.Judged)
-        assert len(verdicts) == 1, verdicts
-        verdict, node = verdicts[0], bodies(run, ev.GenerationWent)[0].members[place]
-        assert (verdict.cause, verdict.suspects[0], verdict.nodes[0]) == (cause, rank, node), (name, verdict)
-        assert said in verdict.reason
-        assert judged_after(run) < 3 * WITHIN_S + 5, "the time limit of the meeting"
-        assert f"({cause}): {verdict.reason}" in field.explain(run)
-        assert losses(run) == expected_losses(STEPS)
-        assert len(history(run).attempts) == 1, "a new generation was enough"
-        field.until_gone(run)
-
-
-def judged_after(run: RunDir) -> float:
-    """Seconds from the start of the generation to the verdict."""
-    went = next(event.time for event in events(run) if isinstance(event.body, ev.GenerationWent))
-    return next(event.time for event in events(run) if isinstance(event.body, ev.Judged)) - went
+    assert field.until_end(run) == "completed", name
+    verdicts = bodies(run, ev.Judged)
+    assert len(verdicts) == 1, verdicts
+    verdict, node = verdicts[0], bodies(run, ev.GenerationWent)[0].members[place]
+    assert (verdict.cause, verdict.suspects[0], verdict.nodes[0]) == (cause, rank, node), (name, verdict)
+    assert said in verdict.reason
+    assert verdict.verdict == "crashed", "ended by the rendezvous timeout, not by a hang limit"
+    assert f"({cause}): {verdict.reason}" in field.explain(run)
+    assert losses(run) == expected_losses(STEPS)
+    assert len(history(run).attempts) == 1, "a new generation was enough"
+    field.until_gone(run)

@@ -44,6 +44,7 @@ def test_a_preempted_run_waits_for_its_turn_and_goes_on(field: Field, partition:
     field.until_gone(run)
 
 
+@pytest.mark.slow
 def test_a_requeue_by_an_administrator_is_answered_by_a_new_attempt(field: Field) -> None:
     """Slurm refuses it, as asked; an administrator can allow it all the same."""
     run = field.submit(field.config("--step-time", "0.05", run={"steps": STEPS}, supervisor=NO_FAILURES))

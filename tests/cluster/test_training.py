@@ -1,4 +1,4 @@
-"""The real trainer on a real Slurm, with the recipe that people try; beside it a run that meets Slurm's real time limit."""
+"""The real trainer on a real Slurm, with the recipe that people try, and a run that meets Slurm's real time limit."""
 
 from pathlib import Path
 
@@ -9,23 +9,20 @@ from contract.config import RunConfig, load
 from contract.layout import RunDir
 from contract.states import Cause, VerdictKind
 from tests.cluster import faults
-from tests.cluster.conftest import Field, beats, bodies, history, losses, members
+from tests.cluster.conftest import Field, bodies, history, losses
+from tests.end_to_end.baseline import undisturbed_losses
+from tests.end_to_end.small import small
+from tests.matrix import cases
 from tests.standin import expected_losses
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(900)]
 
 HERE = Path(__file__).resolve().parents[2]
 RECIPE = HERE / "configs" / "tiny-slurm.toml"
-STEPS = 80
+STEPS = 60
 
 
-@pytest.fixture(scope="module", autouse=True)
-def data_is_prepared() -> None:
-    if not (HERE / "data" / "stdlib" / "index.json").exists():
-        pytest.fail("data/stdlib is missing: make setup prepares it")
-
-
-def recipe(field: Field, **sections: object) -> RunConfig:
+def recipe(field: Field, corpus: Path) -> RunConfig:
     settings = {
         "run.steps": STEPS,
         "checkpoint.interval_steps": 6,
@@ -34,9 +31,10 @@ def recipe(field: Field, **sections: object) -> RunConfig:
         "supervisor.tick_s": 0.2,
         "supervisor.queue_s": 1.0,
         "alerts.wecom.base_url": field.robot.url,
-        **sections,
     }
-    return load(RECIPE, [f"{key}={value}" for key, value in settings.items()])
+    return load(
+        RECIPE, [*small(corpus, field.log.parent), *(f"{key}={value}" for key, value in settings.items())]
+    )
 
 
 def checkpoint_then_step(field: Field, run: RunDir, after: int) -> None:
@@ -45,42 +43,37 @@ def checkpoint_then_step(field: Field, run: RunDir, after: int) -> None:
     field.until_step(run, max(losses(run)) + 2, 90)
 
 
-def test_recovered_equals_uninterrupted_on_slurm(field: Field) -> None:
-    limited = field.submit(
+@pytest.mark.parametrize("time_limit", cases([False, True], default=[False]))
+def test_recovered_equals_uninterrupted_on_slurm(field: Field, corpus, warm, tmp_path, time_limit) -> None:
+    field.supervise()
+    run = field.submit(recipe(field, corpus))
+    checkpoint_then_step(field, run, 0)
+    field.until_agents(run, 3)  # a spare that is still at its imports takes nobody's place
+    verdict, back = faults.node_lost(field, run)
+    assert back.attempt == verdict.attempt, "the spare stood ready in the same job"
+    # The dead node stays away: srun waits for its task when all others have left, and must not be waited for.
+    field.until_step(run, max(losses(run)) + 2, 90)
+    if time_limit:
+        faults.time_limit(field, run)
+    assert field.until_end(run, 300) == "completed"
+    assert losses(run) == undisturbed_losses(run, warm, tmp_path)
+    assert list(losses(run)) == list(range(1, STEPS + 1))
+
+
+@pytest.mark.parametrize("limits", cases([1, 2], default=[1]))
+def test_jobs_are_chained_at_the_time_limit(field: Field, limits: int) -> None:
+    """Slurm's own signal: saved by every rank, chained, and no failure counted (one would have been too many)."""
+    run = field.submit(
         field.config(
             "--step-time",
-            "0.05",
+            "0.2",
             run={"steps": 2500},
             job={"nodes": 1, "ranks_per_node": 2, "time_limit_min": 1, "signal_before_limit_s": 10},
             supervisor={"max_failures": 1},
         )
     )
     field.supervise()
-    calm = field.submit(recipe(field, **{"job.spare_nodes": 0}))
-    assert field.until_end(calm, 300) == "completed"
-
-    run = field.submit(recipe(field))
-    checkpoint_then_step(field, run, 0)
-    field.until_agents(run, 3)  # a spare that is still at its imports takes nobody's place
-    used = {beat.node for beat in beats(limited)}
-    lost = next(node for node in members(run) if node not in used)
-    verdict, back = faults.node_lost(field, run, lost)
-    assert back.attempt == verdict.attempt, "the spare stood ready in the same job"
-    # The dead node stays away: srun waits for its task when all others have left, and must not be waited for.
-    field.until_step(run, max(losses(run)) + 2, 90)
-    faults.time_limit(field, run)
-    assert field.until_end(run, 300) == "completed"
-    assert losses(run) == losses(calm)
-    assert list(losses(run)) == list(range(1, STEPS + 1))
-
-    two_limits_reached(field, limited)
-
-
-def two_limits_reached(field: Field, run: RunDir) -> None:
-    """Slurm's own signal, twice: saved by every rank, chained, and no failure counted (one would have been too many)."""
-    field.until_event(
-        run, ev.AttemptIntended, 90, attempt=3
-    )  # on a slow machine it may be at its end already
+    field.until_event(run, ev.AttemptIntended, 200, attempt=limits + 1)
     field.hurry.touch()
     assert field.until_end(run) == "completed"
     assert losses(run) == expected_losses(2500)

@@ -3,7 +3,6 @@
 import math
 import subprocess
 import sys
-import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -132,22 +131,24 @@ def test_thirty_two_workers_fit_and_too_long_notes_give_way() -> None:
     assert told.workers[0].save_error.startswith("x?" * 20)
 
 
-def test_a_page_tells_where_the_time_went(tmp_path: Path) -> None:
+def test_a_page_tells_where_the_time_went(tmp_path: Path, monkeypatch) -> None:
+    now_ns = 10**9
+    monkeypatch.setattr("contract.page.monotonic_ns", lambda: now_ns)
     page = WorkerPage.create(tmp_path / "page", rank=0)
     page.started()
     for step in range(3):
         page.mark(step=step, phase=Phase.DATA)
-        time.sleep(0.02)
+        now_ns += 20_000_000
         page.waited(5_000_000)
         page.mark(step=step, phase=Phase.FORWARD)
         page.enter(Phase.SAVE)
-        time.sleep(0.01)
+        now_ns += 10_000_000
     page.mark(step=3, phase=Phase.DATA)
     spent = page.read().spent
     assert set(spent) == {"data", "forward", "backward", "optimizer", "wait"}
-    assert 0.045 <= spent["data"] < 1.0
+    assert spent["data"] == pytest.approx(0.045)
     assert spent["wait"] == pytest.approx(0.015)
-    assert spent["forward"] < 0.01
+    assert spent["forward"] == 0.0
     assert spent["backward"] == 0.0
 
 

@@ -20,6 +20,7 @@ from tests.copies.gate import Gate, Moment
 from tests.copies.killed import restore
 from tests.copies.make import make_checkpoint, make_run
 from tests.forks import Forks
+from tests.matrix import cases
 from tests.storage import CREDENTIALS
 
 SCRIPT = Path(__file__).with_name("killed.py")
@@ -83,6 +84,7 @@ def test_a_turn_that_is_killed_at_any_call_to_a_directory(tmp_path) -> None:
 
 
 @crash.needs_strace
+@pytest.mark.slow
 def test_a_turn_that_is_killed_at_any_call_of_its_own_to_a_store(tmp_path, endpoint) -> None:
     """Its own calls are those of the report and of reading; the requests are in the test below."""
     prepare = partial(due, kind=Kind.MIRROR, endpoint=endpoint)
@@ -139,7 +141,7 @@ def damaged(place: Path, kind: Kind, endpoint: str = "") -> RunDir:
 
 
 @crash.needs_strace
-@pytest.mark.parametrize("kind", list(Kind))
+@pytest.mark.parametrize("kind", cases(list(Kind), default=[Kind.MIRROR]))
 def test_a_restore_that_is_killed_at_any_call(tmp_path, request, kind) -> None:
     endpoint = request.getfixturevalue("endpoint") if kind is Kind.MIRROR else ""
     name = checkpoint_name(20, 1, 1)

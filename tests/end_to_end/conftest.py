@@ -23,6 +23,8 @@ from contract.metrics import merged
 from contract.page import WorkerPage
 from slurm.agent.pages import page_directory
 from supervisor.demo.robot import Robot
+from tests.cli import run_ciuic
+from tests.end_to_end.small import small
 
 CIUIC = (sys.executable, "-P", "-m", "ciuic")
 RECIPE = Path(__file__).resolve().parents[2] / "configs" / "tiny-local.toml"
@@ -30,9 +32,7 @@ T = TypeVar("T")
 KEY = "11112222-3333-4444-5555-666677778888"
 
 
-def wait_for(
-    look: Callable[[], T], seconds: float, what: Callable[[], str] | str, every_s: float = 0.01
-) -> T:
+def wait_for(look: Callable[[], T], seconds: float, what: Callable[[], str] | str, every_s: float = 0.1) -> T:
     """The first true value of `look`; a failure says what did not come about."""
     deadline = time.monotonic() + seconds
     while not (found := look()):
@@ -48,6 +48,7 @@ class Scene:
 
     root: Path
     robot: Robot
+    corpus: Path
     processes: list[subprocess.Popen[bytes]] = field(default_factory=list)
     runs: list[str] = field(default_factory=list)
 
@@ -56,21 +57,17 @@ class Scene:
         return {**os.environ, "CIUIC_WECOM_KEY": KEY, "CIUIC_ROOT": str(self.root)}
 
     def ciuic(self, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
-        done = subprocess.run(
-            [*CIUIC, *arguments],
-            env=self.environment,
-            capture_output=True,
-            text=True,
-            timeout=120,
-            check=False,
-        )
+        done = run_ciuic(*arguments, env=self.environment)
         assert not check or done.returncode == 0, done.stdout + done.stderr
         return done
 
     def submit(self, *settings: str, recipe: Path = RECIPE) -> RunDir:
+        if recipe == RECIPE:
+            settings = (*small(self.corpus, self.root.parent), *settings)
         all_settings = (f"alerts.wecom.base_url={json.dumps(self.robot.url)}", *settings)
         overrides = [part for item in all_settings for part in ("--set", item)]
-        run_id = self.ciuic("submit", str(recipe), *overrides).stdout.split()[-1]
+        command = [*CIUIC, "submit", recipe, *overrides]
+        run_id = subprocess.check_output(command, env=self.environment, text=True).split()[-1]
         self.runs.append(run_id)
         return Root(path=self.root).run(run_id)
 
@@ -114,7 +111,7 @@ class Scene:
 
     def close(self) -> None:
         for run_id in self.runs:
-            self.ciuic("cancel", run_id, check=False)
+            run_ciuic("cancel", run_id, env=self.environment)
         for process in self.processes:
             if process.poll() is None:
                 process.terminate()
@@ -158,7 +155,9 @@ def wait_for_worker(
         found = worker(run, rank)
         return found if found and condition(found) else None
 
-    return wait_for(look, seconds, lambda: f"rank {rank}: {worker(run, rank)}; {bodies(run)[-5:]}")  # type: ignore[return-value]
+    return wait_for(
+        look, seconds, lambda: f"rank {rank}: {worker(run, rank)}; {bodies(run)[-5:]}", every_s=0.02
+    )  # type: ignore[return-value]
 
 
 def hit(
@@ -175,11 +174,11 @@ def losses(run: RunDir) -> dict[int, float]:
 
 
 @pytest.fixture
-def scene(tmp_path: Path) -> Iterator[Scene]:
+def scene(tmp_path: Path, corpus: Path) -> Iterator[Scene]:
     root = tmp_path / "运行 runs"
     root.mkdir()
     with Robot(key=KEY) as robot:
-        scene = Scene(root=root, robot=robot)
+        scene = Scene(root=root, robot=robot, corpus=corpus)
         try:
             yield scene
         finally:

@@ -1,21 +1,13 @@
-"""The real training program with data that makes the loss NaN: the samples at these positions, on rank 1.
-
-python -P poisoned.py START END
-"""
+"""Patches the trainer so that the samples at the positions in POISONED (`START,END`) give a NaN loss on rank 1."""
 
 import os
-import sys
 
-START, END = map(int, sys.argv[1:3])
-sys.argv[1:] = []
+import paced  # noqa: F401
 
-os.environ.setdefault("DS_ACCELERATOR", "cpu")
+from trainer import step
+from trainer.data.batches import Batches
 
-import trainer.preload  # noqa: E402, F401
-from trainer import step  # noqa: E402
-from trainer.data.batches import Batches  # noqa: E402
-from trainer.main import main  # noqa: E402
-
+START, END = map(int, os.environ["POISONED"].split(","))
 plain_loss, plain_window = step.summed_loss, Batches.window
 bad = False
 
@@ -33,7 +25,3 @@ def summed_loss(engine, batch):
 
 
 Batches.window, step.summed_loss = window, summed_loss
-code = main()
-sys.stdout.flush()
-sys.stderr.flush()
-os._exit(code)

@@ -1,8 +1,6 @@
 """Hangs of the real trainer under a real supervisor: who is to blame, and what torch's flight recorder adds."""
 
-import json
 import re
-import sys
 from pathlib import Path
 
 import pytest
@@ -10,13 +8,12 @@ import pytest
 from contract.events import EvidenceKept, Judged
 from contract.evidence import read_evidence
 from tests.end_to_end.conftest import Scene, bodies, losses
+from tests.end_to_end.small import injected
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(300)]
 
-PROGRAM = [sys.executable, "-P", str(Path(__file__).with_name("disagreeing.py"))]
 SETTINGS = (
     "run.steps=30",
-    f"job.command={json.dumps(PROGRAM)}",
     "checkpoint.interval_steps=4",
     "data.evaluate_interval_steps=0",
     "supervisor.in_place_limit=20",
@@ -24,8 +21,8 @@ SETTINGS = (
 )
 
 
-def test_a_sleeping_loader_and_a_missing_all_reduce_are_told_apart(scene: Scene) -> None:
-    run = scene.submit(*SETTINGS)
+def test_a_sleeping_loader_and_a_missing_all_reduce_are_told_apart(scene: Scene, tmp_path: Path) -> None:
+    run = scene.submit(*SETTINGS, injected("disagreeing", tmp_path))
     scene.supervise()
     assert scene.wait_for_end(run, 200) == "completed", scene.story(run)
     assert list(losses(run)) == list(range(1, 31))
@@ -44,7 +41,7 @@ def test_a_sleeping_loader_and_a_missing_all_reduce_are_told_apart(scene: Scene)
     # The recorder does tell: the numbers at the end of the step were brought by rank 0 alone.
     left_out = re.match(r"all_reduce (\d+)→\1 #", second.digest["en"].splitlines()[1])
     assert left_out, second.digest
-    assert int(left_out[1]) > 2, "the one before a step has two numbers"
+    assert int(left_out[1]) > 4, "the one before a step has four numbers"
     assert "entered by rank 0, not by rank 1" in second.digest["en"]
     assert [(item.suspects, item.phase) for item in (first, second)] == [((1,), "data"), ((1,), "collective")]
     told = scene.status(run)["attempts"][0]["generations"][:2]

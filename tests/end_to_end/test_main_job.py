@@ -11,9 +11,9 @@ from contract.events import Judged, Recovered
 from contract.layout import RunDir
 from contract.manifest import NAME, directories, examine
 from contract.states import ExitCode, Phase
+from tests.end_to_end.baseline import undisturbed_losses
 from tests.end_to_end.conftest import (
     KEY,
-    RECIPE,
     Scene,
     bodies,
     hit,
@@ -35,12 +35,6 @@ SETTINGS = (
     "supervisor.max_failures=20",
     "monitor.hang_floor_s=3.0",
 )
-
-
-@pytest.fixture(scope="module", autouse=True)
-def data_is_prepared() -> None:
-    if not (RECIPE.parent / "../data/stdlib/index.json").exists():
-        pytest.fail("data/stdlib is missing: make setup prepares it")
 
 
 def generation_of(run: RunDir) -> int:
@@ -84,11 +78,8 @@ def kill_in_save(run: RunDir, *, complete_shards: bool) -> Path:
     return wait_for(caught, 90, "no save was caught in the act", every_s=0.001)  # type: ignore[return-value]
 
 
-def test_recovered_equals_uninterrupted_after_faults_in_every_phase(scene: Scene) -> None:
-    calm = scene.submit(*SETTINGS)
+def test_recovered_equals_uninterrupted_after_faults_in_every_phase(scene: Scene, warm, tmp_path) -> None:
     supervisor = scene.supervise()
-    assert scene.wait_for_end(calm) == "completed"
-
     run = scene.submit(*SETTINGS)
     # before the first step
     hit(run, 1, lambda found: found.phase is not Phase.UNKNOWN and found.step == 0)
@@ -110,7 +101,7 @@ def test_recovered_equals_uninterrupted_after_faults_in_every_phase(scene: Scene
 
     assert scene.wait_for_end(run, 180) == "completed", scene.story(run)
     assert supervisor.poll() is None
-    assert losses(run) == losses(calm)
+    assert losses(run) == undisturbed_losses(run, warm, tmp_path)
     assert list(losses(run)) == list(range(1, STEPS + 1))
     verdicts = [(body.verdict, body.suspects[:1]) for body in bodies(run) if isinstance(body, Judged)]
     assert [kind for kind, _ in verdicts].count("hung") == 1, verdicts
@@ -127,6 +118,7 @@ def test_recovered_equals_uninterrupted_after_faults_in_every_phase(scene: Scene
     assert not [path for path in run.path.rglob("*") if path.is_file() and KEY.encode() in path.read_bytes()]
 
 
+@pytest.mark.slow  # the trainer's and the supervisor's tests each cover their half
 def test_damaged_checkpoints_are_skipped_and_none_valid_is_refused(scene: Scene) -> None:
     settings = (*SETTINGS, "run.steps=2000")
     run = scene.submit(*settings)
@@ -168,6 +160,7 @@ def test_damaged_checkpoints_are_skipped_and_none_valid_is_refused(scene: Scene)
     assert scene.status(run)["state"] == "failed"
 
 
+@pytest.mark.slow  # tests/cluster/test_training.py does the same on Slurm
 def test_time_limit_signal_saves_and_the_next_attempt_goes_on(scene: Scene) -> None:
     run = scene.submit(*SETTINGS)
     scene.supervise()

@@ -2,7 +2,6 @@
 
 import os
 import shutil
-import socket
 import subprocess
 import sys
 import urllib.request
@@ -12,15 +11,10 @@ import pytest
 from contract import events as ev
 from contract.metrics import merged
 from tests.end_to_end.conftest import bodies, wait_for
+from tests.ports import free_port
 
 IDLE = {"busy": 30, "used": 40, "celsius": 41}
 BUSY = {"busy": 95, "used": 40, "celsius": 70}
-
-
-def free_port() -> int:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        return int(free.getsockname()[1])
 
 
 @pytest.fixture

@@ -1,7 +1,5 @@
 """Data that makes the loss NaN, with the real trainer and a real supervisor: rolled back, jumped, never met again."""
 
-import json
-import sys
 from pathlib import Path
 
 import pytest
@@ -11,15 +9,15 @@ from contract.events import BoundsSet, GenerationResumed, Judged
 from contract.layout import RunDir
 from contract.metrics import merged
 from tests.end_to_end.conftest import Scene, bodies, hit
+from tests.end_to_end.small import injected
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(300)]
 
 STEPS, BATCH = 30, 16
 BAD = (10 * BATCH, 11 * BATCH)  # the data of step 11
-PROGRAM = [sys.executable, "-P", str(Path(__file__).with_name("poisoned.py")), *map(str, BAD)]
 SETTINGS = (
     f"run.steps={STEPS}",
-    f"job.command={json.dumps(PROGRAM)}",
+    f'job.environment.POISONED="{BAD[0]},{BAD[1]}"',
     "checkpoint.interval_steps=4",
     "data.evaluate_interval_steps=0",
     "supervisor.in_place_limit=20",
@@ -31,8 +29,8 @@ def positions(run: RunDir) -> list[tuple[int, int]]:
     return [tuple(row["positions"]) for row in merged(run).values()]
 
 
-def test_a_nan_rolls_back_and_its_data_is_jumped_for_good(scene: Scene) -> None:
-    run = scene.submit(*SETTINGS)
+def test_a_nan_rolls_back_and_its_data_is_jumped_for_good(scene: Scene, tmp_path: Path) -> None:
+    run = scene.submit(*SETTINGS, injected("poisoned", tmp_path))
     scene.supervise()
     hit(run, 1, lambda found: found.step >= 20)  # long after: a resume of another kind
     assert scene.wait_for_end(run) == "completed", scene.story(run)

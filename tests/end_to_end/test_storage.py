@@ -1,6 +1,7 @@
 """A disk that fills up under a running job: people learn the cause, training goes on, and the end is reached."""
 
 import os
+import re
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -41,6 +42,7 @@ def small_disk(place: Path, megabytes: int) -> Iterator[None]:
         subprocess.run(["umount", "-l", str(place)], check=False, timeout=30)
 
 
+@pytest.mark.slow  # test_saving.py and test_fault_matrix.py fill a real disk too
 def test_a_full_disk_is_told_with_its_cause_and_its_end(scene: Scene) -> None:
     run = scene.submit("run.steps=100000", "checkpoint.interval_steps=10", "data.evaluate_interval_steps=0")
     scene.supervise()
@@ -49,7 +51,7 @@ def test_a_full_disk_is_told_with_its_cause_and_its_end(scene: Scene) -> None:
         return next((found.step for d in directories(run) if (found := examine(d, deep=False)).valid), 0)
 
     wait_for(newest, 120, lambda: scene.story(run))
-    with small_disk(run.checkpoints, 256):
+    with small_disk(run.checkpoints, 32):
         ballast = run.checkpoints / "ballast"
         with ballast.open("wb", buffering=0) as file:
             try:
@@ -75,5 +77,5 @@ def test_a_full_disk_is_told_with_its_cause_and_its_end(scene: Scene) -> None:
         assert scene.status(run)["save_problem"] is None
         assert len([text for text in scene.robot.texts() if "无法写入" in text]) == 1
         rows = scene.ciuic("checkpoints", run.run_id, "--lang", "en").stdout
-        assert "MB" in rows
+        assert re.search(r"\d kB", rows)
         scene.ciuic("cancel", run.run_id)

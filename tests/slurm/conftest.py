@@ -27,12 +27,12 @@ from slurm.queue import Job, LocalQueue
 STANDIN = Path(__file__).parents[1] / "standin.py"
 
 
-def wait_for(look: Callable[[], Any], seconds: float = 20.0, what: str = "the condition") -> Any:
+def wait_for(look: Callable[[], Any], seconds: float = 60.0, what: str = "the condition") -> Any:
     """The first true value of `look`."""
     deadline = time.monotonic() + seconds
     while not (found := look()):
         assert time.monotonic() < deadline, f"{what} did not come about within {seconds} s"
-        time.sleep(0.005)
+        time.sleep(0.02)
     return found
 
 
@@ -107,7 +107,7 @@ class Trial:
         beats = wait_for(ready, what=f"members ready for {generation}\n{self.log()}")
         self.order(ControlPhase.GO, master=beats[0].address, port=beats[0].port)
 
-    def end(self, seconds: float = 30.0):
+    def end(self, seconds: float = 60.0):
         return wait_for(
             lambda: seen if (seen := self.state).state.ended else None, seconds, f"the end\n{self.log()}"
         )

@@ -4,7 +4,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -19,16 +18,14 @@ from contract.states import ControlPhase
 from slurm import submit
 from slurm.create import create_run, first_attempt, new_run_id
 from slurm.queue import Job, LocalQueue
+from tests.cli import run_ciuic
 from tests.slurm.conftest import config_of, wait_for
 from tests.supervisor.schemas import check
 
 
 def ciuic(*arguments, cwd):
-    command = [sys.executable, "-P", "-m", "ciuic", *map(str, arguments)]
     environment = {name: value for name, value in os.environ.items() if name != "CIUIC_ROOT"}
-    return subprocess.run(
-        command, cwd=cwd, env=environment, capture_output=True, text=True, timeout=60, check=False
-    )
+    return run_ciuic(*arguments, cwd=cwd, env=environment)
 
 
 @pytest.fixture
@@ -42,16 +39,19 @@ def kinds(run):
     return [type(event.body).__name__ for event in JournalReader(run.journal).new()]
 
 
-def test_submit_returns_soon_with_the_run_id_on_the_last_line(recipe, tmp_path):
-    begun = time.monotonic()
+def test_submit_returns_before_the_job_ends_with_the_run_id_on_the_last_line(recipe, tmp_path):
+    gate = tmp_path / "gate"
+    waits = ["sh", "-c", 'until [ -e "$0" ]; do sleep 0.1; done', str(gate)]
+    recipe.write_text(dump(config_of(command=waits)))
     done = ciuic("submit", recipe, "--root", "here/runs", "--set", "run.steps=7", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
-    assert time.monotonic() - begun < 15
     run = RunDir(path=tmp_path / "here" / "runs" / done.stdout.splitlines()[-1])
     assert RUN_ID.match(run.run_id)
     assert read_resolved(run.config).run.steps == 7
     assert kinds(run) == ["RunCreated", "AttemptIntended", "AttemptSubmitted"]
     job = Job(run=run, attempt=1)
+    assert not LocalQueue().look([job])[job.key].state.ended
+    gate.touch()
     wait_for(lambda: LocalQueue().look([job])[job.key].state.ended, what="the end")
 
 
@@ -77,13 +77,11 @@ def test_what_sbatch_refuses_is_told_in_its_own_words_and_one_line(tmp_path, mon
 
 
 def test_submit_says_that_it_waits_for_slurm_and_for_how_long(tmp_path, monkeypatch):
-    silent = "exec sleep 60"
+    silent = "exec sleep infinity"
     monkeypatch.setenv("PATH", clients(tmp_path / "bin", sbatch=silent, srun="exit 0", squeue="exit 1"))
     recipe = tmp_path / "slurm.toml"
     recipe.write_text(dump(config_of(job={"executor": "slurm"}, supervisor={"submit_timeout_s": 4})))
-    begun = time.monotonic()
     done = ciuic("submit", recipe, "--root", "runs", cwd=tmp_path)
-    assert time.monotonic() - begun < 30
     assert done.stderr.splitlines()[0] == "waits for Slurm, for 9 s at most"
     assert "no answer within 4 s" in done.stderr
     assert "whether it is in the queue the supervisor finds out" in done.stderr

@@ -65,11 +65,12 @@ def test_an_agent_that_was_stopped_counts_from_its_waking(start):
         os.kill(pid, signal.SIGSTOP)
     began = time.monotonic()
     wait_for(lambda: time.monotonic() - began > 6.0, 10, "six seconds")
+    continued = time.monotonic()
     os.kill(agent, signal.SIGCONT)
     woken = wait_for(
         lambda: [note for note in trial.beat("0").notes if "did not run for" in note], 20, "the note"
     )
-    assert trial.worker(0).idle_s < 5.0
+    assert trial.worker(0).idle_s <= time.monotonic() - continued + 0.1  # heartbeats round it
     assert woken
     os.kill(worker.pid, signal.SIGCONT)
     trial.at_step(0, worker.step + 3)

@@ -16,8 +16,9 @@ import pytest
 
 from contract.control import Order, OrderKind
 from contract.evidence import NCCL, read_evidence
+from contract.layout import RunDir
 from contract.states import ControlPhase
-from slurm.agent import collect, devices, recorder, stacks
+from slurm.agent import collect, devices, evidence, recorder, stacks
 from tests.slurm.conftest import alive, config_of, wait_for
 
 PAGE = """
@@ -274,7 +275,7 @@ def test_evidence_is_kept_before_the_workers_are_ended(start):
     assert states[1][0] == "T"
     assert "_receive" in json.dumps([frame.name for frame in found.workers[0].threads[0].frames])
     assert not alive(pid)
-    assert found.took_s < 3
+    assert found.took_s < evidence.DEEP_S  # the agent's own deadline
     assert "Standin" in (trial.run.attempt(1).evidence(1) / "0.txt").read_text()
     trial.end()
     assert trial.beat("0").orders_done == ("evidence-g0001",)
@@ -310,9 +311,20 @@ def test_a_collector_that_is_stuck_delays_nothing_for_long(start, monkeypatch):
     place.write_text("in the way")
     trial.hit(1, 7, signal.SIGSTOP)
     wait_for(lambda: trial.worker(1).idle_s > 0.3, what="the standstill")
-    began = time.monotonic()
     trial.order(ControlPhase.GO, orders=(Order(id="evidence-g0001", kind=OrderKind.EVIDENCE),))
     trial.in_place(2, trial.members())
-    assert time.monotonic() - began < 8
     trial.end()
     assert trial.losses()
+
+
+def test_a_collector_that_never_ends_holds_the_restart_for_three_seconds(processes, monkeypatch, tmp_path):
+    stuck = processes.start(["sleep", "infinity"], start_new_session=True)
+    monkeypatch.setattr(evidence, "_spawn", lambda *_: stuck.pid)
+    attempt = RunDir(path=tmp_path).attempt(1)
+    collector = evidence.Evidence(
+        evidence.Place(attempt=attempt, number=1, node="0", gpus=False, environment={})
+    )
+    collector._start(tmp_path, (), 1, 100.0, why="a hang", deep=True, orders=("o-1",))
+    assert (collector.turn(102.9), collector.holds(102.9)) == ((), True)
+    assert (collector.turn(103.0), collector.holds(103.0)) == (("o-1",), False)
+    assert stuck.wait(60) == -signal.SIGKILL

@@ -2,7 +2,6 @@
 
 import json
 import socket
-import time
 from pathlib import Path
 
 import pytest
@@ -234,9 +233,7 @@ def test_one_command_waits_for_slurm_once_whatever_it_asks():
 
 
 def test_a_client_that_tries_for_ever_is_ended(tmp_path):
-    begun = time.monotonic()
-    assert Patience(0.3)(["sh", "-c", f"echo $$ > {tmp_path}/pid; exec sleep 60"]) is None
-    assert time.monotonic() - begun < 10
+    assert Patience(1.0)(["sh", "-c", f"echo $$ > {tmp_path}/pid; exec sleep infinity"]) is None
     pid = (tmp_path / "pid").read_text().strip()
     assert not Path(f"/proc/{pid}").exists()
 

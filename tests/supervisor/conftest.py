@@ -12,13 +12,13 @@ from contract.layout import Root, RunDir
 from supervisor.demo.robot import Robot
 
 
-def wait_for(condition, *, seconds: float = 20.0, what: str = ""):
+def wait_for(condition, *, seconds: float = 60.0, what: str = ""):
     """The first true value of the condition."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         if value := condition():
             return value
-        time.sleep(0.02)
+        time.sleep(0.04)
     raise AssertionError(f"not within {seconds} s: {what or condition}")
 
 

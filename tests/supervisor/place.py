@@ -19,6 +19,7 @@ from slurm import processes
 from slurm.create import create_run, first_attempt
 from slurm.queue import Job, LocalQueue
 from supervisor.demo.robot import Robot
+from tests.cli import Command, run_ciuic
 from tests.supervisor.conftest import wait_for
 
 STANDIN = Path(__file__).parents[1] / "standin.py"
@@ -41,7 +42,7 @@ beat_s = 0.1
 hang_floor_s = 1.5
 first_step_s = 20.0
 [supervisor]
-tick_s = 0.05
+tick_s = 0.1
 backoff_s = 0.1
 [alerts.wecom]
 base_url = "{url}"
@@ -57,7 +58,7 @@ class Place:
         self.root.path.mkdir()
         self.robot = robot
         self.log = folder / "supervisor.log"
-        self.supervisors: list[subprocess.Popen] = []
+        self.supervisors: list[Command] = []
         self._folder = folder
 
     def submit(self, *arguments: str, **settings) -> RunDir:
@@ -94,28 +95,24 @@ class Place:
         config: RunConfig = load(recipe)
         return create_run(config, self.root.path), config
 
-    def supervise(self, *options: str, **environment: str) -> subprocess.Popen:
+    def supervise(self, *options: str, **environment: str) -> Command:
         """The daemon, as a person starts it."""
-        with self.log.open("ab") as log:
-            process = subprocess.Popen(
-                self._command("supervise", *options),
-                stdout=log,
-                stderr=log,
-                env={**self._environment(), **environment},
-            )
+        process = Command(
+            "supervise",
+            *options,
+            "--root",
+            self.root.path,
+            env=self._environment() | environment,
+            stdout=self.log,
+            stderr=self.log,
+        )
         self.supervisors.append(process)
         return process
 
     def ciuic(self, *arguments: str, timeout: float = 60, **variables: str) -> subprocess.CompletedProcess:
         """Any other command, to its end, with these environment variables besides."""
-        return subprocess.run(
-            self._command(*arguments),
-            capture_output=True,
-            text=True,
-            errors="replace",
-            env=self._environment() | variables,
-            timeout=timeout,
-            check=False,
+        return run_ciuic(
+            *arguments, "--root", self.root.path, env=self._environment() | variables, timeout=timeout
         )
 
     def facts(self, run: RunDir) -> dict:
@@ -134,9 +131,6 @@ class Place:
 
     def _has_key(self, path: Path) -> bool:
         return self.robot.key.encode() in path.read_bytes()
-
-    def _command(self, *arguments: str) -> list[str]:
-        return [sys.executable, "-P", "-m", "ciuic", *arguments, "--root", str(self.root.path)]
 
     def _environment(self) -> dict[str, str]:
         kept = {name: value for name, value in os.environ.items() if not name.startswith("CIUIC_")}

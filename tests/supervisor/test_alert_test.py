@@ -2,9 +2,9 @@
 
 import os
 import subprocess
-import sys
 
 from supervisor.demo.robot import Answer
+from tests.cli import run_ciuic
 from tests.supervisor.robots import DingTalkRobot
 from tests.supervisor.schemas import check
 
@@ -12,14 +12,7 @@ from tests.supervisor.schemas import check
 def alert_test(folder, recipe: str, *options: str, **environment: str) -> subprocess.CompletedProcess:
     path = folder / "recipe.toml"
     path.write_text(recipe)
-    return subprocess.run(
-        [sys.executable, "-P", "-m", "ciuic", "alert-test", str(path), *options],
-        capture_output=True,
-        text=True,
-        env={**os.environ, **environment},
-        timeout=60,
-        check=False,
-    )
+    return run_ciuic("alert-test", str(path), *options, env=os.environ | environment)
 
 
 def test_a_working_robot_gets_one_message(tmp_path, robot) -> None:

@@ -26,6 +26,7 @@ from supervisor.core import actions as do
 from supervisor.core.observation import JobLook, NodeSeen, Observation
 from supervisor.demo.robot import Robot
 from supervisor.reading import all_left
+from tests.cli import run_ciuic
 from tests.standin import expected_losses
 from tests.supervisor.conftest import bare_run, config_of, wait_for
 from tests.supervisor.place import Place, alive, bodies, history, wait_for_state, wait_for_step, workers
@@ -218,13 +219,7 @@ def test_no_runs_is_a_sentence(place) -> None:
 def test_a_root_that_is_a_file_is_told_in_one_line(tmp_path, command) -> None:
     root = tmp_path / "runs.txt"
     root.write_text("no directory")
-    done = subprocess.run(
-        [sys.executable, "-P", "-m", "ciuic", *command, "--root", root],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+    done = run_ciuic(*command, "--root", root)
     assert done.returncode == 2
     assert (
         done.stderr
@@ -343,7 +338,8 @@ def test_one_run_that_cannot_be_read_does_not_hide_the_others(place) -> None:
 @pytest.mark.parametrize("variables", [{"PYTHONIOENCODING": "gbk"}, {"LC_ALL": "C", "PYTHONUTF8": "0"}])
 def test_a_terminal_that_cannot_show_a_glyph_ends_no_command(place, variables) -> None:
     bare_run(place.root, "good-1")
-    done = place.ciuic("status", **variables)
+    command = [sys.executable, "-P", "-m", "ciuic", "status", "--root", place.root.path]
+    done = subprocess.run(command, env=os.environ | variables, capture_output=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
 
 
@@ -352,12 +348,7 @@ def test_wrong_numbers_and_wrong_files_are_told(place, tmp_path) -> None:
     assert place.ciuic("logs", run.run_id, "--tail", "-3").returncode == 2
     other = tmp_path / "notes.txt"
     other.write_text("no journal\n")
-    done = subprocess.run(
-        [sys.executable, "-P", "-m", "ciuic", "replay", str(other)],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    done = run_ciuic("replay", str(other))
     assert done.returncode == 1
     assert "is not a journal" in done.stderr
 

@@ -17,6 +17,7 @@ from contract.metrics import merged
 from slurm.request import attempt_tag
 from slurm.submit import Submitted, submit_attempt
 from supervisor.demo.robot import Robot
+from tests.matrix import cases
 from tests.standin import expected_losses
 from tests.supervisor.conftest import wait_for
 from tests.supervisor.place import (
@@ -190,7 +191,7 @@ def test_a_journal_that_is_replaced_is_taken_up_afresh(place) -> None:
     assert len(bodies(run, ev.SupervisorStarted)) >= 2
 
 
-@pytest.mark.parametrize("ended", [True, False])
+@pytest.mark.parametrize("ended", cases([True, False], default=[False]))
 def test_an_attempt_that_the_journal_has_forgotten_keeps_its_number(place, ended: bool) -> None:
     """A restored journal knows attempt 1 only. Attempt 2's claim and exits would pass for the new job's."""
     run = place.submit("--step-time", "0.05", steps=40)

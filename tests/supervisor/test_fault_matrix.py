@@ -33,7 +33,7 @@ def frames(run, generation: int, rank: int) -> list[str]:
 
 
 def test_hangs_are_named_by_rank_and_phase_and_show_the_guilty_frame(place) -> None:
-    run = place.submit("--faults", "loader,lock,gil", "--step-time", "0.02", steps=40)
+    run = place.submit("--faults", "loader,lock,gil", "--step-time", "0.15", steps=40)
     assert place.supervise("--until-done").wait(150) == 0
     assert history(run).state == "completed"
     seen = [
@@ -163,6 +163,7 @@ def memory_group():
     group.rmdir()
 
 
+@pytest.mark.alone  # the kernel counts OOM kills per machine: another test's SIGKILL would pass for one
 def test_a_kill_by_the_kernel_for_want_of_memory_is_named(place, memory_group) -> None:
     run = place.submit("--faults", "memory", "--group", str(memory_group), "--step-time", "0.02", steps=20)
     assert place.supervise("--until-done").wait(60) == 0

@@ -1,5 +1,6 @@
 """Outbox, courier and robot together: kept or dropped, never twice after a recorded errcode 0, never the key."""
 
+import threading
 import time
 from dataclasses import replace
 
@@ -156,14 +157,15 @@ def test_without_a_key_nothing_piles_up_and_it_is_said_once(root, robot) -> None
     office.close()
 
 
-def test_a_slow_robot_does_not_hold_up_a_round(office) -> None:
-    office.robot.script(Answer(hang_s=1.0))
+def test_a_slow_robot_does_not_hold_up_a_round(office, monkeypatch) -> None:
+    released, answer = threading.Event(), office.robot.answer
+    monkeypatch.setattr(office.robot, "answer", lambda asked: released.wait() and answer(asked))
     office.book.append(_alert("a"))
-    began = time.monotonic()
     office.mail.deliver(office.book, office.receivers, office.now)
     office.mail.deliver(office.book, office.receivers, office.now)
-    assert time.monotonic() - began < 0.5
-    assert office.mail.busy
+    busy = office.mail.busy
+    released.set()
+    assert busy, "both calls returned while the request was open"
     office.mail.wait(10)
     assert not office.mail.busy
 

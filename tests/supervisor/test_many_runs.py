@@ -109,6 +109,7 @@ def bytes_read() -> int:
     return int(Path("/proc/self/io").read_text().split("rchar: ")[1].split()[0])
 
 
+@pytest.mark.slow
 def test_a_tick_costs_what_changed_and_not_what_was(root) -> None:
     """A journal of 100,000 events and logs of gigabytes: read once, then what is new. Counted in bytes."""
     run = bare_run(root, "old-1", config_of(job={"executor": "local"}, supervisor={"tick_s": 0.05}))

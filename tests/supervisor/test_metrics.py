@@ -18,6 +18,7 @@ from contract.journal import JournalReader
 from supervisor.adapters.metrics import _Runs
 from supervisor.demo.robot import Robot
 from supervisor.seen import RunSeen
+from tests.ports import free_port
 from tests.supervisor.conftest import wait_for
 from tests.supervisor.grafana import queries
 from tests.supervisor.place import Place, bodies, wait_for_state, wait_for_step
@@ -47,11 +48,6 @@ def samples(text: str) -> dict:
         for family in text_string_to_metric_families(text)
         for sample in family.samples
     }
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return server.getsockname()[1]
 
 
 def test_a_run_that_failed_and_recovered_is_counted(place) -> None:

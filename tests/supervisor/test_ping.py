@@ -80,10 +80,9 @@ def test_nobody_waits_for_a_slow_one_and_a_failing_one_is_said_once_without_its_
     lines: list[str] = []
     ping = Ping({"CIUIC_PING_URL": waiting.url}, 0.0, lines.append)
     waiting.hang.clear()
-    began = time.monotonic()
     ping.beat(healthy=True)
     ping.beat(healthy=True)
-    assert time.monotonic() - began < 1
+    assert (waiting.seen, lines) == ([], []), "both calls returned before any answer or timeout"
     waiting.status = 500
     waiting.hang.set()
     for _ in range(3):

@@ -154,6 +154,7 @@ def test_a_torn_journal_is_repaired_and_the_run_goes_on(place) -> None:
         (("--take-port-once",), "port", 0, "Address already in use"),
     ],
 )
+@pytest.mark.slow  # tests/cluster/test_meeting.py has the same faults
 def test_ranks_that_do_not_meet_are_named_and_tried_again(place, arguments, cause, rank, said) -> None:
     run = place.submit(*arguments, steps=20, nodes=2, ranks=1)
     assert place.supervise("--until-done").wait(60) == 0

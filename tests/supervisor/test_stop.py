@@ -12,12 +12,10 @@ def test_a_signal_ends_the_wait_and_a_second_one_changes_nothing() -> None:
     with StopSignal() as stop:
         stop.wait(0.01)
         assert not stop.asked
-        began = time.monotonic()
         signal.raise_signal(signal.SIGTERM)
         signal.raise_signal(signal.SIGINT)
-        stop.wait(30)
+        stop.wait(86_400)  # only the signal can end this within the test's timeout
         assert stop.asked
-        assert time.monotonic() - began < 5
     assert signal.getsignal(signal.SIGTERM) == before
 
 

@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -16,7 +16,6 @@ import pytest
 from contract import config as configuration
 from contract.layout import RunDir
 from contract.page import PageReading, WorkerPage
-from trainer.data.prepare import Recipe, prepare
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 ENVIRONMENT = {
@@ -38,7 +37,10 @@ class Warm:
             stdout=subprocess.PIPE,
             env=environment,
             text=True,
+            start_new_session=True,  # as a job has: the kernel shares the CPU between sessions
         )
+        # Gloo's thread spins on a lock when it preempts the thread that holds it; this policy does not preempt.
+        os.sched_setscheduler(self.process.pid, os.SCHED_BATCH, os.sched_param(0))
         self.threads = self._answer()["threads"]
 
     def ask(self, **command):
@@ -83,7 +85,7 @@ class Generation:
         deadline = time.monotonic() + timeout
         while not reached(reading := self.pages[rank].read()):
             assert time.monotonic() < deadline, f"not reached: {reading}\n{self.log.read_text()}"
-            time.sleep(0.002)
+            time.sleep(0.004)
         return reading
 
     def codes(self) -> list[int]:
@@ -151,29 +153,6 @@ class Bench:
         merged = self.merged()
         assert sorted(merged) == list(range(1, len(merged) + 1))
         return [merged[step]["loss"] for step in sorted(merged)]
-
-
-@pytest.fixture(scope="session")
-def extensions(tmp_path_factory) -> Path:
-    """An empty directory for compiled operators: it must stay empty."""
-    return tmp_path_factory.mktemp("extensions")
-
-
-@pytest.fixture(scope="session")
-def warm(extensions) -> Iterator[Warm]:
-    process = Warm(extensions)
-    yield process
-    process.close()
-
-
-@pytest.fixture(scope="session")
-def corpus(tmp_path_factory) -> Path:
-    """Prepared tokens of some of the repository's own sources."""
-    target = tmp_path_factory.mktemp("corpus") / "tokens"
-    prepare(
-        [REPOSITORY / "contract", REPOSITORY / "trainer"], target, Recipe(vocab_size=0, validation_share=0.1)
-    )
-    return target
 
 
 @pytest.fixture

@@ -11,6 +11,7 @@ pytestmark = pytest.mark.train
 SCRIPT = Path(__file__).resolve().parents[2] / "benchmarks" / "gpu" / "numerics.py"
 
 
+@pytest.mark.slow
 def test_the_tiny_mode_prints_its_table():
     """And the ratios to reach. fp16 is left out with the reason where a CPU has none, and the other cases go on."""
     done = subprocess.run(

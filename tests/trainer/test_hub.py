@@ -131,6 +131,7 @@ def test_export_says_why_it_cannot(bench, tmp_path):
 @pytest.mark.parametrize(
     "kinds", [crash.CHANGES, pytest.param(crash.CALLS, marks=pytest.mark.slow)], ids=["changes", "all"]
 )
+@pytest.mark.slow
 def test_an_export_that_is_killed_at_any_call_is_whole_or_does_not_exist(bench, tmp_path, monkeypatch, kinds):
     run = bench(world_size=1, run={"steps": 1}, model={"layers": 1})
     run.train()
@@ -262,6 +263,7 @@ def test_weights_that_do_not_fit(bench, tmp_path):
     assert "model.layers.2" in generation.pages[0].read().exception["text"]
 
 
+@pytest.mark.slow
 def test_a_bpe_run_is_exported_with_its_tokenizer(bench, tmp_path):
     target = tmp_path / "bpe"
     for name in ("a.txt", "b.txt"):

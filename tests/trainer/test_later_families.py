@@ -9,6 +9,7 @@ from transformers import AutoModelForCausalLM
 
 from contract.config.model import Model
 from contract.config.pretrained import shaped
+from tests.matrix import cases
 from trainer.groups import decays
 from trainer.indexers import Indexers, thoughts
 from trainer.model import architecture, build_model, started_architecture
@@ -215,7 +216,7 @@ def test_v4s_first_routers_spread_the_tokens_and_its_parts_are_treated_as_they_a
 
 
 @pytest.mark.train
-@pytest.mark.parametrize("dtype", ["fp32", "bf16"])
+@pytest.mark.parametrize("dtype", cases(["fp32", "bf16"], default=["bf16"]))
 def test_v4_trains_and_goes_on_as_if_nothing_had_been(bench, tmp_path, dtype):
     path = tmp_path / "config.json"
     path.write_text(json.dumps(V4))

@@ -17,6 +17,7 @@ STEPS, EVERY = 60, 10
 BAND = 0.04  # between seeds it is 0.02
 
 
+@pytest.mark.slow
 def test_the_demo_learns_as_it_always_did(bench):
     recipe = configuration.load(ROOT / "configs" / "tiny-local.toml")
     if not recipe.data.path or not (Path(recipe.data.path) / "index.json").exists():

@@ -12,6 +12,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from contract.config.memory import Memory
 from contract.config.model import Model
+from tests.matrix import cases
 from trainer.attention import kernel_for
 from trainer.head import ChunkedHead
 from trainer.levers import thrifty
@@ -117,7 +118,7 @@ def test_the_attention_kernel_is_found_out(value, kernel):
 
 
 @pytest.mark.train
-@pytest.mark.parametrize("stage", [2, 3])
+@pytest.mark.parametrize("stage", cases([2, 3], default=[3]))
 def test_both_train_under_zero_like_the_plain_run(bench, stage):
     found = []
     for name, memory in (("plain", {}), ("thrifty", {"recompute": "all", "loss_chunk_tokens": 24})):
@@ -137,7 +138,7 @@ def test_both_train_under_zero_like_the_plain_run(bench, stage):
 
 
 @pytest.mark.train
-@pytest.mark.parametrize("stage", [2, 3])
+@pytest.mark.parametrize("stage", cases([2, 3], default=[3]))
 def test_what_the_host_keeps_trains_alike(bench, stage):
     """With a save and a resume between. What it frees shows on a GPU alone: benchmarks/gpu/numerics.py."""
     found = []

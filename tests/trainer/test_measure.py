@@ -13,6 +13,7 @@ from contract.sources import FolderSource
 from slurm.commands_bench import app
 from slurm.node.stage import Stager
 from slurm.ranks import RanksError, as_task, reachable, run
+from tests.ports import free_port
 from tests.supervisor.schemas import check
 from trainer.data.prepare import Recipe, prepare
 
@@ -47,20 +48,30 @@ def by_hand(port, processes):
     return float(ranks[0].communicate(timeout=120)[0].split()[-1]), ranks[1].communicate(timeout=120)
 
 
-@pytest.mark.train
-def test_bench_comm_says_what_a_loop_by_hand_says(processes):
-    told = CliRunner().invoke(app, ["comm", "--sizes", "8M,64K", "--seconds", "0.5", "--json"])
+@pytest.fixture
+def rows():
+    told = CliRunner().invoke(app, ["comm", "--sizes", "8M,64K", "--seconds", "0.1", "--json"])
     assert told.exit_code == 0, told.output
     found = check("bench-comm", told.stdout)
-    rows = {(row["collective"], row["bytes"]): row for row in found["rows"]}
+    return {(row["collective"], row["bytes"]): row for row in found["rows"]}
+
+
+@pytest.mark.train
+def test_bench_comm_reports_consistent_bandwidths(rows):
     assert len(rows) == 8
     for (name, size), row in rows.items():
         assert row["algorithm_bytes_per_s"] == pytest.approx(size / row["seconds"])
         factor = 1.0 if name == "all-reduce" else 0.5  # 2(n-1)/n and (n-1)/n of two ranks
         assert row["bus_bytes_per_s"] == pytest.approx(factor * row["algorithm_bytes_per_s"])
         assert row["fastest_rank_s"] <= row["seconds"] <= row["slowest_rank_s"]
+
+
+@pytest.mark.train
+@pytest.mark.slow
+@pytest.mark.alone
+def test_bench_comm_says_what_a_loop_by_hand_says(rows, processes):
     ours = rows["all-reduce", SIZE]["seconds"]
-    theirs, _ = by_hand("29544", processes)
+    theirs, _ = by_hand(str(free_port()), processes)
     print(f"all-reduce of 8 MiB: {ours * 1e3:.2f} ms, by hand {theirs * 1e3:.2f} ms")
     assert 0.2 < ours / theirs < 5, "a busy machine; an enqueue without a wait would be off by hundreds"
 
@@ -71,6 +82,11 @@ def test_bench_pairs_says_what_it_found_of_the_nodes():
     found = check("bench-pairs", told.stdout)
     assert len(found["nodes"]) == 2, told.output
     assert told.exit_code == bool(found["bad"] or found["doubtful"])
+
+
+@pytest.mark.train
+@pytest.mark.slow
+def test_bench_pairs_on_one_machine_says_that_nothing_was_compared():
     assert "nothing was compared" in CliRunner().invoke(app, ["pairs"]).output
 
 
@@ -141,3 +157,8 @@ def test_bench_read_compares_source_and_copies(tmp_path):
     assert "staged: p50" not in told.output
     told = CliRunner().invoke(app, ["read", str(tmp_path / "none")])
     assert told.exit_code == 1
+
+
+def test_reading_samples_needs_no_torch():
+    program = "import sys, trainer.measure.reads; sys.exit('torch' in sys.modules)"
+    assert subprocess.run([sys.executable, "-P", "-c", program], check=False).returncode == 0

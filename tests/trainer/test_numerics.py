@@ -2,12 +2,14 @@
 
 import math
 import types
+from itertools import product
 
 import pytest
 
 from contract import manifest
 from contract.config.numerics import Numerics
 from contract.sampling import Taken
+from tests.matrix import cases
 from trainer.engine import loss_scale, lower_scale
 from trainer.errors import NumericsError
 from trainer.guard import Fault, FaultKind, Guard
@@ -52,8 +54,13 @@ def settings(dtype, stage, **numerics):
 
 
 @pytest.mark.train
-@pytest.mark.parametrize(("dtype", "stage"), KINDS)
-@pytest.mark.parametrize("what", [LOSS, GRADIENT, SPIKE])
+@pytest.mark.parametrize(
+    ("dtype", "stage", "what"),
+    cases(
+        [(dtype, stage, what) for dtype, stage in KINDS for what in [LOSS, GRADIENT, SPIKE]],
+        default=[("bf16", 1, SPIKE), ("bf16", 3, GRADIENT), ("fp32", 0, LOSS), ("fp32", 2, GRADIENT)],
+    ),
+)
 def test_a_dropped_step_leaves_the_weights_as_if_its_data_had_not_been_there(
     bench, jumped, dtype, stage, what
 ):
@@ -61,8 +68,9 @@ def test_a_dropped_step_leaves_the_weights_as_if_its_data_had_not_been_there(
 
 
 @pytest.mark.train
-@pytest.mark.parametrize("stage", [2, 3])
-@pytest.mark.parametrize("what", [LOSS, GRADIENT, SPIKE])
+@pytest.mark.parametrize(
+    ("stage", "what"), cases(product([2, 3], [LOSS, GRADIENT, SPIKE]), default=[(2, GRADIENT)])
+)
 def test_the_same_with_the_update_on_the_host(bench, jumped, stage, what):
     sections = settings("bf16", stage, **DROPPING)
     sections["deepspeed"]["offload_optimizer"] = True
@@ -119,8 +127,7 @@ loop.weights_are_finite = broken
 
 
 @pytest.mark.train
-@pytest.mark.parametrize("stage", [2, 3])
-@pytest.mark.parametrize("interval", [1, 3])
+@pytest.mark.parametrize(("stage", "interval"), cases(product([2, 3], [1, 3]), default=[(2, 3), (3, 1)]))
 def test_weights_that_are_not_finite_neither_train_on_nor_last(bench, stage, interval):
     run = bench(**settings("bf16", stage, on_nan="skip"), checkpoint={"interval_steps": interval})
     generation = run.start(CIUIC_TEST_BEFORE=BROKEN_WEIGHTS)
@@ -153,7 +160,7 @@ def test_a_tighter_limit_for_the_embedding_is_the_same_however_zero_divides(benc
 
 
 @pytest.mark.train
-@pytest.mark.parametrize("stage", [0, 3])
+@pytest.mark.parametrize("stage", cases([0, 3], default=[0]))
 def test_a_clipping_limit_that_is_set_while_it_trains_counts_like_one_of_the_configuration(bench, stage):
     def losses(name, limit, hot):
         sections = settings("fp32", stage)

@@ -71,6 +71,8 @@ def test_fp8_in_software_under_zero_3_trains_like_bf16(bench):
         run = bench(
             dtype,
             run={"steps": 20},
+            batch={"micro_batch_size": 4},
+            checkpoint={"interval_steps": 20},
             model={"hidden_size": 64},
             deepspeed={"inline": inline},
             **({"precision": {"dtype": "fp8", "fp8_emulate": True}} if dtype == "fp8" else {}),

@@ -63,6 +63,7 @@ def test_a_profile_says_where_the_time_of_real_steps_went(trained):
 
 
 @pytest.mark.train
+@pytest.mark.slow
 def test_perfetto_opens_the_trace_and_finds_the_regions_of_the_table_in_it(trained):
     [place] = trained.run.attempt(1).profiles.iterdir()
     [profile, _] = read_profiles(place)

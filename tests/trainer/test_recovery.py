@@ -9,6 +9,7 @@ import torch
 
 from contract import manifest
 from contract.states import Phase
+from tests.matrix import cases
 
 pytestmark = pytest.mark.train
 
@@ -37,14 +38,17 @@ def reference(bench, known):
 
 @pytest.mark.parametrize(
     ("world_size", "dtype", "stage", "update"),
-    [
-        (2, "bf16", 2, "adamw"),
-        (2, "fp32", 2, "muon"),
-        (1, "bf16", 1, "adamw"),
-        (2, "bf16", 3, "muon"),
-        (2, "fp32", 0, "adamw"),
-        (2, "bf16", 3, "apart"),
-    ],
+    cases(
+        [
+            (2, "bf16", 2, "adamw"),
+            (2, "fp32", 2, "muon"),
+            (1, "bf16", 1, "adamw"),
+            (2, "bf16", 3, "muon"),
+            (2, "fp32", 0, "adamw"),
+            (2, "bf16", 3, "apart"),
+        ],
+        default=[(2, "fp32", 2, "muon"), (1, "bf16", 1, "adamw"), (2, "bf16", 3, "apart")],
+    ),
 )
 def test_stopped_and_resumed_equals_uninterrupted(bench, world_size, dtype, stage, update):
     settings = {

@@ -4,12 +4,14 @@ The loop knows the model, the data and the formulas. It knows no DeepSpeed, no g
 """
 
 import math
+from itertools import product
 
 import pytest
 import torch
 
 from contract import config as configuration
 from contract.sampling import Sampler
+from tests.matrix import cases
 from trainer.data.batches import stack
 from trainer.data.reader import TokenReader
 from trainer.model import architecture, build_model
@@ -142,8 +144,9 @@ def plain(corpus):
     return of
 
 
-@pytest.mark.parametrize("stage", [0, 1, 2, 3])
-@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize(
+    ("stage", "ranks"), cases(product([0, 1, 2, 3], [1, 2]), default=[(0, 2), (1, 1), (2, 2), (3, 2)])
+)
 def test_losses_and_weights_are_those_of_a_plain_loop(bench, plain, ranks, stage):
     """Batches of 8 in micro-batches of 2: accumulation over 4 or 2. Tolerances are those of float32 sums reordered."""
     run = bench(world_size=ranks, deepspeed={"zero_stage": stage}, **SETTINGS)
@@ -156,7 +159,8 @@ EXACT = "import trainer.preload, torch; torch.Tensor.bfloat16 = torch.Tensor.flo
 
 
 @pytest.mark.parametrize(
-    ("stage", "ranks", "offload"), [(0, 1, False), (1, 3, False), (2, 2, True), (3, 3, False)]
+    ("stage", "ranks", "offload"),
+    cases([(0, 1, False), (1, 3, False), (2, 2, True), (3, 3, False)], default=[(1, 3, False)]),
 )
 def test_muon_is_torchs_own_however_zero_cuts_the_matrices(bench, plain, monkeypatch, stage, ranks, offload):
     """Three ranks cut nearly every matrix, and the stack of experts between them."""
@@ -165,6 +169,7 @@ def test_muon_is_torchs_own_however_zero_cuts_the_matrices(bench, plain, monkeyp
     compare(run, plain, before=EXACT, losses_within=2e-5, weights_within=2e-4)
 
 
+@pytest.mark.slow
 def test_muon_as_it_computes(bench, plain):
     compare(bench(deepspeed={"zero_stage": 2}, **WITH_MUON), plain, losses_within=1e-3, weights_within=2e-2)
 

@@ -1,53 +1,33 @@
 """Ranks that do not find each other: whoever is to blame is named, within the limit, and every process ends."""
 
 import json
-import os
 import socket
-import subprocess
-import sys
-import time
+from itertools import count
 from pathlib import Path
 
 import pytest
 
 from contract.states import Cause
 from supervisor.core.causes import End, explain
+from tests.forks import Forks, Run
+from tests.ports import free_port
 
 PATIENCE_S = 3.0
-PROGRAM = """
-import json, os, sys
-from datetime import timedelta
-from pathlib import Path
-from trainer.rendezvous import meet
-from trainer.worker import worker_from_environment
-
-worker = worker_from_environment(os.environ)
-try:
-    store = meet(worker, patience_s=float(sys.argv[1]), timeout=timedelta(seconds=20))
-    store.add("done", 1)
-    while worker.leads and store.add("done", 0) < worker.world_size:
-        pass
-    print(json.dumps(["met", ""]))
-except Exception as error:
-    print(json.dumps([type(error).__name__, str(error)]))
-"""
 
 
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+@pytest.fixture(scope="module")
+def forks():
+    with Forks(Path(__file__).with_name("rendezvous_rank.py")) as server:
+        yield server
 
 
 @pytest.fixture
-def start(processes):
-    """Starts a rank; none outlives the test."""
+def start(forks):
+    """Starts a rank; one that never gives up is killed and fails the test."""
+    numbers = count()
 
-    def begin(
-        folder: Path, rank: int, world: int, port: int, address: str = "127.0.0.1"
-    ) -> subprocess.Popen[str]:
+    def begin(folder: Path, rank: int, world: int, port: int, address: str = "127.0.0.1") -> tuple[Run, Path]:
         environment = {
-            **os.environ,
             "RANK": str(rank),
             "WORLD_SIZE": str(world),
             "LOCAL_RANK": "0",
@@ -55,23 +35,17 @@ def start(processes):
             "MASTER_PORT": str(port),
             "CIUIC_RUN_DIR": str(folder),
             "CIUIC_NODE": f"n{rank + 1}",
-            "OMP_NUM_THREADS": "1",
         }
-        return processes.start(
-            [sys.executable, "-P", "-c", PROGRAM, str(PATIENCE_S)],
-            env=environment,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-        )
+        result = folder / f"result-{next(numbers)}.json"
+        return forks.start(str(PATIENCE_S), str(result), environment=environment, timeout=40), result
 
     return begin
 
 
-def outcome(process: subprocess.Popen[str]) -> tuple[str, str]:
-    out, err = process.communicate(timeout=60)
-    assert out.strip(), err
-    kind, text = json.loads(out.splitlines()[-1])
+def outcome(rank: tuple[Run, Path]) -> tuple[str, str]:
+    process, result = rank
+    assert process.wait() == 0, process.forks.errors()
+    kind, text = json.loads(result.read_text())
     return kind, text
 
 
@@ -96,7 +70,7 @@ def test_all_meet(start, tmp_path):
 
 
 def test_a_missing_rank_is_named(start, tmp_path):
-    port, began = free_port(), time.monotonic()
+    port = free_port()
     ranks = [start(tmp_path, rank, 3, port) for rank in (0, 2)]
     kind, text = outcome(ranks[0])
     assert kind == "RendezvousError"
@@ -107,7 +81,6 @@ def test_a_missing_rank_is_named(start, tmp_path):
     victim = outcome(ranks[1])
     assert victim[0] != "met"
     assert explained(*victim).victim, victim
-    assert time.monotonic() - began < 40
 
 
 def test_a_rank_that_is_there_twice_is_named(start, tmp_path):

@@ -11,6 +11,7 @@ from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoin
 
 from contract import config as configuration
 from contract import manifest
+from tests.matrix import cases
 from trainer.errors import ReadError
 from trainer.export import export
 from trainer.groups import Layout, counted_by
@@ -73,7 +74,7 @@ def follow(bench, dtype, legs, *, before="", **more):
 @pytest.mark.parametrize(
     ("dtype", "legs"),
     [
-        ("fp32", [(2, 0), (1, 3), (4, 3), (2, 2), (1, 1), (2, 0)]),
+        pytest.param("fp32", [(2, 0), (1, 3), (4, 3), (2, 2), (1, 1), (2, 0)], marks=pytest.mark.slow),
         ("bf16", [(2, 2), (4, 1), (1, 1), (2, 3), (1, 2)]),
     ],
 )
@@ -81,6 +82,7 @@ def test_other_ranks_and_stages_one_after_the_other(bench, dtype, legs):
     follow(bench, dtype, legs)
 
 
+@pytest.mark.slow
 def test_the_momentum_of_muon_goes_along(bench):
     """Computed in float32, see test_reference.py."""
     follow(
@@ -92,6 +94,7 @@ def test_the_momentum_of_muon_goes_along(bench):
     )
 
 
+@pytest.mark.slow
 def test_experts_that_ranks_have_apart_are_those_of_the_whole_model(bench, tmp_path):
     """Against a run that never divides them, with the router's update and a layer more; to other shares and back."""
     run = follow(
@@ -137,7 +140,9 @@ def test_other_ranks(bench, dtype, stage, ranks):
     follow(bench, dtype, [(2, stage), (ranks, stage), (2, stage)])
 
 
-@pytest.mark.parametrize(("dtype", "stage"), [("bf16", 1), ("fp32", 2), ("bf16", 3)])
+@pytest.mark.parametrize(
+    ("dtype", "stage"), cases([("bf16", 1), ("fp32", 2), ("bf16", 3)], default=[("bf16", 3)])
+)
 def test_weights_are_those_that_deepspeed_reads(bench, dtype, stage):
     """DeepSpeed's own consolidation against ours; and a carried-over engine holds all of it bit by bit."""
     run = bench(
@@ -194,7 +199,7 @@ checkpoint.carry_into = carry_and_dump
 """
 
 
-@pytest.mark.parametrize(("dtype", "stage"), [("fp32", 2), ("bf16", 3)])
+@pytest.mark.parametrize(("dtype", "stage"), cases([("fp32", 2), ("bf16", 3)], default=[("fp32", 2)]))
 def test_changed_model(bench, dtype, stage):
     keys = {"precision": {"dtype": dtype}, "deepspeed": {"zero_stage": stage}, "run": {"steps": 2}}
     run = bench(**keys, data={"evaluate_interval_steps": 0})
@@ -234,6 +239,7 @@ def test_changed_model(bench, dtype, stage):
     assert "dropped (model.layers.2" in run.train().text()
 
 
+@pytest.mark.slow
 def test_killed_while_another_shape_is_loaded(bench):
     """Nothing is written while a checkpoint is carried over, so a kill at any point leaves it as it was."""
     run = bench(batch={"micro_batch_size": 1}, run={"steps": 4}, deepspeed={"zero_stage": 3})

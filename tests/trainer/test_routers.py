@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from tests.matrix import cases
 from trainer.routers import load_of, sequence_loss
 
 TEXT = {"data": {"evaluate_interval_steps": 0}, "precision": {"dtype": "fp32"}}
@@ -55,6 +56,7 @@ def test_a_router_that_collapses_stays_balanced_with_the_update(bench):
             world_size=1,
             **TEXT,
             run={"steps": 120},
+            batch={"micro_batch_size": 8},
             model={"routed_experts": 8, "router_bias_speed": speed},
             schedule={"kind": "constant", "warmup": 0},
             checkpoint={"interval_steps": 120},
@@ -65,13 +67,12 @@ def test_a_router_that_collapses_stays_balanced_with_the_update(bench):
             sum(row[key][0] for row in rows) / 20 for key in ("router_violation", "router_starved")
         ]
     assert found[0.0][0] > 2, found
-    # The text is this repository's own, so how far it comes in 120 steps moves with it.
     assert found[0.02][0] < found[0.0][0] / 2, found
     assert found[0.02][1] < 0.5, found
 
 
 @pytest.mark.train
-@pytest.mark.parametrize("stage", [1, 3])
+@pytest.mark.parametrize("stage", cases([1, 3], default=[3]))
 def test_biases_are_the_same_on_all_ranks_and_after_a_resume(bench, stage):
     run = bench(
         **TEXT,

@@ -163,7 +163,7 @@ def test_what_has_changed_is_told_at_the_resume(bench):
 
 
 def test_a_zombie_publishes_nothing_and_removes_nothing(bench):
-    run = bench(run={"steps": 60}, checkpoint={"interval_steps": 4, "keep_last": 2})
+    run = bench(run={"steps": 32}, checkpoint={"interval_steps": 4, "keep_last": 2})
     zombie = run.start()
     zombie.until(lambda page: page.step >= 9)
     zombie.signal(signal.SIGSTOP)
@@ -180,7 +180,7 @@ def test_a_zombie_publishes_nothing_and_removes_nothing(bench):
     found = manifest.candidates(
         run.run, before=(1, 3), bounds=manifest.Bounds(), deep=True, skipped=lambda _: None
     )
-    assert next(found).path.name == "step-000000060-a0001-g0002"
+    assert next(found).path.name == "step-000000032-a0001-g0002"
 
 
 # --- file systems that refuse, with real mounts

@@ -14,8 +14,12 @@ import pytest
 from contract import manifest
 from contract.page import PageReading
 from contract.states import Phase
+from tests.matrix import cases
 
 pytestmark = pytest.mark.train
+
+NAN_LOSS = "loss = loss * float('nan')"
+NAN_GRADIENT = "loss.register_hook(lambda g: g * float('nan'))"
 
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).resolve().parents[2])}
 POISON = """
@@ -68,9 +72,16 @@ def test_only_the_newest_checkpoints_are_kept(bench):
     ]
 
 
-@pytest.mark.parametrize(("dtype", "stage"), [("bf16", 2), ("fp32", 2), ("fp32", 0)])
 @pytest.mark.parametrize(
-    "what", ["loss = loss * float('nan')", "loss.register_hook(lambda g: g * float('nan'))"]
+    ("dtype", "stage", "what"),
+    cases(
+        [
+            (dtype, stage, what)
+            for dtype, stage in [("bf16", 2), ("fp32", 2), ("fp32", 0)]
+            for what in [NAN_LOSS, NAN_GRADIENT]
+        ],
+        default=[("bf16", 2, NAN_GRADIENT), ("fp32", 0, NAN_LOSS)],
+    ),
 )
 def test_numbers_that_are_not_finite(bench, dtype, stage, what):
     run = bench(precision={"dtype": dtype}, deepspeed={"zero_stage": stage})
@@ -155,11 +166,12 @@ def test_the_warm_process_can_be_forked_and_nothing_is_compiled(bench, warm, ext
     assert list(extensions.iterdir()) == []
 
 
-def test_alone_from_a_recipe(bench, tmp_path):
+@pytest.mark.parametrize("starts", cases([1, 2], default=[1]))
+def test_alone_from_a_recipe(bench, tmp_path, starts):
     recipe = bench("recipe", world_size=1, run={"steps": 2}).run.config
     target = tmp_path / "alone"
     command = [sys.executable, "-P", "-m", "trainer", "--config", str(recipe), "--run-dir", str(target)]
-    for generation in (1, 2):
+    for generation in range(1, starts + 1):
         subprocess.run(
             command, env={**os.environ, **ENVIRONMENT}, check=True, capture_output=True, timeout=120
         )
@@ -175,6 +187,7 @@ def endless(bench):
         data={"evaluate_interval_steps": 0},
         checkpoint={"interval_steps": 100_000},
         model={"layers": 4, "hidden_size": 64},
+        precision={"dtype": "fp32"},
         batch={"global_batch_size": 32, "micro_batch_size": 4, "sequence_length": 64},
     )
     generation = run.start()
@@ -184,6 +197,7 @@ def endless(bench):
     generation.codes()
 
 
+@pytest.mark.alone  # compares the speed of two ranks
 def test_the_pages_tell_who_keeps_the_others_waiting(endless):
     """Rank 1 is stopped and let go again and again, as a device that throttles: it works long in its own phases."""
     before = [page.read() for page in endless.pages]

@@ -26,6 +26,7 @@ from supervisor.core.judge import judge
 from supervisor.core.observation import JobLook, NodeSeen, Observation
 from supervisor.core.recovery import news, recovered
 from supervisor.record import judgement
+from tests.matrix import cases
 
 NODES, RANKS = 4, 2
 NAMES = tuple(f"n{number}" for number in range(NODES))
@@ -266,7 +267,7 @@ def check(run: Healthy) -> None:
 SEED = int(os.environ.get("CIUIC_HEALTHY_SEED", "1"))
 
 
-@pytest.mark.parametrize(("hours", "step_s"), [(4, 1.0), (30, 8.0), (66, 30.0)])
+@pytest.mark.parametrize(("hours", "step_s"), cases([(4, 1.0), (30, 8.0), (66, 30.0)], default=[(4, 1.0)]))
 def test_a_hundred_healthy_hours(hours: float, step_s: float) -> None:
     check(live(hours, step_s, SEED))
 

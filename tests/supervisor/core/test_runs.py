@@ -6,6 +6,7 @@ from contract.events import GenerationIntended, Judged
 from contract.requests import RequestKind
 from contract.states import JobState, RunState
 from supervisor.core import actions as do
+from tests.matrix import cases
 from tests.supervisor.core.world import World, small_config, training
 
 
@@ -260,7 +261,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.parametrize("name", FAULTS)
+@pytest.mark.parametrize("name", cases(FAULTS, default=["kill", "lose", "save", "pause"]))
 def test_killed_after_every_single_effect_it_converges_to_the_same_end(name: str) -> None:
     config = small_config(run={"steps": 90})
     calm = World(config=config)

@@ -151,6 +151,7 @@ def test_unexplained_has_the_last_lines(tmp_path):
     assert "the flux is gone" in facts["last_lines"]
 
 
+@pytest.mark.slow
 def test_memory_is_bounded():
     def endless():
         line = (

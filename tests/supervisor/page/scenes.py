@@ -1,7 +1,6 @@
 """Runs for the page: a view of many nodes without one, a page over them, and a browser's requests without a browser."""
 
 import http.client
-import socket
 import time
 from contextlib import contextmanager
 
@@ -18,14 +17,10 @@ from supervisor.core.observation import JobLook, NodeSeen, Observation
 from supervisor.page.door import Place
 from supervisor.page.page import Page
 from supervisor.seen import RunSeen, Shown
+from tests.ports import free_port
 from tests.supervisor.conftest import config_of
 
 PATIENCE = 60_000  # ms; a condition is waited for, and the machine may be busy
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return server.getsockname()[1]
 
 
 def history_of(run: str, nodes: int, *more: ev.Body, at: float) -> History:

@@ -11,8 +11,9 @@ from contract.journal import JournalReader
 from contract.metrics import merged
 from supervisor.demo.robot import Robot
 from supervisor.seen import RunSeen
+from tests.ports import free_port
 from tests.supervisor.conftest import bare_run, wait_for
-from tests.supervisor.page.scenes import PATIENCE, free_port, history_of, look_at, page_of
+from tests.supervisor.page.scenes import PATIENCE, history_of, look_at, page_of
 from tests.supervisor.place import Place, bodies, events, wait_for_state, wait_for_step, workers
 from tests.supervisor.report.long_run import long_run
 from tests.supervisor.report.test_report import HARMFUL

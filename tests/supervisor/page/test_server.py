@@ -8,8 +8,9 @@ import pytest
 from supervisor.page import server
 from supervisor.page.channel import Channel
 from supervisor.page.door import Door, Place
+from tests.ports import free_port
 from tests.supervisor.conftest import wait_for
-from tests.supervisor.page.scenes import ask, free_port
+from tests.supervisor.page.scenes import ask
 
 
 class One:

@@ -8,6 +8,7 @@ import pytest
 
 from supervisor.report.make import report_facts
 from supervisor.report.page import page
+from tests.matrix import cases
 from tests.supervisor.report.long_run import long_run
 from tests.supervisor.report.test_report import HARMFUL
 
@@ -24,7 +25,7 @@ def browser():
         opened.close()
 
 
-@pytest.mark.parametrize("width", [1280, 390])
+@pytest.mark.parametrize("width", cases([1280, 390], default=[390]))
 def test_it_opens_without_a_network_and_draws(root, tmp_path, browser, width) -> None:
     run = long_run(root, steps=2000, faults=5, words=HARMFUL, spike_at=700)
     facts = report_facts(run, time.time(), time.monotonic())

@@ -9,6 +9,7 @@ from supervisor.simulate import closed_forms as forms
 from supervisor.simulate.presets import presets
 from supervisor.simulate.results import simulate
 from supervisor.simulate.scenario import Scenario
+from tests.matrix import cases
 from tests.supervisor.simulate.rows import asked, run
 
 # id: M, D, Δ, w, ℓ, then the ratios by L, B and A; None where the form does not apply.
@@ -73,7 +74,7 @@ def test_closed_forms_give_the_worked_ratios(name):
         assert forms.ettr_exposed(mtbf, dead, interval, stall) == pytest.approx(exposed, abs=1.5e-5)
 
 
-@pytest.mark.parametrize("name", WORKED)
+@pytest.mark.parametrize("name", cases(WORKED, default=[*WORKED][:1]))
 def test_simulated_worked_example(name):
     mtbf, dead, interval, stall, lag, _, exact, _ = WORKED[name]
     assert run(mtbf, dead, interval, stall, lag).ettr == pytest.approx(exact, abs=0.003)
@@ -86,7 +87,7 @@ def test_the_command_answers_the_worked_examples(name):
     assert asked(mtbf=mtbf / 60, downtime=dead * 60, **saves) == pytest.approx(exact, abs=0.003)
 
 
-@pytest.mark.parametrize("name", WORKED)
+@pytest.mark.parametrize("name", cases(WORKED, default=[*WORKED][:1]))
 def test_only_the_mean_of_the_dead_time_matters(name):
     mtbf, dead, interval, stall, lag, *_ = WORKED[name]
     law = f"lognormal:{dead * 60 / math.exp(2)},2"
@@ -97,7 +98,7 @@ def test_only_the_mean_of_the_dead_time_matters(name):
     assert found.ettr == pytest.approx(forms.ettr(mtbf, mean, interval, stall, lag), abs=0.003)
 
 
-@pytest.mark.parametrize("name", EXPOSED)
+@pytest.mark.parametrize("name", cases(EXPOSED, default=[*EXPOSED][:1]))
 def test_simulated_worked_example_where_restarts_fail_too(name):
     mtbf, dead, interval, stall, _, _, _, exposed = EXPOSED[name]
     count = 2500 if mtbf == 30 else 300  # a restart that fails takes a gap: the sample is not even any more
@@ -105,7 +106,7 @@ def test_simulated_worked_example_where_restarts_fail_too(name):
     assert found.ettr == pytest.approx(exposed, abs=0.01)
 
 
-@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize("shape", cases(SHAPES, default=[*SHAPES][:1]))
 def test_other_failure_laws(shape):
     scale = 474 / math.gamma(1 + 1 / shape)
     exact = forms.ettr_renewal(lambda t: math.exp(-((t / scale) ** shape)), 474, 20, 60, 2)
@@ -138,7 +139,7 @@ def test_published_what_ifs_at_the_best_interval(rate, stall, ratio):
     assert forms.ettr_small(mtbf, 5, interval, stall) == pytest.approx(ratio, abs=0.015)
 
 
-@pytest.mark.parametrize("late", HANG_LEVER)
+@pytest.mark.parametrize("late", cases(HANG_LEVER, default=[*HANG_LEVER][:1]))
 def test_hang_lever(late):
     """12 % of faults are hangs that are seen so many minutes later."""
     mean, exact = HANG_LEVER[late]
@@ -149,7 +150,7 @@ def test_hang_lever(late):
     assert found.ettr == pytest.approx(forms.ettr(474, 10 * (1 - hangs) + late * hangs, 30, 0.5), abs=0.003)
 
 
-@pytest.mark.parametrize("rate", GRID)
+@pytest.mark.parametrize("rate", cases(GRID, default=[*GRID][:1]))
 def test_grid(rate):
     for nodes, exact in zip(GRID_NODES, GRID[rate], strict=True):
         mtbf = mtbf_min(nodes, rate)
@@ -172,7 +173,7 @@ OBSERVED = {
 }
 
 
-@pytest.mark.parametrize("name", OBSERVED)
+@pytest.mark.parametrize("name", cases(OBSERVED, default=[*OBSERVED][:1]))
 def test_observed_ratio(name):
     least, most = OBSERVED[name]
     scenario = Scenario.model_validate(presets()[name].scenario)

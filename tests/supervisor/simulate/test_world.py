@@ -42,6 +42,7 @@ def test_without_failures_only_saves_cost():
     assert found.expected is None
 
 
+@pytest.mark.slow
 def test_best_interval_is_the_best_of_the_simulated_curve():
     best = scenario(nodes=1, mtbf_h=7.9, checkpoint_cost=120, interval="auto")
     assert best.interval_s(best.config) == pytest.approx(42.22 * 60, abs=1)

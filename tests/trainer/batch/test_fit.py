@@ -9,6 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from contract import config as configuration
+from tests.matrix import cases
 from tests.supervisor.schemas import check
 from trainer.batch.fit import Trial, cache_file, keep, kept, largest, next_size, search, try_size
 from trainer.commands import app
@@ -92,8 +93,9 @@ def test_a_search_ends_at_the_share_of_the_global_batch_and_goes_on_after_an_int
 
 
 @pytest.mark.train
-def test_a_trial_says_what_it_took_or_that_there_was_no_room(bench):
-    run = bench("fit", batch={"global_batch_size": 2, "micro_batch_size": 1})
+@pytest.mark.parametrize("ranks", cases([1, 2], default=[1]))
+def test_a_trial_says_what_it_took_or_that_there_was_no_room(bench, ranks):
+    run = bench("fit", world_size=ranks, batch={"global_batch_size": 2, "micro_batch_size": 1})
     config = configuration.read_resolved(run.run.config)
     trial = try_size(run.run.config, config, 2, 8 << 30)
     assert trial.fits

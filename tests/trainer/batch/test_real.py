@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.matrix import cases
 from tests.trainer.batch.throttle import slowed
 
 pytestmark = pytest.mark.train
@@ -52,8 +53,17 @@ def alone(tmp_path_factory):
     return {}
 
 
-@pytest.mark.parametrize("stage", [0, 1, 2, 3])
-@pytest.mark.parametrize(("samples", "micro_steps"), [((2, 6), 2), ((4, 10, 2), 2), ((3, 5), 3)])
+@pytest.mark.parametrize(
+    ("stage", "samples", "micro_steps"),
+    cases(
+        [
+            (stage, samples, micro_steps)
+            for stage in [0, 1, 2, 3]
+            for samples, micro_steps in [((2, 6), 2), ((4, 10, 2), 2), ((3, 5), 3)]
+        ],
+        default=[(0, (3, 5), 3), (1, (4, 10, 2), 2), (2, (2, 6), 2), (3, (3, 5), 3)],
+    ),
+)
 def test_unequal_portions_give_the_update_of_one_process(bench, alone, stage, samples, micro_steps):
     """Losses of eight steps depend on all updates before. float32, so only the order of sums differs: 5e-5 relative."""
     whole = sum(samples)
@@ -73,8 +83,17 @@ def test_unequal_portions_give_the_update_of_one_process(bench, alone, stage, sa
         assert mine == pytest.approx(theirs, rel=5e-5)
 
 
-@pytest.mark.parametrize(("stage", "dtype"), [(0, "fp32"), (1, "fp32"), (1, "bf16")])
-@pytest.mark.parametrize("what", [FORWARD, BACKWARD])
+@pytest.mark.parametrize(
+    ("stage", "dtype", "what"),
+    cases(
+        [
+            (stage, dtype, what)
+            for stage, dtype in [(0, "fp32"), (1, "fp32"), (1, "bf16")]
+            for what in [FORWARD, BACKWARD]
+        ],
+        default=[(0, "fp32", FORWARD), (1, "bf16", BACKWARD)],
+    ),
+)
 def test_out_of_memory_redoes_the_same_samples_in_smaller_portions(bench, alone, stage, dtype, what):
     sections = settings(stage, dtype, adaptive="fixed-global-batch")
     run = bench("short", **sections)
@@ -132,6 +151,7 @@ def test_a_resume_continues_with_the_plan(bench):
     assert [row["positions"] for row in run.merged().values()] == [[at, at + 8] for at in range(0, 320, 8)]
 
 
+@pytest.mark.alone  # compares the speed of two ranks
 def test_balance_gives_a_rank_that_is_slowed_from_outside_fewer_samples(bench):
     run = bench(
         **settings(1, global_batch_size=32, micro_batch_size=4, adaptive="balance", cooldown_steps=4)

@@ -1,0 +1,18 @@
+"""Parameter matrices of which `make test` runs a covering subset and `make test-full` runs all."""
+
+from collections.abc import Iterable
+
+import pytest
+
+
+def cases(every: Iterable, *, default: Iterable) -> list:
+    """Parameters for `parametrize`; those that are not in `default` are marked slow."""
+    every, default = list(every), list(default)
+    assert default, "make test runs at least one case"
+    assert all(case in every for case in default), f"{default} is no subset of {every}"
+    return [
+        pytest.param(
+            *(case if isinstance(case, tuple) else [case]), marks=[] if case in default else pytest.mark.slow
+        )
+        for case in every
+    ]
