@@ -3,6 +3,8 @@ PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.ready
+DEV    := $(VENV)/.ready-dev
+WORKERS ?= 4
 EXTRAS ?= train,s3
 IMAGE  ?= ciuic
 ENGINE ?= docker
@@ -16,11 +18,15 @@ export ROOT SYSTEM RUN_AS DESTDIR PREFIX
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
 
-setup: $(STAMP) ## make .venv with the pinned packages and build DeepSpeed's CPU operators once
+setup: $(DEV) ## make .venv with everything, test tools included (demo and submit install only what training needs)
 
 $(STAMP): pyproject.toml constraints.txt tools/setup.sh
-	@PYTHON="$(PYTHON)" VENV="$(VENV)" bash tools/setup.sh
+	@PYTHON="$(PYTHON)" VENV="$(VENV)" bash tools/setup.sh train,s3,trackers
 	@touch $@
+
+$(DEV): pyproject.toml constraints.txt tools/setup.sh
+	@PYTHON="$(PYTHON)" VENV="$(VENV)" bash tools/setup.sh
+	@touch $(STAMP) $@
 
 demo: $(STAMP) ## the main job on this machine: train, kill, freeze, recover, tell
 	@$(BIN)/ciuic demo
@@ -55,33 +61,33 @@ slurm-kill-node: ## make slurm-kill-node NODE=n2 [KEEP=1]: SIGKILL a node daemon
 slurm-start-node: ## make slurm-start-node NODE=n2: bring the node back
 	@$(PYTHON) -P tests/cluster/slurm_cluster.py start-node "$(NODE)"
 
-test: $(STAMP) ## what fits 25 minutes on two cores; says what it skipped
-	@$(BIN)/python -P -m pytest -m "not slow"
-	@echo "left out: the tests marked slow (minutes of Slurm's own time-outs); make test-full runs them"
+test: $(DEV) ## every feature end to end, within 12 minutes on two cores
+	@$(BIN)/python -P -m pytest -n $(WORKERS) -m "not slow"
+	@echo "left out: the tests marked slow (wider matrices, Slurm's own timeouts, downloads); make test-full runs them"
 
-test-quick: $(STAMP) ## pure decisions and small files, under 2 minutes
-	@$(BIN)/python -P -m pytest -m "quick"
+test-quick: $(DEV) ## pure decisions and small files, within 90 seconds
+	@$(BIN)/python -P -m pytest -n 2 -m "quick"
 
-test-full: $(STAMP) ## everything
-	@$(BIN)/python -P -m pytest
+test-full: $(DEV) ## everything
+	@$(BIN)/python -P -m pytest -n 2
 
-check: $(STAMP) ## format, lint, types, import rules
+check: $(DEV) ## format, lint, types, import rules
 	@$(BIN)/ruff format --check .
 	@$(BIN)/ruff check .
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports
 
-fix: $(STAMP) ## let ruff repair what it can
+fix: $(DEV) ## let ruff repair what it can
 	@$(BIN)/ruff check --fix .
 	@$(BIN)/ruff format .
 
-bench: $(STAMP) ## measure recovery beside torchrun; writes the table of docs/benchmarks.md
+bench: $(DEV) ## measure recovery beside torchrun; writes the table of docs/benchmarks.md
 	@$(BIN)/python -P benchmarks/recovery.py
 
-bench-mirror: $(STAMP) ## measure copies of checkpoints beside the AWS client (5 minutes)
+bench-mirror: $(DEV) ## measure copies of checkpoints beside the AWS client (5 minutes)
 	@$(BIN)/python -P benchmarks/mirror.py
 
-bench-slurm: $(STAMP) ## measure what each fault costs on a real Slurm (10 minutes)
+bench-slurm: $(DEV) ## measure what each fault costs on a real Slurm (10 minutes)
 	@$(BIN)/python -P benchmarks/slurm_faults.py
 
 reference: $(STAMP) ## write the documents that are made from the code: settings, commands, failures

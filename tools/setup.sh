@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
 # Makes the environment: venv, pinned packages, DeepSpeed's CPU operators (so that no restart ever compiles).
+# The argument names the extras to install; without one, everything.
 set -euo pipefail
 PYTHON=${PYTHON:-python3}
 VENV=${VENV:-.venv}
+extras=${1:-train,s3,trackers,dev}
 
 fail() { printf 'setup: %s\n' "$*" >&2; exit 1; }
 
@@ -34,15 +36,16 @@ log="$VENV/setup.log"
 : >"$log"
 quietly() { "$@" >>"$log" 2>&1 || { tail -n 30 "$log" >&2; fail "this failed: $* (all of it: $log)"; }; }
 # DeepSpeed's build imports from its own folder, which PYTHONSAFEPATH (the Makefile exports it) would forbid.
-pip() { quietly env -u PYTHONSAFEPATH "$VENV/bin/python" -P -m pip install --disable-pip-version-check -c constraints.txt "$@"; }
+pip() { quietly env -u PYTHONSAFEPATH "$VENV/bin/python" -P -m pip install --no-compile --disable-pip-version-check -c constraints.txt "$@"; }
 
 echo "setup: installing pinned packages (a minute or two)"
 # torch first and pinned: without the pin another package's range could pull a much larger build.
 pip setuptools ninja torch
-pip -e '.[train,s3,dev]'
-# pip compiles what it copies, not a checkout. Where processes may not write bytecode (a read-only file system,
-# PYTHONDONTWRITEBYTECODE), each command and agent would compile all of it again at its start.
+pip -e ".[$extras]"
+# Where processes may not write bytecode (a read-only file system, PYTHONDONTWRITEBYTECODE), each command and agent
+# would compile its imports at every start. pip would do this on one core; here it runs beside the C++ compiler.
 quietly "$VENV/bin/python" -P -m compileall -q ciuic.py contract slurm supervisor trainer
+nice "$VENV/bin/python" -P -m compileall -qq -j 2 -x '/tests/' "$VENV/lib" >>"$log" 2>&1 &
 echo "setup: building DeepSpeed's CPU operators once (g++ is silent for a minute or more; what it says goes to $log)"
 TORCH_EXTENSIONS_DIR=$("$VENV/bin/python" -c 'import sys; print(sys.prefix)')/share/ciuic/torch_extensions
 export TORCH_EXTENSIONS_DIR
@@ -52,4 +55,5 @@ if [ ! -f data/stdlib/index.json ]; then
   echo "setup: preparing the small corpus (Python's standard library) in data/stdlib"
   quietly "$VENV/bin/ciuic" trainer prepare-data data/stdlib --stdlib --cap-mb 8
 fi
+wait # as with pip, a file that a package ships for another Python version is no error
 echo "setup: ready after $((SECONDS - started)) s"
