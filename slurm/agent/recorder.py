@@ -53,7 +53,8 @@ def last_collectives(dump: Mapping[str, Any]) -> tuple[Collective, ...]:
     configured = dump.get("pg_config") or {}
     entries = [entry for entry in dump.get("entries") or [] if not entry.get("is_p2p")]
     groups: dict[str, list[Collective]] = {}
-    for item in _marked([_collective(entry, configured) for entry in entries]):
+    threads = [str(entry.get("thread_id", "")) for entry in entries]
+    for item in _marked([_collective(entry, configured) for entry in entries], threads):
         groups.setdefault(item.group, []).append(item)
     newest = [sorted(found, key=lambda item: item.seq)[-KEPT:] for found in groups.values()]
     return tuple(item for found in newest for item in found)
@@ -73,19 +74,24 @@ def _collective(entry: Mapping[str, Any], configured: Mapping[str, Any]) -> Coll
     )
 
 
-def _marked(calls: Sequence[Collective]) -> list[Collective]:
-    """The calls with those marked that came out of turn: of the whole recording, of which little is kept."""
+def _marked(calls: Sequence[Collective], threads: Sequence[str]) -> list[Collective]:
+    """The calls with those marked that came out of turn: of the whole recording, of which little is kept.
+
+    A call is ordered only against the process groups that its thread uses: those of a background save interleave freely.
+    """
+    uses = {(thread, call.group) for call, thread in zip(calls, threads, strict=True)}
     before: dict[tuple[str, ...], set[tuple[str, ...]]] = {}
     times: Counter[tuple[str, ...]] = Counter()
     marked: list[Collective] = []
-    last: tuple[str, ...] = ()
-    for call in calls:
+    previous: dict[str, tuple[str, ...]] = {}
+    for call, thread in zip(calls, threads, strict=True):
+        last = previous.get(thread, ())
         kind = (call.group, call.name, call.sizes)
         odd = times[kind] >= _USUAL and last not in before[kind]
         marked.append(replace(call, out_of_turn=odd))
         before.setdefault(kind, set()).add(last)
         times[kind] += 1
-        last = kind
+        previous |= {user: kind for user, group in uses if group == call.group}
     return marked
 
 

@@ -192,6 +192,19 @@ def test_a_call_out_of_turn_is_told_by_the_whole_recording():
     ]  # fmt: skip
 
 
+@pytest.mark.parametrize(("last_step", "expected"), [("gradient save loss", False), ("save loss", True)])
+def test_a_background_save_does_not_put_a_call_out_of_turn(last_step, expected):
+    kinds = {
+        "gradient": entry(0, "nccl:reduce_scatter", thread_id="autograd"),
+        "loss": entry(0, "nccl:all_reduce", thread_id="main"),
+        "save": entry(0, "gloo:broadcast", thread_id="writer", process_group=("2", "checkpoint")),
+    }
+    names = ("gradient loss " * 20 + last_step).split()
+    entries = [{**kinds[name], "collective_seq_id": at} for at, name in enumerate(names)]
+    newest = max(recorder.last_collectives({"entries": entries}), key=lambda call: call.seq)
+    assert newest.out_of_turn is expected
+
+
 def test_nccls_own_thread_is_asked_by_its_pipe(tmp_path):
     """As torch's heartbeat monitor does: it waits at a FIFO and writes a pickle."""
     page = tmp_path / "page"
