@@ -9,6 +9,8 @@ EXTRAS ?= train,s3
 IMAGE  ?= ciuic
 ENGINE ?= docker
 export PYTHONSAFEPATH := 1
+# Workers share the bytecode of the rewritten test modules.
+PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -P -m pytest
 export ROOT SYSTEM RUN_AS DESTDIR PREFIX
 
 .DEFAULT_GOAL := help
@@ -62,14 +64,14 @@ slurm-start-node: ## make slurm-start-node NODE=n2: bring the node back
 	@$(PYTHON) -P tests/cluster/slurm_cluster.py start-node "$(NODE)"
 
 test: $(DEV) ## every feature end to end, within 12 minutes on two cores
-	@$(BIN)/python -P -m pytest -n $(WORKERS) -m "not slow"
+	@$(PYTEST) -n $(WORKERS) -m "not slow"
 	@echo "left out: the tests marked slow (wider matrices, Slurm's own timeouts, downloads); make test-full runs them"
 
 test-quick: $(DEV) ## pure decisions and small files, within 90 seconds
-	@$(BIN)/python -P -m pytest -n 2 -m "quick"
+	@$(PYTEST) -n 2 -m "quick"
 
 test-full: $(DEV) ## everything
-	@$(BIN)/python -P -m pytest -n 2
+	@$(PYTEST) -n 2
 
 check: $(DEV) ## format, lint, types, import rules
 	@$(BIN)/ruff format --check .

@@ -11,6 +11,7 @@ from contract.journal import JournalReader
 from contract.metrics import merged
 from supervisor.demo.robot import Robot
 from supervisor.seen import RunSeen
+from tests.matrix import cases
 from tests.ports import free_port
 from tests.supervisor.conftest import bare_run, wait_for
 from tests.supervisor.page.scenes import PATIENCE, history_of, look_at, page_of
@@ -215,7 +216,10 @@ def test_keys_and_filters_lead_through_a_hundred_runs(root, view) -> None:
         view.locator("td", has_text="9,777").first.wait_for()
 
 
-@pytest.mark.parametrize(("width", "scheme", "language"), [(1280, "light", "zh"), (390, "dark", "en")])
+@pytest.mark.parametrize(
+    ("width", "scheme", "language"),
+    cases([(1280, "light", "zh"), (390, "dark", "en")], default=[(390, "dark", "en")]),
+)
 def test_nothing_hangs_over_the_edge_and_axe_finds_no_serious_fault(
     root, browser, width, scheme, language
 ) -> None:

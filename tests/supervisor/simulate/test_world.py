@@ -20,6 +20,7 @@ from supervisor.simulate.render import changed
 from supervisor.simulate.results import Result, advice, facts, sensitivity, simulate
 from supervisor.simulate.scenario import DAY_S, Kind, Scenario
 from supervisor.simulate.world import World
+from tests.matrix import cases
 from tests.supervisor.simulate.rows import PATIENT, run
 
 MIXED = {"kinds": {"node": 5, "crash": 2, "hang": 2, "slow": 0.5, "sdc": 0.5}, "rate": 30, "nodes": 64}
@@ -53,7 +54,7 @@ def test_best_interval_is_the_best_of_the_simulated_curve():
 # --- invariants
 
 
-@pytest.mark.parametrize("name", presets())
+@pytest.mark.parametrize("name", cases(presets(), default=["llama3-54d", "slurm-default", "hpn-network"]))
 def test_presets_keep_every_second(name):
     told = scenario(**{**presets()[name].scenario, "days": 8})
     world = World(told, seed=2)

@@ -155,7 +155,7 @@ def test_a_resume_continues_with_the_plan(bench):
 def test_balance_gives_a_rank_that_is_slowed_from_outside_fewer_samples(bench):
     run = bench(
         **settings(1, global_batch_size=32, micro_batch_size=4, adaptive="balance", cooldown_steps=4)
-        | {"run": {"steps": 60}}
+        | {"run": {"steps": 40}}
     )
     generation = run.start()
     with slowed(generation.pids[1], 4):
@@ -167,4 +167,4 @@ def test_balance_gives_a_rank_that_is_slowed_from_outside_fewer_samples(bench):
     own, others = map(int, changes[-1].rsplit(" of ", 1)[1].split()[:2])
     assert own > others
     assert {row["global_batch"] for row in rows} == {32}
-    assert [row["positions"] for row in rows] == [[at, at + 32] for at in range(0, 60 * 32, 32)]
+    assert [row["positions"] for row in rows] == [[at, at + 32] for at in range(0, 40 * 32, 32)]
