@@ -37,15 +37,17 @@ log="$VENV/setup.log"
 quietly() { "$@" >>"$log" 2>&1 || { tail -n 30 "$log" >&2; fail "this failed: $* (all of it: $log)"; }; }
 # DeepSpeed's build imports from its own folder, which PYTHONSAFEPATH (the Makefile exports it) would forbid.
 pip() { quietly env -u PYTHONSAFEPATH "$VENV/bin/python" -P -m pip install --no-compile --disable-pip-version-check -c constraints.txt "$@"; }
+# Where processes may not write bytecode (a read-only file system, PYTHONDONTWRITEBYTECODE), each command and agent
+# would compile its imports at every start. pip would make us wait for this; here it runs beside the next step.
+compile_packages() { "$VENV/bin/python" -P -m compileall -qq -x 'site-packages/.*/tests/' "$VENV/lib" >>"$log" 2>&1; }
 
 echo "setup: installing pinned packages (a minute or two)"
 # torch first and pinned: without the pin another package's range could pull a much larger build.
 pip setuptools ninja torch
+compile_packages &
 pip -e ".[$extras]"
-# Where processes may not write bytecode (a read-only file system, PYTHONDONTWRITEBYTECODE), each command and agent
-# would compile its imports at every start. pip would do this on one core; here it runs beside the C++ compiler.
 quietly "$VENV/bin/python" -P -m compileall -q ciuic.py contract slurm supervisor trainer
-nice "$VENV/bin/python" -P -m compileall -qq -j 2 -x '/tests/' "$VENV/lib" >>"$log" 2>&1 &
+compile_packages &
 echo "setup: building DeepSpeed's CPU operators once (g++ is silent for a minute or more; what it says goes to $log)"
 TORCH_EXTENSIONS_DIR=$("$VENV/bin/python" -c 'import sys; print(sys.prefix)')/share/ciuic/torch_extensions
 export TORCH_EXTENSIONS_DIR

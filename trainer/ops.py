@@ -89,7 +89,10 @@ def build() -> int:
     if not take_built(_OFFLOAD):
         return 0
     _find_ninja()
-    deepspeed.ops.op_builder.CPUAdamBuilder().load(verbose=False)
+    builder = deepspeed.ops.op_builder.CPUAdamBuilder()
+    flags = builder.cxx_args
+    builder.cxx_args = lambda: [flag for flag in flags() if flag != "-g"]  # debug symbols slow the build down
+    builder.load(verbose=False)
     return 1 if take_built(_OFFLOAD) else 0
 
 
