@@ -14,13 +14,15 @@ PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -P -m pytest
 export ROOT SYSTEM RUN_AS DESTDIR PREFIX
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo submit config-named supervise status slurm-up slurm-down slurm-kill-node slurm-start-node install-service uninstall-service reference wheelhouse image image-sqsh image-sif image-report test test-quick \
+.PHONY: help install setup demo submit config-named supervise status slurm-up slurm-down slurm-kill-node slurm-start-node install-service uninstall-service reference wheelhouse image image-sqsh image-sif image-report test test-quick \
         test-full check fix bench bench-mirror bench-slurm clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
 
-setup: $(DEV) ## make .venv with everything, test tools included (demo and submit install only what training needs)
+install: $(STAMP) ## make .venv with what training needs (demo and submit do it themselves)
+
+setup: $(DEV) ## the same, with the tools for tests and benchmarks
 
 $(STAMP): pyproject.toml constraints.txt tools/setup.sh
 	@PYTHON="$(PYTHON)" VENV="$(VENV)" bash tools/setup.sh train,s3,trackers
