@@ -365,6 +365,7 @@ _FINE_TUNING: Mapping[str, str] = MappingProxyType(
         "no usable conversation is held out; set data.evaluate_interval_steps = 0": (
             "验证集中没有可用的对话；请设置 data.evaluate_interval_steps = 0"
         ),
+        "batch.sequence_length = {length} cuts off every answer; raise it": "batch.sequence_length = {length} 会截掉所有回答，请调大",
         "no conversation fits batch.sequence_length (the longest has {n} tokens)": (
             "所有对话都超过 batch.sequence_length（最长的有 {n} 个 token）"
         ),

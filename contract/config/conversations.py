@@ -87,6 +87,18 @@ def _packed(path: Path, split: Mapping[str, Any], data: Data, sequence_length: i
     return packing_of(record_lengths(split, lambda name: (path / name).read_bytes()), data, sequence_length)
 
 
+def _keeps_a_label(path: Path, split: Mapping[str, Any], sequence_length: int) -> bool:
+    """Whether any record has a supervised token after truncation. Usually the first one has."""
+    lengths = iter(record_lengths(split, lambda name: (path / name).read_bytes()))
+    for shard in split["shards"]:
+        with (path / shard["file"]).open("rb") as file:
+            while file.tell() < shard["bytes"]:
+                kept = file.read(next(lengths) * WORD)[: (sequence_length + 1) * WORD]
+                if not kept[WORD - 1 :: WORD].isascii():  # the top bit of a little-endian word
+                    return True
+    return False
+
+
 def conversation_problems(data: Data, *, family: str, sequence_length: int) -> list[str]:
     """What prevents training on the local conversation data, as `section.key: sentence`."""
     found = []
@@ -96,6 +108,8 @@ def conversation_problems(data: Data, *, family: str, sequence_length: int) -> l
         for split in ("train", "validation") if data.evaluate_interval_steps else ("train",):
             try:
                 problem = empty_split(split, _packed(path, splits[split], data, sequence_length))
+                if not problem and not _keeps_a_label(path, splits[split], sequence_length):
+                    problem = f"batch.sequence_length = {sequence_length} cuts off every answer; raise it"
             except OSError as error:
                 problem = str(error)
             if problem:

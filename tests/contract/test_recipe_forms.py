@@ -123,3 +123,9 @@ def test_credentials_are_neither_stored_nor_printed(read, monkeypatch, name):
     with pytest.raises(ConfigError, match="credential") as caught:
         read(recipe, f"data.path=/data/${name}")
     assert "not-for-files" not in str(caught.value)
+
+
+def test_gbk_may_hold_traditional_characters(tmp_path):
+    path = tmp_path / "recipe.toml"
+    path.write_bytes('# 张國的训练任务\n[run]\nsteps = 7\n[job]\ncommand = ["true"]\n'.encode("gbk"))
+    assert load(path).run.steps == 7

@@ -34,7 +34,7 @@ class WrittenFloat(float):
 
 
 def read_text(path: Path) -> str:
-    """The text of a file in UTF-8, GB2312, or UTF-16/32 with a byte order mark. Raises OSError or ValueError."""
+    """The text of a file in UTF-8, GBK, or UTF-16/32 with a byte order mark. Raises OSError or ValueError."""
     with path.open("rb") as file:
         data = file.read(MAX_BYTES + 1)
     if len(data) > MAX_BYTES:
@@ -43,8 +43,11 @@ def read_text(path: Path) -> str:
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError:
-        data.decode("gb2312")  # all of GBK would also accept, and garble, most Latin-1 text
         text = data.decode("gbk")
+        # GBK would also accept, and garble, most Latin-1 text; in Chinese text most characters are in GB2312.
+        wide = [character for character in text if not character.isascii()]
+        if 2 * sum(bool(character.encode("gb2312", "ignore")) for character in wide) < len(wide):
+            raise
     return re.sub(r"\r\n?", "\n", text)
 
 

@@ -155,7 +155,7 @@ def test_parquet_padding_stays_out_of_tool_calls(tmp_path):
             ":2: the chat template drops message 1 (system)",
         ),
         ([{"role": "narrator", "content": "x"}], template(), ":2: unknown role 'narrator'"),
-        (chat([{"type": "image"}], "a"), template(), ":2: content must be text"),
+        (chat([{"type": "image"}], "a"), template(), ":2: images, audio"),
         (chat("q", "a"), "{{ messages.pop() }}", "unsafe"),
         (chat("q", "a"), "", "need a chat template"),
     ],

@@ -126,6 +126,12 @@ class Inventory:
             self.skipped[str(file)] = Skip.EMPTY
         elif (named or known) and (found := detect_format(file, self._reader)) is not Format.UNKNOWN:
             return replace(file, format=found)
+        elif (
+            not suffix
+            and count_json_values(file, self._reader, 2) == 2
+            and detect_format(file, self._reader) is Format.JSON
+        ):
+            return replace(file, format=Format.JSON)  # such as Spark's part-00000
         else:
             self.skipped[str(file)] = Skip.UNSUPPORTED
         return file

@@ -1,11 +1,13 @@
 """The format of a file, from its first bytes and its name."""
 
+import codecs
 import re
 from contextlib import closing
 from dataclasses import replace
 from itertools import islice
 
 from trainer.data.ingest.errors import PrepareError
+from trainer.data.ingest.layouts import has_layout
 from trainer.data.ingest.records import Reader
 from trainer.data.ingest.streams import Format, SourceFile, open_stream
 
@@ -38,8 +40,19 @@ def detect_format(file: SourceFile, reader: Reader) -> Format:
         return Format.UNKNOWN
     if file.suffix in RECORD_SUFFIXES:
         return RECORD_SUFFIXES[file.suffix]
+    if file.suffix == ".txt" and _has_table_header(head, reader.text_field):
+        return Format.CSV
     may_be_json = file.suffix not in TEXT_SUFFIXES - {".txt"} and _JSON_START.match(head)
     return Format.JSON if may_be_json and count_json_values(file, reader, 1) else Format.TEXT
+
+
+def _has_table_header(head: bytes, text_field: str) -> bool:
+    """Excel saves tab-separated tables as .txt: in UTF-16, UTF-8 or the system's code page."""
+    for encoding in ("utf-16",) if head.startswith(codecs.BOM_UTF16_LE) else ("utf-8-sig", "gbk"):
+        cells = head.decode(encoding, "replace").partition("\n")[0].strip().split("\t")
+        if len(cells) > 1 and (text_field in cells if text_field else has_layout(dict.fromkeys(cells, ""))):
+            return True
+    return False
 
 
 def count_json_values(file: SourceFile, reader: Reader, limit: int) -> int:

@@ -1,6 +1,7 @@
 """Record layouts, detected from the keys: a text field, messages, ShareGPT, Alpaca or prompt/completion."""
 
 from collections.abc import Mapping
+from itertools import product
 from typing import Any
 
 from trainer.data.ingest.errors import RecordError
@@ -10,12 +11,15 @@ from trainer.data.ingest.messages import (
     Message,
     as_list,
     as_text,
+    is_false,
     parse_message,
     parse_tools,
 )
 
 # In order of precedence: Alpaca sets often carry a pre-rendered `text` as well.
 _CHATS = (("messages",), ("conversations",), ("conversation",))
+_PROMPTS = ("instruction", "prompt", "question", "query", "problem", "input", "问题")
+_ANSWERS = ("solution", "response", "answer", "output", "completion", "target", "content", "回答", "答案")
 _LAYOUTS = (
     *_CHATS,
     ("instruction", "output"),
@@ -23,10 +27,7 @@ _LAYOUTS = (
     ("prompt", "completion"),
     ("prompt", "response"),
     ("text",),
-    ("question", "answer"),
-    ("question", "response"),
-    ("query", "response"),
-    ("input", "output"),
+    *product(_PROMPTS, _ANSWERS),
     ("content",),
     ("raw_content",),
     ("document",),
@@ -62,6 +63,10 @@ def parse_record(record: Any, text_field: str) -> tuple[str, str | Conversation]
     if text_field:
         return text_field, _document(_lookup(record, text_field), text_field)
     fields = _fields(record)
+    if fields.get("chosen") and fields.get("rejected"):
+        raise RecordError(
+            "this is preference data (chosen and rejected). Convert the chosen answers to messages"
+        )
     layout = () if is_message(record) else _detect(fields)
     if not layout:
         raise RecordError(f"no text or conversation among the fields {_names(record)}. Set --text-field")
@@ -117,11 +122,22 @@ def _document(value: Any, field: str) -> str:
 
 def _conversation(fields: dict[str, Any], layout: tuple[str, ...]) -> Conversation:
     turns = as_list(fields[layout[0]], layout[0]) if layout in _CHATS else _exchange(fields, *layout)
-    messages = [parse_message(turn) for turn in turns]
+    messages = [parse_message(message) for turn in turns for message in _messages_of(turn)]
+    if any(is_false(fields.get(key)) for key in ("label", "kto_tag")):  # KTO's mark of a bad answer
+        messages = [message | {"weight": 0} for message in messages]
     system = as_text(fields.get("system") or fields.get("system_prompt"), "system")
     if system and not (messages and messages[0]["role"] == "system"):
         messages.insert(0, {"role": "system", "content": system})
     return Conversation(messages=messages, tools=parse_tools(fields.get("tools") or fields.get("functions")))
+
+
+def _messages_of(turn: Any) -> list[Any]:
+    """XTuner and Firefly store a question and its answer as one turn."""
+    for prompt, answer in (("input", "output"), ("human", "assistant")):
+        if isinstance(turn, dict) and turn.keys() >= {prompt, answer}:
+            system = [{"role": "system", "content": turn["system"]}] if turn.get("system") else []
+            return [*system, *_exchange(turn, prompt, answer)]
+    return [turn]
 
 
 def _exchange(fields: dict[str, Any], prompt_key: str, answer_key: str) -> list[Message]:

@@ -1,13 +1,16 @@
 """OpenAI and ShareGPT messages, normalized to the form that chat templates read."""
 
+import ast
 import json
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 from trainer.data.ingest.errors import RecordError
 
 Message = dict[str, Any]
-REASONING_KEYS = ("reasoning_content", "reasoning", "thinking")
+REASONING_KEYS = ("reasoning_content", "reasoning", "thinking", "complex_cot", "cot")
+_LOSS_SWITCHES = ("loss", "train", "training", "loss_mask")  # other trainers' names for `weight`
 _ROLES = {
     **dict.fromkeys(("system", "developer"), "system"),
     **dict.fromkeys(("user", "human"), "user"),
@@ -39,12 +42,22 @@ def as_text(value: Any, name: str) -> str:
         return json.dumps(value)
     if isinstance(value, list) and all(isinstance(part, dict) and "text" in part for part in value):
         return "".join(as_text(part["text"], name) for part in value)
+    if isinstance(value, list) and all(isinstance(part, dict) and "type" in part for part in value):
+        raise RecordError("images, audio and other parts that are not text cannot be trained on")
     raise RecordError(f"{name} must be text, not {type(value).__name__}")
+
+
+def is_false(value: Any) -> bool:
+    """A boolean false, also as the text of a CSV cell."""
+    return value is False or (isinstance(value, str) and value.lower() == "false")
 
 
 def as_list(value: Any, name: str) -> list[Any]:
     """A list, also when it is stored as a JSON string, as in a CSV cell."""
     value = _from_json(value) or []
+    if isinstance(value, str):  # pandas writes lists as Python literals; parsing one runs no code
+        with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+            value = ast.literal_eval(value)
     if not isinstance(value, list | dict):
         raise RecordError(f"{name} must be a JSON list, not {type(value).__name__}")
     return value if isinstance(value, list) else [value]
@@ -79,6 +92,8 @@ def parse_message(turn: Any) -> Message:
 
 def _assistant_fields(turn: Message, calls: Any) -> Message:
     fields: Message = {}
+    if any(turn.get(key) == 0 or is_false(turn.get(key)) for key in _LOSS_SWITCHES):
+        fields["weight"] = 0
     for key in REASONING_KEYS:
         if isinstance(turn.get(key), str) and turn[key].strip():
             fields.setdefault("reasoning_content", turn[key])

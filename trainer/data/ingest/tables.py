@@ -34,10 +34,24 @@ def csv_records(blocks: Iterable[str], file: SourceFile, text_field: str) -> Ite
             elif "".join(row).strip() and row != header:
                 if len(row) < len(header) or any(row[len(header) :]):
                     raise PrepareError(f"{file}:{line}: {len(row)} cells, but the header has {len(header)}")
+                if delimiter == "\t" and _joins_rows(row):
+                    raise PrepareError(
+                        f"{file}:{line}: a quotation mark joins lines that look like separate rows. Save the table as CSV or JSONL"
+                    )
                 yield line, dict(zip(header, row, strict=False))
             line = start + rows.line_num + 1
     except csv.Error as error:
         raise PrepareError(f"{file}:{line}: invalid CSV: {error}") from error
+
+
+def _joins_rows(row: list[str]) -> bool:
+    """Many TSV files use no quoting, so a text that starts with a quotation mark would swallow the next rows."""
+    text = "\t".join(row)
+    if (
+        len(row) < 2 or "\n" not in text or '"' in text
+    ):  # a mark that survived was escaped: the file does quote
+        return False
+    return all(line.count("\t") == len(row) - 1 for line in text.split("\n"))
 
 
 def _column_names(row: list[str], where: str) -> list[str]:

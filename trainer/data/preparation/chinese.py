@@ -28,6 +28,9 @@ _FILES = {
     "plain text beside conversations": "对话数据旁的纯文本",
 }
 _RECORDS = {
+    "this is preference data (chosen and rejected). Convert the chosen answers to messages": "这是偏好数据（chosen 和 rejected）。请先把 chosen 回答转换为 messages",
+    "images, audio and other parts that are not text cannot be trained on": "不支持用图片、音频等非文本内容训练",
+    "{where}: a quotation mark joins lines that look like separate rows. Save the table as CSV or JSONL": "{where}：引号把看似独立的多行连成了一行。请把表格另存为 CSV 或 JSONL",
     "a record must be an object, not {kind}": "记录必须是对象，不能是 {kind}",
     "no text or conversation among the fields {names}. Set --text-field": "字段 {names} 中没有可识别的文本或对话。请指定 --text-field",
     "no field {field} among the fields {names}": "找不到字段 {field}，现有字段为 {names}",
@@ -74,6 +77,7 @@ _SUMMARY = {
     "continued an interrupted run after {records} records": "已从中断处继续，此前完成 {records} 条记录",
     "warning: more tokens are held out than trained on. Check --validation": "警告：留出的 token 多于训练用的 token。请检查 --validation",
     "{what}: {count}, the first at {where}": "{what}：{count} 条，首次出现于 {where}",
+    "records with characters that the tokenizer does not know": "含有分词器无法识别的字符的记录",
     "empty records skipped": "跳过的空记录",
     "conversations skipped because they have no assistant answer": "因没有助手回答而跳过的对话",
     "conversations skipped because --max-length leaves no answer": "因按 --max-length 截断后没有回答而跳过的对话",

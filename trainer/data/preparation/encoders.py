@@ -30,6 +30,7 @@ class Note(StrEnum):
     TRUNCATED = "truncated"
     TOOLS_IGNORED = "tools_ignored"
     UNCLOSED_TURN = "unclosed_turn"
+    UNKNOWN_TOKENS = "unknown_tokens"
     NO_END_TOKEN = "no_end_token"  # noqa: S105
 
 
@@ -49,6 +50,7 @@ class Encoder:
         self.tokenizer, self._max_length = tokenizer, max_length
         self.dtype = "uint16" if tokenizer.vocab_size <= 1 << 16 else "uint32"
         self.description = {"kind": tokenizer.kind, "vocab_size": tokenizer.vocab_size, "end": tokenizer.end}
+        self._unknown = tokenizer.unknown if isinstance(tokenizer, PublishedTokenizer) else None
 
     def __call__(self, batch: Batch) -> Encoded:
         result = Encoded(end=batch.end)
@@ -59,6 +61,8 @@ class Encoder:
             if 0 < self._max_length < len(tokens):
                 tokens = self._truncate(tokens, notes)
             if len(tokens):
+                if self._unknown is not None and self._unknown in tokens & np.uint32(SUPERVISED_BIT - 1):
+                    notes.append(Note.UNKNOWN_TOKENS)
                 arrays.append(tokens)
                 result.lengths.append(len(tokens))
             if record.layout:

@@ -44,6 +44,9 @@ class PublishedTokenizer(LibraryTokenizer):
         vocabulary = self.library.get_vocab()
         self.end: int = vocabulary[self.special_tokens["eos_token"]]
         self.vocab_size: int = max(vocabulary.values()) + 1
+        # Byte-level tokenizers know every character, and name one of their other special tokens here.
+        unknown = self.special_tokens.get("unk_token", "")
+        self.unknown: int | None = vocabulary.get(unknown) if "unk" in unknown.lower() else None
         self.library.no_truncation()
         self.library.no_padding()
         probe = self.library.encode("a")

@@ -21,6 +21,7 @@ _NOTES = {
     Note.TRUNCATED: "records truncated to --max-length",
     Note.TOOLS_IGNORED: "conversations whose tool definitions the chat template does not use",
     Note.UNCLOSED_TURN: "conversations in which the chat template omits an end-of-turn token",
+    Note.UNKNOWN_TOKENS: "records with characters that the tokenizer does not know",
     Note.NO_END_TOKEN: "Megatron documents that do not end with the end-of-text token",
 }
 _SKIPS = (Note.EMPTY, Note.NO_ANSWER, Note.ANSWER_CUT_OFF)
