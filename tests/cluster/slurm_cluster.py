@@ -427,6 +427,9 @@ class Cluster:
                 if time.monotonic() > deadline:
                     os.kill(pid, signal.SIGKILL)
                 time.sleep(0.02)
+        for process in _STARTED:
+            if process.pid == pid:
+                process.wait()
         started.unlink()
 
 
