@@ -73,11 +73,14 @@ class LocalQueue:
         return {job.key: self._look(job) for job in jobs}
 
     def cancel(self, job: Job, *, force: bool) -> bool:
-        found = processes.find(job.run, job.attempt)
-        # First whoever could start more. submitit's tasks swallow SIGTERM, and have nothing to clean up.
-        for item in sorted(found, key=lambda item: list(processes.Role).index(item.role)):
-            gently = item.role is processes.Role.AGENT and not force
-            processes.end(job.run, job.attempt, item, signal.SIGTERM if gently else signal.SIGKILL)
+        signalled: list[processes.Found] = []
+        # A job that is starting can fork a task, or turn one into an agent, between the search and the signal.
+        while found := [item for item in processes.find(job.run, job.attempt) if item not in signalled]:
+            # First whoever could start more. submitit's tasks swallow SIGTERM, and have nothing to clean up.
+            for item in sorted(found, key=lambda item: list(processes.Role).index(item.role)):
+                gently = item.role is processes.Role.AGENT and not force
+                processes.end(job.run, job.attempt, item, signal.SIGTERM if gently else signal.SIGKILL)
+            signalled += found
         return True
 
     def _look(self, job: Job) -> JobSeen:

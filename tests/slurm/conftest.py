@@ -129,8 +129,10 @@ class Trial:
 
     def close(self) -> None:
         pids = [worker.pid for beat in self._beats() for worker in beat.workers]
-        self.queue.cancel(self.job, force=True)
-        wait_for(lambda: not processes.find(self.run, 1), what="the end of all processes")
+        wait_for(
+            lambda: self.queue.cancel(self.job, force=True) and not processes.find(self.run, 1),
+            what="the end of all processes",
+        )
         for pid in pids:
             wait_for(lambda pid=pid: not is_ours(pid, self.run), what=f"the end of worker {pid}")
         # Agents that were killed leave their pages to the next attempt, which never comes here.

@@ -14,6 +14,7 @@ from slurm.hostlist import expand
 from slurm.job import write_job
 from slurm.nodes import parse_sinfo
 from slurm.patience import Patience
+from slurm.processes import Found, Role
 from slurm.queue import Job, LocalQueue, SlurmQueue
 from slurm.squeue import Answer, ask, parse_sacct, parse_scontrol, parse_squeue
 from slurm.submit import classify
@@ -395,3 +396,12 @@ def test_a_squeue_without_configuration_says_what_is_missing(monkeypatch, conf, 
     assert seen.state is JobState.UNKNOWN
     assert seen.reason.startswith("squeue gave no answer: fatal: Could not establish a configuration source")
     assert ("SLURM_CONF is not set" in seen.reason) is hinted
+
+
+def test_cancel_also_ends_what_a_starting_job_forks_meanwhile(monkeypatch):
+    controller, task = Found(pid=1, role=Role.CONTROLLER), Found(pid=2, role=Role.TASK)
+    searches, ended = iter([[controller], [controller, task], [task]]), []
+    monkeypatch.setattr("slurm.processes.find", lambda *_: next(searches))
+    monkeypatch.setattr("slurm.processes.end", lambda _run, _attempt, item, _signal: ended.append(item))
+    assert LocalQueue().cancel(JOB, force=True)
+    assert ended == [controller, task]

@@ -200,8 +200,10 @@ def _end_jobs(run: RunDir) -> None:
             if worker.exit_code is None:
                 _wake(worker.pid)
         job = Job(run=run, attempt=number)
-        queue.cancel(job, force=True)
-        wait_for(lambda job=job: not queue.look([job])[job.key].state.alive, what="the end of the job")
+        wait_for(
+            lambda job=job: queue.cancel(job, force=True) and not queue.look([job])[job.key].state.alive,
+            what="the end of the job",
+        )
 
 
 def _wake(pid: int) -> None:
