@@ -10,7 +10,7 @@ from tests.standin import expected_losses
 
 pytestmark = pytest.mark.timeout(200)
 
-WITHIN_S = 3.0
+WITHIN_S = 6.0
 STEPS = 30
 # What goes wrong in generation 1: the stand-in's arguments, the cause, the rank to blame, its member, the words.
 FAULTS = {

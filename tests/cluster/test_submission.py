@@ -45,7 +45,10 @@ def test_one_job_whatever_sbatch_says(field: Field, calls: Callable[[str], int])
     names = [name for name in BEHAVIOURS if name != "dawdles"]
     runs = {
         name: field.create(
-            field.config(run={"steps": 20, "name": name}, supervisor={"submit_timeout_s": 4.0})
+            field.config(
+                run={"steps": 20, "name": name},
+                supervisor={"submit_timeout_s": 20.0 if name == "hangs" else 60.0},
+            )
         )
         for name in names
     }

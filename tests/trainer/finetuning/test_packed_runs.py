@@ -67,7 +67,12 @@ def test_sharding_does_not_change_the_result(chat_run, sections):
 
 
 def test_a_step_without_labels_is_reported(bench, tmp_path):
-    data = {"path": str(write_shards(tmp_path / "chat", [NO_ANSWER])), "evaluate_interval_steps": 0}
-    run = bench(world_size=1, data=data, run={"steps": 1})
-    assert "step 1 has no supervised token" in run.train().text()
-    assert [(row["loss"], row["grad_norm"]) for row in run.steps(1)] == [(0, 0)]
+    answered = [5] + [5 | SUPERVISED_BIT] * 32  # fills a sample of its own
+    data = {"path": str(write_shards(tmp_path / "chat", [NO_ANSWER, answered])), "evaluate_interval_steps": 0}
+    run = bench(
+        world_size=1, data=data, run={"steps": 2}, batch={"global_batch_size": 1, "micro_batch_size": 1}
+    )
+    log = run.train().text()
+    [row] = [row for row in run.steps(1) if not row["supervised_tokens"]]
+    assert f"step {row['step']} has no supervised token" in log
+    assert (row["loss"], row["grad_norm"]) == (0, 0)
