@@ -14,9 +14,9 @@ def application() -> "Typer":
 
     from typer import Option, Typer
 
-    from slurm import commands as launch
-    from supervisor import commands as supervision
-    from trainer.commands import app as trainer
+    from slurm.cli import app as launch
+    from supervisor.cli import app as supervision
+    from trainer.cli.app import app as trainer
 
     app = Typer(
         name="ciuic",
@@ -43,7 +43,7 @@ def application() -> "Typer":
 
 def _tell_version(wanted: bool) -> None:
     if wanted:
-        from slurm.create import package_version
+        from slurm.submission.create import package_version
 
         print(f"ciuic {package_version()}")
         sys.exit(0)

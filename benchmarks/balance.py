@@ -127,11 +127,11 @@ def measuring_cost() -> float:
     code = """
 import time, torch, trainer.preload, os, sys
 from pathlib import Path
-from contract.config.batch import Batch
+from contract.config.sections.batch import Batch
 from trainer.batch.control import BatchControl
 from trainer.batch.measure import Phases
-from trainer.distributed import Ranks
-from trainer.worker import worker_from_environment
+from trainer.runtime.distributed import Ranks
+from trainer.runtime.worker import worker_from_environment
 ranks = Ranks(worker_from_environment(os.environ, Path(sys.argv[1])), accelerator="cpu", timeout_s=60, patience_s=60)
 control = BatchControl(Batch(adaptive="balance"), ranks, Phases(torch.device("cpu")), lambda size: None)
 for number in range(1200):

@@ -99,12 +99,12 @@ class Training:
         import torch
 
         from contract.layout import RunDir
-        from trainer.distributed import Ranks
         from trainer.engine import build_engine, deepspeed_config
-        from trainer.groups import Layout, groups_of
-        from trainer.model import architecture, build_model
-        from trainer.norms import Watch
-        from trainer.worker import worker_from_environment
+        from trainer.modeling.build import architecture, build_model
+        from trainer.optim.grad_clip import Watch
+        from trainer.optim.param_groups import Layout, groups_of
+        from trainer.runtime.distributed import Ranks
+        from trainer.runtime.worker import worker_from_environment
 
         self.config, self.run = config, RunDir(path=place)
         self.run.checkpoints.mkdir(parents=True)
@@ -166,8 +166,8 @@ class Detached(Decoupled):
 
 class Ours(Training):
     def __init__(self, config, place: Path) -> None:
-        from contract.page import NullPage
-        from trainer.checkpoint import Checkpoints
+        from contract.protocol.progress_record import NullPage
+        from trainer.checkpointing.manager import Checkpoints
 
         super().__init__(config, place)
         self.checkpoints = Checkpoints(config, self.worker, self.ranks, NullPage())
@@ -178,7 +178,7 @@ class Ours(Training):
         self.checkpoints.look(self.checkpoints.wishes())
 
     def save(self, number: int) -> None:
-        from trainer.progress import Progress
+        from trainer.runtime.progress import Progress
         from trainer.step import Wishes
 
         self.started = time.time()
@@ -190,14 +190,14 @@ class Ours(Training):
         return self.checkpoints.wishes().saving
 
     def complete_s(self, stood_s: float) -> float:  # noqa: ARG002 - the manifest tells
-        from contract import manifest
+        from contract.checkpoints import manifest
 
         return manifest.decode((self.newest / manifest.NAME).read_bytes()).saved_at - self.started
 
     def load(self) -> None:
-        from contract import manifest
-        from trainer.progress import Progress
-        from trainer.resume import ResumePoint
+        from contract.checkpoints import manifest
+        from trainer.checkpointing.resume import ResumePoint
+        from trainer.runtime.progress import Progress
 
         if not manifest.examine(self.newest, deep=True).valid:
             raise SystemExit("what was saved is not valid")

@@ -85,7 +85,7 @@ def write_model(path: Path) -> None:
 
 def write_data(case: Case, count: int) -> None:
     """Conversations of one or two exchanges with log-normal lengths, as JSONL and prepared for ciuic."""
-    from trainer.commands import app
+    from trainer.cli.app import app
 
     chance = random.Random(0)
 

@@ -72,13 +72,13 @@ def run_arm(zero: dict[str, Any], data: Path, steps: int, *, built: bool) -> dic
 
     config = config_of(data, steps, zero, built=built)
     from contract.layout import RunDir
-    from contract.page import WorkerPage
+    from contract.protocol.progress_record import WorkerPage
     from trainer import assembly
     from trainer.batch.clock import NoClock
-    from trainer.distributed import Ranks
-    from trainer.model import build_model
-    from trainer.stop import install
-    from trainer.worker import worker_from_environment
+    from trainer.modeling.build import build_model
+    from trainer.runtime.distributed import Ranks
+    from trainer.runtime.stop import install
+    from trainer.runtime.worker import worker_from_environment
 
     run = RunDir(path=data.parent / f"run-{os.environ['MASTER_PORT']}")
     worker = worker_from_environment(os.environ, run.path)

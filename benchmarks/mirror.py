@@ -27,9 +27,9 @@ sys.path.insert(
 )  # the server is the tests', which nobody installs
 
 from benchmarks.document import put
+from contract.checkpoints.manifest import Manifest, Shard, digest_file, examine, publish
 from contract.config import RunConfig, dump
 from contract.layout import RunDir
-from contract.manifest import Manifest, Shard, digest_file, examine, publish
 from tests.storage import CREDENTIALS, server
 
 HERE = Path(__file__).resolve().parents[1]
@@ -40,7 +40,7 @@ import os, sys, time
 from pathlib import Path
 from contract.config import read_resolved
 from contract.copies.fetch import fetch
-from contract.copies.pace import Pace
+from contract.copies.rate_limit import Pace
 from contract.copies.target import Kind, open_store
 from contract.layout import RunDir
 run = RunDir(path=Path(sys.argv[1]))

@@ -33,8 +33,8 @@ from benchmarks.document import put
 from benchmarks.supervisor import Field, Running, one_round
 from supervisor.adapters.leadership import take
 from supervisor.adapters.queues import Queues
-from supervisor.daemon import Daemon, Options
-from supervisor.page.door import Place
+from supervisor.dashboard.auth import Place
+from supervisor.service.daemon import Daemon, Options
 
 ROWS = {
     "one run, one node × 8 ranks": (1, 1, "r-0"),

@@ -27,13 +27,13 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
 
 from benchmarks.document import put
-from contract.beat import read_beat
+from contract.checkpoints.manifest import directories, examine
 from contract.config import dump, load
-from contract.events import Judged
-from contract.evidence import read_evidence
-from contract.journal import JournalReader
+from contract.journaling.events import Judged
+from contract.journaling.journal import JournalReader
 from contract.layout import Root, RunDir, parse_metrics_name
-from contract.manifest import directories, examine
+from contract.protocol.evidence import read_evidence
+from contract.protocol.heartbeat import read_beat
 
 HERE = Path(__file__).resolve().parent.parent
 RECIPE = HERE / "configs" / "tiny-local.toml"

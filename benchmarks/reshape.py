@@ -23,9 +23,9 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
 
 from benchmarks.document import put
+from contract.checkpoints.manifest import directories
 from contract.config import dump, load
 from contract.layout import RunDir
-from contract.manifest import directories
 from tests.ports import free_port
 
 HERE = Path(__file__).resolve().parent.parent

@@ -22,9 +22,9 @@ sys.path.insert(
 import pytest
 
 from benchmarks.document import put
-from contract import events as ev
+from contract.journaling import events as ev
 from contract.layout import RunDir
-from supervisor.demo.robot import Robot
+from supervisor.demo.webhook_server import Robot
 from tests.cluster import faults
 from tests.cluster.conftest import KEY, Field, events, newest
 from tests.cluster.slurm_cluster import PACKAGES, Cluster, missing_programs

@@ -19,11 +19,11 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from contract import staged
+from contract.data import staged
+from contract.data.sampling import Sampler
+from contract.data.sources import FolderSource
+from contract.data.staged import Sums
 from contract.files import replace_json
-from contract.sampling import Sampler
-from contract.sources import FolderSource
-from contract.staged import Sums
 from slurm.node.stage import Stager
 from trainer.batch.plan import Plan
 from trainer.data.batches import Batches

@@ -27,20 +27,20 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
 
 from benchmarks.document import put
-from contract import event_lines
-from contract import events as ev
-from contract.beat import Beat, WorkerBeat, encode
 from contract.config import RunConfig, dump
-from contract.control import Control, write_control
+from contract.journaling import encoding
+from contract.journaling import events as ev
 from contract.layout import Root, RunDir
+from contract.protocol.control import Control, write_control
+from contract.protocol.heartbeat import Beat, WorkerBeat, encode
 from contract.states import AgentPhase, ControlPhase, JobState, Phase
-from slurm.queue import JobSeen
+from slurm.scheduler.queue import JobSeen
 from supervisor.adapters.leadership import take
 from supervisor.adapters.queues import Queues
-from supervisor.daemon import Daemon, Options
 from supervisor.diagnose.catalogue import load
 from supervisor.diagnose.read import blocks
 from supervisor.diagnose.scan import gate_of, scan
+from supervisor.service.daemon import Daemon, Options
 
 RANKS = 8
 # name → runs, nodes of each, events that the journal has already
@@ -106,7 +106,7 @@ class Field:
         ]
         with run.journal.open("wb") as file:
             for seq, body in enumerate(bodies, start=1):
-                file.write(event_lines.encode(ev.Event(seq=seq, time=time.time(), epoch=0, body=body)))
+                file.write(encoding.encode(ev.Event(seq=seq, time=time.time(), epoch=0, body=body)))
         write_control(run, Control(attempt=1, generation=2, phase=ControlPhase.GO, **go))
         attempt.resume(2).write_text('{"version": 1, "step": 0}')
         for node in self.names:

@@ -112,12 +112,12 @@ def run_arm(arm: str, case: str, data: Path, steps: int) -> dict[str, Any]:
 def ours(config: Any, case: str, marks: Marks) -> None:
     """The trainer as a run starts it; a step ends when its line of metrics is written."""
     from contract.layout import RunDir
-    from contract.page import WorkerPage
+    from contract.protocol.progress_record import WorkerPage
     from trainer import assembly
-    from trainer.distributed import Ranks
     from trainer.metrics import Metrics
-    from trainer.stop import install
-    from trainer.worker import worker_from_environment
+    from trainer.runtime.distributed import Ranks
+    from trainer.runtime.stop import install
+    from trainer.runtime.worker import worker_from_environment
 
     if case == "null":
         assembly.build_model = lambda shape, **_: null_model(shape)
@@ -145,8 +145,8 @@ def parts(config: Any, case: str) -> tuple[Any, Any, Any]:
 
     from trainer.data.batches import Batches
     from trainer.data.corpora import open_split, order_of
-    from trainer.groups import Layout, for_optimizer, groups_of
-    from trainer.model import architecture, build_model
+    from trainer.modeling.build import architecture, build_model
+    from trainer.optim.param_groups import Layout, for_optimizer, groups_of
 
     reader = open_split(config, "train", None)
     shape = architecture(

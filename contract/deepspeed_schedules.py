@@ -5,7 +5,7 @@
 
 import math
 
-from contract.config.schedule import OneCycle, RangeTest
+from contract.config.sections.schedule import OneCycle, RangeTest
 
 _CYCLE_BETA2 = 0.99  # DeepSpeed's OneCycle sets this whenever it cycles the momentum
 

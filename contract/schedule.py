@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any
 
-from contract.config.schedule import Schedule
-from contract.config.whole import RunConfig
+from contract.config.run_config import RunConfig
+from contract.config.sections.schedule import Schedule
 from contract.deepspeed_schedules import one_cycle, one_cycle_betas, range_test
 
 EMBEDDING = "embedding"

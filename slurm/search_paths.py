@@ -7,7 +7,7 @@ import os
 from collections.abc import Mapping
 
 from contract import files
-from contract.config.job import Job
+from contract.config.sections.job import Job
 from contract.layout import RunDir
 
 VERSION = 1

@@ -21,7 +21,12 @@ from pathlib import Path
 
 from tests.forks import Forks
 
-PRELOADED = ("slurm.create", "supervisor.daemon", "supervisor.operate", "supervisor.overview")
+PRELOADED = (
+    "slurm.submission.create",
+    "supervisor.service.daemon",
+    "supervisor.service.client",
+    "supervisor.cli.run_list",
+)
 
 
 class Command:

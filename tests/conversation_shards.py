@@ -6,7 +6,7 @@ import struct
 
 import xxhash
 
-from contract.config.data import SUPERVISED_BIT
+from contract.config.sections.data import SUPERVISED_BIT
 
 VOCAB_SIZE = 257
 

@@ -19,11 +19,18 @@ GROUPS = (
     (
         "tests/copies/",
         "tests/slurm/node/test_stored.py",
-        "tests/supervisor/test_mirror.py",
+        "tests/supervisor/service/test_mirror.py",
     ),  # one object store
 )
 # These wait for real processes, so they start before the files that only compute.
-EARLY = ("tests/supervisor/test_", "tests/slurm/", "tests/supervisor/page/")
+EARLY = (
+    "tests/supervisor/cli/",
+    "tests/supervisor/service/",
+    "tests/supervisor/notify/",
+    "tests/supervisor/adapters/",
+    "tests/slurm/",
+    "tests/supervisor/dashboard/",
+)
 _LOCK = pytest.StashKey[int]()
 
 

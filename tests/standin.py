@@ -50,9 +50,9 @@ import tomllib
 from pathlib import Path
 
 from contract import files
+from contract.checkpoints.manifest import Bounds, Manifest, Shard, candidates, digest_file, publish
 from contract.layout import RunDir
-from contract.manifest import Bounds, Manifest, Shard, candidates, digest_file, publish
-from contract.page import page_from_environment
+from contract.protocol.progress_record import page_from_environment
 from contract.states import ExitCode, Phase
 
 SEED = 0x9E3779B97F4A7C15

@@ -91,7 +91,7 @@ def _end_with_us() -> None:
 
 def _wait_until_ready(endpoint: str, process: subprocess.Popen, log: Path) -> None:
     """Until an object can be written: the gateway answers before the volumes are there."""
-    from contract.config.copies import Mirror
+    from contract.config.sections.copies import Mirror
     from contract.copies.s3 import S3Store
     from contract.copies.store import StoreError
 

@@ -11,9 +11,9 @@ import pytest
 
 from contract.config import ConfigError, parse
 from contract.config.chinese import PROBLEMS
-from contract.config.whole import RunConfig
+from contract.config.run_config import RunConfig
+from contract.errors import _PATTERNS
 from contract.language import Book, piecewise
-from contract.plain import _PATTERNS
 from slurm.chinese import SUBMISSION, SUMMARY
 from slurm.node.chinese import NODE
 from supervisor.doctor.chinese import FINDINGS
@@ -37,26 +37,26 @@ SPEAKERS = {
     "contract/config": PROBLEMS,
     "contract/config/deepspeed_json": PROBLEMS,
     "contract/config/recipe": PROBLEMS,
-    "slurm/summary.py": SUMMARY,
+    "slurm/cli/summary.py": SUMMARY,
     "contract/models": PROBLEMS,
-    "slurm/create.py": PROBLEMS,
-    "slurm/commands.py": SUBMISSION,
-    "slurm/doubts.py": SUBMISSION,
-    "slurm/find.py": SUBMISSION,
-    "slurm/plot.py": SUBMISSION,
-    "slurm/commands_tune.py": NODE,
-    "slurm/node/addresses.py": NODE,
-    "slurm/node/choose.py": NODE,
+    "slurm/submission/create.py": PROBLEMS,
+    "slurm/cli/app.py": SUBMISSION,
+    "slurm/cli/recipe_warnings.py": SUBMISSION,
+    "slurm/scheduler/find.py": SUBMISSION,
+    "slurm/cli/plot.py": SUBMISSION,
+    "slurm/cli/tune.py": NODE,
+    "slurm/node/network/addresses.py": NODE,
+    "slurm/node/network/choose.py": NODE,
     "slurm/node/explain.py": NODE,
-    "slurm/node/explicit.py": NODE,
-    "slurm/node/hcas.py": NODE,
-    "slurm/node/links.py": NODE,
+    "slurm/node/network/overrides.py": NODE,
+    "slurm/node/network/hcas.py": NODE,
+    "slurm/node/network/links.py": NODE,
     "slurm/node/settings.py": NODE,
     "slurm/node/tree.py": NODE,
     "supervisor/doctor": FINDINGS,
     "trainer/batch/fit.py": TRAINER,
-    "trainer/commands.py": TRAINER,
-    "trainer/commands_fit.py": TRAINER,
+    "trainer/cli/app.py": TRAINER,
+    "trainer/cli/fit.py": TRAINER,
     "trainer/data/ingest": PREPARATION,
     "trainer/data/preparation": PREPARATION,
     "trainer/data/prepare.py": PREPARATION,

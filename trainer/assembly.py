@@ -10,41 +10,41 @@ from typing import Any
 import torch
 
 from contract.config import RunConfig
+from contract.data.staged import VARIABLE
 from contract.layout import RunDir
-from contract.page import WorkerPage
+from contract.protocol.progress_record import WorkerPage
+from contract.protocol.stop import StopFlag
 from contract.schedule import course_of
-from contract.staged import VARIABLE
 from contract.states import Phase
-from contract.stop import StopFlag
 from trainer.batch.control import BatchControl, remember_oom, too_large_before
 from trainer.batch.measure import Nothing, gauge_of
-from trainer.cadence import Cadence, failures_so_far
-from trainer.checkpoint import Checkpoints
+from trainer.checkpointing.interval import Cadence, failures_so_far
+from trainer.checkpointing.manager import Checkpoints
+from trainer.checkpointing.resume import ResumePoint, agree_on_resume, tell_changes
 from trainer.data.batches import Batches
 from trainer.data.corpora import Reader, is_packed, open_split, order_of
-from trainer.distributed import Ranks
 from trainer.engine import build_engine, deepspeed_config
 from trainer.evaluate import Evaluation
-from trainer.groups import groups_of
-from trainer.guard import Guard
-from trainer.hot import HotSettings
-from trainer.indexers import Indexers
-from trainer.levers import check_levers, compiled, thrifty
+from trainer.live_settings import HotSettings
 from trainer.loop import Training
 from trainer.metrics import Metrics
-from trainer.model import architecture, build_model, started_architecture
-from trainer.norms import Watch
-from trainer.orders import Orders
-from trainer.precision import check_precision, in_precision
-from trainer.pretrained import load_weights, record_start, start_settings
+from trainer.modeling.build import architecture, build_model, started_architecture
+from trainer.modeling.hf_weights import Published
+from trainer.modeling.moe_balance import Routers
+from trainer.modeling.precision import check_precision, in_precision
+from trainer.modeling.pretrained import load_weights, record_start, start_settings
+from trainer.modeling.sparse_indexer import Indexers
+from trainer.modeling.tuning import check_levers, compiled, thrifty
+from trainer.optim.grad_clip import Watch
+from trainer.optim.lr_schedule import Rates
+from trainer.optim.param_groups import groups_of
+from trainer.optim.step_guard import Guard
 from trainer.profiling.capture import Profiler
-from trainer.progress import Progress
-from trainer.published import Published
-from trainer.resume import ResumePoint, agree_on_resume, tell_changes
-from trainer.routers import Routers
-from trainer.schedule import Rates
-from trainer.trackers.beside import Tracking
-from trainer.worker import Worker
+from trainer.runtime.control import Orders
+from trainer.runtime.distributed import Ranks
+from trainer.runtime.progress import Progress
+from trainer.runtime.worker import Worker
+from trainer.trackers.dispatcher import Tracking
 
 
 @dataclass(frozen=True, kw_only=True)

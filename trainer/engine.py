@@ -11,15 +11,15 @@ import torch
 from deepspeed.runtime.config import DeepSpeedConfigError
 
 from contract.config import RunConfig
-from contract.config.deepspeed_keys import OWNED
+from contract.config.deepspeed_json.keys import OWNED
 from trainer import ops
-from trainer.errors import ConfigError
-from trainer.groups import Layout, for_optimizer, groups_of
-from trainer.model import check_router_bias
-from trainer.muon import Muon, Part
-from trainer.norms import Watch, guard_plain_step, guard_zero_step, limit_embedding
-from trainer.reshape.carry import shapes_of
-from trainer.reshape.places import clear_padding, keepers, places
+from trainer.modeling.build import check_router_bias
+from trainer.optim.grad_clip import Watch, guard_plain_step, guard_zero_step, limit_embedding
+from trainer.optim.muon import Muon, Part
+from trainer.optim.param_groups import Layout, for_optimizer, groups_of
+from trainer.reshape.partitions import clear_padding, keepers, places
+from trainer.reshape.reshard import shapes_of
+from trainer.runtime.errors import ConfigError
 
 # Of the loss under fp16: 0 lets DeepSpeed find it, starting at 2**16.
 _SCALING = {

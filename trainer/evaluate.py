@@ -5,14 +5,14 @@ from typing import Any
 import torch
 
 from contract.config import RunConfig
-from contract.page import WorkerPage
+from contract.protocol.progress_record import WorkerPage
 from contract.states import Phase
 from trainer.data.batches import micro_batch, stack
 from trainer.data.corpora import Reader
 from trainer.data.packed import token_counts
 from trainer.data.packed_reader import IGNORED, LABELS, ConversationReader
-from trainer.distributed import Ranks
-from trainer.errors import ConfigError
+from trainer.runtime.distributed import Ranks
+from trainer.runtime.errors import ConfigError
 from trainer.step import summed_loss
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from contract.plain import plainly
+from contract.errors import plainly
 
 if __name__ == "__main__":
     from trainer import preload  # noqa: F401 - first: quiet imports, and no device claimed
@@ -20,17 +20,18 @@ if __name__ == "__main__":
 import torch
 
 from contract import config as configuration
-from contract import files, manifest
+from contract import files
+from contract.checkpoints import manifest
+from contract.checkpoints.manifest import Bounds, Checkpoint
 from contract.layout import RunDir
-from contract.manifest import Bounds, Checkpoint
 from contract.models.folder import TOKENIZER_FILES
 from contract.models.inference import inference_files
-from trainer.errors import ReadError, TrainerError
-from trainer.groups import Layout, counted_by
-from trainer.model import config_class, model_class
+from trainer.modeling.build import config_class, model_class
+from trainer.optim.param_groups import Layout, counted_by
 from trainer.reshape.change import compare
 from trainer.reshape.hub import hub_tensors, sync_all, write_weights
 from trainer.reshape.stored import Stored, open_stored
+from trainer.runtime.errors import ReadError, TrainerError
 
 DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
 _NEWEST = 1 << 62

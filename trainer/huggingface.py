@@ -14,9 +14,9 @@ import torch
 import torch.distributed as dist
 from transformers import TrainerCallback
 
-from contract.page import page_from_environment
+from contract.protocol.progress_record import page_from_environment
+from contract.protocol.stop import StopFlag
 from contract.states import ExitCode, Phase
-from contract.stop import StopFlag
 
 
 class Progress(TrainerCallback):  # type: ignore[misc]  # transformers is not typed here

@@ -6,29 +6,29 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from contract.config import RunConfig
-from contract.page import WorkerPage
-from contract.sampling import Taken
+from contract.data.sampling import Taken
+from contract.protocol.progress_record import WorkerPage
+from contract.protocol.stop import StopFlag
 from contract.states import ExitCode, Phase
-from contract.stop import StopFlag
 from trainer.batch.clock import Clock, clock_for
 from trainer.batch.control import BatchControl
-from trainer.cadence import Cadence
-from trainer.checkpoint import Checkpoints
+from trainer.checkpointing.interval import Cadence
+from trainer.checkpointing.manager import Checkpoints
 from trainer.data.batches import Batches, Window
-from trainer.distributed import Ranks
 from trainer.engine import lower_scale
-from trainer.errors import NoMemoryError, TrainerError
 from trainer.evaluate import Evaluation
-from trainer.guard import Guard, where
-from trainer.hot import HotSettings
-from trainer.indexers import Indexers
+from trainer.live_settings import HotSettings
 from trainer.metrics import Metrics
-from trainer.norms import Watch, weights_are_finite
-from trainer.orders import Orders
+from trainer.modeling.moe_balance import Routers
+from trainer.modeling.sparse_indexer import Indexers
+from trainer.optim.grad_clip import Watch, weights_are_finite
+from trainer.optim.lr_schedule import Rates
+from trainer.optim.step_guard import Guard, where
 from trainer.profiling.capture import Profiler
-from trainer.progress import Progress
-from trainer.routers import Routers
-from trainer.schedule import Rates
+from trainer.runtime.control import Orders
+from trainer.runtime.distributed import Ranks
+from trainer.runtime.errors import NoMemoryError, TrainerError
+from trainer.runtime.progress import Progress
 from trainer.step import Instruments, Outcome, Wishes, refuse_broken_weights, take_step
 
 log = logging.getLogger(__name__)

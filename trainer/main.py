@@ -12,15 +12,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from contract.page import WorkerPage, page_from_environment
+from contract.protocol.progress_record import WorkerPage, page_from_environment
+from contract.protocol.stop import StopFlag
 from contract.states import ExitCode, Phase
-from contract.stop import StopFlag
-from trainer.errors import TrainerError
-from trainer.evidence import offer_evidence
-from trainer.log import configure
-from trainer.recipe import read_config, wanted_accelerator
-from trainer.stop import install
-from trainer.worker import Worker, worker_from_environment
+from trainer.runtime.config import read_config, wanted_accelerator
+from trainer.runtime.debug_dump import offer_evidence
+from trainer.runtime.errors import TrainerError
+from trainer.runtime.log import configure
+from trainer.runtime.stop import install
+from trainer.runtime.worker import Worker, worker_from_environment
 
 log = logging.getLogger(__name__)
 
@@ -73,8 +73,8 @@ def _run(worker: Worker, line: Arguments, page: WorkerPage, stop: StopFlag) -> E
     os.environ.setdefault("DS_ACCELERATOR", wanted_accelerator(config))
     from trainer import preload  # noqa: F401 - the imports, which a forked worker has behind it
     from trainer.assembly import assemble, plan
-    from trainer.attention import preferred_kernels
-    from trainer.distributed import Ranks
+    from trainer.modeling.attention import preferred_kernels
+    from trainer.runtime.distributed import Ranks
 
     given = plan(config, worker.run, ranks=worker.world_size)
     ranks = Ranks(

@@ -8,12 +8,12 @@ from collections.abc import Callable, Mapping
 from types import TracebackType
 from typing import Any, Self
 
+from contract.data.sampling import Taken
 from contract.layout import RunDir
-from contract.sampling import Taken
 from trainer.batch.plan import Plan
-from trainer.progress import Progress
+from trainer.runtime.progress import Progress
 from trainer.step import Outcome
-from trainer.trackers.beside import Tracking
+from trainer.trackers.dispatcher import Tracking
 
 log = logging.getLogger(__name__)
 

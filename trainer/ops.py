@@ -13,8 +13,8 @@ from typing import Any
 import deepspeed
 import torch
 
-from contract.config.optimizer import Optimizer
-from trainer.muon import Muon
+from contract.config.sections.optimizer import Optimizer
+from trainer.optim.muon import Muon
 
 log = logging.getLogger(__name__)
 

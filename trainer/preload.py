@@ -32,7 +32,7 @@ import deepspeed.runtime.zero.muon.muon_optimizer
 import transformers.utils
 
 # transformers imports torchao wherever it is installed, for a quantisation that nobody here asks of it: a second and
-# warnings on every start. `trainer.precision` imports it for the runs that compute in FP8.
+# warnings on every start. `trainer.modeling.precision` imports it for the runs that compute in FP8.
 transformers.utils.import_utils.is_torchao_available = lambda *_: False
 transformers.utils.is_torchao_available = transformers.utils.import_utils.is_torchao_available
 
@@ -42,9 +42,9 @@ import transformers.models.qwen2.modeling_qwen2
 import transformers.models.qwen3.modeling_qwen3
 
 from trainer import assembly, ops
-from trainer.trackers import curves
+from trainer.trackers import event_files
 
-curves.preload()
+event_files.preload()
 ops.never_compile_unused()
 logging.getLogger("DeepSpeed").setLevel(logging.WARNING)
 # DeepSpeed collects garbage a dozen times while it builds an engine, each time through all that is imported (0.5 s).

@@ -8,22 +8,22 @@ from typing import Any
 import torch
 from torch.profiler import record_function
 
-from contract.page import WorkerPage
+from contract.protocol.progress_record import WorkerPage
 from contract.states import Phase
-from trainer.ahead import AheadDeepseekV3, take_ahead_loss
-from trainer.attention import separate_records
 from trainer.batch.clock import Clock
 from trainer.data.batches import Window
 from trainer.data.packed import Packed
-from trainer.distributed import Ranks
 from trainer.engine import gradient_norm, loss_scale
-from trainer.errors import NoMemoryError, NumericsError
-from trainer.guard import Fault, FaultKind, where
-from trainer.head import ChunkedHead, only_rows
-from trainer.indexers import Indexers
-from trainer.norms import Watch, drop_gradient, forget_gradient
+from trainer.modeling.attention import separate_records
+from trainer.modeling.head import ChunkedHead, only_rows
+from trainer.modeling.moe_balance import Load, Routers
+from trainer.modeling.mtp import AheadDeepseekV3, take_ahead_loss
+from trainer.modeling.sparse_indexer import Indexers
+from trainer.optim.grad_clip import Watch, drop_gradient, forget_gradient
+from trainer.optim.step_guard import Fault, FaultKind, where
 from trainer.profiling.summary import PART
-from trainer.routers import Load, Routers
+from trainer.runtime.distributed import Ranks
+from trainer.runtime.errors import NoMemoryError, NumericsError
 
 # torch's own type on a GPU; its allocator on a CPU raises a plain RuntimeError.
 _NO_MEMORY = ("out of memory", "DefaultCPUAllocator: can't allocate memory")

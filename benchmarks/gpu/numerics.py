@@ -135,8 +135,8 @@ class Bench:
     def __init__(self, case: Case, data: Path, folder: Path, *, tiny: bool) -> None:
         from contract.layout import RunDir
         from trainer import assembly
-        from trainer.distributed import Ranks
-        from trainer.worker import worker_from_environment
+        from trainer.runtime.distributed import Ranks
+        from trainer.runtime.worker import worker_from_environment
 
         self.case, self.config = case, config_of(data, case, tiny=tiny)
         self.steps = min(3, case.steps) if tiny else case.steps
@@ -167,7 +167,7 @@ class Bench:
 
     def timed(self, step: Callable[[], float], count: int) -> tuple[list[float], float]:
         """Seconds of each step, and the last loss. The attention's kernels are chosen as in a run."""
-        from trainer.attention import preferred_kernels
+        from trainer.modeling.attention import preferred_kernels
 
         seconds, loss = [], 0.0
         with preferred_kernels(self.device):
@@ -191,10 +191,10 @@ class Bench:
 
     def ours(self) -> tuple[Any, Callable[[], float]]:
         """(engine, one step as a run does it)."""
-        from contract.page import WorkerPage
+        from contract.protocol.progress_record import WorkerPage
         from trainer import assembly
         from trainer.batch.clock import NoClock
-        from trainer.stop import install
+        from trainer.runtime.stop import install
 
         page = WorkerPage.create(self.run.path / "page", rank=0)
         training, progress = assembly.assemble(self.given, self.worker, self.ranks, page, install())
@@ -252,10 +252,10 @@ def both_loops(name: str, bench: Bench) -> list[dict[str, Any]]:
 def eager(name: str, bench: Bench) -> list[dict[str, Any]]:
     """The bare loop with each expert asked for its tokens, one after the other."""
     from trainer.engine import build_engine
-    from trainer.groups import Layout
-    from trainer.levers import thrifty
-    from trainer.model import build_model
-    from trainer.norms import Watch
+    from trainer.modeling.build import build_model
+    from trainer.modeling.tuning import thrifty
+    from trainer.optim.grad_clip import Watch
+    from trainer.optim.param_groups import Layout
 
     model: Any = thrifty(build_model(bench.given.shape, seed=0), bench.config.memory)
     model.set_experts_implementation("eager")
@@ -268,7 +268,7 @@ def hugging_face(name: str, bench: Bench) -> list[dict[str, Any]]:
     import torch
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
-    from trainer.model import build_model
+    from trainer.modeling.build import build_model
 
     batches, cut = bench.batches()
     batch, cpu = bench.config.batch, bench.device.type == "cpu"

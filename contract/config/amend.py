@@ -8,11 +8,11 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from contract.config.deepspeed_json.apply import translate
 from contract.config.epochs import with_epochs
-from contract.config.feed import translate
 from contract.config.load import ConfigError, Problem, anchored_command, contradictions, override, problem_of
 from contract.config.recipe.overrides import expand_override
-from contract.config.whole import RunConfig
+from contract.config.run_config import RunConfig
 
 _ORDER = "it decides which data comes next, and steps would lose or repeat samples"
 _IDENTITY = "it is what this run is; submit a new one"

@@ -42,7 +42,7 @@ _READING: Mapping[str, str] = MappingProxyType(
     }
 )
 
-# What a value must be: pydantic's sentences as contract/plain.py tells them, and ours.
+# What a value must be: pydantic's sentences as contract/errors.py tells them, and ours.
 _VALUES: Mapping[str, str] = MappingProxyType(
     {
         "is '{value}'; {why}": "现为 '{value}'；{why}",

@@ -10,8 +10,8 @@ from typing import Any
 import xxhash
 
 from contract import files
-from contract.config.data import INDEX, Data, data_problem, holds_conversations, in_storage
-from contract.packing import Packing
+from contract.config.sections.data import INDEX, Data, data_problem, holds_conversations, in_storage
+from contract.data.packing import Packing
 
 WORD = 4  # bytes of a token and of a record length
 

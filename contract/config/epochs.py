@@ -8,8 +8,8 @@ from fractions import Fraction
 from typing import Any
 
 from contract.config.conversations import packing_of, record_lengths
-from contract.config.data import INDEX, holds_conversations
-from contract.config.whole import RunConfig
+from contract.config.run_config import RunConfig
+from contract.config.sections.data import INDEX, holds_conversations
 
 _LENGTHS = ("steps", "tokens", "epochs")
 
@@ -55,7 +55,7 @@ def with_epochs(config: RunConfig, *, trained: RunConfig | None = None) -> tuple
 
 def _samples(config: RunConfig, path: str) -> int:
     """The training samples of one corpus."""
-    from contract.sources import open_source  # noqa: PLC0415 - it imports this package
+    from contract.data.sources import open_source  # noqa: PLC0415 - it imports this package
 
     length = config.batch.sequence_length
     with closing(open_source(path, config.data.store, os.environ)) as source:

@@ -14,18 +14,18 @@ from pydantic import BaseModel, ValidationError
 
 from contract.config import hub
 from contract.config.chinese import PROBLEMS
-from contract.config.data import in_storage
+from contract.config.deepspeed_json.apply import translate
 from contract.config.epochs import replace_length, with_epochs
-from contract.config.feed import translate
 from contract.config.pretrained import shaped
 from contract.config.recipe.expansion import expand
 from contract.config.recipe.overrides import parse_override
 from contract.config.recipe.text import LimitError, check_limits, parse_toml, read_text
 from contract.config.recipe.values import SLURM_ADVICE, coerce
-from contract.config.whole import BETWEEN, RunConfig
+from contract.config.run_config import BETWEEN, RunConfig
+from contract.config.sections.data import in_storage
+from contract.errors import plainly, required
 from contract.language import spoken
 from contract.models.compatibility import data_problems
-from contract.plain import plainly, required
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -8,10 +8,10 @@ from typing import Any
 from pydantic import ValidationError
 
 from contract.config import hub
-from contract.config.model import PRESETS, Model
+from contract.config.sections.model import PRESETS, Model
+from contract.errors import required
 from contract.models.folder import CONFIG, read_object, weights_problem
 from contract.models.settings import DENSE_FAMILIES, FAMILIES, family_of, setting_problems
-from contract.plain import required
 
 ARCHITECTURES = FAMILIES
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from typing import Any
 
-from contract.config.copies import Service
+from contract.config.sections.copies import Service
 from contract.copies.store import Environment, StoreError, Trouble
 
 _KEY = "AWS_ACCESS_KEY_ID"

@@ -7,12 +7,13 @@ from pathlib import Path
 
 import xxhash
 
-from contract import files, manifest
-from contract.copies.pace import Pace
+from contract import files
+from contract.checkpoints import manifest
+from contract.checkpoints.manifest import Checkpoint, Manifest, ManifestError, Shard
+from contract.copies.rate_limit import Pace
 from contract.copies.store import PIECE, Piece, Store, StoreError, Trouble, pieces
 from contract.copies.stream import ahead
 from contract.layout import RunDir, checkpoint_name, parse_checkpoint_name
-from contract.manifest import Checkpoint, Manifest, ManifestError, Shard
 
 Moved = Callable[[int], None]
 """Told how many bytes more are through: progress."""

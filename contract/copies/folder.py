@@ -8,10 +8,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from contract import files, manifest
+from contract import files
+from contract.checkpoints import manifest
+from contract.checkpoints.manifest import Shard
 from contract.copies.store import Piece, StoreError, Trouble
 from contract.layout import parse_checkpoint_name
-from contract.manifest import Shard
 
 _TROUBLES = {
     errno.ENOSPC: Trouble.FULL,

@@ -10,11 +10,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from contract.config.copies import Mirror
+from contract.checkpoints.manifest import NAME, Shard
+from contract.config.sections.copies import Mirror
 from contract.copies.bucket import Bucket
 from contract.copies.store import Environment, Piece, StoreError, Trouble, pieces
 from contract.layout import parse_checkpoint_name
-from contract.manifest import NAME, Shard
 
 _MD5 = re.compile(r'"?([0-9a-f]{32})"?\Z')
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Protocol
 
-from contract.manifest import Shard
+from contract.checkpoints.manifest import Shard
 
 PIECE = 32 << 20
 """Bytes of a piece: what is sent, verified and, after an interruption, sent again as one."""

@@ -5,7 +5,7 @@ from enum import StrEnum
 from pathlib import Path
 
 from contract.config import RunConfig
-from contract.config.copies import Backup, Mirror
+from contract.config.sections.copies import Backup, Mirror
 from contract.copies.folder import FolderStore
 from contract.copies.s3 import S3Store
 from contract.copies.store import Store

@@ -12,8 +12,8 @@ from contract.models.folder import TOKENIZER_FILES, read_object
 from contract.models.vocabulary import difference, read_vocabulary
 
 if TYPE_CHECKING:  # contract.config imports this module
-    from contract.config.data import Data
-    from contract.config.model import Model
+    from contract.config.sections.data import Data
+    from contract.config.sections.model import Model
 
 _JSON_VOCABULARIES = frozenset({"tokenizer.json", "vocab.json"})
 _VOCABULARIES = _JSON_VOCABULARIES | {"tokenizer.model", "tiktoken.model"}
@@ -33,7 +33,7 @@ def read_data_tokenizer(path: str, data: "Data") -> DataTokenizer:
     Raises:
         OSError, ValueError: it cannot be read.
     """
-    from contract.sources import open_source  # noqa: PLC0415 - it imports contract.config
+    from contract.data.sources import open_source  # noqa: PLC0415 - it imports contract.config
 
     files = {}
     with closing(open_source(path, data.store, os.environ)) as source:

@@ -8,7 +8,7 @@ from typing import Any
 
 from contract import files
 from contract.config import ConfigError, read_resolved
-from contract.config.data import INDEX, TOKENIZER, Data, holds_conversations
+from contract.config.sections.data import INDEX, TOKENIZER, Data, holds_conversations
 from contract.layout import RunDir
 from contract.models.compatibility import (
     DataTokenizer,

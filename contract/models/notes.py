@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from contract.config import RunConfig
-from contract.config.model import Model
+from contract.config.sections.model import Model
 from contract.models.compatibility import unverified
 from contract.models.folder import read_object
 from contract.models.settings import DENSE_FAMILIES

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from contract.config import RunConfig
-from contract.config.data import in_storage
-from contract.config.model import Model
+from contract.config.sections.data import in_storage
+from contract.config.sections.model import Model
 from contract.models.compatibility import data_tokenizer
 from contract.models.folder import read_object
 

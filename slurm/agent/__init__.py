@@ -1,0 +1,1 @@
+"""The node agent, which starts and monitors the workers of one node."""

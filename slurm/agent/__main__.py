@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from contract.config import ConfigError, read_resolved
-from contract.control import Claim, claim_attempt
 from contract.files import FileLock
 from contract.layout import RunDir
+from contract.protocol.control import Claim, claim_attempt
 from contract.states import ExitCode
 from slurm import search_paths
 from slurm.agent.identity import Identity, identify

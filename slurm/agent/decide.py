@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import assert_never
 
-from contract.beat import Beat
-from contract.control import Control, Go
 from contract.layout import by_number
+from contract.protocol.control import Control, Go
+from contract.protocol.heartbeat import Beat
 from contract.states import ControlPhase, ExitCode
 
 TOGETHER_S = 600.0  # how long a finished agent waits for the others, from the first that is done

@@ -5,13 +5,12 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import assert_never
 
-from contract.beat import UNFIT
 from contract.config import RunConfig
-from contract.control import Go, create_go
-from contract.exits import WorkerExit, write_exits
 from contract.layout import RunDir
+from contract.protocol.control import Go, create_go
+from contract.protocol.exits import WorkerExit, write_exits
+from contract.protocol.heartbeat import UNFIT
 from contract.states import AgentPhase
-from slurm.agent.crew import Crew, program_of
 from slurm.agent.decide import (
     Action,
     Compare,
@@ -26,21 +25,22 @@ from slurm.agent.decide import (
     decide,
     done_code,
 )
-from slurm.agent.environment import base_environment
-from slurm.agent.evidence import Evidence, Place
-from slurm.agent.handover import Handover
+from slurm.agent.diagnostics.collector_client import Evidence, Place
+from slurm.agent.diagnostics.exporter_client import Measuring
+from slurm.agent.heartbeat import Reporter, first_beat
 from slurm.agent.identity import Identity
-from slurm.agent.launch import Launch, cpus_of, start_workers, told_of
-from slurm.agent.measuring import Measuring
-from slurm.agent.meeting import Meeting
-from slurm.agent.network import choose_link
-from slurm.agent.news import News
-from slurm.agent.output import NodeLog
-from slurm.agent.pages import make_page_directory, remove_pages
-from slurm.agent.preflight import Preflight
-from slurm.agent.reporter import Reporter, first_beat
-from slurm.agent.staging import Staging
-from slurm.agent.wake import Wake
+from slurm.agent.inbox import News
+from slurm.agent.startup.network import choose_link
+from slurm.agent.startup.preflight import Preflight
+from slurm.agent.startup.rendezvous import Meeting
+from slurm.agent.startup.staging import Staging
+from slurm.agent.wakeup import Wake
+from slurm.agent.workers.control import Handover
+from slurm.agent.workers.environment import base_environment
+from slurm.agent.workers.group import Crew, program_of
+from slurm.agent.workers.launch import Launch, cpus_of, start_workers, told_of
+from slurm.agent.workers.output import NodeLog
+from slurm.agent.workers.progress_records import make_page_directory, remove_pages
 
 _GAP_S = 5.0  # between two turns of the loop: longer than any of its own work takes
 _TURN_S = 0.1  # the longest sleep: pages are looked at, and signs of life taken, so often

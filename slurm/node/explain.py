@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from rich.cells import cell_len, set_cell_size
 
 from slurm.node.chinese import NODE
-from slurm.node.choose import Choice
+from slurm.node.network.choose import Choice
 from slurm.node.settings import Setting, State
 
 

@@ -37,7 +37,7 @@ class Shared:
 
 @dataclass(frozen=True, kw_only=True)
 class Figures:
-    """What was seen. `gpus` as `slurm.agent.devices` gives them; `gpus_problem`: why there are none."""
+    """What was seen. `gpus` as `slurm.agent.diagnostics.devices` gives them; `gpus_problem`: why there are none."""
 
     gpus_wanted: int = 0
     gpus: Sequence[Mapping[str, Any]] = ()

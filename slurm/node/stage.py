@@ -17,12 +17,13 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
-from contract import files, staged
-from contract.config.data import INDEX, holds_conversations
+from contract import files
+from contract.config.sections.data import INDEX, holds_conversations
 from contract.copies.stream import ahead
-from contract.sampling import Sampler
-from contract.sources import Source
-from contract.staged import Shard, Sums
+from contract.data import staged
+from contract.data.sampling import Sampler
+from contract.data.sources import Source
+from contract.data.staged import Shard, Sums
 
 _PIECE = 4 << 20
 _READERS = 4  # pieces in flight: a network file system is slow to answer, not slow to send

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from slurm.node.addresses import Addresses
 from slurm.node.machine import (
     Bond,
     Hca,
@@ -19,6 +18,7 @@ from slurm.node.machine import (
     Verbs,
     natural,
 )
+from slurm.node.network.addresses import Addresses
 from slurm.node.tree import Tree, first_number, link_text, listed, path_of, raw, read, target, uevent
 
 _REPRESENTOR = re.compile(r"(c\d+)?pf\d+(vf|sf|hpf)")

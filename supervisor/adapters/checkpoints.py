@@ -3,10 +3,10 @@
 from dataclasses import replace
 from pathlib import Path
 
+from contract.checkpoints.manifest import NAME, Checkpoint, directories, examine, in_lineage
 from contract.files import read_json
 from contract.layout import RunDir, parse_checkpoint_name
-from contract.manifest import NAME, Checkpoint, directories, examine, in_lineage
-from supervisor.core.observation import CheckpointLook
+from supervisor.core.model.observation import CheckpointLook
 
 _Stamp = tuple[int, int]  # mtime (ns) and size of the manifest
 _OLDER = 4  # a roll-back may need one of them

@@ -3,15 +3,15 @@
 from dataclasses import replace
 
 from contract.config import RunConfig
-from contract.control import OrderKind
-from contract.events import EvidenceKept
-from contract.evidence import NodeEvidence, evidence_nodes, read_evidence
-from contract.history import AttemptHistory, GenerationHistory, History
+from contract.journaling.events import EvidenceKept
+from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from contract.layout import RunDir, by_number
+from contract.protocol.control import OrderKind
+from contract.protocol.evidence import NodeEvidence, evidence_nodes, read_evidence
 from contract.states import VerdictKind
-from supervisor.core.evidence import accused, digest
-from supervisor.core.keeping import PATIENCE_S, carried_out
-from supervisor.core.observation import Observation
+from supervisor.core.detect.evidence import accused, digest
+from supervisor.core.model.observation import Observation
+from supervisor.core.policy.dumps import PATIENCE_S, carried_out
 
 _READ = 256  # nodes whose evidence is read for the digest, the suspects' first
 _NAMED = 64  # suspects at most, as of a verdict

@@ -12,7 +12,7 @@ from pathlib import Path
 from contract.layout import AttemptDir
 from supervisor.adapters.tail import Tail, by_turns
 from supervisor.adapters.watcher import Watched, Watcher
-from supervisor.core.observation import LogLine
+from supervisor.core.model.observation import LogLine
 from supervisor.diagnose.catalogue import Tier, load
 from supervisor.diagnose.findings import Event
 from supervisor.diagnose.live import the_gate

@@ -1,12 +1,12 @@
 """Profiles that the workers have written: noticed, and summed up for the journal, each once."""
 
 from contract.config import RunConfig
-from contract.events import ProfileKept
-from contract.history import History
+from contract.journaling.events import ProfileKept
+from contract.journaling.history import History
 from contract.layout import RunDir
-from contract.profile import read_profiles
-from supervisor.core import profiles
-from supervisor.core.observation import Observation
+from contract.protocol.profile import read_profiles
+from supervisor.core.model.observation import Observation
+from supervisor.core.policy import profiles
 
 
 def profile_news(

@@ -10,11 +10,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from contract.config import RunConfig
-from contract.history import History
+from contract.journaling.history import History
 from contract.layout import RunDir
 from contract.states import JobState
-from slurm.queue import Job, JobSeen, LocalQueue, QueueClient, SlurmQueue
-from supervisor.core.observation import JobLook
+from slurm.scheduler.queue import Job, JobSeen, LocalQueue, QueueClient, SlurmQueue
+from supervisor.core.model.observation import JobLook
 
 _PATIENCE_S = 30.0  # a client may take so long before it gives up
 _JITTER = 0.1  # many supervisors must not ask one controller in step

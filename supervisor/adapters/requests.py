@@ -2,13 +2,13 @@
 
 from collections.abc import Callable
 
-from contract import events as ev
 from contract import files
 from contract.config import ConfigError, RunConfig, digest, dump, read_resolved
 from contract.config.amend import amended
-from contract.requests import Request, remove_request
-from supervisor.book import Book
-from supervisor.core import actions as do
+from contract.journaling import events as ev
+from contract.protocol.requests import Request, remove_request
+from supervisor.adapters.journal import Book
+from supervisor.core.model import actions as do
 
 
 def reconfigure(book: Book, request: Request, say: Callable[[str], None]) -> RunConfig | None:

@@ -10,24 +10,24 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeVar
 
-from contract.beat import Beat, read_beat
 from contract.config import RunConfig
-from contract.control import Control, read_claim, read_control, read_go
 from contract.copies.report import Report, read_report
 from contract.copies.target import Kind, wanted
-from contract.exits import WorkerExit, read_exits
 from contract.files import lock_is_held
 from contract.layout import AttemptDir, RunDir
-from contract.requests import read_requests
+from contract.protocol.control import Control, read_claim, read_control, read_go
+from contract.protocol.exits import WorkerExit, read_exits
+from contract.protocol.heartbeat import Beat, read_beat
+from contract.protocol.requests import read_requests
 from contract.states import AgentPhase, ControlPhase, JobState
 from supervisor.adapters.checkpoints import CheckpointReader, ResumeReader
-from supervisor.adapters.curves import CurveReader
-from supervisor.adapters.foreign import ForeignProgram, written
+from supervisor.adapters.custom_script import ForeignProgram, written
 from supervisor.adapters.lag import BeatLag
 from supervisor.adapters.log_reader import LogReader
+from supervisor.adapters.metrics_reader import CurveReader
 from supervisor.adapters.watcher import Watcher
-from supervisor.core.job_words import slurms_own
-from supervisor.core.observation import CheckpointLook, JobLook, LogLine, NodeSeen, Observation
+from supervisor.core.detect.slurm_output import slurms_own
+from supervisor.core.model.observation import CheckpointLook, JobLook, LogLine, NodeSeen, Observation
 
 T = TypeVar("T")
 _STALL_S = (

@@ -4,15 +4,15 @@ import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
-from contract import manifest
+from contract.checkpoints import manifest
+from contract.checkpoints.manifest import Bounds, Checkpoint, in_lineage, read_resumes
 from contract.config import RunConfig
 from contract.copies.folder import FolderStore
-from contract.copies.pace import Pace
+from contract.copies.rate_limit import Pace
 from contract.copies.report import Mark, Report, read_report, write_report
 from contract.copies.store import Store, StoreError, Trouble
 from contract.copies.target import Kind, open_store, settings_of
 from contract.layout import RunDir, parse_checkpoint_name
-from contract.manifest import Bounds, Checkpoint, in_lineage, read_resumes
 from supervisor.copies.send import Sender, prune
 
 _ANY = (1 << 62, 0)  # later than every generation

@@ -3,12 +3,12 @@
 import os
 from typing import Any
 
+from contract.checkpoints.manifest import Checkpoint, in_lineage, read_resumes
 from contract.config import read_resolved
 from contract.copies.fetch import examine
 from contract.copies.store import StoreError
 from contract.copies.target import Kind, open_store, wanted
 from contract.layout import RunDir, parse_checkpoint_name
-from contract.manifest import Checkpoint, in_lineage, read_resumes
 
 
 def copy_rows(run: RunDir, *, deep: bool, now: float) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:

@@ -5,12 +5,12 @@ from dataclasses import dataclass, field
 
 import xxhash
 
-from contract import manifest
-from contract.copies.pace import Pace
+from contract.checkpoints import manifest
+from contract.checkpoints.manifest import Checkpoint, Shard
+from contract.copies.rate_limit import Pace
 from contract.copies.store import Held, Piece, Store, StoreError, Trouble, pieces
 from contract.copies.stream import ahead
 from contract.layout import parse_checkpoint_name
-from contract.manifest import Checkpoint, Shard
 
 
 @dataclass(kw_only=True)

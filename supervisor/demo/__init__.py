@@ -1,0 +1,1 @@
+"""`ciuic demo`: a small training run with injected faults and a local webhook server."""

@@ -12,10 +12,10 @@ from rich.panel import Panel
 from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-from contract.events import Judged, Recovered
+from contract.journaling.events import Judged, Recovered
 from contract.layout import RunDir
-from supervisor.core.failure_words import sentence
-from supervisor.words import command_name
+from supervisor.core.messages.failures import sentence
+from supervisor.view.labels import command_name
 
 _PLAIN_EVERY_S = 5.0
 

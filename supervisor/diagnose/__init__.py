@@ -1,0 +1,1 @@
+"""`ciuic diagnose`: the cause of a failure, from log files alone."""

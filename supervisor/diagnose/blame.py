@@ -5,8 +5,8 @@ from collections.abc import Sequence
 
 from contract.states import Cause
 from supervisor.diagnose.catalogue import Tier
+from supervisor.diagnose.file_names import host_of
 from supervisor.diagnose.findings import Event, FileScan
-from supervisor.diagnose.places import host_of
 from supervisor.diagnose.verdict import Named
 
 _OF_NOBODY = frozenset(

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from supervisor.diagnose.catalogue import Catalogue, Entry
-from supervisor.diagnose.stamps import Stamp, find_stamp
+from supervisor.diagnose.timestamps import Stamp, find_stamp
 
 _WORDS = {
     "killed": signal.SIGKILL,

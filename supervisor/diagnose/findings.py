@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from supervisor.diagnose.catalogue import Entry
-from supervisor.diagnose.stamps import Stamp
+from supervisor.diagnose.timestamps import Stamp
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,7 +6,7 @@ Launchers put their own prefix before every line; signatures are anchored on mes
 import re
 from dataclasses import dataclass, replace
 
-from supervisor.diagnose.stamps import Stamp, find_stamp
+from supervisor.diagnose.timestamps import Stamp, find_stamp
 
 LONGEST = 6000
 _ANSI = re.compile(r"\x1b(?:\[[0-9;:?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\-_])")

@@ -8,8 +8,8 @@ from functools import cache, lru_cache
 from types import MappingProxyType
 
 from supervisor.diagnose.catalogue import Entry, load
-from supervisor.diagnose.gate import Gate
-from supervisor.diagnose.rank import judge
+from supervisor.diagnose.prefilter import Gate
+from supervisor.diagnose.ranking import judge
 from supervisor.diagnose.scan import gate_of, scan
 from supervisor.diagnose.verdict import Diagnosis
 

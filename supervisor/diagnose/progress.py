@@ -2,7 +2,7 @@
 
 import re
 
-from supervisor.diagnose.gate import Places
+from supervisor.diagnose.prefilter import Places
 
 _STEP = re.compile(
     rb"(?<![a-z_])(?:(?:global|train|training|current|optimizer|update)[_ ]?)?(?:step|iteration|iter|itr)s?(?:[=:/ \[(]|\xef\xbc\x9a){1,12}(\d+)"

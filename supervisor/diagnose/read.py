@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import IO, cast
 
 from contract.layout import by_number
-from supervisor.diagnose.own import is_record, own_logs, record_lines
+from supervisor.diagnose.run_logs import is_record, own_logs, record_lines
 
 BLOCK = 1 << 20
 LONGEST_LINE = 8 << 20  # a line longer than this is cut: nothing that people wrote is

@@ -7,7 +7,7 @@ from typing import IO
 from supervisor.diagnose.catalogue import load
 from supervisor.diagnose.findings import FileScan
 from supervisor.diagnose.live import the_gate
-from supervisor.diagnose.rank import judge
+from supervisor.diagnose.ranking import judge
 from supervisor.diagnose.read import EMPTY, NO_TEXT, Problem, blocks, sources
 from supervisor.diagnose.scan import scan
 from supervisor.diagnose.verdict import Diagnosis

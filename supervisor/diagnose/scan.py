@@ -12,10 +12,10 @@ from dataclasses import replace
 from contract.states import Cause
 from supervisor.diagnose.catalogue import Catalogue, Entry, Match, Tier
 from supervisor.diagnose.exits import entry_of_exit, exit_code, number_of, who_ended
+from supervisor.diagnose.file_names import Place, place_of
 from supervisor.diagnose.findings import Event, FileScan
-from supervisor.diagnose.gate import Gate
 from supervisor.diagnose.lines import LONGEST, Line, clean, parse, pieces, said
-from supervisor.diagnose.places import Place, place_of
+from supervisor.diagnose.prefilter import Gate
 from supervisor.diagnose.progress import Progress
 from supervisor.diagnose.trace import ANNOUNCED, HEADER, At, Ended, Group, Raised, Tracebacks
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 
-from supervisor.core.phrases import CAUSES, word
+from supervisor.core.messages.labels import CAUSES, word
 from supervisor.diagnose.catalogue import Retry
 from supervisor.diagnose.read import EMPTY, NO_LOGS, NO_TEXT, ZSTD
 from supervisor.diagnose.run import Outcome

@@ -8,13 +8,13 @@ from dataclasses import asdict
 from pathlib import Path
 
 from contract.config import RunConfig, load
+from supervisor.doctor.connectivity import probe_alerts, probe_copies
 from supervisor.doctor.finding import Finding
 from supervisor.doctor.machine import judge_machine, measure_machine
-from supervisor.doctor.news import probe_news
-from supervisor.doctor.outside import probe_alerts, probe_copies
 from supervisor.doctor.packages import judge_packages, measure_packages
 from supervisor.doctor.slurm import probe_slurm
 from supervisor.doctor.storage import judge_storage, measure_storage
+from supervisor.doctor.write_visibility import probe_news
 
 Probe = Callable[[Path, RunConfig | None], list[Finding]]
 PROBES: dict[str, Probe] = {

@@ -5,7 +5,7 @@ from types import MappingProxyType
 
 from contract.language import Book
 from slurm.node import chinese as node
-from supervisor.alert_test import HINTS
+from supervisor.notify.probe import HINTS
 
 _REPORT: Mapping[str, str] = MappingProxyType(
     {

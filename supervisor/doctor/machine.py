@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from slurm.agent.stacks import StacksError, by_py_spy
+from slurm.agent.diagnostics.stacks import StacksError, by_py_spy
 from slurm.node.settings import Setting, read_settings
 from slurm.node.settings import State as SettingState
 from supervisor.doctor.finding import Finding, State, ok, skipped

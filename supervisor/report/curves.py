@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from contract.checkpoints.manifest import read_resumes
 from contract.layout import RunDir, parse_metrics_name
-from contract.manifest import read_resumes
-from contract.metrics import row_of
+from contract.protocol.metrics import row_of
 from contract.schedule import INNER
 
 QUANTITIES = (

@@ -4,10 +4,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from contract import events as ev
 from contract.config import RunConfig
-from contract.history import AttemptHistory, GenerationHistory, History
-from supervisor.core.lost_time import FaultCost, LostTime, failed_starts
+from contract.journaling import events as ev
+from contract.journaling.history import AttemptHistory, GenerationHistory, History
+from supervisor.core.model.goodput import FaultCost, LostTime, failed_starts
 from supervisor.report.curves import Curves, Point
 
 VERSION = 1

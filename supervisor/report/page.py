@@ -9,14 +9,14 @@ from typing import Any
 
 from contract.schedule import INNER
 from contract.states import RunState
-from supervisor.core.phrases import CAUSES, VERDICTS, word
-from supervisor.core.text import duration
+from supervisor.core.messages.labels import CAUSES, VERDICTS, word
+from supervisor.core.messages.truncate import duration
 from supervisor.report.charts import Line, Scale, line_chart
 from supervisor.report.html import Markup, el, join
+from supervisor.report.labels import say
 from supervisor.report.timeline import timeline
-from supervisor.report.without_row import without_row
-from supervisor.report.words import say
-from supervisor.words import state_label
+from supervisor.report.unlisted_faults import without_row
+from supervisor.view.labels import state_label
 
 Facts = Mapping[str, Any]
 _MOST_ROWS = 1000

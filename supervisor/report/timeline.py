@@ -5,10 +5,10 @@ from datetime import UTC, datetime
 from typing import Any
 
 from contract.states import RunState
-from supervisor.core.phrases import CAUSES, VERDICTS, word
+from supervisor.core.messages.labels import CAUSES, VERDICTS, word
 from supervisor.report.charts import HEIGHT, WIDTH, Scale, block, lanes, ticks
 from supervisor.report.html import Markup, el, join
-from supervisor.report.words import say
+from supervisor.report.labels import say
 
 Facts = Mapping[str, Any]
 PHASES = ("queue", "start", "train", "stalled", "restart")

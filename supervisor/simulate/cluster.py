@@ -2,8 +2,8 @@
 
 from itertools import count
 
-from supervisor.core.placement import affordable
-from supervisor.simulate.looks import number_of
+from supervisor.core.policy.placement import affordable
+from supervisor.simulate.observations import number_of
 
 
 class Cluster:

@@ -1,9 +1,9 @@
 """How long the real judgement needs to see a fault, with the limits of a configuration."""
 
 from contract.config import RunConfig
-from contract.history import History
-from supervisor.core.judge import judge
-from supervisor.simulate import looks
+from contract.journaling.history import History
+from supervisor.core.detect.judge import judge
+from supervisor.simulate import observations
 from supervisor.simulate.scenario import Kind
 
 _CLOSE_S = 0.01
@@ -17,10 +17,10 @@ def notice_s(kind: Kind, config: RunConfig, history: History, usual_s: float, *,
     silence from a silent file system.
     """
     names = ("n0",) if alone else ("n0", "n1", "n2")
-    calm = looks.training(history.at, names, step=2, resume_step=0, usual_s=usual_s)
+    calm = observations.training(history.at, names, step=2, resume_step=0, usual_s=usual_s)
 
     def is_seen(age_s: float) -> bool:
-        return judge(looks.failing(calm, kind, names[:1], age_s), history, config, 0.0).failed
+        return judge(observations.failing(calm, kind, names[:1], age_s), history, config, 0.0).failed
 
     if is_seen(0.0):
         return 0.0

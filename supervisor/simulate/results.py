@@ -8,9 +8,9 @@ from statistics import fmean, stdev
 from types import MappingProxyType
 from typing import Any
 
-from contract.interval import best_interval
+from contract.checkpoints.interval import best_interval
 from supervisor.simulate.closed_forms import ettr, spares_needed
-from supervisor.simulate.laws import Law
+from supervisor.simulate.distributions import Law
 from supervisor.simulate.ledger import Loss
 from supervisor.simulate.scenario import DAY_S, Kind, Scenario
 from supervisor.simulate.world import World

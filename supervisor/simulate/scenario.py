@@ -5,11 +5,11 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import BeforeValidator, ConfigDict, Field, PlainSerializer
 
+from contract.checkpoints.interval import best_interval
 from contract.config import RunConfig
-from contract.config.base import Section
-from contract.config.checkpoint import Checkpoint
-from contract.interval import best_interval
-from supervisor.simulate.laws import Law, parse
+from contract.config.sections.base import Section
+from contract.config.sections.checkpoint import Checkpoint
+from supervisor.simulate.distributions import Law, parse
 
 HOUR_S, DAY_S = 3600.0, 86_400.0
 _TEXT = PlainSerializer(str, return_type=str)

@@ -6,16 +6,16 @@ from dataclasses import dataclass, field
 from typing import assert_never
 
 from contract.states import JobState, RunState
-from supervisor.core import actions as do
-from supervisor.core.observation import JobLook, NodeSeen, Observation
-from supervisor.core.verdict import Verdict
-from supervisor.simulate import looks
+from supervisor.core.model import actions as do
+from supervisor.core.model.observation import JobLook, NodeSeen, Observation
+from supervisor.core.model.verdict import Verdict
+from supervisor.simulate import observations
 from supervisor.simulate.cluster import Cluster
+from supervisor.simulate.controller import Pilot
 from supervisor.simulate.detection import notice_s
+from supervisor.simulate.distributions import Law
 from supervisor.simulate.faults import Fault, Faults, Streams
-from supervisor.simulate.laws import Law
 from supervisor.simulate.ledger import Ledger, Loss, segment
-from supervisor.simulate.pilot import Pilot
 from supervisor.simulate.scenario import HOUR_S, Kind, Scenario
 
 _JOB_ENDS_S = 5.0  # a job that is told to end: signals, epilogue, the queue's own record
@@ -143,7 +143,7 @@ class World:
         """The job's time limit: the workers save and leave, and a new job goes on."""
         self.counts.time_limits += 1
         self._save()
-        verdict = self.pilot.judge(looks.saved(self._window(())), self.now)
+        verdict = self.pilot.judge(observations.saved(self._window(())), self.now)
         self._job.ends_at, self._job.ends_as = self.now + _JOB_ENDS_S, JobState.ENDED_FAILED
         self.pilot.fail(self._at, verdict, 0.0, self.now)
         self._recover(verdict)
@@ -166,7 +166,7 @@ class World:
             return
         calm = self._window(fault.nodes)
         verdict = self.pilot.judge(
-            looks.failing(calm, fault.kind, fault.nodes, self._age(fault.kind)), self.now
+            observations.failing(calm, fault.kind, fault.nodes, self._age(fault.kind)), self.now
         )
         assert verdict.failed, verdict
         if fault.kind in _TAKES_NODE:
@@ -284,7 +284,7 @@ class World:
         """Its first generation takes the first nodes; the others are spares."""
         self._at, self.members = (attempt, 1), nodes[: self.scenario.nodes]
         if not self.scenario.downtime:
-            self._alive = looks.agents(nodes, attempt)
+            self._alive = observations.agents(nodes, attempt)
         self._job = _Job(begun_at=self.now)
 
     def _revive(self, loss: Loss, law: Law) -> None:
@@ -333,12 +333,12 @@ class World:
         dead = self._dead() if state is JobState.ENDING else ()
         look = JobLook(
             state=state,
-            job_id=looks.JOB_ID,
+            job_id=observations.JOB_ID,
             age_s=self.config.supervisor.queue_s / 2,
             nodes=dead,
             dead=dead,
         )
-        return looks.whole(self._at, look, self.members, self._alive.values(), self._resume_step)
+        return observations.whole(self._at, look, self.members, self._alive.values(), self._resume_step)
 
     def _window(self, hit: tuple[str, ...]) -> Observation:
         """The nodes concerned and two others, all well, after a step of this generation."""
@@ -349,7 +349,7 @@ class World:
             if len(others) == 2:
                 break
         step = max(self._reached, self._resume_step + 1)
-        return looks.training(self._at, (*hit, *others), step, self._resume_step, self.scenario.step_s)
+        return observations.training(self._at, (*hit, *others), step, self._resume_step, self.scenario.step_s)
 
     def _step(self, more_s: float = 0.0) -> int:
         """Number of the step at this much work after the last resume point."""

@@ -13,22 +13,22 @@ from typing import Any, TypeVar
 
 import pytest
 
-from contract import events as ev
-from contract.beat import Beat, read_beat
 from contract.config import RunConfig, parse
-from contract.control import read_control
-from contract.events import Body, Event
-from contract.fold import fold
-from contract.history import History
-from contract.journal import JournalReader
+from contract.journaling import events as ev
+from contract.journaling.events import Body, Event
+from contract.journaling.history import History
+from contract.journaling.journal import JournalReader
+from contract.journaling.replay import fold
 from contract.layout import Root, RunDir
-from contract.metrics import merged
+from contract.protocol.control import read_control
+from contract.protocol.heartbeat import Beat, read_beat
+from contract.protocol.metrics import merged
 from contract.states import AgentPhase, JobState
-from slurm import squeue
-from slurm.create import create_run, first_attempt
-from slurm.queue import Job, SlurmQueue
-from slurm.words import Row
-from supervisor.demo.robot import Robot
+from slurm.scheduler import squeue
+from slurm.scheduler.job_states import Row
+from slurm.scheduler.queue import Job, SlurmQueue
+from slurm.submission.create import create_run, first_attempt
+from supervisor.demo.webhook_server import Robot
 from tests.cleanup import afterwards
 from tests.cli import Command, run_ciuic
 from tests.cluster import slurm_cluster
@@ -281,7 +281,7 @@ class Field:
 
 
 def pages_of(run: RunDir) -> Path:
-    from slurm.agent.pages import page_directory
+    from slurm.agent.workers.progress_records import page_directory
 
     return page_directory(run, 1, 1).parent
 

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from contract import events as ev
+from contract.journaling import events as ev
 from contract.layout import RunDir
 from contract.states import JobState
-from slurm.queue import Job, JobSeen, SlurmQueue
-from supervisor.demo.robot import Robot
+from slurm.scheduler.queue import Job, JobSeen, SlurmQueue
+from supervisor.demo.webhook_server import Robot
 from tests.cluster import accounting, slurm_cluster
 from tests.cluster.conftest import KEY, Field, bodies, history, job_id, running, wait_for
 from tests.cluster.slurm_cluster import Cluster, missing_programs

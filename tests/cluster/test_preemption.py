@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from contract import events as ev
-from contract.control import read_claim
+from contract.journaling import events as ev
+from contract.protocol.control import read_claim
 from contract.states import Cause, VerdictKind
 from tests.cluster.conftest import Field, bodies, history, job_id, losses, newest, pid_of, wait_for
 from tests.standin import expected_losses

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from contract import events as ev
-from slurm.create import create_run, first_attempt
+from contract.journaling import events as ev
+from slurm.submission.create import create_run, first_attempt
 from tests.cluster.conftest import Field, bodies, history, job_id, losses, wait_for
 from tests.standin import expected_losses
 

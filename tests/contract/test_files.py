@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from contract import files
-from contract.event_lines import decode, encode
-from contract.events import AttemptSubmitted, Event, StateChanged
-from contract.journal import Journal, JournalReader, JournalReplacedError
+from contract.journaling.encoding import decode, encode
+from contract.journaling.events import AttemptSubmitted, Event, StateChanged
+from contract.journaling.journal import Journal, JournalReader, JournalReplacedError
 
 
 def test_replace_leaves_no_scratch_files(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from contract.config import RunConfig
-from contract.config.schedule import Schedule
+from contract.config.sections.schedule import Schedule
 from contract.schedule import Course, Pace, annealed_at, course_of, pace_after, sampled
 
 PEAK, LAYERS, WARMUP, END = 2.0, 4, 400, 2000

@@ -13,7 +13,7 @@ import obstore  # noqa: F401 - here once, not in every child
 
 from contract.config import read_resolved
 from contract.copies.fetch import fetch
-from contract.copies.pace import Pace
+from contract.copies.rate_limit import Pace
 from contract.copies.s3 import S3Store
 from contract.copies.target import Kind, open_store
 from contract.layout import RunDir

@@ -5,11 +5,11 @@ import random
 import time
 from pathlib import Path
 
-from contract import manifest
+from contract.checkpoints import manifest
+from contract.checkpoints.manifest import Manifest, Shard
 from contract.config import dump
 from contract.copies.target import Kind
 from contract.layout import Root, RunDir
-from contract.manifest import Manifest, Shard
 from tests.supervisor.conftest import config_of
 
 BUCKET = {"labels": {"ciuic.io/checkpoint-path": "s3://bucket/deepseek"}}

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from contract import manifest
+from contract.checkpoints import manifest
+from contract.checkpoints.manifest import Bounds, candidates
 from contract.config import read_resolved
 from contract.copies.fetch import examine
 from contract.copies.store import Store
 from contract.copies.target import Kind, open_store
 from contract.layout import RunDir, checkpoint_name
-from contract.manifest import Bounds, candidates
 from supervisor.copies.copier import Clocks, Copier
 from tests import crash
 from tests.copies.gate import Gate, Moment

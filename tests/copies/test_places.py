@@ -8,18 +8,18 @@ from pathlib import Path
 
 import pytest
 
-from contract import manifest
-from contract.config.copies import Mirror
+from contract.checkpoints import manifest
+from contract.checkpoints.manifest import Bounds, candidates
+from contract.config.sections.copies import Mirror
 from contract.copies import store as port
 from contract.copies.bucket import _without_answer
 from contract.copies.fetch import examine, fetch
 from contract.copies.folder import FolderStore
-from contract.copies.pace import Pace
+from contract.copies.rate_limit import Pace
 from contract.copies.s3 import S3Store
 from contract.copies.store import Store, StoreError, Trouble
 from contract.copies.stream import ahead
 from contract.layout import RunDir
-from contract.manifest import Bounds, candidates
 from supervisor.copies.send import Sender, prune
 from tests.copies.make import make_checkpoint
 from tests.storage import CREDENTIALS, KEY, SECRET, Fault

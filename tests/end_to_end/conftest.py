@@ -14,15 +14,15 @@ from typing import Any, TypeVar
 
 import pytest
 
-from contract.beat import Beat, WorkerBeat, read_beat
-from contract.control import read_control
-from contract.events import Body
-from contract.journal import JournalReader
+from contract.journaling.events import Body
+from contract.journaling.journal import JournalReader
 from contract.layout import Root, RunDir
-from contract.metrics import merged
-from contract.page import WorkerPage
-from slurm.agent.pages import page_directory
-from supervisor.demo.robot import Robot
+from contract.protocol.control import read_control
+from contract.protocol.heartbeat import Beat, WorkerBeat, read_beat
+from contract.protocol.metrics import merged
+from contract.protocol.progress_record import WorkerPage
+from slurm.agent.workers.progress_records import page_directory
+from supervisor.demo.webhook_server import Robot
 from tests.cli import run_ciuic
 from tests.end_to_end.small import small
 

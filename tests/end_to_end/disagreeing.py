@@ -9,7 +9,7 @@ from itertools import count
 import paced  # noqa: F401
 
 from trainer.data.batches import Batches
-from trainer.distributed import Ranks
+from trainer.runtime.distributed import Ranks
 
 STEPS = 9  # of this generation, before its fault
 AT_THE_BEGINNING = 4  # numbers in the all-reduce before a step; the one at its end has more

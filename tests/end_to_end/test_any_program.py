@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from contract import events as ev
 from contract.config import ConfigError, load
+from contract.journaling import events as ev
 from contract.layout import RunDir
-from slurm.create import create_run, first_attempt
-from supervisor.demo.robot import Robot
+from slurm.submission.create import create_run, first_attempt
+from supervisor.demo.webhook_server import Robot
 from tests.supervisor.conftest import wait_for
 from tests.supervisor.place import Place, bodies, hurt, wait_for_state, workers
 

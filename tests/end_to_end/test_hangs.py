@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from contract.events import EvidenceKept, Judged
-from contract.evidence import read_evidence
+from contract.journaling.events import EvidenceKept, Judged
+from contract.protocol.evidence import read_evidence
 from tests.end_to_end.conftest import Scene, bodies, losses
 from tests.end_to_end.small import injected
 

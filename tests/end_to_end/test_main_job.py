@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from contract.beat import WorkerBeat
-from contract.events import Judged, Recovered
+from contract.checkpoints.manifest import NAME, directories, examine
+from contract.journaling.events import Judged, Recovered
 from contract.layout import RunDir
-from contract.manifest import NAME, directories, examine
+from contract.protocol.heartbeat import WorkerBeat
 from contract.states import ExitCode, Phase
 from tests.end_to_end.baseline import undisturbed_losses
 from tests.end_to_end.conftest import (

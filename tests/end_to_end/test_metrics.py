@@ -8,8 +8,8 @@ import urllib.request
 
 import pytest
 
-from contract import events as ev
-from contract.metrics import merged
+from contract.journaling import events as ev
+from contract.protocol.metrics import merged
 from tests.end_to_end.conftest import bodies, wait_for
 from tests.ports import free_port
 
@@ -89,7 +89,7 @@ def test_a_driver_that_hangs_holds_up_no_scrape_and_no_agent(tmp_path, gpus):
             sys.executable,
             "-P",
             "-m",
-            "slurm.agent.exporter",
+            "slurm.agent.diagnostics.exporter",
             str(os.getpid()),
             str(tmp_path / "run"),
             "1",

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from contract.control import read_control
-from contract.events import BoundsSet, GenerationResumed, Judged
+from contract.journaling.events import BoundsSet, GenerationResumed, Judged
 from contract.layout import RunDir
-from contract.metrics import merged
+from contract.protocol.control import read_control
+from contract.protocol.metrics import merged
 from tests.end_to_end.conftest import Scene, bodies, hit
 from tests.end_to_end.small import injected
 

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from contract.control import read_control
-from contract.events import GenerationResumed, HotSet
+from contract.journaling.events import GenerationResumed, HotSet
 from contract.layout import RunDir
-from contract.metrics import row_of
+from contract.protocol.control import read_control
+from contract.protocol.metrics import row_of
 from tests.end_to_end.conftest import Scene, bodies, hit, wait_for
 from tests.supervisor.schemas import check
 

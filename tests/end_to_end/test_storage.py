@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from contract.events import SaveFailed
-from contract.manifest import directories, examine
+from contract.checkpoints.manifest import directories, examine
+from contract.journaling.events import SaveFailed
 from tests.end_to_end.conftest import Scene, bodies, wait_for, wait_for_worker
 
 pytestmark = [

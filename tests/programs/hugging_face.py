@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-from contract.page import page_from_environment
+from contract.protocol.progress_record import page_from_environment
 
 page_from_environment()  # before the heavy imports: from here on it is known to start
 

@@ -4,9 +4,9 @@ import sys
 import time
 from pathlib import Path
 
-from contract.page import page_from_environment
+from contract.protocol.progress_record import page_from_environment
+from contract.protocol.stop import StopFlag
 from contract.states import ExitCode, Phase
-from contract.stop import StopFlag
 
 page, stop = page_from_environment(), StopFlag.listen()
 out, steps = Path(sys.argv[1]), int(sys.argv[2])

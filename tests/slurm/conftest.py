@@ -12,17 +12,17 @@ from typing import Any
 
 import pytest
 
-from contract.beat import Beat, WorkerBeat, read_beat
 from contract.config import RunConfig, parse
-from contract.control import Control, read_control, read_go, write_control
-from contract.exits import read_exits
 from contract.layout import RunDir
-from contract.metrics import merged
+from contract.protocol.control import Control, read_control, read_go, write_control
+from contract.protocol.exits import read_exits
+from contract.protocol.heartbeat import Beat, WorkerBeat, read_beat
+from contract.protocol.metrics import merged
 from contract.states import ControlPhase
 from slurm import processes
-from slurm.agent.pages import page_directory
-from slurm.create import create_run, first_attempt
-from slurm.queue import Job, LocalQueue
+from slurm.agent.workers.progress_records import page_directory
+from slurm.scheduler.queue import Job, LocalQueue
+from slurm.submission.create import create_run, first_attempt
 
 STANDIN = Path(__file__).parents[1] / "standin.py"
 

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from contract import events as ev
 from contract.config import RunConfig, dump
-from contract.journal import Journal
+from contract.journaling import events as ev
+from contract.journaling.journal import Journal
 from contract.layout import Root, RunDir
-from supervisor.demo.robot import Robot
+from supervisor.demo.webhook_server import Robot
 
 
 def wait_for(condition, *, seconds: float = 60.0, what: str = ""):

@@ -7,18 +7,18 @@ import subprocess
 import sys
 from pathlib import Path
 
-from contract import events as ev
-from contract.beat import read_beat
 from contract.config import RunConfig, load
-from contract.events import Body, Event
-from contract.fold import fold
-from contract.history import History
-from contract.journal import JournalReader
+from contract.journaling import events as ev
+from contract.journaling.events import Body, Event
+from contract.journaling.history import History
+from contract.journaling.journal import JournalReader
+from contract.journaling.replay import fold
 from contract.layout import Root, RunDir
+from contract.protocol.heartbeat import read_beat
 from slurm import processes
-from slurm.create import create_run, first_attempt
-from slurm.queue import Job, LocalQueue
-from supervisor.demo.robot import Robot
+from slurm.scheduler.queue import Job, LocalQueue
+from slurm.submission.create import create_run, first_attempt
+from supervisor.demo.webhook_server import Robot
 from tests.cli import Command, run_ciuic
 from tests.supervisor.conftest import wait_for
 

@@ -26,27 +26,27 @@ from string import ascii_lowercase
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # the tests, which nobody installs
 
-from contract import events as ev
 from contract import files
-from contract.beat import encode
+from contract.checkpoints.manifest import Manifest, Shard, directories, publish, remove
 from contract.config import RunConfig, dump
-from contract.control import Claim, Go, claim_attempt, create_go, read_control
-from contract.exits import write_exits
-from contract.history import History
-from contract.journal import Journal, JournalReader
+from contract.journaling import events as ev
+from contract.journaling.history import History
+from contract.journaling.journal import Journal, JournalReader
 from contract.layout import Root, RunDir
-from contract.manifest import Manifest, Shard, directories, publish, remove
-from contract.requests import Request, RequestKind, new_id, write_request
+from contract.protocol.control import Claim, Go, claim_attempt, create_go, read_control
+from contract.protocol.exits import write_exits
+from contract.protocol.heartbeat import encode
+from contract.protocol.requests import Request, RequestKind, new_id, write_request
 from contract.states import JobState, RunState
-from slurm.find import Finding, Found
 from slurm.job import write_job
-from slurm.queue import JobSeen
-from slurm.submit import SubmitFailed, Submitted
-from supervisor.adapters import act
+from slurm.scheduler.find import Finding, Found
+from slurm.scheduler.queue import JobSeen
+from slurm.submission.submit import SubmitFailed, Submitted
+from supervisor.adapters import executor
+from supervisor.adapters.journal import Book
 from supervisor.adapters.leadership import Leadership, take
 from supervisor.adapters.queues import Queues
-from supervisor.book import Book
-from supervisor.daemon import Clocks, Daemon, Options
+from supervisor.service.daemon import Clocks, Daemon, Options
 from tests.supervisor.core.world import Job, Node, Worker
 from tests.supervisor.core.world import World as TinyWorld
 
@@ -354,10 +354,10 @@ class Soak:
         return self.clock.now + self.dice.expovariate(1.0 / mean_s)
 
     def _patch(self) -> None:
-        act.submit_attempt = self.cluster.submit
-        act.find_attempt = self.cluster.find
-        act.list_nodes = lambda **_: None
-        act.keep_facts = lambda *_: None
+        executor.submit_attempt = self.cluster.submit
+        executor.find_attempt = self.cluster.find
+        executor.list_nodes = lambda **_: None
+        executor.keep_facts = lambda *_: None
         append = Book.append
 
         def dies(book: Book, body: ev.Body) -> None:
@@ -365,13 +365,13 @@ class Soak:
             self._maybe_die()
 
         Book.append = dies  # type: ignore[method-assign]
-        write = act.write_control
+        write = executor.write_control
 
         def dies_too(*arguments) -> None:
             write(*arguments)
             self._maybe_die()
 
-        act.write_control = dies_too
+        executor.write_control = dies_too
 
     def _maybe_die(self) -> None:
         if self.kill_in is not None:

@@ -11,17 +11,17 @@ from pathlib import Path
 
 import pytest
 
-from contract.beat import read_beat
+from contract.checkpoints.manifest import directories, examine
 from contract.config import read_resolved
-from contract.control import read_control, read_go
-from contract.event_lines import decode
-from contract.exits import read_exits
+from contract.journaling.encoding import decode
 from contract.layout import RunDir
-from contract.manifest import directories, examine
-from contract.metrics import merged
+from contract.protocol.control import read_control, read_go
+from contract.protocol.exits import read_exits
+from contract.protocol.heartbeat import read_beat
+from contract.protocol.metrics import merged
 from contract.states import Phase
-from supervisor.outlook import as_seen
-from supervisor.reading import read
+from supervisor.view.effective_state import as_seen
+from supervisor.view.load import read
 
 WRITTEN = Path(__file__).parents[1] / "data" / "written-before"
 NO_LONGER_THERE = {"0.1.0.dev1": ("node.transparent_hugepages", "monitor.log_level")}

@@ -15,7 +15,7 @@ import pytest
 
 from contract import config as configuration
 from contract.layout import RunDir
-from contract.page import PageReading, WorkerPage
+from contract.protocol.progress_record import PageReading, WorkerPage
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 ENVIRONMENT = {

@@ -2,7 +2,7 @@
 
 import pytest
 
-from contract.config.deepspeed_keys import (
+from contract.config.deepspeed_json.keys import (
     BF16,
     ELSEWHERE,
     FLOPS,

@@ -8,11 +8,11 @@ import textwrap
 import pytest
 from typer.testing import CliRunner
 
-from contract import staged
-from contract.sources import FolderSource
-from slurm.commands_bench import app
+from contract.data import staged
+from contract.data.sources import FolderSource
+from slurm.cli.bench import app
+from slurm.cli.launch_ranks import RanksError, as_task, reachable, run
 from slurm.node.stage import Stager
-from slurm.ranks import RanksError, as_task, reachable, run
 from tests.ports import free_port
 from tests.supervisor.schemas import check
 from trainer.data.prepare import Recipe, prepare
@@ -108,7 +108,7 @@ def test_what_a_task_of_srun_is(monkeypatch):
         "SLURM_STEP_NODELIST": "n[3-6]",
         "SLURM_JOB_ID": "17",
     }
-    monkeypatch.setattr("slurm.ranks.reachable", lambda node: node)
+    monkeypatch.setattr("slurm.cli.launch_ranks.reachable", lambda node: node)
     assert as_task(step) == {
         "RANK": "5", "WORLD_SIZE": "8", "LOCAL_RANK": "1", "MASTER_ADDR": "n3", "MASTER_PORT": "29417",
     }  # fmt: skip

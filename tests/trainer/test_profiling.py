@@ -6,7 +6,7 @@ import json
 import pytest
 import torch
 
-from contract.profile import read_profiles, trace_of
+from contract.protocol.profile import read_profiles, trace_of
 from tests.trainer.conftest import benches
 from tests.trainer.perfetto import opened
 from trainer.profiling.parts import Parts

@@ -3,10 +3,10 @@
 import pytest
 
 from contract import config as configuration
-from contract.page import NullPage
-from trainer.errors import ConfigError
-from trainer.orders import Orders
-from trainer.worker import worker_from_environment
+from contract.protocol.progress_record import NullPage
+from trainer.runtime.control import Orders
+from trainer.runtime.errors import ConfigError
+from trainer.runtime.worker import worker_from_environment
 
 AGENT = {
     "CIUIC_RUN_DIR": "/runs/x",

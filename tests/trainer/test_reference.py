@@ -10,11 +10,11 @@ import pytest
 import torch
 
 from contract import config as configuration
-from contract.sampling import Sampler
+from contract.data.sampling import Sampler
 from tests.matrix import cases
 from trainer.data.batches import stack
 from trainer.data.reader import TokenReader
-from trainer.model import architecture, build_model
+from trainer.modeling.build import architecture, build_model
 
 pytestmark = pytest.mark.train
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from contract import config as configuration
-from contract.config.trackers import Trackers
+from contract.config.sections.trackers import Trackers
 from contract.layout import RunDir
 from trainer.trackers.services import Rows
 
@@ -41,7 +41,7 @@ def test_tensorboard_shows_one_curve_over_a_restart(bench):
 def test_what_a_service_needs_is_asked_for_before_the_run(monkeypatch):
     for name in ("WANDB_API_KEY", "WANDB_MODE"):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setattr("contract.config.trackers._installed", lambda package: package == "wandb")
+    monkeypatch.setattr("contract.config.sections.trackers._installed", lambda package: package == "wandb")
     wanted = Trackers(tensorboard="on", wandb_project="p", swanlab_project="q")
     assert wanted.contradictions() == [
         'tensorboard: the package is not installed: pip install "ciuic[trackers]"',

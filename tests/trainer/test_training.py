@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from contract import manifest
-from contract.page import PageReading
+from contract.checkpoints import manifest
+from contract.protocol.progress_record import PageReading
 from contract.states import Phase
 from tests.matrix import cases
 
@@ -114,7 +114,7 @@ def test_an_exception_ends_the_rank_and_reaches_its_page(bench):
 def test_a_full_disk_on_one_rank_ends_all_together(bench, on_error):
     fault = """
 import os, trainer.preload
-from trainer import shards
+from trainer.checkpointing import writer as shards
 def full(*_):
     raise OSError(28, "No space left on device")
 if os.environ["RANK"] == "1":

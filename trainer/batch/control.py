@@ -8,14 +8,14 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from contract import files
-from contract.config.batch import Batch
+from contract.config.sections.batch import Batch
 from contract.layout import RunDir
 from trainer.batch.controller import Figures, State, after_oom, after_step
 from trainer.batch.measure import Gauge
 from trainer.batch.plan import Plan, configured
-from trainer.distributed import Ranks
-from trainer.errors import NoMemoryError
-from trainer.worker import Worker
+from trainer.runtime.distributed import Ranks
+from trainer.runtime.errors import NoMemoryError
+from trainer.runtime.worker import Worker
 
 log = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from heapq import heapify, heappop, heappush
 from statistics import fmean, median
 from typing import assert_never
 
-from contract.config.batch import Batch
+from contract.config.sections.batch import Batch
 from trainer.batch.plan import Plan
 
 # A change must promise a step this much shorter, else noise would shift samples to and fro.

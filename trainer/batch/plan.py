@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from contract.config.batch import Batch
+from contract.config.sections.batch import Batch
 
 
 @dataclass(frozen=True, kw_only=True)

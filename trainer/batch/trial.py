@@ -17,8 +17,8 @@ from typing import Any
 
 from contract import config as configuration
 from contract.config import RunConfig
-from trainer.errors import NoMemoryError, TrainerError
-from trainer.recipe import wanted_accelerator
+from trainer.runtime.config import wanted_accelerator
+from trainer.runtime.errors import NoMemoryError, TrainerError
 
 NO_MEMORY = 9
 _MICRO_STEPS = 2  # the second adds to gradients that the first has left: that is when a step needs most
@@ -85,23 +85,23 @@ def _measured(config: RunConfig, limit: int) -> dict[str, Any]:
     """Peak memory and speed of this many samples at once; the first step allocates, the second is timed."""
     import torch
 
-    from contract.page import NullPage
-    from contract.sampling import Sampler
+    from contract.data.sampling import Sampler
+    from contract.protocol.progress_record import NullPage
     from trainer.assembly import plan
     from trainer.batch.clock import NoClock
     from trainer.batch.plan import configured
     from trainer.data.batches import Batches
-    from trainer.distributed import Ranks
     from trainer.engine import build_engine
-    from trainer.groups import Layout
-    from trainer.indexers import Indexers
-    from trainer.levers import compiled, thrifty
-    from trainer.model import build_model
-    from trainer.norms import Watch
-    from trainer.precision import in_precision
-    from trainer.routers import Routers
+    from trainer.modeling.build import build_model
+    from trainer.modeling.moe_balance import Routers
+    from trainer.modeling.precision import in_precision
+    from trainer.modeling.sparse_indexer import Indexers
+    from trainer.modeling.tuning import compiled, thrifty
+    from trainer.optim.grad_clip import Watch
+    from trainer.optim.param_groups import Layout
+    from trainer.runtime.distributed import Ranks
+    from trainer.runtime.worker import worker_from_environment
     from trainer.step import Instruments, Wishes, take_step
-    from trainer.worker import worker_from_environment
 
     with tempfile.TemporaryDirectory() as nowhere:
         worker = worker_from_environment(os.environ, Path(nowhere))

@@ -11,12 +11,12 @@ import numpy.typing as npt
 
 from contract.config import RunConfig
 from contract.config.conversations import family_problem
-from contract.config.data import SUPERVISED_BIT, Data, holds_conversations, other_tokenizers
-from contract.sampling import Sampler, sampler_of
-from contract.sources import open_source
+from contract.config.sections.data import SUPERVISED_BIT, Data, holds_conversations, other_tokenizers
+from contract.data.sampling import Sampler, sampler_of
+from contract.data.sources import open_source
 from trainer.data.packed_reader import ConversationReader, pack
 from trainer.data.reader import SplitReader, TokenReader, read_index
-from trainer.errors import ConfigError
+from trainer.runtime.errors import ConfigError
 
 log = logging.getLogger(__name__)
 

@@ -11,11 +11,11 @@ import numpy as np
 import numpy.typing as npt
 
 from contract.config.conversations import WORD, empty_split, packing_of, record_lengths, too_long
-from contract.config.data import SUPERVISED_BIT, Data
-from contract.sampling import permuted
-from contract.sources import Source
+from contract.config.sections.data import SUPERVISED_BIT, Data
+from contract.data.sampling import permuted
+from contract.data.sources import Source
 from trainer.data.reader import SplitReader
-from trainer.errors import ConfigError
+from trainer.runtime.errors import ConfigError
 
 log = logging.getLogger(__name__)
 

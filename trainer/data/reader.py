@@ -11,11 +11,11 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from contract import staged
-from contract.config.data import INDEX, TOKENIZER, holds_conversations
-from contract.sources import FolderSource, Source
-from contract.staged import Shard
-from trainer.errors import ConfigError
+from contract.config.sections.data import INDEX, TOKENIZER, holds_conversations
+from contract.data import staged
+from contract.data.sources import FolderSource, Source
+from contract.data.staged import Shard
+from trainer.runtime.errors import ConfigError
 
 log = logging.getLogger(__name__)
 

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from trainer.rendezvous import meet
-from trainer.worker import worker_from_environment
+from trainer.runtime.rendezvous import meet
+from trainer.runtime.worker import worker_from_environment
 
 LIMIT_S = 120.0
 

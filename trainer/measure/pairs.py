@@ -17,8 +17,8 @@ import torch
 import torch.distributed as dist
 
 from contract.states import ExitCode
-from trainer.errors import RendezvousError
 from trainer.measure.group import LIMIT_S, gathered, join, settle
+from trainer.runtime.errors import RendezvousError
 
 _BYTES = 8 << 20
 _SIDES = {"cpu": 512, "cuda": 4096}  # of the product: some milliseconds

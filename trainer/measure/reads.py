@@ -15,12 +15,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from contract import staged
 from contract.config import load
-from contract.config.data import Data, in_storage
+from contract.config.sections.data import Data, in_storage
+from contract.data import staged
 from contract.states import ExitCode
 from trainer.data.corpora import Corpora, open_each
-from trainer.errors import ConfigError
+from trainer.runtime.errors import ConfigError
 
 LENGTH = 4096  # tokens of a sample, where no recipe tells
 

@@ -8,7 +8,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from contract.profile import profile_from, trace_of, write_profile
+from contract.protocol.profile import profile_from, trace_of, write_profile
 from trainer.profiling.summary import summarise
 
 

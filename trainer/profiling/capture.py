@@ -17,13 +17,13 @@ from typing import Any
 import torch
 from torch.profiler import ProfilerActivity, profile, record_function, schedule
 
-from contract.config.profile import Profile
-from contract.page import WorkerPage
-from contract.profile import RankProfile, trace_of, write_profile
+from contract.config.sections.profile import Profile
+from contract.protocol.profile import RankProfile, trace_of, write_profile
+from contract.protocol.progress_record import WorkerPage
 from contract.states import Phase
 from trainer.profiling.parts import Parts
 from trainer.profiling.summary import PREFIX
-from trainer.worker import Worker
+from trainer.runtime.worker import Worker
 
 log = logging.getLogger(__name__)
 

@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from contract.profile import REST, Operator, Region, Timing
+from contract.protocol.profile import REST, Operator, Region, Timing
 
 PREFIX = "ciuic."  # of the regions' names in the trace
 PART = "part."  # and of those of the network's parts, inside the regions

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from trainer.reshape.apart import Shape
+from trainer.reshape.expert_parallel import Shape
 
 _SHOWN = 6
 

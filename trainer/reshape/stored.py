@@ -16,8 +16,8 @@ from typing import Any
 
 import torch
 
-from trainer.errors import ReadError
-from trainer.reshape.apart import Shape, is_apart, to_stack, whole_name, whole_shape
+from trainer.reshape.expert_parallel import Shape, is_apart, to_stack, whole_name, whole_shape
+from trainer.runtime.errors import ReadError
 
 
 class Kind(StrEnum):

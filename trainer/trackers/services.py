@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from contract import files
-from contract.config.trackers import Trackers
+from contract.config.sections.trackers import Trackers
 from contract.layout import RunDir
-from contract.metrics import merged, row_of
+from contract.protocol.metrics import merged, row_of
 from trainer.trackers.scalars import scalars
 
 _LOOK_S = 1.0

@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from typing import Any
 
+from contract.config.deepspeed_json.keys import AUTO
 from contract.config.deepspeed_json.scheduler import RATE_PARAMETERS, Parameters
 from contract.config.deepspeed_json.translation import Translation
-from contract.config.deepspeed_keys import AUTO
 
 _DEFAULT_RATE = 1e-3
 # These choose a kernel, which the trainer does itself.

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
+from contract.config.deepspeed_json.keys import AUTO
 from contract.config.deepspeed_json.translation import Translation
-from contract.config.deepspeed_keys import AUTO
 
 _DTYPE = "precision.dtype"
 _AUTOCAST: Mapping[str, str] = {"bfloat16": "bf16", "float16": "fp16", "half": "fp16"}

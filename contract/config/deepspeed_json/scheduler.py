@@ -6,10 +6,10 @@ As with the Hugging Face Trainer, the JSON's scheduler replaces the recipe's, an
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from contract.config.deepspeed_json.keys import AUTO
 from contract.config.deepspeed_json.translation import Translation
-from contract.config.deepspeed_keys import AUTO
 from contract.config.recipe.values import coerce
-from contract.config.schedule import OneCycle, RangeTest
+from contract.config.sections.schedule import OneCycle, RangeTest
 
 # Scheduler → the parameter that replaces the optimizer's rate, and DeepSpeed's default for it.
 RATE_PARAMETERS: Mapping[str, tuple[str, float | None]] = {

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
+from contract.config.deepspeed_json.keys import AUTO, ELSEWHERE, KNOWN, REMOVED, TABLES, asked_for, suggestion
 from contract.config.deepspeed_json.translation import Translation
-from contract.config.deepspeed_keys import AUTO, ELSEWHERE, KNOWN, REMOVED, TABLES, asked_for, suggestion
 from contract.config.recipe.values import coerce
 
 # Training without these would not be what the file asks for.

@@ -6,8 +6,8 @@ from typing import Any
 from pydantic import ValidationError
 
 from contract.config.recipe.values import coerce
-from contract.config.whole import RunConfig
-from contract.plain import required
+from contract.config.run_config import RunConfig
+from contract.errors import required
 
 
 @dataclass

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
+from contract.config.deepspeed_json.keys import AUTO
 from contract.config.deepspeed_json.translation import Translation
-from contract.config.deepspeed_keys import AUTO
 
 # Offload table → the switch that older versions of DeepSpeed had for it.
 OFFLOADS: Mapping[str, str] = {"offload_optimizer": "cpu_offload", "offload_param": "cpu_offload_param"}

@@ -7,7 +7,7 @@ from typing import Any
 from contract.config.recipe.expansion import expand
 from contract.config.recipe.text import LimitError, check_limits, parse_toml
 from contract.config.recipe.values import coerce, type_at
-from contract.config.whole import RunConfig
+from contract.config.run_config import RunConfig
 
 
 def parse_override(item: str) -> tuple[list[str], Any]:

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from contract.config import load
-from contract.config.model import Model
 from contract.config.pretrained import differences, shape_in, shaped
+from contract.config.sections.model import Model
 from contract.models.notes import model_warnings
 from contract.models.size import count, parameter_count
 from tests.contract.models.recipes import edit_json, recipe, refusal, write_data, write_model

@@ -10,8 +10,8 @@ import pytest
 from huggingface_hub import constants
 
 from contract.config import ConfigError, hub, read_resolved
-from slurm.container import inside
-from slurm.create import create_run
+from slurm.submission.container import inside
+from slurm.submission.create import create_run
 from tests.contract.models.recipes import recipe, refusal, write_data, write_model
 
 NAME, FIRST, SECOND = "owner/tiny", "a" * 40, "b" * 40

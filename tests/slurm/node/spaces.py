@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from contract.beat import read_beat
 from contract.config import RunConfig
-from contract.control import Control, write_control
+from contract.protocol.control import Control, write_control
+from contract.protocol.heartbeat import read_beat
 from contract.states import ControlPhase
-from slurm.create import create_run
+from slurm.submission.create import create_run
 
 
 def ip(*arguments: str) -> None:

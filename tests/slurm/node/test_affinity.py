@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from contract.config import parse
-from slurm.agent.launch import cpus_of, told_of
+from slurm.agent.workers.launch import cpus_of, told_of
 from slurm.node.affinity import VARIABLE, beside_gpus, of_workers, parsed, written
 from tests.slurm.node.trees import Builder, described
 
@@ -68,7 +68,7 @@ def test_nothing_is_bound_without_gpus_or_when_told_not_to():
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="one CPU leaves no choice")
 def test_a_worker_starts_there(tmp_path):
     """The child of the starter, as an agent orders it."""
-    from slurm.agent.warm import Exited, Ready, WarmProcess
+    from slurm.agent.workers.fork_client import Exited, Ready, WarmProcess
     from tests.slurm.conftest import wait_for
 
     cpu, seen = max(os.sched_getaffinity(0)), tmp_path / "seen"

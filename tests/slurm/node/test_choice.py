@@ -6,17 +6,17 @@ from dataclasses import replace
 
 import pytest
 
-from slurm.agent.common_network import gone, idle_hcas
-from slurm.agent.network import Link
-from slurm.commands_tune import _choice
-from slurm.node.addresses import kernel_addresses, parse_recorded
-from slurm.node.agree import Way, agree
-from slurm.node.choose import Choice
-from slurm.node.explicit import matching
-from slurm.node.links import Candidate, Tier
+from slurm.agent.startup.common_network import gone, idle_hcas
+from slurm.agent.startup.network import Link
+from slurm.cli.tune import _choice
 from slurm.node.machine import Place, natural
-from slurm.node.nearness import Distance, distance
-from slurm.node.probe import Measured, Sink, fastest, throughput
+from slurm.node.network.addresses import kernel_addresses, parse_recorded
+from slurm.node.network.agree import Way, agree
+from slurm.node.network.choose import Choice
+from slurm.node.network.links import Candidate, Tier
+from slurm.node.network.overrides import matching
+from slurm.node.network.pci_distance import Distance, distance
+from slurm.node.network.probe import Measured, Sink, fastest, throughput
 from tests.slurm.node.trees import build
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm.commands_tune import _choice
+from slurm.cli.tune import _choice
 from tests.slurm.node.trees import build, described, machines
 
 # Without a device tree the places of GPUs are unknown, and a function has no siblings: not for every shape.

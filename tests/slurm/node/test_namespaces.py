@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from contract.control import read_go
+from contract.protocol.control import read_go
 from tests.slurm.conftest import config_of, wait_for
 from tests.slurm.node.spaces import agents, ip, need_namespaces
 from tests.supervisor.schemas import check
@@ -84,14 +84,14 @@ def test_a_tie_that_the_probe_decides(nodes):
     for kind in ("fast", "slow"):
         sink = f"""
             import sys
-            from slurm.node.probe import Sink
+            from slurm.node.network.probe import Sink
             with Sink(["{NODES["b"][kind][1]}"]) as sink:
                 print(*sink.ports.values(), flush=True)
                 sys.stdin.read()
         """
         send = f"""
             import sys
-            from slurm.node.probe import throughput
+            from slurm.node.network.probe import throughput
             got = throughput("{NODES["a"][kind][1]}", "{NODES["b"][kind][1]}", int(sys.argv[1]), limit_s=1.0)
             print(got.bits_per_s, got.problem)
         """

@@ -10,12 +10,12 @@ import time
 
 import pytest
 
-from contract.control import read_go
 from contract.layout import AttemptDir
-from slurm.agent import compare
-from slurm.agent.compare import Comparison
+from contract.protocol.control import read_go
 from slurm.agent.identity import Identity
-from slurm.agent.network import Link, hold_port
+from slurm.agent.startup import node_comparison
+from slurm.agent.startup.network import Link, hold_port
+from slurm.agent.startup.node_comparison import Comparison
 from slurm.node.pairing import Pair, blamed, judge, judge_missing, read
 from tests.processes import Processes
 from tests.slurm.conftest import config_of, wait_for
@@ -223,7 +223,7 @@ def test_when_there_is_something_to_compare(tmp_path, local, nodes, seconds, don
 @pytest.mark.quick
 def test_an_outcome_that_cannot_be_had_holds_nothing_up(tmp_path, monkeypatch):
     """As without torch: the caller's part ends and has said nothing, and training starts."""
-    monkeypatch.setattr(compare, "_MODULE", "no_such_module")
+    monkeypatch.setattr(node_comparison, "_MODULE", "no_such_module")
     config, told = config_of(job={"nodes": 3}, node={"compare_s": 60}), []
     me = Identity(node="n1", index=0, job_id="1", restart=0, host="h", local=False)
     one = Comparison(AttemptDir(path=tmp_path), config, me, os.environ, told.append)

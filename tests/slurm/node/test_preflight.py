@@ -11,8 +11,8 @@ import pytest
 
 from contract.config import parse
 from slurm.agent.identity import Identity
-from slurm.agent.preflight import LIMIT_S, Preflight
-from slurm.agent.preflight_child import _ours, look, probe_directory
+from slurm.agent.startup.preflight import LIMIT_S, Preflight
+from slurm.agent.startup.preflight_child import _ours, look, probe_directory
 from slurm.node.preflight import Figures, Foreign, Shared, judge
 
 GOOD = {"index": 0, "uuid": "GPU-a", "remapped": {"failed": 0, "pending": 0}, "recovery_action": "none"}

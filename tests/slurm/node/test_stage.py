@@ -13,9 +13,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from contract import staged
-from contract.config.data import INDEX
-from contract.sources import FolderSource
+from contract.config.sections.data import INDEX
+from contract.data import staged
+from contract.data.sources import FolderSource
 from slurm.node import stage as staging
 from slurm.node.stage import Stager, in_order_of_use
 from trainer.data.prepare import Recipe, prepare
@@ -332,7 +332,7 @@ def test_the_order_is_that_of_first_use(prepared):
     for position in (0, 1234):
         order = in_order_of_use(index, length=LENGTH, seed=3, position=position)
         assert {shard.file for shard in order} == {shard.file for shard in staged.shards_of(index)}
-        from contract.sampling import Sampler
+        from contract.data.sampling import Sampler
 
         sampler = Sampler(samples=(sum(counts) - 1) // LENGTH, seed=3)
         seen: list[int] = []

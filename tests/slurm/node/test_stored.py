@@ -8,20 +8,20 @@ import pytest
 from typer.testing import CliRunner
 
 from contract.config import ConfigError, parse
-from contract.config.data import INDEX
+from contract.config.sections.data import INDEX
 from contract.copies.bucket import CREDENTIALS as NAMES
 from contract.copies.bucket import Bucket
+from contract.data.sources import open_source
 from contract.layout import RunDir
-from contract.sources import open_source
-from slurm.agent.staging_child import stagers_of, turn
-from slurm.commands_bench import app
-from slurm.request import build_request
+from slurm.agent.startup.staging_child import stagers_of, turn
+from slurm.cli.bench import app
+from slurm.submission.request import build_request
 from tests.storage import CREDENTIALS, KEY, SECRET, Fault
 from tests.supervisor.schemas import check
 from trainer.data.corpora import open_split
 from trainer.data.prepare import Recipe, prepare
 from trainer.data.reader import TokenReader
-from trainer.errors import ConfigError as StartError
+from trainer.runtime.errors import ConfigError as StartError
 
 LENGTH = 50
 

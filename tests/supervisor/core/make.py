@@ -2,14 +2,14 @@
 
 from dataclasses import replace
 
-from contract import events as ev
-from contract.beat import Beat, WorkerBeat
-from contract.control import Control
-from contract.exits import WorkerExit
-from contract.fold import fold
-from contract.history import History
+from contract.journaling import events as ev
+from contract.journaling.history import History
+from contract.journaling.replay import fold
+from contract.protocol.control import Control
+from contract.protocol.exits import WorkerExit
+from contract.protocol.heartbeat import Beat, WorkerBeat
 from contract.states import AgentPhase, ControlPhase, JobState, Phase
-from supervisor.core.observation import JobLook, NodeSeen, Observation
+from supervisor.core.model.observation import JobLook, NodeSeen, Observation
 
 NOW = 10_000.0
 

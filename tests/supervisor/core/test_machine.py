@@ -5,11 +5,11 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from contract import events as ev
-from contract.requests import RequestKind
+from contract.journaling import events as ev
+from contract.protocol.requests import RequestKind
 from contract.states import JobState, RunState
-from supervisor.core.status import status
-from supervisor.replay import replay
+from supervisor.core.model.status import status
+from supervisor.view.replay import replay
 from tests.supervisor.core.world import World, small_config
 
 NUMBERS = st.integers(0, 3)

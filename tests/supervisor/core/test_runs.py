@@ -2,10 +2,10 @@
 
 import pytest
 
-from contract.events import GenerationIntended, Judged
-from contract.requests import RequestKind
+from contract.journaling.events import GenerationIntended, Judged
+from contract.protocol.requests import RequestKind
 from contract.states import JobState, RunState
-from supervisor.core import actions as do
+from supervisor.core.model import actions as do
 from tests.matrix import cases
 from tests.supervisor.core.world import World, small_config, training
 

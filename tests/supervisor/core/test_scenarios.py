@@ -14,20 +14,19 @@ from pathlib import Path
 
 import pytest
 
-from contract import events as ev
-from contract.control import Control, Order
-from contract.event_lines import KINDS
-from contract.fold import apply
-from contract.history import History
+from contract.journaling import events as ev
+from contract.journaling.encoding import KINDS
+from contract.journaling.history import History
+from contract.journaling.replay import apply
+from contract.protocol.control import Control, Order
 from contract.states import ControlPhase, JobState
-from supervisor.core import actions as do
-from supervisor.core import notices
-from supervisor.core.decide import decide
-from supervisor.core.judge import judge
-from supervisor.core.observation import JobLook, Observation
-from supervisor.core.recovery import news, recovered
-from supervisor.core.unpack import observation_from
-from supervisor.record import judgement, plain
+from supervisor.core.detect.judge import judge
+from supervisor.core.model import actions as do
+from supervisor.core.model.observation import JobLook, Observation
+from supervisor.core.model.serialization import judgement, observation_from, plain
+from supervisor.core.policy import notices
+from supervisor.core.policy.decide import decide
+from supervisor.core.policy.observed_events import news, recovered
 from tests.supervisor.core.world import small_config
 
 PLACE = Path(__file__).parents[2] / "scenarios"

@@ -6,26 +6,26 @@ It keeps the truth that the observation only shows: whether two jobs of the run 
 from dataclasses import dataclass, field, replace
 from typing import assert_never
 
-from contract import events as ev
-from contract.beat import Beat, WorkerBeat
 from contract.config import RunConfig
-from contract.control import Control, Order, OrderKind
-from contract.event_lines import decode, encode
-from contract.exits import WorkerExit
-from contract.fold import apply
-from contract.history import History
-from contract.requests import Request, RequestKind
+from contract.journaling import events as ev
+from contract.journaling.encoding import decode, encode
+from contract.journaling.history import History
+from contract.journaling.replay import apply
+from contract.protocol.control import Control, Order, OrderKind
+from contract.protocol.exits import WorkerExit
+from contract.protocol.heartbeat import Beat, WorkerBeat
+from contract.protocol.requests import Request, RequestKind
 from contract.states import AgentPhase, ControlPhase, JobState, Phase, RunState, VerdictKind
-from supervisor.core import actions as do
-from supervisor.core import notices
-from supervisor.core.curve import Curve, Row
-from supervisor.core.decide import decide
-from supervisor.core.judge import judge
-from supervisor.core.keeping import carried_out
-from supervisor.core.observation import CheckpointLook, JobLook, NodeSeen, Observation
-from supervisor.core.recovery import news, recovered
-from supervisor.core.verdict import Verdict
-from supervisor.record import judgement
+from supervisor.core.detect.judge import judge
+from supervisor.core.model import actions as do
+from supervisor.core.model.metrics_window import Curve, Row
+from supervisor.core.model.observation import CheckpointLook, JobLook, NodeSeen, Observation
+from supervisor.core.model.serialization import judgement
+from supervisor.core.model.verdict import Verdict
+from supervisor.core.policy import notices
+from supervisor.core.policy.decide import decide
+from supervisor.core.policy.dumps import carried_out
+from supervisor.core.policy.observed_events import news, recovered
 
 SAVE_EVERY = 4
 

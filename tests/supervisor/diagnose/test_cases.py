@@ -7,7 +7,7 @@ import pytest
 
 from supervisor.diagnose.catalogue import load
 from supervisor.diagnose.live import diagnose_lines, the_gate
-from supervisor.diagnose.rank import judge
+from supervisor.diagnose.ranking import judge
 from supervisor.diagnose.scan import scan
 
 MARK = "◀"

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from supervisor.core.causes import End, explain
-from supervisor.core.phrases import CAUSES, word
+from supervisor.core.detect.causes import End, explain
+from supervisor.core.messages.labels import CAUSES, word
 from supervisor.diagnose.live import diagnose_lines
 from supervisor.diagnose.run import diagnose
 

@@ -5,8 +5,8 @@ import math
 import random
 from collections.abc import Iterator
 
-from contract import events as ev
-from contract.event_lines import encode
+from contract.journaling import events as ev
+from contract.journaling.encoding import encode
 from contract.layout import Root, RunDir
 from tests.supervisor.conftest import bare_run, config_of
 

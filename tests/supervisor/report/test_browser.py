@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from supervisor.report.make import report_facts
+from supervisor.report.build import report_facts
 from supervisor.report.page import page
 from tests.matrix import cases
 from tests.supervisor.report.long_run import long_run

@@ -7,16 +7,16 @@ import time
 
 import pytest
 
-from contract import events as ev
-from contract.journal import Journal, JournalReader
-from contract.metrics import merged
-from supervisor.core.failure_words import sentence
-from supervisor.core.status import step_of
-from supervisor.page.present import row
-from supervisor.reading import read
-from supervisor.report.make import report_facts
+from contract.journaling import events as ev
+from contract.journaling.journal import Journal, JournalReader
+from contract.protocol.metrics import merged
+from supervisor.core.messages.failures import sentence
+from supervisor.core.model.status import step_of
+from supervisor.dashboard.current import row
+from supervisor.report.build import report_facts
 from supervisor.report.page import page
-from supervisor.seen import RunSeen
+from supervisor.view.load import read
+from supervisor.view.snapshot import RunSeen
 from tests.supervisor.conftest import bare_run
 from tests.supervisor.core.make import failure
 from tests.supervisor.report.long_run import long_run

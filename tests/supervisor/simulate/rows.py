@@ -7,7 +7,7 @@ import random
 import typer
 from typer.testing import CliRunner
 
-from supervisor.commands import mount
+from supervisor.cli.app import mount
 from supervisor.simulate.results import Result, simulate
 from supervisor.simulate.scenario import Scenario
 

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from contract.interval import best_interval
+from contract.checkpoints.interval import best_interval
 from supervisor.simulate import closed_forms as forms
 from supervisor.simulate.presets import presets
 from supervisor.simulate.results import simulate

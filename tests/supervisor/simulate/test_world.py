@@ -7,13 +7,13 @@ from itertools import pairwise
 
 import pytest
 
-from contract import events as ev
-from supervisor.core import lost_time
+from contract.journaling import events as ev
+from supervisor.core.model import goodput
 from supervisor.simulate import closed_forms as forms
-from supervisor.simulate import looks
+from supervisor.simulate import observations
 from supervisor.simulate.cluster import Cluster
+from supervisor.simulate.distributions import Law, parse
 from supervisor.simulate.faults import Faults, Streams, exact_kinds
-from supervisor.simulate.laws import Law, parse
 from supervisor.simulate.ledger import Loss, segment
 from supervisor.simulate.presets import presets
 from supervisor.simulate.render import changed
@@ -105,8 +105,8 @@ def test_the_journal_tells_the_same_ratio():
     world = World(told, 1, keep_journal=True)
     world.run()
     at, history = world.pilot.history.at, world.pilot.history
-    look = looks.training(at, world.members, world._step(), 0, told.step_s)
-    assert lost_time.ettr(history, look, world.now) == pytest.approx(world.ledger.ettr, abs=0.005)
+    look = observations.training(at, world.members, world._step(), 0, told.step_s)
+    assert goodput.ettr(history, look, world.now) == pytest.approx(world.ledger.ettr, abs=0.005)
 
 
 # --- the real decisions

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from contract.config.batch import Batch
+from contract.config.sections.batch import Batch
 from trainer.batch.controller import Figures, State, after_oom, after_step
 from trainer.batch.plan import Plan, configured
 

@@ -12,7 +12,7 @@ from contract import config as configuration
 from tests.matrix import cases
 from tests.supervisor.schemas import check
 from trainer.batch.fit import Trial, cache_file, keep, kept, largest, next_size, search, try_size
-from trainer.commands import app
+from trainer.cli.app import app
 
 
 @pytest.mark.parametrize("most", [1, 2, 7, 64, 100])

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from contract.config import read_resolved
 from tests.trainer.tiny_published import TEXT, model_folder
-from trainer.commands import app
+from trainer.cli.app import app
 from trainer.data.corpora import open_split, order_of
 
 pytestmark = pytest.mark.train

@@ -4,18 +4,18 @@ import numpy as np
 import pytest
 import torch
 
-from contract.config.data import SUPERVISED_BIT
-from contract.config.memory import Memory
-from contract.config.model import Model
+from contract.config.sections.data import SUPERVISED_BIT
+from contract.config.sections.memory import Memory
+from contract.config.sections.model import Model
 from tests.conversation_shards import records_of
 from tests.trainer.tiny_published import model_settings
-from trainer.ahead import take_ahead_loss
 from trainer.data.packed import Packed
 from trainer.data.packed_reader import IGNORED, pack
-from trainer.indexers import Indexers
-from trainer.levers import thrifty
-from trainer.model import build_model, started_architecture
-from trainer.routers import Routers
+from trainer.modeling.build import build_model, started_architecture
+from trainer.modeling.moe_balance import Routers
+from trainer.modeling.mtp import take_ahead_loss
+from trainer.modeling.sparse_indexer import Indexers
+from trainer.modeling.tuning import thrifty
 from trainer.step import summed_loss
 
 SLIDING = {"use_sliding_window": True, "sliding_window": 4, "max_window_layers": 1}

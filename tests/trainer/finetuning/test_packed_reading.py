@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 from contract.config import parse
-from contract.config.data import SUPERVISED_BIT
+from contract.config.sections.data import SUPERVISED_BIT
 from contract.copies.bucket import CREDENTIALS as NAMES
 from contract.copies.bucket import Bucket
 from contract.layout import RunDir
-from slurm.agent.staging_child import stagers_of, turn
+from slurm.agent.startup.staging_child import stagers_of, turn
 from tests.conversation_shards import records_of, write_shards
 from tests.storage import CREDENTIALS
 from trainer.data.corpora import open_split

@@ -4,7 +4,7 @@ import pytest
 
 from contract.config import dump, read_resolved
 from contract.config.amend import amended
-from contract.config.data import SUPERVISED_BIT
+from contract.config.sections.data import SUPERVISED_BIT
 from tests.conversation_shards import records_of, write_shards
 
 pytestmark = pytest.mark.train

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from contract.config.data import SUPERVISED_BIT
+from contract.config.sections.data import SUPERVISED_BIT
 from trainer.data.ingest.errors import PrepareError, RecordError
 from trainer.data.ingest.messages import Conversation
 from trainer.data.ingest.records import Record

@@ -11,7 +11,7 @@ import numpy as np
 import xxhash
 
 from contract import files
-from contract.config.data import (
+from contract.config.sections.data import (
     CONVERSATIONS,
     CONVERSATIONS_VERSION,
     INDEX,

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import xxhash
 
-from contract.config.data import INDEX_VERSION
-from contract.manifest import digest_file
+from contract.checkpoints.manifest import digest_file
+from contract.config.sections.data import INDEX_VERSION
 from trainer.data.ingest.messages import Conversation
 from trainer.data.ingest.records import Reader, Record
 from trainer.data.ingest.streams import Format, SourceFile

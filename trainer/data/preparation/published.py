@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from contract.config import hub
-from contract.config.data import INDEX, TOKENIZER
+from contract.config.sections.data import INDEX, TOKENIZER
 from contract.models.folder import TOKENIZER_FILES
 from trainer.data.ingest.charsets import TextDecoder
 from trainer.data.ingest.errors import PrepareError

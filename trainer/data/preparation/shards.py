@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from contract.config.data import SUPERVISED_BIT
-from contract.manifest import digest_file
+from contract.checkpoints.manifest import digest_file
+from contract.config.sections.data import SUPERVISED_BIT
 
 
 @dataclass(kw_only=True)

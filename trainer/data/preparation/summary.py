@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from contract.config.data import SUPERVISED_BIT, TOKENIZER, holds_conversations
+from contract.config.sections.data import SUPERVISED_BIT, TOKENIZER, holds_conversations
 from trainer.data.ingest.errors import PrepareError
 from trainer.data.preparation.encoders import Note
 from trainer.data.tokenizer import BYTES_END, END_TOKEN, LibraryTokenizer

@@ -5,7 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from contract import files
-from contract.config.data import INDEX, TOKENIZER, data_problem
+from contract.config.sections.data import INDEX, TOKENIZER, data_problem
 from trainer.data.ingest.errors import PrepareError
 from trainer.data.preparation.plan import Plan, Progress
 from trainer.data.preparation.published import SETTINGS, PublishedTokenizer, load_published

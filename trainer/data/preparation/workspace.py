@@ -11,7 +11,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from contract import files
-from contract.config.data import INDEX, TOKENIZER
+from contract.config.sections.data import INDEX, TOKENIZER
 from trainer.data.ingest.errors import PrepareError
 from trainer.data.preparation.plan import Position
 from trainer.data.preparation.shards import SplitState

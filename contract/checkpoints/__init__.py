@@ -1,0 +1,1 @@
+"""Checkpoint manifests, retention and save intervals."""

@@ -1,0 +1,53 @@
+"""The import hook that serves the alias table. Every process loads it, so it imports very little."""
+
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.util import find_spec
+from types import ModuleType
+
+from contract.compat.aliases import FALLBACKS, MODULES
+
+
+class _AliasLoader(SourceFileLoader):
+    """Imports the current module under a released name. `python -m` gets its code from the base class."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = import_module(MODULES[self.name])
+
+
+class _FallbackLoader(SourceFileLoader):
+    """Loads a module as usual and lets it look up its superseded names on demand."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        vars(module)["__getattr__"] = self._superseded
+
+    def _superseded(self, name: str) -> object:
+        if not name.startswith("_") and hasattr(fallback := import_module(FALLBACKS[self.name]), name):
+            return getattr(fallback, name)
+        raise AttributeError(f"module {self.name!r} has no attribute {name!r}")
+
+
+class _Finder:
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, _target: ModuleType | None = None, /
+    ) -> ModuleSpec | None:
+        if name in MODULES and (current := find_spec(MODULES[name])) and current.origin:
+            alias = ModuleSpec(name, _AliasLoader(name, current.origin), origin=current.origin)
+            alias.submodule_search_locations = current.submodule_search_locations
+            return alias
+        if name in FALLBACKS and (spec := PathFinder.find_spec(name, path)) and spec.origin:
+            spec.loader = _FallbackLoader(name, spec.origin)
+            return spec
+        return None
+
+
+_FINDER = _Finder()
+
+
+def install() -> None:
+    """Add the hook once, ahead of the path finder: an upgraded checkout may still hold emptied folders."""
+    if _FINDER not in sys.meta_path:
+        sys.meta_path.insert(0, _FINDER)

@@ -1,0 +1,159 @@
+"""Translate a DeepSpeed JSON into our own settings, once, when a recipe is loaded.
+
+A setting that the recipe leaves out takes the JSON's value; one that it sets must agree, except in [schedule].
+"""
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from contract.config.deepspeed_json.keys import ELSEWHERE, KNOWN, OWNED, REMOVED, TAKEN, suggestion
+from contract.config.deepspeed_json.optimizer import translate_optimizer, translate_rate
+from contract.config.deepspeed_json.precision import translate_precision
+from contract.config.deepspeed_json.scheduler import Parameters, translate_scheduler
+from contract.config.deepspeed_json.screen import screen
+from contract.config.deepspeed_json.translation import Translation
+from contract.config.deepspeed_json.zero import OFFLOADS, translate_zero
+from contract.config.recipe.values import coerce
+from contract.config.run_config import RunConfig
+from contract.config.sections.deepspeed import without_auto
+
+_TRANSLATED = frozenset({*OWNED, "optimizer", "scheduler", "fp8", "torch_autocast"})
+
+
+def fed(config: RunConfig) -> tuple[RunConfig, list[str]]:
+    """The configuration with what the JSON says about our sections, and what contradicts."""
+    result = translate(config)
+    result.put("deepspeed.config", config.deepspeed.config)
+    result.put("deepspeed.inline", config.deepspeed.inline)
+    return result.config, result.problems
+
+
+def translate(config: RunConfig) -> Translation:
+    """Translate the JSON and move the rest of it to `deepspeed.inline`, so that later edits of the file do not matter."""
+    feed = Translation(config=config)
+    try:
+        document = config.deepspeed.document()
+    except ValueError:  # reported by the section itself, like a file beside an inline table
+        return feed
+    if feed.from_file and config.deepspeed.inline:
+        return feed
+    if config.job.command:  # another program reads the JSON its own way
+        remaining = config.deepspeed.settings()
+        for key in sorted(document.keys() - {*KNOWN, *ELSEWHERE, *REMOVED}):
+            feed.ignore(key, f"unknown key{suggestion(key, KNOWN)}")
+    else:
+        remaining = _sections(feed, screen(feed, document))
+    if config.job.gpus_per_node and feed.config.precision.dtype == "fp32" != config.precision.dtype:
+        feed.warnings.append(
+            "precision.dtype: the DeepSpeed JSON enables neither bf16 nor fp16, so the run uses fp32"
+        )
+    feed.problems += [
+        f"deepspeed.{key}: contains NaN, infinity or invalid Unicode"
+        for key in remaining
+        if not _storable(remaining[key])
+    ]
+    feed.put("deepspeed.inline", remaining)
+    feed.put("deepspeed.config", "")
+    return feed
+
+
+def _storable(value: Any) -> bool:
+    try:
+        json.dumps(value, allow_nan=False, ensure_ascii=False, default=str).encode()
+    except ValueError:
+        return False
+    return True
+
+
+def _sections(feed: Translation, settings: dict[str, Any]) -> dict[str, Any]:
+    """Fill in our sections; returns the keys that go to DeepSpeed as they are."""
+    given, optimizer = without_auto(settings), settings.get("optimizer", {})
+    scheduler = Parameters(feed, settings.get("scheduler", {}))
+    _batch(feed, given)
+    translate_precision(feed, settings)
+    translate_rate(feed, optimizer, scheduler)
+    translate_optimizer(feed, optimizer)
+    if "type" in given.get("scheduler", {}):
+        translate_scheduler(scheduler)
+    elif "scheduler" in given:
+        feed.ignore("scheduler", "it has no type")
+    if "gradient_clipping" in given:
+        feed.give("optimizer.gradient_clipping", given["gradient_clipping"], "gradient_clipping")
+    if (apart := given.get("expert_parallel", {})).get("enabled"):
+        feed.give("deepspeed.expert_parallel", apart.get("autoep_size", 1), "expert_parallel.autoep_size")
+    zero = translate_zero(feed, settings.get("zero_optimization", {}))
+    return rest(given | {"zero_optimization": without_auto(zero)})
+
+
+def rest(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """The JSON without what has become ours: said twice, the two could drift apart."""
+    kept = {key: value for key, value in settings.items() if key not in _TRANSLATED}
+    for name in TAKEN & kept.keys():
+        inner = {key: value for key, value in kept[name].items() if key != "enabled"}
+        kept.pop(name)
+        if inner:
+            kept["bf16" if name == "bfloat16" else name] = inner
+    if isinstance(apart := kept.pop("expert_parallel", None), dict):
+        further = {key: value for key, value in apart.items() if key not in {"enabled", "autoep_size"}}
+        kept |= {"expert_parallel": further} if further else {}
+    if isinstance(zero := kept.pop("zero_optimization", None), dict):
+        ours = {"stage", *OFFLOADS, *OFFLOADS.values()}
+        further = {key: value for key, value in zero.items() if key not in ours}
+        further |= {key: details for key in OFFLOADS if (details := _offload_details(zero.get(key)))}
+        kept |= {"zero_optimization": further} if further else {}
+    return kept
+
+
+def _offload_details(table: Any) -> dict[str, Any]:
+    """What a table says of how to offload, unless it says not to."""
+    if not isinstance(table, dict) or table.get("device") == "none":
+        return {}
+    return {key: value for key, value in table.items() if key != "device"}
+
+
+def _batch(feed: Translation, settings: Mapping[str, Any]) -> None:
+    """Two of global batch, micro-batch and accumulation give the third, as in DeepSpeed."""
+    ranks, earlier = feed.config.job.world_size, len(feed.problems)
+    for key in ("train_batch_size", "train_micro_batch_size_per_gpu"):
+        if key in settings:
+            feed.give(OWNED[key], settings[key], key)
+    steps = coerce(settings.get("gradient_accumulation_steps"), int)
+    if len(feed.problems) > earlier:
+        return
+    if steps is None:
+        _batch_of_one(feed, settings, ranks)
+        return
+    if type(steps) is not int or steps < 1:
+        feed.problems.append(f"deepspeed.gradient_accumulation_steps: is {steps!r}; at least 1 was expected")
+        return
+    batch, said = feed.config.batch, "gradient_accumulation_steps"
+    product = batch.micro_batch_size * steps * ranks
+    if settings.keys() >= OWNED.keys() - {"gradient_clipping"} and batch.global_batch_size != product:
+        feed.problems.append(
+            f"deepspeed.train_batch_size: is {batch.global_batch_size}, but train_micro_batch_size_per_gpu "
+            f"{batch.micro_batch_size} * gradient_accumulation_steps {steps} * {ranks} ranks make {product}; leave one of the three out"
+        )
+    elif not feed.is_set("batch.global_batch_size") and (
+        feed.is_set("batch.micro_batch_size") or batch.global_batch_size % (steps * ranks)
+    ):
+        feed.give("batch.global_batch_size", product, said)
+    elif batch.global_batch_size % (steps * ranks):
+        feed.problems.append(
+            f"batch.global_batch_size: {batch.global_batch_size} does not divide into the DeepSpeed JSON's "
+            f"{said} {steps} * {ranks} ranks"
+        )
+    else:
+        feed.give("batch.micro_batch_size", batch.global_batch_size // (steps * ranks), said)
+
+
+def _batch_of_one(feed: Translation, settings: Mapping[str, Any], ranks: int) -> None:
+    """One number alone: a micro-batch is computed once a step; a global batch is cut so that it divides."""
+    batch = feed.config.batch
+    if "train_micro_batch_size_per_gpu" in settings and not feed.is_set("batch.global_batch_size"):
+        feed.give("batch.global_batch_size", batch.micro_batch_size * ranks, "train_micro_batch_size_per_gpu")
+    elif "train_batch_size" in settings and not feed.is_set("batch.micro_batch_size"):
+        each, rest_ = divmod(batch.global_batch_size, ranks)
+        fits = [size for size in range(1, batch.micro_batch_size + 1) if each % size == 0]
+        if each and not rest_:
+            feed.give("batch.micro_batch_size", fits[-1], "train_batch_size")

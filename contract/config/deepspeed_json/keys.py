@@ -1,0 +1,276 @@
+"""Every key of DeepSpeed's JSON, and what becomes of it. Kept equal to the installed DeepSpeed by a test.
+
+DeepSpeed itself ignores a top-level key that it does not know: a misspelt one would silently do nothing.
+"""
+
+import difflib
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+AUTO = "auto"  # the Hugging Face Trainer fills these in from its arguments, we from the recipe
+# Top-level keys whose value becomes that of a key of ours (contract/config/deepspeed_json/apply.py).
+OWNED: Mapping[str, str] = {
+    "train_batch_size": "batch.global_batch_size",
+    "train_micro_batch_size_per_gpu": "batch.micro_batch_size",
+    "gradient_accumulation_steps": "batch",
+    "gradient_clipping": "optimizer.gradient_clipping",
+}
+# Tables that are read into our sections as well.
+TAKEN: frozenset[str] = frozenset({"optimizer", "fp16", "bf16", "bfloat16", "fp8"})
+_DIVIDES = "nothing: the trainer divides gradients itself"
+# Keys whose meaning belongs to us, with the setting that replaces each. They never reach DeepSpeed.
+ELSEWHERE: Mapping[str, str] = {
+    "activation_checkpointing": "[memory] recompute",
+    "autotuning": "nothing: `ciuic trainer fit` looks for the micro-batch",
+    "checkpoint": "[checkpoint]",
+    "comet": "[trackers]",
+    "comms_logger": "[profile]",
+    "compile": "[model] compile_layers",
+    "csv_monitor": "nothing: the run's metrics files have a line for each step",
+    "data_efficiency": "[data]",
+    "dataloader_drop_last": "[data]",
+    "datastates_ckpt": "[checkpoint]",
+    "gradient_allreduce_op": _DIVIDES,
+    "gradient_predivide_factor": _DIVIDES,
+    "hybrid_engine": "nothing: it serves generation, which is not supported",
+    "managed_gradient_accumulation": _DIVIDES,
+    "pipeline": "nothing: pipelines are not supported",
+    "prescale_gradients": _DIVIDES,
+    "scheduler": "[schedule]",
+    "seed": "[run] seed",
+    "sequence_parallel_size": "nothing: sequence parallelism is not supported",
+    "tensor_parallel": "nothing: tensor parallelism is not supported",
+    "tensorboard": "[trackers]",
+    "torch_autocast": "[precision]",
+    "wandb": "[trackers]",
+    "weight_quantization": "nothing: it serves inference, which is not supported",
+}
+# The same within zero_optimization.
+_ZERO_ELSEWHERE: Mapping[str, str] = {
+    "zenflow": "nothing: updates that run late are not supported",
+}
+# Keys of older versions, which DeepSpeed refuses today.
+REMOVED: frozenset[str] = frozenset(
+    {
+        "amp",
+        "compression_training",
+        "curriculum_learning",
+        "eigenvalue",
+        "elasticity",
+        "graph_harvesting",
+        "nebula",
+        "progressive_layer_drop",
+        "quantize_training",
+        "sparse_attention",
+        "sparse_gradients",
+    }
+)
+# What DeepSpeed reads and we pass on.
+PASSED: frozenset[str] = frozenset(
+    {
+        "aio",
+        "communication_data_type",
+        "data_types",
+        "disable_allgather",
+        "disable_python_gc",
+        "dump_state",
+        "expert_parallel",
+        "flops_profiler",
+        "log_level",
+        "memory_breakdown",
+        "seq_parallel_communication_data_type",
+        "steps_per_print",
+        "timers",
+        "use_data_before_expert_parallelism",
+        "wall_clock_breakdown",
+        "zero_allow_untested_optimizer",
+        "zero_force_ds_cpu_optimizer",
+        "zero_optimization",
+    }
+)
+FP16: frozenset[str] = frozenset(
+    {
+        "auto_cast",
+        "consecutive_hysteresis",
+        "enabled",
+        "fp16_master_weights_and_grads",
+        "hysteresis",
+        "initial_scale_power",
+        "loss_scale",
+        "loss_scale_window",
+        "min_loss_scale",
+    }
+)
+BF16: frozenset[str] = frozenset(
+    {
+        "bf16_master_weights_and_grads",
+        "bf16_optimizer_states",
+        "check_grad_overflow",
+        "enabled",
+        "immediate_grad_update",
+    }
+)
+# Ours: DeepSpeed has no such table.
+FP8: frozenset[str] = frozenset({"enabled", "format"})
+ZERO: frozenset[str] = frozenset(
+    {
+        "allgather_bucket_size",
+        "allgather_partitions",
+        "allgather_sequential",
+        "compute_grad_norm",
+        "contiguous_gradients",
+        "cpu_offload",
+        "cpu_offload_param",
+        "cpu_offload_use_pin_memory",
+        "elastic_checkpoint",
+        "enable_sanity_checks",
+        "gather_16bit_weights_on_model_save",
+        "ignore_unused_parameters",
+        "leaf_module",
+        "legacy_stage1",
+        "load_from_fp32_weights",
+        "log_trace_cache_warnings",
+        "max_live_parameters",
+        "max_reuse_distance",
+        "memory_efficient_linear",
+        "model_persistence_threshold",
+        "module_granularity_threshold",
+        "offload_optimizer",
+        "offload_param",
+        "overlap_comm",
+        "override_module_apply",
+        "param_persistence_threshold",
+        "parameter_alignment",
+        "pipeline_loading_checkpoint",
+        "prefetch_bucket_size",
+        "reduce_bucket_size",
+        "reduce_scatter",
+        "round_robin_gradients",
+        "save_muon_momentum_buffer_in_memory",
+        "stage",
+        "stage3_allgather_sequential",
+        "stage3_gather_16bit_weights_on_model_save",
+        "stage3_gather_fp16_weights_on_model_save",
+        "stage3_max_live_parameters",
+        "stage3_max_reuse_distance",
+        "stage3_model_persistence_threshold",
+        "stage3_module_granularity_threshold",
+        "stage3_param_persistence_threshold",
+        "stage3_prefetch_bucket_size",
+        "stage3_use_all_reduce_for_fetch_params",
+        "sub_group_size",
+        "use_all_reduce_for_fetch_params",
+        "use_multi_rank_bucket_allreduce",
+        "zenflow",
+        "zero_hpz_partition_size",
+        "zero_quantized_gradients",
+        "zero_quantized_nontrainable_weights",
+        "zero_quantized_weights",
+    }
+)
+OPTIMIZER: frozenset[str] = frozenset({"type", "params"})
+OFFLOAD_OPTIMIZER: frozenset[str] = frozenset(
+    {
+        "buffer_count",
+        "cpuadam_cores_perc",
+        "device",
+        "fast_init",
+        "nvme_path",
+        "pin_memory",
+        "pipeline_read",
+        "pipeline_write",
+        "ratio",
+        "super_offload",
+    }
+)
+OFFLOAD_PARAM: frozenset[str] = frozenset(
+    {"buffer_count", "buffer_size", "device", "max_in_cpu", "nvme_path", "pin_memory"}
+)
+FLOPS: frozenset[str] = frozenset(
+    {
+        "detailed",
+        "enabled",
+        "module_depth",
+        "output_file",
+        "profile_step",
+        "recompute_fwd_factor",
+        "top_modules",
+    }
+)
+TABLES: Mapping[str, frozenset[str]] = {
+    "data_types": frozenset({"grad_accum_dtype", "keep_in_fp32_modules"}),
+    "flops_profiler": FLOPS,
+    "timers": frozenset({"throughput"}),
+    "zero_optimization": ZERO,
+    "zero_optimization.offload_optimizer": OFFLOAD_OPTIMIZER,
+    "zero_optimization.offload_param": OFFLOAD_PARAM,
+    "fp16": FP16,
+    "bf16": BF16,
+    "bfloat16": BF16,
+    "fp8": FP8,
+    "optimizer": OPTIMIZER,
+}
+KNOWN: frozenset[str] = frozenset({*OWNED, *TAKEN, *PASSED})
+# Values that leave a feature off, although they are not false.
+_NEUTRAL: Mapping[str, object] = {
+    "gradient_predivide_factor": 1,
+    "gradient_allreduce_op": "mean",
+    "sequence_parallel_size": 1,
+}
+
+
+def asked_for(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """The settings without those of features that are not used here and that they do not switch on either."""
+    unused = {*ELSEWHERE, *REMOVED}
+    return {key: value for key, value in settings.items() if key not in unused or _switches_on(key, value)}
+
+
+def _switches_on(key: str, value: Any) -> bool:
+    if not isinstance(value, dict):
+        return bool(value) and value not in (AUTO, _NEUTRAL.get(key))
+    if key == "tensor_parallel" and value.get("autotp_size") in (0, 1):
+        return False
+    if key == "compile" and value.get("disable") is False:
+        return True
+    if "enabled" in value:
+        return _switches_on(key, value["enabled"])
+    return any(_switches_on(*item) for item in value.items())
+
+
+def unusable(settings: Mapping[str, Any]) -> list[str]:
+    """What cannot be passed to DeepSpeed without translation, as `key: sentence`."""
+    found: list[str] = []
+    for key, value in settings.items():
+        if key in ELSEWHERE:
+            found.append(f"{key}: belongs into {ELSEWHERE[key]}")
+        elif key in REMOVED:
+            found.append(f"{key}: DeepSpeed has removed this feature; take the key out")
+        elif key not in KNOWN:
+            found.append(
+                f"{key}: DeepSpeed has no such top-level key (it would ignore it silently){suggestion(key, KNOWN)}"
+            )
+        elif key in TABLES:
+            found += _in_table(key, value)
+    return found
+
+
+def _in_table(name: str, value: Any) -> list[str]:
+    if not isinstance(value, dict):
+        return [f"{name}: is {value!r}; a table was expected"]
+    known, found = TABLES[name], []
+    for key, inner in value.items():
+        if key not in known:
+            found.append(f"{name}.{key}: unknown key{suggestion(key, known)}")
+        elif name == "zero_optimization" and key in _ZERO_ELSEWHERE:
+            found.append(f"{name}.{key}: belongs into {_ZERO_ELSEWHERE[key]}")
+        elif key == "compute_grad_norm" and not inner:
+            found.append(f"{name}.{key}: is {inner!r}; the trainer looks at the norm in each step")
+        elif f"{name}.{key}" in TABLES and inner is not None:
+            found += _in_table(f"{name}.{key}", inner)
+    return found
+
+
+def suggestion(key: str, known: Iterable[str]) -> str:
+    """The end of a message that names a similar key; "" if there is none."""
+    close = difflib.get_close_matches(key, sorted(known), n=1)
+    return f'; did you mean "{close[0]}"?' if close else ""

@@ -1,0 +1,237 @@
+"""[model]: the shape of the network. The defaults are the small model of the demo."""
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any, Literal
+
+from pydantic import Field
+
+from contract.config.sections.base import Section
+from contract.models.folder import CONFIG
+from contract.models.settings import DENSE_FAMILIES
+
+# Shapes by name; keys that a recipe sets beside the name count. tiny: the defaults. 100m: ours, with a vocabulary of
+# 32k about 100 million parameters. v2-lite: arXiv:2405.04434, appendix B. v3: arXiv:2412.19437, 4.2. v3.2: the same
+# with the indexers of arXiv:2512.02556.
+PRESETS: dict[str, Mapping[str, Any]] = {
+    "tiny": {},
+    "100m": {
+        "hidden_size": 512,
+        "intermediate_size": 1536,
+        "moe_intermediate_size": 256,
+        "layers": 9,
+        "attention_heads": 8,
+        "q_lora_rank": 192,
+        "kv_lora_rank": 128,
+        "qk_nope_head_dim": 64,
+        "qk_rope_head_dim": 32,
+        "v_head_dim": 64,
+        "routed_experts": 16,
+        "experts_per_token": 4,
+    },
+    "v2-lite": {
+        "family": "deepseek_v2",
+        "vocab_size": 102400,
+        "hidden_size": 2048,
+        "intermediate_size": 10944,
+        "moe_intermediate_size": 1408,
+        "layers": 27,
+        "attention_heads": 16,
+        "q_lora_rank": 0,
+        "kv_lora_rank": 512,
+        "qk_nope_head_dim": 128,
+        "qk_rope_head_dim": 64,
+        "v_head_dim": 128,
+        "routed_experts": 64,
+        "shared_experts": 2,
+        "experts_per_token": 6,
+        "balance_loss_weight": 0.001,
+        "initializer_range": 0.006,
+    },
+    "v3": {
+        "vocab_size": 129280,
+        "hidden_size": 7168,
+        "intermediate_size": 18432,
+        "moe_intermediate_size": 2048,
+        "layers": 61,
+        "dense_layers": 3,
+        "attention_heads": 128,
+        "q_lora_rank": 1536,
+        "kv_lora_rank": 512,
+        "qk_nope_head_dim": 128,
+        "qk_rope_head_dim": 64,
+        "v_head_dim": 128,
+        "routed_experts": 256,
+        "experts_per_token": 8,
+        "expert_groups": 8,
+        "groups_per_token": 4,
+        "routed_scaling_factor": 2.5,
+        "balance_loss_weight": 0.0001,
+        "initializer_range": 0.006,
+    },
+}
+PRESETS["v3.2"] = {
+    **PRESETS["v3"],
+    "family": "deepseek_v32",
+    "index_topk": 2048,
+    "index_heads": 64,
+    "index_head_dim": 128,
+}
+_INDEXED = ("index_topk", "index_heads", "index_head_dim", "indexer_loss_weight")  # of V3.2 alone
+_NOT_IN_DENSE = (
+    "moe_intermediate_size", "q_lora_rank", "kv_lora_rank", "qk_nope_head_dim", "qk_rope_head_dim", "v_head_dim",
+    "routed_experts", "shared_experts", "experts_per_token", "expert_groups", "groups_per_token",
+    "routed_scaling_factor", "balance_loss_weight",
+)  # fmt: skip
+
+
+class Model(Section):
+    """Shape and initialisation. A changed shape resumes from older checkpoints if [checkpoint] model_change allows."""
+
+    preset: Literal["", "tiny", "100m", "v2-lite", "v3", "v3.2"] = ""
+    """A shape by name: tiny (the defaults), 100m, and the published v2-lite (16B), v3 and v3.2 (671B). Keys set beside
+    it count."""
+    hf_config: str = ""
+    """A config.json in Hugging Face format (the file, its folder or a hub name) that describes the model; the weights
+    start random. Read once, as init_from is."""
+    family: Literal[
+        "deepseek_v3", "deepseek_v2", "deepseek_v32", "deepseek_v4", "llama", "qwen2", "qwen3"
+    ] = "deepseek_v3"
+    """V3 routes by sigmoid with a bias that keeps its experts in use; V2 by softmax, with the balance loss for that.
+    V3.2 is V3 with sparse attention: each token sees the index_topk earlier ones that an indexer chooses. V4 and the
+    dense families (llama, qwen2, qwen3) take their shape from a config.json (hf_config or init_from)."""
+    init_from: str = ""
+    """The model to start from: a folder in Hugging Face format, or a hub name (owner/model or owner/model@revision)
+    that `submit` downloads. Its config.json sets the shape. Read once: a resume loads checkpoints."""
+
+    vocab_size: int = Field(default=0, ge=0)
+    """Rows of the embedding. 0 takes the vocabulary of the prepared data; set it to leave room for later tokens."""
+    hidden_size: int = Field(default=128, ge=8)
+    """Width of the residual stream. The first thing to raise for a stronger model."""
+    intermediate_size: int = Field(default=384, ge=8)
+    """Width of the dense layers' feed-forward part; about 3 times hidden_size."""
+    moe_intermediate_size: int = Field(default=64, ge=8)
+    """Width of one expert. Many narrow experts are DeepSeek's choice over few wide ones."""
+    layers: int = Field(default=3, ge=1)
+    """Number of decoder layers."""
+    dense_layers: int = Field(default=1, ge=0)
+    """The first so many layers have no experts (DeepSeek-V3: 3 of 61); routing is unstable near the input."""
+    attention_heads: int = Field(default=4, ge=1)
+    """Heads of the latent attention; every head has its own keys and values."""
+    q_lora_rank: int = Field(default=48, ge=0)
+    """Rank of the compressed queries. 0 leaves queries uncompressed (DeepSeek-V2-Lite)."""
+    kv_lora_rank: int = Field(default=32, ge=1)
+    """Rank of the compressed keys and values: what attention would have to cache for each token."""
+    qk_nope_head_dim: int = Field(default=16, ge=1)
+    """Size of the part of a head's query and key that carries no position."""
+    qk_rope_head_dim: int = Field(default=16, ge=2, multiple_of=2)
+    """Size of the part that carries the rotary position; even."""
+    v_head_dim: int = Field(default=32, ge=1)
+    """Size of a head's value."""
+    routed_experts: int = Field(default=8, ge=2)
+    """Experts of each mixture layer among which the router chooses."""
+    shared_experts: int = Field(default=1, ge=1)
+    """Experts that every token passes."""
+    experts_per_token: int = Field(default=2, ge=1)
+    """Experts that the router chooses for each token."""
+    expert_groups: int = Field(default=1, ge=1)
+    """Groups into which the experts are cut (on a cluster: one for each node)."""
+    groups_per_token: int = Field(default=1, ge=1)
+    """Groups from which a token's experts may come; limits the traffic between nodes."""
+    routed_scaling_factor: float = Field(default=1.0, gt=0)
+    """Factor on the routed experts' output (DeepSeek-V3: 2.5); keeps it in proportion to the shared expert."""
+    router_bias_speed: float = Field(default=0.001, ge=0)
+    """How far the bias of a router moves after each step against the load of its experts (DeepSeek-V3: 0.001, and 0
+    for the last 3 % of its tokens); 0 leaves it alone. V2 has no such bias."""
+    balance_loss_weight: float = Field(default=0.0, ge=0)
+    """Weight of the balance loss within each sequence (DeepSeek-V3: 0.0001); 0 has none. V2 has nothing else that
+    keeps its experts in use, and defaults to the aux_loss_alpha of its config.json."""
+    mtp_loss_weight: float = Field(default=0.0, ge=0)
+    """Weight of the loss of predicting the token after the next one too, by one layer more (DeepSeek-V3: 0.3, and 0.1
+    for its last third); 0 has no such layer. It trains the network to plan ahead, and can draft tokens in inference."""
+    index_topk: int = Field(default=2048, ge=1)
+    """Earlier tokens that a token sees under V3.2's sparse attention. From sequence_length on it sees all of them."""
+    index_heads: int = Field(default=4, ge=1)
+    """Heads of V3.2's indexer."""
+    index_head_dim: int = Field(default=32, ge=2)
+    """Size of a head of V3.2's indexer; qk_rope_head_dim of it carry the position."""
+    indexer_loss_weight: float = Field(default=1.0, gt=0)
+    """Weight of the loss by which V3.2's indexers learn what the attention looks at. It moves nothing else, so it is
+    a factor on the indexers' gradient."""
+    compile_layers: bool = False
+    """Let torch compile each decoder layer: faster on a GPU once it is done. The first step of a node takes minutes
+    (kept in TORCHINDUCTOR_CACHE_DIR for the next start); needs a C++ compiler on the node."""
+    initializer_range: float = Field(default=0.02, gt=0)
+    """Standard deviation of the initial weights. Small models learn faster with 0.02, V3 itself uses 0.006."""
+
+    @property
+    def dense(self) -> bool:
+        """Whether the family has neither experts nor latent attention."""
+        return self.family in DENSE_FAMILIES
+
+    @property
+    def config_file(self) -> Path | None:
+        """The config.json that `hf_config` or `init_from` names, if either is set."""
+        if self.hf_config:
+            return Path(self.hf_config)
+        return Path(self.init_from) / CONFIG if self.init_from else None
+
+    def contradictions(self) -> list[str]:
+        """Problems between keys of this section."""
+        found: list[str] = []
+        if self.dense_layers > self.layers:
+            found.append(f"dense_layers: {self.dense_layers} is more than the {self.layers} layers there are")
+        if self.mtp_loss_weight and self.family != "deepseek_v3":
+            found.append(
+                "mtp_loss_weight: only DeepSeek-V3 has a layer for it here; use family deepseek_v3, or 0"
+            )
+        if self.family == "deepseek_v4" and not (self.hf_config or self.init_from):
+            found.append(
+                "family: the shape of DeepSeek-V4 comes from a config.json: set hf_config or init_from"
+            )
+        found += self._of_indexers() + self._of_dense_families()
+        if self.routed_experts % self.expert_groups:
+            found.append(
+                f"expert_groups: {self.routed_experts} experts do not divide into {self.expert_groups}"
+            )
+        if self.groups_per_token > self.expert_groups:
+            found.append(f"groups_per_token: {self.groups_per_token} of {self.expert_groups} groups")
+        reachable = self.routed_experts // self.expert_groups * min(self.groups_per_token, self.expert_groups)
+        if self.experts_per_token > reachable:
+            found.append(
+                f"experts_per_token: {self.experts_per_token}, a token can reach {reachable} experts"
+            )
+        return found
+
+    def changed(self, keys: Iterable[str]) -> list[str]:
+        """Which of these keys are not at their defaults: a run's own copy has all keys set."""
+        defaults = {name: field.default for name, field in type(self).model_fields.items()}
+        return [key for key in keys if getattr(self, key) != defaults[key]]
+
+    def _of_dense_families(self) -> list[str]:
+        if not self.dense:
+            return []
+        if self.config_file is None:
+            return [
+                f"family: the shape of a {self.family} model comes from a config.json: set hf_config or init_from"
+            ]
+        given = self.changed([*_NOT_IN_DENSE, *(["router_bias_speed"] if self.router_bias_speed else [])])
+        return [
+            f"{key}: a {self.family} model has no experts or latent attention; leave the key out"
+            for key in given
+        ]
+
+    def _of_indexers(self) -> list[str]:
+        if self.family != "deepseek_v32":
+            given = self.changed(_INDEXED)
+            return [f"{given[0]}: only DeepSeek-V3.2 has indexers; use family deepseek_v32"] if given else []
+        found: list[str] = []
+        if not self.q_lora_rank:
+            found.append("q_lora_rank: 0, but DeepSeek-V3.2's indexers read the compressed queries")
+        if self.index_head_dim < self.qk_rope_head_dim:
+            found.append(
+                f"index_head_dim: {self.index_head_dim} is less than qk_rope_head_dim ({self.qk_rope_head_dim})"
+            )
+        if self.compile_layers:
+            found.append("compile_layers: the sparse attention of DeepSeek-V3.2 is not compiled; set false")
+        return found

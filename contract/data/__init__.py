@@ -1,0 +1,1 @@
+"""Where prepared data is stored and in which order it is read."""

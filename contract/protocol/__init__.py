@@ -1,0 +1,1 @@
+"""The records that the supervisor, the agents and the workers exchange."""

@@ -1,0 +1,1 @@
+"""Stack traces, flight recorder dumps and GPU metrics of a node."""

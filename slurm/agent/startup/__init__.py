@@ -1,0 +1,1 @@
+"""What precedes training: preflight checks, network selection and data staging."""

@@ -1,0 +1,1 @@
+"""`ciuic check`, `submit`, `tune` and `bench`."""

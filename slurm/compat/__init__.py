@@ -1,0 +1,1 @@
+"""Wrappers for released names that the current code no longer uses."""

@@ -1,0 +1,1 @@
+"""Choosing the network interfaces and HCAs of a node."""

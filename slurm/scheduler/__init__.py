@@ -1,0 +1,1 @@
+"""Querying and cancelling jobs, on Slurm or on this machine."""

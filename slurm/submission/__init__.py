@@ -1,0 +1,1 @@
+"""Creating a run and submitting its attempts through submitit."""

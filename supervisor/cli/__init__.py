@@ -1,0 +1,1 @@
+"""Commands of the supervisor and their terminal output."""

@@ -1,0 +1,149 @@
+"""All runs, one line each, those that need a person first. On a terminal the reason stands under the line, in full width."""
+
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console, Group, RenderableType
+from rich.padding import Padding
+from rich.text import Text
+
+from supervisor.adapters.leadership import Holder
+from supervisor.cli.tables import (
+    Facts,
+    Grid,
+    alert_notes,
+    checkpoint_of,
+    lines_of,
+    queue_lines,
+    request_lines,
+    show,
+    step_of,
+    watcher,
+)
+from supervisor.core.messages.truncate import duration, one_line
+from supervisor.view.labels import ORDER, headline, text
+
+_REASON_BYTES = 2000
+_INDENT = 4
+_LEAST_NAME = 12
+
+
+def show_runs(rows: Sequence[Facts], root: Path, holder: Holder | None, lang: str) -> None:
+    """On stdout; who watches them, on stderr."""
+    console = Console(highlight=False, soft_wrap=False)
+    if console.is_terminal and rows:
+        console.print(_on_terminal(rows, lang, console.width))
+    else:
+        show([_plain(rows, lang) if rows else _none(root, lang)])
+    Console(stderr=True, highlight=False, soft_wrap=True).print(watcher(root, holder, lang))
+
+
+def runs_view(
+    rows: Sequence[Facts], root: Path, holder: Holder | None, lang: str, width: int
+) -> RenderableType:
+    """The same as `show_runs`, for a display that is drawn again and again."""
+    shown = _on_terminal(rows, lang, width) if rows else _none(root, lang)
+    return Group(Text(watcher(root, holder, lang), style="dim"), shown)
+
+
+def _none(root: Path, lang: str) -> Text:
+    return Text(text("none", lang, place=root))
+
+
+def _plain(rows: Sequence[Facts], lang: str) -> Grid:
+    """For pipes and files: everything of a run in its line, its whole name first."""
+    cells = [[*_cells(row, row["run"], lang), Text(_why(row, lang))] for row in _in_order(rows)]
+    return Grid(titles=[*_titles(lang), text("reason", lang)], rows=cells)
+
+
+def _on_terminal(rows: Sequence[Facts], lang: str, width: int) -> Group:
+    """Whole names where they fit, else the shortest beginnings that commands understand."""
+    ordered = _in_order(rows)
+    names = {row["run"]: row["run"] for row in rows}
+    lines = _lines(ordered, names, lang)
+    if _beyond(lines, width) > 0:
+        names = short_names(tuple(names))
+        lines = _lines(ordered, names, lang)
+    if (much := _beyond(lines, width)) > 0:
+        room = max(_LEAST_NAME, max(map(len, names.values())) - much)
+        cut = {run: name if len(name) <= room else f"{name[: room - 1]}…" for run, name in names.items()}
+        lines = _lines(ordered, cut, lang)
+    shown: list[RenderableType] = [lines[0]]
+    for line, row in zip(lines[1:], ordered, strict=True):
+        shown.append(line)
+        if why := _why(row, lang, known=True):
+            shown.append(Padding(Text(why, style="" if _open(row) else "dim"), (0, 0, 0, _INDENT)))
+    return Group(*shown)
+
+
+def _beyond(lines: Sequence[Text], width: int) -> int:
+    return max(line.cell_len for line in lines) - width
+
+
+def _lines(rows: Sequence[Facts], names: Mapping[str, str], lang: str) -> list[Text]:
+    return lines_of(Grid(titles=_titles(lang), rows=[_cells(row, names[row["run"]], lang) for row in rows]))
+
+
+def short_names(names: Sequence[str]) -> dict[str, str]:
+    """Run → what it was called, with as much of the rest of its id as tells it from the others."""
+    found = {}
+    for name in names:
+        words = name.split("-")
+        begun = ("-".join(words[:count]) for count in range(max(1, len(words) - 2), len(words) + 1))
+        others = [other for other in names if other != name]
+        found[name] = next(
+            (short for short in begun if not any(other.startswith(short) for other in others)), name
+        )
+    return found
+
+
+def _in_order(rows: Sequence[Facts]) -> list[Facts]:
+    """As the page sorts them: those that need a person first, within a state what has changed last."""
+
+    def place(row: Facts) -> tuple[float, float, str]:
+        troubled = _open(row) and row["state"] not in {"failed", "unknown", "recovering"}
+        rank = ORDER.index("running") - 0.5 if troubled else float(ORDER.index(row["state"]))
+        return rank, -(row.get("since") or 0.0), row["run"]
+
+    return sorted(rows, key=place)
+
+
+def _open(row: Facts) -> bool:
+    """Whether somebody should read why."""
+    trouble = row.get("trouble") or row.get("save_problem") or row.get("queue_problem")
+    return bool(trouble) or row["state"] in {"failed", "unknown", "recovering"}
+
+
+def _titles(lang: str) -> list[str]:
+    return [text(key, lang) for key in ("run", "state", "since", "step", "left", "checkpoint")]
+
+
+def _cells(row: Facts, name: str, lang: str) -> list[Text]:
+    label, style = headline(row, lang)
+    since, left = row.get("since"), row.get("left_s")
+    return [
+        Text(name, style="dim" if row["state"] in {"completed", "cancelled"} else ""),
+        Text(label, style=style),
+        Text("-" if since is None else duration(max(0.0, time.time() - since), lang)),
+        Text(step_of(row)),
+        Text("-" if left is None else duration(left, lang)),
+        Text(checkpoint_of(row)),
+    ]
+
+
+def _why(row: Facts, lang: str, *, known: bool = False) -> str:
+    """The reason, and what else a person should know. `known`: without what state and step have said already."""
+    alerts: Mapping[str, Any] = row.get("alerts", {})
+    dull = known and not _open(row) and row["state"] in {"running", "completed", "cancelled"}
+    said = [
+        "" if dull else str(row["reason"]),
+        text("save-problem", lang, why=row["save_problem"]) if row.get("save_problem") else "",
+        *queue_lines(row, lang),
+        *request_lines(row, lang),
+        *alert_notes(alerts, lang),
+    ]
+    if alerts.get("failed"):
+        said.append(text("untold", lang, count=alerts["failed"]))
+    return one_line(("；" if lang == "zh" else "; ").join(part for part in said if part), _REASON_BYTES)

@@ -1,0 +1,353 @@
+"""Tables for people: rich on a terminal, plain columns elsewhere."""
+
+import shlex
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console, Group
+from rich.table import Table
+from rich.text import Text
+
+from supervisor.adapters.leadership import Holder
+from supervisor.cli.sparkline import Trend, sparkline
+from supervisor.core.messages.labels import COPIES, PHASES, REQUESTS, TROUBLES, word
+from supervisor.core.messages.legacy import chinese
+from supervisor.core.messages.truncate import duration, one_line
+from supervisor.view.labels import command_name, headline, text
+
+Facts = Mapping[str, Any]
+_FEW_RANKS = 16
+_MOST_RANGES = 12
+_LINE_BYTES = 2000
+_OVER = frozenset({"completed", "failed", "paused", "cancelled"})
+
+
+@dataclass(frozen=True, kw_only=True)
+class Grid:
+    """Titles and rows: a table on a terminal, plain columns elsewhere."""
+
+    titles: Sequence[str]
+    rows: Sequence[Sequence[Text]]
+
+
+Part = Text | Grid
+
+
+def show_run(
+    facts: Facts, trend: Trend | None, lang: str, unwatched_s: float | None, advice: str = ""
+) -> None:
+    """One run: its line, what a person can do, its curve, its attempts, its ranks."""
+    show(_run(facts, trend, lang, unwatched_s, advice))
+
+
+def run_view(
+    facts: Facts, trend: Trend | None, lang: str, unwatched_s: float | None, advice: str = ""
+) -> Group:
+    """The same as `show_run`, for a display that is drawn again and again."""
+    return _group(_run(facts, trend, lang, unwatched_s, advice))
+
+
+def console_for_live() -> Console:
+    """Where such a display is drawn."""
+    return Console(highlight=False)
+
+
+def watcher(root: Path, holder: Holder | None, lang: str) -> str:
+    if holder:
+        return text("watching", lang, pid=holder.pid, host=holder.host, since=_moment(holder.since))
+    return text("unwatched", lang, place=root, ciuic=command_name(), quoted=shlex.quote(str(root)))
+
+
+def _run(facts: Facts, trend: Trend | None, lang: str, unwatched_s: float | None, advice: str) -> list[Part]:
+    parts: list[Part] = [
+        Text(f"{facts['run']}  ") + Text(*headline(facts, lang)) + Text(_since(facts, lang), style="dim"),
+        *_stale(unwatched_s, lang),
+        Text(f"{text('reason', lang)}{_colon(lang)}{facts['reason']}"),
+    ]
+    if advice:
+        parts.append(Text(text("next", lang, text=advice), style="bold"))
+    parts.append(Text(_figures(facts, lang)))
+    if facts["save_problem"]:
+        parts.append(Text(text("save-problem", lang, why=facts["save_problem"]), style="red"))
+    parts += [Text(line, style="red") for line in queue_lines(facts, lang)]
+    parts += [Text(line, style="yellow") for line in request_lines(facts, lang)]
+    parts += _trend(trend, lang)
+    if not facts["watched"] and facts["state"] not in _OVER:
+        parts.append(Text(text("alone", lang), style="yellow"))
+    if facts["observe_only"]:
+        parts.append(Text(text("observed", lang), style="yellow"))
+    for problem in facts["journal_problems"]:
+        parts.append(Text(text("damaged", lang, what=problem), style="yellow"))
+    if facts["unknown_settings"]:
+        parts.append(Text(passed_over(facts["unknown_settings"], lang), style="yellow"))
+    for copy in facts["copies"]:
+        parts.append(Text(_copy_line(copy, lang), style="yellow" if copy["trouble"] else ""))
+    alerts = facts["alerts"]
+    counts = text("alert-counts", lang, **{key: alerts[key] for key in ("sent", "pending", "failed")})
+    parts.append(Text(f"{text('alerts', lang)}{_colon(lang)}{counts}"))
+    parts += [Text(line, style="yellow") for line in alert_notes(alerts, lang)]
+    if alerts.get("problem"):
+        parts.append(Text(text("no-alerts", lang, why=alerts["problem"]), style="yellow"))
+    titles = [text(key, lang) for key in ("attempt", "job", "nodes", "generations", "reason")]
+    rows = [_attempt_cells(item, facts["reason"]) for item in facts["attempts"]]
+    parts.append(Grid(titles=titles, rows=rows))
+    parts.append(_ranks(facts["ranks"], lang))
+    return parts
+
+
+def _colon(lang: str) -> str:
+    return "：" if lang == "zh" else ": "
+
+
+def _since(facts: Facts, lang: str) -> str:
+    """How long it has been in this state, and since when."""
+    if facts["since"] is None:
+        return ""
+    age = duration(max(0.0, time.time() - facts["since"]), lang)
+    return "  " + text("since-when", lang, age=age, at=_moment(facts["since"]))
+
+
+def _figures(facts: Facts, lang: str) -> str:
+    """How far it is, how long it still takes, and what is saved."""
+    left = None if facts["left_s"] is None else duration(facts["left_s"], lang)
+    found = (("step", step_of(facts)), ("left", left), ("checkpoint", checkpoint_of(facts)))
+    return "   ".join(f"{text(key, lang)}{_colon(lang)}{value}" for key, value in found if value is not None)
+
+
+def passed_over(keys: Sequence[str], lang: str) -> str:
+    """What became of settings that only the version that started this run knows."""
+    return text("passed-over", lang, keys=", ".join(keys))
+
+
+def queue_lines(facts: Facts, lang: str) -> list[str]:
+    """That the supervisor cannot ask the queue, since when, why, and what that holds up."""
+    found = facts.get("queue_problem")
+    if not found:
+        return []
+    reason = chinese(found["reason"], {}) if lang == "zh" else found["reason"]
+    return [text("queue-silent", lang, at=_moment(found["since"]), why=reason)]
+
+
+def request_lines(facts: Facts, lang: str) -> list[str]:
+    """What people have asked for and is not done yet."""
+    return [
+        text("request-open", lang, what=word(REQUESTS, item["kind"], lang), by=item["by"] or "?")
+        for item in facts.get("requests", ())
+    ]
+
+
+def _stale(unwatched_s: float | None, lang: str) -> list[Text]:
+    if unwatched_s is None:
+        return []
+    return [Text(text("stale", lang, age=duration(unwatched_s, lang)), style="yellow")]
+
+
+def _trend(trend: Trend | None, lang: str) -> list[Part]:
+    """Loss and throughput of the newest steps as bars, with their newest values."""
+    if trend is None:
+        return []
+    over = text("over-steps", lang, first=trend.first, last=trend.last)
+    found = (
+        (text("loss", lang), trend.loss, ".4f"),
+        (text("tokens-per-s", lang), trend.tokens_per_s, ",.0f"),
+    )
+    return [
+        Text(f"{title}{_colon(lang)}")
+        + Text(sparkline(values), style="cyan")
+        + Text(f" {values[-1]:{shape}}  {over}")
+        for title, values, shape in found
+        if values
+    ]
+
+
+def _ranks(ranks: Sequence[Facts], lang: str) -> Grid:
+    """Every rank while they are few; else how many stand where, the fewest first: they are the odd ones."""
+    if len(ranks) <= _FEW_RANKS:
+        titles = [text(key, lang) for key in ("rank", "node", "phase", "step")]
+        rows = [
+            [
+                _plain(item["rank"]),
+                _plain(item["node"]),
+                _plain(word(PHASES, item["phase"], lang)),
+                _plain(item["step"]),
+            ]
+            for item in ranks
+        ]
+        return Grid(titles=titles, rows=rows)
+    groups: dict[tuple[str, int], list[int]] = {}
+    for item in ranks:
+        groups.setdefault((item["phase"], item["step"]), []).append(item["rank"])
+    titles = [text(key, lang) for key in ("phase", "step", "count", "rank")]
+    return Grid(
+        titles=titles,
+        rows=[
+            [_plain(word(PHASES, phase, lang)), _plain(step), _plain(len(found)), _plain(_ranges(found))]
+            for (phase, step), found in sorted(groups.items(), key=lambda pair: len(pair[1]))
+        ],
+    )
+
+
+def _ranges(numbers: Sequence[int]) -> str:
+    """0-3, 7, 9-12; cut after a dozen."""
+    runs: list[list[int]] = []
+    for number in sorted(numbers):
+        if runs and number == runs[-1][1] + 1:
+            runs[-1][1] = number
+        else:
+            runs.append([number, number])
+    shown = ", ".join(str(low) if low == high else f"{low}-{high}" for low, high in runs[:_MOST_RANGES])
+    return shown + (" …" if len(runs) > _MOST_RANGES else "")
+
+
+def _copy_line(copy: Facts, lang: str) -> str:
+    """One place: what is there, and why it is not more."""
+    kind = word(COPIES, copy["kind"], lang)
+    step = "-" if copy["step"] is None else copy["step"]
+    line = text("copy", lang, kind=kind, step=step, where=copy["where"])
+    if copy["behind_s"]:
+        line += "; " + text("copy-behind", lang, age=duration(copy["behind_s"], lang))
+    if copy["sending"]:
+        sent, of = (copy["sending"][key] / 1e6 for key in ("bytes", "of"))
+        line += f" ({sent:.0f}/{of:.0f} MB)"
+    if copy["trouble"]:
+        line += f"; {word(TROUBLES, copy['trouble'], lang)}: {copy['reason']}"
+    return line
+
+
+def show_checkpoints(rows: Sequence[Facts], lang: str) -> None:
+    """What is there, newest first."""
+    if not rows:
+        show([Text(text("no-checkpoints", lang))])
+        return
+    titles = [
+        text(key, lang) for key in ("where", "step", "attempt", "size", "age", "val_loss", "valid", "reason")
+    ]
+    cells = [
+        [
+            Text(text(row["where"], lang)),
+            Text(str(row["step"])),
+            Text(f"{row['attempt']}.{row['generation']}"),
+            Text("" if row.get("bytes") is None else byte_count(row["bytes"])),
+            Text("" if row.get("age_s") is None else duration(row["age_s"], lang)),
+            Text("" if row.get("val_loss") is None else f"{row['val_loss']:.4f}"),
+            Text("✔" if row["valid"] else "✘", style="green" if row["valid"] else "red"),
+            Text(row["reason"]),
+        ]
+        for row in rows
+    ]
+    show([Grid(titles=titles, rows=cells)])
+
+
+def byte_count(number: int) -> str:
+    """`1.2 GB`: three figures are enough to compare checkpoints."""
+    value = float(number)
+    for unit in ("B", "kB", "MB", "GB"):
+        if value < 1000:
+            return f"{value:.0f} {unit}" if unit == "B" else f"{value:.1f} {unit}"
+        value /= 1000
+    return f"{value:.1f} TB"
+
+
+def show_unreadable(places: Sequence[Facts], lang: str) -> None:
+    """Places whose copies could not be listed, and why."""
+    for place in places:
+        why = f"{word(TROUBLES, place['trouble'], lang)}: {place['reason']}"
+        line = text("unreadable", lang, where=word(COPIES, place["where"], lang), why=why)
+        show([Text(line, style="yellow")])
+
+
+def alert_notes(alerts: Facts, lang: str) -> list[str]:
+    """Who knows of the incident, who silenced the run."""
+    found = []
+    if known := alerts.get("acknowledged"):
+        found.append(text("acknowledged", lang, by=known["by"], at=_moment(known["at"])))
+    if quiet := alerts.get("silenced"):
+        found.append(text("silenced", lang, by=quiet["by"], until=_moment(quiet["until"])))
+    if waits := alerts.get("held_back"):
+        wait = duration(max(0.0, waits["until"] - time.time()), lang)
+        found.append(text("held-back", lang, why=waits["reason"], wait=wait))
+    return found
+
+
+def _moment(at: float) -> str:
+    return datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
+
+
+def _attempt_cells(item: Facts, known: str) -> list[Text]:
+    """`known`: the run's reason, which is not said again."""
+    generations = item["generations"]
+    reason = str(generations[-1].get("reason") or "") if generations else ""
+    reason = "" if reason in known else reason
+    cells = [item["number"], item["job_id"], ",".join(item["nodes"]), len(generations), reason]
+    return [_plain(cell) for cell in cells]
+
+
+def _plain(value: object) -> Text:
+    return Text("" if value is None else str(value))
+
+
+def step_of(facts: Facts) -> str:
+    step, target = facts.get("step"), facts.get("target_step")
+    shown = "-" if step is None or step < 0 else str(step)
+    return f"{shown}/{target}" if target else shown
+
+
+def checkpoint_of(facts: Facts) -> str:
+    newest = facts.get("newest_checkpoint")
+    return str(newest["step"]) if newest else "-"
+
+
+def _console() -> Console:
+    return Console(highlight=False, soft_wrap=not sys.stdout.isatty())
+
+
+def show(parts: Sequence[Part]) -> None:
+    """On stdout: tables on a terminal, plain columns elsewhere."""
+    console = _console()
+    for part in parts:
+        if isinstance(part, Text):
+            console.print(_flat(part))
+        elif part.rows and console.is_terminal:
+            console.print(_rich(part))
+        elif part.rows:
+            for line in lines_of(part):
+                console.print(line)
+
+
+def _group(parts: Sequence[Part]) -> Group:
+    return Group(*(_flat(part) if isinstance(part, Text) else _rich(part) for part in parts))
+
+
+def _flat(part: Text) -> Text:
+    """One line, whatever was said in several (sbatch's errors, exceptions)."""
+    several = len(part.plain.splitlines()) > 1
+    return Text(one_line(part.plain, _LINE_BYTES), style=part.style) if several else part
+
+
+def _rich(grid: Grid) -> Table:
+    table = Table(*grid.titles, box=None, header_style="bold", pad_edge=False)
+    for row in grid.rows:
+        table.add_row(*map(_flat, row))
+    return table
+
+
+def lines_of(grid: Grid) -> list[Text]:
+    """The titles and each row as one line, its cells as wide as the widest of their column."""
+    cells = [
+        [Text(title, style="bold") for title in grid.titles],
+        *([_flat(cell) for cell in row] for row in grid.rows),
+    ]
+    widths = [max(cell.cell_len for cell in column) for column in zip(*cells, strict=True)]
+    lines = []
+    for row in cells:
+        line = Text()
+        for cell, width in zip(row, widths, strict=True):
+            line.append_text(cell).append(" " * (width - cell.cell_len + 2))
+        line.rstrip()
+        lines.append(line)
+    return lines

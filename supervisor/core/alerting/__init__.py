@@ -1,0 +1,1 @@
+"""Alert content, grouping and delivery order."""

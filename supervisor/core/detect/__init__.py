@@ -1,0 +1,1 @@
+"""Failure detection: from an observation to a verdict."""

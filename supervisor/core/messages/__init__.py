@@ -1,0 +1,1 @@
+"""Events, failures and labels as text for people."""

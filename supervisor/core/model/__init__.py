@@ -1,0 +1,1 @@
+"""The values that detection and policy work on."""

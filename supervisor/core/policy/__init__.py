@@ -1,0 +1,1 @@
+"""Recovery policy: from a verdict and the run's history to actions."""

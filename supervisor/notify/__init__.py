@@ -1,0 +1,1 @@
+"""Delivery of alerts to webhook bots, and the dead man's switch."""

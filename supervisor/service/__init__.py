@@ -1,0 +1,1 @@
+"""The daemon: its reconcile loop, leader election, metrics endpoint and client."""

@@ -1,0 +1,90 @@
+"""Every public name of release 0.1.0 imports from its released path and accepts its released arguments."""
+
+import importlib
+import subprocess
+import sys
+from operator import attrgetter
+from pathlib import Path
+
+import pytest
+
+from contract.compat.aliases import FALLBACKS, MODULES
+from tests.compat.public_names import PACKAGES, parameters
+
+ROOT = Path(__file__).parents[2]
+
+
+def released(package):
+    found = {}
+    for line in (ROOT / "tests/data/released/names-0.1.0.txt").read_text().splitlines():
+        if not line.startswith(" "):
+            names = found[line] = []
+        else:
+            names.append(line.split())
+    return {module: names for module, names in found.items() if module.split(".")[0] == package}
+
+
+def accepts(now, before):
+    """Whether every call that was valid is valid still."""
+    old, new = ({item.strip("*="): item.endswith("=") for item in items} for items in (before, now))
+    was, positional = ([item.strip("=") for item in items if item[0] != "*"] for items in (before, now))
+    return (
+        positional[: len(was)] == was
+        and old.keys() <= new.keys()
+        and all(optional or old.get(name) is False for name, optional in new.items())
+    )
+
+
+def broken(package):
+    for path, names in released(package).items():
+        try:
+            module = importlib.import_module(path)
+        except ImportError as error:
+            yield f"{path}: {error}"
+            continue
+        if module is not importlib.import_module(MODULES.get(path, path)):
+            yield f"{path}: imported twice"
+        for name, *before in names:
+            try:
+                now = parameters(attrgetter(name)(module))
+            except AttributeError:
+                yield f"{path}.{name}: missing"
+            else:
+                if before and not accepts(now, before):
+                    yield f"{path}.{name}: {before} became {now}"
+
+
+@pytest.mark.parametrize("package", ["ciuic", *PACKAGES])
+def test_released_names_and_parameters(package):
+    assert released(package)
+    # In a new process, so that the released paths are the first to be imported.
+    script = (
+        f"from tests.compat.test_released_names import broken; exit('\\n'.join(broken({package!r})) or 0)"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", f"import sys; sys.path.append({str(ROOT)!r}); {script}"],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("now", [["a"], ["a", "b"], ["b=", "a"], ["a", "*b="], ["a", "b=", "*c"]])
+def test_incompatible_parameters_are_detected(now):
+    assert accepts(["a", "b=", "c="], ["a", "b="])
+    assert not accepts(now, ["a", "b="])
+
+
+def test_an_alias_hides_no_current_module():
+    def exists(module):
+        path = ROOT.joinpath(*module.split("."))
+        return path.with_suffix(".py").exists() or (path / "__init__.py").exists()
+
+    assert [old for old in MODULES if exists(old)] == []
+    assert [new for new in [*MODULES.values(), *FALLBACKS, *FALLBACKS.values()] if not exists(new)] == []
+
+
+def test_a_released_module_runs_as_a_program():
+    command = [sys.executable, "-P", "-m", "supervisor.demo.robot", "--help"]
+    assert "usage:" in subprocess.run(command, capture_output=True, text=True, check=True).stdout

@@ -1,0 +1,119 @@
+"""`run.epochs`, and what a recipe with conversation data is checked for."""
+
+import pytest
+
+from contract.config import ConfigError, dump, load, read_resolved
+from contract.config.amend import amended
+from contract.config.conversations import conversation_problems
+from contract.schedule import course_of
+from slurm.chinese import SUBMISSION
+from slurm.cli.recipe_warnings import doubts
+from tests.conversation_shards import records_of, write_shards
+
+
+@pytest.fixture
+def recipe(tmp_path):
+    """Ten samples of two records each, four samples in a step."""
+    write_shards(tmp_path / "chat", records_of([9] * 20))
+    path = tmp_path / "recipe.toml"
+    path.write_text(
+        '[run]\nepochs = 3\n[job]\nranks_per_node = 1\n[data]\npath = "chat"\n'
+        "[batch]\nglobal_batch_size = 4\nmicro_batch_size = 2\nsequence_length = 16\n"
+    )
+    return path
+
+
+@pytest.mark.parametrize(
+    ("overrides", "steps", "samples"),
+    [
+        ([], 8, 32),
+        (["run.epochs=0.4"], 1, 4),
+        (["batch.sequence_length=8"], 15, 60),
+        (["batch.adaptive=grow"], 0, 30),
+        (["run.steps=5"], 5, 20),
+        (["run.steps=5", "run.epochs=2"], 5, 20),
+    ],
+)
+def test_epochs_set_the_target_and_the_end_of_the_schedule(recipe, overrides, steps, samples):
+    config = load(recipe, overrides)
+    assert (config.run.steps, course_of(config).end) == (steps, samples * config.batch.sequence_length)
+
+
+def test_a_stored_configuration_works_as_a_recipe(recipe):
+    recipe.write_text(dump(load(recipe)))
+    assert read_resolved(recipe).run.steps == 8
+    assert load(recipe, ["batch.sequence_length=8"]).run.steps == 15
+
+
+@pytest.mark.parametrize(
+    ("override", "target"),
+    [
+        ("run.epochs=4", (4, 10, 640)),
+        ("job.ranks_per_node=2", (3, 8, 512)),
+        ("batch.global_batch_size=8", (3, 0, 480)),
+        ("run.steps=20", (0, 20, 0)),
+        ("run.epochs=0", (0, 8, 0)),
+    ],
+)
+def test_a_resume_recomputes_the_target(recipe, override, target):
+    config, _ = amended(load(recipe), [override], source="run", saved=4)
+    assert (config.run.epochs, config.run.steps, config.run.tokens) == target
+    assert amended(config, [], source="run", saved=5)[1] == ()
+
+
+@pytest.mark.parametrize(
+    ("override", "message"),
+    [("run.epochs=1", "checkpoint of step 4"), ("data.long_records=skip", "cannot change")],
+)
+def test_a_resume_refuses_a_past_target_and_another_packing(recipe, override, message):
+    with pytest.raises(ConfigError, match=message):
+        amended(load(recipe), [override], source="run", saved=4)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "message"),
+    [
+        (['job.command=["true"]'], "custom script"),
+        (["data.evaluate_interval_steps=5"], "no usable conversation is held out"),
+        (["data.long_records=skip", "batch.sequence_length=4"], "the longest has 9 tokens"),
+        (["data.path=absent"], "1 problem\n.*no prepared data"),
+    ],
+)
+def test_what_cannot_be_trained_is_refused(recipe, overrides, message):
+    with pytest.raises(ConfigError, match=message):
+        load(recipe, overrides)
+
+
+@pytest.mark.parametrize(
+    ("name", "message"), [("a.jsonl", "is a file"), ("b", "Megatron"), ("b.bin", "Megatron")]
+)
+def test_unprepared_data_is_refused_with_the_command_that_prepares_it(recipe, name, message):
+    for file in ("a.jsonl", "b.bin", "b.idx"):
+        (recipe.parent / file).touch()
+    with pytest.raises(ConfigError, match=f"{message}.*prepare-data OUT --source"):
+        load(recipe, [f"data.path={name}"])
+
+
+def test_a_recipe_sets_one_length(recipe):
+    recipe.write_text(recipe.read_text().replace("epochs = 3", "epochs = 3\nsteps = 2"))
+    with pytest.raises(ConfigError, match="only one of"):
+        load(recipe)
+
+
+def test_damaged_record_lengths_are_refused(recipe):
+    path = recipe.parent / "chat" / "train.lengths"
+    path.write_bytes(b"\x08\0\0\0\x0a\0\0\0" + path.read_bytes()[8:])  # same size, same sum
+    with pytest.raises(ConfigError, match="does not match the index"):
+        load(recipe)
+
+
+def test_a_family_that_cannot_separate_records_is_refused(recipe):
+    (problem,) = conversation_problems(load(recipe).data, family="deepseek_v4", sequence_length=16)
+    assert problem.startswith("model.family: DeepSeek-V4")
+
+
+def test_long_records_are_reported(recipe):
+    assert not any("exceed" in text for text in doubts(load(recipe)))
+    (warning,) = (text for text in doubts(load(recipe, ["batch.sequence_length=4"])) if "exceed" in text)
+    assert "20 of 20 conversations exceed batch.sequence_length = 4 and are truncated" in warning
+    assert "截断" in SUBMISSION.chinese(warning)

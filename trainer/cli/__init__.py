@@ -1,0 +1,1 @@
+"""`ciuic trainer` commands, which import no torch."""

@@ -1,0 +1,175 @@
+"""DeepSeek-V3.2's sparse attention while it trains: its indexers learn to choose what the attention looks at.
+
+Each layer has an indexer that chooses, for each token, the `index_topk` earlier ones which its attention may see.
+transformers computes that choice without a gradient. The loss is the report's (arXiv:2512.02556, 2.1): the distance
+between what the attention gave to the chosen tokens, over all heads, and what the indexer thought of them. Its inputs
+are detached: the indexers learn from it alone, and nothing else does.
+"""
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from transformers import AttentionInterface, AttentionMaskInterface
+from transformers.masking_utils import sdpa_mask
+
+from contract.config.sections.model import Model
+
+INDEXED = "indexed_sdpa"
+_AT_ONCE = 256  # queries whose weights over all keys are there at the same time
+
+
+@dataclass(frozen=True, kw_only=True)
+class Look:
+    """One layer's pass: what its indexer was given, and what the attention made of the tokens that it chose.
+
+    `chosen`, `weights` and `seen`: (samples, length, chosen); `seen` tells the chosen ones that are not in the future.
+    """
+
+    indexer: Any
+    given: tuple[torch.Tensor, ...]  # states, compressed queries, cosines, sines
+    chosen: torch.Tensor
+    weights: torch.Tensor
+    seen: torch.Tensor
+
+
+class Indexers:
+    """The indexers of a network; none in one of another family."""
+
+    def __init__(self, model: torch.nn.Module, wanted: Model) -> None:
+        """Watch the sparse attention of this network, if it has any."""
+        self._weight = wanted.indexer_loss_weight
+        self._layers = [m for m in model.modules() if type(m).__name__ == "DeepseekV32Attention"]
+        self._given: tuple[torch.Tensor, ...] = ()
+        self._looks: list[Look] = []
+        self._watching = False
+        for attention in self._layers:
+            attention.indexer.register_forward_pre_hook(self._keep)
+            attention.look = partial(self._look, attention.indexer)
+
+    def __bool__(self) -> bool:
+        return bool(self._layers)
+
+    def _keep(self, _indexer: Any, given: tuple[Any, ...]) -> None:
+        if self._watching:
+            states, queries, (cosines, sines), *_ = given
+            self._given = (states.detach(), queries.detach(), cosines, sines)
+
+    def _look(self, indexer: Any, weights: torch.Tensor, chosen: torch.Tensor, seen: torch.Tensor) -> None:
+        look = Look(indexer=indexer, given=self._given, chosen=chosen, weights=weights, seen=seen)
+        self._looks.append(look)
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Around a forward pass of the training. Passes that recompute activations, or evaluate, do not count."""
+        self._watching = True
+        for attention in self._layers:
+            attention.watched = True
+        try:
+            yield
+        finally:
+            self._watching = False
+            for attention in self._layers:
+                attention.watched = False
+
+    def loss(self, records: torch.Tensor | None = None) -> torch.Tensor | None:
+        """The weighted loss of the pass just watched: summed over its tokens, the mean over the layers.
+
+        Computed here and not in the pass, so that a recomputed activation needs none of it.
+        `records`: of packed samples, (samples, length); 0 marks padding, which does not count.
+        """
+        looks, self._looks = self._looks, []
+        if not looks:
+            return None
+        return self._weight * torch.stack([distance(look, records) for look in looks]).mean()
+
+    def forget(self) -> None:
+        """What was seen belongs to a step that begins again."""
+        self._looks.clear()
+
+
+def indexed_attention(
+    module: Any,
+    query: torch.Tensor,
+    key: torch.Tensor,
+    value: torch.Tensor,
+    attention_mask: torch.Tensor,
+    *,
+    indices: torch.Tensor,
+    scaling: float,
+    dropout: float = 0.0,
+    **_: Any,
+) -> tuple[torch.Tensor, None]:
+    """Torch's attention over the tokens that the indexer chose, as transformers calls it. `indices`: (samples, length, chosen)."""
+    chosen = indices.long()
+    may_see = attention_mask[:, 0]
+    allowed = (
+        torch.zeros_like(may_see).expand(chosen.shape[0], -1, -1).scatter(-1, chosen, value=True) & may_see
+    )
+    if getattr(module, "watched", False):
+        seen = may_see.expand(chosen.shape[0], -1, -1).gather(-1, chosen)
+        module.look(given_weights(query, key, chosen, seen, scaling), chosen, seen)
+    found = torch.nn.functional.scaled_dot_product_attention(
+        query, key, value, attn_mask=allowed.unsqueeze(1), dropout_p=dropout, scale=scaling
+    )
+    return found.transpose(1, 2).contiguous(), None
+
+
+AttentionInterface.register(INDEXED, indexed_attention)
+AttentionMaskInterface.register(INDEXED, sdpa_mask)
+
+
+def given_weights(
+    query: torch.Tensor, key: torch.Tensor, chosen: torch.Tensor, seen: torch.Tensor, scaling: float
+) -> torch.Tensor:
+    """What the attention gives to each chosen token, the mean over its heads: (samples, length, chosen), sums to 1.
+
+    `query`, `key`: (samples, heads, length, size).
+    """
+    query, key, portions = query.detach().float(), key.detach().float(), []
+    for at in range(0, query.shape[2], _AT_ONCE):
+        part = slice(at, at + _AT_ONCE)
+        scores = query[:, :, part] @ key.transpose(-1, -2) * scaling
+        among = chosen[:, part].unsqueeze(1).expand(-1, query.shape[1], -1, -1)
+        scores = scores.gather(-1, among).masked_fill(~seen[:, part].unsqueeze(1), -math.inf)
+        portions.append(scores.softmax(dim=-1).mean(dim=1))
+    return torch.cat(portions, dim=1)
+
+
+def distance(look: Look, records: torch.Tensor | None = None) -> torch.Tensor:
+    """Kullback-Leibler distance from what the attention gave to what the indexer thought, summed over the tokens."""
+    scores = thoughts(look.indexer, *look.given).gather(-1, look.chosen)
+    thought = scores.masked_fill(~look.seen, -math.inf).log_softmax(dim=-1)
+    lost = look.weights * (look.weights.clamp_min(1e-12).log() - thought)
+    counted = look.seen if records is None else look.seen & (records > 0).unsqueeze(-1)
+    return torch.where(counted, lost, 0.0).sum()
+
+
+def thoughts(
+    indexer: Any, states: torch.Tensor, queries: torch.Tensor, cosines: torch.Tensor, sines: torch.Tensor
+) -> torch.Tensor:
+    """What an indexer thinks of each token for each token, with a gradient: (samples, length, length), unmasked.
+
+    The report's equation 1, as transformers computes it.
+    """
+    # Here and not above: runs of other families need not wait for it.
+    from transformers.models.deepseek_v32.modeling_deepseek_v32 import apply_rotary_pos_emb
+
+    samples, length, _ = states.shape
+    rotated = indexer.qk_rope_head_dim
+    query = indexer.wq_b(queries).view(samples, length, indexer.n_heads, indexer.head_dim)
+    key = indexer.k_norm(indexer.wk(states)).unsqueeze(2)
+    query_turned, key_turned = apply_rotary_pos_emb(
+        query[..., :rotated], key[..., :rotated], cosines, sines, unsqueeze_dim=2
+    )
+    query = torch.cat([query_turned, query[..., rotated:]], dim=-1).float()
+    key = torch.cat([key_turned, key[..., rotated:]], dim=-1).squeeze(2).float()
+    alike = torch.relu(query @ key.transpose(-1, -2).unsqueeze(1) * indexer.softmax_scale)
+    weights = (
+        indexer.weights_proj(states.to(indexer.weights_proj.weight.dtype)).float() * indexer.n_heads**-0.5
+    )
+    return (weights.unsqueeze(-2) @ alike).squeeze(-2)

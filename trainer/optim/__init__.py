@@ -1,0 +1,1 @@
+"""Optimizers, parameter groups, learning rates and gradient checks."""

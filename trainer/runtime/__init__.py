@@ -1,0 +1,1 @@
+"""The worker process: identity, rendezvous, signals, logging and exit codes."""
