@@ -4,7 +4,7 @@
 
 `prepare-data` and `datasets` are timed as whole commands. The bare peer is timed in its encoding calls only: no
 start-up, reading or writing. All must produce the same number of tokens. Memory is the peak proportional set size of
-a command and its children. The large input is prepared as plain bytes, unless --tokenize-large (several minutes).
+a command and its children. The large input is prepared as plain bytes, unless --tokenize-large (ten minutes more).
 """
 
 import argparse
@@ -158,11 +158,13 @@ def table(folder, arguments):
     yield from speed_rows("text", write_corpus(folder / "text.jsonl", records, arguments.mb), options, PEERS)
     chats = write_corpus(folder / "chats.jsonl", map(conversation, texts), arguments.mb / 4)
     yield from speed_rows("conversations", chats, (*options, "--chat-template", template), ["datasets.map"])
-    label, options = ("text", options) if arguments.tokenize_large else ("text as bytes", ("--vocab", 0))
-    for size in [arguments.large_mb] if arguments.tokenize_large else [arguments.mb, arguments.large_mb]:
-        yield row(
-            label, size, "prepare-data", ours(write_corpus(folder / "text.jsonl", records, size), *options)
-        )
+    if arguments.tokenize_large:
+        large = write_corpus(folder / "text.jsonl", records, arguments.large_mb)
+        yield from speed_rows("text", large, options, ["encode_batch_fast"])
+        return
+    for size in (arguments.mb, arguments.large_mb):
+        result = ours(write_corpus(folder / "text.jsonl", records, size), "--vocab", 0)
+        yield row("text as bytes", size, "prepare-data", result)
 
 
 PEERS = {"encode_batch_fast": bare_peer, "datasets.map": datasets_peer}

@@ -9,7 +9,8 @@ import json
 import os
 import sys
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ from contract.models.folder import TOKENIZER_FILES
 from trainer.data.ingest.charsets import TextDecoder
 from trainer.data.ingest.errors import PrepareError
 from trainer.data.preparation.settings import Options
-from trainer.data.preparation.workers import in_child
+from trainer.data.preparation.workers import child
 from trainer.data.tokenizer import LibraryTokenizer
 
 SETTINGS = "tokenizer_config.json"
@@ -76,6 +77,17 @@ def _template(name: str) -> bytes:
 
 
 def _files(name: str, eos_token: str) -> dict[str, bytes]:
+    convert = partial(_convert, eos_token=eos_token)
+    if "torch" in sys.modules or "transformers" in sys.modules:
+        return _find_and_convert(name, eos_token, convert)
+    # Importing transformers is most of the start-up, so it overlaps with the requests to the hub.
+    with child(convert, _import_transformers if hub.is_name(name) else _hide_torch) as in_child:
+        return _find_and_convert(name, eos_token, in_child)
+
+
+def _find_and_convert(
+    name: str, eos_token: str, convert: Callable[[Path], dict[str, bytes]]
+) -> dict[str, bytes]:
     try:
         path = Path(name) if Path(name).is_file() else hub.resolve(name, weights=False)
     except hub.HubError as error:
@@ -86,17 +98,19 @@ def _files(name: str, eos_token: str) -> dict[str, bytes]:
         return _read_saved(path)  # unchanged, so that both corpora can be mixed
     if path.is_dir() and not any((path / file).is_file() for file in TOKENIZER_FILES):
         raise PrepareError(f"{name}: no tokenizer files and no prepared data there")
-    if "torch" in sys.modules or "transformers" in sys.modules:
-        return _convert(path, eos_token)
-    return in_child(lambda place: _convert_without_torch(place, eos_token), path)
+    return convert(path)
 
 
-def _convert_without_torch(path: Path, eos_token: str) -> dict[str, bytes]:
+def _hide_torch() -> None:
     """AutoTokenizer imports torch if it can, which costs seconds and 250 MB. Hiding it is final for the process."""
     gc.disable()
     os.environ["TRANSFORMERS_NO_ADVISORY_WARNINGS"] = "1"
     sys.modules["torch"] = None  # type: ignore[assignment]
-    return _convert(path, eos_token)
+
+
+def _import_transformers() -> None:
+    _hide_torch()
+    from transformers import AutoTokenizer  # noqa: F401
 
 
 def _convert(path: Path, eos_token: str) -> dict[str, bytes]:

@@ -38,10 +38,14 @@ def ordered_map(
             yield pending.popleft().result()
 
 
-def in_child(function: Callable[[Task], Result], task: Task) -> Result:
+@contextmanager
+def child(
+    function: Callable[[Task], Result], preload: Callable[[], None]
+) -> Iterator[Callable[[Task], Result]]:
+    """Yields `function` as a call into a child process, which starts on `preload` at once."""
     with _pool(function, 1) as pool:
-        result: Result = pool.submit(_run, task).result()
-    return result
+        pool.submit(preload)
+        yield lambda task: pool.submit(_run, task).result()
 
 
 @contextmanager

@@ -98,8 +98,11 @@ def test_a_killed_command_leaves_no_workers_and_never_imported_torch(tmp_path):
 
 
 def test_a_dead_worker_is_an_error():
-    with pytest.raises(PrepareError, match="worker process was killed"):
-        workers.in_child(os._exit, 1)
+    with (
+        pytest.raises(PrepareError, match="worker process was killed"),
+        workers.child(os._exit, os.getpid) as call,
+    ):
+        call(1)
 
 
 def test_input_is_read_only_a_little_ahead():
