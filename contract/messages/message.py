@@ -17,7 +17,7 @@ CATALOG = Path(__file__).with_name("catalog")
 _JOIN = "join."
 _PLAIN = (str, int, float, bool, type(None))
 # A stored message may come from another release, and a running process may outlive its catalog.
-_UNRENDERABLE = (LookupError, OSError, TypeError, ValueError)
+_UNRENDERABLE = (ArithmeticError, LookupError, OSError, TypeError, ValueError)
 
 
 class Message(str):
