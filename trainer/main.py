@@ -12,6 +12,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import trainer.compat.stale_fork  # noqa: F401 - must precede our other imports
+
+# isort: split
 from contract.protocol.progress_record import WorkerPage, page_from_environment
 from contract.protocol.stop import StopFlag
 from contract.states import ExitCode, Phase

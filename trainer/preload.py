@@ -41,7 +41,8 @@ import transformers.models.llama.modeling_llama
 import transformers.models.qwen2.modeling_qwen2
 import transformers.models.qwen3.modeling_qwen3
 
-from trainer import assembly, ops
+# `main` too: a worker forked after an upgrade in place must not mix two versions.
+from trainer import assembly, main, ops
 from trainer.trackers import event_files
 
 event_files.preload()
@@ -51,4 +52,4 @@ logging.getLogger("DeepSpeed").setLevel(logging.WARNING)
 gc.freeze()
 gc.enable()
 
-__all__ = ["assembly", "deepspeed", "torch", "transformers"]
+__all__ = ["assembly", "deepspeed", "main", "torch", "transformers"]

@@ -104,6 +104,9 @@ class Field:
     # runs
 
     def config(self, *arguments: str, **sections: dict[str, Any]) -> RunConfig:
+        return parse(self.recipe(*arguments, **sections), source="test", bases=())
+
+    def recipe(self, *arguments: str, **sections: dict[str, Any]) -> dict[str, dict[str, Any]]:
         """The stand-in with these arguments on two nodes; `sections` override what is small here."""
         command = [sys.executable, "-P", str(STANDIN), "--hurry", str(self.hurry), *arguments]
         found: dict[str, dict[str, Any]] = {
@@ -138,7 +141,7 @@ class Field:
         }
         for name, values in sections.items():
             found[name] = {**found.get(name, {}), **values}
-        return parse(found, source="test", bases=())
+        return found
 
     def submit(self, config: RunConfig) -> RunDir:
         run = create_run(config, self.root.path)

@@ -1,0 +1,1 @@
+"""Support for processes and programs of earlier releases."""
