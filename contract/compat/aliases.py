@@ -294,4 +294,6 @@ MODULES = {
 }
 
 # Current module -> the module that supplies the released names which it no longer defines.
-FALLBACKS: dict[str, str] = {}
+FALLBACKS: dict[str, str] = {
+    "supervisor.core.messages.labels": "supervisor.compat.core_labels",
+}

@@ -1,22 +1,22 @@
-"""The closed set of reasons in Chinese. The journal keeps one language; people read theirs.
-
-A reason that is the sentence of a recorded failure is told by `failure_words`; what comes from outside (Slurm, an
-exception) stays as it was said.
-"""
+"""Frozen: recognises the English that release 0.1.0 wrote without codes. New messages belong in the catalog."""
 
 import re
 from collections.abc import Iterable, Mapping
 from functools import cache
 from types import MappingProxyType
+from typing import Any
 
 from contract.journaling.events import Body, Judged
 from contract.journaling.history import History
-from contract.language import piecewise
-from supervisor.core.messages import failures as failure_words
-from supervisor.core.messages.labels import CAUSES, REQUESTS, SEVERITIES, STATES, VERDICTS, word
+from contract.language import spoken
+from contract.messages import Message, code_of, localize
+from supervisor.core.messages.labels import label
+from supervisor.core.messages.legacy_failures import rebuild
 
 # Groups named `what` or `why` hold a reason, `causes` classes of failures, those of `_NAMED` a word; all others stay.
 _RULES: tuple[tuple[str, str], ...] = (
+    (r"this program offers none", "训练程序不提供"),
+    (r"the process is stopped", "进程已被暂停"),
     (r"the first attempt", "首次提交"),
     (r"ciuic submit|submitted", "由 ciuic submit 发起"),
     (r"set (?P<key>[A-Za-z_]\w*)", "请设置 {key}"),
@@ -191,8 +191,8 @@ _RULES: tuple[tuple[str, str], ...] = (
         r"the run is (?P<state>\w+): say it with the resume, (?P<command>.+)",
         "任务{state}，请在恢复时设置：{command}",
     ),
-    (r"(?P<set>\S+=.+) from the next step boundary on", "{set}，从下一步起生效"),
-    (r"(?P<set>\S+=.+) when training starts", "{set}，训练开始时生效"),
+    (r"(?P<set>[^\s=]+=.+) from the next step boundary on", "{set}，从下一步起生效"),
+    (r"(?P<set>[^\s=]+=.+) when training starts", "{set}，训练开始时生效"),
     (
         r"only if the run's own program reads page\.orders\(\), else nothing changes",
         "前提是任务自己的程序读取 page.orders()，否则不会有任何变化",
@@ -286,8 +286,63 @@ _RULES: tuple[tuple[str, str], ...] = (
         "降低 loss scale 没有效果（numerics.on_nan = lower-scale）",
     ),
 )
-_NAMED = MappingProxyType({"state": STATES, "severity": SEVERITIES, "verdict": VERDICTS, "verb": REQUESTS})
+_NAMED = MappingProxyType({"state": "state", "severity": "severity", "verdict": "verdict", "verb": "request"})
 _EMPTY = re.compile(r"（）|：$")
+_POSITIONS = re.compile(r"sampler positions \[(\d{1,20}), (\d{1,20})\)")
+_NO_FAILURES: Mapping[str, str] = MappingProxyType({})
+# Some patterns backtrack, so both the size and the number of their inputs are capped for each text.
+MAX_CHARS = 1000
+MAX_MATCHES = 100
+_SPAN = 3  # clauses in the longest pattern
+
+
+def translate(text: str, lang: str = "", failures: Mapping[str, str] = _NO_FAILURES) -> str:
+    """A message or an old reason in `lang`. Text from other programs is unchanged. `failures`: see `failures_of`."""
+    return chinese(text, failures) if (lang or spoken()) == "zh" else text
+
+
+def chinese(reason: str, failures: Mapping[str, str]) -> str:
+    """`translate` into Chinese. A message may quote an old reason, as its argument `reason` or as a clause."""
+    if isinstance(reason, Message):
+        quoted = "parts" if reason.code == "join.clauses" else "reason"
+        args = {name: _argument(value, failures, old=name == quoted) for name, value in reason.args.items()}
+        return localize(Message.stored(reason, reason.code, args), "zh")
+    if reason in failures:
+        return failures[reason]
+    return _Translation(failures).clauses(reason[:MAX_CHARS]) + reason[MAX_CHARS:]
+
+
+def failures_in_chinese(bodies: Iterable[Body]) -> Mapping[str, str]:
+    """The Chinese sentence of each recorded failure, by its English reason."""
+    judged = (body for body in bodies if isinstance(body, Judged))
+    return {
+        body.reason: chinese(body.reason, {}) if code_of(body.reason) else rebuild(body) for body in judged
+    }
+
+
+def failures_of(history: History) -> Mapping[str, str]:
+    """`failures_in_chinese` for a replayed journal."""
+    generations = (generation for attempt in history.attempts for generation in attempt.generations)
+    return failures_in_chinese(item.failure for item in generations if item.failure is not None)
+
+
+def is_resume(reason: str) -> bool:
+    """Whether a reason without a code says that a user resumed the run."""
+    return not code_of(reason) and reason.startswith("resumed by")
+
+
+def sample_window(texts: Iterable[str]) -> tuple[int, int] | None:
+    """The first range of samples in an old reason or in a worker's output, whose format is fixed."""
+    for text in texts:
+        if (found := _POSITIONS.search(text)) and int(found[1]) < int(found[2]):
+            return int(found[1]), int(found[2])
+    return None
+
+
+def _argument(value: Any, failures: Mapping[str, str], *, old: bool) -> Any:
+    if isinstance(value, list):
+        return [_argument(item, failures, old=old) for item in value]
+    return chinese(value, failures) if code_of(value) or (old and isinstance(value, str)) else value
 
 
 @cache
@@ -295,33 +350,50 @@ def _compiled() -> tuple[tuple[re.Pattern[str], str], ...]:
     return tuple((re.compile(pattern, re.DOTALL), form) for pattern, form in _RULES)
 
 
-def failures_in_chinese(bodies: Iterable[Body]) -> Mapping[str, str]:
-    """Reason of each recorded failure → its Chinese sentence."""
-    found = {body.reason: failure_words.sentence(body, "zh") for body in bodies if isinstance(body, Judged)}
-    return MappingProxyType(found)
+def _match(text: str) -> tuple[re.Match[str], str] | None:
+    return next(((found, form) for pattern, form in _compiled() if (found := pattern.fullmatch(text))), None)
 
 
-def failures_of(history: History) -> Mapping[str, str]:
-    """The same from a fold."""
-    generations = (generation for attempt in history.attempts for generation in attempt.generations)
-    return failures_in_chinese(item.failure for item in generations if item.failure is not None)
+class _Translation:
+    """The translation of one text. What remains after `MAX_MATCHES` lookups stays in English."""
 
+    def __init__(self, failures: Mapping[str, str]) -> None:
+        self._failures = failures
+        self._lookups = 0
 
-def chinese(reason: str, failures: Mapping[str, str]) -> str:
-    """The reason in Chinese, as far as we said it; the words of others stay."""
-    if reason in failures:
-        return failures[reason]
-    for pattern, form in _compiled():
-        found = pattern.fullmatch(reason)
-        if found:
-            parts = {name: _part(name, value or "", failures) for name, value in found.groupdict().items()}
-            return _EMPTY.sub("", form.format(**parts))
-    return piecewise(reason, lambda part: chinese(part, failures))
+    def clauses(self, text: str) -> str:
+        """One pass from left to right that takes the longest known run of clauses."""
+        clauses, start, result, after_known = text.split("; "), 0, "", False
+        while start < len(clauses):
+            end, known = self._longest(clauses, start)
+            if start:
+                result += "；" if known or after_known else "; "
+            result += known or clauses[start]
+            start, after_known = end, bool(known)
+        return result
 
+    def _longest(self, clauses: list[str], start: int) -> tuple[int, str]:
+        ends = list(range(min(len(clauses), start + _SPAN), start, -1))
+        if start < _SPAN and ends[0] < len(clauses):  # an opening clause may quote all the rest
+            ends.insert(0, len(clauses))
+        for end in ends:
+            if known := self._sentence("; ".join(clauses[start:end])):
+                return end, known
+        return start + 1, ""
 
-def _part(name: str, value: str, failures: Mapping[str, str]) -> str:
-    if name in {"what", "why"}:
-        return chinese(value, failures)
-    if name == "causes":
-        return "、".join(word(CAUSES, item.strip(), "zh") for item in value.split(","))
-    return word(_NAMED[name], value, "zh") if name in _NAMED else value
+    def _sentence(self, text: str) -> str:
+        if text in self._failures:
+            return self._failures[text]
+        self._lookups += 1
+        if not text or self._lookups > MAX_MATCHES or (rule := _match(text)) is None:
+            return ""
+        found, form = rule
+        parts = {name: self._part(name, value) for name, value in found.groupdict("").items()}
+        return _EMPTY.sub("", form.format(**parts))
+
+    def _part(self, name: str, value: str) -> str:
+        if name in {"what", "why"}:
+            return self.clauses(value)
+        if name == "causes":
+            return "、".join(localize(label("cause", item.strip()), "zh") for item in value.split(","))
+        return localize(label(_NAMED[name], value), "zh") if name in _NAMED else value
