@@ -96,6 +96,7 @@ bench-slurm: $(DEV) ## measure what each fault costs on a real Slurm (10 minutes
 
 reference: $(STAMP) ## write the documents that are made from the code: settings, commands, failures
 	@$(BIN)/python -P tools/reference.py
+	@$(BIN)/python -P tools/schemas.py
 
 wheelhouse: $(STAMP) ## every package for a node without internet, in wheelhouse/ (EXTRAS=train,s3; empty: the supervisor alone)
 	@env -u PYTHONSAFEPATH $(BIN)/python -P -m pip wheel -q --disable-pip-version-check -w wheelhouse -c constraints.txt ".$(if $(EXTRAS),[$(EXTRAS)])"

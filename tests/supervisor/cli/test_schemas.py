@@ -11,6 +11,7 @@ import pytest
 import typer
 
 from ciuic import application
+from tools.schemas import FOLDER, OUTPUTS, generate
 
 pytestmark = pytest.mark.quick
 ROOT = Path(__file__).parents[3]
@@ -50,3 +51,8 @@ def test_a_schema_is_sound_belongs_to_a_command_and_is_used_by_a_test(name: str)
 
 def test_the_command_line_is_seen_whole() -> None:
     assert {"ciuic status", "ciuic bench pairs", "ciuic trainer prepare-data"} <= set(WITH_JSON)
+
+
+@pytest.mark.parametrize("name", OUTPUTS)
+def test_a_schema_matches_its_output_type(name: str) -> None:
+    assert (FOLDER / f"{name}.json").read_text() == generate(name), "run `make reference`"

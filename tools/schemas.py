@@ -1,0 +1,56 @@
+"""Generates supervisor/schemas/*.json from the types of the `--json` outputs: `python -P tools/schemas.py [NAME…]`."""
+
+import json
+import sys
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import Any
+
+from pydantic import TypeAdapter
+from pydantic.json_schema import GenerateJsonSchema
+
+FOLDER = Path(__file__).parents[1] / "supervisor" / "schemas"
+# File name -> (command, "module:type").
+OUTPUTS = {
+    # Runs
+    # Diagnostics, simulation and benchmarks
+    # Recipes and training
+}
+
+
+class _Generator(GenerateJsonSchema):
+    """Closes every object, so that validation finds an undeclared key, and omits titles that repeat a name."""
+
+    def field_title_should_be_set(self, _schema: Any) -> bool:
+        return False
+
+    def typed_dict_schema(self, schema: Any) -> dict[str, Any]:
+        return {"additionalProperties": False, **super().typed_dict_schema(schema)}
+
+    def dataclass_schema(self, schema: Any) -> dict[str, Any]:
+        """`asdict` also writes the fields that have a default."""
+        result = super().dataclass_schema(schema)
+        return {"additionalProperties": False, **result, "required": list(result["properties"])}
+
+
+def generate(name: str) -> str:
+    """The text of one schema file."""
+    command, output = OUTPUTS[name]
+    schema = TypeAdapter(resolve_name(output)).json_schema(mode="serialization", schema_generator=_Generator)
+    for part in (schema, *schema.get("$defs", {}).values()):
+        part.pop("title", None)
+    return _compact({"$schema": _Generator.schema_dialect, "title": command, **schema}) + "\n"
+
+
+def _compact(value: Any, depth: int = 0) -> str:
+    """JSON with one line per top-level property and per definition."""
+    if depth == 2 or not isinstance(value, dict):
+        return json.dumps(value, ensure_ascii=False)
+    indent = " " * depth
+    lines = (f"{indent} {json.dumps(key)}: {_compact(item, depth + 1)}" for key, item in value.items())
+    return "{\n" + ",\n".join(lines) + f"\n{indent}}}"
+
+
+if __name__ == "__main__":
+    for wanted in sys.argv[1:] or OUTPUTS:
+        (FOLDER / f"{wanted}.json").write_text(generate(wanted), encoding="utf-8")
