@@ -1,65 +1,82 @@
-"""Errors of the system and of pydantic as sentences for people: what is wrong, where, what to do."""
+"""Messages for operating system errors and validation errors."""
 
 import errno
 from collections.abc import Mapping
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any
 
-# errno → (English, Chinese); `{place}`: the file, for what concerns the file system its directory.
-_SYSTEM: Mapping[int, tuple[str, str]] = MappingProxyType(
-    {
-        errno.ENOENT: ("{place} does not exist: is the path right?", "{place} 不存在，请检查路径"),
-        errno.ENOTDIR: ("{place}: a part of the path is no directory", "{place}：路径中有一段不是目录"),
-        errno.EISDIR: ("{place} is a directory; name a file", "{place} 是目录，请指定文件"),
-        errno.EACCES: (
-            "{place}: you have no permission for it; ask its owner, or take another place",
-            "{place}：没有权限，请联系所有者或换一个位置",
-        ),
-        errno.EPERM: (
-            "{place}: you have no permission for it; ask its owner, or take another place",
-            "{place}：没有权限，请联系所有者或换一个位置",
-        ),
-        errno.EEXIST: ("{place} is there already; take another name", "{place} 已存在，请换一个名字"),
-        errno.EROFS: (
-            "{place} is on a read-only file system; run the command where it can be written",
-            "{place} 所在的文件系统只读，请在能写的机器上运行",
-        ),
-        errno.ENOSPC: ("{place}: no space is left there; make room", "{place}：空间已满，请先腾出空间"),
-        errno.EDQUOT: ("{place}: your quota there is used up; make room", "{place}：配额已满，请先腾出空间"),
-    }
-)
+from contract.messages import Message, catalog, localize
+
+_SYSTEM: Mapping[int, str] = {
+    errno.ENOENT: "errors.not_found",
+    errno.ENOTDIR: "errors.not_directory",
+    errno.EISDIR: "errors.is_directory",
+    errno.EACCES: "errors.no_permission",
+    errno.EPERM: "errors.no_permission",
+    errno.EEXIST: "errors.exists",
+    errno.EROFS: "errors.read_only",
+    errno.ENOSPC: "errors.no_space",
+    errno.EDQUOT: "errors.quota",
+}
 _OF_THE_PLACE = frozenset({errno.EROFS, errno.ENOSPC, errno.EDQUOT})
-_NO_TEXT = ("is no text in UTF-8: is it the right file?", "不是 UTF-8 文本，请检查文件是否正确")
-# What a value must look like → in words. Patterns of the configuration that people meet.
-_PATTERNS: Mapping[str, str] = MappingProxyType(
-    {
-        r"^[a-z0-9][a-z0-9-]{0,39}$": "at most 40 of a-z, 0-9 and -, beginning with a letter or a digit",
-        r"^[A-Za-z0-9_.,:@/+=-]*$": "letters, digits and _ . , : @ / + = - only, no spaces",
-        r"^[A-Za-z_][A-Za-z0-9_]*$": "a variable's name: letters, digits and _, not beginning with a digit",
-        r"^[a-z][a-z0-9_-]*$": "an option of sbatch without its dashes, as in gres or cpus-per-task",
-        r"^[^\x00-\x1f\x7f]*$": "one line without control characters",
-        r"^/[^\s,:]*(:/[^\s,:]*)?$": "/path or /path:/path/inside",
-        r"^https?://[^\s?#@]+$": "an address that begins with http:// or https://, without a query",
-        r"^(https?://[^\s?#@]+)?$": "empty, or an address that begins with http:// or https://",
-        r"^(([01]\d|2[0-3]):[0-5]\d)?$": "empty, or a time of the day as 08:30",
-        r"^(([01]\d|2[0-3]):[0-5]\d-([01]\d|2[0-3]):[0-5]\d)?$": "empty, or hours of the day as 22:00-08:00",
-    }
-)
+_PATTERNS: Mapping[str, str] = {
+    r"^[a-z0-9][a-z0-9-]{0,39}$": "validation.run_name",
+    r"^[A-Za-z0-9_.,:@/+=-]*$": "validation.slurm_name",
+    r"^[A-Za-z_][A-Za-z0-9_]*$": "validation.variable_name",
+    r"^[a-z][a-z0-9_-]*$": "validation.sbatch_option",
+    r"^[^\x00-\x1f\x7f]*$": "validation.single_line",
+    r"^/[^\s,:]*(:/[^\s,:]*)?$": "validation.mount",
+    r"^https?://[^\s?#@]+$": "validation.url",
+    r"^(https?://[^\s?#@]+)?$": "validation.optional_url",
+    r"^(([01]\d|2[0-3]):[0-5]\d)?$": "validation.time_of_day",
+    r"^(([01]\d|2[0-3]):[0-5]\d-([01]\d|2[0-3]):[0-5]\d)?$": "validation.time_range",
+}
+# pydantic error types that share the message of another.
+_SYNONYMS: Mapping[str, str] = {
+    "model_type": "dict_type",
+    "model_attributes_type": "dict_type",
+    "int_from_float": "int_type",
+    "int_parsing": "int_type",
+    "float_parsing": "float_type",
+    "bool_parsing": "bool_type",
+    "tuple_type": "list_type",
+    "enum": "literal_error",
+}
+
+
+def located(where: object, what: object) -> str:
+    """`where: what`, for a problem with a setting, a file or a command."""
+    return Message("errors.located", where=where, what=what)
+
+
+def split_location(problem: str) -> tuple[str, str]:
+    """The arguments of `located`. Any other text has an empty location."""
+    if isinstance(problem, Message) and problem.code == "errors.located":
+        return problem.args["where"], problem.args["what"]
+    return "", problem
+
+
+def within(table: str, problem: str) -> str:
+    """A located problem with the name of its table in front of the key."""
+    key, what = split_location(problem)
+    return located(f"{table}.{key}", what)
+
+
+def warning(what: str) -> str:
+    """`warning: what`."""
+    return Message("errors.warning", what=what)
 
 
 def plainly(error: Exception, language: str = "en") -> str:
-    """The error as a sentence; what is no error of the system or a decoder says its own."""
-    zh = int(language == "zh")
+    """The error for people. In English it is a `Message`, if the error has one, and can be localized later."""
     if isinstance(error, UnicodeDecodeError):
-        return _NO_TEXT[zh]
+        return localize(Message("errors.not_text"), language)
     if not isinstance(error, OSError) or error.errno is None:
-        return str(error)
+        return localize(str(error), language)
     place = _place(error)
-    form = _SYSTEM.get(error.errno)
-    if form is None or not place:
+    if error.errno not in _SYSTEM or not place:
         return f"{place}: {error.strerror}" if place else error.strerror or str(error)
-    return form[zh].format(place=place)
+    return localize(Message(_SYSTEM[error.errno], place=place), language)
 
 
 def _place(error: OSError) -> str:
@@ -77,13 +94,16 @@ def _place(error: OSError) -> str:
 
 
 def required(item: Any) -> str:
-    """What one error of pydantic asks for, in our words."""
+    """What one pydantic error requires of the value, chosen by the error's type."""
+    kind, context = _SYNONYMS.get(item["type"], item["type"]), dict(item.get("ctx") or {})
+    if kind == "value_error" and "error" in context:
+        return str(context["error"])
+    if context.get("pattern") in _PATTERNS:
+        return Message(_PATTERNS[context["pattern"]])
+    first, _, last = str(context.get("expected", "")).rpartition(" or ")  # pydantic has joined the choices
+    if first:
+        context["expected"] = Message("validation.either", first=first, last=last)
+    if kind in catalog("validation"):
+        return Message(f"validation.{kind}", **context)
     message = str(item["msg"]).removeprefix("Value error, ")
-    context = item.get("ctx") or {}
-    match item["type"]:
-        case "dict_type" | "model_type" | "model_attributes_type":
-            return "a table of keys belongs here, as in [section] or {key = value}"
-        case "string_pattern_mismatch" if context.get("pattern") in _PATTERNS:
-            return f"write {_PATTERNS[context['pattern']]}"
-        case _:
-            return f"{message[0].lower()}{message[1:]}"
+    return message[:1].lower() + message[1:]

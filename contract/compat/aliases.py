@@ -295,5 +295,6 @@ MODULES = {
 
 # Current module -> the module that supplies the released names which it no longer defines.
 FALLBACKS: dict[str, str] = {
+    "contract.language": "contract.compat.books",
     "supervisor.core.messages.labels": "supervisor.compat.core_labels",
 }

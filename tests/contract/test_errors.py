@@ -39,7 +39,7 @@ def test_every_error_of_the_system_has_both_languages_and_no_number() -> None:
 @pytest.mark.parametrize(
     ("value", "said"),
     [
-        ({"run": 3}, "run: is 3; a table of keys belongs here"),
+        ({"run": 3}, "run: is 3; input should be a table"),
         ({"run": {"name": "Big_Run", "steps": 3}}, "at most 40 of a-z, 0-9 and -"),
         ({"job": {"partition": "a b"}}, "no spaces"),
     ],
@@ -55,5 +55,5 @@ def test_what_a_value_must_be_is_said_in_words(value, said) -> None:
 def test_a_recipe_that_is_no_text_is_said(tmp_path) -> None:
     path = tmp_path / "recipe.toml"
     path.write_bytes(b"\xff\xfe\xfa")
-    with pytest.raises(ConfigError, match="is no text in UTF-8: is it the right file"):
+    with pytest.raises(ConfigError, match="is not UTF-8 text: is it the right file"):
         load(path)
