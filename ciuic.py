@@ -2,6 +2,8 @@
 
 import sys
 from io import TextIOWrapper
+from pathlib import Path
+from runpy import run_path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -22,7 +24,6 @@ def application() -> "Typer":
         name="ciuic",
         help="Keep DeepSeek-architecture training runs alive: submit, supervise, see. 提交、看护、查看训练任务。",
         no_args_is_help=True,
-        add_completion=False,
         pretty_exceptions_enable=False,
         rich_markup_mode=None,  # help texts name sections such as [node]; they are no markup
     )
@@ -49,8 +50,14 @@ def _tell_version(wanted: bool) -> None:
         sys.exit(0)
 
 
+def pin_packages() -> None:
+    """Import ciuic's packages from this installation, even if the project has modules of the same names."""
+    run_path(str(Path(__file__).with_name("ciuic_bootstrap.py")))["pin"]()
+
+
 def main() -> None:
     """Entry point of `ciuic`."""
+    pin_packages()
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="replace")  # a terminal in GBK or ASCII must not end a command

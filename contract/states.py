@@ -1,51 +1,9 @@
 """Closed vocabularies. Every word that comes from outside has UNKNOWN as its last resort."""
 
-from enum import IntEnum, StrEnum
+from enum import StrEnum
 
-
-class Phase(IntEnum):
-    """What a worker is doing. Written as a number into the worker page."""
-
-    UNKNOWN = 0
-    START = 1
-    COMPILE = 2
-    LOAD = 3
-    DATA = 4
-    FORWARD = 5
-    BACKWARD = 6
-    OPTIMIZER = 7
-    EVALUATE = 8
-    SAVE = 9
-    EXIT = 10
-
-    @classmethod
-    def of(cls, number: int) -> "Phase":
-        """The phase with this number, UNKNOWN for one that we do not know."""
-        try:
-            return cls(number)
-        except ValueError:
-            return cls.UNKNOWN
-
-    @property
-    def word(self) -> str:
-        """The word for people and JSON."""
-        return self.name.lower()
-
-    @property
-    def in_step(self) -> bool:
-        """Whether this is a part of a training step."""
-        return Phase.DATA <= self <= Phase.OPTIMIZER
-
-
-class ExitCode(IntEnum):
-    """Exit codes of agent and trainer that carry a meaning; all others are failures."""
-
-    FINISHED = 0
-    FAILED = 1
-    NUMERICS = 65
-    SAVED = 75
-    REFUSED = 77
-    CONFIG = 78
+from ciuic_progress import ExitCode as ExitCode  # noqa: PLC0414 - re-exported
+from ciuic_progress import Phase as Phase  # noqa: PLC0414
 
 
 class RunState(StrEnum):

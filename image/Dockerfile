@@ -20,7 +20,7 @@ RUN python3 -m venv /opt/ciuic \
  && /opt/ciuic/bin/pip install --no-cache-dir -c /src/constraints.txt \
       setuptools ninja torch deepspeed transformers tokenizers safetensors numpy torchao obstore
 
-COPY pyproject.toml README.md LICENSE THIRD-PARTY.md ciuic.py /src/
+COPY pyproject.toml README.md LICENSE THIRD-PARTY.md ciuic.py ciuic_bootstrap.py ciuic_progress.py /src/
 COPY contract /src/contract
 COPY slurm /src/slurm
 COPY supervisor /src/supervisor

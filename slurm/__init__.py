@@ -1,5 +1,5 @@
 """Job submission, node tuning and the node agent."""
 
-from contract.compat.finder import install
+from runpy import run_path
 
-install()
+run_path(f"{__path__[0].rpartition('/')[0]}/ciuic_bootstrap.py")["initialize"](__spec__)

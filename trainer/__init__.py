@@ -1,5 +1,5 @@
 """The DeepSpeed training program. Started by name, never imported by the other packages."""
 
-from contract.compat.finder import install
+from runpy import run_path
 
-install()
+run_path(f"{__path__[0].rpartition('/')[0]}/ciuic_bootstrap.py")["initialize"](__spec__)

@@ -4,12 +4,12 @@ import json
 import os
 import socket
 import subprocess
-import sys
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
+from contract.installation import module_command
 from contract.states import ExitCode
 
 app = typer.Typer(no_args_is_help=True, help="Measure collectives, pairs of nodes, and sample reads.")
@@ -113,14 +113,7 @@ def read(
 ) -> None:
     """How long a sample takes to read: median and 99th percentile, from the source and from the node's own disk."""
     numbers = [data, str(length), str(samples), str(seed)]
-    command = [
-        sys.executable,
-        "-P",
-        "-m",
-        "trainer.measure.reads",
-        *numbers,
-        *([str(stage)] if stage else []),
-    ]
+    command = module_command("trainer.measure.reads", *numbers, *([str(stage)] if stage else []))
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         typer.echo(done.stdout.strip() or done.stderr.strip().rsplit("\n", 1)[-1], err=True)

@@ -5,10 +5,10 @@ import os
 import re
 import socket
 import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 
 from contract.hostlist import expand
+from contract.installation import module_command
 
 _PORT = 29_400
 _ASK_S = 10.0
@@ -96,7 +96,7 @@ def _address_in_slurm(node: str) -> str:
 
 def _start(module: str, arguments: Sequence[str], variables: Mapping[str, str]) -> subprocess.Popen[str]:
     environment = {"OMP_NUM_THREADS": "1", **os.environ, **variables}
-    command = [sys.executable, "-P", "-m", module, *arguments]
+    command = module_command(module, *arguments)
     return subprocess.Popen(
         command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     )

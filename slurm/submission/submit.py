@@ -14,6 +14,7 @@ from typing import Any
 
 from contract.config import RunConfig, dump
 from contract.files import FileLock
+from contract.installation import module_command
 from contract.layout import RunDir
 from slurm.job import submission_lock, write_job
 from slurm.submission.request import attempt_tag
@@ -114,7 +115,7 @@ def classify(error: str) -> SubmitFailed:
 
 def render_dry_run(run: RunDir, config: RunConfig) -> str:
     """The sbatch script of the first attempt."""
-    command = [sys.executable, "-P", "-m", "slurm.submission.submitter", "render", str(run.path), "1"]
+    command = module_command("slurm.submission.submitter", "render", str(run.path), "1")
     done = subprocess.run(
         command,
         input=dump(config),
@@ -135,7 +136,7 @@ def local_dry_run(run: RunDir, config: RunConfig) -> list[str]:
         'executor = "local": no sbatch script. On this machine, in the background, through submitit:',
         f"  {agents} node agent{'s' if agents > 1 else ''}: {sys.executable} -P -m slurm.agent {run.path} 1",
         f"  {job.world_size} worker{'s' if job.world_size > 1 else ''}: "
-        + shlex.join(job.command or (sys.executable, "-P", "-m", "trainer")),
+        + shlex.join(job.command or module_command("trainer")),
         f"  at most {job.time_limit_min} min",
     ]
 
@@ -162,16 +163,7 @@ def _run_submitter(
     """
     timeout_s, whole = patience
     folder = run.attempt(attempt).submission
-    command = [
-        sys.executable,
-        "-P",
-        "-m",
-        "slurm.submission.submitter",
-        "submit",
-        str(run.path),
-        str(attempt),
-        *exclude,
-    ]
+    command = module_command("slurm.submission.submitter", "submit", str(run.path), str(attempt), *exclude)
     out, err = folder / "submitter.out", folder / "submitter.err"
     with out.open("wb") as stdout, err.open("wb") as stderr:
         process = subprocess.Popen(

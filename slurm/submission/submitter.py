@@ -17,7 +17,7 @@ from typing import Any
 
 from contract.config import RunConfig, read_resolved
 from contract.layout import RunDir
-from slurm.launched import become_agent
+from slurm.launched import START_AGENT
 from slurm.submission.request import PICKLE, Request, build_request
 
 
@@ -29,15 +29,16 @@ def _submit(request: Request, run: RunDir, attempt: int, kind: str) -> dict[str,
         FailedSubmissionError,
     )
 
+    call = (exec, START_AGENT, {"run_dir": str(run.path), "attempt": attempt})
     try:
         if kind == "slurm":
-            DelayedSubmission(become_agent, str(run.path), attempt).dump(Path(request.folder) / PICKLE)
+            DelayedSubmission(*call).dump(Path(request.folder) / PICKLE)
             executor = SlurmExecutor(request.folder, python=request.python)
             executor.update_parameters(**request.slurm())
         else:
             executor = LocalExecutor(request.folder, python=request.python)
             executor.update_parameters(**request.local())
-        job = executor.submit(become_agent, str(run.path), attempt)
+        job = executor.submit(*call)
     except (FailedJobError, FailedSubmissionError, RuntimeError, OSError) as error:
         return {"error": str(error) or type(error).__name__}
     return {"job_id": job.job_id}

@@ -2,7 +2,6 @@
 
 import os
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -11,6 +10,7 @@ import contract
 from contract.config import RunConfig, read_resolved
 from contract.copies.report import read_report
 from contract.copies.target import Kind, wanted
+from contract.installation import module_command
 from contract.layout import RunDir
 from supervisor.adapters.checkpoints import CheckpointReader, ResumeReader
 from supervisor.copies.__main__ import BUSY
@@ -72,7 +72,7 @@ class Copiers:
     def _start(self, kind: Kind) -> "subprocess.Popen[bytes]":
         arguments = (str(self._run.path), kind, str(self._epoch), str(os.getpid()))
         return subprocess.Popen(
-            [sys.executable, "-P", "-m", "supervisor.copies", *arguments],
+            module_command("supervisor.copies", *arguments),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             env={name: value for name, value in os.environ.items() if name not in self._secrets},

@@ -4,13 +4,13 @@ import os
 import secrets
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from contract.installation import module_command
 from contract.journaling.events import Body, GenerationResumed, Judged, Recovered, StateChanged
 from contract.journaling.journal import JournalReader
 from contract.layout import Root, RunDir
@@ -20,7 +20,7 @@ from contract.protocol.metrics import merged
 from supervisor.demo.display import Display
 from supervisor.demo.webhook_server import Robot
 
-_CIUIC = (sys.executable, "-P", "-m", "ciuic")
+_CIUIC = tuple(module_command("ciuic"))
 _KEY_VARIABLE = "CIUIC_WECOM_KEY"
 _GIVE_UP_S = 900.0  # on a busy machine; a quiet one needs a minute
 

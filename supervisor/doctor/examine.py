@@ -5,13 +5,13 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
 
 import contract
+from contract.installation import module_command
 from supervisor.doctor.finding import Finding, State
 
 LIMIT_S = 40.0
@@ -38,7 +38,7 @@ class _Probe:
         self._name, self._out, self._err = name, folder / f"{name}.json", folder / f"{name}.err"
         with self._out.open("wb") as out, self._err.open("wb") as err:
             self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", "supervisor.doctor", name, str(root), str(recipe or "")],
+                module_command("supervisor.doctor", name, str(root), str(recipe or "")),
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=err,

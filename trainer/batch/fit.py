@@ -8,7 +8,6 @@ import platform
 import signal
 import socket
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -20,6 +19,7 @@ import xxhash
 from contract import config as configuration
 from contract import files
 from contract.config import RunConfig
+from contract.installation import module_command
 
 _TRIAL_S = 900.0
 _NO_MEMORY = 9
@@ -83,7 +83,7 @@ def try_size(recipe: Path, config: RunConfig, size: int, memory: int) -> Trial:
         free.close()
         workers = [
             subprocess.Popen(
-                [sys.executable, "-P", "-m", "trainer.batch.trial", str(recipe), str(size), str(memory)],
+                module_command("trainer.batch.trial", str(recipe), str(size), str(memory)),
                 env=_environment(rank, ranks, port),
                 stdout=subprocess.PIPE if rank == 0 else subprocess.DEVNULL,
                 stderr=said,

@@ -5,7 +5,6 @@ import logging
 import os
 import statistics
 import subprocess
-import sys
 import threading
 import time
 from collections import deque
@@ -18,6 +17,7 @@ import torch
 from torch.profiler import ProfilerActivity, profile, record_function, schedule
 
 from contract.config.sections.profile import Profile
+from contract.installation import module_command
 from contract.protocol.profile import RankProfile, trace_of, write_profile
 from contract.protocol.progress_record import WorkerPage
 from contract.states import Phase
@@ -136,7 +136,7 @@ class Profiler:
             capture.export(raw)
             task = {"profile": asdict(facts), "trace": str(raw), "keep": self._wanted.keep}
             done = subprocess.run(
-                [sys.executable, "-P", "-m", "trainer.profiling"],
+                module_command("trainer.profiling"),
                 input=json.dumps(task),
                 text=True,
                 capture_output=True,

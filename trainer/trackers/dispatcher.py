@@ -2,11 +2,11 @@
 
 import logging
 import subprocess
-import sys
 from collections.abc import Mapping
 from typing import Any
 
 from contract.config.sections.trackers import Trackers
+from contract.installation import module_command
 from contract.layout import RunDir, tag
 from trainer.trackers.event_files import open_curves
 
@@ -26,7 +26,7 @@ class Tracking:
         )
         self._process: subprocess.Popen[bytes] | None = None
         if wanted.services:
-            command = [sys.executable, "-P", "-m", "trainer.trackers", str(run.path)]
+            command = module_command("trainer.trackers", str(run.path))
             command += [str(attempt), str(generation), str(resumed_at)]
             try:
                 run.trackers.mkdir(exist_ok=True)

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from contract.installation import module_command
 from contract.layout import AttemptDir
 from contract.protocol.control import Control, OrderKind
 from slurm.agent.diagnostics.collector import Subject, Task
@@ -171,7 +172,7 @@ def _spawn(task: bytes, environment: Mapping[str, str]) -> int:
     try:
         os.write(descriptor, task)
         os.lseek(descriptor, 0, os.SEEK_SET)
-        command = [sys.executable, "-P", "-m", "slurm.agent.diagnostics.collector"]
+        command = module_command("slurm.agent.diagnostics.collector")
         actions = [(os.POSIX_SPAWN_DUP2, descriptor, 0)]
         return os.posix_spawn(sys.executable, command, dict(environment), file_actions=actions, setpgroup=0)
     finally:

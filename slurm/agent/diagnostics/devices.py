@@ -10,6 +10,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from contract.installation import module_command
+
 # What NVML calls the repair that it wants (field NVML_FI_DEV_GET_GPU_RECOVERY_ACTION).
 _ACTIONS = {
     0: "none",
@@ -40,7 +42,7 @@ def ask(*, seconds: float) -> tuple[dict[str, Any], ...]:
         DevicesError: no driver, or no answer in so many seconds.
     """
     child = subprocess.Popen(
-        [sys.executable, "-P", "-m", "slurm.agent.diagnostics.devices"],
+        module_command("slurm.agent.diagnostics.devices"),
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
     )

@@ -1,10 +1,10 @@
 """The agent's end of the exporter: starts it, hears what it says, notices its death, tries again."""
 
 import os
-import sys
 from collections.abc import Callable
 
 from contract.config import RunConfig
+from contract.installation import module_command
 from contract.layout import RunDir
 from slurm.agent.child import Child
 from slurm.agent.diagnostics.devices import NOTHING
@@ -22,7 +22,7 @@ class Measuring:
         # Local "nodes" are agents on one machine: each takes a port of its own.
         port = config.node.metrics_port and config.node.metrics_port + (me.index if me.local else 0)
         facts = (os.getpid(), run.path, attempt, me.node, config.node.metrics_address, port)
-        self._command = [sys.executable, "-P", "-m", "slurm.agent.diagnostics.exporter", *map(str, facts)]
+        self._command = module_command("slurm.agent.diagnostics.exporter", *map(str, facts))
         self._gpus = config.job.gpus_per_node > 0
         self._wanted = bool(port or self._gpus)
         self._tell = tell

@@ -7,7 +7,6 @@ be found out holds nothing up: it is told, and the training starts.
 import contextlib
 import json
 import socket
-import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -15,6 +14,7 @@ from typing import Any
 
 from contract import files
 from contract.config import RunConfig
+from contract.installation import module_command
 from contract.layout import AttemptDir
 from slurm.agent.child import Child
 from slurm.agent.identity import Identity
@@ -164,7 +164,7 @@ class Comparison:
             keep = (self._socket.fileno(),)
             environment[MASTER_FD] = str(keep[0])
         facts = (self._backend, self._me.node, str(self._limit_s))
-        command = [sys.executable, "-P", "-m", _MODULE, *facts]
+        command = module_command(_MODULE, *facts)
         self._child = Child(command, environment, keep=keep, errors=True)
         if self._socket is not None:
             self._socket.close()

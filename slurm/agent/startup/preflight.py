@@ -1,12 +1,12 @@
 """The agent's end of the preflight: starts the checks, takes in the result, and does not wait for ever."""
 
 import json
-import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 from contract.config import RunConfig
+from contract.installation import module_command
 from slurm.agent.child import Child
 from slurm.agent.identity import Identity
 
@@ -35,7 +35,7 @@ class Preflight:
         gpus = 0 if me.local else config.job.gpus_per_node
         allowed = environment.get("CUDA_VISIBLE_DEVICES", "-") if gpus else "-"
         facts = (str(attempt), me.node, str(gpus), allowed)
-        self._command = [sys.executable, "-P", "-m", "slurm.agent.startup.preflight_child", *facts]
+        self._command = module_command("slurm.agent.startup.preflight_child", *facts)
 
     def look(self, now: float) -> None:
         """Start the checks, or see whether they are done."""

@@ -2,13 +2,13 @@
 
 import json
 import os
-import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 from contract.config import RunConfig
 from contract.data import staged
+from contract.installation import module_command
 from contract.layout import RunDir
 from slurm.agent.child import Child
 
@@ -33,7 +33,7 @@ class Staging:
             tell(f"no data is staged: {error}")
             return
         facts = (str(os.getpid()), str(run.path), str(self.stage))
-        self._command = [sys.executable, "-P", "-m", "slurm.agent.startup.staging_child", *facts]
+        self._command = module_command("slurm.agent.startup.staging_child", *facts)
 
     def look(self, now: float) -> None:
         """Take in what it says; start it when it is not there."""

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from contract.installation import module_command
 from slurm.agent.workers.fork_server import PACKET
 
 
@@ -58,7 +59,7 @@ class WarmProcess:
         self.socket.setblocking(False)
         theirs.set_inheritable(True)
         arguments = [str(os.getpid()), str(theirs.fileno()), *([module] if module else [])]
-        command = [sys.executable, "-P", "-m", "slurm.agent.workers.fork_server", *arguments]
+        command = module_command("slurm.agent.workers.fork_server", *arguments)
         self.pid = os.posix_spawn(sys.executable, command, dict(environment))
         theirs.close()
         self.ready = False

@@ -3,11 +3,11 @@
 import contextlib
 import os
 import signal
-import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from contract.config import RunConfig
+from contract.installation import module_command
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import WorkerBeat
 from slurm.agent.workers.fork_client import Ended, Exited, Lost, Ready, Started, WarmProcess
@@ -28,14 +28,14 @@ class Program:
     @property
     def takes_socket(self) -> bool:
         """Whether rank 0 is our trainer, which takes over the listening socket that we hold for it."""
-        return self.command[-2:] == ("-m", "trainer")
+        return list(self.command) == module_command("trainer")
 
 
 def program_of(config: RunConfig) -> Program:
     """The program in [job]: ciuic's trainer unless a command is given. The trainer is known by name only."""
     if config.job.command:
         return Program(command=tuple(config.job.command))
-    command = (sys.executable, "-P", "-m", "trainer")
+    command = tuple(module_command("trainer"))
     if not config.job.warm:
         return Program(command=command)
     return Program(command=command, entry="trainer.main:main", preload="trainer.preload")

@@ -3,13 +3,13 @@
 import json
 import os
 import subprocess
-import sys
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from contract.installation import module_command
 from contract.options import Lang
 
 
@@ -44,7 +44,7 @@ def export(
     except NoSuchRunError as error:
         typer.echo(f"export: {error}", err=True)
         raise typer.Exit(1) from None
-    command = [sys.executable, "-P", "-m", "trainer.export", str(found.path), "--step", str(step)]
+    command = module_command("trainer.export", str(found.path), "--step", str(step))
     command += ["--dtype", dtype.value, *(["--out", str(out.expanduser().resolve())] if out else [])]
     # No device: what the checkpoint's files import must not claim one beside a run that trains here.
     environment = {**os.environ, "DS_ACCELERATOR": "cpu", "CUDA_VISIBLE_DEVICES": ""}

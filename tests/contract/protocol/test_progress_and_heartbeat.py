@@ -133,7 +133,7 @@ def test_thirty_two_workers_fit_and_too_long_notes_give_way() -> None:
 
 def test_a_page_tells_where_the_time_went(tmp_path: Path, monkeypatch) -> None:
     now_ns = 10**9
-    monkeypatch.setattr("contract.protocol.progress_record.monotonic_ns", lambda: now_ns)
+    monkeypatch.setattr("ciuic_progress.monotonic_ns", lambda: now_ns)
     page = WorkerPage.create(tmp_path / "page", rank=0)
     page.started()
     for step in range(3):

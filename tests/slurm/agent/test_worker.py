@@ -24,7 +24,7 @@ def worker(tmp_path):
 
 def test_the_time_of_a_step_is_the_mean_of_the_last_minute(worker, monkeypatch) -> None:
     clock = [1_000_000_000]
-    monkeypatch.setattr("contract.protocol.progress_record.monotonic_ns", lambda: clock[0])
+    monkeypatch.setattr("ciuic_progress.monotonic_ns", lambda: clock[0])
 
     def step(number: int, forward_s: float) -> None:
         worker.page.mark(step=number - 1, phase=Phase.FORWARD)

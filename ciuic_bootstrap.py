@@ -1,0 +1,85 @@
+"""Keeps ciuic's packages apart from a project's own modules of the same names.
+
+    python -P ciuic_bootstrap.py -m MODULE [ARGUMENT ...]
+
+In ciuic's processes the names resolve to this installation (`pin`). In any other process the project's modules
+take precedence (`initialize`). This file is loaded by its path, before any of the names can be trusted.
+"""
+
+import os
+import runpy
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec
+
+_HOME = os.path.dirname(os.path.abspath(__file__))
+_PACKAGES = ("contract", "slurm", "supervisor", "trainer")
+_NAMES = (*_PACKAGES, "ciuic", "ciuic_progress")
+_PINNED = "ciuic"
+
+
+class _Installation:
+    """Finds top-level names in this installation, and marks their specs."""
+
+    def __init__(self, *names: str) -> None:
+        self._names = names
+
+    def find_spec(self, name: str, _path: object = None, _target: object = None, /) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, [_HOME]) if name in self._names else None
+        if spec:
+            spec.loader_state = _PINNED
+        return spec
+
+
+class _Project:
+    """Finds a project's `trainer.model` ahead of our module or alias of that name."""
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, _target: object = None, /
+    ) -> ModuleSpec | None:
+        package = name.partition(".")[0]
+        if path is None or package not in _PACKAGES:
+            return None
+        return PathFinder.find_spec(name, [folder for folder in path if not _is_ours(package, folder)])
+
+
+def _is_ours(package: str, path: str | None) -> bool:
+    ours = os.path.join(_HOME, package)
+    return path is not None and (
+        f"{path}/".startswith(f"{ours}/")
+        or f"{os.path.realpath(path)}/".startswith(f"{os.path.realpath(ours)}/")
+    )
+
+
+def pin() -> None:
+    """Resolve ciuic's names to this installation. `sys.path` and the environment stay as they are."""
+    for package in sys.modules.keys() & _PACKAGES:  # a sitecustomize may have imported the project's
+        if not _is_ours(package, getattr(sys.modules[package], "__file__", None)):
+            for name in [name for name in sys.modules if name.partition(".")[0] == package]:
+                del sys.modules[name]
+    sys.meta_path.insert(0, _Installation(*_NAMES))
+
+
+def initialize(package: ModuleSpec) -> None:
+    """Install the aliases of released modules and, outside ciuic's processes, give way to the project."""
+    contract = find_spec("contract")
+    if contract and _is_ours("contract", contract.origin):
+        import_module("contract.compat.finder").install()
+    if package.loader_state == _PINNED:
+        return
+    # Python prefers an installed package to a folder without __init__.py, wherever that is on the path.
+    folders = [os.path.abspath(os.path.join(entry, package.name)) for entry in sys.path]
+    assert package.submodule_search_locations is not None
+    package.submodule_search_locations[:0] = [
+        folder for folder in folders if os.path.isdir(folder) and not os.path.exists(f"{folder}/__init__.py")
+    ]
+    sys.meta_path.insert(0, _Project())
+    sys.meta_path.append(_Installation("ciuic_progress"))  # an editable install of 0.1.0 does not list it
+
+
+if __name__ == "__main__":
+    pin()
+    del sys.argv[:2]
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

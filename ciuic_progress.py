@@ -1,0 +1,443 @@
+"""Progress reports from a training script to ciuic's node agent. Standard library only, Python 3.9 or later.
+
+The agent makes this module importable, so the script's environment does not need ciuic. Without an agent the
+reports are discarded.
+
+    from ciuic_progress import ExitCode, Phase, StopFlag, page_from_environment
+
+    page, stop = page_from_environment(), StopFlag.listen()
+    for step in range(first, last):
+        page.mark(step=step, phase=Phase.FORWARD)
+        ...
+        if stop.requested:  # a pause or the time limit; several ranks must first agree on the step
+            save(step)
+            raise SystemExit(ExitCode.SAVED)
+
+With Hugging Face transformers, `Trainer(..., callbacks=[ciuic_progress.Progress()])` does all of this.
+
+The progress record is 4 KiB of shared memory. A report is a few 8-byte stores and no system call. The counter is
+stored last, so a reader that sees a new counter also sees the values that belong to it.
+"""
+
+from __future__ import annotations
+
+import json
+import mmap
+import os
+import signal
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from enum import IntEnum
+from pathlib import Path
+from time import monotonic_ns
+from types import FrameType
+from typing import Any
+
+
+class Phase(IntEnum):
+    """What a worker is doing. Written as a number into the worker page."""
+
+    UNKNOWN = 0
+    START = 1
+    COMPILE = 2
+    LOAD = 3
+    DATA = 4
+    FORWARD = 5
+    BACKWARD = 6
+    OPTIMIZER = 7
+    EVALUATE = 8
+    SAVE = 9
+    EXIT = 10
+
+    @classmethod
+    def of(cls, number: int) -> Phase:
+        """The phase with this number, UNKNOWN for one that we do not know."""
+        try:
+            return cls(number)
+        except ValueError:
+            return cls.UNKNOWN
+
+    @property
+    def word(self) -> str:
+        """The word for people and JSON."""
+        return self.name.lower()
+
+    @property
+    def in_step(self) -> bool:
+        """Whether this is a part of a training step."""
+        return Phase.DATA <= self <= Phase.OPTIMIZER
+
+
+class ExitCode(IntEnum):
+    """Exit codes of agent and trainer that carry a meaning; all others are failures."""
+
+    FINISHED = 0
+    FAILED = 1
+    NUMERICS = 65
+    SAVED = 75
+    REFUSED = 77
+    CONFIG = 78
+
+
+SIZE = 4096
+MAGIC = 0x0001_4347_4150_4943  # "CIPAGC" and layout version 1
+VARIABLE = "CIUIC_PAGE"
+
+# Indices of 8-byte slots.
+_MAGIC, _PID, _RANK, _COUNTER, _STEP, _MICRO, _PHASE, _TOKENS, _LOSS, _MARKED, _WAITED = range(11)
+_SPENT = 11  # one slot for each phase: nanoseconds spent in it so far
+# Regions of text, each: 8 bytes of sequence number, 8 bytes of length, then UTF-8 (JSON where it says so).
+_SAVING = (192, 320)  # worker → agent: {"error":…}, what kept the newest save from being written
+_EXCEPTION = (512, 1536)  # worker → agent: {"type":…, "text":…}
+_ORDERS = (2048, 1024)  # agent → worker: {"hot":{…}, "orders":[…]}
+_DEVICE = (3072, 1024)  # agent → worker: figures of the GPU
+_REPORTED = (*((phase.word, _SPENT + phase) for phase in Phase if phase.in_step), ("wait", _WAITED))
+
+
+@dataclass(frozen=True)
+class PageReading:
+    """One look at a page. `counter` moves with every mark; `loss` is NaN until one was reported.
+
+    `spent`: seconds of the worker's life so far, by the word of the phase, for the phases of a step; `wait` is the part
+    that it stood in agreements waiting for other ranks, which the phases do not count.
+    `save_error`: why the newest checkpoint could not be written, "" when it was, or none was due yet.
+    """
+
+    pid: int
+    rank: int
+    counter: int
+    step: int
+    micro_step: int
+    phase: Phase
+    tokens: int
+    loss: float
+    exception: dict[str, str] | None
+    spent: Mapping[str, float] = field(default_factory=dict)
+    save_error: str = ""
+
+
+class WorkerPage:
+    """A mapped page, for the worker that marks it and the agent that reads it.
+
+    `listener` hears the word of each region of the step that begins, while a profile is made.
+    """
+
+    listener: Callable[[str], None] | None
+
+    def __init__(self, path: Path) -> None:
+        descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        try:
+            self._map = mmap.mmap(descriptor, SIZE)
+        finally:
+            os.close(descriptor)
+        self._ints = memoryview(self._map).cast("q")
+        self._floats = memoryview(self._map).cast("d")
+        self.listener = None
+        if self._ints[_MAGIC] != MAGIC:
+            self.close()
+            raise ValueError(f"{path}: not a worker page of this version")
+
+    @classmethod
+    def create(cls, path: Path, *, rank: int) -> WorkerPage:
+        """A fresh page for one rank (the agent does this before the worker starts)."""
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(bytes(SIZE))
+        with path.open("r+b") as file:
+            file.write(MAGIC.to_bytes(8, "little"))
+        page = cls(path)
+        page._ints[_RANK] = rank
+        page._floats[_LOSS] = float("nan")
+        return page
+
+    def close(self) -> None:
+        self._ints.release()
+        self._floats.release()
+        self._map.close()
+
+    def mark(self, *, step: int, phase: Phase, micro_step: int = 0) -> None:
+        """Say where we are; this is what counts as progress."""
+        ints, now = self._ints, monotonic_ns()
+        ints[_SPENT + ints[_PHASE]] += now - ints[_MARKED]
+        ints[_MARKED] = now
+        ints[_STEP] = step
+        ints[_MICRO] = micro_step
+        ints[_PHASE] = phase
+        ints[_COUNTER] += 1
+        if self.listener is not None:
+            self.listener(phase.word)
+
+    def enter(self, phase: Phase) -> None:
+        """A new phase at the same step; progress too."""
+        ints, now = self._ints, monotonic_ns()
+        ints[_SPENT + ints[_PHASE]] += now - ints[_MARKED]
+        ints[_MARKED] = now
+        ints[_PHASE] = phase
+        ints[_COUNTER] += 1
+        if self.listener is not None:
+            self.listener(phase.word)
+
+    def region(self, name: str = "") -> None:
+        """What follows is a part of its own within the phase; without a name, the phase itself goes on."""
+        if self.listener is not None:
+            self.listener(name or Phase.of(self._ints[_PHASE]).word)
+
+    def waited(self, nanoseconds: int) -> None:
+        """So much of the current phase was spent waiting for other ranks: not this rank's work."""
+        self._ints[_WAITED] += nanoseconds
+        self._ints[_SPENT + self._ints[_PHASE]] -= nanoseconds
+
+    def started(self) -> None:
+        """The worker's first word: its pid."""
+        self._ints[_PID] = os.getpid()
+        self._ints[_MARKED] = monotonic_ns()
+        self._ints[_PHASE] = Phase.START
+        self._ints[_COUNTER] += 1
+
+    def report(self, *, loss: float, tokens: int) -> None:
+        """Loss of the newest step and tokens consumed so far."""
+        self._floats[_LOSS] = loss
+        self._ints[_TOKENS] = tokens
+
+    def exception(self, type_name: str, text: str) -> None:
+        """Why the worker is about to end; read by the agent after the exit."""
+        self._write(_EXCEPTION, {"type": _last_bytes(type_name, 200), "text": _last_bytes(text, 1100)})
+
+    def report_save(self, error: str) -> None:
+        """How the newest save ended: why it could not be written, or "". Training may go on all the same."""
+        self._write(_SAVING, {"error": _first_bytes(error, 280)})
+
+    def give_orders(self, orders: dict[str, Any]) -> None:
+        """Agent side: hot changes and one-off orders for rank 0."""
+        self._write(_ORDERS, orders)
+
+    def orders(self) -> tuple[int, dict[str, Any]]:
+        """Worker side: (sequence number, orders); the number moves when they change. Costs two loads if it did not."""
+        return self._sequence(_ORDERS), self._read(_ORDERS) or {}
+
+    def orders_sequence(self) -> int:
+        """The sequence number alone, cheap enough for every step."""
+        return self._sequence(_ORDERS)
+
+    def give_device(self, figures: dict[str, Any]) -> None:
+        """Agent side: NVML figures of the worker's GPU."""
+        self._write(_DEVICE, figures)
+
+    def device(self) -> dict[str, Any]:
+        """Worker side: the newest figures of the GPU, empty when there are none."""
+        return self._read(_DEVICE) or {}
+
+    def read(self) -> PageReading:
+        """One look, cheap enough to poll."""
+        ints = self._ints
+        counter = ints[_COUNTER]
+        found = self._read(_EXCEPTION)
+        saving = self._read(_SAVING) or {}
+        return PageReading(
+            pid=ints[_PID],
+            rank=ints[_RANK],
+            counter=counter,
+            step=ints[_STEP],
+            micro_step=ints[_MICRO],
+            phase=Phase.of(ints[_PHASE]),
+            tokens=ints[_TOKENS],
+            loss=self._floats[_LOSS],
+            exception=None if found is None else {str(key): str(value) for key, value in found.items()},
+            spent={word: ints[slot] / 1e9 for word, slot in _REPORTED},
+            save_error=str(saving.get("error", "")),
+        )
+
+    def _sequence(self, region: tuple[int, int]) -> int:
+        return self._ints[region[0] // 8]
+
+    def _write(self, region: tuple[int, int], value: dict[str, Any]) -> None:
+        start, size = region
+        data = json.dumps(value, ensure_ascii=False).encode(errors="replace")
+        if len(data) > size - 16:
+            raise ValueError(f"{len(data)} bytes do not fit the page's {size - 16}")
+        sequence = self._ints[start // 8]
+        self._ints[start // 8 + 1] = 0  # a reader between the two stores sees "nothing", never a mixture
+        self._map[start + 16 : start + 16 + len(data)] = data
+        self._ints[start // 8 + 1] = len(data)
+        self._ints[start // 8] = sequence + 1
+
+    def _read(self, region: tuple[int, int]) -> dict[str, Any] | None:
+        start, size = region
+        length = self._ints[start // 8 + 1]
+        if not 0 < length <= size - 16:
+            return None
+        try:
+            value = json.loads(self._map[start + 16 : start + 16 + length])
+        except ValueError:
+            return None
+        return value if isinstance(value, dict) else None
+
+
+def _last_bytes(text: str, limit: int) -> str:
+    """The end of the text (where exceptions say what happened) in so many bytes of JSON, borders respected."""
+    kept = text[-limit:]
+    while len(json.dumps(kept, ensure_ascii=False).encode(errors="replace")) - 2 > limit:
+        kept = kept[max(1, len(kept) // 8) :]
+    return kept
+
+
+def _first_bytes(text: str, limit: int) -> str:
+    """The beginning of the text (where the file system says what it refused) in so many bytes of JSON."""
+    kept = text[:limit]
+    while len(json.dumps(kept, ensure_ascii=False).encode(errors="replace")) - 2 > limit:
+        kept = kept[: -max(1, len(kept) // 8)]
+    return kept
+
+
+class NullPage(WorkerPage):
+    """Stands in when no agent started us, so that callers need no branch."""
+
+    def __init__(self) -> None:
+        self._map = mmap.mmap(-1, SIZE)
+        self.listener = None
+        self._ints = memoryview(self._map).cast("q")
+        self._floats = memoryview(self._map).cast("d")
+
+
+def page_from_environment() -> WorkerPage:
+    """The page that the agent made for us (CIUIC_PAGE), or one that nobody reads."""
+    path = os.environ.get(VARIABLE, "")
+    if not path:
+        return NullPage()
+    page = WorkerPage(Path(path))
+    page.started()
+    return page
+
+
+class StopFlag:
+    """Whether this process was asked to save and leave. The handler only sets a flag."""
+
+    def __init__(self) -> None:
+        self.requested = False
+
+    @classmethod
+    def listen(cls) -> StopFlag:
+        """Listen from now on, one that arrived while it was blocked included. Call it in the main thread."""
+        flag = cls()
+        signal.signal(signal.SIGUSR1, flag._set)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGUSR1})
+        return flag
+
+    def _set(self, _number: int, _frame: FrameType | None) -> None:
+        self.requested = True
+
+
+class _TrainerEvents:
+    """Reports steps, phases, loss and tokens. On a stop request all ranks save at the same step and exit with 75."""
+
+    def __init__(self, *, save_on_order: bool = True) -> None:
+        self._page = page_from_environment()
+        self._stop = StopFlag.listen() if save_on_order else StopFlag()
+        self._agreement: _Agreement | None = None
+        self._leaving = False
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        del args, control
+        self._agreement = _Agreement()
+        self._page.mark(step=state.global_step, phase=Phase.DATA)
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        del args, control
+        self._page.mark(step=state.global_step, phase=Phase.FORWARD)
+
+    def on_substep_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        del args, state, control
+        self._page.enter(Phase.FORWARD)
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """What comes next has its own limit: a save or an evaluation takes longer than a step."""
+        del args
+        assert self._agreement is not None
+        if self._agreement.reached(self._stop.requested):
+            self._leaving = control.should_save = True
+        following = (
+            Phase.SAVE if control.should_save else Phase.EVALUATE if control.should_evaluate else Phase.DATA
+        )
+        self._page.mark(step=state.global_step, phase=following)
+
+    def on_prediction_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        del args, state, control
+        self._page.enter(Phase.EVALUATE)
+
+    def on_evaluate(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        del args, state
+        self._page.enter(Phase.SAVE if control.should_save else Phase.DATA)
+
+    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """The checkpoint is whole once every rank is here."""
+        del args, state, control
+        if self._leaving:
+            assert self._agreement is not None
+            self._agreement.meet()
+            raise SystemExit(ExitCode.SAVED)
+        self._page.enter(Phase.DATA)
+
+    def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **_: Any) -> None:
+        del args, control
+        loss = (logs or {}).get("loss")
+        if loss is not None:
+            self._page.report(loss=float(loss), tokens=int(state.num_input_tokens_seen or 0))
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        del args, control
+        assert self._agreement is not None
+        self._agreement.close()
+        self._page.mark(step=state.global_step, phase=Phase.EXIT)
+
+
+class _Agreement:
+    """All ranks act on the same step, whichever heard it first. What one asks at a step is answered at the next one.
+
+    On a process group of its own on the CPU: neither device nor training waits for it.
+    """
+
+    def __init__(self) -> None:
+        import torch.distributed as dist
+
+        several = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+        self._group = dist.new_group(backend="gloo") if several else None
+        self._asked: tuple[Any, Any] | None = None
+
+    def reached(self, wanted: bool) -> bool:
+        """Whether some rank wanted it at the step before; alone, whether we want it."""
+        import torch
+        import torch.distributed as dist
+
+        if self._group is None:
+            return wanted
+        found = False
+        if self._asked is not None:
+            votes, work = self._asked
+            work.wait()
+            found = bool(votes.item())
+        votes = torch.tensor([int(wanted)])
+        self._asked = votes, dist.all_reduce(votes, op=dist.ReduceOp.MAX, group=self._group, async_op=True)
+        return found
+
+    def close(self) -> None:
+        """Wait for what was asked last, so that no rank leaves another one asking."""
+        if self._asked is not None:
+            self._asked[1].wait()
+            self._asked = None
+
+    def meet(self) -> None:
+        """Return when every rank is here."""
+        import torch.distributed as dist
+
+        if self._group is not None:
+            dist.barrier(group=self._group)
+
+
+def __getattr__(name: str) -> type:
+    """Define `Progress` on first use, because its base class comes from transformers."""
+    if name != "Progress":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from transformers import TrainerCallback
+
+    callback = type(name, (_TrainerEvents, TrainerCallback), {"__doc__": _TrainerEvents.__doc__})
+    globals()[name] = callback
+    return callback
