@@ -1,13 +1,14 @@
 """The built-in trainer, started by release 0.1.0, recovers after an upgrade."""
 
 import json
+from pathlib import Path
 
 import pytest
 
 from contract.journaling.events import AttemptSubmitted, Judged, Recovered
 from tests.compat.installation import Released
 from tests.end_to_end.baseline import undisturbed_losses
-from tests.end_to_end.conftest import bodies, hit, losses
+from tests.end_to_end.conftest import bodies, hit, losses, wait_for_worker
 from tests.end_to_end.small import small
 
 pytestmark = [pytest.mark.train, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -26,10 +27,13 @@ def test_a_killed_rank_resumes_with_the_same_losses(scene, warm, tmp_path, upgra
         env=scene.environment,
     )
     scene.runs.append(run.run_id)
-    hit(run, 1, lambda worker: worker.step >= 20)
+    killed = hit(run, 1, lambda worker: worker.step >= 20)
     if upgrade == "in place":
         released.upgrade_in_place()
     scene.supervise()
+    restarted = wait_for_worker(run, 1, lambda worker: worker.pid != killed.pid and worker.step > 0)
+    forked = "slurm.agent.spawner" in Path(f"/proc/{restarted.pid}/cmdline").read_text()
+    assert forked == (upgrade == "beside"), "a worker runs the modules of one version only"
 
     assert scene.wait_for_end(run) == "completed", scene.story(run)
     kinds = [type(body) for body in bodies(run)]

@@ -1,6 +1,7 @@
 """Restarts the interpreter when a fork server of release 0.1.0 imports this version's `trainer.main`.
 
-That happens after an upgrade in place: the server holds the old modules, which cannot be mixed with the new ones.
+That happens after an upgrade in place: the server holds the old modules, whose exceptions the new entry point
+would not recognize.
 """
 
 import os
