@@ -12,6 +12,7 @@ export PYTHONSAFEPATH := 1
 # Workers share the bytecode of the rewritten test modules.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -P -m pytest
 export ROOT SYSTEM RUN_AS DESTDIR PREFIX
+UNIT = $${SYSTEM:+--system} $${PREFIX:+--prefix "$$PREFIX"} $${DESTDIR:+--destdir "$$DESTDIR"}
 
 .DEFAULT_GOAL := help
 .PHONY: help install setup demo submit config-named supervise status slurm-up slurm-down slurm-kill-node slurm-start-node install-service uninstall-service reference wheelhouse image image-sqsh image-sif image-report test test-quick \
@@ -22,7 +23,7 @@ help: ## list the targets
 
 install: $(STAMP) ## make .venv with what training needs (demo and submit do it themselves)
 
-setup: $(DEV) ## the same, with the tools for tests and benchmarks
+setup: $(DEV) ## the same, with DeepSpeed's CPU operator and the tools for tests and benchmarks
 
 $(STAMP): pyproject.toml constraints.txt tools/setup.sh
 	@PYTHON="$(PYTHON)" VENV="$(VENV)" bash tools/setup.sh train,s3,trackers
@@ -32,7 +33,7 @@ $(DEV): pyproject.toml constraints.txt tools/setup.sh
 	@PYTHON="$(PYTHON)" VENV="$(VENV)" bash tools/setup.sh
 	@touch $(STAMP) $@
 
-demo: $(STAMP) ## the main job on this machine: train, kill, freeze, recover, tell
+demo: $(STAMP) ## train a small model, inject two faults and watch it recover
 	@$(BIN)/ciuic demo
 
 submit: config-named $(STAMP) ## submit a run: make submit CONFIG=configs/tiny-local.toml
@@ -48,10 +49,10 @@ status: $(STAMP) ## all runs, one line each
 	@$(BIN)/ciuic status
 
 install-service: $(STAMP) ## the supervisor as a service: ROOT=DIR [SYSTEM=1 RUN_AS=USER] (else the user's own, without root)
-	@VENV="$(VENV)" bash tools/service.sh install
+	@$(BIN)/ciuic service install $(UNIT) $${ROOT:+--root "$$ROOT"} $${SYSTEM:+--run-as "$$RUN_AS"}
 
-uninstall-service: ## remove it again (same SYSTEM=1); runs and keys stay
-	@VENV="$(VENV)" bash tools/service.sh uninstall
+uninstall-service: $(if $(wildcard $(BIN)/ciuic),,$(STAMP)) ## remove it again (same SYSTEM=1); runs and keys stay
+	@$(BIN)/ciuic service uninstall $(UNIT)
 
 slurm-up: ## a real Slurm on this machine (four nodes; ACCOUNTING=1: with slurmdbd); prints the export line to copy
 	@$(PYTHON) -P tests/cluster/slurm_cluster.py up $(if $(ACCOUNTING),--accounting)

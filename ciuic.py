@@ -16,13 +16,14 @@ def application() -> "Typer":
 
     from typer import Option, Typer
 
+    from contract.messages import text
     from slurm.cli import app as launch
     from supervisor.cli import app as supervision
     from trainer.cli.app import app as trainer
 
     app = Typer(
         name="ciuic",
-        help="Keep DeepSeek-architecture training runs alive: submit, supervise, see. 提交、看护、查看训练任务。",
+        help=" ".join(text("install.about", lang) for lang in ("en", "zh")),
         no_args_is_help=True,
         pretty_exceptions_enable=False,
         rich_markup_mode=None,  # help texts name sections such as [node]; they are no markup
@@ -38,7 +39,7 @@ def application() -> "Typer":
 
     launch.mount(app)
     supervision.mount(app)
-    app.add_typer(trainer, name="trainer", help="Prepare data and what else belongs to the training program.")
+    app.add_typer(trainer, name="trainer", help="Tools of the built-in trainer: data, batch size, operators.")
     return app
 
 
@@ -62,7 +63,15 @@ def main() -> None:
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="replace")  # a terminal in GBK or ASCII must not end a command
     try:
-        application()()
+        application()(prog_name="ciuic")
+    except ModuleNotFoundError as error:
+        from contract.installation import EXTRAS, not_installed
+        from contract.messages import localize
+
+        if error.name is None or error.name not in EXTRAS:
+            raise
+        print(localize(not_installed(error.name)), file=sys.stderr)
+        sys.exit(78)
     except ValueError as error:
         from contract.config import ConfigError
 

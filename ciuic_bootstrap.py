@@ -11,26 +11,35 @@ import runpy
 import sys
 from collections.abc import Sequence
 from importlib import import_module
-from importlib.machinery import ModuleSpec, PathFinder
-from importlib.util import find_spec
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.util import find_spec, spec_from_file_location
+from types import ModuleType
 
 _HOME = os.path.dirname(os.path.abspath(__file__))
 _PACKAGES = ("contract", "slurm", "supervisor", "trainer")
 _NAMES = (*_PACKAGES, "ciuic", "ciuic_progress")
-_PINNED = "ciuic"
+
+
+class _EmptyPackage(SourceFileLoader):
+    """Skips `__init__.py`, which another distribution named `trainer` or `supervisor` may have replaced."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        pass
 
 
 class _Installation:
-    """Finds top-level names in this installation, and marks their specs."""
+    """Finds top-level names in this installation."""
 
     def __init__(self, *names: str) -> None:
         self._names = names
 
     def find_spec(self, name: str, _path: object = None, _target: object = None, /) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, [_HOME]) if name in self._names else None
-        if spec:
-            spec.loader_state = _PINNED
-        return spec
+        if name not in self._names:
+            return None
+        if name not in _PACKAGES:
+            return PathFinder.find_spec(name, [_HOME])
+        init = os.path.join(_HOME, name, "__init__.py")
+        return spec_from_file_location(name, init, loader=_EmptyPackage(name, init))
 
 
 class _Project:
@@ -60,15 +69,14 @@ def pin() -> None:
             for name in [name for name in sys.modules if name.partition(".")[0] == package]:
                 del sys.modules[name]
     sys.meta_path.insert(0, _Installation(*_NAMES))
+    import_module("contract.compat.finder").install()
 
 
 def initialize(package: ModuleSpec) -> None:
-    """Install the aliases of released modules and, outside ciuic's processes, give way to the project."""
+    """Outside ciuic's processes: install the aliases of released modules and give way to the project."""
     contract = find_spec("contract")
     if contract and _is_ours("contract", contract.origin):
         import_module("contract.compat.finder").install()
-    if package.loader_state == _PINNED:
-        return
     # Python prefers an installed package to a folder without __init__.py, wherever that is on the path.
     folders = [os.path.abspath(os.path.join(entry, package.name)) for entry in sys.path]
     assert package.submodule_search_locations is not None

@@ -1,11 +1,57 @@
-"""This installation of ciuic: how its child processes are started."""
+"""This installation of ciuic: its child processes, optional dependencies and compiled operators."""
 
+import os
+import shlex
+import shutil
 import sys
+from collections.abc import Sequence
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from pathlib import Path
 
+from contract.messages import Message
+
 HOME = Path(__file__).parents[1]
+TRAINER_MODULES = ("torch", "deepspeed", "transformers")
+# Module -> the extra of pyproject.toml that installs it.
+EXTRAS = {
+    **dict.fromkeys([*TRAINER_MODULES, "tokenizers", "safetensors", "numpy", "pyarrow"], "train"),
+    **dict.fromkeys(["charset_normalizer", "torchao", "ninja"], "train"),
+    "obstore": "s3",
+    "tensorboard": "trackers",
+}
 
 
 def module_command(module: str, *arguments: object) -> list[str]:
     """`python -m MODULE` for one of ciuic's modules, whatever PYTHONPATH and the working directory hold."""
     return [sys.executable, "-P", str(HOME / "ciuic_bootstrap.py"), "-m", module, *map(str, arguments)]
+
+
+def install_command(extra: str) -> str:
+    """The shell command that adds an extra to this environment, which need not be the active one."""
+    if find_spec("pip") is None and shutil.which("uv"):
+        return shlex.join(["uv", "pip", "install", "--python", sys.executable, f"ciuic[{extra}]"])
+    return shlex.join([sys.executable, "-m", "pip", "install", f"ciuic[{extra}]"])
+
+
+def not_installed(module: str) -> str:
+    """The message for a missing module of an extra."""
+    return Message("install.missing_extra", module=module, command=install_command(EXTRAS[module]))
+
+
+def missing_extra(*modules: str, search: Sequence[str] = ()) -> str:
+    """The message for the first module that is neither importable nor in a `search` folder; else empty."""
+    for module in modules:
+        specs = (find_spec(module), PathFinder.find_spec(module, search))
+        if not any(spec and spec.origin for spec in specs):  # a mere folder named deepspeed has no origin
+            return not_installed(module)
+    return ""
+
+
+def operators_directory() -> Path:
+    """Where DeepSpeed's operators are built: in the environment or, if that is read-only, in the user's cache."""
+    shared = Path(sys.prefix, "share/ciuic/torch_extensions")
+    if os.access(shared, os.F_OK) or os.access(sys.prefix, os.W_OK):
+        return shared
+    # Not XDG_CACHE_HOME, which jobs do not inherit. Path.home() raises for a user unknown to a container.
+    return Path(os.path.expanduser(f"~/.cache/ciuic/torch_extensions{sys.prefix}"))  # noqa: PTH111

@@ -1,10 +1,16 @@
-"""Options that several commands take."""
+"""Options and error handling shared by the commands."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Annotated
 
 import typer
 
+from contract.errors import plainly
+from contract.installation import missing_extra
 from contract.language import speak
+from contract.messages import localize
+from contract.states import ExitCode
 
 
 def _known(context: typer.Context, value: str) -> str:
@@ -19,3 +25,20 @@ def _known(context: typer.Context, value: str) -> str:
 Lang = Annotated[
     str, typer.Option("--lang", help="zh or en; else CIUIC_LANG, else the locale's.", callback=_known)
 ]
+
+
+def require_modules(*modules: str) -> None:
+    """Exit with the command that installs the extra, unless these modules are installed."""
+    if missing := missing_extra(*modules):
+        typer.echo(localize(missing), err=True)
+        raise typer.Exit(ExitCode.CONFIG)
+
+
+@contextmanager
+def exit_on(*errors: type[Exception], command: str) -> Iterator[None]:
+    """Report these errors without a traceback and exit with 1."""
+    try:
+        yield
+    except errors as error:
+        typer.echo(f"{command}: {localize(plainly(error))}", err=True)
+        raise typer.Exit(ExitCode.FAILED) from error

@@ -58,9 +58,7 @@ def _role(pid: int, run: RunDir, attempt: int) -> Role | None:
         return None
     folder = str(run.attempt(attempt).submission)
     match arguments[1:]:
-        case ["-P", *_, "-m", "slurm.agent", path, number] if path == str(run.path) and number == str(
-            attempt
-        ):
+        case ["-P", *_, "-m", "slurm.agent", path, number] if (path, number) == (str(run.path), str(attempt)):
             return Role.AGENT
         case [*_, "-m", "submitit.local._local", path] if path == folder:
             return Role.CONTROLLER

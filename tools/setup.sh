@@ -1,10 +1,13 @@
 #!/usr/bin/env bash
-# Makes the environment: venv, pinned packages, DeepSpeed's CPU operators (so that no restart ever compiles).
+# Creates the virtual environment with pinned packages, and the sample corpus.
 # The argument names the extras to install; without one, everything.
 set -euo pipefail
 PYTHON=${PYTHON:-python3}
 VENV=${VENV:-.venv}
 extras=${1:-train,s3,trackers,dev}
+# Only optimizer offload uses DeepSpeed's CPU operator. Build it for the tests, and keep an earlier build current.
+operator=
+if [[ $extras == *dev* || -d $VENV/share/ciuic/torch_extensions ]]; then operator=1; fi
 
 fail() { printf 'setup: %s\n' "$*" >&2; exit 1; }
 
@@ -19,9 +22,9 @@ else
     || fail "Python 3.11 or later is needed, $("$PYTHON" --version) was found; name another: make setup PYTHON=python3.11"
   "$PYTHON" -c 'import venv, ensurepip' 2>/dev/null || lacks "Python's venv module" python3-venv
   header=$("$PYTHON" -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h
-  [ -f "$header" ] || lacks "Python's headers ($header)" python3-dev
+  [ -z "$operator" ] || [ -f "$header" ] || lacks "Python's headers ($header)" python3-dev
 fi
-command -v g++ >/dev/null || lacks "a C++ compiler (DeepSpeed builds an operator once)" g++
+[ -z "$operator" ] || command -v g++ >/dev/null || lacks "a C++ compiler (DeepSpeed builds an operator once)" g++
 if [ ${#missing[@]} -gt 0 ]; then
   printf 'setup: missing: %s\n' "${missing[@]}" >&2
   fail "on Debian: apt-get install ${packages[*]}"
@@ -46,12 +49,14 @@ echo "setup: installing pinned packages (a minute or two)"
 pip setuptools ninja torch
 compile_packages &
 pip -e ".[$extras]"
-quietly "$VENV/bin/python" -P -m compileall -q ciuic.py contract slurm supervisor trainer
+quietly "$VENV/bin/python" -P -m compileall -q ciuic*.py contract slurm supervisor trainer
 compile_packages &
-echo "setup: building DeepSpeed's CPU operators once (g++ is silent for a minute or more; what it says goes to $log)"
-TORCH_EXTENSIONS_DIR=$("$VENV/bin/python" -c 'import sys; print(sys.prefix)')/share/ciuic/torch_extensions
-export TORCH_EXTENSIONS_DIR
-quietly "$VENV/bin/python" -P -m trainer.ops
+if [ "$operator" ]; then
+  echo "setup: building DeepSpeed's CPU operator (a minute or more; output in $log)"
+  quietly env -u TORCH_EXTENSIONS_DIR "$VENV/bin/ciuic" trainer build-ops
+else
+  echo "setup: for faster optimizer offload, run once: $VENV/bin/ciuic trainer build-ops"
+fi
 # Kept when it is there: another Python's library is another corpus, and runs may depend on this one.
 if [ ! -f data/stdlib/index.json ]; then
   echo "setup: preparing the small corpus (Python's standard library) in data/stdlib"

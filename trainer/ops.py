@@ -1,4 +1,4 @@
-"""DeepSpeed's compiled operators: built once at set-up, never while a run starts.
+"""DeepSpeed's compiled operators: built once by `ciuic trainer build-ops`, never while a run starts.
 
 `python -P -m trainer.ops` builds what training can use into TORCH_EXTENSIONS_DIR. A start only loads what is there.
 """
@@ -37,7 +37,7 @@ def adamw(*, offloaded: bool) -> tuple[type, dict[str, Any]]:
     """
     if offloaded:
         if problem := take_built(_OFFLOAD):
-            log.warning("%s (python -P -m trainer.ops builds it): using torch's AdamW", problem)
+            log.warning("%s (`ciuic trainer build-ops` builds it): using torch's AdamW", problem)
         else:
             return deepspeed.ops.adam.DeepSpeedCPUAdam, {"adamw_mode": True}
     return torch.optim.AdamW, {"fused": True}

@@ -295,6 +295,7 @@ MODULES = {
 
 # Current module -> the module that supplies the released names which it no longer defines.
 FALLBACKS: dict[str, str] = {
+    "supervisor.demo.display": "supervisor.compat.demo",
     "contract.language": "contract.compat.books",
     "supervisor.core.messages.labels": "supervisor.compat.core_labels",
 }

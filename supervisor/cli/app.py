@@ -10,11 +10,13 @@ from supervisor.cli.commands import (
     doctor,
     explain,
     export,
+    init,
     logs,
     operate,
     profile,
     replay,
     report,
+    service,
     simulate,
     status,
     supervise,
@@ -24,6 +26,8 @@ from supervisor.cli.commands import (
 def mount(app: typer.Typer) -> None:
     """Add every command to the command line."""
     app.command("demo")(demo.demo)
+    app.command("init")(init.init)
+    app.add_typer(service.app, name="service")
     app.command("supervise")(supervise.supervise)
     app.command("status")(status.status)
     app.command("diagnose")(diagnose.diagnose)

@@ -1,1 +1,1 @@
-"""`ciuic demo`: a small training run with injected faults and a local webhook server."""
+"""First steps: the demo with its injected faults and local webhook server, and the starter recipe."""

@@ -1,23 +1,27 @@
-"""`ciuic demo`: the main job as a newcomer sees it. Real processes, real faults from outside, a stand-in robot."""
+"""`ciuic demo`: trains a small model, injects faults with signals and shows the recovery and its alerts."""
 
 import os
 import secrets
 import signal
 import subprocess
 import time
+import tomllib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from contract import files
 from contract.installation import module_command
 from contract.journaling.events import Body, GenerationResumed, Judged, Recovered, StateChanged
 from contract.journaling.journal import JournalReader
 from contract.layout import Root, RunDir
+from contract.messages import Message
 from contract.protocol.control import read_control
 from contract.protocol.heartbeat import WorkerBeat, read_beat
 from contract.protocol.metrics import merged
 from supervisor.demo.display import Display
+from supervisor.demo.starter import CORPUS, DemoError, prepare_arguments, run_ciuic
 from supervisor.demo.webhook_server import Robot
 
 _CIUIC = tuple(module_command("ciuic"))
@@ -41,8 +45,12 @@ FAULTS = (
 )
 
 
-class DemoError(Exception):
-    """The demo cannot go on; the sentence says why and what to do."""
+def write_recipe(root: Path) -> Path:
+    """Copy the demo's recipe under `root`, so that its corpus is prepared there and not in the installation."""
+    recipe = root / ".demo" / "recipe.toml"
+    recipe.parent.mkdir(parents=True, exist_ok=True)
+    files.replace_file(recipe, Path(__file__).with_name("recipe.toml").read_bytes())
+    return recipe
 
 
 def tell_the_story(recipe: Path, root: Path, display: Display) -> bool:
@@ -72,12 +80,14 @@ def tell_the_story(recipe: Path, root: Path, display: Display) -> bool:
 
 
 def _prepare_data(recipe: Path, display: Display) -> None:
-    """Token shards from the standard library, unless they are there already (set-up makes them)."""
-    target = recipe.parent.parent / "data" / "stdlib"
+    """Token shards from the standard library, unless they are there already."""
+    target = recipe.parent / tomllib.loads(recipe.read_text("utf-8")).get("data", {}).get(
+        "path", f"../{CORPUS}"
+    )
     if (target / "index.json").exists():
         return
     display.say("prepare")
-    _check([*_CIUIC, "trainer", "prepare-data", str(target), "--stdlib", "--cap-mb", "8"], dict(os.environ))
+    run_ciuic(prepare_arguments(target))
 
 
 def _submit(recipe: Path, root: Path, robot: Robot, environment: dict[str, str]) -> RunDir:
@@ -89,15 +99,8 @@ def _submit(recipe: Path, root: Path, robot: Robot, environment: dict[str, str])
         "--set",
         f'alerts.wecom.base_url="{robot.url}"',
     ]
-    output = _check([*_CIUIC, "submit", str(recipe), "--root", str(root), *settings], environment)
+    output = run_ciuic(["submit", str(recipe), "--root", str(root), *settings], environment)
     return Root(path=root).run(output.split()[-1])
-
-
-def _check(command: list[str], environment: dict[str, str]) -> str:
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise DemoError(f"{' '.join(command[3:5])} ended with {done.returncode}:\n{done.stderr.strip()}")
-    return done.stdout
 
 
 @contextmanager
@@ -148,12 +151,10 @@ def _follow(run: RunDir, robot: Robot, display: Display, supervisor: subprocess.
         while state not in {"completed", "failed", "cancelled"}:
             if time.monotonic() > deadline:
                 raise DemoError(
-                    f"no end within {_GIVE_UP_S:g} s; look at: ciuic explain {run.run_id} --root {run.path.parent}"
+                    Message("demo.timed_out", seconds=_GIVE_UP_S, run=run.run_id, root=run.path.parent)
                 )
             if supervisor.poll() is not None:
-                raise DemoError(
-                    f"the supervisor ended; its log is {run.path.parent / run.run_id}-supervisor.log"
-                )
+                raise DemoError(Message("demo.supervisor_exited", log=f"{run.path}-supervisor.log"))
             rows = list(merged(run).values())
             for event in journal.new():
                 state = event.body.state if isinstance(event.body, StateChanged) else state

@@ -1,4 +1,4 @@
-"""A stand-in for the WeChat Work group robot: a real HTTP server on 127.0.0.1 that enforces the published limits.
+"""A mock of the WeChat Work webhook bot: a real HTTP server on 127.0.0.1 that enforces the published limits.
 
     with Robot() as robot:            # robot.url goes into [alerts.wecom] base_url, robot.key into CIUIC_WECOM_KEY
         …

@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-from contract.protocol.progress_record import page_from_environment
+from ciuic_progress import page_from_environment
 
 page_from_environment()  # before the heavy imports: from here on it is known to start
 
@@ -11,7 +11,7 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
 
-from trainer.huggingface import Progress
+from ciuic_progress import Progress
 
 
 class Numbers(torch.utils.data.Dataset):

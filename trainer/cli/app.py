@@ -9,6 +9,7 @@ from contract.errors import plainly
 from contract.language import spoken
 from contract.options import Lang
 from trainer.chinese import TRAINER
+from trainer.cli.build_ops import build_ops
 from trainer.cli.fit import fit
 
 if TYPE_CHECKING:
@@ -23,6 +24,7 @@ def trainer() -> None:
 
 
 app.command("fit")(fit)
+app.command("build-ops")(build_ops)
 
 
 @app.command("prepare-data")

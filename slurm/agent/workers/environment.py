@@ -1,8 +1,7 @@
-"""The environment of a worker. Pure."""
+"""The environment of a worker."""
 
 import json
 import os
-import sys
 import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -10,6 +9,7 @@ from pathlib import Path
 
 from contract.config import RunConfig
 from contract.data import staged
+from contract.installation import operators_directory
 from contract.protocol.control import Control
 from contract.protocol.evidence import NCCL
 from slurm.agent.startup.network import Link
@@ -39,7 +39,7 @@ def base_environment(
         "OPENBLAS_NUM_THREADS": "1",  # numpy would leave threads behind, and a fork copies only one
         "PYTORCH_NVML_BASED_CUDA_CHECK": "1",  # otherwise asking for CUDA initialises the driver in the warm process
         "TORCH_FR_BUFFER_SIZE": "256",  # entries of torch's flight recorder, whose dumps must stay small
-        "TORCH_EXTENSIONS_DIR": str(Path(sys.prefix) / "share" / "ciuic" / "torch_extensions"),
+        "TORCH_EXTENSIONS_DIR": str(operators_directory()),
     }
     if job.image:  # is read-only, and has no home directory: what is compiled on the way goes elsewhere
         defaults["TRITON_CACHE_DIR"] = str(Path(tempfile.gettempdir()) / f"ciuic-{os.getuid()}" / "triton")

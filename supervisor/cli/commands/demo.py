@@ -1,26 +1,26 @@
-"""`ciuic demo`: the main job on this machine."""
+"""`ciuic demo`: a training run with injected faults on this machine."""
 
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from contract.options import Lang
+from contract.installation import TRAINER_MODULES
+from contract.options import Lang, exit_on, require_modules
 
 
 def demo(
-    root: Annotated[Path, typer.Option(help="Where the demo's run directories go.")] = Path("runs/demo"),
+    root: Annotated[Path, typer.Option(help="Directory for the demo's runs and corpus.")] = Path("runs/demo"),
     lang: Lang = "",
 ) -> None:
     """Train a small model, kill one rank, freeze one, and see the run recover and finish."""
     from contract.language import language
     from supervisor.demo.display import Display
-    from supervisor.demo.scenario import DemoError, tell_the_story
+    from supervisor.demo.scenario import tell_the_story, write_recipe
+    from supervisor.demo.starter import DemoError
 
-    recipe = Path(__file__).resolve().parents[3] / "configs" / "tiny-local.toml"
-    try:
-        good = tell_the_story(recipe, root.resolve(), Display(language(lang)))
-    except DemoError as error:
-        typer.echo(f"demo: {error}", err=True)
-        raise typer.Exit(1) from error
+    require_modules(*TRAINER_MODULES)
+    root = root.expanduser().resolve()
+    with exit_on(DemoError, OSError, command="demo"):
+        good = tell_the_story(write_recipe(root), root, Display(language(lang)))
     raise typer.Exit(0 if good else 1)

@@ -224,11 +224,16 @@ def main():
 
 
 def test_workers_are_forked_from_the_warm_process_with_the_socket(start, tmp_path, monkeypatch):
-    fake = tmp_path / "path" / "trainer"
+    fake = tmp_path / "path" / "fake"
     fake.mkdir(parents=True)
-    (fake / "__init__.py").touch()
     (fake / "preload.py").write_text("import json\nloaded = True\n")
     (fake / "main.py").write_text(FORKED.format(tests=str(STANDIN.parent)))
+    (fake.parent / "sitecustomize.py").write_text(
+        "import sys\n"
+        "if 'trainer.preload' in sys.orig_argv:\n"
+        "    import trainer\n"
+        f"    trainer.__path__.insert(0, {str(fake)!r})\n"
+    )
     monkeypatch.setenv("PYTHONPATH", str(fake.parent))
     (tmp_path / "data").mkdir()
     trial = start(without_data_check(tmp_path))

@@ -33,13 +33,9 @@ analyze = pytest.mark.skipif(
 
 
 def service(action: str, folder: Path, **variables: str) -> subprocess.CompletedProcess:
-    """`make install-service` or `uninstall-service`, as make calls it, with an environment that has a ciuic."""
-    program = folder / "venv" / "bin" / "ciuic"
-    program.parent.mkdir(parents=True, exist_ok=True)
-    program.write_text("#!/bin/sh\n")
-    program.chmod(0o755)
+    """The released script, which calls the make target, which calls `ciuic service`."""
     given = {
-        "VENV": str(folder / "venv"),
+        "VENV": sys.prefix,
         "ROOT": str(folder / "runs"),
         "HOME": "/home/u",
         "PATH": os.environ["PATH"],
@@ -73,7 +69,7 @@ def test_what_is_installed_is_accepted_by_systemd_and_can_be_removed(flavour, tm
     unit = tmp_path / "dest" / place
     text = unit.read_text()
     assert f"CIUIC_ROOT={tmp_path / 'runs'}" in text
-    assert f"ExecStart={tmp_path / 'venv/bin/ciuic'} supervise" in text
+    assert f"ExecStart={sys.prefix}/bin/ciuic supervise" in text
     assert ("User=" + getpass.getuser() in text) == (flavour == "system")
     assert "/shared/runs" not in text
     checked = subprocess.run(

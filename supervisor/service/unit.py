@@ -1,0 +1,105 @@
+"""Installs and removes the supervisor's systemd unit."""
+
+import os
+import pwd
+import re
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+from contract import files
+from contract.messages import Message
+
+NAME = "ciuic-supervisor"
+_TEMPLATES = Path(__file__).parents[1]
+_BOOTED = Path("/run/systemd/system")
+_SPECIAL = re.compile(r"""[\s%$"'\\]""")  # systemd would split or expand these
+
+
+class UnitError(Exception):
+    """The unit cannot be installed or removed."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Unit:
+    """A user unit, or a system unit under `prefix`. With `destdir`, files are staged and systemd is not called."""
+
+    system: bool
+    prefix: Path
+    destdir: Path | None
+
+    @property
+    def path(self) -> Path:
+        folder = self.prefix / "lib/systemd/system" if self.system else _user_config() / "systemd/user"
+        return self._staged(folder / f"{NAME}.service")
+
+    @property
+    def secrets(self) -> Path:
+        return Path("/etc/ciuic/credentials") if self.system else _user_config() / "ciuic/supervisor.env"
+
+    @property
+    def systemctl(self) -> str:
+        return "systemctl" if self.system else "systemctl --user"
+
+    def install(self, root: Path, run_as: str) -> None:
+        """Write the unit for the runs in `root`, replacing an earlier one."""
+        if run_as and not self.system:
+            raise UnitError(Message("unit.run_as_needs_system"))
+        content = self._render(root, self._user(run_as) if self.system else "")
+        if self.destdir is None and not root.is_dir():
+            raise UnitError(Message("unit.no_root", root=root))
+        if self.system:
+            self._staged(self.secrets).mkdir(parents=True, exist_ok=True)
+            self._staged(self.secrets).chmod(0o700)
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        files.replace_file(self.path, content.encode())
+        self._call("daemon-reload")
+
+    def uninstall(self) -> None:
+        """Stop the service and remove its unit."""
+        if not self.path.exists():
+            raise UnitError(Message("unit.not_installed", path=self.path))
+        self._call("disable", "--now", NAME)
+        self.path.unlink()
+        self._call("daemon-reload")
+
+    def _render(self, root: Path, user: str) -> str:
+        script = Path(sys.executable).with_name("ciuic")
+        for value in (str(root), str(script), user):
+            if _SPECIAL.search(value) or not value.isprintable():
+                raise UnitError(Message("unit.special_characters", value=repr(value)))
+        program = script if script.exists() else f"{sys.executable} -P -m ciuic"
+        values = {
+            "RequiresMountsFor": root,
+            "WorkingDirectory": root,
+            "Environment=CIUIC_ROOT": root,
+            "ExecStart": f"{program} supervise",
+            "User": user,
+        }
+        template = _TEMPLATES / ("supervisor.service" if self.system else "supervisor-user.service")
+        lines = re.compile(f"^({'|'.join(values)})=.*", re.MULTILINE)
+        return lines.sub(lambda line: f"{line[1]}={values[line[1]]}", template.read_text("utf-8"))
+
+    def _user(self, run_as: str) -> str:
+        try:
+            user = run_as or os.environ.get("SUDO_USER") or pwd.getpwuid(os.getuid()).pw_name
+            if self.destdir is None:
+                user = (pwd.getpwuid(int(user)) if user.isdecimal() else pwd.getpwnam(user)).pw_name
+        except KeyError:
+            raise UnitError(Message("unit.unknown_user", user=run_as or os.getuid())) from None
+        if user == "root" and not run_as:
+            raise UnitError(Message("unit.which_user"))
+        return user
+
+    def _staged(self, path: Path) -> Path:
+        return path if self.destdir is None else self.destdir.joinpath(*path.absolute().parts[1:])
+
+    def _call(self, *arguments: str) -> None:
+        command = [*self.systemctl.split(), *arguments]
+        if self.destdir is None and _BOOTED.is_dir() and subprocess.run(command, check=False).returncode:
+            raise UnitError(Message("unit.systemctl_failed", command=" ".join(command), path=self.path))
+
+
+def _user_config() -> Path:
+    return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
