@@ -1,4 +1,4 @@
-"""The journal's events. The run's state is the fold of them (contract/journaling/replay.py); event_lines.py writes them down."""
+"""The journal's events. `replay.py` derives a run's state from them; `encoding.py` serialises them."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,4 +1,4 @@
-"""What is known of a run: the records that the fold of its journal makes (contract/journaling/replay.py). Values only."""
+"""The state of a run as replayed from its journal. Values only."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field

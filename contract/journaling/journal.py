@@ -6,6 +6,7 @@ from pathlib import Path
 
 from contract.journaling.encoding import decode, encode
 from contract.journaling.events import Body, Event
+from contract.messages import Message
 
 
 class JournalReplacedError(OSError):
@@ -102,14 +103,9 @@ class Journal:
         try:
             there = self.path.stat()
         except FileNotFoundError:
-            raise JournalReplacedError(
-                f"{self.path.name} was removed while we wrote it; nothing more is written until it is back"
-            ) from None
+            raise JournalReplacedError(Message("daemon.journal_removed", name=self.path.name)) from None
         if not os.path.samestat(there, os.fstat(self._descriptor)):
-            raise JournalReplacedError(
-                f"{self.path.name} was replaced by another file while we wrote it; "
-                "the run is taken up afresh from the file that is there now"
-            )
+            raise JournalReplacedError(Message("daemon.journal_replaced", name=self.path.name))
 
     def _cut_torn_line(self) -> None:
         """A crash in mid-append leaves a line without end: cut it off, or the next event would join it."""

@@ -1,4 +1,4 @@
-"""Alerts on their way: the part of the journal's fold that delivery works on. Pure."""
+"""The undelivered alerts in a replayed journal."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace

@@ -1,4 +1,4 @@
-"""The fold of the journal: what each event changes in what is known of a run. Pure; the same for daemon, status, explain and replay."""
+"""Replays a journal: how each event changes the state of a run."""
 
 from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType

@@ -1,4 +1,4 @@
-"""Evidence: where the processes of a generation stand, kept before anything of it is killed.
+"""Stack dumps and other evidence, collected before the workers of a generation are killed.
 
 The agent of each node writes `attempts/N/evidence/gNNNN/<node>.json`; the supervisor reads them and says in two lines
 what they mean. A worker helps by two files beside its page (see `trainer.runtime.debug_dump`); any program may do the same.
@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from contract import files
+from contract.messages import restore_codes, with_codes
 
 VERSION = 1
 STACK_SIGNAL = signal.SIGUSR2  # a worker that catches it writes its Python stacks into STACKS
@@ -97,7 +98,9 @@ class NodeEvidence:
 
 def write_evidence(directory: Path, found: NodeEvidence) -> None:
     """The node's index, whole or not at all."""
-    files.replace_json(directory / f"{found.node}.json", {"version": VERSION, **asdict(found)})
+    # Beside the workers, because release 0.1.0 rejects unknown keys inside them.
+    flights = with_codes({"flights": [worker.flight for worker in found.workers]})
+    files.replace_json(directory / f"{found.node}.json", {"version": VERSION, **asdict(found), **flights})
 
 
 def evidence_nodes(directory: Path) -> tuple[str, ...]:
@@ -118,6 +121,8 @@ def read_evidence(directory: Path, node: str) -> NodeEvidence | None:
     if value is None:
         return None
     try:
+        for worker, flight in zip(value["workers"], restore_codes(value).get("flights", ()), strict=False):
+            worker["flight"] = flight
         return NodeEvidence(
             node=str(value["node"]),
             attempt=int(value["attempt"]),

@@ -1,4 +1,4 @@
-"""The beat: what a node agent reports once a second in a file of fixed size, rewritten in place.
+"""The heartbeat: what a node agent reports once a second, in a file of fixed size rewritten in place.
 
 One write of header, checksum and JSON; no rename, so that thousands of nodes cost the metadata server
 nothing. A reader that meets a write half done sees a wrong checksum and reads None: unknown, not dead.
@@ -13,6 +13,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from contract.messages import restore_codes, with_codes
 from contract.states import AgentPhase, Phase
 
 SIZE = 8192
@@ -86,7 +87,9 @@ def encode(beat: Beat) -> bytes:
         worker["loss"] = worker["loss"] if math.isfinite(worker["loss"]) else None
         if not worker["save_error"]:  # rank 0's alone, and seldom
             del worker["save_error"]
-    body = json.dumps({"version": 1, **value}, ensure_ascii=False).encode(errors="replace")
+    body = json.dumps({"version": 1, **value, **_codes(beat)}, ensure_ascii=False).encode(errors="replace")
+    if len(body) > SIZE - _HEADER:
+        body = json.dumps({"version": 1, **value}, ensure_ascii=False).encode(errors="replace")
     if len(body) > SIZE - _HEADER:
         value |= {"health": {}, "notes": ["beat: health and notes did not fit"]}
         body = json.dumps({"version": 1, **value}, separators=(",", ":")).encode()
@@ -101,6 +104,14 @@ def encode(beat: Beat) -> bytes:
             f"a beat of {len(body)} bytes does not fit {SIZE}: {len(beat.workers)} workers on one node"
         )
     return (_MAGIC + b"%08x%08x" % (len(body), zlib.crc32(body)) + body).ljust(SIZE, b"\0")
+
+
+def _codes(beat: Beat) -> dict[str, Any]:
+    """Message codes, only where the supervisor quotes the text: it decodes thousands of heartbeats a second."""
+    coded = with_codes({"notes": beat.notes}) if beat.done_code is not None else {}
+    if UNFIT in beat.health:
+        coded["health"] = {**beat.health, UNFIT: with_codes(beat.health[UNFIT])}
+    return coded
 
 
 def decode(data: bytes) -> Beat | None:
@@ -118,6 +129,10 @@ def decode(data: bytes) -> Beat | None:
 
 
 def _beat(value: dict[str, Any]) -> Beat:
+    if "notes_code" in value:
+        value = restore_codes(value)
+    if UNFIT in value["health"]:
+        value["health"][UNFIT] = restore_codes(value["health"][UNFIT])
     workers = tuple(
         WorkerBeat(
             rank=item["rank"],

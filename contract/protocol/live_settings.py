@@ -11,6 +11,7 @@ from enum import StrEnum
 from typing import Any
 
 from contract.config import RunConfig
+from contract.messages import Message
 
 
 class Hot(StrEnum):
@@ -40,15 +41,15 @@ def checked(words: Sequence[str], config: RunConfig) -> tuple[dict[str, Any], tu
     for word in words:
         key, separator, text = (part.strip() for part in word.partition("="))
         if not separator:
-            raise ValueError(f"{word!r}: write it as key=value")
+            raise ValueError(Message("live_settings.setting_syntax", setting=word))
         if key in ONCE:
             if text != "now":
-                raise ValueError(f"{word}: only {key}=now")
+                raise ValueError(Message("live_settings.only_now", setting=word, key=key))
             once.append(key)
         else:
             values[key] = _value(key, text, config)
     if not values and not once:
-        raise ValueError(f"nothing to set; {_possible()}")
+        raise ValueError(Message("live_settings.nothing_to_set", choices=_possible()))
     return values, tuple(dict.fromkeys(once))
 
 
@@ -58,10 +59,7 @@ def _value(key: str, text: str, config: RunConfig) -> Any:
     except ValueError:
         if unknown := _unknown(key, config):
             raise ValueError(unknown) from None
-        raise ValueError(
-            f"{key} does not change while the run trains ({_possible()}); "
-            f"between two jobs: ciuic pause RUN, then ciuic resume RUN --set {key}=VALUE"
-        ) from None
+        raise ValueError(Message("live_settings.not_live", key=key, choices=_possible())) from None
     match known:
         case Hot.LOG_LEVEL:
             return _level(key, text, config.job.world_size)
@@ -81,8 +79,9 @@ def _unknown(key: str, config: RunConfig) -> str:
     last = key.rpartition(".")[2]
     close = [name for name in known if name.rpartition(".")[2] == last]
     close = close or difflib.get_close_matches(key, known, n=1)
-    hint = f'; did you mean "{close[0]}"?' if close else ""
-    return f"{key}: unknown key{hint} ({_possible()})"
+    if close:
+        return Message("live_settings.misspelled_key", key=key, similar=close[0], choices=_possible())
+    return Message("live_settings.unknown_key", key=key, choices=_possible())
 
 
 def _keys(value: Mapping[str, Any], at: str = "") -> Iterator[str]:
@@ -98,10 +97,14 @@ def _level(key: str, text: str, ranks: int) -> str:
     """A level for all ranks, or `debug:0,3` for some."""
     level, colon, some = text.partition(":")
     if level not in LEVELS or (level == USUAL and colon):
-        raise ValueError(f"{key}={text}: one of {', '.join(LEVELS)}, for some ranks as in debug:0,3")
+        raise ValueError(
+            Message("live_settings.invalid_level", key=key, value=text, levels=", ".join(LEVELS))
+        )
     wanted = [part.strip() for part in some.split(",")] if colon else []
     if any(not part.isdecimal() or int(part) >= ranks for part in wanted):
-        raise ValueError(f"{key}={text}: ranks are numbers from 0 to {ranks - 1}, as in {level}:0,3")
+        raise ValueError(
+            Message("live_settings.invalid_ranks", key=key, value=text, last=ranks - 1, level=level)
+        )
     return text
 
 
@@ -114,10 +117,10 @@ def level_of(word: str, rank: int) -> str:
 
 def _bound(key: Hot, text: str, config: RunConfig) -> int:
     if config.batch.adaptive == "off":
-        raise ValueError(f'{key}: nobody changes the batch of this run (batch.adaptive = "off")')
+        raise ValueError(Message("live_settings.fixed_batch", key=key))
     least = config.batch.micro_batch_size if key is Hot.MAX_MICRO_BATCH else 1
     if not text.isdecimal() or (int(text) < least and not (key is Hot.MAX_MICRO_BATCH and int(text) == 0)):
-        raise ValueError(f"{key}={text}: a whole number of at least {least}")
+        raise ValueError(Message("live_settings.invalid_integer", key=key, value=text, minimum=least))
     return int(text)
 
 
@@ -125,14 +128,16 @@ def _number(key: str, text: str, *, least: float, most: float) -> float:
     try:
         value = float(text)
     except ValueError:
-        raise ValueError(f"{key}={text}: not a number") from None
+        raise ValueError(Message("live_settings.invalid_number", key=key, value=text)) from None
     if not least <= value <= most:
-        raise ValueError(f"{key}={text}: from {least:g} to {most:g}")
+        raise ValueError(
+            Message("live_settings.out_of_range", key=key, value=text, minimum=least, maximum=most)
+        )
     return value
 
 
 def _possible() -> str:
-    return f"possible are {', '.join(Hot)}, checkpoint=now and profile=now"
+    return Message("live_settings.live_keys", keys=", ".join(Hot))
 
 
 def told(values: Mapping[str, Any]) -> str:

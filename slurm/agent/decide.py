@@ -7,6 +7,7 @@ from enum import StrEnum
 from typing import assert_never
 
 from contract.layout import by_number
+from contract.messages import Message
 from contract.protocol.control import Control, Go
 from contract.protocol.heartbeat import Beat
 from contract.states import ControlPhase, ExitCode
@@ -168,17 +169,17 @@ def done_code(codes: tuple[int, ...]) -> int | None:
 
 def _thrown_out(now: Situation) -> Leave | None:
     if now.terminated:
-        return Leave(code=TERMINATED, why="told to end by a signal")
+        return Leave(code=TERMINATED, why=Message("agent.terminated"))
     if now.hopeless:
-        return Leave(code=ExitCode.FAILED, why="the process that starts workers dies each time")
+        return Leave(code=ExitCode.FAILED, why=Message("agent.fork_server_failing"))
     if now.unfit:
-        return Leave(code=ExitCode.FAILED, why=f"this node is not fit: {now.unfit}")
+        return Leave(code=ExitCode.FAILED, why=Message("agent.unhealthy", reason=now.unfit))
     control = now.control
     if control is not None and control.attempt > now.attempt:
-        return Leave(code=ExitCode.REFUSED, why=f"attempt {control.attempt} has taken over")
+        return Leave(code=ExitCode.REFUSED, why=Message("agent.superseded", attempt=control.attempt))
     if now.orders is not None and now.orders.phase is ControlPhase.LEAVE:
         code = done_code(now.codes) if now.codes and not now.alive else None
-        return Leave(code=ExitCode.FAILED if code is None else code, why="ordered to leave")
+        return Leave(code=ExitCode.FAILED if code is None else code, why=Message("agent.exit_requested"))
     return None
 
 
@@ -232,7 +233,9 @@ def _spare(now: Situation, members: tuple[str, ...]) -> Action:
     """Stand by as long as the members train, and leave as they do."""
     codes = [beat.done_code for node in members if (beat := now.peers.get(node)) is not None]
     if len(codes) == len(members) and None not in codes:
-        return Leave(code=max(code for code in codes if code is not None), why="the members have left")
+        return Leave(
+            code=max(code for code in codes if code is not None), why=Message("agent.members_exited")
+        )
     return _given_up(now, members) or _unattended(now) or Wait()
 
 
@@ -257,20 +260,22 @@ def _together(now: Situation, code: int, members: tuple[str, ...]) -> Action:
     others = [node for node in members if node != now.node]
     waiting = [node for node in others if node not in now.peers or now.peers[node].done_code is None]
     if not waiting:
-        return Leave(code=code, why="all are done")
+        return Leave(code=code, why=Message("agent.all_done"))
     if now.since_done_s > TOGETHER_S:
-        return Leave(code=code, why=f"done, and waited long enough for {', '.join(waiting)}")
+        return Leave(code=code, why=Message("agent.peers_timed_out", nodes=", ".join(waiting)))
     return Wait(done=code)
 
 
 def _given_up(now: Situation, members: tuple[str, ...]) -> Leave | None:
     gone = [node for node in members if node in now.peers and now.peers[node].done_code == ExitCode.FAILED]
-    return Leave(code=ExitCode.FAILED, why=f"{', '.join(gone)} has given up") if gone else None
+    return (
+        Leave(code=ExitCode.FAILED, why=Message("agent.peer_failed", nodes=", ".join(gone))) if gone else None
+    )
 
 
 def _unattended(now: Situation) -> Leave | None:
     """Hold no nodes idle for a supervisor that is not there."""
     if now.unattended_s <= now.orphan_s:
         return None
-    why = f"nothing runs here, and no supervisor has moved for {now.unattended_s:.0f} s"
+    why = Message("agent.unattended", seconds=now.unattended_s)
     return Leave(code=ExitCode.FAILED, why=why)

@@ -1,10 +1,12 @@
-"""The beat of this node: once a period, at once after a change, and never more often than the file system likes."""
+"""Writes this node's heartbeat: periodically and after each change, with a rate limit."""
 
 import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from contract.messages import Message
+from contract.messages.compose import clip
 from contract.protocol.heartbeat import Beat, BeatFile, WorkerBeat
 from contract.states import AgentPhase
 
@@ -44,7 +46,7 @@ class Reporter:
 
     def note(self, text: str) -> None:
         """Something that hides nowhere else; the newest few are kept."""
-        self._notes = [*self._notes, text[:300]][-_KEPT_NOTES:]
+        self._notes = [*self._notes, clip(text, 300)][-_KEPT_NOTES:]
         self._take(replace(self.beat, notes=tuple(self._notes)))
 
     def health(self, name: str, facts: Mapping[str, object]) -> None:
@@ -70,7 +72,7 @@ class Reporter:
             self._file.write(self.beat)
         except OSError as error:
             self._refused += 1
-            self._notes = [*self._notes, f"{self._refused} beats could not be written: {error}"][
+            self._notes = [*self._notes, Message("agent.heartbeat_failed", count=self._refused, error=error)][
                 -_KEPT_NOTES:
             ]
             self.beat = replace(self.beat, notes=tuple(self._notes))

@@ -1,4 +1,4 @@
-"""What others have written: control.json, the go file, the peers' beats, the supervisor's counter. Opened afresh."""
+"""Reads control.json, the start file, and the heartbeats of the peers and the supervisor."""
 
 import os
 from collections.abc import Callable
@@ -6,6 +6,7 @@ from pathlib import Path
 
 from contract import files
 from contract.layout import Root, RunDir
+from contract.messages import Message
 from contract.protocol.control import Control, Go, read_control, read_go
 from contract.protocol.heartbeat import Beat, read_beat
 
@@ -69,7 +70,7 @@ class News:
         except (OSError, ValueError) as error:
             if str(error) != self._problem:
                 self._problem = str(error)
-                self._tell(f"cannot be read: {error}")
+                self._tell(Message("agent.unreadable", error=error))
 
 
 def _entries(directory: Path) -> list[Path]:

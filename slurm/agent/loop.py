@@ -1,4 +1,4 @@
-"""The agent's one loop: look, decide, act, report. The decisions are in `decide`, here are the hands."""
+"""The agent's main loop: poll, decide, act, report. The decisions are in `decide`."""
 
 import os
 import time
@@ -7,6 +7,8 @@ from typing import assert_never
 
 from contract.config import RunConfig
 from contract.layout import RunDir
+from contract.messages import Message
+from contract.messages.compose import clip
 from contract.protocol.control import Go, create_go
 from contract.protocol.exits import WorkerExit, write_exits
 from contract.protocol.heartbeat import UNFIT
@@ -106,9 +108,9 @@ class Agent:
         if link.note:
             self._tell(link.note)
         if unset := [name for name in config.job.export if name not in self._crew.environment]:
-            self._tell(f"job.export: whoever handed in this attempt had not set {', '.join(unset)}")
+            self._tell(Message("agent.export_unset", names=", ".join(unset)))
         if unset := config.job.undefined_on(self._crew.environment):
-            self._tell(f"job.environment: not set on this node, so not expanded: {', '.join(unset)}")
+            self._tell(Message("agent.variable_unset", names=", ".join(unset)))
         remove_pages(run, me.node)
 
     def work(self) -> int:
@@ -148,7 +150,7 @@ class Agent:
         gap = now - self._turned_at
         self._turned_at = now
         if gap > _GAP_S:
-            self._tell(f"did not run for {gap:.0f} s; standstills are counted from here on")
+            self._tell(Message("agent.suspended", seconds=gap))
             for worker in self._crew.alive:
                 worker.blink(now)
 
@@ -228,7 +230,7 @@ class Agent:
         match action:
             case Wait(done=done):
                 if done is not None and self._done is None:
-                    self._tell(f"done with {done}, waiting for the others")
+                    self._tell(Message("agent.waiting_for_peers", code=done))
                 self._done = done
             case Prepare(generation=generation):
                 self._prepare(generation, now)
@@ -241,7 +243,7 @@ class Agent:
             case Save():
                 self._crew.ask_to_save(now)
             case Leave(why=why, code=code):
-                self._tell(f"leaving with {code}: {why}")
+                self._tell(Message("agent.exiting", reason=why, code=int(code)))
                 self._leaving = action
                 self._crew.end()
             case other:
@@ -249,7 +251,7 @@ class Agent:
         self._hand_over_orders()
 
     def _prepare(self, generation: int, now: float) -> None:
-        self._tell(f"generation {generation} is to be prepared")
+        self._tell(Message("agent.preparing", generation=generation))
         self._generation = generation
         self._done = self._first_done_at = None
         self._meeting.let_go()
@@ -275,7 +277,7 @@ class Agent:
         master, port = self._meeting.link.address, self._meeting.port
         go = Go(attempt=self.attempt, generation=1, members=members, master=master, port=port)
         if create_go(self.run, go):
-            self._tell(f"generation 1 starts on {', '.join(members)}")
+            self._tell(Message("agent.first_generation", nodes=", ".join(members)))
             self._news.go = go
 
     def _start(self, go: Go, now: float) -> None:
@@ -287,7 +289,7 @@ class Agent:
         if go.members[0] == self.me.node and self._meeting.port != go.port:
             if self._misled < self._generation:
                 self._misled = self._generation
-                self._tell(f"ordered to lead at {go.master}:{go.port}, which is not held here; not starting")
+                self._tell(Message("agent.port_not_held", address=go.master, port=go.port))
             return
         self._enter(Stage.STARTED, now)
         self._started = self._generation
@@ -310,7 +312,7 @@ class Agent:
             return
         done, trouble = self._handover.give(self._news.control, first, (self.attempt, self._started))
         if trouble:
-            self._tell(f"orders could not be given to rank 0: {trouble}")
+            self._tell(Message("agent.commands_failed", error=trouble))
         self._reporter.orders_done(done)
 
     # -- report ----------------------------------------------------------------------------------------------
@@ -330,7 +332,7 @@ class Agent:
             write_exits(self.run, self.attempt, self._started, self.me.node, self._crew.exits)
         except OSError as error:  # a full disk may be what ended them: try again each turn
             if not self._unrecorded:
-                self._tell(f"the exit record cannot be written: {error}")
+                self._tell(Message("agent.exit_record_failed", error=error))
             self._unrecorded = True
         else:
             self._unrecorded = False
@@ -344,7 +346,7 @@ class Agent:
         if self._meeting.comparison.began and self._stage is Stage.READY:
             self._reporter.health("comparison", {"began": True})
         if self._unfit and self._leaving is not None:
-            self._reporter.health(UNFIT, {"why": self._unfit[:300]})
+            self._reporter.health(UNFIT, {"why": clip(self._unfit, 300)})
         if self._preflight.health:
             self._reporter.health("preflight", self._preflight.health)
         if self._staging.health:

@@ -1,4 +1,4 @@
-"""The newest valid checkpoint and the resume points of a run, read so that a look costs only what changed."""
+"""Reads a run's newest valid checkpoint and its resume points incrementally."""
 
 from dataclasses import replace
 from pathlib import Path

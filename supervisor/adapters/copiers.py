@@ -12,9 +12,11 @@ from contract.copies.report import read_report
 from contract.copies.target import Kind, wanted
 from contract.installation import module_command
 from contract.layout import RunDir
+from contract.messages import Message
 from supervisor.adapters.checkpoints import CheckpointReader, ResumeReader
 from supervisor.copies.__main__ import BUSY
 from supervisor.copies.copier import died
+from supervisor.core.messages.labels import label
 
 _OWN_WORD = {0, 1, BUSY}  # exit codes with which the copier has said everything itself
 
@@ -82,6 +84,6 @@ class Copiers:
     def _ended(self, kind: Kind, code: int) -> None:
         if code in _OWN_WORD:
             return
-        what = f"signal {-code}" if code < 0 else f"exit code {code}"
-        self._say(f"the copier for the {kind} ended with {what}")
-        died(self._run, kind, f"the copier ended with {what}", time.time())
+        what = Message("phrase.signal", number=-code) if code < 0 else Message("phrase.exit_code", code=code)
+        self._say(Message("daemon.replica_process_exited", status=what, replica=label("replica", kind)))
+        died(self._run, kind, Message("daemon.copier_exited", status=what), time.time())

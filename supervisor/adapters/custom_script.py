@@ -1,4 +1,4 @@
-"""What can be seen of a program that is not ours: where it went on, by its marks; its checkpoints, by a configured rule."""
+"""Finds the resume step and the checkpoints of a custom training script."""
 
 import re
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Evidence that the agents have kept: noticed, read and summed up, once for each failure and each wish."""
+"""Reads and summarises the agents' dumps, once for each failure and each request."""
 
 from dataclasses import replace
 

@@ -12,6 +12,8 @@ from contract.config import RunConfig
 from contract.journaling import events as ev
 from contract.journaling.history import History
 from contract.layout import RunDir
+from contract.messages import Message
+from contract.messages.compose import because
 from contract.protocol.control import Control, Order, OrderKind, read_control, write_control
 from contract.states import ControlPhase, JobState
 from slurm.job import read_job
@@ -21,10 +23,11 @@ from slurm.scheduler.queue import Job, QueueClient
 from slurm.scheduler.timeouts import Patience
 from slurm.submission.request import attempt_tag
 from slurm.submission.submit import Submitted, submit_attempt
-from supervisor.adapters.journal import Book
+from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.requests import answer, reconfigure
 from supervisor.adapters.rundir import highest_used
 from supervisor.core.alerting.outbox import addressed
+from supervisor.core.messages.labels import label
 from supervisor.core.model import actions as do
 from supervisor.core.policy.placement import affordable
 
@@ -38,7 +41,7 @@ _LOOK_AGAIN_S = 5.0  # between two questions about a submission in doubt
 class Hands:
     """The hands of the supervision of one run. `clock` is monotonic; `say` takes lines for the log."""
 
-    book: Book
+    book: JournalWriter
     config: RunConfig
     queue: QueueClient
     clock: Callable[[], float]
@@ -98,7 +101,9 @@ class Hands:
             case do.CloseAttempt():
                 self._close(action)
             case do.SetBounds():
-                self.say(f"jumps sampler positions {list(action.skip_windows)}: {action.reason}")
+                self.say(
+                    Message("daemon.skipping", reason=action.reason, windows=str(list(action.skip_windows)))
+                )
                 self.book.append(
                     ev.BoundsSet(
                         min_step=action.min_step,
@@ -108,7 +113,7 @@ class Hands:
                     )
                 )
             case do.SetState():
-                self.say(f"state {action.state}: {action.reason}")
+                self.say(because(Message("event.state", state=label("state", action.state)), action.reason))
                 self.book.append(ev.StateChanged(state=action.state, reason=action.reason))
             case do.Answer():
                 answer(self.book, action, self.say)
@@ -126,7 +131,7 @@ class Hands:
         ]
         if still:  # rule 5: never two at once, whatever was decided
             raise RuntimeError(
-                f"attempt {action.attempt} must wait: attempt {still[0]} is not recorded as ended"
+                Message("daemon.previous_attempt_open", attempt=action.attempt, previous=still[0])
             )
         if known is not None and not self._surely_absent(action.attempt):
             return
@@ -139,7 +144,7 @@ class Hands:
                 ev.AttemptIntended(attempt=action.attempt, tag=tag, reason=action.reason, exclude=exclude)
             )
         self._write(Control(attempt=action.attempt, generation=1, phase=ControlPhase.PREPARE))
-        self.say(f"submits attempt {action.attempt}: {action.reason}")
+        self.say(because(Message("event.submitting", attempt=action.attempt), action.reason))
         self.book.guard()
         self._refused.discard(action.attempt)
         self._absent.pop(action.attempt, None)
@@ -147,7 +152,7 @@ class Hands:
         if isinstance(answer, Submitted):
             self.book.append(ev.AttemptSubmitted(attempt=action.attempt, job_id=answer.job_id))
             return
-        self.say(f"attempt {action.attempt} was not accepted: {answer.reason}")
+        self.say(Message("event.rejected", attempt=action.attempt, reason=answer.reason))
         if answer.doubtful:
             self._surely_absent(action.attempt)
             known = self.history.attempt(action.attempt)
@@ -163,21 +168,24 @@ class Hands:
         """A journal that was restored or damaged may not know an attempt whose job still runs (rule 5)."""
         run = self.book.run
         if (used := highest_used(run)) >= number:
-            raise RuntimeError(
-                f"attempt {number} would use the directory of attempt {used} or one before it, "
-                "which the journal does not know"
-            )
+            raise RuntimeError(Message("daemon.directory_in_use", attempt=number, used=used))
         forgotten = [item for item in range(1, used + 1) if self.history.attempt(item) is None]
         jobs = [Job(run=run, attempt=item, job_id=_recorded_id(run, item)) for item in forgotten]
         for job, seen in ((job, self.queue.look([job])[job.key]) for job in jobs):
             if seen.state.alive or seen.state is JobState.UNKNOWN:
                 raise RuntimeError(
-                    f"attempt {number} must wait: the journal does not know attempt {job.attempt}, "
-                    f"and its job {job.job_id or '(no number)'} is {seen.state} ({seen.reason})"
+                    Message(
+                        "daemon.unrecorded_job",
+                        attempt=number,
+                        other=job.attempt,
+                        state=seen.state,
+                        reason=seen.reason,
+                        job=job.job_id or "?",
+                    )
                 )
         if forgotten:
             names = ", ".join(str(item) for item in forgotten)
-            self.say(f"the journal does not know attempt {names}: their numbers are not used again")
+            self.say(Message("daemon.unrecorded_attempts", attempts=names))
 
     def _affordable(self, exclude: tuple[str, ...]) -> tuple[str, ...]:
         """The exclusions without nodes that are gone (sbatch would refuse them) and without more than the job can spare."""
@@ -192,10 +200,7 @@ class Hands:
         kept = affordable(exclude, usable, frozenset(rows), job.nodes + job.spare_nodes, share)
         if kept != exclude:
             dropped = ", ".join(node for node in exclude if node not in kept)
-            self.say(
-                f"not excluded after all: {dropped} (unknown to Slurm, more than {share:.0%} of the "
-                f"partition's {len(rows)} nodes, or too few would be left)"
-            )
+            self.say(Message("daemon.not_excluded", nodes=dropped, share=share, count=len(rows)))
         return kept
 
     def _surely_absent(self, attempt: int) -> bool:
@@ -209,10 +214,10 @@ class Hands:
             del self._done_at[f"find {attempt}"]
             return True
         if found.finding is Finding.FOUND:
-            self.say(f"attempt {attempt} exists already (job {found.job_id or 'unknown'}): adopted")
+            self.say(Message("daemon.adopted", attempt=attempt, job=found.job_id or "unknown"))
             self.book.append(ev.AttemptSubmitted(attempt=attempt, job_id=found.job_id, adopted=True))
         else:
-            self.say(f"whether attempt {attempt} was submitted cannot be told: {found.reason}")
+            self.say(Message("daemon.submission_unknown", attempt=attempt, reason=found.reason))
         return False
 
     def _certainly(self, attempt: int) -> bool:
@@ -227,7 +232,14 @@ class Hands:
         if known and known.intended_at is not None:
             members = known.members  # a prepare is never rewritten with other members
         else:
-            self.say(f"orders generation {action.generation} of attempt {action.attempt}: {action.reason}")
+            self.say(
+                Message(
+                    "daemon.restarting",
+                    generation=action.generation,
+                    attempt=action.attempt,
+                    reason=action.reason,
+                )
+            )
             self.book.append(
                 ev.GenerationIntended(
                     attempt=action.attempt,
@@ -274,7 +286,7 @@ class Hands:
         current = read_control(self.book.run)
         if current is None or current.attempt != action.attempt:
             return
-        self.say(f"has the agents keep where the workers stand: {action.reason}")
+        self.say(Message("daemon.dumping", reason=action.reason))
         self._write(current, Order(id=action.order, kind=action.kind))
         if action.kind is OrderKind.EVIDENCE:
             self._ask_the_scheduler(action.attempt, current.generation)
@@ -283,7 +295,7 @@ class Hands:
         current = read_control(self.book.run)
         if current is None or current.attempt != action.attempt:
             return
-        self.say(f"passes on to rank 0: {action.kind or 'settings'} ({action.reason})")
+        self.say(Message("daemon.forwarding", command=action.kind or "settings", reason=action.reason))
         args: dict[str, Any] = {}
         if action.kind == OrderKind.PROFILE:
             args = {"steps": action.steps, "ranks": list(action.ranks)}
@@ -314,7 +326,7 @@ class Hands:
         current = read_control(self.book.run)
         if current is None or current.attempt != action.attempt or current.phase is ControlPhase.SAVE:
             return
-        self.say(f"asks attempt {action.attempt} to save and leave: {action.reason}")
+        self.say(Message("daemon.pausing", attempt=action.attempt, reason=action.reason))
         self._write(replace(current, phase=ControlPhase.SAVE))
 
     def _cancel(self, action: do.Cancel) -> None:
@@ -327,12 +339,13 @@ class Hands:
         if not self._due(f"cancel {action.attempt} {action.force}"):
             return
         if action != self._unheard:
-            self.say(f"ends attempt {action.attempt}{' by force' if action.force else ''}: {action.reason}")
+            code = "daemon.killing" if action.force else "event.cancelling"
+            self.say(Message(code, attempt=action.attempt, reason=action.reason))
         self.book.guard()
         job = Job(run=self.book.run, attempt=action.attempt, job_id=attempt.job_id)
         heard = self.queue.cancel(job, force=action.force)
         if not heard and action != self._unheard:
-            self.say(f"the queue has not heard that attempt {action.attempt} is to end; it is asked again")
+            self.say(Message("daemon.cancel_unconfirmed", attempt=action.attempt))
         self._unheard = None if heard else action
 
     def _close(self, action: do.CloseAttempt) -> None:

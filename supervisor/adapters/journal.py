@@ -1,4 +1,4 @@
-"""A run's journal together with its fold, open for writing: what the holder of the run's lock knows and adds."""
+"""Appends to a run's journal and keeps its replayed state current."""
 
 from collections.abc import Callable
 
@@ -7,6 +7,7 @@ from contract.journaling.history import History
 from contract.journaling.journal import Journal
 from contract.journaling.replay import apply, fold
 from contract.layout import RunDir
+from contract.messages import Message
 
 
 class JournalLostError(ValueError):
@@ -19,16 +20,15 @@ def journal_trouble(run: RunDir, history: History) -> str:
     A run appears with its first event in it, so that a journal without one was damaged later.
     """
     name = run.journal.name
-    restore = "what this run has done is not known; put the file back from a backup"
     try:
         if run.journal.stat().st_size == 0:
-            return f"{name} is empty: {restore}"
+            return Message("daemon.journal_empty", name=name)
     except FileNotFoundError:
-        return f"{name} is missing: {restore}"
-    return "" if history.run else f"{name} does not tell of the run's creation (a damaged line?): {restore}"
+        return Message("daemon.journal_missing", name=name)
+    return "" if history.run else Message("daemon.journal_headless", name=name)
 
 
-class Book:
+class JournalWriter:
     """`guard` is called before every event: an overtaken supervisor writes nothing.
 
     Raises:

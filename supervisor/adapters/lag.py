@@ -1,4 +1,4 @@
-"""How late news from other hosts may be here: network file systems keep attributes, and with them old content.
+"""How long a write on another host may take to become visible here, given attribute caching.
 
 Measured from the beats: they move once a period on every node, so a node whose beat comes in lumps of 60 s is not a
 node that is lost once a minute. Until it is measured, a network file system is granted its usual minute.

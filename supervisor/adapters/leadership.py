@@ -16,6 +16,7 @@ from typing import Any
 
 from contract import files
 from contract.layout import Root, SupervisorDir
+from contract.messages import Message, join
 from slurm.processes import boot_id
 
 STILL_S = 60.0
@@ -46,8 +47,8 @@ class Holder:
 
     def __str__(self) -> str:
         since = datetime.fromtimestamp(self.since, tz=UTC).strftime("%Y-%m-%d %H:%M:%SZ")
-        who = f"`ciuic {self.command}`, " if self.command else ""
-        return f"{who}pid {self.pid} on {self.host} since {since}"
+        process = Message("daemon.lock_holder", pid=self.pid, host=self.host, since=since)
+        return join([self.command and f"`ciuic {self.command}`", process], "comma")
 
 
 def read_holder(path: Path) -> Holder | None:
@@ -95,10 +96,10 @@ class Leadership:
         if self.holds():
             return
         newest = read_holder(self._place.epoch(self.epoch + 1)) or read_holder(self._place.lock)
-        who = f"the supervisor with {newest}" if newest else "nobody known: the lock file cannot be read"
-        raise OvertakenError(
-            f"epoch {self.epoch} was overtaken by {who}; this supervisor does nothing any more"
+        who = (
+            Message("daemon.other_supervisor", holder=newest) if newest else Message("daemon.unknown_holder")
         )
+        raise OvertakenError(Message("daemon.overtaken", epoch=self.epoch, holder=who))
 
     def release(self) -> None:
         """A clean end: without a beat the next one need not wait."""
@@ -162,10 +163,7 @@ def _wait_until_still(
         wait(_POLL_S)
         waited += _POLL_S
         if now != first:
-            raise RefusedError(
-                _alive_sentence(root, former)
-                + ". Its lock cannot be seen from here; with --takeover this one takes over"
-            )
+            raise RefusedError(Message("daemon.remote_lock", holder=_alive_sentence(root, former)))
 
 
 def _acquire(
@@ -184,7 +182,7 @@ def _acquire(
         if waited >= patience_s or not by_command:
             raise RefusedError(_alive_sentence(root, holder))
         if waited and not told:
-            say(f"{_alive_sentence(root, holder)}; waits for its end")
+            say(Message("daemon.await_command", holder=_alive_sentence(root, holder)))
             told = True
         wait(_POLL_S)
         waited += _POLL_S
@@ -203,7 +201,7 @@ def _with_next_epoch(
     )
     text = json.dumps(asdict(holder)).encode()
     if not files.create_file(place.epoch(number), text + b"\n"):
-        raise RefusedError(f"another supervisor of {root.path} started in the same moment; try again")
+        raise RefusedError(Message("daemon.simultaneous_start", root=root.path))
     descriptor = os.open(
         place.lock, os.O_WRONLY | os.O_TRUNC | os.O_CLOEXEC
     )  # in place: the flock is on this inode
@@ -221,7 +219,7 @@ def _number(name: str) -> int:
 
 
 def _alive_sentence(root: Root, holder: Holder | None) -> str:
-    who = str(holder) if holder else "a process that has not written its name yet"
+    who = str(holder) if holder else Message("daemon.unknown_holder")
     if holder and holder.command:
-        return f"{root.path} is in the hands of {who}"
-    return f"a supervisor of {root.path} is already running: {who}"
+        return Message("daemon.root_locked", root=root.path, holder=who)
+    return Message("daemon.already_running", root=root.path, holder=who)

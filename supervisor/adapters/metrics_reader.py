@@ -1,4 +1,4 @@
-"""The run's metrics, read as they grow: a look costs only what is new, and a long history is entered near its end."""
+"""Reads a run's metrics incrementally, starting near the end of a long history."""
 
 from pathlib import Path
 

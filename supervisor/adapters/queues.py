@@ -1,4 +1,4 @@
-"""The queue's word on each attempt: this machine asked at each look, Slurm asked in the background for all runs.
+"""The job state of each attempt: local jobs are checked at each poll, Slurm in the background for all runs.
 
 A silent Slurm controller takes ten seconds to say nothing; in a thread of its own it delays no tick. The age of the
 newest answer goes with it.
@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from contract.config import RunConfig
 from contract.journaling.history import History
 from contract.layout import RunDir
+from contract.messages import Message
 from contract.states import JobState
 from slurm.scheduler.queue import Job, JobSeen, LocalQueue, QueueClient, SlurmQueue
 from supervisor.core.model.observation import JobLook
@@ -54,7 +55,7 @@ class Queues:
     def look(self, run: RunDir, config: RunConfig, attempt: int, job_id: str) -> JobLook:
         """The queue's newest word on this attempt."""
         if attempt == 0:
-            return JobLook(state=JobState.GONE, reason="no attempt yet")
+            return JobLook(state=JobState.GONE, reason=Message("detect.no_attempt"))
         job = Job(run=run, attempt=attempt, job_id=job_id)
         if config.job.executor == "local":
             return look_of(self._local.look([job])[job.key], 0.0)
@@ -84,13 +85,13 @@ class Queues:
             self._asking.start()
         known, excuse = self._known.get(job), self._excuses.get(job, "")
         if known is None:
-            reason = excuse or "Slurm has not answered yet"
+            reason = excuse or Message("daemon.slurm_pending")
             # A supervisor that was started while the controller is silent has only its own wait to tell.
             waited = now - self._wanted_at[job]
             return JobLook(state=JobState.UNKNOWN, reason=reason, job_id=job.job_id, age_s=waited)
         age = now - known.at
         if age > _BACK_OFF * queue_s + _PATIENCE_S:
-            reason = f"Slurm has not answered for {age:.0f} s; it last said {known.seen.state}"
+            reason = Message("daemon.slurm_stale", seconds=age, state=known.seen.state)
             reason += f" ({excuse})" if excuse else ""
             return JobLook(state=JobState.UNKNOWN, reason=reason, job_id=known.seen.job_id, age_s=age)
         if known.seen.state is JobState.GONE and job.job_id and now - self._wanted_at[job] < _SETTLE_S:

@@ -6,12 +6,14 @@ from contract import files
 from contract.config import ConfigError, RunConfig, digest, dump, read_resolved
 from contract.config.amend import amended
 from contract.journaling import events as ev
+from contract.messages import Message, join
 from contract.protocol.requests import Request, remove_request
-from supervisor.adapters.journal import Book
+from supervisor.adapters.journal import JournalWriter
+from supervisor.core.messages.labels import label
 from supervisor.core.model import actions as do
 
 
-def reconfigure(book: Book, request: Request, say: Callable[[str], None]) -> RunConfig | None:
+def reconfigure(book: JournalWriter, request: Request, say: Callable[[str], None]) -> RunConfig | None:
     """Replace run.toml as the request asks. Returns the new configuration, None when the request was refused.
 
     run.toml first: killed before the journal has it, the same changes are written once more.
@@ -24,8 +26,12 @@ def reconfigure(book: Book, request: Request, say: Callable[[str], None]) -> Run
             saved=book.history.saved_step,
         )
     except ConfigError as error:
-        problems = "; ".join(str(problem) for problem in error.problems)
-        answer(book, do.Answer(request=request, outcome=f"not resumed: {problems}", ok=False), say)
+        problems = join(error.problems)
+        answer(
+            book,
+            do.Answer(request=request, outcome=Message("request.not_resumed", problems=problems), ok=False),
+            say,
+        )
         return None
     book.guard()
     _take(book, request)
@@ -34,7 +40,7 @@ def reconfigure(book: Book, request: Request, say: Callable[[str], None]) -> Run
     told = tuple(str(item) for item in changes)
     named = {item.partition("=")[0].strip() for item in request.settings}
     dropped = tuple(sorted(named & set(book.history.hot)))
-    say(f"settings changed by {request.by}: {'; '.join(told) or 'nothing'}")
+    say(Message("daemon.settings_changed", by=request.by, changes=join(told) or Message("phrase.none")))
     book.append(
         ev.SettingsChanged(
             request=request.id,
@@ -49,16 +55,20 @@ def reconfigure(book: Book, request: Request, say: Callable[[str], None]) -> Run
     return config
 
 
-def _take(book: Book, request: Request) -> None:
+def _take(book: JournalWriter, request: Request) -> None:
     if request.id not in book.history.requests:
         book.append(ev.RequestTaken(id=request.id, request=request.kind, by=request.by, args=request.args))
 
 
-def answer(book: Book, action: do.Answer, say: Callable[[str], None]) -> None:
+def answer(book: JournalWriter, action: do.Answer, say: Callable[[str], None]) -> None:
     """Journal the request, what it brings about and its outcome; then the request is gone."""
     request = action.request
     if request.id not in book.answered:
-        say(f"request {request.kind} of {request.by}: {action.outcome}")
+        say(
+            Message(
+                "daemon.request", by=request.by, reason=action.outcome, request=label("request", request.kind)
+            )
+        )
         _take(book, request)
         for body in action.events:
             book.append(body)

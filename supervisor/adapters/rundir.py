@@ -1,4 +1,4 @@
-"""One look at a run directory. Opens everything afresh; remembers only what one look cannot show.
+"""Polls a run directory. Reopens every file and remembers only what one poll cannot show.
 
 That is: when each node's beat last moved, since when we have been looking, and what did not change since. A file
 that cannot be read becomes a problem in words, never an exception and never "nothing there" (rule 3).

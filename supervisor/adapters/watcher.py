@@ -1,4 +1,4 @@
-"""News of directories on local file systems, by events of the kernel; elsewhere whoever asks has to look (poll)."""
+"""Watches local directories with inotify; other file systems have to be polled."""
 
 import threading
 from pathlib import Path

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from contract.messages import localize
-from supervisor.core.messages.labels import labels
+from supervisor.core.messages.labels import label, labels
 
 Words = Mapping[str, tuple[str, str]]  # value -> (Chinese, English)
 
@@ -31,3 +31,8 @@ REGIONS: Words = MappingProxyType({key: (en, zh) for key, (zh, en) in _table("re
 def word(words: Words, key: str, language: str) -> str:
     """The label in this language, or the key if there is none."""
     return words.get(key, (key, key))[language != "zh"]
+
+
+def region_word(name: str, language: str) -> str:
+    """The label of a profile region."""
+    return localize(label("region", name), language)

@@ -13,6 +13,7 @@ from contract.copies.report import Mark, Report, read_report, write_report
 from contract.copies.store import Store, StoreError, Trouble
 from contract.copies.target import Kind, open_store, settings_of
 from contract.layout import RunDir, parse_checkpoint_name
+from contract.messages import Message
 from supervisor.copies.send import Sender, prune
 
 _ANY = (1 << 62, 0)  # later than every generation
@@ -94,7 +95,7 @@ class Copier:
         try:
             prune(store, keep=self._settings.keep_last, counts=counts, guard=self._guard)
         except StoreError as error:
-            self._say(trouble=error.trouble, text=f"old copies stay: {error}")
+            self._say(trouble=error.trouble, text=Message("daemon.prune_failed", error=error))
             return False
         return True
 

@@ -9,6 +9,7 @@ from contract.copies.fetch import examine
 from contract.copies.store import StoreError
 from contract.copies.target import Kind, open_store, wanted
 from contract.layout import RunDir, parse_checkpoint_name
+from contract.messages import Message
 
 
 def copy_rows(run: RunDir, *, deep: bool, now: float) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
@@ -42,7 +43,7 @@ def _row(
         "path": f"{where.rstrip('/')}/{item.path.name}",
         "complete": what is not None,
         "valid": item.valid and current,
-        "reason": item.reason or ("" if current else "rolled back: a later generation resumed before it"),
+        "reason": item.reason or ("" if current else Message("daemon.replica_rolled_back")),
         "bytes": what.size if what else None,
         "age_s": round(max(0.0, now - what.saved_at), 1) if what and what.saved_at else None,
         "world_size": what.world_size if what else None,

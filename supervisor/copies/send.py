@@ -11,6 +11,7 @@ from contract.copies.rate_limit import Pace
 from contract.copies.store import Held, Piece, Store, StoreError, Trouble, pieces
 from contract.copies.stream import ahead
 from contract.layout import parse_checkpoint_name
+from contract.messages import Message
 
 
 @dataclass(kw_only=True)
@@ -43,7 +44,10 @@ class Sender:
             self._send(source, shard, held)
         flaw = self.store.held(name).flaws(shards)
         if flaw:
-            raise StoreError(Trouble.CORRUPT, f"{self.store.where}{name}: {flaw}, though it was sent")
+            raise StoreError(
+                Trouble.CORRUPT,
+                Message("daemon.upload_corrupt", destination=self.store.where, name=name, problem=flaw),
+            )
         self.guard()
         self.store.publish(name, data)
 
@@ -104,5 +108,5 @@ def _contents(source: Checkpoint, shard: Shard) -> Iterator[tuple[Piece, bytes]]
     if state.hexdigest() != shard.xxh3:
         raise StoreError(
             Trouble.SOURCE,
-            f"{source.path.name}: {shard.path} is damaged here: another checksum than the manifest's",
+            Message("daemon.shard_corrupt", checkpoint=source.path.name, shard=shard.path),
         )

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 
+from contract.messages import Message
 from supervisor.notify.http import Answer, Call, send
 
 VARIABLE = "CIUIC_PING_URL"
@@ -44,7 +45,7 @@ class Ping:
 
     def _send(self, url: str) -> None:
         answer = send(Call(url=url, secrets=(url,)), _understood)
-        problem = "" if answer.delivered else f"the dead-man signal does not arrive: {answer.reason}"
+        problem = "" if answer.delivered else Message("notify.deadman_failed", reason=answer.reason)
         if problem and problem != self._said:
             self._say(problem)
         self._said = problem
@@ -53,4 +54,6 @@ class Ping:
 def _understood(status: int, data: bytes) -> Answer:
     del data
     good = 200 <= status < 300
-    return Answer(errcode=0 if good else None, status=status, reason=f"HTTP status {status}")
+    return Answer(
+        errcode=0 if good else None, status=status, reason=Message("notify.http_status", status=status)
+    )

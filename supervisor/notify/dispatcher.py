@@ -1,4 +1,4 @@
-"""Delivers the outboxes of all runs of one supervisor: what leaves when is the core's, the way out is the courier's.
+"""Delivers the queued alerts of all runs of one supervisor.
 
 Runs that fail together are told of in one message, so that a robot's minute and its readers are shared fairly.
 """
@@ -10,16 +10,17 @@ from dataclasses import dataclass, field
 from contract.config.sections.alerts import Receiver
 from contract.journaling import events as ev
 from contract.journaling.history import History
-from supervisor.adapters.journal import Book
+from contract.messages import Message, code_of
+from contract.messages.compose import aside
+from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.leadership import OvertakenError
-from supervisor.core.alerting.outbox import HELD, Deliver, Waiting, next_delivery, waiting
+from supervisor.core.alerting.outbox import Deliver, Waiting, next_delivery, waiting
 from supervisor.core.alerting.providers import Fate, classify
 from supervisor.core.model.actions import Wait
 from supervisor.notify.http import Letter
 from supervisor.notify.sender import Courier, Parcel, Receipt
 from supervisor.notify.webhooks import Robot, robot_for, scrub_keys
 
-NOT_CONFIGURED = "alerts are not configured"
 _KEPT_S = 3600.0
 
 
@@ -36,7 +37,7 @@ class _Window:
 class _Desk:
     """One run in care."""
 
-    book: Book
+    book: JournalWriter
     receivers: tuple[Receiver, ...]
 
 
@@ -51,7 +52,7 @@ class Mail:
         self._desks: dict[str, _Desk] = {}
         self._receivers: dict[str, Receiver] = {}
 
-    def join(self, book: Book, receivers: Sequence[Receiver]) -> None:
+    def join(self, book: JournalWriter, receivers: Sequence[Receiver]) -> None:
         """From now on this run's outbox is delivered. Tries of earlier supervisors count in the robots' minutes too."""
         known = self._desks.get(book.run.run_id)
         if known is not None and known.book is book:
@@ -79,14 +80,14 @@ class Mail:
             window.courier.wait(max(0.0, deadline - time.monotonic()))
         self.collect()
 
-    def held(self, book: Book, receivers: Sequence[Receiver], now: float) -> bool:
+    def held(self, book: JournalWriter, receivers: Sequence[Receiver], now: float) -> bool:
         """Whether all that this run has to tell is held back by quiet hours or a silence (or it has nothing)."""
         for receiver in receivers:
             mine = waiting(book.run.run_id, book.history, names_of(receivers, receiver))
             if mine is None:
                 continue
             coming = next_delivery([mine], (), receiver, now)
-            if not isinstance(coming, Wait) or coming.reason != HELD:
+            if not isinstance(coming, Wait) or code_of(coming.reason) != "notify.muted":
                 return False
         return True
 
@@ -101,7 +102,7 @@ class Mail:
             if receipt is not None:
                 self._record(window.receiver, receipt)
 
-    def deliver(self, book: Book, receivers: Sequence[Receiver], now: float) -> None:
+    def deliver(self, book: JournalWriter, receivers: Sequence[Receiver], now: float) -> None:
         """Record what came back; send the next message of each robot of this run, if one is due and none on its way."""
         self.join(book, receivers)
         self.collect()
@@ -167,7 +168,8 @@ class Mail:
             )
             self._write(run_id, failed)
             self._say_once(
-                receiver.name, f"{run_id}: an alert was not delivered to {receiver.name}: {answer.reason}"
+                receiver.name,
+                Message("notify.undelivered", run=run_id, receiver=receiver.name, reason=answer.reason),
             )
 
     def _tries(self, run_id: str, ids: tuple[str, ...]) -> int:
@@ -185,23 +187,21 @@ class Mail:
         except OvertakenError:
             raise
         except Exception as error:  # whatever it is: the message concerns others too
-            self._say(f"{run_id}: its outbox could not be written: {type(error).__name__}: {error}")
+            self._say(Message("notify.outbox_failed", run=run_id, type=type(error).__name__, error=error))
             self.leave(run_id)
             return False
         return True
 
-    def _give_up(self, book: Book, desk: _Desk) -> None:
+    def _give_up(self, book: JournalWriter, desk: _Desk) -> None:
         """What can never leave (no key, no such robot any more) is recorded as such: nothing piles up."""
         problems = {item.name: robot_for(item, self._environment).problem for item in desk.receivers}
         for state in list(book.history.outbox.values()):
             name = state.receiver or (desk.receivers[0].name if desk.receivers else "")
-            problem = problems.get(name, "no receiver in [alerts]" if not name else f"no receiver {name}")
-            if problem:
-                reason = (
-                    f"{NOT_CONFIGURED} ({problem})"
-                    if problem.startswith("set ")
-                    else f"{NOT_CONFIGURED}: {problem}"
-                )
+            missing = (
+                Message("notify.unknown_receiver", name=name) if name else Message("notify.no_receivers")
+            )
+            if problem := problems.get(name, missing):
+                reason = aside(Message("notify.not_configured"), problem)
                 self._say_once(name, reason)
                 book.append(
                     ev.AlertFailed(

@@ -4,10 +4,13 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from operator import methodcaller
 from typing import Any
 from urllib.parse import quote, urlsplit
 
 import requests
+
+from contract.messages.compose import edited
 
 TIMEOUT_S = 5.0
 _ANSWER_BYTES = 65_536
@@ -60,7 +63,7 @@ def scrub(text: str, secrets: tuple[str, ...]) -> str:
     """The text without the secrets, however they were quoted."""
     forms = {form for secret in secrets if secret for form in (secret, quote(secret, safe=""))}
     for form in sorted(forms, key=len, reverse=True):
-        text = text.replace(form, HIDDEN)
+        text = edited(text, methodcaller("replace", form, HIDDEN))
     return text
 
 

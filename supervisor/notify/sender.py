@@ -1,4 +1,4 @@
-"""Carries one message at a time in a thread of its own, so that a slow robot never delays a tick."""
+"""Sends one message at a time in a thread, so that a slow webhook never delays the supervisor."""
 
 import threading
 from collections.abc import Callable

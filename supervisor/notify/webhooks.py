@@ -1,4 +1,4 @@
-"""The robots of WeChat Work, Feishu and DingTalk, and a server that takes JSON. The key leaves here in no text."""
+"""Webhook clients for WeChat Work, Feishu, DingTalk and plain JSON. No message contains a key."""
 
 import base64
 import hashlib
@@ -11,11 +11,10 @@ from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
 from contract.config.sections.alerts import DingTalk, Feishu, Receiver, Webhook, WeCom
+from contract.messages import Message
 from supervisor.core.alerting.providers import SERVICES
 from supervisor.core.messages.truncate import cut
 from supervisor.notify.http import HIDDEN, TIMEOUT_S, Answer, Call, Letter, scrub, send
-
-_UNUSABLE = "the value of {name} is neither a key nor a robot's URL"
 
 
 class Robot(ABC):
@@ -43,10 +42,10 @@ class Robot(ABC):
     def problem(self) -> str:
         """Why nothing can be sent, "" when it can be tried."""
         if not self._value:
-            return f"set {self.receiver.key_env}"
+            return Message("notify.set_variable", name=self.receiver.key_env)
         if self.receiver.secret_env and not self._secret:
-            return f"set {self.receiver.secret_env}"
-        return "" if self._key else _UNUSABLE.format(name=self.receiver.key_env)
+            return Message("notify.set_variable", name=self.receiver.secret_env)
+        return "" if self._key else Message("notify.invalid_key", name=self.receiver.key_env)
 
     def _base(self) -> str:
         """A whole URL brings its own address, unless the configuration names another one."""
@@ -201,10 +200,12 @@ def _errcode(code: str, message: str) -> Callable[[int, bytes], Answer]:
         found = value.get(code) if isinstance(value, dict) else None
         spoken = type(found) is int and isinstance(value, dict) and (status == 200 or found != 0)
         if status != 200 and not spoken:
-            return Answer(errcode=None, status=status, reason=f"HTTP status {status}")
+            return Answer(errcode=None, status=status, reason=Message("notify.http_status", status=status))
         if not spoken:
             return Answer(
-                errcode=None, status=status, reason=f"an answer of {len(data)} bytes without {_a(code)}"
+                errcode=None,
+                status=status,
+                reason=Message("notify.invalid_response", size=len(data), field=code),
             )
         said = str(value.get(message, ""))[:200]
         return Answer(errcode=found, status=status, reason=f"{code} {found}: {said}")
@@ -212,13 +213,11 @@ def _errcode(code: str, message: str) -> Callable[[int, bytes], Answer]:
     return understand
 
 
-def _a(code: str) -> str:
-    return "an errcode" if code == "errcode" else f"a {code}"
-
-
 def _by_status(status: int, data: bytes) -> Answer:
     del data  # a server of somebody else may echo what it likes
     good = 200 <= status < 300
     return Answer(
-        errcode=0 if good else 429 if status == 429 else None, status=status, reason=f"HTTP status {status}"
+        errcode=0 if good else 429 if status == 429 else None,
+        status=status,
+        reason=Message("notify.http_status", status=status),
     )

@@ -1,4 +1,4 @@
-"""A person's wish: handed to the supervisor that is alive, or carried through by ourselves when there is none."""
+"""Sends a request to the running supervisor, or executes it directly when there is none."""
 
 import contextlib
 import getpass
@@ -15,14 +15,17 @@ from contract.journaling.history import History
 from contract.journaling.journal import JournalReader
 from contract.journaling.replay import fold
 from contract.layout import Root, RunDir
+from contract.messages import Message
+from contract.messages.compose import aside, because
 from contract.protocol.control import read_control
 from contract.protocol.requests import Request, RequestKind, new_id, read_requests, write_request
 from contract.states import JobState
 from slurm.scheduler.timeouts import telling
-from supervisor.adapters.journal import Book
+from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.leadership import Leadership, RefusedError, take
 from supervisor.adapters.requests import answer
-from supervisor.core.messages.legacy import chinese
+from supervisor.core.messages.labels import label
+from supervisor.core.messages.legacy import translate_answer
 from supervisor.core.policy.silences import heard
 from supervisor.notify.http import TIMEOUT_S
 from supervisor.service.daemon import make_world
@@ -41,11 +44,7 @@ class Outcome:
 
     def told(self, language: str) -> str:
         """The outcome in the reader's language; paths and what others said stay."""
-        if language != "zh":
-            return self.text
-        english = self.digests.get("en", "")
-        text = self.text.replace(english, self.digests.get("zh", "")) if english else self.text
-        return "\n".join(chinese(line, {}) for line in text.splitlines())
+        return translate_answer(self.text, language, self.digests)
 
 
 def ask(
@@ -61,25 +60,25 @@ def ask(
     owner = run.path.stat().st_uid
     if owner != os.getuid():
         raise PermissionError(
-            f"{run.run_id} belongs to uid {owner}, not to you; only its owner can {kind} it"
+            Message("request.not_owner", run=run.run_id, uid=owner, request=label("request", kind))
         )
     request = Request(id=new_id(time.time()), kind=kind, by=getpass.getuser(), args=args or {})
     write_request(run, request)
     watch = _Watch(run, request.id)
     deadline = time.monotonic() + wait_s
-    with telling(say, f"waits for {_waited_for(run, kind)}, for {wait_s:.0f} s at most (--wait)"):
+    with telling(say, Message(f"request.await_{_waited_for(run, kind)}", seconds=wait_s)):
         outcome = _outcome(root, run, kind, watch, deadline, say)
     return outcome or Outcome(
-        ok=False, text=f"not answered within {wait_s:.0f} s; request {request.id} stays open. {watch.where}"
+        ok=False, text=Message("request.unanswered", seconds=wait_s, id=request.id, state=watch.where)
     )
 
 
 def _waited_for(run: RunDir, kind: RequestKind) -> str:
     if kind in {RequestKind.PROFILE, RequestKind.DUMP}:
-        return "the job"
+        return "job"
     with contextlib.suppress(ConfigError):
-        return "Slurm" if read_resolved(run.config).job.executor == "slurm" else "the job"
-    return "the outcome"
+        return "slurm" if read_resolved(run.config).job.executor == "slurm" else "job"
+    return "outcome"
 
 
 def _outcome(
@@ -114,7 +113,7 @@ def _hear_ourselves(run: RunDir, leadership: Leadership, say: Callable[[str], No
     try:
         if not lock.acquire(f"ciuic, pid {os.getpid()}, epoch {leadership.epoch}\n"):
             return  # whoever holds it answers, or the next try does
-        book = Book(run, clock=time.time, epoch=leadership.epoch, guard=leadership.check)
+        book = JournalWriter(run, clock=time.time, epoch=leadership.epoch, guard=leadership.check)
         try:
             for action in heard(book.history, read_requests(run), time.time()):
                 answer(book, action, say)
@@ -129,7 +128,7 @@ def _ourselves(
     run: RunDir, leadership: Leadership, watch: "_Watch", deadline: float, say: Callable[[str], None]
 ) -> Outcome:
     """Be the supervisor of this one run until the wish is carried out."""
-    say("no supervisor is running; doing it from here")
+    say(Message("request.no_supervisor"))
     world = make_world(leadership, say)
     supervision = Supervision(run, world)
     try:
@@ -141,8 +140,10 @@ def _ourselves(
             if done is not None and (not done.ok or (watch.at_rest and watch.passed_on)):
                 return watch.outcome(done)
             time.sleep(max(_POLL_S, min(1.0, supervision.due_at - time.monotonic())))
-        why = _unheard(supervision)
-        return Outcome(ok=False, text=f"still pending when the time was up{why}. {watch.where}")
+        pending = aside(Message("request.timed_out"), _unheard(supervision))
+        return Outcome(
+            ok=False, text=Message("request.outcome_and_state", outcome=pending, state=watch.where)
+        )
     finally:
         world.mail.wait(TIMEOUT_S + 1)
         supervision.release()
@@ -150,9 +151,9 @@ def _ourselves(
 
 
 def _unheard(supervision: Supervision) -> str:
-    """What the queue did not answer, in brackets; "" where it did."""
+    """Why the job state is unavailable; empty if it is known."""
     job = supervision.shown.observation.job if supervision.shown else None
-    return f" ({job.reason})" if job and job.state is JobState.UNKNOWN and job.reason else ""
+    return job.reason if job and job.state is JobState.UNKNOWN else ""
 
 
 class _Watch:
@@ -205,7 +206,6 @@ class _Watch:
 
     @property
     def where(self) -> str:
-        why = f": {self._history.reason}" if self._history.reason else ""
-        if self._history.queue_silent:
-            why = f": {self._history.queue_silent[1]}"
-        return f"The run is {self._history.state.value}{why}"
+        history = self._history
+        reason = history.queue_silent[1] if history.queue_silent else history.reason
+        return because(Message("request.current_state", state=label("state", history.state)), reason)

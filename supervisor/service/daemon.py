@@ -1,4 +1,4 @@
-"""The daemon: finds the runs under a root and gives each its rounds. Its end leaves every job alone."""
+"""The daemon: discovers the runs under a root and reconciles each. Jobs keep running when it exits."""
 
 import os
 import time
@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from contract.journaling.history import History
 from contract.layout import Root
+from contract.messages import Message
 from supervisor.adapters.leadership import Leadership, OvertakenError
 from supervisor.adapters.queues import Queues
 from supervisor.adapters.runs import runs_under
@@ -93,7 +94,9 @@ class Daemon:
 
     def run(self) -> int:
         """Until told to stop (0), or overtaken by another supervisor (1)."""
-        self._world.say(f"supervises {self._root.path} (epoch {self._leadership.epoch}, pid {os.getpid()})")
+        self._world.say(
+            Message("daemon.started", root=self._root.path, epoch=self._leadership.epoch, pid=os.getpid())
+        )
         began = self._now()
         try:
             with StopSignal(reload=self._notify.listened) as stop:
@@ -158,22 +161,19 @@ class Daemon:
         for name in set(self._late) - late:
             since, told = self._late.pop(name)
             if told:
-                self._world.say(f"{name}: its round came back after {now - since:.0f} s")
+                self._world.say(Message("daemon.unblocked", run=name, seconds=now - since))
         for name in late:
             since, told = self._late.setdefault(name, (now - _PATIENCE_S, False))
             if not told and now - since >= _TELL_LATE_S:
                 self._late[name] = (since, True)
-                self._world.say(
-                    f"{name}: its round has not come back for {now - since:.0f} s (a read or a command that hangs?);"
-                    " the other runs go on, it is taken up again when it answers"
-                )
+                self._world.say(Message("daemon.blocked", run=name, seconds=now - since))
 
     def _tell(self, elapsed_s: float) -> None:
         """How we are; ready once every run had a complete look (one that cannot have it does not keep us for long)."""
         runs = self._runs.values()
         active = sum(supervision.active for supervision in runs)
         broken = sorted(name for name, supervision in self._runs.items() if supervision.broken)
-        trouble = f"; rounds fail of {', '.join(broken[:3])}" if broken else ""
+        trouble = f"; reconciliation fails for {', '.join(broken[:3])}" if broken else ""
         trouble += f"; no answer from {', '.join(sorted(self._late)[:3])}" if self._late else ""
         becomes = not self._ready and (
             all(run.looked for name, run in self._runs.items() if name not in self._late)
@@ -181,7 +181,7 @@ class Daemon:
         )
         self._ready = self._ready or becomes
         self._notify(
-            *["READY=1"] * becomes, "WATCHDOG=1", f"STATUS={active} of {len(runs)} runs in care{trouble}"
+            *["READY=1"] * becomes, "WATCHDOG=1", f"STATUS={active} of {len(runs)} runs managed{trouble}"
         )
 
     def _reload(self) -> None:
@@ -191,7 +191,7 @@ class Daemon:
         for name in [name for name in self._runs if name not in self._lanes.late]:
             self._runs.pop(name).release()
         self._discovered_at, self._ready = None, False
-        self._world.say("takes up all runs afresh")
+        self._world.say(Message("daemon.reloading"))
 
     def _discover(self) -> None:
         now = self._now()
@@ -232,7 +232,7 @@ class Daemon:
         self._world.watcher.close()
         if self._page is not None:
             self._page.close()
-        self._world.say("ends; the jobs go on")
+        self._world.say(Message("daemon.exiting"))
 
 
 def _exporter(runs: Callable[[], list[RunSeen]], port: int) -> "Exporter":

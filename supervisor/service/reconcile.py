@@ -1,4 +1,4 @@
-"""The supervision of one run: observe, judge, decide, act, deliver. One call of `tick` is one round.
+"""The reconcile loop of one run: each `tick` observes, judges, decides, acts and delivers alerts.
 
 Nothing that a decision needs lives here only: this object can be thrown away at any line and made again.
 """
@@ -16,12 +16,14 @@ from contract.journaling.history import History
 from contract.journaling.journal import JournalReader
 from contract.journaling.replay import fold
 from contract.layout import RunDir
+from contract.messages import Message, code_of
+from contract.messages.compose import because
 from contract.protocol.requests import remove_request
 from contract.states import JobState
 from supervisor.adapters.copiers import Copiers, LastCopies, made
 from supervisor.adapters.evidence import evidence_news
 from supervisor.adapters.executor import Hands
-from supervisor.adapters.journal import Book, journal_trouble
+from supervisor.adapters.journal import JournalWriter, journal_trouble
 from supervisor.adapters.leadership import Leadership, OvertakenError
 from supervisor.adapters.profiles import profile_news
 from supervisor.adapters.queues import Queues, job_id_of, recorded_end
@@ -31,6 +33,7 @@ from supervisor.core.alerting import warnings
 from supervisor.core.alerting.digest import digests
 from supervisor.core.alerting.outbox import addressed
 from supervisor.core.detect.judge import judge
+from supervisor.core.messages.labels import label
 from supervisor.core.model import actions as do
 from supervisor.core.model.observation import JobLook, Neighbour, Observation
 from supervisor.core.model.serialization import judgement
@@ -75,7 +78,7 @@ class _Active:
 
     lock: FileLock
     config: RunConfig
-    book: Book
+    book: JournalWriter
     observer: Observer
     hands: Hands
     copiers: Copiers
@@ -166,7 +169,7 @@ class Supervision:
         self._world.regain()
         self._world.mail.deliver(active.book, active.config.alerts.receivers, self._world.clock())
         if self._settled(active):
-            self._say_once("left alone from now on")
+            self._say_once(Message("daemon.released"))
             self.release()
 
     # --- taking up and letting go
@@ -184,7 +187,7 @@ class Supervision:
         self._world.leadership.check()
         lock = FileLock(self.run.lock)
         if not lock.acquire(f"supervisor, pid {os.getpid()}, epoch {self._world.leadership.epoch}\n"):
-            self._say_once("another process holds the run's lock; waiting for it")
+            self._say_once(Message("daemon.locked"))
             return None
         try:
             return self._open(lock)
@@ -195,14 +198,14 @@ class Supervision:
     def _open(self, lock: FileLock) -> _Active:
         config = read_resolved(self.run.config)
         world = self._world
-        book = Book(self.run, clock=world.clock, epoch=world.leadership.epoch, guard=world.leadership.check)
+        book = JournalWriter(
+            self.run, clock=world.clock, epoch=world.leadership.epoch, guard=world.leadership.check
+        )
         if config.passed_over:
             known = ", ".join(config.passed_over)
-            world.say(
-                f"{self.run.run_id}: settings that another version of ciuic wrote, without effect: {known}"
-            )
+            world.say(Message("daemon.ignored_settings", run=self.run.run_id, keys=known))
         for problem in book.problems:
-            world.say(f"{self.run.run_id}: the journal has a line that was skipped: {problem}")
+            world.say(Message("daemon.skipped_line", run=self.run.run_id, problem=problem))
         hands = Hands(
             book=book,
             config=config,
@@ -227,10 +230,10 @@ class Supervision:
         """Why this run is not for us, "" when it is."""
         owner = self.run.path.stat().st_uid
         if owner != os.getuid():
-            return f"belongs to uid {owner}, this supervisor runs as uid {os.getuid()}: left alone"
+            return Message("daemon.other_owner", owner=owner, uid=os.getuid())
         self._history = fold(self._reader.new(), self._history)
         trouble = journal_trouble(self.run, self._history)
-        return f"left alone: {trouble}" if trouble else ""
+        return Message("policy.unmanaged", reason=trouble) if trouble else ""
 
     def _needs_care(self) -> bool:
         """Judged from a reading that takes no lock and writes nothing."""
@@ -243,7 +246,7 @@ class Supervision:
             return (recent and self._last_copies.missing()) or self._digest_waits(history)
         watched = read_resolved(self.run.config).metadata.watched
         if not watched:
-            self._say_once("its labels switch the supervisor off: left alone")
+            self._say_once(Message("daemon.disabled"))
         return watched
 
     def _digest_waits(self, history: History) -> bool:
@@ -303,8 +306,11 @@ class Supervision:
             state=None if kept_true(config) else state_seen(book.history, observation, verdict, config, now),
         )
         for action in allowed(actions, observation, complete=active.complete):
-            if isinstance(action, do.Wait) and action.reason.startswith(storm.HELD):
-                self._say_once(f"{storm.HELD}: this restart waits for its turn")
+            if isinstance(action, do.Wait) and code_of(action.reason) in {
+                "policy.storm_delay",
+                "policy.storm_busy",
+            }:
+                self._say_once(Message("daemon.storm"))
             active.hands.carry_out(action)
         active.config = active.hands.config  # a request may have changed it
         case = Case(
@@ -377,10 +383,17 @@ class Supervision:
         key = f"{verdict.kind} {observation.attempt} {observation.generation} {observation.problems}"
         if key != active.sentence:
             active.sentence = key
-            place = f"attempt {observation.attempt} generation {observation.generation}"
-            self._say(f"{place} {verdict.kind}: {verdict.reason}")
+            self._say(
+                Message(
+                    "daemon.verdict",
+                    attempt=observation.attempt,
+                    generation=observation.generation,
+                    verdict=label("verdict", verdict.kind),
+                    reason=verdict.reason,
+                )
+            )
             for problem in observation.problems:
-                self._say(f"cannot be read: {problem}")
+                self._say(Message("detect.unreadable", reason=problem))
 
     def _put_off(self, error: Exception) -> None:
         self.looked = False  # something is left to do, though nothing is held until then
@@ -389,7 +402,7 @@ class Supervision:
         where = traceback.extract_tb(error.__traceback__)[-1]
         what = f"{type(error).__name__}: {error}"
         place = f"{Path(where.filename).name} line {where.lineno}"
-        self._say(f"this round broke ({place}): {what}; again in {wait:.0f} s")
+        self._say(Message("daemon.reconcile_failed", location=place, error=what, seconds=wait))
         if self._broken >= _TELL_AFTER:
             self._tell_people(what)
         self.release()
@@ -406,10 +419,10 @@ class Supervision:
         except OvertakenError:
             raise
         except Exception as error:  # what broke the round may break this too
-            self._say(f"people could not be told: {type(error).__name__}: {error}")
+            self._say(Message("daemon.alert_failed", type=type(error).__name__, error=error))
 
     def _say(self, text: str) -> None:
-        self._world.say(f"{self.run.run_id}: {text}")
+        self._world.say(because(self.run.run_id, text))
 
     def _say_once(self, text: str) -> None:
         if text and text != self._said:

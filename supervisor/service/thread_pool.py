@@ -1,4 +1,4 @@
-"""One round after the other, until one does not come back: then it is left behind and the others go on.
+"""Runs reconcile iterations one at a time; a blocked one stays in its thread while the others continue.
 
 A read of a network file system that has gone away blocks its thread, and nothing in this process can wake it. Rounds
 run in a thread of their own. One that is late keeps that thread, the others get a new one; it loses its turn, so that

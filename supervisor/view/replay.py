@@ -8,6 +8,7 @@ from contract.config import RunConfig
 from contract.journaling.events import Event, Judged
 from contract.journaling.history import History
 from contract.journaling.replay import apply
+from contract.messages import with_codes
 from supervisor.core.detect.judge import judge
 from supervisor.core.model.serialization import observation_from
 from supervisor.core.model.verdict import Verdict
@@ -48,12 +49,12 @@ class Replayed:
             "recorded": {
                 "verdict": self.recorded.verdict,
                 "cause": self.recorded.cause,
-                "reason": self.recorded.reason,
+                **with_codes({"reason": self.recorded.reason}),
             },
             "again": {
                 "verdict": self.again.kind.value,
                 "cause": self.again.cause.value,
-                "reason": self.again.reason,
+                **with_codes({"reason": self.again.reason}),
             },
             "same": self.same,
         }

@@ -2,17 +2,18 @@
 
 import re
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
 
 from contract.journaling import events as ev
-from supervisor.core.messages.events import TELLERS, say
-from supervisor.core.messages.labels import SEVERITIES, word
-from supervisor.core.messages.legacy import chinese, failures_in_chinese
+from contract.messages import Message, join
+from contract.messages.compose import bilingual
+from supervisor.core.messages.events import DESCRIPTIONS
+from supervisor.core.messages.labels import label
+from supervisor.core.messages.legacy import failures_in_chinese, translate
 from supervisor.core.messages.truncate import one_line
 
-_SAID = frozenset({"reason", "outcome"})
 _SAID_BYTES = 4000
 _OF_RUN = re.compile(r"\A(\[[^\]]*\] |【[^】]*】)(?=.)")  # with which every alert begins
 
@@ -28,23 +29,24 @@ def story(events: Iterable[ev.Event], language: str = "en") -> list[str]:
     saved: list[int] = []  # steps in the last sentence, if it is one of checkpoints, seen or not written
     kind: type[ev.Body] | None = None  # which of the two
     events = tuple(events)
-    failures = failures_in_chinese(event.body for event in events) if language == "zh" else {}
+    failures = failures_in_chinese(event.body for event in events)
     fates, passed = _fates(event.body for event in events), passed_over(events)
     for event in that_count(events, fates.refused):
-        tell = fates.told if isinstance(event.body, ev.AlertQueued) else TELLERS.get(type(event.body))
+        tell = fates.told if isinstance(event.body, ev.AlertQueued) else DESCRIPTIONS.get(type(event.body))
         if tell is not None:
             at = datetime.fromtimestamp(event.time, UTC).strftime("%Y-%m-%d %H:%M:%S")
             known = event.body.reason if isinstance(event.body, ev.Judged) else known
-            body = _on_one_line(_without(event.body, known))
-            body = _in_chinese(body, failures) if language == "zh" else body
-            sentence = tell(body, language) + _remark(passed.get(event.seq), language)
+            body = _without(event.body, known)
+            sentence = tell(body)
+            if event.seq in passed:
+                sentence = join([sentence, Message("event.checkpoint_unusable", step=passed[event.seq])])
             saved, kind = (saved if type(body) is kind else []), type(body)
             if isinstance(body, ev.CheckpointSeen | ev.SaveFailed):
                 saved.append(body.step)
                 if len(saved) > 1:
                     told.pop()
-                    sentence = _checkpoints(saved, body, language)
-            told.append(f"{at}Z  {sentence}")
+                    sentence = _checkpoints(saved, body)
+            told.append(f"{at}Z  {_layout(body, translate(sentence, language, failures))}")
     return told
 
 
@@ -58,43 +60,17 @@ def _without(body: ev.Body, known: str) -> ev.Body:
     return body
 
 
-def _remark(passed: int | None, language: str) -> str:
-    if passed is None:
-        return ""
-    return say(
-        language,
-        f"；第 {passed} 步的检查点不可用（原因见 ciuic checkpoints RUN --verify）",
-        f"; the checkpoint of step {passed} could not be used (`ciuic checkpoints RUN --verify` says why)",
-    )
-
-
-def _checkpoints(steps: Sequence[int], newest: ev.CheckpointSeen | ev.SaveFailed, language: str) -> str:
+def _checkpoints(steps: Sequence[int], newest: ev.CheckpointSeen | ev.SaveFailed) -> str:
+    span = {"count": len(steps), "first": steps[0], "last": steps[-1]}
     if isinstance(newest, ev.SaveFailed):
-        return say(
-            language,
-            f"{len(steps)} 个检查点没有写成（第 {steps[0]} 至 {steps[-1]} 步），训练继续；最近一次：{newest.reason}",
-            f"{len(steps)} checkpoints were not written, at steps {steps[0]} to {steps[-1]}, training goes on; the newest:"
-            f" {newest.reason}",
-        )
-    return say(
-        language,
-        f"检查点：{len(steps)} 个，第 {steps[0]} 至 {steps[-1]} 步",
-        f"{len(steps)} checkpoints, at steps {steps[0]} to {steps[-1]}",
-    )
+        return Message("event.saves_failed", reason=newest.reason, **span)
+    return Message("event.checkpoints", **span)
 
 
-def _on_one_line(body: ev.Body) -> ev.Body:
-    """The event with what others said (sbatch, a program, a file system) on one line, however they said it."""
-    said = {item.name: getattr(body, item.name) for item in fields(body) if item.name in _SAID}
-    return replace(body, **{name: one_line(words, _SAID_BYTES) for name, words in said.items()})
-
-
-def _in_chinese(body: ev.Body, failures: Mapping[str, str]) -> ev.Body:
-    """The event with its reason in Chinese. A failure has its own words."""
-    if isinstance(body, ev.Judged):
-        return body
-    known = {item.name for item in fields(body)} & _SAID
-    return replace(body, **{name: chinese(getattr(body, name), failures) for name in known})
+def _layout(body: ev.Body, sentence: str) -> str:
+    """One line, whatever other programs wrote; only the summary of a dump or profile has indented lines below."""
+    lines = sentence.splitlines() if isinstance(body, ev.EvidenceKept | ev.ProfileKept) else [sentence]
+    return "\n    ".join(one_line(line, _SAID_BYTES) for line in lines if line)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,22 +80,16 @@ class _Fates:
     left: frozenset[str]
     refused: Mapping[str, str]
 
-    def told(self, body: Any, language: str) -> str:  # an AlertQueued
-        """Whether people were told this, and if not, why."""
-        title, level = body.title.get(language) or body.key, word(SEVERITIES, body.severity, language)
-        title = _OF_RUN.sub("", title)  # whose story it is stands above
+    def told(self, body: Any) -> str:  # an AlertQueued
+        """Whether the alert was sent, and if not, why."""
+        title = bilingual(*(_OF_RUN.sub("", body.title.get(lang) or body.key) for lang in ("en", "zh")))
+        severity = label("severity", body.severity)
         if body.id in self.left:
-            return say(language, f"通知（{level}）：{title}", f"told ({body.severity}): {title}")
+            return Message("event.alert_sent", severity=severity, title=title)
         if body.receivers and body.id not in self.refused:
-            return say(language, f"待通知（{level}）：{title}", f"to be told ({body.severity}): {title}")
-        why = self.refused.get(body.id) or f"no receiver is configured for {body.severity} messages"
-        if language == "zh":
-            why = chinese(why, {})
-        return say(
-            language,
-            f"未通知（{level}）：{title}；{why}",
-            f"not told ({body.severity}): {title}; {why}",
-        )
+            return Message("event.alert_pending", severity=severity, title=title)
+        reason = self.refused.get(body.id) or Message("event.no_receiver", severity=severity)
+        return Message("event.alert_not_sent", severity=severity, title=title, reason=reason)
 
 
 def _fates(bodies: Iterable[ev.Body]) -> _Fates:

@@ -43,7 +43,7 @@ from slurm.scheduler.find import Finding, Found
 from slurm.scheduler.queue import JobSeen
 from slurm.submission.submit import SubmitFailed, Submitted
 from supervisor.adapters import executor
-from supervisor.adapters.journal import Book
+from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.leadership import Leadership, take
 from supervisor.adapters.queues import Queues
 from supervisor.service.daemon import Clocks, Daemon, Options
@@ -358,13 +358,13 @@ class Soak:
         executor.find_attempt = self.cluster.find
         executor.list_nodes = lambda **_: None
         executor.keep_facts = lambda *_: None
-        append = Book.append
+        append = JournalWriter.append
 
-        def dies(book: Book, body: ev.Body) -> None:
+        def dies(book: JournalWriter, body: ev.Body) -> None:
             append(book, body)
             self._maybe_die()
 
-        Book.append = dies  # type: ignore[method-assign]
+        JournalWriter.append = dies  # type: ignore[method-assign]
         write = executor.write_control
 
         def dies_too(*arguments) -> None:

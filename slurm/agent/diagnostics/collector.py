@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from contract.messages import Message
 from contract.protocol.evidence import STACKS, Frame, NodeEvidence, Thread, WorkerEvidence, write_evidence
 from slurm.agent.diagnostics import devices, flight_recorder, stacks
 from slurm.agent.workers.fork_server import die_with_parent
@@ -113,18 +114,18 @@ def _look(subject: Subject, *, deep: bool, deadline: float) -> tuple[WorkerEvide
         lines=tuple(line[:500] for line in subject.lines[-_INDEX_LINES:]),
     )
     if not state:
-        return replace(found, problem="it has ended"), ""
+        return replace(found, problem=Message("agent.process_exited")), ""
     found = _with_stacks(found, subject, deadline)
     if not deep:
         return found, ""
     if state in {"T", "t"}:
-        return replace(found, flight="the process is stopped"), ""
+        return replace(found, flight=Message("agent.process_stopped")), ""
     try:
         dump = flight_recorder.ask(
             Path(subject.page), subject.rank, seconds=min(_RECORDER_S, _left(deadline))
         )
         entries = flight_recorder.last_collectives(dump)
-        found = replace(found, collectives=entries, flight="" if entries else "it holds no collective")
+        found = replace(found, collectives=entries, flight="" if entries else Message("agent.recorder_empty"))
     except (flight_recorder.RecorderError, OSError, KeyError, TypeError, ValueError) as error:
         found = replace(found, flight=str(error))
     try:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from contract.installation import module_command
+from contract.messages import Message
 
 # What NVML calls the repair that it wants (field NVML_FI_DEV_GET_GPU_RECOVERY_ACTION).
 _ACTIONS = {
@@ -55,7 +56,7 @@ def ask(*, seconds: float) -> tuple[dict[str, Any], ...]:
                 pipe.close()
         with contextlib.suppress(subprocess.TimeoutExpired):  # in an uninterruptible call it does not die
             child.wait(_LAST_S)
-        raise DevicesError(f"NVML did not answer within {seconds:.1f} s") from None
+        raise DevicesError(Message("agent.nvml_timeout", seconds=seconds)) from None
     if child.returncode:
         last = said.decode(errors="replace").strip().rsplit("\n", 1)[-1]
         raise DevicesError(f"NVML: {last[:200] or f'exit code {child.returncode}'}")

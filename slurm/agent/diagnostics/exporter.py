@@ -1,4 +1,4 @@
-"""The node's figures: for Prometheus, and into the workers' pages. A process of its own beside the agent.
+"""Exports node metrics to Prometheus and to the workers' progress records, in a process of its own.
 
     python -P -m slurm.agent.diagnostics.exporter AGENT_PID RUN_DIR ATTEMPT NODE ADDRESS PORT      # port 0: pages only
 
@@ -129,7 +129,7 @@ def sample_on(samples: Samples, run: RunDir, attempt: int, node: str) -> None:
             samples.devices = []
             if str(error) != samples.problem:
                 samples.problem = str(error)
-                say(f"no figures of GPUs: {error}")
+                say(f"no GPU metrics: {error}")
         else:
             samples.problem = ""
             samples.number, samples.at = samples.number + 1, time.time()
@@ -146,7 +146,7 @@ def watch(samples: Samples, sampling: threading.Thread) -> None:
         late = asked_at is not None and time.monotonic() - asked_at > _SILENT_S
         if late and not silent:
             say(
-                f"the GPU driver has not answered for {_SILENT_S:.0f} s: its figures stand still, training is not touched"
+                f"the GPU driver has not answered for {_SILENT_S:.0f} s: its metrics are stale, training is not affected"
             )
         elif silent and not late:
             say("the GPU driver answers again")
@@ -207,7 +207,7 @@ def main(arguments: Sequence[str]) -> int:
     thread = threading.Thread(target=sample_on, args=(samples, run, attempt, node), daemon=True)
     thread.start()
     watch(samples, thread)
-    say(f"no figures of GPUs: {samples.problem}")
+    say(f"no GPU metrics: {samples.problem}")
     if port:  # the workers' figures are worth serving without a driver
         threading.Event().wait()
     say(devices.NOTHING)

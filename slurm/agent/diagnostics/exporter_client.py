@@ -1,4 +1,4 @@
-"""The agent's end of the exporter: starts it, hears what it says, notices its death, tries again."""
+"""Starts the metrics exporter, relays its messages and restarts it when it exits."""
 
 import os
 from collections.abc import Callable
@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contract.config import RunConfig
 from contract.installation import module_command
 from contract.layout import RunDir
+from contract.messages import Message
 from slurm.agent.child import Child
 from slurm.agent.diagnostics.devices import NOTHING
 from slurm.agent.identity import Identity
@@ -39,8 +40,8 @@ class Measuring:
             self._hear(line.decode(errors="replace"))
         if self._child.ended:
             if self._wanted:
-                why = self._child.last_words or "without a word"
-                self._tell(f"metrics: the exporter has ended ({why}), training is not touched; trying again")
+                why = self._child.last_words or Message("agent.no_output")
+                self._tell(Message("agent.exporter_exited", reason=why))
                 self._next_at = now + _AGAIN_S
             self.end()
 

@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from contract.messages import Message
 from contract.protocol.evidence import FLIGHT, NCCL, WAKE, Collective
 
 KEPT = 6  # entries of each group
@@ -32,7 +33,7 @@ def ask(page: Path, rank: int, *, seconds: float) -> dict[str, Any]:
     ways = [(wake, Path(f"{page}{FLIGHT}")), (pipe, Path(f"{page}{NCCL}{rank}"))]
     ways = [(fifo, answer) for fifo, answer in ways if fifo.exists()]
     if not ways:
-        raise RecorderError("this program offers none")
+        raise RecorderError(Message("agent.recorder_unsupported"))
     for fifo, answer in ways:
         answer.unlink(missing_ok=True)
         _knock(fifo)
@@ -42,7 +43,7 @@ def ask(page: Path, rank: int, *, seconds: float) -> dict[str, Any]:
             if answer.exists() and (found := _read(answer)) is not None:
                 return found
         time.sleep(0.02)
-    raise RecorderError(f"no answer within {seconds:.1f} s")
+    raise RecorderError(Message("agent.timeout", seconds=seconds))
 
 
 def last_collectives(dump: Mapping[str, Any]) -> tuple[Collective, ...]:
@@ -115,7 +116,7 @@ def _knock(fifo: Path) -> None:
     try:
         descriptor = os.open(fifo, os.O_WRONLY | os.O_NONBLOCK)
     except OSError as error:  # nobody reads at the other end
-        raise RecorderError(f"nobody listens: {error.strerror}") from error
+        raise RecorderError(Message("agent.recorder_closed", error=error.strerror)) from error
     try:
         os.write(descriptor, b"1\n" if fifo.suffix == ".pipe" else b"1")
     finally:
@@ -134,7 +135,7 @@ def _read(path: Path) -> dict[str, Any] | None:
     data = path.read_bytes()
     if not data:
         if path.suffix == FLIGHT:
-            raise RecorderError("torch has recorded nothing")
+            raise RecorderError(Message("agent.nothing_recorded"))
         return None
     try:
         found = json.loads(data) if data[:1] == b"{" else _Plain(io.BytesIO(data)).load()

@@ -9,13 +9,13 @@ import sys
 import time
 from pathlib import Path
 
+from contract.messages import Message
 from contract.protocol.evidence import STACK_SIGNAL, Frame, Thread
 
 KEPT_THREADS = 24
 KEPT_FRAMES = 48
 _STOPPED = frozenset("Tt")
 _SIGNAL_BIT = 1 << (STACK_SIGNAL - 1)
-_TIMEOUT = "no answer within {:.1f} s"
 _THREAD = re.compile(r"^(?:Current thread|Thread) 0x([0-9a-f]+).*\(most recent call first\):")
 _FRAME = re.compile(r'^  File "(.*)", line (\d+|\?\?\?) in (.*)$')
 
@@ -41,7 +41,7 @@ def by_py_spy(pid: int, os_state: str, *, seconds: float) -> tuple[Thread, ...]:
     try:
         return parse_py_spy(text)
     except (ValueError, KeyError, TypeError) as error:
-        raise StacksError(f"py-spy said what is not understood: {error}") from error
+        raise StacksError(Message("agent.pyspy_output", error=error)) from error
 
 
 def native(pid: int, *, seconds: float) -> str:
@@ -60,7 +60,7 @@ def by_faulthandler(pid: int, path: Path, *, seconds: float) -> tuple[Thread, ..
         StacksError: it is not prepared, or did not answer in so many seconds.
     """
     if not _catches(pid):
-        raise StacksError("it does not listen for the signal")
+        raise StacksError(Message("agent.no_signal_handler"))
     before = path.stat().st_size if path.exists() else 0
     os.kill(pid, STACK_SIGNAL)
     deadline = time.monotonic() + seconds
@@ -70,7 +70,7 @@ def by_faulthandler(pid: int, path: Path, *, seconds: float) -> tuple[Thread, ..
         last, size = size, path.stat().st_size
         if before < size == last:
             return parse_faulthandler(path.read_bytes()[before:].decode(errors="replace"))
-    raise StacksError(_TIMEOUT.format(seconds))
+    raise StacksError(Message("agent.timeout", seconds=seconds))
 
 
 def parse_py_spy(text: str) -> tuple[Thread, ...]:
@@ -112,11 +112,11 @@ def parse_faulthandler(text: str) -> tuple[Thread, ...]:
 
 def _run(command: list[str], seconds: float) -> str:
     if not command[0]:
-        raise StacksError("py-spy is not installed")
+        raise StacksError(Message("agent.no_pyspy"))
     try:
         done = subprocess.run(command, capture_output=True, timeout=seconds, check=False)
     except subprocess.TimeoutExpired:
-        raise StacksError(_TIMEOUT.format(seconds)) from None
+        raise StacksError(Message("agent.timeout", seconds=seconds)) from None
     except OSError as error:
         raise StacksError(str(error)) from error
     if done.returncode:

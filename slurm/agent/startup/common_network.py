@@ -1,4 +1,4 @@
-"""One network for all members: what each publishes in its beat, what agent 0 makes of it, what each does then."""
+"""Selects one network for all nodes from what each publishes in its heartbeat."""
 
 import ipaddress
 from collections.abc import Mapping, Sequence
@@ -6,6 +6,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from contract.messages import Message, join
+from contract.messages.compose import because
 from slurm.agent.startup.network import Link
 from slurm.node.machine import Network
 from slurm.node.network.addresses import read_addresses
@@ -103,8 +105,8 @@ def towards(link: Link, master: str) -> tuple[Link, str]:
         mine = next((ip for ip in item.addresses if there in ip.network), None)
         if mine is not None and (not link.fixed or item.name == link.interface):
             return _over(link, item.name, str(mine.ip)), ""
-    why = f"{link.interface} is set" if link.fixed else "no interface here"
-    return link, f"network: {why}, and has no address in the network of {master}; routers must connect them"
+    code = "agent.fixed_interface_routed" if link.fixed else "agent.routed"
+    return link, Message(code, interface=link.interface, master=master)
 
 
 def _over(link: Link, interface: str, address: str) -> Link:
@@ -118,8 +120,10 @@ def gone(link: Link, sysfs: Path = Path("/sys")) -> str:
     now = _again(sysfs) if link.usable else None
     if now is None or link.fixed or any(item.name == link.interface for item in now.usable):
         return ""
-    why = next((item.why for item in now.rejected if item.name == link.interface), "it is not there any more")
-    return f"network: {link.interface} ({link.address}) was usable when it was chosen and is not now: {why}"
+    why = next(
+        (item.why for item in now.rejected if item.name == link.interface), Message("agent.interface_gone")
+    )
+    return Message("agent.interface_failed", interface=link.interface, address=link.address, reason=why)
 
 
 def idle_hcas(link: Link, sysfs: Path = Path("/sys")) -> str:
@@ -130,8 +134,8 @@ def idle_hcas(link: Link, sysfs: Path = Path("/sys")) -> str:
     left = _hcas(now.nccl_hca or "")
     why = {item.name.partition(":")[0]: item.why for item in now.rejected}
     lost = [name for name in _hcas(link.hcas) if name not in left]
-    told = "; ".join(f"{name}: {why.get(name, 'it is not there any more')}" for name in lost)
-    return f"network: chosen for NCCL, and not to be used now: {told}" if told else ""
+    told = join(because(name, why.get(name) or Message("agent.interface_gone")) for name in lost)
+    return Message("agent.adapters_failed", adapters=told) if told else ""
 
 
 def _hcas(setting: str) -> list[str]:

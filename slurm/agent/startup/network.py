@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from contract.messages import Message
 from slurm.node.network.addresses import read_addresses
 from slurm.node.network.choose import choose
 from slurm.node.network.links import Candidate
@@ -44,7 +45,7 @@ def choose_link(*, local: bool, wanted: str, environment: Mapping[str, str] = os
     try:
         machine = read_machine(_SYSFS, read_addresses(_SYSFS))
     except OSError as error:
-        return _by_name(f"the network cannot be read: {error}", wanted)
+        return _by_name(Message("agent.network_unreadable", error=error), wanted)
     asked = Wanted.from_environment(environment, wanted)
     choice = choose(machine, asked)
     if choice.address is None:
@@ -66,9 +67,11 @@ def _by_name(why: str, wanted: str) -> Link:
     """The host name's address: enough for a node by itself, and said. Not in place of what was asked for."""
     host = socket.gethostname()
     if wanted:
-        raise OSError(f"[node] interface {wanted!r}: {why} on {host}")
+        raise OSError(Message("agent.interface_invalid", interface=wanted, reason=why, host=host))
     address = socket.gethostbyname(host)
-    return Link(interface="", address=address, note=f"{why}; using {address}, the host name's address")
+    return Link(
+        interface="", address=address, note=Message("agent.host_address", reason=why, address=address)
+    )
 
 
 def hold_port(link: Link) -> socket.socket:

@@ -5,6 +5,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from contract.messages import Message
 from slurm.agent.startup.network import Link
 from slurm.node.machine import Network
 from slurm.node.network.probe import Measured, throughput
@@ -29,7 +30,7 @@ class Probing:
         found = {}
         for network, ways in self._ways.items():
             each = [throughput(local, remote, port) for local, remote, port in ways]
-            nothing = Measured(bits_per_s=0.0, problem="no sink there")
+            nothing = Measured(bits_per_s=0.0, problem=Message("agent.no_probe_server"))
             found[network] = min(each, key=lambda item: item.bits_per_s, default=nothing)
         self.results = found
 

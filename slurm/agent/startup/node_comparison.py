@@ -1,4 +1,4 @@
-"""Nodes compare themselves before generation 1: one calls, each named runs its part, the caller judges, all obey.
+"""Benchmarks the nodes against each other before generation 1; one agent coordinates and judges.
 
 The call and its outcome are files that are created exclusively: whoever calls second joins the first call. What cannot
 be found out holds nothing up: it is told, and the training starts.
@@ -16,6 +16,7 @@ from contract import files
 from contract.config import RunConfig
 from contract.installation import module_command
 from contract.layout import AttemptDir
+from contract.messages import Message, join, restore_codes, with_codes
 from slurm.agent.child import Child
 from slurm.agent.identity import Identity
 from slurm.agent.startup.common_network import towards
@@ -85,7 +86,7 @@ class Comparison:
         if self.called or self.over or len(nodes) < LEAST:
             held.close()
             if not self.over and len(nodes) < LEAST:
-                self._end(f"nodes are not compared: only {len(nodes)} are ready")
+                self._end(Message("agent.comparison_too_few", count=len(nodes)))
             return
         self._socket = held
         mine = Call(nodes=tuple(nodes), master=link.address, port=held.getsockname()[1])
@@ -105,10 +106,15 @@ class Comparison:
         late = now - self._began_at > self._limit_s
         if self.called_here and self._child is not None and (self._child.ended or late):
             outcome = _outcome(self._call.nodes, self._said, heard)
-            why = f"no end within {self._limit_s:.0f} s" if late else self._child.last_words
-            self._publish(outcome or Outcome(said=(f"no result: {why or 'it ended without one'}",)))
+            why = (
+                Message("agent.comparison_timeout", seconds=self._limit_s) if late else self._child.last_words
+            )
+            self._publish(
+                outcome
+                or Outcome(said=(Message("agent.no_result", reason=why or Message("agent.no_output")),))
+            )
         elif now - self._began_at > self._limit_s + _MARGIN_S:
-            self._end("nodes are not compared: whoever called has not told the outcome in time")
+            self._end(Message("agent.coordinator_timeout"))
 
     def end(self) -> None:
         """Nothing more is found out."""
@@ -139,9 +145,14 @@ class Comparison:
                 self._began_at = now
                 self._begin(self._call, link)
             if self._call is not None and (told := files.read_json(self._place.compared)) is not None:
-                self._obey(Outcome(bad=dict(told["bad"]), said=tuple(told["said"])))
+                self._obey(
+                    Outcome(
+                        bad=restore_codes(told.get("coded_bad", told["bad"])),
+                        said=tuple(restore_codes(told)["said"]),
+                    )
+                )
         except (OSError, ValueError, KeyError, TypeError) as error:  # also a program that cannot be started
-            self._end(f"nodes are not compared: {type(error).__name__}: {error}")
+            self._end(Message("agent.comparison_failed", source=type(error).__name__, error=error))
 
     def _begin(self, call: Call, link: Link) -> None:
         if self._me.node not in call.nodes:
@@ -177,24 +188,26 @@ class Comparison:
         self._said += new
         if new and not self.called_here:
             with contextlib.suppress(ValueError, KeyError, TypeError):
-                self._tell(f"comparison of nodes: {json.loads(self._said)['said']}")
+                self._tell(Message("agent.comparison_output", output=json.loads(self._said)["said"]))
 
     def _publish(self, outcome: Outcome) -> None:
-        self._write(self._place.compared, asdict(outcome))
+        self._write(
+            self._place.compared, {**with_codes(asdict(outcome)), "coded_bad": with_codes(outcome.bad)}
+        )
         self._obey(outcome)
 
     def _write(self, path: Path, value: dict[str, Any]) -> None:
         try:
             files.create_json(path, value)
         except OSError as error:
-            self._end(f"nodes are not compared: {path}: {error.strerror or error}")
+            self._end(Message("agent.comparison_failed", source=path, error=error.strerror or error))
 
     def _obey(self, outcome: Outcome) -> None:
-        self.bad = {node: f"compared with others: {why}" for node, why in outcome.bad.items()}
-        words = [*(f"{node} {why}" for node, why in outcome.bad.items()), *outcome.said]
+        self.bad = {node: Message("agent.outlier", reason=why) for node, why in outcome.bad.items()}
+        words = [*(join([node, why], "space") for node, why in outcome.bad.items()), *outcome.said]
         if len(words) > _TOLD:
-            words = [*words[:_TOLD], f"and {len(words) - _TOLD} more"]
-        self._end(f"nodes are compared: {'; '.join(words) or 'all are alike'}")
+            words = [*words[:_TOLD], Message("phrase.more", count=len(words) - _TOLD)]
+        self._end(Message("agent.compared", findings=join(words) or Message("agent.no_outlier")))
 
     def _end(self, text: str) -> None:
         self._tell(text)
@@ -212,11 +225,12 @@ def _outcome(nodes: Sequence[str], said: bytes, heard: Collection[str]) -> Outco
     elif found["missing"]:
         findings = judge_missing(nodes, found["missing"], heard)
     else:
-        return Outcome(said=(f"no result: {found['said']}",))
+        return Outcome(said=(Message("agent.no_result", reason=found["said"]),))
     return Outcome(bad=dict(findings.bad), said=_doubts(findings))
 
 
 def _doubts(findings: Findings) -> tuple[str, ...]:
     return tuple(
-        f"{one} or {other}, or the way between them: {why}" for (one, other), why in findings.doubtful.items()
+        Message("pairing.suspect_pair", one=one, other=other, why=why)
+        for (one, other), why in findings.doubtful.items()
     ) + tuple(findings.absent)

@@ -7,6 +7,7 @@ from typing import Any
 
 from contract.config import RunConfig
 from contract.installation import module_command
+from contract.messages import Message, join, restore_codes
 from slurm.agent.child import Child
 from slurm.agent.identity import Identity
 
@@ -49,24 +50,24 @@ class Preflight:
         if self._child.ended:
             self._ended()
         elif now - self._begun_at > LIMIT_S:
-            late = f"the checks did not end within {LIMIT_S:.0f} s: a driver or the run directory does not answer"
+            late = Message("agent.preflight_timeout", seconds=LIMIT_S)
             self._result(problems=[late])
 
     def _ended(self) -> None:
         try:
-            said = json.loads(self._said)
+            said = restore_codes(json.loads(self._said))
         except ValueError:  # our own fault must keep no node out
-            self._tell("preflight: the checks ended without a result, training is not held up")
+            self._tell(Message("agent.preflight_no_result"))
             self._result(problems=[])
             return
         self.health = {"notes": said["notes"], "problems": said["problems"], **said["facts"]}
         for note in said["notes"]:
-            self._tell(f"preflight: {note}")
+            self._tell(Message("agent.preflight", note=note))
         self._result(problems=said["problems"])
 
     def _result(self, *, problems: list[str]) -> None:
         self.over = True
-        self.unfit = "; ".join(problems)
+        self.unfit = join(problems)
         self.end()
 
     def end(self) -> None:

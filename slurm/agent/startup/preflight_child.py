@@ -16,6 +16,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from contract.messages import Message, with_codes
 from contract.states import ExitCode
 from slurm.agent.diagnostics import devices
 from slurm.node.preflight import Figures, Foreign, Shared, judge
@@ -42,7 +43,7 @@ def probe_directory(directory: Path, node: str, clock: Callable[[], float] = tim
             taken.append(time.monotonic() - begun)
             offset = path.stat().st_mtime - (begun_at + clock()) / 2
         if path.read_bytes() != content:
-            return Shared(problem=f"{path} reads back otherwise than it was written")
+            return Shared(problem=Message("agent.readback_mismatch", path=path))
         path.unlink()
     except OSError as error:
         if error.errno in {
@@ -116,7 +117,7 @@ def main(arguments: Sequence[str]) -> int:
     directory, node, gpus, allowed = arguments
     seen = look(Path(directory), node, int(gpus), allowed)
     facts = {"write_ms": round(seen.shared.write_s * 1e3, 1), "offset_s": seen.shared.offset_s}
-    sys.stdout.write(json.dumps({**asdict(judge(seen)), "facts": facts}) + "\n")
+    sys.stdout.write(json.dumps({**with_codes(asdict(judge(seen))), "facts": facts}) + "\n")
     return ExitCode.FINISHED
 
 

@@ -6,6 +6,7 @@ from typing import Any
 
 from contract.config import RunConfig
 from contract.layout import AttemptDir
+from contract.messages import Message
 from contract.protocol.heartbeat import Beat
 from slurm.agent.identity import Identity
 from slurm.agent.startup.common_network import (
@@ -133,7 +134,7 @@ class Meeting:
         standing = network_of(self.link, between) if self.link.fixed else found.network
         best, why = fastest(measured, str(standing))
         if self.link.fixed and best != str(standing):
-            self._flag(f"{self.link.interface} is set and obeyed, though {why}")
+            self._flag(Message("agent.interface_forced", interface=self.link.interface, reason=why))
         else:
             self._say(f"{found.reason}: {why}")
         return over(self.link, next(network for network in between if str(network) == best))
@@ -141,9 +142,9 @@ class Meeting:
     def _say(self, text: str) -> None:
         if text and text != self._said and not self.link.fixed:
             self._said = text
-            self._note(f"network: {text}")
+            self._note(Message("agent.network", note=text))
 
     def _flag(self, text: str) -> None:
         if text != self._said:
             self._said = text
-            self._tell(f"network: {text}")
+            self._tell(Message("agent.network", note=text))

@@ -1,4 +1,4 @@
-"""The agent's end of staging: starts the process that copies, hears how far it is, tells people. Never waits for it."""
+"""Starts the process that stages data and reports its progress, without waiting for it."""
 
 import json
 import os
@@ -10,6 +10,7 @@ from contract.config import RunConfig
 from contract.data import staged
 from contract.installation import module_command
 from contract.layout import RunDir
+from contract.messages import Message, restore_codes
 from slurm.agent.child import Child
 
 _AGAIN_S = 30.0
@@ -30,7 +31,7 @@ class Staging:
         try:
             self.stage = staged.directory(config.node.stage, environment)
         except ValueError as error:
-            tell(f"no data is staged: {error}")
+            tell(Message("agent.staging_failed", error=error))
             return
         facts = (str(os.getpid()), str(run.path), str(self.stage))
         self._command = module_command("slurm.agent.startup.staging_child", *facts)
@@ -45,7 +46,7 @@ class Staging:
                 self._child = Child(self._command)
             return
         for line in self._child.lines():
-            self._hear(json.loads(line))
+            self._hear(restore_codes(json.loads(line)))
         if self._child.ended:
             self._lost()
 
@@ -53,23 +54,23 @@ class Staging:
         self.health = said
         whole = said["of"] > 0 and said["shards"] == said["of"]
         unit, name = (1e9, "GB") if said["of_bytes"] >= 1e9 else (1e6, "MB")
-        bytes_ = f"{said['bytes'] / unit:.2f} of {said['of_bytes'] / unit:.2f} {name}"
-        share = f"{said['shards']} of {said['of']} shards ({bytes_})"
+        bytes_ = Message(
+            "agent.staged_size", done=said["bytes"] / unit, total=said["of_bytes"] / unit, unit=name
+        )
+        share = Message("agent.staged_shards", done=said["shards"], total=said["of"], size=bytes_)
         if said["problem"]:
-            text = (
-                f"staging: {said['problem']}; {share} are in {self.stage}, the rest is read from the source"
-            )
+            text = Message("agent.staging_partial", problem=said["problem"], shards=share, path=self.stage)
         elif whole:
-            text = f"staging: all {share} are in {self.stage}"
+            text = Message("agent.staging_done", shards=share, path=self.stage)
         else:
-            text = f"staging to {self.stage} has begun"
+            text = Message("agent.staging_started", path=self.stage)
         if text != self._said:
             self._said = text
             self._tell(text)
 
     def _lost(self) -> None:
         self.end()
-        self._tell("staging: its process ended; trying again, what is missing is read from the source")
+        self._tell(Message("agent.staging_restarted"))
 
     def end(self) -> None:
         """Nobody reads from here any more. What is there stays for the next attempt."""

@@ -1,4 +1,4 @@
-"""Hot changes and one-off orders of control.json on their way to rank 0, through its page."""
+"""Passes live settings and one-off commands from control.json to rank 0 through its progress record."""
 
 from typing import Any
 

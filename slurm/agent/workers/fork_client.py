@@ -1,4 +1,4 @@
-"""The agent's end of the warm process: start it, give it orders, hear from it."""
+"""The agent's client of the fork server."""
 
 import contextlib
 import json
@@ -138,4 +138,4 @@ def _event(data: bytes) -> Event:
         case "ended":
             return Ended()
         case other:
-            raise ValueError(f"the warm process reported {other!r}")
+            raise ValueError(f"the fork server reported {other!r}")

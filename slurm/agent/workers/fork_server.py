@@ -1,4 +1,4 @@
-"""The warm process: holds the heavy imports, forks a worker on order, reports its end. One thread, no CUDA.
+"""The fork server: preloads the heavy imports, forks workers and reports their exits. One thread, no CUDA.
 
     python -P -m slurm.agent.workers.fork_server AGENT_PID SOCKET_FD [MODULE_TO_PRELOAD]
 

@@ -1,4 +1,4 @@
-"""The workers of this node and the warm process that forks them: start, end, and hear of every exit."""
+"""Starts and stops this node's workers and their fork server, and collects their exits."""
 
 import contextlib
 import os
@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from contract.config import RunConfig
 from contract.installation import module_command
+from contract.messages import Message
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import WorkerBeat
 from slurm.agent.workers.fork_client import Ended, Exited, Lost, Ready, Started, WarmProcess
@@ -133,7 +134,7 @@ class Crew:
         if self._ending_since is None:
             return not self.alive
         if self._warm is not None and self.clock() - self._ending_since > _END_PATIENCE_S:
-            self.tell("the warm process does not end its workers; killing it")
+            self.tell(Message("agent.fork_server_stuck"))
             self._ending_since = self.clock()
             self._warm.kill()
         return False
@@ -152,7 +153,7 @@ class Crew:
                 case Ready(why_not_warm=reason):
                     self._cold = reason
                     if reason:
-                        self.tell(f"workers are started from scratch: {reason}")
+                        self.tell(Message("agent.cold_start", reason=reason))
                 case Started(worker=number, pid=pid):
                     self.workers[number].pid = pid
                 case Exited(worker=number, code=code, ordered=ordered):
@@ -168,7 +169,7 @@ class Crew:
         assert self._warm is not None
         if not self._warm.ready:
             self._failed_starts += 1
-        self.tell(f"the warm process {self._warm.pid} is gone")
+        self.tell(Message("agent.fork_server_exited", pid=self._warm.pid))
         self._warm.close()
         self._warm = None
         unknown = [worker for worker in self.alive if not worker.pid]

@@ -47,8 +47,8 @@ def cpus_of(config: RunConfig, environment: Mapping[str, str]) -> tuple[str, ...
 def told_of(cpus: Sequence[str]) -> str:
     """Where the workers are kept, as a sentence; also when they are not."""
     if any(cpus):
-        return f"workers stay on the CPUs beside their GPUs: {' '.join(one or '(all)' for one in cpus)}"
-    return "workers have all CPUs of the job: they are on one side, or the machine does not tell whose GPU is beside which"
+        return Message("agent.pinned", cpus=" ".join(one or "(all)" for one in cpus))
+    return Message("agent.not_pinned")
 
 
 def start_workers(crew: Crew, launch: Launch, listener: socket.socket | None, now: float) -> None:

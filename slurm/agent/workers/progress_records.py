@@ -1,10 +1,11 @@
-"""Where the worker pages lie: shared memory of this node, one directory per generation."""
+"""The location of the progress records: shared memory, one directory per generation."""
 
 import contextlib
 import os
 from pathlib import Path
 
 from contract.layout import RunDir, tag
+from contract.messages import Message
 
 _SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - the directory of our user in it is private
 
@@ -33,7 +34,7 @@ def make_page_directory(run: RunDir, attempt: int, generation: int) -> Path:
     user = _user_directory()
     user.mkdir(mode=0o700, exist_ok=True)
     if user.stat().st_uid != os.getuid():
-        raise PermissionError(f"{user} belongs to another user; have it removed")
+        raise PermissionError(Message("agent.foreign_directory", path=user))
     directory = page_directory(run, attempt, generation)
     directory.mkdir(parents=True, exist_ok=True)
     return directory

@@ -1,4 +1,4 @@
-"""One worker as its agent sees it: page, output, progress on our clock, and its end."""
+"""One worker as its agent sees it: progress record, output and exit."""
 
 import math
 import signal

@@ -1,13 +1,19 @@
-"""One alert: its key, and its texts cut to what a robot takes.
+"""Builds an alert in both languages, within the size limit of webhook bots.
 
 `key` folds: as long as it is open in the history, the same thing is not told again. Recovery opens all keys.
 """
 
+from collections.abc import Sequence
+
 from contract.journaling.events import AlertQueued, Judged
 from contract.journaling.history import History
+from contract.messages import Message, localize
+from contract.messages.compose import bilingual
 from contract.states import Cause
-from supervisor.core.messages.labels import FIXES, word
-from supervisor.core.messages.truncate import cut, one_line
+from supervisor.core.messages.failures import sentence
+from supervisor.core.messages.labels import label
+from supervisor.core.messages.legacy import translate
+from supervisor.core.messages.truncate import cut, one_line, truncation_note
 from supervisor.diagnose.live import known_entry
 
 LINE_BYTES = 800  # so that the last line, where the evidence is, still fits
@@ -15,26 +21,19 @@ _TEXT_BYTES = 1900  # the robot takes 2,048; a mark and a note may be added on t
 LANGUAGES = ("zh", "en")
 
 
-def alert(
+def build_alert(
     history: History,
     *,
     key: str,
     place: str,
     severity: str,
-    titles: tuple[str, str],
-    lines: tuple[list[str], list[str]],
+    title: str,
+    lines: Sequence[str],
     answers: str = "",
     ends: str = "",
 ) -> AlertQueued:
     """The id is made of what happened, so that a second try after a crash is the same alert."""
-    run = history.run or "run"
-    heads = {"zh": f"【{run}】{titles[0]}", "en": f"[{run}] {titles[1]}"}
-    texts = {
-        language: cut(
-            "\n".join([heads[language], *(cut(line, LINE_BYTES) for line in lines[number])]), _TEXT_BYTES
-        )
-        for number, language in enumerate(LANGUAGES)
-    }
+    head = Message("alert.title", run=history.run or "run", title=title)
     identity = f"{key.replace(':', '-')}-{place}"
     return AlertQueued(
         id=identity,
@@ -42,18 +41,29 @@ def alert(
         severity=severity,
         answers=answers,
         ends=ends,
-        title={language: one_line(heads[language], 160) for language in LANGUAGES},
-        text=texts,
+        title={language: one_line(localize(head, language), 160) for language in LANGUAGES},
+        text={language: _text([head, *lines], language) for language in LANGUAGES},
     )
+
+
+def _text(lines: Sequence[str], language: str) -> str:
+    note = truncation_note(language)
+    rendered = (translate(line, language) for line in lines)
+    return cut("\n".join(cut(line, LINE_BYTES, note) for line in rendered if line), _TEXT_BYTES, note)
+
+
+def description(failure: Judged) -> str:
+    """The reason of a failure as a message, also if it was recorded without a code."""
+    return bilingual(failure.reason, sentence(failure, "zh"))
 
 
 # Of these our own settings and commands say more than the catalogue.
 _OUR_ADVICE = frozenset({Cause.NAN, Cause.CHECKPOINT})
 
 
-def advice(failure: Judged, language: str) -> str:
+def advice(failure: Judged, language: str = "en") -> str:
     """The catalogue's likely fix for what was recognised, else the one for its class."""
     entry = known_entry(failure.entry)
     if entry is not None and failure.cause not in _OUR_ADVICE:
-        return entry.zh if language == "zh" else entry.en
-    return word(FIXES, failure.cause if failure.cause in FIXES else "", language)
+        return localize(bilingual(entry.en, entry.zh), language)
+    return localize(label("fix", failure.cause), language)

@@ -5,15 +5,18 @@ of all of them.
 """
 
 from collections import Counter
+from collections.abc import Iterable
 
 from contract.config import RunConfig
 from contract.config.sections.alerts import Receiver
 from contract.journaling.events import AlertQueued
 from contract.journaling.history import History
 from contract.journaling.outbox import DIGEST
+from contract.messages import Message, join, localize
+from contract.messages.compose import because
 from supervisor.core.alerting.quiet_hours import digest_day
-from supervisor.core.messages.labels import CAUSES, STATES, word
-from supervisor.core.messages.truncate import cut, duration
+from supervisor.core.messages.labels import label
+from supervisor.core.messages.truncate import cut, duration, truncation_note
 from supervisor.core.model.goodput import ettr
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.status import step_of
@@ -32,7 +35,8 @@ def digests(
         due = digest_day(receiver, now)
         if due is None or not history.run or not _wanted(history, receiver, *due):
             continue
-        text = {language: _line(history, observation, now, language) for language in _LANGUAGES}
+        line = _line(history, observation, now)
+        text = {lang: cut(localize(line, lang), _LINE_BYTES, truncation_note(lang)) for lang in _LANGUAGES}
         found.append(
             AlertQueued(
                 id=f"digest-{due[0]}-{receiver.name}",
@@ -54,24 +58,20 @@ def _wanted(history: History, receiver: Receiver, day: str, at: float) -> bool:
     return not history.state.final or (history.state_at > at - _DAY_S and not told_since)
 
 
-def _line(history: History, observation: Observation, now: float, language: str) -> str:
-    zh = language == "zh"
-    parts = [word(STATES, history.state, language)]
+def _line(history: History, observation: Observation, now: float) -> str:
+    parts = [label("state", history.state)]
     step, target = step_of(history, observation), history.target_steps
     if step is not None:
         reached = f"{step}/{target}" if target else f"{step}"
-        parts.append(f"第 {reached} 步" if zh else f"step {reached}")
+        parts.append(Message("alert.digest_step", step=reached))
     share = ettr(history, observation, now)
     if share is not None:
-        parts.append(f"有效训练时间 {share:.1%}" if zh else f"effective time {share:.1%}")
-    parts += _faults(history, now, language)
-    joined = ("，" if zh else ", ").join(parts)
-    return cut(f"{history.run}{'：' if zh else ': '}{joined}", _LINE_BYTES)
+        parts.append(Message("alert.digest_goodput", share=share))
+    return because(history.run, join([*parts, *_faults(history, now)], "comma"))
 
 
-def _faults(history: History, now: float, language: str) -> list[str]:
+def _faults(history: History, now: float) -> list[str]:
     """Failures of the last 24 hours, and the time that those which are over have cost, each by cause."""
-    zh = language == "zh"
     causes: Counter[str] = Counter()
     lost: dict[str, float] = {}
     steps = 0
@@ -87,20 +87,18 @@ def _faults(history: History, now: float, language: str) -> list[str]:
                 lost[failure.cause] = lost.get(failure.cause, 0.0) + found.detect_s + found.restart_s
                 steps += found.repeated_steps
     if not causes:
-        return ["24 小时内无故障" if zh else "no failure in 24 h"]
-    names = ("、" if zh else ", ").join(
-        f"{word(CAUSES, cause, language)} {count}" for cause, count in causes.most_common(4)
-    )
-    total = sum(causes.values())
-    told = [f"24 小时内故障 {total} 次（{names}）" if zh else f"{total} failures in 24 h ({names})"]
+        return [Message("alert.digest_no_failure")]
+    parts: list[str] = [
+        Message("alert.digest_failures", count=causes.total(), causes=_by_cause(causes.most_common(4)))
+    ]
     if lost:
-        times = ("、" if zh else ", ").join(
-            f"{word(CAUSES, cause, language)} {duration(seconds, language)}"
-            for cause, seconds in sorted(lost.items(), key=lambda item: -item[1])[:4]
+        worst = sorted(lost.items(), key=lambda item: -item[1])[:4]
+        times = _by_cause((cause, duration(seconds)) for cause, seconds in worst)
+        parts.append(
+            Message("alert.digest_lost", time=duration(sum(lost.values())), causes=times, steps=steps)
         )
-        told.append(
-            f"损失 {duration(sum(lost.values()), language)}（{times}），重算 {steps} 步"
-            if zh
-            else f"lost {duration(sum(lost.values()), language)} ({times}), {steps} steps twice"
-        )
-    return told
+    return parts
+
+
+def _by_cause(values: Iterable[tuple[str, object]]) -> str:
+    return join((join([label("cause", cause), value], "space") for cause, value in values), "list")

@@ -1,13 +1,15 @@
-"""One message out of many alerts: whom it concerns, how each run is now, what happened, how often. Chinese first."""
+"""Groups several alerts into one message."""
 
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from contract.journaling.outbox import DIGEST, AlertState
+from contract.messages import Message, join, localize
+from contract.messages.compose import because
 from contract.states import RunState
-from supervisor.core.messages.labels import CAUSES, STATES, word
-from supervisor.core.messages.truncate import cut, size
+from supervisor.core.messages.labels import label
+from supervisor.core.messages.truncate import cut, size, truncation_note
 
 _NAMED = 6  # runs named in a line; the others are counted
 _NEEDS_A_PERSON = (RunState.FAILED, RunState.UNKNOWN)
@@ -48,7 +50,7 @@ def compose(entries: Sequence[Entry], language: str, limit: int) -> str:
     if entries[0].digest:
         return _digest(entries, language, limit)
     if len(entries) == 1:
-        return cut(_text(entries[0], language), limit)
+        return cut(_text(entries[0], language), limit, truncation_note(language))
     if len({entry.run for entry in entries}) == 1:
         return _one_run(entries, language, limit)
     return _many_runs(entries, language, limit)
@@ -57,9 +59,9 @@ def compose(entries: Sequence[Entry], language: str, limit: int) -> str:
 def _one_run(entries: Sequence[Entry], language: str, limit: int) -> str:
     """The newest in full: it says how things are. Then what came before it, each once with its count."""
     newest, before = entries[-1], entries[:-1]
-    note = f"\n\n另有 {len(before)} 条：" if language == "zh" else f"\n\n{len(before)} more:"
+    note = "\n\n" + localize(Message("alert.group_earlier", count=len(before)), language)
     counts = Counter(_title(entry, language) for entry in before)
-    text = cut(_text(newest, language), limit // 2)
+    text = cut(_text(newest, language), limit // 2, truncation_note(language))
     return _fill(
         text + note, [f"- {title}{_times(count)}" for title, count in counts.items()], language, limit
     )
@@ -68,46 +70,33 @@ def _one_run(entries: Sequence[Entry], language: str, limit: int) -> str:
 def _many_runs(entries: Sequence[Entry], language: str, limit: int) -> str:
     """How many runs, of what, how they are now; then a line a run, those that need a person first."""
     last = {entry.run: entry for entry in entries}
-    zh = language == "zh"
-    head = [
-        f"【ciuic】{len(last)} 个任务共 {len(entries)} 条通知"
-        if zh
-        else f"[ciuic] {len(entries)} alerts of {len(last)} runs"
-    ]
-    causes = _causes(entries)
-    if causes:
-        parts = [
-            f"{word(CAUSES, cause, language)}{_counted(len(runs), language)}"
+    head = [Message("alert.group_title", count=len(entries), runs=len(last))]
+    if causes := _causes(entries):
+        parts = (
+            Message("alert.group_cause", cause=label("cause", cause), count=len(runs))
             for cause, runs in causes.items()
-        ]
-        head.append(("故障：" if zh else "Failures: ") + ("；" if zh else "; ").join(parts))
+        )
+        head.append(Message("alert.group_failures", causes=join(parts)))
         if max(len(runs) for runs in causes.values()) >= _SHARED_RUNS:
-            head.append(
-                "多个任务同类故障，多半有共同原因（网络、存储或调度器），请先查看集群。"
-                if zh
-                else "Several runs fail alike: look at what they share first (network, storage, controller)."
-            )
-    head.append(("现在：" if zh else "Now: ") + _states(list(last.values()), language))
-    head.append("详情：ciuic status，ciuic explain RUN" if zh else "Details: ciuic status, ciuic explain RUN")
+            head.append(Message("alert.group_shared_cause"))
+    head.append(Message("alert.group_states", states=_states(list(last.values()))))
     ordered = sorted(last.values(), key=lambda entry: (not _needs(entry), not entry.critical))
     counts = Counter(entry.run for entry in entries)
     lines = [
-        f"- {entry.run}{'：' if zh else ': '}{_title(entry, language)}{_times(counts[entry.run])}"
+        localize(because(f"- {entry.run}", _title(entry, language)), language) + _times(counts[entry.run])
         for entry in ordered
     ]
-    return _fill("\n".join(head), lines, language, limit)
+    return _fill(localize(join(head, "lines"), language), lines, language, limit)
 
 
 def _digest(entries: Sequence[Entry], language: str, limit: int) -> str:
     """The day's report of all runs of a robot. Each run's own line was written when it was due."""
     day = entries[0].state.alert.key.removeprefix(DIGEST)
     last = {entry.run: entry for entry in entries}
-    zh = language == "zh"
-    head = f"【ciuic】{day} 日报：{len(last)} 个任务" if zh else f"[ciuic] Digest of {day}: {len(last)} runs"
-    states = ("状态：" if zh else "States: ") + _states(list(last.values()), language)
+    head = Message("alert.digest_title", day=day, count=len(last), states=_states(list(last.values())))
     ordered = sorted(last.values(), key=lambda entry: not _needs(entry))
     lines = ["- " + _text(entry, language) for entry in ordered]
-    return _fill(f"{head}\n{states}", lines, language, limit)
+    return _fill(localize(head, language), lines, language, limit)
 
 
 def _causes(entries: Sequence[Entry]) -> dict[str, set[str]]:
@@ -120,7 +109,7 @@ def _causes(entries: Sequence[Entry]) -> dict[str, set[str]]:
     return dict(sorted(found.items(), key=lambda item: -len(item[1])))
 
 
-def _states(entries: Sequence[Entry], language: str) -> str:
+def _states(entries: Sequence[Entry]) -> str:
     """State, how many, and which."""
     runs: dict[RunState, list[str]] = {}
     for entry in entries:
@@ -128,19 +117,22 @@ def _states(entries: Sequence[Entry], language: str) -> str:
     ordered = sorted(runs, key=lambda state: (state not in _NEEDS_A_PERSON, state))
     parts = []
     for state in ordered:
-        names = ("、" if language == "zh" else ", ").join(runs[state][:_NAMED])
+        names = join(runs[state][:_NAMED], "list")
         more = "…" if len(runs[state]) > _NAMED else ""
-        parts.append(f"{word(STATES, state, language)} {len(runs[state])}（{names}{more}）")
-    text = "；".join(parts)
-    return text if language == "zh" else text.replace("（", " (").replace("）", ")").replace("；", "; ")
+        parts.append(
+            Message(
+                "alert.group_state",
+                state=label("state", state),
+                count=len(runs[state]),
+                runs=names,
+                more=more,
+            )
+        )
+    return join(parts)
 
 
 def _needs(entry: Entry) -> bool:
     return entry.run_state in _NEEDS_A_PERSON
-
-
-def _counted(runs: int, language: str) -> str:
-    return f" {runs} 个任务" if language == "zh" else f": {runs} runs"
 
 
 def _times(count: int) -> str:
@@ -151,9 +143,7 @@ def _title(entry: Entry, language: str) -> str:
     """Without the run's name, which stands elsewhere."""
     alert = entry.state.alert
     title = alert.title.get(language) or alert.key
-    for head in (f"【{entry.run}】", f"[{entry.run}] "):
-        title = title.removeprefix(head)
-    return title
+    return title.removeprefix(localize(Message("alert.title", run=entry.run, title=""), language))
 
 
 def _text(entry: Entry, language: str) -> str:
@@ -163,10 +153,10 @@ def _text(entry: Entry, language: str) -> str:
 
 def _fill(text: str, lines: Sequence[str], language: str, limit: int) -> str:
     """The text with as many lines as fit, and how many did not."""
-    text = cut(text, limit)
+    text = cut(text, limit, truncation_note(language))
     for number, line in enumerate(lines):
         rest = len(lines) - number
-        note = f"\n…还有 {rest} 行" if language == "zh" else f"\n… and {rest} more"
+        note = "\n" + localize(Message("alert.group_omitted", count=rest), language)
         room = limit - size(text) - (size(note) if rest > 1 else 0)
         if size("\n" + line) > room:
             return text + note if size(text + note) <= limit else text

@@ -1,4 +1,4 @@
-"""Which message leaves next through one robot, for all runs of a supervisor. Pure; the shell sends and journals.
+"""Chooses the next message for one webhook bot across all runs. Pure; the dispatcher sends and journals.
 
 What the shell promises for a `Deliver`: it journals `AlertTried` for every run whose alerts the message carries, and
 sends `text` once. When the robot accepts it, it journals `AlertDelivered` likewise; when not, `AlertFailed` with
@@ -12,6 +12,7 @@ from contract.config.sections.alerts import Receiver
 from contract.journaling.events import AlertQueued
 from contract.journaling.history import History
 from contract.journaling.outbox import DIGEST, AlertState
+from contract.messages import Message, localize
 from contract.states import RunState
 from supervisor.core.alerting.grouping import Entry, Topic, compose
 from supervisor.core.alerting.providers import SERVICES, Service
@@ -33,10 +34,6 @@ _GATHER_MOST_S = 15.0
 # (messages within the last hour, least time between two): a storm of news becomes a handful. What somebody must act
 # on (critical, or `asks`) never waits for this, and stays within the robot's minute all the same.
 _SPACING = ((12, 600.0), (8, 60.0))
-
-SPACED = "more than {count} this hour"
-HELD = "quiet hours, or the run is silenced"
-MAYBE = {"zh": "（可能重复）", "en": "(may be a repeat) "}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -115,7 +112,7 @@ def next_delivery(
     ]
     free = [entry for until, entry in held if until <= now]
     if not free:
-        return Wait(until=min(until for until, _ in held), reason=HELD)
+        return Wait(until=min(until for until, _ in held), reason=Message("notify.muted"))
     group = _group(free, over)
     head = group[0]
     spaced_at, why = _spaced_at(group, sent_at, now) if _rank_of(head, over) > _ASKS else (now, "")
@@ -127,7 +124,7 @@ def next_delivery(
         spaced_at,
     )
     if ready_at > now:
-        turn = f"alert {head.state.alert.id} waits for its turn"
+        turn = Message("notify.queued", id=head.state.alert.id)
         return Wait(until=ready_at, reason=why if spaced_at == ready_at else turn)
     return _message(group, _topic(head, free, over), receiver, service)
 
@@ -201,7 +198,9 @@ def _spaced_at(group: Sequence[Entry], sent_at: Sequence[float], now: float) -> 
     for count, gap in _SPACING:
         if len(recent) >= count:
             final = any(entry.run_state.final for entry in group)
-            return max(recent) + (min(gap, _WINDOW_S) if final else gap), SPACED.format(count=count)
+            return max(recent) + (min(gap, _WINDOW_S) if final else gap), Message(
+                "notify.throttled", count=count
+            )
     return now, ""
 
 
@@ -212,7 +211,7 @@ def _message(group: Sequence[Entry], topic: list[Entry], receiver: Receiver, ser
     carried = list(group) if fold else topic
     # Only a try that the robot did not answer may have arrived. Folded ones are marked if any of them is one.
     maybe = any(_may_have_arrived(entry.state) for entry in carried)
-    mark = MAYBE[receiver.language] if maybe else ""
+    mark = localize(Message("notify.maybe_repeat"), receiver.language) if maybe else ""
     text = compose(carried, receiver.language, service.text_bytes - len((mark + receiver.keyword).encode()))
     if receiver.keyword and receiver.keyword not in text:
         text = receiver.keyword + text

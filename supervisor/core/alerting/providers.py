@@ -1,4 +1,4 @@
-"""What each service publishes of its robots: sizes, rates, and what its answers mean. Data only.
+"""The documented size limits, rate limits and error codes of each webhook provider.
 
 WeChat Work: developer.work.weixin.qq.com/document/path/99110 (text 2,048 bytes, 20 a minute) and 90455 (codes).
 Feishu: open.feishu.cn/document/client-docs/bot-v3/add-custom-bot (body 20 KB, 100 a minute and 5 a second, signature;

@@ -1,12 +1,14 @@
-"""What one worker's end means: its cause, a signature for "the same again", and a sentence."""
+"""The cause, the signature and the description of one worker's exit."""
 
 import re
 import signal
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
+from contract.messages import Message, join
 from contract.protocol.exits import KERNEL_OOM
 from contract.states import Cause, ExitCode
+from supervisor.core.messages.legacy import absent_ranks, missed_master
 from supervisor.core.messages.truncate import one_line
 from supervisor.diagnose.catalogue import Entry, Retry, Tier, load
 from supervisor.diagnose.live import diagnose_lines
@@ -16,17 +18,14 @@ from supervisor.diagnose.run_logs import end_lines
 _RAISED = re.compile(
     r"((?:\w+\.)*(?:[A-Z]\w*(?:Error|Exception|Interrupt|Exit|Warning|Failure)|timeout))(?::\s|\s*$)"
 )
-# The trainer's words for a rank that another one looked for in vain.
-_ABSENT = re.compile(r"\brank (\d+(?:, \d+)*) (?:did not come|is there more than once)")
-_UNREACHED = re.compile(r"\bcannot reach rank 0\b")
 # What differs between ranks that suffer from the same: their numbers, times, process numbers.
 _MOVING = re.compile(r"(?i:\b(rank[ :=]{0,2}))\d+|\b\d+[:.]\d[\d:.]*(?!\w)")
 _OUTSIDE = frozenset({"SIGKILL", "SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"})
-# Exit codes with a meaning (contract.states.ExitCode) need no words: the entry, and the sentence's beginning.
-CODE_WORDS = {
-    ExitCode.CONFIG: ("ciuic-config", "refused its configuration"),
-    ExitCode.REFUSED: ("ciuic-refused-checkpoint", "refused to train"),
-    ExitCode.NUMERICS: ("ciuic-numerics", "found numbers that are not finite"),
+# Exit codes with a fixed meaning: the failure catalogue's entry and the message.
+KNOWN_EXITS = {
+    ExitCode.CONFIG: ("ciuic-config", "detect.exit_config"),
+    ExitCode.REFUSED: ("ciuic-refused-checkpoint", "detect.exit_refused"),
+    ExitCode.NUMERICS: ("ciuic-numerics", "detect.exit_numerics"),
 }
 # Causes that lie outside the program, unless their entry says that trying again is no use. Coming back at the same
 # step proves nothing (rule 10).
@@ -116,16 +115,16 @@ def _same(moving: re.Match[str]) -> str:
 
 @lru_cache(maxsize=20_000)
 def _explain(end: End) -> Explained:
-    if end.code in CODE_WORDS:
-        name, what = CODE_WORDS[ExitCode(end.code)]
-        last = _last(end) or f"exit code {end.code}"
-        return _explained(load().named(name), end, f"{what}: {last}")
+    if end.code in KNOWN_EXITS:
+        name, code = KNOWN_EXITS[ExitCode(end.code)]
+        last = _last(end) or Message("phrase.exit_code", code=int(end.code))
+        return _explained(load().named(name), end, join([Message(code), last], "colon"))
     if end.code == -signal.SIGKILL and end.exception_type == KERNEL_OOM:
         words = f"{Cause.HOST_OOM}|{end.phase}"
-        what = f"was killed by SIGKILL: {end.exception_text}"
+        what = join([_exit_status(end.code), one_line(end.exception_text)], "colon")
         return Explained(cause=Cause.HOST_OOM, what=what, signature=words, entry="kernel-oom-killer")
     if end.code < 0 and from_outside(end.code):
-        what = f"was killed by {signal_name(end.code)}"
+        what = _exit_status(end.code)
         return Explained(cause=Cause.SIGNAL, what=what, signature="", entry="exit-killed")
     lines = end_lines(
         rank=end.rank,
@@ -136,16 +135,15 @@ def _explain(end: End) -> Explained:
     )
     found = diagnose_lines(tuple(lines))
     end = _with_own_words(end, found.text)
-    how = f"was killed by {signal_name(end.code)}" if end.code < 0 else f"failed with exit code {end.code}"
     last = _last(end, found.text if found.cause not in {Cause.UNEXPLAINED, Cause.SIGNAL} else "")
     meeting = found.cause is Cause.RENDEZVOUS
-    accused = _accused(found.text) if meeting else ()
-    explained = _explained(found.entry, end, f"{how}: {last}" if last else how)
+    accused = absent_ranks(found.text) if meeting else ()
+    explained = _explained(found.entry, end, join([_exit_status(end.code), last], "colon"))
     return replace(
         explained,
         accused=accused,
         victim=found.entry.tier is Tier.VICTIM and not accused,
-        missed_master=meeting and bool(_UNREACHED.search(found.text)),
+        missed_master=meeting and missed_master(found.text),
     )
 
 
@@ -155,9 +153,10 @@ def cause_in(text: str) -> Cause:
     return diagnose_lines(tuple(lines)).cause
 
 
-def _accused(text: str) -> tuple[int, ...]:
-    found = _ABSENT.search(text)
-    return tuple(int(number) for number in found[1].split(",")) if found else ()
+def _exit_status(code: int) -> str:
+    if code < 0:
+        return Message("detect.killed", signal=signal_name(code))
+    return Message("detect.exited", code=int(code))
 
 
 def from_outside(code: int) -> bool:

@@ -1,10 +1,13 @@
-"""DIVERGED or DIVERGING: loss, gradient norm or loss scale have left the run's own curve (operation B2)."""
+"""Detects divergence of the loss, the gradient norm or the loss scale."""
 
 from collections.abc import Callable
 
 from contract.config import RunConfig
+from contract.journaling.events import Judged
+from contract.messages import Message, join
 from contract.states import Cause, VerdictKind
-from supervisor.core.model.context import Look
+from supervisor.core.messages.legacy import sample_window
+from supervisor.core.model.context import Look, progress
 from supervisor.core.model.metrics_window import Numbers
 from supervisor.core.model.verdict import Verdict
 
@@ -38,6 +41,21 @@ def rule_for(cause: Cause, config: RunConfig) -> str:
     return config.monitor.on_loss_spike if cause is Cause.LOSS_SPIKE else config.monitor.on_loss_scale
 
 
+def jumped_window(failure: Judged, config: RunConfig) -> tuple[int, int] | None:
+    """The samples that the restart after this failure skips; None if the policy or the failure names none."""
+    rolls_back = failure.cause == Cause.NAN and config.numerics.on_nan == "roll-back"
+    if failure.verdict == VerdictKind.DIVERGED:
+        rolls_back = rule_for(Cause(failure.cause), config) == "rollback"
+    return window_of(failure) if rolls_back else None
+
+
+def window_of(failure: Judged) -> tuple[int, int] | None:
+    """The half-open range of samples in the failed steps, if the program reports it."""
+    if "first_sample" in failure.limits:
+        return failure.limits["first_sample"], failure.limits["end_sample"]
+    return sample_window((failure.reason, *reversed(failure.lines)))
+
+
 def is_over(cause: str, numbers: Numbers, limits: object) -> bool:
     """Whether what was noticed with these limits is over. The curve has moved on since: the old limit counts."""
     known = limits if isinstance(limits, dict) else {}
@@ -53,9 +71,9 @@ def is_over(cause: str, numbers: Numbers, limits: object) -> bool:
 
 def _not_finite(numbers: Numbers, _config: RunConfig) -> str:
     if numbers.not_finite:
-        return f"the loss is not finite since step {numbers.last_good + 1}"
+        return Message("detect.loss_not_finite", step=numbers.last_good + 1)
     if numbers.dropped >= _DROPPED:
-        return f"{numbers.dropped} of the last 64 steps were dropped for their numbers"
+        return Message("detect.steps_skipped", count=numbers.dropped)
     return ""
 
 
@@ -63,16 +81,16 @@ def _spike(numbers: Numbers, _config: RunConfig) -> str:
     if numbers.spiking < SPIKE_STEPS:
         return ""
     if numbers.by_norm:
-        what, value, usual, limit = "gradient norm", numbers.norm, numbers.norm_usual, numbers.norm_limit
+        code, value, usual, limit = "detect.norm_spike", numbers.norm, numbers.norm_usual, numbers.norm_limit
     else:
-        what, value, usual, limit = "loss", numbers.loss, numbers.loss_usual, numbers.loss_limit
-    return f"{what} {value:.4g} for {numbers.spiking} steps, usual {usual:.4g} (limit {limit:.4g})"
+        code, value, usual, limit = "detect.loss_spike", numbers.loss, numbers.loss_usual, numbers.loss_limit
+    return Message(code, value=value, steps=numbers.spiking, usual=usual, limit=limit)
 
 
 def _scale(numbers: Numbers, config: RunConfig) -> str:
     if config.precision.dtype != "fp16" or numbers.at_minimum < _AT_MINIMUM_STEPS:
         return ""
-    return f"the loss scale has been at its minimum for {numbers.at_minimum} steps"
+    return Message("detect.loss_scale", steps=numbers.at_minimum)
 
 
 _CLASSES: tuple[tuple[Cause, Callable[[Numbers, RunConfig], str]], ...] = (
@@ -88,19 +106,22 @@ def _verdict(look: Look, cause: Cause, what: str, numbers: Numbers, rule: str) -
     last_good = numbers.last_good if numbers.last_good >= 0 else observation.step
     checkpoint = observation.checkpoint
     reachable = checkpoint is not None and checkpoint.up_to(last_good) is not None
-    if rule == "rollback" and not reachable:
-        what += "; no checkpoint before it to go back to"
     ends = rule == "stop" or (rule == "rollback" and reachable)
-    where = ""
+    reason = what if numbers.not_finite else join([what, progress(last_good)], "comma")
+    window = {}
     if cause is not Cause.LOSS_SCALE and 0 <= numbers.start < numbers.end:
-        where = f", sampler positions [{numbers.start}, {numbers.end})"
+        window = {"first_sample": numbers.start, "end_sample": numbers.end}
+        reason = Message("detect.in_samples", what=reason, **window)
+    if rule == "rollback" and not reachable:
+        reason = join([reason, Message("detect.no_rollback_point")])
     return Verdict(
         kind=VerdictKind.DIVERGED if ends else VerdictKind.DIVERGING,
-        reason=f"{what}{where}",
+        reason=reason,
         cause=cause,
         step=last_good,
         signature=f"{cause}|metrics" if ends else "",
         limits={
+            **window,
             "what": what,
             "rule": rule,
             "seen": max(observation.step, last_good),

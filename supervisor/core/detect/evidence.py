@@ -1,17 +1,21 @@
-"""What the evidence of all nodes says, in two lines for people. Pure."""
+"""Summarises the stack dumps and flight recorders of all nodes in two lines."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from contract.journaling.events import EvidenceKept
+from contract.journaling.events import Judged
+from contract.messages import Message, join
+from contract.messages.compose import aside, because
 from contract.protocol.evidence import NodeEvidence, WorkerEvidence
+from contract.states import Cause, VerdictKind
 from supervisor.core.detect.flight_recorder import Fault, Finding, findings
-from supervisor.core.detect.stacks import Group, groups, some_ranks
-from supervisor.core.messages.labels import PHASES, word
+from supervisor.core.detect.stacks import Group, groups
+from supervisor.core.messages.labels import label
+from supervisor.core.messages.legacy import translate
+from supervisor.core.messages.ranks import some_ranks
 
 _GROUPS = 4
-_WHY_ZH = {"this program offers none": "训练程序不提供", "the process is stopped": "进程已被暂停"}
 _LONGEST = 400
 COLLECTIVE = "collective"  # no phase of a page: programs need not mark where they wait for each other
 
@@ -21,7 +25,8 @@ def digest(found: Sequence[NodeEvidence]) -> Mapping[str, str]:
     workers = [worker for node in found for worker in node.workers if worker.os_state]
     if not workers and not any(device_troubles(gpu) for node in found for gpu in node.gpus):
         return {}
-    return {language: "\n".join(_lines(found, language)) for language in ("zh", "en")}
+    lines = _stacks(workers), _recorders_and_devices(found, workers)
+    return {lang: "\n".join(translate(line, lang)[:_LONGEST] for line in lines) for lang in ("zh", "en")}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,15 +82,11 @@ def _waits(worker: WorkerEvidence) -> bool:
     return in_one or any(not entry.done for entry in worker.collectives)
 
 
-def suspicion(kept: EvidenceKept, language: str) -> str:
-    """`rank 1, phase collective`; "" when the evidence accuses nobody and names no phase."""
-    who, phase = some_ranks(kept.suspects) if kept.suspects else "", ""
-    if kept.phase:
-        words = word(PHASES, kept.phase, language)
-        phase = f"{words}阶段" if language == "zh" else f"phase {words}"
-    if language == "zh":
-        who = who.replace("ranks", "rank")
-    return ("，" if language == "zh" else ", ").join(part for part in (who, phase) if part)
+def order_for(failure: Judged | None) -> str:
+    """The stable id of the dump for this failure; "" unless it is a hang."""
+    if failure is None or failure.verdict != VerdictKind.HUNG or failure.cause != Cause.HANG:
+        return ""
+    return f"evidence-g{failure.generation:04d}"
 
 
 def device_troubles(gpu: Mapping[str, Any]) -> tuple[str, ...]:
@@ -93,116 +94,82 @@ def device_troubles(gpu: Mapping[str, Any]) -> tuple[str, ...]:
     remapped = gpu.get("remapped") or {}
     found = []
     if gpu.get("ecc_uncorrected"):
-        found.append(f"{gpu['ecc_uncorrected']} uncorrectable ECC errors")
+        found.append(Message("evidence.ecc", count=gpu["ecc_uncorrected"]))
     if remapped.get("failed"):
-        found.append("row remapping failed")
+        found.append(Message("evidence.remap_failed"))
     elif remapped.get("pending"):
-        found.append("row remapping pending")
+        found.append(Message("evidence.remap_pending"))
     if gpu.get("slowdown"):
-        found.append(f"slowed down ({', '.join(gpu['slowdown'])})")
+        found.append(Message("evidence.throttled", causes=", ".join(gpu["slowdown"])))
     if gpu.get("recovery_action", "none") != "none":
-        found.append(f"asks for: {gpu['recovery_action']}")
+        found.append(Message("evidence.recovery_action", action=gpu["recovery_action"]))
     return tuple(found)
 
 
-def _lines(found: Sequence[NodeEvidence], language: str) -> tuple[str, str]:
-    workers = [worker for node in found for worker in node.workers if worker.os_state]  # the others had ended
-    parts = [_group(group, language) for group in groups(workers)]
-    more = len(parts) - _GROUPS
-    if more > 0:
-        parts[_GROUPS:] = [f"另有 {more} 组" if language == "zh" else f"{more} more groups"]
-    nothing = "没有进程可看" if language == "zh" else "no process was left to look at"
-    first = ("；" if language == "zh" else "; ").join(parts) or nothing
-    return first[:_LONGEST], _second(found, language)[:_LONGEST]
+def _stacks(workers: Sequence[WorkerEvidence]) -> str:
+    parts = [_group(group) for group in groups(workers)]
+    if len(parts) > _GROUPS:
+        parts[_GROUPS:] = [Message("evidence.more_groups", count=len(parts) - _GROUPS)]
+    return join(parts) or Message("evidence.no_process")
 
 
-def _group(group: Group, language: str) -> str:
-    ranks = f"{len(group.ranks)} ranks" if len(group.ranks) > 3 else some_ranks(group.ranks)
-    where = f" ({group.where})" if group.where else ""
-    doing = group.doing or word(PHASES, group.phase, language)
-    if language == "zh":
-        count = f"{len(group.ranks)} 个 rank" if len(group.ranks) > 3 else ranks.replace("ranks", "rank")
-        state = "被信号暂停于 " if group.stopped else "在 "
-        return f"{count} {state}{doing}{where}" + ("" if group.known else "（无调用栈）")
-    state = "stopped by a signal in" if group.stopped else "in"
-    return f"{ranks} {state} {doing}{where}" + ("" if group.known else " (no stack)")
+def _group(group: Group) -> str:
+    count = len(group.ranks)
+    described = Message(
+        "evidence.stopped_in" if group.stopped else "evidence.running_in",
+        ranks=Message("evidence.rank_count", count=count) if count > 3 else some_ranks(group.ranks),
+        function=join(
+            [group.doing or label("phase", group.phase), group.where and f"({group.where})"], "space"
+        ),
+    )
+    return described if group.known else aside(described, Message("evidence.no_stack"))
 
 
-def _second(found: Sequence[NodeEvidence], language: str) -> str:
-    workers = [worker for node in found for worker in node.workers if worker.os_state]
-    parts = [_finding(item, workers, language) for item in findings(workers)[:1]]
-    if not parts:
-        parts = [_no_flight(found, language)]
+def _recorders_and_devices(found: Sequence[NodeEvidence], workers: Sequence[WorkerEvidence]) -> str:
+    parts = [_finding(item, workers) for item in findings(workers)[:1]] or [_no_flight(workers)]
     for node in found:
-        for gpu in node.gpus:
-            if troubles := device_troubles(gpu):
-                parts.append(f"{node.node} GPU {gpu.get('index', '?')}: {', '.join(troubles)}")
-    return ("；" if language == "zh" else "; ").join(part for part in parts if part)
+        parts += [
+            because(f"{node.node} GPU {gpu.get('index', '?')}", join(troubles, "comma"))
+            for gpu in node.gpus
+            if (troubles := device_troubles(gpu))
+        ]
+    return join(parts)
 
 
-def _finding(item: Finding, workers: Sequence[WorkerEvidence], language: str) -> str:
+def _finding(item: Finding, workers: Sequence[WorkerEvidence]) -> str:
+    call, others = join([item.call, f"#{item.seq} ({item.group})"], "space"), some_ranks(item.others)
     if item.fault is Fault.STUCK:
-        return _stuck(item, workers, language)
-    call, who, others = (
-        f"{item.call} #{item.seq} ({item.group})",
-        some_ranks(item.ranks),
-        some_ranks(item.others),
-    )
-    zh = {
-        Fault.ABSENT: f"{call}：{others} 已进入，{who} 没有",
-        Fault.MISMATCH: f"集合通信不一致：{some_ranks(tuple(set(item.ranks) - set(item.others)))} 调用 "
-        f"{item.instead}，{others} 调用 {call}",
-    }
-    en = {
-        Fault.ABSENT: f"{call}: entered by {others}, not by {who}",
-        Fault.MISMATCH: f"the ranks disagree: {some_ranks(tuple(set(item.ranks) - set(item.others)))} called "
-        f"{item.instead}, {others} {call}",
-    }
-    return (zh if language == "zh" else en)[item.fault]
+        return _stuck(item, workers, call)
+    if item.fault is Fault.ABSENT:
+        return Message("evidence.absent", call=call, others=others, ranks=some_ranks(item.ranks))
+    ranks = some_ranks(tuple(set(item.ranks) - set(item.others)))
+    return Message("evidence.mismatch", ranks=ranks, instead=item.instead, others=others, call=call)
 
 
-def _stuck(item: Finding, workers: Sequence[WorkerEvidence], language: str) -> str:
-    """All that entered are still in it: because one is stopped, or stands elsewhere, before a network is suspected."""
-    call, zh = f"{item.call} #{item.seq} ({item.group})", language == "zh"
-    stopped, elsewhere = _stopped(workers), _elsewhere(workers)
-    if stopped:
-        who, waiting = some_ranks(stopped), tuple(rank for rank in item.ranks if rank not in stopped)
-        others = some_ranks(waiting) if waiting else "其他 rank" if zh else "the others"
-        if zh:
-            return f"{call}：{others} 在等被信号暂停的 {who}"
-        return f"{call}: {others} {'waits' if len(waiting) == 1 else 'wait'} for {who}, stopped by a signal"
-    if elsewhere:
-        who = some_ranks(elsewhere)
-        return (
-            f"所有 rank 都已进入 {call}，但 {who} 停在别处：先看那里"
-            if zh
-            else f"all ranks have entered {call}, but {who} stands elsewhere: look there first"
+def _stuck(item: Finding, workers: Sequence[WorkerEvidence], call: str) -> str:
+    """No rank has left the collective. A rank that is stopped or elsewhere is suspected before the network."""
+    if stopped := _stopped(workers):
+        waiting = tuple(rank for rank in item.ranks if rank not in stopped)
+        others = some_ranks(waiting) if waiting else Message("evidence.others")
+        return Message(
+            "evidence.wait_for_stopped",
+            call=call,
+            others=others,
+            ranks=some_ranks(stopped),
+            count=len(waiting),
         )
-    silent = tuple(sorted({worker.rank for worker in workers} - set(item.ranks)))
-    if silent:
-        who, without = some_ranks(item.ranks), some_ranks(silent)
-        return (
-            f"{who} 都在 {call} 中；{without} 没有飞行记录"
-            if zh
-            else f"{who} in {call}; {without} without a flight recorder"
+    if elsewhere := _elsewhere(workers):
+        return Message("evidence.elsewhere", call=call, ranks=some_ranks(elsewhere))
+    if silent := sorted({worker.rank for worker in workers} - set(item.ranks)):
+        return Message(
+            "evidence.partly_recorded", ranks=some_ranks(item.ranks), call=call, others=some_ranks(silent)
         )
-    return (
-        f"所有 rank 都在 {call} 中：可能是网络或设备"
-        if zh
-        else f"all ranks are in {call}: the network or a device"
-    )
+    return Message("evidence.all_stuck", call=call)
 
 
-def _no_flight(found: Sequence[NodeEvidence], language: str) -> str:
+def _no_flight(workers: Sequence[WorkerEvidence]) -> str:
     """Why the recorders add nothing."""
-    workers = [worker for node in found for worker in node.workers if worker.os_state]
     if any(worker.collectives for worker in workers):
-        return (
-            "飞行记录器：没有未完成的集合通信"
-            if language == "zh"
-            else "flight recorder: no collective is open"
-        )
-    why = next((worker.flight for worker in workers if worker.flight), "")
-    if not why:
-        return ""
-    return f"无飞行记录：{_WHY_ZH.get(why, why)}" if language == "zh" else f"no flight recorder: {why}"
+        return Message("evidence.none_pending")
+    reason = next((worker.flight for worker in workers if worker.flight), "")
+    return reason and Message("evidence.no_recorder", reason=reason)

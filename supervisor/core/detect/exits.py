@@ -1,13 +1,15 @@
-"""Verdicts from how workers ended. Positive evidence: it needs no watching and no queue."""
+"""Verdicts from worker exits, which need neither a timeout nor Slurm."""
 
 import signal
 
+from contract.messages import Message
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import WorkerBeat
 from contract.states import Cause, ExitCode, JobState, VerdictKind
 from supervisor.core.detect.causes import End, explain, explain_roughly, from_outside
 from supervisor.core.detect.slurm_output import explain_job
-from supervisor.core.model.context import Look, some
+from supervisor.core.messages.labels import label
+from supervisor.core.model.context import Look, progress, some
 from supervisor.core.model.observation import NodeSeen
 from supervisor.core.model.verdict import Verdict
 
@@ -181,10 +183,18 @@ def _crashed(look: Look, failed: list[End]) -> Verdict:
     firsts = [_first_on_node(items) for items in by_node.values()]
     culprits = _culprits(look, firsts)
     end, why = culprits[0], explain(culprits[0])
-    where = f"in {end.phase} after step {end.step}"
-    reason = f"rank {end.rank} on {end.node} {why.what} ({where})"
-    if len(culprits) > 1:
-        reason += f"; as early: rank {some(tuple(str(item.rank) for item in culprits[1:]))}"
+    reason = Message(
+        "detect.crashed" if why.cause in {Cause.SIGNAL, Cause.UNEXPLAINED} else "detect.crashed_with_cause",
+        rank=end.rank,
+        node=end.node,
+        what=why.what,
+        phase=label("phase", end.phase),
+        progress=progress(end.step),
+        cause=label("cause", why.cause),
+    )
+    if others := culprits[1:]:
+        ranks, hosts = tuple(str(item.rank) for item in others), tuple(item.node for item in others)
+        reason = Message("detect.crashed_together", first=reason, ranks=some(ranks), nodes=some(hosts))
     suspects = why.accused or tuple(item.rank for item in culprits)
     if why.missed_master:
         suspects = _who_keeps_from_the_master(look, failed, suspects)
@@ -243,24 +253,20 @@ def _culprits(look: Look, firsts: list[End]) -> list[End]:
 
 def _completed(look: Look, found: tuple[End, ...]) -> Verdict:
     step, target = max(item.step for item in found), look.history.target_steps
-    early = f" of {target}: the program says that it is done" if 0 <= step < target else ""
+    code = "detect.finished_early" if 0 <= step < target else "detect.finished"
     return Verdict(
         kind=VerdictKind.COMPLETED,
-        reason=f"all {len(found)} workers finished, at step {step}{early}",
+        reason=Message(code, count=len(found), step=step, target=target),
         step=step,
     )
 
 
 def _saved(look: Look, found: tuple[End, ...]) -> Verdict:
     step = max(item.step for item in found)
-    why = "to pause" if look.pausing else "before the job's time limit"
     unsaved = sum(item.unsaved for item in found)
-    reason = f"all {len(found)} workers saved {why} and left, at step {step}"
-    if unsaved:
-        reason = (
-            f"{unsaved} of {len(found)} workers left {why} without saving, at step {step}: the program does not catch "
-            "SIGUSR1"
-        )
+    code = "detect.not_saved" if unsaved else "detect.saved"
+    why = Message("detect.for_pause") if look.pausing else Message("detect.for_time_limit")
+    reason = Message(code, unsaved=unsaved, count=len(found), why=why, step=step)
     return Verdict(
         kind=VerdictKind.SAVED,
         reason=reason,

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
+from contract.messages import Message
 from contract.protocol.evidence import Collective, WorkerEvidence
 
 
@@ -89,7 +90,7 @@ def _fault(name: str, calls: Mapping[int, Mapping[int, Collective]]) -> Finding 
     entered = [calls[rank][seq] for rank in ahead if seq in calls[rank]]
     if entered and all(entry.done for entry in entered):
         return None  # a broadcast, say, that the others need not wait for
-    call = _call(entered[0]) if entered else "a collective"
+    call = _call(entered[0]) if entered else Message("evidence.collective")
     return Finding(fault=Fault.ABSENT, group=_shown(name), seq=seq, call=call, ranks=behind, others=ahead)
 
 

@@ -1,19 +1,21 @@
-"""HUNG: the rank that is behind has stood still for longer than its phase allows."""
+"""Detects hangs: the slowest rank has made no progress within the timeout of its phase."""
 
+from contract.messages import Message, join
 from contract.protocol.heartbeat import WorkerBeat
 from contract.states import Cause, VerdictKind
 from supervisor.core.detect.timeouts import Limit, is_busy, limit_for, longer_if_busy, standstill
-from supervisor.core.model.context import Look, position
+from supervisor.core.messages.labels import label
+from supervisor.core.model.context import Look, position, some
 from supervisor.core.model.observation import NodeSeen
 from supervisor.core.model.verdict import Verdict
 
 _NAMED = 64  # suspects at most: a verdict must fit the journal
 _STOPPED = frozenset({"T", "t"})
 _STATES = {
-    "T": "stopped by a signal",
-    "t": "stopped by a debugger",
-    "D": "in an uninterruptible call",
-    "Z": "dead and not reaped",
+    "T": "detect.process_stopped",
+    "t": "detect.process_traced",
+    "D": "detect.process_blocked",
+    "Z": "detect.process_zombie",
 }
 
 _Pair = tuple[NodeSeen, WorkerBeat]
@@ -95,14 +97,19 @@ def _hung(
     phase = worker.phase.word
     nodes = () if everywhere else tuple(dict.fromkeys(node.node for node, _ in suspects))
     state = suspects[0][1].os_state
-    how = f", {_STATES[state]}" if state in _STATES else ""
-    if limit.busy:
-        how += ", busy"
-    usual = f", usual {limit.usual_s:.1f} s" if limit.usual_s is not None else ""
-    verb = "stands" if len(ranks) == 1 else "stand"
-    reason = (
-        f"{_who(suspects, everywhere=everywhere, live=len(look.live_workers))} {verb} still in {phase} after step"
-        f" {worker.step} for {worker.idle_s:.1f} s{how} (limit {limit.seconds:.1f} s{usual})"
+    details = [
+        Message("detect.timeout", seconds=limit.seconds),
+        Message("detect.usual", seconds=limit.usual_s) if limit.usual_s is not None else "",
+        Message(_STATES[state]) if state in _STATES else "",
+        Message("detect.process_busy") if limit.busy else "",
+    ]
+    reason = Message(
+        "detect.hung",
+        who=_who(suspects, everywhere=everywhere, live=len(look.live_workers)),
+        phase=label("phase", phase),
+        step=worker.step,
+        idle_s=worker.idle_s,
+        details=join(details, "comma"),
     )
     # A stall at start-up or in a save is the node's or the storage's often enough, and a stop comes from outside.
     own = worker.phase.in_step and look.first_step_done(worker) and state not in _STOPPED
@@ -131,7 +138,7 @@ def _hung(
 
 def _who(suspects: list[_Pair], *, everywhere: bool, live: int) -> str:
     if everywhere:
-        return f"all {live} ranks, at the same point,"
-    if len(suspects) == 1:
-        return f"rank {suspects[0][1].rank} on {suspects[0][0].node}"
-    return f"ranks {', '.join(str(worker.rank) for _, worker in suspects[:8])}"
+        return Message("detect.all_ranks", count=live)
+    ranks = some(tuple(str(worker.rank) for _, worker in suspects), 8)
+    nodes = some(tuple(dict.fromkeys(seen.node for seen, _ in suspects)))
+    return Message("detect.ranks_on", ranks=ranks, nodes=nodes, count=len(suspects))

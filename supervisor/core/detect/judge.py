@@ -1,4 +1,4 @@
-"""What a look at a run means. Pure: the time is an argument, and the first rule that matches wins."""
+"""Turns an observation into a verdict. Pure: the time is an argument, and the first matching rule wins."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -6,6 +6,8 @@ from types import MappingProxyType
 
 from contract.config import RunConfig
 from contract.journaling.history import History
+from contract.messages import Message, join
+from contract.messages.compose import aside, because
 from contract.states import Cause, JobState, VerdictKind
 from supervisor.core.detect.divergence import judge_numbers
 from supervisor.core.detect.exits import WELL, ends, judge_ends
@@ -23,17 +25,17 @@ from supervisor.core.detect.nodes import (
 from supervisor.core.detect.slurm_output import explain_job, node_by_number
 from supervisor.core.detect.straggler import judge_slow
 from supervisor.core.detect.timeouts import limit_for
-from supervisor.core.messages.labels import CAUSES, word
+from supervisor.core.messages.labels import label
 from supervisor.core.messages.truncate import one_line
-from supervisor.core.model.context import Look, runs_mute, some
+from supervisor.core.model.context import Look, progress, runs_mute, some
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.verdict import Verdict
 
 _WHY_ENDED: Mapping[JobState, tuple[Cause, str]] = MappingProxyType(
     {
-        JobState.ENDED_LIMIT: (Cause.TIME_LIMIT, "the job reached its time limit"),
-        JobState.ENDED_PREEMPTED: (Cause.PREEMPTED, "the job was preempted"),
-        JobState.ENDED_NODE: (Cause.NODE_FAILURE, "the job lost a node"),
+        JobState.ENDED_LIMIT: (Cause.TIME_LIMIT, "detect.time_limit"),
+        JobState.ENDED_PREEMPTED: (Cause.PREEMPTED, "detect.preempted"),
+        JobState.ENDED_NODE: (Cause.NODE_FAILURE, "detect.job_lost_node"),
     }
 )
 
@@ -55,11 +57,8 @@ def _unreadable(look: Look) -> Verdict | None:
         return None
     begun = any(attempt.submitted_at is not None for attempt in look.history.attempts)
     if observation.problems or begun:
-        said = (
-            "; ".join(observation.problems[:3])
-            or "control.json is not there, though an attempt was submitted"
-        )
-        return Verdict(kind=VerdictKind.UNKNOWN, reason=f"cannot be read: {said}")
+        said = join(observation.problems[:3]) or Message("detect.no_control")
+        return Verdict(kind=VerdictKind.UNKNOWN, reason=Message("detect.unreadable", reason=said))
     return None
 
 
@@ -67,10 +66,10 @@ def _not_submitted(look: Look) -> Verdict | None:
     """Nothing can run before an attempt was handed in."""
     newest = look.history.newest
     if newest is None:
-        return Verdict(kind=VerdictKind.PENDING, reason="no attempt yet")
+        return Verdict(kind=VerdictKind.PENDING, reason=Message("detect.no_attempt"))
     if newest.submitted_at is None and newest.ended is None:
-        why = f": {newest.submit_failure}" if newest.submit_failure else ""
-        return Verdict(kind=VerdictKind.PENDING, reason=f"attempt {newest.number} is not submitted yet{why}")
+        waiting = Message("detect.not_submitted", attempt=newest.number)
+        return Verdict(kind=VerdictKind.PENDING, reason=because(waiting, newest.submit_failure))
     return None
 
 
@@ -79,7 +78,7 @@ def _overtaken(look: Look) -> Verdict | None:
     attempt, generation = look.history.at
     if (attempt, generation) <= (look.observation.attempt, look.observation.generation):
         return None
-    what = f"generation {generation} of attempt {attempt} is ordered"
+    what = Message("detect.restart_requested", generation=generation, attempt=attempt)
     return Verdict(kind=VerdictKind.STARTING, reason=what)
 
 
@@ -88,54 +87,54 @@ def _job_ended(look: Look) -> Verdict | None:
     if not look.job_over:
         return None
     job = look.observation.job
-    said = f"the queue says {job.state}" + (f" ({job.reason})" if job.reason else "")
+    said = aside(Message("detect.job_state", state=job.state), job.reason)
     if look.ending or look.pausing:  # ordered, so no failure: it has no cause
-        return _ended(look, Cause.NONE, f"the job ended as it was told to: {said}")
+        return _ended(look, Cause.NONE, Message("detect.ended_on_request", job=said))
     if job.state is JobState.ENDED_CANCELLED:
         # Not ours, so a person's (without accounting nobody can tell more): final.
         return Verdict(
             kind=VerdictKind.CANCELLED,
-            reason=f"the job was cancelled, and not by the supervisor: {said}",
+            reason=because(Message("detect.cancelled"), said),
             cause=Cause.CANCELLED,
             step=look.observation.step,
         )
     known = _WHY_ENDED.get(job.state)
     if known is None:
         return _ended_unexplained(look, said)
-    return replace(_ended(look, known[0], f"{known[1]}: {said}"), nodes=job.dead)
+    return replace(_ended(look, known[0], Message(known[1], job=said)), nodes=job.dead)
 
 
 def _ended_unexplained(look: Look, said: str) -> Verdict:
     """No exit record tells more. Before any agent came it was the launch."""
     observation = look.observation
     if observation.job.failed:
-        verdict = _ended(look, Cause.LAUNCH, f"the job could not start: {said}")
+        verdict = _ended(look, Cause.LAUNCH, Message("detect.launch_failed", job=said))
         return replace(verdict, nodes=observation.job.failed)
     if look.history.target_steps and observation.step >= look.history.target_steps > 0:
         exits = {worker.exit_code for _, worker in observation.workers}
         if observation.job.state is JobState.ENDED_OK and exits <= {0, None}:
-            reason = f"the job ended well at the target step {observation.step}: {said}"
+            reason = Message("detect.job_completed", step=observation.step, job=said)
             return Verdict(kind=VerdictKind.COMPLETED, reason=reason, step=observation.step)
     told = explain_job(observation.job_lines, look.lost_before)
     if told is not None:
         words = one_line(told.text)
         by_number = node_by_number(observation.job_lines, observation.job.nodes)
         nodes = (told.blame_node,) if told.blame_node else by_number
-        where = f" on {some(nodes)}" if nodes else ""
+        cause = label("cause", told.cause)
+        if nodes:
+            cause = Message("detect.cause_on", cause=cause, nodes=some(nodes))
         verdict = _ended(
-            look, told.cause, f"{word(CAUSES, told.cause, 'en')}{where}, as Slurm wrote ({words}): {said}"
+            look, told.cause, Message("detect.slurm_reported", cause=cause, line=words, job=said)
         )
         return replace(verdict, nodes=nodes, lines=observation.job_lines, entry=told.entry.name)
     dead = tuple(
         seen.node for seen, beat in observation.agents if seen.alive is False and beat.done_code is None
     )
     if dead:  # they had no time to say why: killed, or their machine went down
-        return _ended(
-            look, Cause.NODE_FAILURE, f"the agent on {some(dead)} died, and the job with it: {said}"
-        )
+        return _ended(look, Cause.NODE_FAILURE, Message("detect.agent_died", nodes=some(dead), job=said))
     if not observation.agents and not observation.exits:
-        return _ended(look, Cause.LAUNCH, f"the job ended before any agent started: {said}")
-    return _ended(look, Cause.UNEXPLAINED, f"the job ended and no worker's end explains it: {said}")
+        return _ended(look, Cause.LAUNCH, Message("detect.ended_before_agents", job=said))
+    return _ended(look, Cause.UNEXPLAINED, Message("detect.ended_unexplained", job=said))
 
 
 def _ended(look: Look, cause: Cause, reason: str) -> Verdict:
@@ -144,7 +143,7 @@ def _ended(look: Look, cause: Cause, reason: str) -> Verdict:
     silent = [seen.silent_s for seen, _ in observation.agents]
     return Verdict(
         kind=VerdictKind.ENDED,
-        reason=reason,
+        reason=join([reason, progress(observation.step)], "comma"),
         cause=cause,
         step=observation.step,
         detected_s=min(silent, default=0.0),
@@ -163,10 +162,7 @@ def _requeued(look: Look) -> Verdict | None:
         return None
     if min(seen.silent_s for seen, _ in ours) <= job.age_s:
         return None  # the answer may be older than the agents
-    why = f" ({job.reason})" if job.reason else ""
-    return _ended(
-        look, Cause.PREEMPTED, f"job {job.job_id} was put back into the queue after it had run{why}"
-    )
+    return _ended(look, Cause.PREEMPTED, aside(Message("detect.requeued", job=job.job_id), job.reason))
 
 
 def _waiting_in_queue(look: Look) -> Verdict | None:
@@ -177,15 +173,14 @@ def _waiting_in_queue(look: Look) -> Verdict | None:
     if look.config.job.executor == "local":  # there is no queue
         return Verdict(
             kind=VerdictKind.PENDING,
-            reason=f"job {job.job_id or '?'} begins: {job.reason or 'the agents are starting'}",
+            reason=Message(
+                "detect.local_start",
+                job=job.job_id or "?",
+                reason=job.reason or Message("detect.agents_starting"),
+            ),
         )
-    held = (
-        "held in the queue and will not start by itself"
-        if job.state is JobState.HELD
-        else "waits in the queue"
-    )
-    why = f" ({job.reason})" if job.reason else ""
-    return Verdict(kind=VerdictKind.PENDING, reason=f"job {job.job_id or '?'} {held}{why}")
+    code = "detect.held" if job.state is JobState.HELD else "detect.queued"
+    return Verdict(kind=VerdictKind.PENDING, reason=aside(Message(code, job=job.job_id or "?"), job.reason))
 
 
 def _starting(look: Look) -> Verdict | None:
@@ -195,16 +190,18 @@ def _starting(look: Look) -> Verdict | None:
     mute = not look.measurable and runs_mute(observation, look.history)
     if look.expected and len(workers) >= look.expected and mute:
         step = observation.step
-        reason = f"all {len(workers)} workers run; the program reports no progress: only its exit is watched"
+        reason = Message("detect.no_progress_reports", count=len(workers))
         return Verdict(kind=VerdictKind.HEALTHY, reason=reason, step=step)
     done = sum(look.first_step_done(worker) for _, worker in workers)
     if look.expected and len(workers) >= look.expected and done == len(workers):
         return None
     if not workers:
         there = len(look.beating)
-        reason = f"{there} of {look.config.job.nodes + look.config.job.spare_nodes} agents are there, no worker yet"
+        reason = Message(
+            "detect.agents_up", count=there, total=look.config.job.nodes + look.config.job.spare_nodes
+        )
     else:
-        reason = f"{done} of {look.expected or len(workers)} workers have finished their first step"
+        reason = Message("detect.first_step", count=done, total=look.expected or len(workers))
     limits = {}
     if workers:
         first = workers[0][1]
@@ -219,13 +216,14 @@ def _healthy(look: Look) -> Verdict:
     if still:  # what was there before we came may be a dead node's last word
         silent_s = min(seen.silent_s for seen in still)
         names = some(tuple(seen.node for seen in still))
-        reason = f"the beat of {names} has not been seen to move yet ({silent_s:.0f} s)"
+        reason = Message("detect.heartbeat_unconfirmed", nodes=names, silent_s=silent_s)
         return Verdict(kind=VerdictKind.UNKNOWN, reason=reason, step=step, detected_s=silent_s)
-    target = f" of {look.history.target_steps}" if look.history.target_steps else ""
-    reason = f"all {len(look.observation.workers)} workers train, step {step}{target}"
+    target = look.history.target_steps
+    code = "detect.training_to_target" if target else "detect.training"
+    reason = Message(code, count=len(look.observation.workers), step=step, target=target)
     ended = [item for item in ends(look) if item.code not in WELL]
     if ended:
-        reason = f"rank {ended[0].rank} on {ended[0].node} has ended; what explains it is due in a moment"
+        reason = Message("detect.exit_pending", rank=ended[0].rank, node=ended[0].node)
     return Verdict(kind=VerdictKind.HEALTHY, reason=reason, step=step)
 
 

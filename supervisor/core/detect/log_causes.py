@@ -3,7 +3,9 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
+from contract.messages import Message
 from contract.states import Cause, VerdictKind
+from supervisor.core.messages.labels import label
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model.observation import LogLine, Observation
 from supervisor.core.model.verdict import Verdict
@@ -29,7 +31,12 @@ def with_logs(verdict: Verdict, observation: Observation) -> Verdict:
             entry=entry.name,
             signature="" if entry.cause in _KILLS else f"{entry.cause}|{entry.name}",
             nodes=verdict.nodes or ((line.node,) if line.node and entry.blame else ()),
-            reason=f'{verdict.reason}; the log says "{one_line(line.text, 160)}"',
+            reason=Message(
+                "detect.explained_by_log",
+                reason=verdict.reason,
+                line=one_line(line.text, 160),
+                cause=label("cause", entry.cause),
+            ),
             lines=(*verdict.lines[-7:], line.text),
         )
     if verdict.lines:

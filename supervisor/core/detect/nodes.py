@@ -1,9 +1,11 @@
-"""Verdicts from nodes: an agent that died, fell silent, gave up or never came. And silence that means nothing."""
+"""Verdicts from node agents that exited, stopped sending heartbeats or never started."""
 
+from contract.messages import Message, join
+from contract.messages.compose import aside
 from contract.states import AgentPhase, Cause, ControlPhase, ExitCode, JobState, VerdictKind
 from supervisor.core.detect.exits import TERMINATED, WELL
 from supervisor.core.messages.truncate import one_line
-from supervisor.core.model.context import Look, some
+from supervisor.core.model.context import Look, progress, some
 from supervisor.core.model.observation import NodeSeen
 from supervisor.core.model.verdict import Verdict
 
@@ -19,23 +21,20 @@ def judge_lost(look: Look) -> Verdict | None:
     ranks = tuple(worker.rank for seen in lost if seen.beat for worker in seen.beat.workers)
     silent_s = max(seen.silent_s for seen in lost)
     limit = look.silent_limit_s
-    if all(seen.alive is False for seen in lost):
-        how = "its agent is dead" if len(lost) == 1 else "their agents are dead"
-    else:
-        how = f"no beat for {silent_s:.0f} s (limit {limit:.0f} s) while other nodes' beats move"
+    dead = all(seen.alive is False for seen in lost)
+    code = "detect.agent_exited" if dead else "detect.heartbeat_lost"
+    after = progress(look.observation.step)
     return Verdict(
         kind=VerdictKind.NODE_LOST,
-        reason=f"lost {some(names)}: {how}",
+        reason=Message(
+            code, nodes=some(names), count=len(names), silent_s=silent_s, limit_s=limit, progress=after
+        ),
         cause=Cause.NODE_FAILURE,
         suspects=ranks,
         nodes=names,
         step=look.observation.step,
         detected_s=silent_s,
-        limits={
-            "node_silent_s": limit,
-            "silent_s": silent_s,
-            "dead": all(seen.alive is False for seen in lost),
-        },
+        limits={"node_silent_s": limit, "silent_s": silent_s, "dead": dead},
     )
 
 
@@ -67,7 +66,13 @@ def judge_taken(look: Look) -> Verdict | None:
     silent_s = max((seen.silent_s for seen in taken), default=0.0)
     return Verdict(
         kind=VerdictKind.NODE_LOST,
-        reason=f"lost {some(names)}: Slurm has taken it out of job {job.job_id}",
+        reason=Message(
+            "detect.node_removed",
+            nodes=some(names),
+            count=len(names),
+            job=job.job_id,
+            progress=progress(look.observation.step),
+        ),
         cause=Cause.NODE_FAILURE,
         suspects=tuple(worker.rank for seen in taken if seen.beat for worker in seen.beat.workers),
         nodes=names,
@@ -88,14 +93,14 @@ def judge_silence(look: Look) -> Verdict | None:
         silent_s = min(seen.silent_s for seen in agents)
         if silent_s <= limit:
             known = any(seen.moved or seen.alive for seen in agents)
-            return None if known else _unknown("no node's beat has been seen to move yet", silent_s)
-        why = f" ({observation.job.reason})" if observation.job.state is JobState.UNKNOWN else ""
-        what = f"no node's beat has moved for {silent_s:.0f} s; the queue says {observation.job.state}{why}"
-        return _unknown(what, silent_s)
-    if observation.job.state is JobState.UNKNOWN:
-        return _unknown(
-            f"the queue does not answer and no agent beats ({observation.job.reason})", observation.job.age_s
+            return None if known else _unknown(Message("detect.no_heartbeat_yet"), silent_s)
+        job = observation.job
+        state = aside(
+            Message("detect.job_state", state=job.state), job.reason if job.state is JobState.UNKNOWN else ""
         )
+        return _unknown(Message("detect.all_silent", silent_s=silent_s, job=state), silent_s)
+    if observation.job.state is JobState.UNKNOWN:
+        return _unknown(Message("detect.no_signal", reason=observation.job.reason), observation.job.age_s)
     return None
 
 
@@ -104,7 +109,7 @@ def judge_problems(look: Look) -> Verdict | None:
     problems = look.observation.problems
     if not problems or look.beating:
         return None
-    return _unknown(f"cannot be read: {one_line('; '.join(problems[:3]))}", 0.0)
+    return _unknown(Message("detect.unreadable", reason=one_line(join(problems[:3]))), 0.0)
 
 
 def judge_gave_up(look: Look) -> Verdict | None:
@@ -117,11 +122,11 @@ def judge_gave_up(look: Look) -> Verdict | None:
     if not needed or (not look.members and len(observation.agents) - len(left) >= look.config.job.nodes):
         return None
     code, notes = needed[0][1].done_code, needed[0][1].notes
-    said = one_line("; ".join(notes)) or f"exit code {code}"
+    said = one_line(join(notes)) or Message("phrase.exit_code", code=code)
     names = tuple(seen.node for seen, _ in needed)
     return Verdict(
         kind=VerdictKind.REFUSED if code == ExitCode.REFUSED else VerdictKind.CRASHED,
-        reason=f"the agent on {some(names)} gave up before the start: {said}",
+        reason=Message("detect.agent_failed", nodes=some(names), reason=said),
         cause=Cause.CONFIG if code == ExitCode.CONFIG else Cause.LAUNCH,
         nodes=names,
         lines=tuple(notes),
@@ -137,8 +142,7 @@ def judge_saved_early(look: Look) -> Verdict | None:
         return None
     return Verdict(
         kind=VerdictKind.SAVED,
-        reason="the agents left before training had begun"
-        + (" (pause)" if look.pausing else ", at the time limit"),
+        reason=Message("detect.paused_early" if look.pausing else "detect.time_limit_early"),
         cause=Cause.NONE if look.pausing else Cause.TIME_LIMIT,
     )
 
@@ -152,19 +156,19 @@ def judge_start(look: Look) -> Verdict | None:
     preparing = control is not None and control.generation > 1 and control.phase is ControlPhase.PREPARE
     if preparing:
         return _late(
-            look, tuple(seen.node for seen in _unready(look)), Cause.LAUNCH, "did not get ready", limit
+            look, tuple(seen.node for seen in _unready(look)), Cause.LAUNCH, "detect.not_ready", limit
         )
     if not look.members:
         there = len(look.beating) + look.observation.unlisted_beating
         if there < look.config.job.nodes:
-            what = f"{there} of {look.config.job.nodes} agents appeared"
+            what = Message("detect.agents_missing", count=there, total=look.config.job.nodes)
             return _hung(Cause.LAUNCH, what, look, limit)
-        return _hung(Cause.RENDEZVOUS, f"{there} agents beat and none started the generation", look, limit)
+        return _hung(Cause.RENDEZVOUS, Message("detect.no_rendezvous", count=there), look, limit)
     if look.present_s <= 2 * limit:  # the agents had their share; the workers have theirs
         return None
     with_workers = {seen.node for seen, _ in observation.workers}
     missing = tuple(node for node in look.members if node not in with_workers)
-    return _late(look, missing, Cause.LAUNCH, "started no worker", 2 * limit)
+    return _late(look, missing, Cause.LAUNCH, "detect.no_worker", 2 * limit)
 
 
 def _unready(look: Look) -> list[NodeSeen]:
@@ -175,14 +179,14 @@ def _unready(look: Look) -> list[NodeSeen]:
     return [seen for seen in nodes if seen.beat is None or seen.beat.ready_for != generation]
 
 
-def _late(look: Look, nodes: tuple[str, ...], cause: Cause, what: str, limit: float) -> Verdict | None:
-    return _hung(cause, f"{some(nodes)} {what}", look, limit, nodes) if nodes else None
+def _late(look: Look, nodes: tuple[str, ...], cause: Cause, code: str, limit: float) -> Verdict | None:
+    return _hung(cause, Message(code, nodes=some(nodes)), look, limit, nodes) if nodes else None
 
 
 def _hung(cause: Cause, what: str, look: Look, limit: float, nodes: tuple[str, ...] = ()) -> Verdict:
     return Verdict(
         kind=VerdictKind.HUNG,
-        reason=f"{what} within {limit:.0f} s",
+        reason=Message("detect.start_timeout", what=what, limit_s=limit),
         cause=cause,
         nodes=nodes,
         step=look.observation.step,

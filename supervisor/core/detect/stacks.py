@@ -1,4 +1,4 @@
-"""Where all ranks stand, in a few groups: the ranks of a group stand at the same place. Pure."""
+"""Groups ranks by their stack traces."""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -61,16 +61,3 @@ def place(frames: Sequence[Frame]) -> tuple[str, str]:
     if own:
         return own.name, own.where
     return (python[0].name, python[0].where) if python else ("", "")
-
-
-def some_ranks(ranks: Sequence[int]) -> str:
-    """`rank 3`, `ranks 0-2, 5`."""
-    runs: list[tuple[int, int]] = []
-    for rank in sorted(ranks):
-        if runs and rank == runs[-1][1] + 1:
-            runs[-1] = (runs[-1][0], rank)
-        else:
-            runs.append((rank, rank))
-    words = [str(start) if start == end else f"{start}-{end}" for start, end in runs]
-    more = f", … ({len(ranks)} in all)" if len(words) > 6 else ""
-    return f"rank{'s' if len(ranks) > 1 else ''} {', '.join(words[:6])}{more}"

@@ -1,12 +1,14 @@
-"""SLOW: steps take longer than the run's own usual, and which rank the others wait for. Told, not killed."""
+"""Detects slow steps and the rank that the others wait for."""
 
 import statistics
 from collections.abc import Mapping
 from dataclasses import dataclass
 
 from contract.journaling.history import Notice
+from contract.messages import Message, join
 from contract.protocol.heartbeat import WorkerBeat
 from contract.states import Cause, VerdictKind
+from supervisor.core.messages.labels import label
 from supervisor.core.model.context import Look, some
 from supervisor.core.model.metrics_window import Pace
 from supervisor.core.model.observation import NodeSeen
@@ -119,18 +121,22 @@ def _slow(
 ) -> Verdict:
     ranks = tuple(item.rank for item in stragglers)
     nodes = tuple(dict.fromkeys(item.seen.node for item in stragglers))
-    facts = f"steps take {pace.recent_s:.3g} s since step {pace.since}, usual {usual_s:.3g} s (limit {limit_s:.3g} s)"
-    who = "no rank stands out: storage, network or all nodes alike"
+    facts = Message("detect.slow", recent_s=pace.recent_s, since=pace.since, usual_s=usual_s, limit_s=limit_s)
+    who = Message("detect.no_straggler")
     if stragglers:
         first = stragglers[0]
-        who = (
-            f"the others wait for rank {some(tuple(str(rank) for rank in ranks))} on {some(nodes)}, which takes"
-            f" {first.work_s:.3g} s a step in {first.phase} and the like where they take {first.others_s:.3g} s"
+        who = Message(
+            "detect.straggler",
+            ranks=some(tuple(str(rank) for rank in ranks)),
+            nodes=some(nodes),
+            work_s=first.work_s,
+            others_s=first.others_s,
+            phase=label("phase", first.phase),
         )
     give_up = _gives_way(look, nodes, notice)
     return Verdict(
         kind=VerdictKind.TOO_SLOW if give_up else VerdictKind.SLOW,
-        reason=f"{facts}; {who}" + ("; a spare takes its place" if give_up else ""),
+        reason=join([facts, who, Message("detect.replaced") if give_up else ""]),
         cause=Cause.SLOW,
         suspects=ranks,
         nodes=nodes,

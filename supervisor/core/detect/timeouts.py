@@ -1,4 +1,4 @@
-"""How long a worker's counter may stand still: a limit for each phase, learned from the run itself (rule 8)."""
+"""The progress timeout of each phase, learned from the run itself."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace

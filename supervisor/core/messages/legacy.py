@@ -289,6 +289,8 @@ _RULES: tuple[tuple[str, str], ...] = (
 _NAMED = MappingProxyType({"state": "state", "severity": "severity", "verdict": "verdict", "verb": "request"})
 _EMPTY = re.compile(r"（）|：$")
 _POSITIONS = re.compile(r"sampler positions \[(\d{1,20}), (\d{1,20})\)")
+_ABSENT = re.compile(r"\brank (\d+(?:, \d+)*) (?:did not come|is there more than once)")
+_UNREACHED = re.compile(r"\bcannot reach rank 0\b")
 _NO_FAILURES: Mapping[str, str] = MappingProxyType({})
 # Some patterns backtrack, so both the size and the number of their inputs are capped for each text.
 MAX_CHARS = 1000
@@ -312,12 +314,19 @@ def chinese(reason: str, failures: Mapping[str, str]) -> str:
     return _Translation(failures).clauses(reason[:MAX_CHARS]) + reason[MAX_CHARS:]
 
 
+def translate_answer(text: str, lang: str, digest: Mapping[str, str]) -> str:
+    """`translate` for the answer to a request. An old one has several lines and embeds the English `digest`."""
+    if code_of(text) or lang != "zh":
+        return translate(text, lang)
+    if english := digest.get("en"):
+        text = text.replace(english, digest.get("zh", ""))
+    return "\n".join(chinese(line, {}) for line in text.splitlines())
+
+
 def failures_in_chinese(bodies: Iterable[Body]) -> Mapping[str, str]:
-    """The Chinese sentence of each recorded failure, by its English reason."""
+    """The Chinese sentence of each failure recorded without a code, by its English reason."""
     judged = (body for body in bodies if isinstance(body, Judged))
-    return {
-        body.reason: chinese(body.reason, {}) if code_of(body.reason) else rebuild(body) for body in judged
-    }
+    return {body.reason: rebuild(body) for body in judged if not code_of(body.reason)}
 
 
 def failures_of(history: History) -> Mapping[str, str]:
@@ -337,6 +346,17 @@ def sample_window(texts: Iterable[str]) -> tuple[int, int] | None:
         if (found := _POSITIONS.search(text)) and int(found[1]) < int(found[2]):
             return int(found[1]), int(found[2])
     return None
+
+
+def absent_ranks(output: str) -> tuple[int, ...]:
+    """The ranks that a worker's rendezvous error names. Worker output has no codes, so its wording is fixed."""
+    found = _ABSENT.search(output)
+    return tuple(int(number) for number in found[1].split(",")) if found else ()
+
+
+def missed_master(output: str) -> bool:
+    """Whether a worker's rendezvous error says that rank 0 was unreachable."""
+    return _UNREACHED.search(output) is not None
 
 
 def _argument(value: Any, failures: Mapping[str, str], *, old: bool) -> Any:

@@ -2,39 +2,46 @@
 
 import re
 
+from contract.messages import Message, localize
+from contract.messages.compose import edited
+
 _COLOUR = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")  # what programs write for a terminal
-CUT = "…（已截断）"
 
 
 def size(text: str) -> int:
-    """Bytes in UTF-8, as the robot counts them."""
+    """The length in UTF-8 bytes."""
     return len(text.encode(errors="replace"))
 
 
-def cut(text: str, limit: int, note: str = CUT) -> str:
-    """The text in at most `limit` bytes, cut at a character's border, with a note that it was cut."""
+def cut(text: str, limit: int, note: str | None = None) -> str:
+    """At most `limit` bytes, cut between characters and marked with `note`, by default in the alerts' default language."""
     data = text.encode(errors="replace")
     if len(data) <= limit:
         return data.decode()
+    note = truncation_note("zh") if note is None else note
     if size(note) >= limit:
         return data[:limit].decode(errors="ignore")
     return data[: limit - size(note)].decode(errors="ignore") + note
 
 
+def truncation_note(language: str) -> str:
+    return localize(Message("phrase.truncated"), language)
+
+
 def one_line(text: str, limit: int = 300) -> str:
-    """The text as one line without colours and control characters, in so many bytes; "…" where it was cut, in any language."""
-    plain = "".join(char if char.isprintable() else " " for char in _COLOUR.sub("", text))
-    return cut(" ".join(plain.split()), limit, " …")
+    """One line of at most `limit` bytes, without colours and control characters. A message keeps its code."""
+
+    def flatten(part: str) -> str:
+        if not part.isprintable():
+            part = "".join(char if char.isprintable() else " " for char in _COLOUR.sub("", part))
+        return cut(" ".join(part.split()), limit, " …")
+
+    return edited(text, flatten)
 
 
-def duration(seconds: float, language: str) -> str:
-    """A length of time as people say it: 48 seconds, 12.5 minutes, 3.1 hours, 2.4 days."""
-    units = (
-        (86_400.0 * 2, 86_400.0, "天", "days"),
-        (7200.0, 3600.0, "小时", "h"),
-        (120.0, 60.0, "分钟", "min"),
-    )
-    for least, unit, chinese, english in units:
-        if seconds >= least:
-            return f"{seconds / unit:.1f} {chinese if language == 'zh' else english}"
-    return f"{seconds:.0f} {'秒' if language == 'zh' else 's'}"
+def duration(seconds: float, language: str = "en") -> str:
+    """A duration in a fitting unit: 48 s, 12.5 min, 3.1 h, 2.4 days."""
+    for unit, code in ((86_400, "phrase.days"), (3600, "phrase.hours"), (60, "phrase.minutes")):
+        if seconds >= 2 * unit:
+            return localize(Message(code, value=seconds / unit), language)
+    return localize(Message("phrase.seconds", value=seconds), language)

@@ -5,6 +5,7 @@ from functools import cached_property
 
 from contract.config import RunConfig
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
+from contract.messages import Message
 from contract.protocol.heartbeat import WorkerBeat
 from contract.states import ControlPhase, JobState, Phase
 from supervisor.core.model.observation import NodeSeen, Observation
@@ -191,5 +192,10 @@ def position(worker: WorkerBeat) -> tuple[int, int, int, int]:
 
 def some(names: tuple[str, ...], limit: int = 5) -> str:
     """A few names for a sentence."""
-    more = f" and {len(names) - limit} more" if len(names) > limit else ""
-    return ", ".join(names[:limit]) + more
+    shown = ", ".join(names[:limit])
+    return Message("phrase.and_more", names=shown, count=len(names) - limit) if len(names) > limit else shown
+
+
+def progress(step: int) -> str:
+    """How far training had come."""
+    return Message("phrase.after_step", step=step) if step >= 0 else Message("phrase.before_first_step")

@@ -1,4 +1,4 @@
-"""The run's own curve, from its metrics: pace, loss and gradient norm. A fold over rows, bounded in memory.
+"""A bounded window over a run's metrics: step time, loss and gradient norm.
 
 Robust statistics (median and MAD), so that a save, an evaluation, a stall or a bad batch now and then moves nothing.
 """
@@ -9,6 +9,8 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
+
+from contract.messages import restore_codes
 
 _ROWS = 160  # steps whose numbers are kept
 _LEAST_ROWS = 48  # before them there is no curve to leave
@@ -125,7 +127,7 @@ def row_from(value: Mapping[str, Any], at: tuple[int, int]) -> Row:
         dropped="dropped" in value,
         scale=_number(value.get("loss_scale")),
         plan=tuple(value.get(key) for key in ("global_batch", "micro_steps")),
-        change=str(value.get("batch_change", "")),
+        change=str(restore_codes(value)["batch_change"]) if "batch_change" in value else "",
     )
 
 

@@ -1,4 +1,4 @@
-"""What one look at a run saw. Plain values: adapters fill them, judge and decide read them.
+"""The result of polling a run. Adapters fill these values; judge and decide read them.
 
 Everything that can fail to be measured can say so: None or UNKNOWN is "not measured", never "dead" (rule 3).
 """

@@ -1,9 +1,11 @@
-"""A verdict: what an observation means, and the sentence that explains it."""
+"""Verdicts on an observation, on a failure and on a node."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from contract.messages import localize
+from contract.messages.compose import because
 from contract.states import Cause, VerdictKind
 
 FAILURES = frozenset(
@@ -57,3 +59,26 @@ class Verdict:
     def trains(self) -> bool:
         """Whether the run does its work."""
         return self.kind is VerdictKind.HEALTHY or self.told
+
+
+@dataclass(frozen=True, kw_only=True)
+class Stop:
+    """Why the run is stopped instead of restarted. `en` is the message for the journal, `zh` its gist for alerts."""
+
+    en: str
+    zh: str
+
+    @classmethod
+    def of(cls, rule: str, failure: str = "") -> "Stop":
+        """From the rule that applies and the reason of the failure."""
+        return cls(en=because(rule, failure), zh=localize(rule, "zh"))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Suspect:
+    """`failures`: those that count against the node; `at`: the last of them (journal time); `cause`: its class."""
+
+    node: str
+    failures: int
+    at: float
+    cause: str

@@ -1,12 +1,14 @@
-"""Whether another restart is earned, and when (design rule 10). Counted from the journal, never from memory."""
+"""Restart budgets and backoff, counted from the journal."""
 
 import zlib
-from dataclasses import dataclass
 
 from contract.config.sections.supervision import Rule, Supervisor
 from contract.journaling.events import Judged
 from contract.journaling.history import History
+from contract.messages import Message
 from contract.states import Cause, VerdictKind
+from supervisor.core.messages.labels import label
+from supervisor.core.model.verdict import Stop
 
 INFRASTRUCTURE = frozenset(
     {Cause.TIME_LIMIT, Cause.PREEMPTED, Cause.NODE_FAILURE, Cause.CANCELLED, Cause.SLOW}
@@ -16,32 +18,20 @@ _ANYWHERE = frozenset({Cause.DISK_FULL})
 _JITTER = 0.25
 
 
-@dataclass(frozen=True, kw_only=True)
-class Stop:
-    """Why the run is stopped instead of restarted."""
-
-    en: str
-    zh: str
-
-
 def stop_reason(history: History, failure: Judged, policy: Supervisor) -> Stop | None:
     """None when a restart is earned. First match wins."""
     cause, rule = Cause(failure.cause), policy.rules.get(Cause(failure.cause), Rule())
     if failure.verdict == VerdictKind.REFUSED:
-        return Stop(en=f"training was refused: {failure.reason}", zh="训练程序拒绝启动")
+        return Stop.of(Message("policy.refused"), failure.reason)
     if rule.retry == "never":
-        return Stop(
-            en=f"[supervisor.rules.{cause}] retry = never: {failure.reason}",
-            zh=f"[supervisor.rules.{cause}] 规定不重试",
-        )
+        return Stop.of(Message("policy.never_retry", cause=cause), failure.reason)
     if cause is Cause.CONFIG and rule.retry == "catalogue":
-        return Stop(en=f"a configuration error is never retried: {failure.reason}", zh="配置错误不会重试")
+        return Stop.of(Message("policy.config_error"), failure.reason)
     times = 0 if rule.retry == "always" else _same_in_a_row(history, failure)
     if times >= policy.same_failure_limit:
-        where = f"at step {failure.step}" if failure.step >= 0 else "before the first step"
-        return Stop(
-            en=f"the same failure {times} times in a row {where} ({failure.cause}): {failure.reason}",
-            zh=f"同一故障在同一步（第 {failure.step} 步之后）连续出现 {times} 次，重试无用",
+        code = "policy.repeated" if failure.step >= 0 else "policy.repeated_at_start"
+        return Stop.of(
+            Message(code, count=times, step=failure.step, cause=label("cause", cause)), failure.reason
         )
     return _class_is_spent(history, failure, rule) or _all_is_spent(history, failure, policy)
 
@@ -51,11 +41,8 @@ def _class_is_spent(history: History, failure: Judged, rule: Rule) -> Stop | Non
     count = sum(item.verdict.cause == failure.cause for item in history.failures)
     if not rule.budget or count < rule.budget:
         return None
-    return Stop(
-        en=f"{count} times {failure.cause} without a new checkpoint between them"
-        f" ([supervisor.rules.{failure.cause}] budget = {rule.budget}): {failure.reason}",
-        zh=f"同类故障 {count} 次，其间没有新的检查点（[supervisor.rules.{failure.cause}] 上限 {rule.budget} 次）",
-    )
+    spent = Message("policy.cause_budget", count=count, cause=failure.cause, limit=rule.budget)
+    return Stop.of(spent, failure.reason)
 
 
 def _all_is_spent(history: History, failure: Judged, policy: Supervisor) -> Stop | None:
@@ -64,11 +51,8 @@ def _all_is_spent(history: History, failure: Judged, policy: Supervisor) -> Stop
     limit = policy.max_infrastructure_failures if own else policy.max_failures
     if count < limit:
         return None
-    kind, word = ("infrastructure failures", "基础设施故障") if own else ("failures", "故障")
-    return Stop(
-        en=f"{count} {kind} without a new checkpoint between them (limit {limit}); the last: {failure.reason}",
-        zh=f"{count} 次{word}之间没有新的检查点（上限 {limit} 次）",
-    )
+    code = "policy.infrastructure_budget" if own else "policy.budget"
+    return Stop.of(Message(code, count=count, limit=limit), failure.reason)
 
 
 def infrastructure(failure: Judged) -> bool:

@@ -11,8 +11,8 @@ from contract.states import ControlPhase, JobState, RunState
 from supervisor.core.model.actions import Action, SetState, Tell
 from supervisor.core.model.context import fresh_s, is_fresh, job_over, saving
 from supervisor.core.model.observation import NodeSeen, Observation
-from supervisor.core.model.verdict import Verdict
-from supervisor.core.policy.node_exclusion import Suspect, suspects
+from supervisor.core.model.verdict import Suspect, Verdict
+from supervisor.core.policy.node_exclusion import suspects
 
 _DESERTED_S = 5.0
 _SAME_TIME_S = 0.01

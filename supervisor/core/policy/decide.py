@@ -1,4 +1,4 @@
-"""What to do now. Level-triggered: the journal's fold is the truth to act on, the look says what the world is like.
+"""Decides the next actions from the replayed journal and the current observation (level-triggered).
 
 The shell promises: a failed verdict of a generation without a recorded failure is journalled as `Judged` before this
 is called, with the history folded again; every action journals its intent before its effect; actions are carried
@@ -10,15 +10,18 @@ from dataclasses import replace
 
 from contract.config import RunConfig
 from contract.journaling.history import AttemptHistory, History
+from contract.messages import Message
+from contract.messages.compose import aside
 from contract.states import JobState, RunState, VerdictKind
 from supervisor.core.alerting import failures, warnings
 from supervisor.core.alerting.digest import digests
+from supervisor.core.detect.evidence import order_for
 from supervisor.core.model.actions import Action, Answer, Go, Prepare, Submit, Tell, Wait
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.verdict import Verdict
 from supervisor.core.policy import replication
 from supervisor.core.policy.case import Case
-from supervisor.core.policy.dumps import dump_as_asked, order_for
+from supervisor.core.policy.dumps import dump_as_asked
 from supervisor.core.policy.live_settings import set_as_asked
 from supervisor.core.policy.profiles import profile_as_asked
 from supervisor.core.policy.requests import answer_final, refuse_impossible, stop_as_asked
@@ -34,7 +37,12 @@ def decide(
 ) -> tuple[Action, ...]:
     """The actions of this tick, in the order in which they must happen."""
     if history.lost:  # an empty journal is no ground for a first attempt
-        return (Wait(until=now + config.monitor.unknown_alert_s, reason=f"left alone: {history.lost}"),)
+        return (
+            Wait(
+                until=now + config.monitor.unknown_alert_s,
+                reason=Message("policy.unmanaged", reason=history.lost),
+            ),
+        )
     answers: tuple[Action, ...] = heard(history, observation.requests, now)
     if answers:
         rest = tuple(item for item in observation.requests if not item.kind.only_told)
@@ -46,7 +54,7 @@ def decide(
     if not config.supervisor.observe_only:
         return (*answers, *_plan(case))
     refused = tuple(
-        Answer(request=request, outcome="this run is only observed (observe_only)", ok=False)
+        Answer(request=request, outcome=Message("request.observe_only"), ok=False)
         for request in observation.requests
     )
     return (*answers, *(action for action in _plan(case) if isinstance(action, Tell)), *refused)
@@ -76,8 +84,7 @@ def _over(case: Case) -> tuple[Action, ...] | None:
         return None
     # Workers that died of a person's cancel were judged before the queue told of it: its word overrules.
     if case.job_state is JobState.ENDED_CANCELLED and newest.cancel is None:
-        said = f" ({case.observation.job.reason})" if case.observation.job.reason else ""
-        reason = f"the job was cancelled, and not by the supervisor{said}"
+        reason = aside(Message("detect.cancelled"), case.observation.job.reason)
         told = case.tell(failures.cancelled(case.history, newest.number))
         return (*told, *case.state(RunState.CANCELLED, reason), *close(case, reason))
     return None
@@ -88,14 +95,14 @@ def _go_on(case: Case) -> tuple[Action, ...]:
     newest = case.newest
     if newest is not None and newest.ended is None and case.observation.attempt > newest.number:
         # control.json moves on only when the attempt before is over: the journal has lost that (a backup?).
-        reason = f"attempt {case.observation.attempt} came after it, which the journal does not know"
+        reason = Message("policy.superseded", attempt=case.observation.attempt)
         return close(case, reason)
     if newest is not None and newest.ended is None and not case.unborn:
         return _keep_training(case, newest)
     if case.verdict.kind is VerdictKind.UNKNOWN:
         return _unknown(case)  # a run directory that cannot be read is no ground for a submission
     if newest is None:
-        return (Submit(attempt=case.next_attempt, reason="the first attempt"),)
+        return (Submit(attempt=case.next_attempt, reason=Message("policy.first_attempt")),)
     return submit_again(case) if case.unborn else submit_next(case)
 
 
@@ -188,7 +195,10 @@ def _unknown(case: Case) -> tuple[Action, ...]:
         actions = case.state(RunState.UNKNOWN, case.verdict.reason)
     elif lasted >= limit and (shown or case.config.supervisor.observe_only):
         actions = case.tell(warnings.unknown(case.history, case.verdict.reason, lasted))
-    return (*actions, Wait(until=case.now + limit, reason=f"cannot be observed: {case.verdict.reason}"))
+    return (
+        *actions,
+        Wait(until=case.now + limit, reason=Message("policy.unobservable", reason=case.verdict.reason)),
+    )
 
 
 def _seen_again(case: Case) -> tuple[Action, ...]:

@@ -1,23 +1,18 @@
-"""When evidence is taken: before workers are ended for a hang, and when a person asks. Pure."""
+"""When stack dumps are collected: before hung workers are killed, and on request."""
 
 from contract.config import RunConfig
 from contract.journaling.events import Judged
+from contract.messages import Message, join
 from contract.protocol.control import OrderKind
 from contract.protocol.requests import Request, RequestKind
-from contract.states import Cause, VerdictKind
+from supervisor.core.detect.evidence import order_for
+from supervisor.core.messages.events import summary, user
 from supervisor.core.model.actions import Action, Answer, TakeEvidence, Wait
 from supervisor.core.model.context import is_fresh
 from supervisor.core.model.observation import Observation
 from supervisor.core.policy.case import Case
 
 PATIENCE_S = 6.0  # the agents need 3 s at most, and a moment to read the order
-
-
-def order_for(failure: Judged | None) -> str:
-    """The order for this failure: the same each time; "" when no worker stands anywhere."""
-    if failure is None or failure.verdict != VerdictKind.HUNG or failure.cause != Cause.HANG:
-        return ""
-    return f"evidence-g{failure.generation:04d}"
 
 
 def evidence_first(case: Case, failure: Judged) -> tuple[Action, ...]:
@@ -35,11 +30,14 @@ def evidence_first(case: Case, failure: Judged) -> tuple[Action, ...]:
         return ()
     if carried_out(case.observation, case.config, order):
         return ()
-    wait = Wait(until=until, reason="the agents keep where the workers stand")
+    wait = Wait(until=until, reason=Message("policy.dumping"))
     if any(item.id == order for item in control.orders):
         return (wait,)
     take = TakeEvidence(
-        attempt=failure.attempt, order=order, kind=OrderKind.EVIDENCE, reason=f"hung: {failure.reason}"
+        attempt=failure.attempt,
+        order=order,
+        kind=OrderKind.EVIDENCE,
+        reason=Message("policy.hung", reason=failure.reason),
     )
     return (take, wait)
 
@@ -54,23 +52,22 @@ def _dump(case: Case, request: Request) -> tuple[Action, ...]:
     kept, control = case.history.dumps.get(request.id), case.observation.control
     if kept is not None:
         if not kept.nodes:
-            return (Answer(request=request, outcome="no agent could keep any evidence", ok=False),)
-        missing = f"\nwithout {', '.join(kept.missing)}" if kept.missing else ""
-        return (
-            Answer(request=request, outcome=f"{kept.path}\n{kept.digest.get('en', '')}{missing}", ok=True),
-        )
+            return (Answer(request=request, outcome=Message("request.dump_failed"), ok=False),)
+        missing = Message("event.missing_nodes", nodes=", ".join(kept.missing)) if kept.missing else ""
+        outcome = join([kept.path, summary(kept.digest), missing], "lines")
+        return (Answer(request=request, outcome=outcome, ok=True),)
     live = any(worker.exit_code is None and case.is_fresh(seen) for seen, worker in case.observation.workers)
     ordered = control is not None and any(item.id == request.id for item in control.orders)
     if ordered:
         return ()
     if not live or not case.seen or control is None:
-        return (Answer(request=request, outcome="no worker runs now: there is nothing to look at", ok=False),)
+        return (Answer(request=request, outcome=Message("request.nothing_to_dump"), ok=False),)
     return (
         TakeEvidence(
             attempt=control.attempt,
             order=request.id,
             kind=OrderKind.DUMP,
-            reason=f"asked by {request.by or 'a person'}",
+            reason=Message("request.by", by=user(request.by)),
         ),
     )
 

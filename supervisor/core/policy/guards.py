@@ -1,4 +1,4 @@
-"""What a run's history and one look at it say about the care that it needs. Pure."""
+"""Whether a run still needs managing, and which actions an observation permits."""
 
 from contract.config import RunConfig
 from contract.config.sections.run import Metadata

@@ -1,9 +1,11 @@
 """`ciuic set`: what changes while a run trains. The journal first; control.json follows it, whoever was killed between."""
 
 from contract.journaling.events import HotSet
+from contract.messages import Message, join
 from contract.protocol.control import OrderKind
 from contract.protocol.live_settings import checked, told
 from contract.protocol.requests import Request, RequestKind
+from supervisor.core.messages.events import user
 from supervisor.core.model.actions import Action, Answer, PassOn
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.profiles import order as profile
@@ -31,15 +33,14 @@ def _set(case: Case, request: Request) -> tuple[Action, ...]:
     problem = _impossible(case, once)
     if problem:
         return (Answer(request=request, outcome=problem, ok=False),)
-    now = case.verdict.trains
-    when = "from the next step boundary on" if now else "when training starts"
-    said = [f"{told(values)} {when}"] if values else []
-    said += ["a checkpoint after the next step"] if "checkpoint" in once else []
-    said += ["a profile of the next steps, see ciuic profile RUN --show"] if "profile" in once else []
+    code = "request.set_now" if case.verdict.trains else "request.set_at_start"
+    said = [Message(code, values=told(values))] if values else []
+    said += [Message("request.checkpoint_next")] if "checkpoint" in once else []
+    said += [Message("request.profile_next")] if "profile" in once else []
     if case.config.job.command:
-        said.append("only if the run's own program reads page.orders(), else nothing changes")
+        said.append(Message("request.custom_script"))
     events = (HotSet(values=values, by=request.by),) if values else ()
-    answer = Answer(request=request, outcome="; ".join(said), ok=True, events=events)
+    answer = Answer(request=request, outcome=join(said), ok=True, events=events)
     control = case.observation.control
     # At once: nobody may come back to a run whose watchdog is off.
     on = (PassOn(attempt=control.attempt, reason=told(values)),) if values and control and case.seen else ()
@@ -52,12 +53,12 @@ def _impossible(case: Case, once: tuple[str, ...]) -> str:
     if "checkpoint" in once and (
         case.observation.control is None or not case.seen or not case.verdict.trains
     ):
-        return "no worker trains now: there is nothing to save"
+        return Message("request.nothing_to_save")
     return ""
 
 
 def _order(case: Case, request: Request, kind: str) -> PassOn:
-    control, reason = case.observation.control, f"asked by {request.by or 'a person'}"
+    control, reason = case.observation.control, Message("request.by", by=user(request.by))
     assert control is not None
     if kind == OrderKind.PROFILE:
         return profile(case, f"{request.id}-p", reason)

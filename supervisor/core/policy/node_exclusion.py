@@ -1,4 +1,4 @@
-"""Which nodes are under suspicion, on what evidence, until when. Blame is soft (rule 13).
+"""Which nodes are excluded, on what evidence and until when.
 
 Progress forgives the program, not the machine: a node that breaks every few hours does so between checkpoints. What
 it did counts until it is too old, and two failures on one node count only where chance does not explain them.
@@ -6,12 +6,12 @@ it did counts until it is too old, and two failures on one node count only where
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass
 
 from contract.config import RunConfig
 from contract.journaling.events import Judged
 from contract.journaling.history import History
 from contract.states import Cause, VerdictKind
+from supervisor.core.model.verdict import Suspect
 from supervisor.diagnose.catalogue import Tier
 from supervisor.diagnose.live import known_entry
 
@@ -21,16 +21,6 @@ _CHANCE = 0.1  # so many nodes of a job may come under suspicion by chance alone
 _MACHINE_LIKE = frozenset(
     {Cause.GPU_ERROR, Cause.GPU_HARDWARE, Cause.SIGNAL, Cause.HANG, Cause.NETWORK, Cause.FILESYSTEM}
 )
-
-
-@dataclass(frozen=True, kw_only=True)
-class Suspect:
-    """`failures`: those that count against the node; `at`: the last of them (journal time); `cause`: its class."""
-
-    node: str
-    failures: int
-    at: float
-    cause: str
 
 
 def node_is_gone(failure: Judged) -> bool:

@@ -1,8 +1,9 @@
-"""What is told while training goes on: when it begins and when it is over. One notice a cause at a time."""
+"""When a warning about a running job opens and closes; one per cause at a time."""
 
 from contract.config import RunConfig
 from contract.journaling.events import Body, NoticeOver
 from contract.journaling.history import History
+from contract.messages import Message
 from contract.states import Cause
 from supervisor.core.detect.divergence import is_over
 from supervisor.core.detect.straggler import fast_again, same_plan
@@ -30,12 +31,12 @@ def over(history: History, observation: Observation, config: RunConfig) -> tuple
             if pace is None:
                 continue
             fast = pace.recent_s <= fast_again(notice, pace, config.monitor.slow_factor)
-            reason = f"steps take {pace.recent_s:.3g} s again"
+            reason = Message("policy.fast_again", seconds=pace.recent_s)
             if not same_plan(notice, pace):
-                fast, reason = True, "the batch has another size now: a usual pace of its own"
+                fast, reason = True, Message("policy.new_baseline")
         else:
             fast = curve.numbers is not None and is_over(cause, curve.numbers, dict(notice.seen.limits))
-            reason = f"the numbers are as usual again at step {curve.step}"
+            reason = Message("policy.stable_again", step=curve.step)
         if fast:
             found.append(NoticeOver(cause=cause, reason=reason, step=curve.step))
     return tuple(found)

@@ -1,4 +1,4 @@
-"""What a look adds to the journal although nobody decided it: the world has moved."""
+"""Journal events that follow from an observation rather than a decision."""
 
 from contract.journaling.events import (
     BatchChanged,
@@ -12,12 +12,13 @@ from contract.journaling.events import (
     SaveFailed,
 )
 from contract.journaling.history import History
+from contract.messages import code_of
 from contract.protocol.heartbeat import UNFIT
 from contract.states import ControlPhase
 from supervisor.core.detect.causes import cause_in
+from supervisor.core.messages.legacy import is_resume
 from supervisor.core.model.context import runs_mute
 from supervisor.core.model.observation import Observation
-from supervisor.core.policy.requests import RESUMED
 
 
 def news(history: History, observation: Observation) -> tuple[Body, ...]:
@@ -40,7 +41,11 @@ def recovered(history: History, observation: Observation, now: float) -> Recover
     resumed = _taken_over_at(history, observation, failure.verdict)
     if resumed is None or _has_failed(history):
         return None
-    resumes = [attempt.intended_at for attempt in history.attempts if attempt.reason.startswith(RESUMED)]
+    resumes = [
+        attempt.intended_at
+        for attempt in history.attempts
+        if code_of(attempt.reason) == "request.resumed_by" or is_resume(attempt.reason)
+    ]
     begun = max([failure.at, *resumes])  # a person's time to think is no restart time
     reached = max((item.step for item in _failures_since(history)), default=failure.verdict.step)
     return Recovered(

@@ -2,6 +2,8 @@
 
 from contract.journaling.events import Judged
 from contract.layout import by_number
+from contract.messages import Message, join
+from contract.messages.compose import aside
 from contract.states import AgentPhase, JobState, VerdictKind
 from supervisor.core.model.context import silent_limit_s
 from supervisor.core.model.observation import NodeSeen
@@ -34,21 +36,24 @@ def why_not_in_place(case: Case, failure: Judged) -> str:
         return barred
     needed, fit = case.config.job.nodes, _fit(case, failure)
     job = case.observation.job
-    against = [f"{node} failed" for node in failure.nodes if node_is_gone(failure)]
+    against = [Message("policy.node_failed", node=node) for node in failure.nodes if node_is_gone(failure)]
     for seen, beat in case.observation.agents:
         if seen.node in fit or seen.node in failure.nodes:
             continue
         if beat.done_code is not None or beat.phase is AgentPhase.LEAVING:
-            against.append(f"{seen.node} has left")
+            against.append(Message("policy.node_left", node=seen.node))
         elif job.nodes and seen.node not in job.nodes:
-            against.append(f"{seen.node} is not in the job any more")
+            against.append(Message("policy.node_removed", node=seen.node))
         elif seen.alive is False:
-            against.append(f"the agent on {seen.node} is dead")
+            against.append(Message("policy.agent_exited", node=seen.node))
         else:
-            against.append(f"{seen.node} silent for {seen.silent_s:.0f} s")
-    named = [*against[:_NAMED], f"{len(against) - _NAMED} more"] if len(against) > _NAMED else against
-    because = f" ({'; '.join(named)})" if named else ""
-    return f"{len(fit)} of {needed} nodes can go on{because}"
+            against.append(Message("policy.node_silent", node=seen.node, seconds=seen.silent_s))
+    named = (
+        [*against[:_NAMED], Message("phrase.more", count=len(against) - _NAMED)]
+        if len(against) > _NAMED
+        else against
+    )
+    return aside(Message("policy.too_few_nodes", count=len(fit), needed=needed), join(named))
 
 
 def awaited(case: Case, failure: Judged) -> tuple[str, ...]:
@@ -114,15 +119,15 @@ def _barred(case: Case, failure: Judged) -> str:
     The job must run, or agents beat while the queue is silent; and the limit of such restarts is not reached.
     """
     if failure.verdict == VerdictKind.SAVED:
-        return "it has saved to leave"
+        return Message("policy.saved_and_exited")
     if case.job_state not in {JobState.RUNNING, JobState.UNKNOWN}:
-        return f"the queue says {case.job_state}"
+        return Message("detect.job_state", state=case.job_state)
     if case.newest is None or case.newest.cancel is not None:
-        return "the job was told to end"
+        return Message("policy.job_cancelled")
     here = sum(item.verdict.attempt == failure.attempt for item in case.history.failures)
     limit = case.config.supervisor.in_place_limit
     if max(1, here) > limit:
-        return f"the limit of {limit} restarts in place without a new checkpoint is reached"
+        return Message("policy.in_place_limit", limit=limit)
     return ""
 
 

@@ -1,14 +1,17 @@
-"""Profiles: asked for by a person, or by a run that became slow; and what one says, in a few lines. Pure."""
+"""Profiles taken on request or after a slowdown, and their summaries."""
 
 from collections.abc import Mapping, Sequence
-from types import MappingProxyType
 
 from contract.journaling.events import ProfileKept
+from contract.messages import Message, join, localize
 from contract.protocol.control import OrderKind
 from contract.protocol.profile import SLOW, RankProfile, Timing
 from contract.protocol.requests import Request, RequestKind
 from contract.states import ControlPhase
 from supervisor.core.detect.straggler import open_notice
+from supervisor.core.messages.events import summary, user
+from supervisor.core.messages.labels import label
+from supervisor.core.messages.ranks import some_ranks
 from supervisor.core.model.actions import Action, Answer, PassOn
 from supervisor.core.policy.case import Case
 
@@ -16,25 +19,6 @@ MOST_RANKS = 8
 MOST_STEPS = 20
 _SUSPECTS = 3
 _TOLD = 4
-REGIONS: Mapping[str, tuple[str, str]] = MappingProxyType(
-    {
-        "data": ("data", "数据"),
-        "forward": ("forward", "前向"),
-        "backward": ("backward", "反向"),
-        "agree": ("waiting for others", "等待其他 rank"),
-        "optimizer": ("optimizer", "优化器"),
-        "settle": ("bookkeeping", "记录与检查"),
-        "evaluate": ("evaluation", "评估"),
-        "save": ("save", "保存"),
-        "rest": ("not named", "其余"),
-        "attention": ("attention", "注意力"),
-        "experts": ("experts", "专家"),
-        "dense": ("dense layers", "稠密层"),
-        "embedding": ("embedding", "嵌入层"),
-        "head": ("output head", "输出头"),
-        "loss": ("loss", "损失"),
-    }
-)
 
 
 def profile_as_asked(case: Case) -> tuple[Action, ...]:
@@ -48,10 +32,10 @@ def kept_for(case: Case, request: Request) -> Answer | None:
     kept = next((item for item in case.history.profiles if item.order == request.id), None)
     if kept is None:
         return None
-    missing = f"\nwithout ranks {', '.join(map(str, kept.missing))}" if kept.missing else ""
+    missing = Message("event.missing_nodes", nodes=some_ranks(kept.missing)) if kept.missing else ""
     return Answer(
         request=request,
-        outcome=f"{kept.path}\n{kept.digest.get('en', '')}{missing}",
+        outcome=join([kept.path, summary(kept.digest), missing], "lines"),
         ok=bool(set(kept.ranks) - set(kept.missing)),
     )
 
@@ -64,30 +48,30 @@ def _profile(case: Case, request: Request) -> tuple[Action, ...]:
         control = case.observation.control
         if case.failure is None and (control is None or control.at == (asked.attempt, asked.generation)):
             return ()
-        outcome = "the workers ended before the profile was done; ask again when it trains"
+        outcome = Message("request.profile_interrupted")
         return (Answer(request=request, outcome=outcome, ok=False),)
     refusal = refused(case, request.args)
     if refusal:
         return (Answer(request=request, outcome=refusal, ok=False),)
     steps, ranks = _figures(request.args)
-    return (order(case, request.id, f"asked by {request.by or 'a person'}", steps, ranks),)
+    return (order(case, request.id, Message("request.by", by=user(request.by)), steps, ranks),)
 
 
 def refused(case: Case, args: Mapping[str, object]) -> str:
     """Why no profile can be made now as asked, "" when it can."""
     if case.config.job.command:
-        return "profiles are made by ciuic's own trainer; this run's program is another one"
+        return Message("request.profile_unsupported")
     if not _trains(case):
-        return "no worker trains now: there is nothing to profile"
+        return Message("request.nothing_to_profile")
     try:
         steps, ranks = _figures(args)
     except (TypeError, ValueError):
-        return "steps and ranks of a profile are whole numbers"
+        return Message("request.profile_integers")
     size = case.config.job.world_size
     if not 0 <= steps <= MOST_STEPS:
-        return f"a profile has 1 to {MOST_STEPS} steps"
+        return Message("request.profile_steps", limit=MOST_STEPS)
     if len(ranks) > MOST_RANKS or any(not 0 <= rank < size for rank in ranks):
-        return f"a profile is of at most {MOST_RANKS} ranks, from 0 to {size - 1}"
+        return Message("request.profile_ranks", limit=MOST_RANKS, last=size - 1)
     return ""
 
 
@@ -142,7 +126,7 @@ def _slow(case: Case) -> tuple[Action, ...]:
     suspects = notice.seen.suspects[:_SUSPECTS]
     beside = [rank for rank in range(case.config.job.world_size) if rank not in suspects][:1]
     ranks = (*suspects, *beside) if suspects else ()
-    return (order(case, identity, f"the run is slow: {notice.seen.reason}", ranks=ranks),)
+    return (order(case, identity, Message("policy.slow", reason=notice.seen.reason), ranks=ranks),)
 
 
 def digest(profiles: Sequence[RankProfile]) -> Mapping[str, str]:
@@ -155,30 +139,23 @@ def digest(profiles: Sequence[RankProfile]) -> Mapping[str, str]:
 
 def sentence(profile: RankProfile, language: str) -> str:
     """Where one rank's time went, in a line."""
-    timing, chinese = profile.timing, language == "zh"
+    timing = profile.timing
     if timing is None:
-        return f"rank {profile.rank}{'：没有分析结果，' if chinese else ': no profile, '}{profile.error}"
+        return localize(Message("evidence.no_profile", rank=profile.rank, error=profile.error), language)
     largest = sorted(timing.regions, key=lambda region: -region.seconds)[:4]
-    parts = ", ".join(
-        f"{region_word(region.name, language)} {_share(region.seconds, timing)}" for region in largest
+    shares = (join([label("region", item.name), _share(item.seconds, timing)], "space") for item in largest)
+    step_time = [Message("evidence.step_time", seconds=timing.step_s)]
+    if profile.overhead is not None and profile.overhead >= 0:  # a negative overhead is noise
+        step_time.append(Message("evidence.overhead", share=profile.overhead))
+    line = Message(
+        "evidence.profile",
+        rank=profile.rank,
+        step_time=join(step_time, "comma"),
+        regions=join(shares, "comma"),
+        communication=_share(timing.comm_s, timing),
+        exposed=_share(timing.exposed_s, timing),
     )
-    exposed, comm = _share(timing.exposed_s, timing), _share(timing.comm_s, timing)
-    slower = (
-        profile.overhead if (profile.overhead or 0.0) >= 0 else None
-    )  # faster: what it is compared with is noise
-    if chinese:
-        cost = f"，分析使其慢 {slower:.0%}" if slower is not None else ""
-        return f"rank {profile.rank}：每步 {timing.step_s:.3g} 秒{cost}；{parts}；通信 {comm}，未被计算掩盖 {exposed}"
-    cost = f", {slower:.0%} more than without" if slower is not None else ""
-    return (
-        f"rank {profile.rank}: {timing.step_s:.3g} s a step{cost}; {parts}; "
-        f"communication {comm}, not covered by computation {exposed}"
-    )
-
-
-def region_word(name: str, language: str) -> str:
-    english, chinese = REGIONS.get(name, (name, name))
-    return chinese if language == "zh" else english
+    return localize(line, language)
 
 
 def _share(seconds: float, timing: Timing) -> str:

@@ -1,4 +1,4 @@
-"""Copies of checkpoints at other places: when one is due, when people are told. Pure."""
+"""When checkpoints are replicated, and when a lagging replica raises an alert."""
 
 from contract.copies.report import Report
 from contract.copies.store import Trouble

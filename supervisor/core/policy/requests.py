@@ -4,16 +4,16 @@ from collections.abc import Iterable
 
 from contract.journaling.events import RequestTaken
 from contract.journaling.history import History
+from contract.messages import Message, join
 from contract.protocol.requests import Request, RequestKind
 from contract.states import ControlPhase, JobState, RunState
 from supervisor.core.detect.exits import DEAF
+from supervisor.core.messages.events import user
+from supervisor.core.messages.labels import label
 from supervisor.core.model.actions import Action, Answer, Reconfigure, SaveAndLeave, SetState, Submit, Wait
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.profiles import kept_for
 from supervisor.core.policy.terminate import LEAVE_S, close, end_job
-
-RESUMED = "resumed by"  # how the reason of an attempt begins that a person asked for
-
 
 _LASTING = frozenset({RequestKind.PAUSE, RequestKind.CANCEL, RequestKind.RESUME})
 
@@ -41,10 +41,10 @@ def stop_as_asked(case: Case) -> tuple[Action, ...] | None:
     """What cancel and pause do while the run goes on, None when neither is asked for. Cancel beats pause."""
     cancel = _first(case, RequestKind.CANCEL)
     if cancel is not None:
-        return _stop(case, RunState.CANCELLED, f"cancelled by {cancel.by or 'a person'}", cancel)
+        return _stop(case, RunState.CANCELLED, Message("request.cancelled_by", by=user(cancel.by)), cancel)
     pause = _first(case, RequestKind.PAUSE)
     if pause is not None or case.pausing:
-        by = f"paused by {pause.by or 'a person'}" if pause else "paused"
+        by = Message("request.paused_by", by=user(pause.by)) if pause else label("state", RunState.PAUSED)
         return _stop(case, RunState.PAUSED, by, pause)
     return None
 
@@ -60,10 +60,21 @@ def answer_final(case: Case) -> tuple[Action, ...]:
         case RequestKind.RESUME if state is not RunState.COMPLETED:
             return _resume(case, request)
         case RequestKind.CANCEL if state is not RunState.COMPLETED:
-            done = case.state(RunState.CANCELLED, f"cancelled by {request.by or 'a person'}")
-            return (*done, Answer(request=request, outcome="the run is cancelled", ok=True))
+            done = case.state(RunState.CANCELLED, Message("request.cancelled_by", by=user(request.by)))
+            return (
+                *done,
+                Answer(
+                    request=request,
+                    outcome=Message("request.state", state=label("state", RunState.CANCELLED)),
+                    ok=True,
+                ),
+            )
         case RequestKind.PAUSE if state is RunState.PAUSED:
-            return (Answer(request=request, outcome="the run is paused", ok=True),)
+            return (
+                Answer(
+                    request=request, outcome=Message("request.state", state=label("state", state)), ok=True
+                ),
+            )
         case _:
             return (_not_possible(case, request),)
 
@@ -74,10 +85,10 @@ def _resume(case: Case, request: Request) -> tuple[Action, ...]:
         return ()  # never two attempts alive: first the old job's end is recorded
     if request.settings and case.history.changed_for != request.id:
         return (Reconfigure(request=request),)  # what follows is decided with the new settings
-    reason = f"{RESUMED} {request.by or 'a person'}"
+    reason = Message("request.resumed_by", by=user(request.by))
     return (
         SetState(state=RunState.PENDING, reason=reason),
-        Answer(request=request, outcome="the run goes on with a new attempt", ok=True),
+        Answer(request=request, outcome=Message("request.resumed"), ok=True),
     )
 
 
@@ -107,11 +118,11 @@ def _pause(case: Case, reason: str) -> tuple[Action, ...]:
     if asked:
         return asked
     if case.failure is not None:
-        return end_job(case, f"{reason}; it could not save: {case.failure.reason}")
+        return end_job(case, Message("request.save_failed", request=reason, reason=case.failure.reason))
     late = case.verdict.detected_s > LEAVE_S and case.verdict.step >= 0 and not _training(case)
     if late or case.deserted:
-        return end_job(case, f"{reason}; saved, but the agents do not leave")
-    return (Wait(until=case.now + LEAVE_S, reason="the workers save and the agents leave"),)
+        return end_job(case, Message("request.agents_linger", request=reason))
+    return (Wait(until=case.now + LEAVE_S, reason=Message("request.saving")),)
 
 
 def _training(case: Case) -> bool:
@@ -130,8 +141,11 @@ def _stop_unborn(case: Case, state: RunState, reason: str, request: Request | No
         fence = (SaveAndLeave(attempt=newest.number, reason=reason),)
     unknown = case.seen and case.job_state is JobState.UNKNOWN and not newest.submit_impossible
     if unknown or case.may_have_gone_in:
-        return (*fence, Wait(until=case.now + LEAVE_S, reason="whether the job exists is not known"))
-    return (*fence, *_stopped(case, state, reason, request, closing=close(case, "never submitted")))
+        return (*fence, Wait(until=case.now + LEAVE_S, reason=Message("request.job_unknown")))
+    return (
+        *fence,
+        *_stopped(case, state, reason, request, closing=close(case, Message("policy.never_submitted"))),
+    )
 
 
 def _stopped(
@@ -139,16 +153,19 @@ def _stopped(
 ) -> tuple[Action, ...]:
     """State, then the end of the attempt, then the answer: killed in between, the next tick goes on from there."""
     saved = case.observation.checkpoint
-    kept = f"; newest checkpoint: step {saved.step}" if saved else "; there is no checkpoint"
+    kept = [
+        Message("request.newest_checkpoint", step=saved.step) if saved else Message("request.no_checkpoint")
+    ]
     deaf = sum(item.code == DEAF for item in case.observation.exits) if state is RunState.PAUSED else 0
     if deaf:
-        kept += f"; {deaf} of its workers did not catch SIGUSR1 and saved nothing for the pause"
+        kept.append(Message("request.signal_ignored", count=deaf))
+    outcome = join([Message("request.state", state=label("state", state)), *kept])
     answers = tuple(
-        Answer(request=item, outcome=f"the run is {state}{kept}", ok=item.kind is _asks_for(state))
+        Answer(request=item, outcome=outcome, ok=item.kind is _asks_for(state))
         for item in case.observation.requests
         if item == request or (state is RunState.CANCELLED and item.kind is RequestKind.PAUSE)
     )
-    return (*case.state(state, reason + kept), *closing, *answers)
+    return (*case.state(state, join([reason, *kept])), *closing, *answers)
 
 
 def _asks_for(state: RunState) -> RequestKind:
@@ -163,23 +180,19 @@ def _not_possible(case: Case, request: Request) -> Answer:
     state = case.history.state
     match request.kind:
         case RequestKind.UNKNOWN:
-            outcome, ok = "this request is not understood", False
+            code = "request.unknown"
         case RequestKind.RESUME if (
             not state.final and case.history.changed_for != request.id and request.settings
         ):
-            outcome, ok = f"the run is {state}; settings change while it is paused: pause it first", False
-        case RequestKind.RESUME if state is RunState.PENDING:
-            outcome, ok = "the run goes on", True  # the answer to a resume that was cut off in the middle
+            code = "request.pause_first"
+        case RequestKind.RESUME if state is RunState.PENDING:  # a resume that was interrupted halfway
+            return Answer(request=request, outcome=Message("request.resumed"), ok=True)
         case RequestKind.RESUME:
-            outcome, ok = f"the run is {state}; only paused, failed or cancelled runs are resumed", False
+            code = "request.not_resumable"
         case RequestKind.SET if state.final and state is not RunState.COMPLETED:
             of_config = all("." in item.partition("=")[0] for item in request.settings)
-            how = (
-                "say it with the resume, ciuic resume RUN --set KEY=VALUE"
-                if of_config
-                else "resume it, then set it"
-            )
-            outcome, ok = f"the run is {state}: {how}", False
+            code = "request.set_with_resume" if of_config else "request.resume_first"
         case _:
-            outcome, ok = f"the run is {state}: there is nothing to {request.kind}", False
-    return Answer(request=request, outcome=outcome, ok=ok)
+            code = "request.not_applicable"
+    outcome = Message(code, state=label("state", state), request=label("request", request.kind))
+    return Answer(request=request, outcome=outcome, ok=False)

@@ -1,15 +1,18 @@
 """Submitting attempts and answering failures, the cheapest way first."""
 
 from contract.journaling.events import Judged
+from contract.messages import Message
 from contract.states import JobState, RunState, VerdictKind
 from supervisor.core.alerting import failures, warnings
+from supervisor.core.detect.evidence import order_for
 from supervisor.core.model.actions import Action, Prepare, Submit, Wait
 from supervisor.core.model.context import some
 from supervisor.core.model.observation import Neighbour
+from supervisor.core.model.verdict import Stop
 from supervisor.core.policy import storm
-from supervisor.core.policy.budget import Stop, backoff, jittered, restart_at
+from supervisor.core.policy.budget import backoff, jittered, restart_at
 from supervisor.core.policy.case import Case
-from supervisor.core.policy.dumps import evidence_first, order_for
+from supervisor.core.policy.dumps import evidence_first
 from supervisor.core.policy.placement import (
     awaited,
     excluded,
@@ -29,7 +32,7 @@ def submit_again(case: Case) -> tuple[Action, ...]:
     newest = case.newest
     assert newest is not None
     if newest.submit_impossible:
-        reason = f"the job cannot be submitted: {newest.submit_failure}"
+        reason = Message("policy.cannot_submit", reason=newest.submit_failure)
         alert = failures.stopped_before_start(case.history, case.config, reason)
         return (*case.tell(alert), *case.state(RunState.FAILED, reason))
     tries, failed_at = newest.submit_failures, newest.submit_failed_at
@@ -40,7 +43,10 @@ def submit_again(case: Case) -> tuple[Action, ...]:
     wait = backoff(tries, max(_SUBMIT_FIRST_S, policy.backoff_s), policy.backoff_max_s)
     wait = jittered(wait, f"{case.history.run} {newest.number} submission {tries}")
     if failed_at is not None and failed_at <= case.now < failed_at + wait:
-        return (*told, Wait(until=failed_at + wait, reason=f"submits again: {newest.submit_failure}"))
+        return (
+            *told,
+            Wait(until=failed_at + wait, reason=Message("policy.resubmit", reason=newest.submit_failure)),
+        )
     return (*told, Submit(attempt=newest.number, reason=newest.reason, exclude=newest.exclude))
 
 
@@ -50,7 +56,7 @@ def submit_next(case: Case) -> tuple[Action, ...]:
     assert newest is not None
     # Only `resume` makes a run with an ended attempt pending: the old failure is forgiven.
     if case.history.state is RunState.PENDING or failure is None:
-        reason = case.history.reason or "the last attempt is over"
+        reason = case.history.reason or Message("policy.attempt_ended")
         return (Submit(attempt=case.next_attempt, reason=reason, exclude=excluded(case)),)
     stop = stop_or_go(case.history, failure, case.config)
     return _give_up(case, failure, stop) if stop else _new_attempt(case, failure)
@@ -85,7 +91,7 @@ def answer_failure(case: Case, failure: Judged) -> tuple[Action, ...]:
         return first
     late = awaited(case, failure)
     if late:
-        reason = f"before a new attempt, {some(late)} may yet be heard of"
+        reason = Message("policy.await_heartbeat", nodes=some(late))
         return (*recovering, Wait(until=case.now + case.config.monitor.beat_s, reason=reason))
     return (*_told(case, failure, "attempt"), *recovering, *_leave(case, failure))
 
@@ -100,30 +106,36 @@ def _leave(case: Case, failure: Judged) -> tuple[Action, ...]:
                 told = case.tell(warnings.queue_silent(case.history, case.observation.job.reason, since))
             return (
                 *told,
-                Wait(until=case.now + case.config.supervisor.queue_s, reason="the queue does not say"),
+                Wait(
+                    until=case.now + case.config.supervisor.queue_s,
+                    reason=Message("policy.job_state_unknown"),
+                ),
             )
         case JobState.ENDING:
             return ending(case, case.failed_at)
         case _ if failure.verdict == VerdictKind.SAVED and 0 <= since < LEAVE_S and not case.deserted:
-            return (Wait(until=case.failed_at + LEAVE_S, reason="the agents leave by themselves"),)
+            return (Wait(until=case.failed_at + LEAVE_S, reason=Message("policy.await_agents")),)
         case JobState.RUNNING if (
             failure.verdict != VerdictKind.HUNG and 0 <= since < case.observation.job.age_s
         ):
             # A person's cancel kills workers first. Ending the job before the queue was asked again would make
             # that cancel look like ours, and the run would be submitted again against the person's will.
             return (
-                Wait(until=case.failed_at + case.observation.job.age_s, reason="the queue is asked first"),
+                Wait(
+                    until=case.failed_at + case.observation.job.age_s,
+                    reason=Message("policy.await_job_state"),
+                ),
             )
         case _:
             why = why_not_in_place(case, failure)
-            return end_job(case, f"a new attempt is needed, for {why}: {failure.reason}")
+            return end_job(case, Message("policy.new_attempt", why=why, reason=failure.reason))
 
 
 def _when_due(case: Case, failure: Judged, action: Submit | Prepare) -> tuple[Action, ...]:
     """The action, or the wait that comes before it."""
     at = restart_at(case.history, failure, case.failed_at, case.config.supervisor, case.now)
     if at > case.now:
-        return (Wait(until=at, reason=f"backs off before the restart: {failure.reason}"),)
+        return (Wait(until=at, reason=Message("policy.backoff", reason=failure.reason)),)
     mine = Neighbour(run=case.history.run, cause=failure.cause, failed_at=case.failed_at)
     held = storm.hold(mine, case.observation.neighbours, case.config.supervisor, case.now)
     if held is not None:

@@ -1,31 +1,21 @@
-"""Numbers that are wrong: whether that is the end, and from where to go on when it is not."""
-
-import re
+"""Whether divergence stops the run, and where it rolls back to otherwise."""
 
 from contract.config import RunConfig
 from contract.journaling.events import Judged
 from contract.journaling.history import History
+from contract.messages import Message
 from contract.states import Cause, VerdictKind
-from supervisor.core.detect.divergence import rule_for
+from supervisor.core.detect.divergence import jumped_window, rule_for, window_of
+from supervisor.core.messages.labels import label
 from supervisor.core.model.actions import SetBounds
-from supervisor.core.policy.budget import Stop, stop_reason
+from supervisor.core.model.verdict import Stop
+from supervisor.core.policy.budget import stop_reason
 from supervisor.core.policy.case import Case
 
-# As the trainer says it, at the end of its exception's text.
-_POSITIONS = re.compile(r"sampler positions \[(\d+), (\d+)\)")
 _ENDS = {
-    "stop": Stop(
-        en="numerics.on_nan = stop: numbers that are not finite end the run",
-        zh="numerics.on_nan = stop：出现 NaN/Inf 即停止",
-    ),
-    "skip": Stop(
-        en="dropping steps did not help (numerics.on_nan = skip)",
-        zh="跳过这些步没有效果（numerics.on_nan = skip）",
-    ),
-    "lower-scale": Stop(
-        en="lowering the loss scale did not help (numerics.on_nan = lower-scale)",
-        zh="降低 loss scale 没有效果（numerics.on_nan = lower-scale）",
-    ),
+    "stop": "policy.nan_stop",
+    "skip": "policy.nan_skip",
+    "lower-scale": "policy.nan_lower_scale",
 }
 
 
@@ -35,15 +25,12 @@ def stop_or_go(history: History, failure: Judged, config: RunConfig) -> Stop | N
     if failure.verdict == VerdictKind.DIVERGED:
         rule = rule_for(Cause(failure.cause), config)
         if rule == "stop":
-            return Stop(
-                en=f"the policy for {failure.cause} is to stop",
-                zh="策略要求出现此类异常即停止",
-            )
+            return Stop.of(Message("policy.stop_on_divergence", cause=label("cause", failure.cause)))
         limit = max(policy.same_failure_limit, config.numerics.roll_back_limit)
         return stop_reason(history, failure, policy.model_copy(update={"same_failure_limit": limit}))
     if failure.cause == Cause.NAN and window_of(failure) is not None:
         if config.numerics.on_nan in _ENDS:
-            return _ENDS[config.numerics.on_nan]
+            return Stop.of(Message(_ENDS[config.numerics.on_nan]))
         # The same step again, but with other data: it is a proof against the model only after some tries.
         limit = max(policy.same_failure_limit, config.numerics.roll_back_limit)
         policy = policy.model_copy(update={"same_failure_limit": limit})
@@ -82,23 +69,6 @@ def _only_back(case: Case, failure: Judged) -> tuple[SetBounds, ...]:
             reason=failure.reason,
         ),
     )
-
-
-def jumped_window(failure: Judged, config: RunConfig) -> tuple[int, int] | None:
-    """The data that the restart after this failure leaves out; None where the policy or the failure names none."""
-    rolls_back = failure.cause == Cause.NAN and config.numerics.on_nan == "roll-back"
-    if failure.verdict == VerdictKind.DIVERGED:
-        rolls_back = rule_for(Cause(failure.cause), config) == "rollback"
-    return window_of(failure) if rolls_back else None
-
-
-def window_of(failure: Judged) -> tuple[int, int] | None:
-    """The half-open range of sampler positions whose data was in the step, where the program tells it."""
-    for text in (failure.reason, *reversed(failure.lines)):
-        found = _POSITIONS.search(text)
-        if found and int(found[1]) < int(found[2]):
-            return int(found[1]), int(found[2])
-    return None
 
 
 def joined(windows: tuple[tuple[int, int], ...]) -> tuple[tuple[int, int], ...]:

@@ -1,4 +1,4 @@
-"""Many runs failing at once for what is not their own: their restarts are spread, so that they do not finish the cluster.
+"""Staggers restarts when many runs fail at once from a shared cause.
 
 A switch, a file server or a controller that dies takes many runs with it. When it comes back, all of them would load
 their checkpoints, and ask the controller, in the same second. Pure: the other runs stand in the observation.
@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from contract.config.sections.supervision import Supervisor
 from contract.journaling.history import History
+from contract.messages import Message
 from contract.states import Cause
 from supervisor.core.model.observation import Neighbour
 
@@ -27,7 +28,6 @@ SHARED = frozenset(
         Cause.HANG,
     }
 )
-HELD = "several runs fail together"  # how the reason of a hold begins
 _SPREAD_S = 5.0  # between two restarts, on average, for each place
 
 
@@ -64,15 +64,18 @@ def hold(mine: Neighbour, others: Sequence[Neighbour], policy: Supervisor, now: 
     ]
     if len(storm) < policy.storm_runs:
         return None
-    why = (
-        f"{HELD}: {len(storm)} within {policy.storm_window_s:.0f} s of causes that are hardly their own "
-        f"({_named(storm)}), so their restarts are spread, at most {policy.storm_at_once} at once"
+    why = Message(
+        "policy.storm",
+        count=len(storm),
+        window_s=policy.storm_window_s,
+        causes=_named(storm),
+        limit=policy.storm_at_once,
     )
     due = mine.failed_at + _fraction(mine) * min(
         policy.backoff_max_s, _SPREAD_S * len(storm) / policy.storm_at_once
     )
     if mine.failed_at <= now < due:
-        return Hold(until=due, reason=f"{why}; this one in {due - now:.0f} s")
+        return Hold(until=due, reason=Message("policy.storm_delay", storm=why, seconds=due - now))
     # A restart that takes longer than the window (a queue) does not keep the others waiting for ever.
     busy = sum(
         other.restarting_s is not None and other.restarting_s <= policy.storm_window_s
@@ -80,7 +83,7 @@ def hold(mine: Neighbour, others: Sequence[Neighbour], policy: Supervisor, now: 
         if other.run != mine.run
     )
     if busy >= policy.storm_at_once:
-        return Hold(until=now + policy.tick_s, reason=f"{why}; {busy} are on their way now")
+        return Hold(until=now + policy.tick_s, reason=Message("policy.storm_busy", storm=why, count=busy))
     return None
 
 

@@ -1,7 +1,9 @@
 """Ending jobs: politely, then by force, and closing the attempt once the queue is sure."""
 
+from contract.messages import Message
 from contract.states import JobState, RunState
 from supervisor.core.alerting import warnings
+from supervisor.core.messages.labels import label
 from supervisor.core.model.actions import Action, Cancel, CloseAttempt, Wait
 from supervisor.core.policy.case import Case
 
@@ -24,10 +26,17 @@ def end_job(case: Case, reason: str) -> tuple[Action, ...]:
         told = case.tell(warnings.will_not_end(case.history, attempt.number, key, waited))
         if waited >= after_s and told:
             forced = Cancel(
-                attempt=attempt.number, reason=f"{reason}; still there after {waited:.0f} s", force=True
+                attempt=attempt.number,
+                reason=Message("policy.force", reason=reason, seconds=waited),
+                force=True,
             )
             return (forced, *told)
-    return (Wait(until=case.now + FORCE_S, reason=f"attempt {attempt.number} was told to end: {reason}"),)
+    return (
+        Wait(
+            until=case.now + FORCE_S,
+            reason=Message("policy.await_cancel", attempt=attempt.number, reason=reason),
+        ),
+    )
 
 
 def ending(case: Case, since: float) -> tuple[Action, ...]:
@@ -38,7 +47,7 @@ def ending(case: Case, since: float) -> tuple[Action, ...]:
     told: tuple[Action, ...] = ()
     if waited >= STUCK_S:
         told = case.tell(warnings.will_not_end(case.history, attempt.number, "stuck", waited))
-    return (*told, Wait(until=case.now + case.config.supervisor.queue_s, reason="the job is ending"))
+    return (*told, Wait(until=case.now + case.config.supervisor.queue_s, reason=Message("policy.job_ending")))
 
 
 def close(case: Case, reason: str) -> tuple[Action, ...]:
@@ -55,15 +64,13 @@ def clean_up(case: Case) -> tuple[Action, ...]:
     if attempt is None or attempt.ended is not None:
         return ()
     if case.unborn and attempt.submit_impossible:
-        return close(case, "never submitted")
+        return close(case, Message("policy.never_submitted"))
     if case.job_over and not case.may_have_gone_in:
-        return close(case, case.observation.job.reason or "the job is over")
+        return close(case, case.observation.job.reason or Message("policy.job_ended"))
     if case.job_state.alive:
         return _let_go(case)
     return (
-        ()
-        if case.unborn
-        else (Wait(until=case.now + FORCE_S, reason="whether the job is over is not known"),)
+        () if case.unborn else (Wait(until=case.now + FORCE_S, reason=Message("policy.job_state_unknown")),)
     )
 
 
@@ -71,7 +78,7 @@ def _let_go(case: Case) -> tuple[Action, ...]:
     state, since = case.history.state, case.history.state_at
     leaves_by_itself = state in {RunState.COMPLETED, RunState.PAUSED}
     if leaves_by_itself and 0 <= case.now - since < LEAVE_S and not case.deserted:
-        return (Wait(until=since + LEAVE_S, reason="the agents leave by themselves"),)
+        return (Wait(until=since + LEAVE_S, reason=Message("policy.await_agents")),)
     if case.job_state is JobState.ENDING:
-        return (Wait(until=case.now + FORCE_S, reason="the job is ending"),)
-    return end_job(case, f"the run is {state}")
+        return (Wait(until=case.now + FORCE_S, reason=Message("policy.job_ending")),)
+    return end_job(case, Message("request.state", state=label("state", state)))

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from contract.journaling import events as ev
-from supervisor.adapters.journal import Book
+from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.leadership import OvertakenError, RefusedError, current_holder, read_holder, take
 from tests.supervisor.conftest import bare_run, wait_for
 
@@ -130,7 +130,7 @@ def test_a_clean_end_elsewhere_needs_no_wait(root) -> None:
 def test_an_overtaken_one_writes_nothing(root) -> None:
     run = bare_run(root)
     old = take(root)
-    book = Book(run, clock=lambda: 1.0, epoch=old.epoch, guard=old.check)
+    book = JournalWriter(run, clock=lambda: 1.0, epoch=old.epoch, guard=old.check)
     book.append(ev.SupervisorStarted(host="a", pid=1, version=""))
     before = run.journal.read_bytes()
     old._lock.release()  # as a flock that does not reach the other host

@@ -10,7 +10,7 @@ from contract.config.sections.alerts import DingTalk, Feishu, Webhook, WeCom
 from contract.journaling import events as ev
 from contract.journaling.encoding import decode
 from contract.journaling.replay import fold
-from supervisor.adapters.journal import Book
+from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.leadership import take
 from supervisor.cli.tables import alert_notes
 from supervisor.core.alerting.outbox import addressed
@@ -39,7 +39,7 @@ class Office:
     def open(self) -> None:
         """As after a start: everything in memory is new."""
         self.mail = Mail(self.environment, self.lines.append)
-        self.book = Book(
+        self.book = JournalWriter(
             self.run, clock=lambda: self.now, epoch=self.leadership.epoch, guard=self.leadership.check
         )
         self.mail.join(self.book, self.receivers)
@@ -195,7 +195,9 @@ class Building:
     def open(self) -> None:
         self.mail = Mail(self.environment, self.lines.append)
         self.books = [
-            Book(run, clock=lambda: self.now, epoch=self.leadership.epoch, guard=self.leadership.check)
+            JournalWriter(
+                run, clock=lambda: self.now, epoch=self.leadership.epoch, guard=self.leadership.check
+            )
             for run in self.runs
         ]
 

@@ -1,0 +1,42 @@
+"""Combining and editing messages without losing their codes."""
+
+from collections.abc import Callable
+from typing import Any
+
+from contract.messages.message import Message
+
+
+def because(what: str, reason: str) -> str:
+    """`what: reason`, or only `what` if there is no reason."""
+    return Message("phrase.because", what=what, reason=reason) if reason else what
+
+
+def aside(what: str, reason: str) -> str:
+    """`what (reason)`, or only `what` if there is no reason."""
+    return Message("phrase.aside", what=what, reason=reason) if reason else what
+
+
+def bilingual(en: str, zh: str) -> str:
+    """A message from text that is stored in both languages."""
+    return Message.stored(en or zh, "phrase.translated", {"text": zh or en})
+
+
+def edited(text: str, edit: Callable[[str], str]) -> str:
+    """The text after `edit`. Where that changes a message, its arguments are edited too."""
+    result = edit(text)
+    if result == text:
+        return text
+    if not isinstance(text, Message):
+        return result
+    return Message.stored(result, text.code, {name: _edit(value, edit) for name, value in text.args.items()})
+
+
+def clip(text: str, limit: int) -> str:
+    """The first `limit` characters."""
+    return edited(text, lambda part: part[:limit])
+
+
+def _edit(value: Any, edit: Callable[[str], str]) -> Any:
+    if isinstance(value, list):
+        return [_edit(item, edit) for item in value]
+    return edited(value, edit) if isinstance(value, str) else value
