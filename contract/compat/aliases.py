@@ -296,6 +296,18 @@ MODULES = {
 # Current module -> the module that supplies the released names which it no longer defines.
 FALLBACKS: dict[str, str] = {
     "supervisor.demo.display": "supervisor.compat.demo",
+    "supervisor.core.alerting.alert": "supervisor.compat.core_alerts",
+    "supervisor.core.alerting.outbox": "supervisor.compat.core_alerts",
+    "supervisor.core.messages.truncate": "supervisor.compat.core_alerts",
+    "supervisor.notify.dispatcher": "supervisor.compat.core_alerts",
+    "supervisor.adapters.journal": "supervisor.compat.core_messages",
+    "supervisor.core.detect.causes": "supervisor.compat.core_messages",
+    "supervisor.core.detect.evidence": "supervisor.compat.core_messages",
+    "supervisor.core.detect.stacks": "supervisor.compat.core_messages",
+    "supervisor.core.messages.events": "supervisor.compat.core_messages",
+    "supervisor.core.policy.requests": "supervisor.compat.core_messages",
+    "supervisor.core.policy.storm": "supervisor.compat.core_messages",
+    "supervisor.core.policy.profiles": "supervisor.compat.core_labels",
     "contract.language": "contract.compat.books",
     "supervisor.core.messages.labels": "supervisor.compat.core_labels",
 }
