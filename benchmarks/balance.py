@@ -163,7 +163,7 @@ if ranks.rank == 0:
 def table(rows: list[Row], cost: float) -> str:
     """As in the document."""
     lines = [
-        "| ranks | one rank slower by | every rank the same | by speed | gain | ideal gain | settled at step | samples a micro-step then |",
+        "| ranks | one rank slower by | equal batches | balanced | gain | ideal gain | settled at step | micro-batch per rank |",
         "|---|---|---|---|---|---|---|---|",
     ]
     lines += [

@@ -299,9 +299,9 @@ def measure(way: str, hidden: int, saves: int, scratch: Path) -> Measured | str:
 
 def row(way: str, got: Measured | str, plain: Measured | None) -> str:
     if isinstance(got, str):
-        return f"| {NAMES[way]} | | did not work: {got} | | | | |"
+        return f"| {NAMES[way]} | | failed | | | | |"
     ratio = f"{got.blocked_s / plain.blocked_s:.2f}" if plain else ""
-    load = got.load if isinstance(got.load, str) else f"{got.load:.2f}"
+    load = "failed" if isinstance(got.load, str) else f"{got.load:.2f}"
     return (
         f"| {NAMES[way]} | {got.parameters / 1e6:.1f} M, {got.size / 1e6:.0f} MB | {got.blocked_s:.3f} | {ratio} "
         f"| {got.complete_s:.2f} | {got.beside_s / got.step_s:.2f} | {load} |"
@@ -319,6 +319,8 @@ def rows(hiddens: list[int], saves: int, scratch: Path) -> list[str]:
                 plain = got
             found.append(row(way, got, plain))
             print(found[-1], flush=True)
+            if isinstance(error := got if isinstance(got, str) else got.load, str):
+                print(error, file=sys.stderr)
     return found
 
 
@@ -328,7 +330,7 @@ def table(lines: list[str], hiddens: list[int], saves: int) -> str:
     head = [
         f"`python -P benchmarks/checkpoints.py {sizes} --saves {saves}`: one rank on CPU, ZeRO 2; {where}; medians.",
         "",
-        "| way | model, checkpoint | stands still (s) | to the plain save | complete after (s) | step beside it | load (s) |",
+        "| writer | model, checkpoint | training blocked (s) | ratio to DeepSpeed | complete after (s) | relative step time after a save | load (s) |",
         "|---|---|---|---|---|---|---|",
     ]
     return "\n".join([*head, *lines])

@@ -37,7 +37,7 @@ OFFLOAD: dict[str, dict[str, Any]] = {
         "offload_param": True,
     },
 }
-BUILT = {"whole (ZeRO 2)": {"zero_stage": 2}, "divided (ZeRO 3)": {"zero_stage": 3}}
+BUILT = {"whole (ZeRO 2)": {"zero_stage": 2}, "sharded (ZeRO 3)": {"zero_stage": 3}}
 
 
 def config_of(data: Path, steps: int, zero: dict[str, Any], *, built: bool) -> Any:
@@ -192,7 +192,7 @@ def table(trained: dict[str, list[Any]], built: dict[str, list[Any]], command: s
         lines.append(f"| {name} | {work:.2f} | {middle(rows, 'peak_mb'):.0f} MB |")
     lines += [
         "",
-        f"| building a network of {whole:.0f} MB | peak memory of a rank against the network |",
+        f"| building a model of {whole:.0f} MB | peak memory per rank / model size |",
         "|---|---|",
     ]
     for name, rows in built.items():

@@ -47,8 +47,8 @@ PACE_S = 1.0  # between two rounds: the daemon's own
 TURNS = 3  # of each kind: none, one, a crowd
 CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
 NOTE = (
-    "Medians; a round's time is wall time, beside the same rounds without a page in the same process. The page of one run"
-    f" has {STEPS:,} steps of metrics. The age is from the supervisor's look to the arrival in a viewer. Viewers, browser and"
+    "Medians; tick time is wall time relative to ticks without the dashboard. The displayed run"
+    f" has {STEPS:,} steps of metrics. Latency runs from the supervisor's poll to the viewer. Viewers, browser and"
     " the agents' work share the cores with the supervisor."
 )
 
@@ -224,7 +224,7 @@ def table(found: list[tuple[str, dict[str, float]]], ticks: int) -> str:
     lines = [
         f"`python -P benchmarks/page.py --ticks {ticks}` on {os.cpu_count()} cores ({platform.machine()}). {NOTE}",
         "",
-        f"| runs | round with 1 viewer | with {CROWD} | first paint | whole picture | a change | its age | with {CROWD} |",
+        f"| runs | tick time, 1 viewer | with {CROWD} | first paint | snapshot | update | latency | with {CROWD} |",
         "|---|---|---|---|---|---|---|---|",
     ]
     lines += [

@@ -312,7 +312,7 @@ def table(cases: list[Case], command: str) -> str:
             "optimiser step; ratios of medians, for the same fault."
         ),
         "",
-        "| case | recovered | fault to verdict | median | fastest | slowest | against torchrun | against ft_launcher |",
+        "| case | recovered | time to detection | median | fastest | slowest | against torchrun | against ft_launcher |",
         "|---|---|---|---|---|---|---|---|",
     ]
     for case in cases:

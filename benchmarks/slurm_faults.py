@@ -3,7 +3,7 @@
     python -P benchmarks/slurm_faults.py              # 3 tries a fault; rewrites the table in docs/benchmarks.md
     python -P benchmarks/slurm_faults.py --tries 1 --no-write
 
-One run of the stand-in program (its steps take 0.1 s, a checkpoint each 10) on the four-node cluster that the tests
+One run of a dummy trainer (its steps take 0.1 s, a checkpoint each 10) on the four-node cluster that the tests
 use, with the limits that a user gets by default. The faults are those of tests/cluster/faults.py.
 """
 
@@ -114,13 +114,13 @@ def measure(cluster: Cluster, name: str, spares: int, fault: faults.Fault, tries
 def table(cases: list[Case], tries: int) -> str:
     made_by = (
         f"`python -P benchmarks/slurm_faults.py --tries {tries}`: Slurm 22.05 with four node daemons on "
-        f"{os.cpu_count()} cores, the stand-in program on two nodes with steps of 0.1 s, default limits; medians over the tries, one value where there was one. "
-        "The wait in the queue is the scheduler's and stands apart."
+        f"{os.cpu_count()} cores, a dummy trainer on two nodes with steps of 0.1 s, default limits; medians over the tries, one value where there was one. "
+        "Queue time is listed separately."
     )
     lines = [
         made_by,
         "",
-        "| fault | to the verdict | to the next step | in the queue | steps repeated |",
+        "| fault | to detection | to the next step | in the queue | steps repeated |",
         "|---|---|---|---|---|",
     ]
     for case in cases:

@@ -55,8 +55,8 @@ ROWS = {
 LOG_MB = 32
 NOTE = (
     "Run directories on a local disk, all runs healthy; medians. Processor time is what counts on a machine that others"
-    " use too. Rounds come less often where all of them together would take more than a tenth of a core, at most four"
-    " seconds apart. Memory is the whole process's largest."
+    " use too. Ticks are spaced out when they would take more than a tenth of a core, at most four"
+    " seconds apart. Memory is the peak of the process."
 )
 
 

@@ -1,4 +1,4 @@
-"""Writes what the documents must not say by hand: every setting, every command, every kind of failure.
+"""Generates the reference pages for settings, commands and failure signatures.
 
 `python -P tools/reference.py` writes docs/reference.md and docs/{en,zh}/failures.md; a test compares them with this.
 """
@@ -25,18 +25,18 @@ HERE = Path(__file__).resolve().parents[1]
 _MADE = "<!-- Written by `make reference`; change the code instead. -->"
 _RETRY = {
     "en": {Retry.YES: "yes", Retry.ONCE: "once", Retry.NO: "no"},
-    "zh": {Retry.YES: "可以", Retry.ONCE: "只一次", Retry.NO: "不"},
+    "zh": {Retry.YES: "是", Retry.ONCE: "一次", Retry.NO: "否"},
 }
 _HEADS = {
     "en": (
-        "# Failures and what to do",
-        "What `ciuic diagnose`, `explain` and the alerts can name, from the catalogue. “Again” says whether the same run may be started once more as it is: that is what the supervisor goes by.",
-        "| signature | again | what to do |",
+        "# Failure catalogue",
+        "The failures that `ciuic diagnose`, `explain` and alerts recognise, by cause. “Retry” says whether restarting without changes can help; the supervisor applies its [restart policy](operators.md#restart-policy).",
+        "| Signatures | Retry | What to do |",
     ),
     "zh": (
-        "# 故障与对策",
-        "`ciuic diagnose`、`explain` 和告警能叫出名字的故障，来自故障目录。“重来”表示同一任务能否原样再启动一次：看护进程以此为准。",
-        "| 特征 | 重来 | 怎么办 |",
+        "# 故障目录",
+        "`ciuic diagnose`、`explain` 和告警能识别的故障，按原因分类。“重试”表示不做修改直接重启是否可能有效；看护进程按[重启策略](operators.md#重启策略)处理。",
+        "| 特征 | 重试 | 处理建议 |",
     ),
 }
 
@@ -66,7 +66,7 @@ def _section(name: str, kind: object) -> Iterator[str]:
             named = typing.get_origin(field.annotation) is dict
             below.append((f"{name}.{key}" + ".NAME" * named, model))
             continue
-        rows.append(f"| `{key}` | {_default(field)} | {_cell(field.description or '')} |")
+        rows.append(f"| `{key}` | {_default(field)} | {_cell(_description(kind, key))} |")
     yield from ("", f"### [{name}]", "")
     about = inspect.cleandoc(kind.__doc__ or "").splitlines()
     if about and kind.__doc__ != BaseModel.__doc__:
@@ -75,6 +75,12 @@ def _section(name: str, kind: object) -> Iterator[str]:
         yield from ("| key | default | meaning |", "|---|---|---|", *rows)
     for path, model in below:
         yield from _section(path, model)
+
+
+def _description(kind: type[BaseModel], key: str) -> str:
+    """A field that only overrides a default inherits its description."""
+    fields = (base.model_fields.get(key) for base in kind.__mro__ if issubclass(base, BaseModel))
+    return next((field.description for field in fields if field and field.description), "")
 
 
 def _model(annotation: object) -> type[BaseModel] | None:
@@ -129,12 +135,15 @@ def _failures(language: str) -> Iterator[str]:
     yield from (head, "", _MADE, "", about)
     entries = load().entries
     for cause in Cause:
-        advised = [item for item in entries if item.cause is cause and getattr(item, language)]
+        advised: dict[tuple[Retry, str], list[str]] = {}
+        for item in entries:
+            if item.cause is cause and (advice := getattr(item, language)):
+                advised.setdefault((item.retry, advice), []).append(f"`{item.name}`")
         if not advised:
             continue
         yield from ("", f"## {cause}", "", table, "|---|---|---|")
-        for item in advised:
-            yield f"| `{item.name}` | {_RETRY[language][item.retry]} | {_cell(getattr(item, language))} |"
+        for (retry, advice), names in advised.items():
+            yield f"| {', '.join(names)} | {_RETRY[language][retry]} | {_cell(advice)} |"
 
 
 def _cell(text: str) -> str:
