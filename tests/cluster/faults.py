@@ -27,6 +27,7 @@ from tests.cluster.conftest import (
     pid_of,
     wait_for,
 )
+from tests.codes import has
 
 Outcome = tuple[ev.Judged, ev.Recovered]
 Fault = Callable[[Field, RunDir], Outcome]
@@ -113,7 +114,7 @@ def daemon_lost(field: Field, run: RunDir) -> Outcome:
     field.cluster.kill_node(node, keep=True)
     verdict, back = field.recovered(run, at, 90)
     assert (verdict.verdict, verdict.nodes) == (VerdictKind.NODE_LOST, (node,))
-    assert "Slurm has taken it out" in verdict.reason
+    assert has(verdict.reason, "detect.node_removed")
     assert back.attempt == verdict.attempt
     assert node not in members(run)
     return verdict, back

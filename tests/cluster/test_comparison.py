@@ -48,4 +48,4 @@ def test_a_node_that_computes_wrongly_never_trains(field: Field, tmp_path: Path)
     assert verdict.cause == Cause.LAUNCH
     assert bad in verdict.nodes
     assert "computes or receives something else than its neighbours" in verdict.reason
-    assert f"{bad} was left out before it trained" in field.explain(run)
+    assert f"{bad} was excluded before training" in field.explain(run)

@@ -25,4 +25,4 @@ def test_a_node_with_a_lost_gpu_never_trains(field: Field, gpus: Gpus) -> None:
     assert losses(run) == expected_losses(STEPS)
     assert bad not in members(run)
     assert not bodies(run, ev.Judged), "the spare stood ready"
-    assert f"{bad} was left out before it trained" in field.explain(run)
+    assert f"{bad} was excluded before training" in field.explain(run)

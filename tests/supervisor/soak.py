@@ -390,7 +390,7 @@ class Soak:
         self.daemon._world = replace(self.daemon._world, queues=self.queues)
 
     def _say(self, text: str) -> None:
-        if "this round broke" in text:
+        if "reconciliation failed" in text:
             self.trouble.append(text)
         self.said[text.rsplit(": ", maxsplit=1)[-1][:40]] += 1 if len(self.said) < 500 else 0
 

@@ -31,7 +31,7 @@ def test_safe_settings_are_taken_with_their_values() -> None:
     [
         ("data.path=/x", "ciuic resume RUN --set data.path=VALUE"),
         ("batch.global_batch_size=8", "ciuic resume RUN --set batch.global_batch_size=VALUE"),
-        ("foo=1", r"foo: unknown key \(possible are log_level"),
+        ("foo=1", r"foo: unknown key \(supported: log_level"),
         ("lr_facto=1", 'lr_facto: unknown key; did you mean "lr_factor"'),
         ("gradient_clipping=1", 'did you mean "optimizer.gradient_clipping"'),
         ("batch.global_bach_size=1", 'unknown key; did you mean "batch.global_batch_size"'),
@@ -44,7 +44,7 @@ def test_safe_settings_are_taken_with_their_values() -> None:
         ("log_level=usual:0", "one of debug"),
         ("checkpoint=later", "only checkpoint=now"),
         ("lr_factor", "key=value"),
-        ("batch.max_accumulation_steps=8", "nobody changes the batch"),
+        ("batch.max_accumulation_steps=8", "has a fixed batch"),
     ],
 )
 def test_others_are_refused_with_the_reason(word, why) -> None:

@@ -195,7 +195,7 @@ def test_agents_without_a_supervisor_give_up_after_a_failure(start):
     wait_for(lambda: trial.exits().keys() == {0, 1}, what="both exits")
     assert trial.state.state is JobState.RUNNING
     assert trial.end().exit == "1"
-    assert "no supervisor has moved" in trial.log()
+    assert "no supervisor has been active" in trial.log()
 
 
 def test_orders_and_hot_changes_reach_rank_0_once(start):

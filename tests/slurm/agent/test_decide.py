@@ -6,6 +6,7 @@ from itertools import product
 import pytest
 
 from contract.layout import by_number
+from contract.messages import Message
 from contract.protocol.control import Control, Go
 from contract.protocol.heartbeat import Beat
 from contract.states import AgentPhase, ControlPhase
@@ -112,7 +113,7 @@ TWO_GO = control(ControlPhase.GO, 2, members=("1", "0"), master="h", port=9)
         (replace(READY, go=GO, node="5", peers=peers(peer("0", done=0), peer("1"))), Wait()),
         (
             replace(READY, go=GO, node="5", peers=peers(peer("0", done=0), peer("1", done=75))),
-            Leave(code=75, why="the members have left"),
+            Leave(code=75, why=Message("agent.members_exited")),
         ),
         # generation 2
         (at(control=control(ControlPhase.PREPARE, 2)), Prepare(generation=2)),
@@ -131,32 +132,38 @@ TWO_GO = control(ControlPhase.GO, 2, members=("1", "0"), master="h", port=9)
         (at(), Wait()),
         (at(alive=0, codes=(0,)), Wait(done=0)),
         (at(alive=0, codes=(0, 75)), Wait(done=75)),
-        (at(alive=0, codes=(0,), peers=peers(peer(done=0))), Leave(code=0, why="all are done")),
+        (at(alive=0, codes=(0,), peers=peers(peer(done=0))), Leave(code=0, why=Message("agent.all_done"))),
         (
             at(alive=0, codes=(0,), since_done_s=TOGETHER_S + 1),
-            Leave(code=0, why="done, and waited long enough for 1"),
+            Leave(code=0, why=Message("agent.peers_timed_out", nodes="1")),
         ),
         *[(at(alive=alive, codes=(code,)), Wait()) for alive, code in product((0, 1), (1, -9, 65, 77, 78))],
         (at(alive=0, codes=(0, 1), since_done_s=TOGETHER_S + 1), Wait()),
-        (at(alive=1, codes=(), peers=peers(peer(done=1))), Leave(code=1, why="1 has given up")),
+        (
+            at(alive=1, codes=(), peers=peers(peer(done=1))),
+            Leave(code=1, why=Message("agent.peer_failed", nodes="1")),
+        ),
         # saving
         (at(save_signal=True), Save()),
         (at(control=control(ControlPhase.SAVE)), Save()),
         (
             at(save_signal=True, alive=0, codes=(75,), peers=peers(peer(done=75))),
-            Leave(code=75, why="all are done"),
+            Leave(code=75, why=Message("agent.all_done")),
         ),
         (at(save_signal=True, alive=0, codes=(-10,)), Wait(done=75)),
         (at(alive=0, codes=(-10,)), Wait()),
         (replace(READY, save_signal=True, go=GO), Wait(done=75)),
-        (replace(READY, save_signal=True, nodes=1), Leave(code=75, why="all are done")),
+        (replace(READY, save_signal=True, nodes=1), Leave(code=75, why=Message("agent.all_done"))),
         # leaving
-        (at(terminated=True), Leave(code=TERMINATED, why="told to end by a signal")),
-        (at(control=control(ControlPhase.LEAVE)), Leave(code=1, why="ordered to leave")),
-        (at(control=control(ControlPhase.LEAVE), alive=0, codes=(0,)), Leave(code=0, why="ordered to leave")),
+        (at(terminated=True), Leave(code=TERMINATED, why=Message("agent.terminated"))),
+        (at(control=control(ControlPhase.LEAVE)), Leave(code=1, why=Message("agent.exit_requested"))),
+        (
+            at(control=control(ControlPhase.LEAVE), alive=0, codes=(0,)),
+            Leave(code=0, why=Message("agent.exit_requested")),
+        ),
         (
             at(control=control(ControlPhase.LEAVE, 3), alive=0, codes=(1,)),
-            Leave(code=1, why="ordered to leave"),
+            Leave(code=1, why=Message("agent.exit_requested")),
         ),
         (
             at(control=control(ControlPhase.PREPARE, attempt=2)),
@@ -173,7 +180,7 @@ def test_decision(situation, action):
 @pytest.mark.parametrize("stage", [Stage.READY, Stage.STARTED])
 def test_nobody_there_after_a_failure(stage):
     waiting = at(stage, alive=0, codes=(1,), go=None, nodes=3, orphan_s=30, unattended_s=31)
-    assert decide(waiting) == Leave(code=1, why="nothing runs here, and no supervisor has moved for 31 s")
+    assert decide(waiting) == Leave(code=1, why=Message("agent.unattended", seconds=31))
     assert decide(replace(waiting, unattended_s=29)) == Wait()
 
 

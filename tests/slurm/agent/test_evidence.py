@@ -15,6 +15,7 @@ import pynvml
 import pytest
 
 from contract.layout import RunDir
+from contract.messages import Message
 from contract.protocol.control import Order, OrderKind
 from contract.protocol.evidence import NCCL, read_evidence
 from contract.states import ControlPhase
@@ -93,7 +94,7 @@ def test_a_deadlock_in_a_lock_shows_its_frame(stuck, tmp_path):
     index = look(stuck(WAITING), tmp_path)
     assert frames(index)[0] == "next_batch program.py:7"
     assert index.workers[0].source == "py-spy"
-    assert index.workers[0].flight == "this program offers none"
+    assert index.workers[0].flight == Message("agent.recorder_unsupported")
     assert not index.problems
 
 
@@ -121,7 +122,7 @@ def test_without_any_way_in_that_is_said(stuck, tmp_path, monkeypatch):
     index = look(stuck(WAITING), tmp_path)
     assert index.workers[0].threads == ()
     assert index.problems == (
-        "rank 3: py-spy is not installed; faulthandler: it does not listen for the signal",
+        "rank 3: py-spy is not installed; faulthandler: the process has no handler for the signal",
     )
 
 
@@ -136,7 +137,7 @@ def test_a_process_that_has_ended_is_said(stuck, tmp_path):
     process = stuck(WAITING)
     process.kill()
     process.wait()
-    assert look(process, tmp_path).workers[0].problem == "it has ended"
+    assert look(process, tmp_path).workers[0].problem == Message("agent.process_exited")
 
 
 # torch's dumps

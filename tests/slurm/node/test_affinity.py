@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from contract.config import parse
+from contract.messages import Message
 from slurm.agent.workers.launch import cpus_of, told_of
 from slurm.node.affinity import VARIABLE, beside_gpus, of_workers, parsed, written
 from tests.slurm.node.trees import Builder, described
@@ -53,7 +54,7 @@ def test_the_machine_tells(tmp_path):
 
 @pytest.mark.quick
 def test_it_is_said_where_workers_run_and_when_they_are_left_alone():
-    assert told_of(("0-31", "")) == "workers stay on the CPUs beside their GPUs: 0-31 (all)"
+    assert told_of(("0-31", "")) == Message("agent.pinned", cpus="0-31 (all)")
     assert "all CPUs of the job" in told_of(("", ""))
 
 

@@ -126,7 +126,7 @@ def test_an_hca_that_dies_between_choice_and_start_is_named(on, tmp_path):
     assert (gone(link, root), idle_hcas(link, root)) == ("", "")
     (root / "class/infiniband/mlx5_3/ports/1/state").write_text("1: DOWN\n")
     assert gone(link, root) == ""
-    assert idle_hcas(link, root).endswith("not to be used now: mlx5_3: port 1 is DOWN")
+    assert idle_hcas(link, root).endswith("no longer usable: mlx5_3: port 1 is DOWN")
     assert idle_hcas(replace(link, hcas_fixed=True), root) == "", "somebody's own list is theirs"
 
 

@@ -172,7 +172,10 @@ def test_a_link_that_dies_between_choice_and_start_is_named(nodes, tmp_path):
         start("a")
         wait_for(lambda: beat("b").done_code == 1, 60, "b to leave")
         said = " ".join(beat("b").notes)
-        assert "this node is not fit: network: eth0 (10.77.2.2) was usable when it was chosen" in said
+        assert (
+            "this node failed its health check: network: eth0 (10.77.2.2) was usable when it was chosen"
+            in said
+        )
 
 
 ALL_REDUCE = [
@@ -210,7 +213,7 @@ def test_the_probe_takes_the_fast_one_and_the_wrong_explicit_choice_is_obeyed_an
     chosen, said = all_reduce(nodes, tmp_path / "chosen")
     assert "as fast as 10.77.1.0/24: a probe between two nodes decides: 10.77.1.0/24 is faster" in said
     wrong, said = all_reduce(nodes, tmp_path / "wrong", interface="eth0")
-    assert "eth0 is set and obeyed, though 10.77.1.0/24 is faster" in said
+    assert "eth0 is used as configured, although 10.77.1.0/24 is faster" in said
     print(f"all-reduce of 8 MB: chosen {chosen:.0f} MB/s, explicit eth0 {wrong:.1f} MB/s")
     assert wrong < SLOW_MBIT / 8 * 1.2
     assert chosen > 4 * wrong

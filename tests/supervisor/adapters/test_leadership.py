@@ -53,13 +53,13 @@ def test_a_command_is_waited_for_and_named_and_a_supervisor_is_not(root, holder)
 
     command, said = take(root, command="pause"), []
     assert str(current_holder(root) or "").startswith(f"`ciuic pause`, pid {os.getpid()}")
-    with pytest.raises(RefusedError, match=r"in the hands of `ciuic pause`, pid \d+ on"):
+    with pytest.raises(RefusedError, match=r"locked by `ciuic pause`, pid \d+ on"):
         take(root)
-    with pytest.raises(RefusedError, match="in the hands of `ciuic pause`"):
+    with pytest.raises(RefusedError, match="locked by `ciuic pause`"):
         take(root, patience_s=3.0, wait=waits.append)
     later = iter([lambda: None, lambda: None, command.release])
     leadership = take(root, patience_s=30.0, say=said.append, wait=lambda _: next(later)())
-    assert said == [f"{root.path} is in the hands of {command.holder}; waits for its end"]
+    assert said == [f"{root.path} is locked by {command.holder}; waiting for it to finish"]
     assert leadership.holder.command == ""
     leadership.release()
 

@@ -96,7 +96,7 @@ def test_what_is_set_without_a_supervisor_has_reached_the_agents_when_the_comman
     assert done.returncode == 0, done.stderr
     assert "no supervisor is running" in done.stderr
     assert "lr_factor=0.5 from the next step boundary on" in done.stdout
-    assert "only if the run's own program reads page.orders()" in done.stdout
+    assert "only if the training script reads page.orders()" in done.stdout
     assert dict(read_control(run).hot) == {"lr_factor": 0.5}
 
 
@@ -293,7 +293,7 @@ def test_cancel_says_that_it_waits_for_slurm_and_for_how_long(place, silent_slur
     run = slurm_run(place.root, "t-1")
     done = place.ciuic("cancel", run.run_id, "--wait", "4")
     assert done.returncode == 1
-    assert "waits for Slurm, for 4 s at most (--wait)" in done.stderr
+    assert "waiting for Slurm, at most 4 s (--wait)" in done.stderr
     assert "scancel" not in silent_slurm.read_text(), "nothing is ended before a complete look"
     assert "still pending when the time was up (squeue gave no answer" in done.stdout
     assert done.stdout.endswith(" The run is pending\n")
@@ -481,7 +481,7 @@ def test_a_later_attempt_finds_what_the_submitters_shell_found_and_takes_other_a
     wait_for_state(run, "completed")
     log = run.attempt(2).log("0").read_text()
     assert "libraries: /their/cuda" in log
-    assert "had not set THEIR_TOKEN" in log
+    assert "not set when this attempt was submitted: THEIR_TOKEN" in log
     assert "untold" not in run.search_paths.read_text()
 
 

@@ -6,6 +6,7 @@ from contract.journaling.events import GenerationIntended, Judged
 from contract.protocol.requests import RequestKind
 from contract.states import JobState, RunState
 from supervisor.core.model import actions as do
+from tests.codes import has
 from tests.matrix import cases
 from tests.supervisor.core.world import World, small_config, training
 
@@ -47,7 +48,7 @@ def test_a_hung_rank_is_named_and_answered_in_place() -> None:
     assert world.run() is RunState.COMPLETED
     (failure,) = _judged(world)
     assert (failure.verdict, failure.cause, failure.suspects) == ("hung", "hang", (1,))
-    assert "rank 1 on n1 stands still in forward" in failure.reason
+    assert has(failure.reason, "detect.hung", who="rank 1 on n1", phase="forward")
     assert failure.detected_s < 10
 
 

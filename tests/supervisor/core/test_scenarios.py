@@ -1,7 +1,7 @@
 """tests/scenarios/*.json: history and observation in, verdict and actions out; a second tick adds nothing.
 
 A file has `config` (over the small one of these tests), `now`, `history` (events with their time as `at`),
-`observation`, and `expect`: `verdict`, `reason` (a part of it), `suspects` and `actions`, one line each.
+`observation`, and `expect`: `verdict`, `reason` (code and arguments), `suspects` and `actions`, one line each.
 
 A file with a `base` (of tests/scenarios/bases) says only what is different: more `config` and `history`, and `looks`, one
 after the other. `see` is what has changed since the last look: a node's name or `all` stands for its part of the
@@ -18,6 +18,7 @@ from contract.journaling import events as ev
 from contract.journaling.encoding import KINDS
 from contract.journaling.history import History
 from contract.journaling.replay import apply
+from contract.messages import code_of
 from contract.protocol.control import Control, Order
 from contract.states import ControlPhase, JobState
 from supervisor.core.detect.judge import judge
@@ -27,6 +28,7 @@ from supervisor.core.model.serialization import judgement, observation_from, pla
 from supervisor.core.policy import notices
 from supervisor.core.policy.decide import decide
 from supervisor.core.policy.observed_events import news, recovered
+from tests.codes import outline
 from tests.supervisor.core.world import small_config
 
 PLACE = Path(__file__).parents[2] / "scenarios"
@@ -232,10 +234,12 @@ def test_scenario(path: Path) -> None:
             "suspects": list(verdict.suspects),
             "actions": [one_line(action) for action in actions if not isinstance(action, do.Wait)],
         }
-        expect = {"cause": "none", "suspects": [], "actions": [], "reason": "", **look["expect"]}
+        expect = {"cause": "none", "suspects": [], "actions": [], **look["expect"]}
         expect["actions"] = [line for line in expect["actions"] if line != "wait"]
         assert found == {key: expect[key] for key in found}, f"look {number}: {verdict.reason}"
-        assert expect["reason"] in verdict.reason, f"look {number}"
+        assert code_of(verdict.reason), f"look {number}"
+        if "reason" in expect:
+            assert outline(verdict.reason) == expect["reason"], f"look {number}"
         for action in actions:
             scenario.done(action)
         again = [one_line(action) for action in scenario.tick()[1] if not isinstance(action, do.Wait)]

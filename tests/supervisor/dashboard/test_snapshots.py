@@ -315,7 +315,10 @@ def test_old_columns_of_the_track_are_joined_and_keep_what_was_odd() -> None:
 def test_a_start_that_was_ordered_is_told_in_the_readers_language() -> None:
     ordered = ev.GenerationIntended(attempt=1, generation=2, members=("n0", "n1"), reason="x")
     seen = look_at("r", history=history_of("r", 2, ordered, at=1.0))
-    assert row(seen)["reason"] == ["generation 2 of attempt 1 is ordered", "已要求第 1 次作业的第 2 次启动"]
+    assert row(seen)["reason"] == [
+        "generation 2 of attempt 1 was requested",
+        "已要求第 1 次作业的第 2 次启动",
+    ]
 
 
 def test_the_evidence_is_that_of_the_failure_in_the_headline() -> None:

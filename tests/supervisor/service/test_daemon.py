@@ -86,7 +86,7 @@ def test_its_end_leaves_the_job_alone(place) -> None:
     assert process.wait(10) == 0
     worker = workers(run)[0]
     wait_for_step(run, worker.step + 10)
-    assert "the jobs go on" in place.log.read_text()
+    assert "the jobs keep running" in place.log.read_text()
 
 
 def test_once_does_what_is_due_and_ends(place) -> None:
@@ -106,7 +106,7 @@ def test_a_broken_run_does_not_stop_the_others(place) -> None:
     other.journal.write_text(run.journal.read_text())
     process = place.supervise()
     wait_for(lambda: history(run).state == "completed")
-    wait_for(lambda: "broken-1: this round broke" in place.log.read_text())
+    wait_for(lambda: "broken-1: reconciliation failed" in place.log.read_text())
     assert process.poll() is None
 
 
@@ -116,7 +116,7 @@ def test_systemd_is_told_that_it_is_ready_awake_and_ending(place, tmp_path) -> N
         listening.bind(str(tmp_path / "notify"))
         process = place.supervise(NOTIFY_SOCKET=str(tmp_path / "notify"))
         first = listening.recv(4096).decode().splitlines()
-        assert {"READY=1", "WATCHDOG=1", "STATUS=0 of 0 runs in care"} == set(first)
+        assert {"READY=1", "WATCHDOG=1", "STATUS=0 of 0 runs managed"} == set(first)
         process.send_signal(signal.SIGTERM)
         while listening.recv(4096) != b"STOPPING=1":
             pass
@@ -186,7 +186,7 @@ def test_a_journal_that_is_replaced_is_taken_up_afresh(place) -> None:
     aside.write_bytes(run.journal.read_bytes())
     aside.rename(run.journal)
     assert process.wait(60) == 0
-    assert "journal.jsonl was replaced by another file while we wrote it" in place.log.read_text()
+    assert "journal.jsonl was replaced by another file while in use" in place.log.read_text()
     assert history(run).state == "completed"
     assert len(bodies(run, ev.SupervisorStarted)) >= 2
 
@@ -227,7 +227,7 @@ def test_a_forgotten_attempt_that_still_runs_is_not_joined_by_another(place) -> 
     assert alive(run) == [1]
 
 
-@pytest.mark.parametrize("how", ["is empty", "is missing", "does not tell"])
+@pytest.mark.parametrize("how", ["is empty", "is missing", "has no record"])
 def test_a_lost_journal_is_told_and_nothing_is_done(place, how: str) -> None:
     run, _ = place.create(steps=10)
     if how == "is empty":
@@ -242,7 +242,7 @@ def test_a_lost_journal_is_told_and_nothing_is_done(place, how: str) -> None:
     facts = place.facts(run)
     assert (facts["run"], facts["state"]) == (run.run_id, "unknown")
     assert f"journal.jsonl {how}" in facts["reason"]
-    assert len(facts["journal_problems"]) == (how == "does not tell")
+    assert len(facts["journal_problems"]) == (how == "has no record")
     story = place.ciuic("explain", run.run_id, "--lang", "en")
     assert story.returncode == 0
     assert "Submit" not in story.stdout

@@ -51,14 +51,14 @@ def test_a_run_whose_files_do_not_answer_delays_no_other(place) -> None:
     process = place.supervise()
     hurt(wait_for_step(run, 8), signal.SIGKILL)
     wait_for_state(run, "completed")
-    wait_for(lambda: "stuck-1: its round has not come back" in place.log.read_text())
+    wait_for(lambda: "stuck-1: reconciliation has been blocked" in place.log.read_text())
     writer = os.open(stuck.control, os.O_WRONLY)
     stuck.control.unlink()
     os.close(writer)
-    wait_for(lambda: "stuck-1: its round came back after" in place.log.read_text())
+    wait_for(lambda: "stuck-1: reconciliation resumed after" in place.log.read_text())
     stuck.control.unlink(missing_ok=True)
     os.mkfifo(stuck.control)  # and now it hangs while the supervisor is told to end
-    wait_for(lambda: place.log.read_text().count("its round has not come back") == 2)
+    wait_for(lambda: place.log.read_text().count("reconciliation has been blocked") == 2)
     process.terminate()
     assert process.wait(20) == 0
 
@@ -69,7 +69,7 @@ def test_a_round_that_is_still_out_is_not_done(place) -> None:
     written(stuck, *BEGUN)
     os.mkfifo(stuck.control)
     process = place.supervise("--until-done")
-    wait_for(lambda: "stuck-1: its round has not come back" in place.log.read_text())
+    wait_for(lambda: "stuck-1: reconciliation has been blocked" in place.log.read_text())
     assert process.poll() is None
 
 

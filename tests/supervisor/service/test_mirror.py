@@ -60,4 +60,4 @@ def test_an_outage_of_the_store_disturbs_nobody_and_is_told_with_its_end(place, 
     shutil.rmtree(tmp_path / "backup")
     listed = place.ciuic("checkpoints", run.run_id, "--verify", "--lang", "en", **CREDENTIALS)
     assert listed.returncode == 1
-    assert "backup cannot be read: the place does not exist" in listed.stdout
+    assert "backup cannot be read: the destination does not exist" in listed.stdout

@@ -135,7 +135,7 @@ def test_a_run_with_the_watchdog_off_is_left_alone(place) -> None:
     assert place.supervise("--once").wait(30) == 0
     assert run.journal.read_bytes() == before
     assert not place.robot.requests
-    assert "left alone" in place.log.read_text()
+    assert "unmanaged" in place.log.read_text()
 
 
 def test_a_torn_journal_is_repaired_and_the_run_goes_on(place) -> None:

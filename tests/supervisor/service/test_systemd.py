@@ -134,7 +134,7 @@ def test_ready_comes_after_the_first_look_and_a_reload_takes_all_up_afresh(
                 heard.extend(listening.recv(4096).decode().splitlines())
 
         hear("READY=1")
-        status = [line for line in heard if line.startswith("STATUS=1 of 1 runs in care")]
+        status = [line for line in heard if line.startswith("STATUS=1 of 1 runs managed")]
         assert status, f"not ready before the run was looked at: {heard}"
         heard.clear()
         process.send_signal(signal.SIGHUP)

@@ -91,7 +91,7 @@ def test_all_nodes_died_together_and_one_look_does_not_call_it_healthy(run) -> N
     _aged(run, 660.0, *NODES)
     verdict = _look(run)
     assert verdict.kind is VerdictKind.UNKNOWN
-    assert "no node's beat has moved for 66" in verdict.reason
+    assert "no heartbeat from any node for 66" in verdict.reason
     assert "by the time of the beats' files" in verdict.reason
     assert "心跳" in chinese(verdict.reason, {})
     assert "beat" not in chinese(verdict.reason, {})
@@ -101,7 +101,7 @@ def test_one_node_whose_beat_is_old_does_not_train(run) -> None:
     _aged(run, 120.0, "n1")
     verdict = _look(run)
     assert verdict.kind is VerdictKind.UNKNOWN
-    assert "the beat of n1" in verdict.reason
+    assert "no new heartbeat from n1" in verdict.reason
 
 
 def test_a_crash_that_nobody_answers_says_what_a_supervisor_would_do(run) -> None:

@@ -10,6 +10,7 @@ from contract.config.sections.alerts import DingTalk, Feishu, WeCom
 from contract.journaling import events as ev
 from contract.journaling.history import History
 from contract.journaling.replay import fold
+from contract.messages import Message
 from contract.states import RunState
 from supervisor.core.alerting.outbox import Deliver, Waiting, addressed, next_delivery, waiting
 from supervisor.core.alerting.providers import Fate, classify
@@ -129,7 +130,7 @@ def test_refused_for_the_rate_everything_waits_a_minute() -> None:
         box((0, alert("a")), (NOW, ev.AlertTried(id="a")), (NOW, limited), (NOW, alert("b", "critical")))
     )
     found = next_delivery(waiting_ones, (), WECOM, NOW + 1)
-    assert found == Wait(until=NOW + 60, reason="alert b waits for its turn")
+    assert found == Wait(until=NOW + 60, reason=Message("notify.queued", id="b"))
 
 
 def test_the_rate_budget_is_the_robots_not_the_runs() -> None:
@@ -265,7 +266,7 @@ def test_what_is_over_before_it_was_told_is_one_message_that_says_both_and_needs
     begun = about("held:1", **more)
     end = about("released:1", severity="info", answers="warning", ends="held:1")
     both = boxes(box((NOW - 9, begun), (NOW - 5, alert("other")), (NOW - 1, end)))
-    assert next_delivery(both, said, WECOM, NOW).reason == "more than 12 this hour"
+    assert next_delivery(both, said, WECOM, NOW).reason == Message("notify.throttled", count=12)
     found = next_delivery(both, (), WECOM, NOW)
     assert (ids(found), found.mentions) == (["held:1", "released:1"], ())
     assert found.text == "正文released:1\n\n另有 1 条：\n- 标题held:1"
@@ -297,7 +298,7 @@ def test_quiet_hours_are_the_readers_and_critical_ones_still_go(clock: str, free
 def test_a_silenced_run_waits_and_the_others_go_on() -> None:
     quiet = box((1, ev.AlertsSilenced(by="li", until=NOW + 60)), (2, alert("a", "critical")))
     loud = box((3, alert("b")))
-    assert after(quiet) == Wait(until=NOW + 60, reason="quiet hours, or the run is silenced")
+    assert after(quiet) == Wait(until=NOW + 60, reason=Message("notify.muted"))
     assert ids(after(quiet, loud)) == ["b"]
     assert ids(after(quiet, now=NOW + 61)) == ["a"]
     ended = box(

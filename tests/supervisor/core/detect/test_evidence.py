@@ -6,6 +6,7 @@ import pytest
 
 from contract.config import RunConfig
 from contract.journaling import events as ev
+from contract.messages import Message
 from contract.protocol.control import Order, OrderKind
 from contract.protocol.evidence import Collective, Frame, NodeEvidence, Thread, WorkerEvidence
 from contract.protocol.requests import Request, RequestKind
@@ -19,6 +20,7 @@ from supervisor.core.model.observation import JobLook
 from supervisor.core.model.verdict import Verdict
 from supervisor.core.policy.decide import decide
 from supervisor.view.timeline import story
+from tests.codes import has
 from tests.supervisor.core.make import NOW, control, events, failure, history, node, seen
 
 TORCH = "/v/lib/python3.11/site-packages/torch/distributed/"
@@ -274,7 +276,11 @@ def test_who_is_accused_and_in_which_phase(workers, expected, said) -> None:
             "rank 0 waits for rank 1, stopped by a signal",
             "rank 0 在等被信号暂停的 rank 1",
         ),
-        ({"collectives": WAITS, "frames": READ}, "but rank 1 stands elsewhere", "但 rank 1 停在别处"),
+        (
+            {"collectives": WAITS, "frames": READ},
+            "but the stack of rank 1 is elsewhere",
+            "但 rank 1 停在别处",
+        ),
         ({}, "rank 0 in all_reduce 3→3 #5 (default_pg); rank 1 without", "rank 1 没有飞行记录"),
     ],
 )
@@ -300,7 +306,7 @@ def test_the_second_line_names_the_collective_and_a_sick_device() -> None:
     found = digest([kept(worker(0, collectives=WAITS), worker(1, READ, collectives=BEFORE), gpus=gpus)])
     assert found["en"].splitlines()[1] == (
         "all_reduce 3→3 #5 (default_pg): entered by rank 0, not by rank 1; "
-        "n0 GPU 1: 2 uncorrectable ECC errors, asks for: node reboot"
+        "n0 GPU 1: 2 uncorrectable ECC errors, requires node reboot"
     )
     assert "rank 0 已进入，rank 1 没有" in found["zh"]
 
@@ -312,7 +318,7 @@ def test_the_second_line_names_the_collective_and_a_sick_device() -> None:
         ({"recovery_action": "none", "ecc_uncorrected": 0, "slowdown": []}, ()),
         ({"remapped": {"failed": 1, "pending": 1}}, ("row remapping failed",)),
         ({"remapped": {"failed": 0, "pending": 1}}, ("row remapping pending",)),
-        ({"slowdown": ["hw-thermal"]}, ("slowed down (hw-thermal)",)),
+        ({"slowdown": ["hw-thermal"]}, ("throttled (hw-thermal)",)),
     ],
 )
 def test_figures_of_a_device_are_held_against_it(figures, said) -> None:
@@ -401,7 +407,7 @@ def test_alerts_and_the_story_show_path_and_digest() -> None:
     )
     assert "当时的现场：rank 1 在 f (a.py:1)" in failures.recovered(history(HUNG, KEPT), back).text["zh"]
     assert story(events(KEPT))[0].split("Z  ", 1)[1] == (
-        "evidence in /r/evidence/g0001 (nothing from n1)\n    rank 1 in f (a.py:1)\n    no flight recorder"
+        "evidence in /r/evidence/g0001 (missing: n1)\n    rank 1 in f (a.py:1)\n    no flight recorder"
     )
 
 
@@ -412,13 +418,13 @@ WELL = Verdict(kind=VerdictKind.HEALTHY, reason="all train", step=10)
 def test_a_person_asks_where_the_ranks_stand() -> None:
     asked = seen(requests=(WISH,))
     assert decide(history(), asked, WELL, IN_PLACE, NOW)[0] == do.TakeEvidence(
-        attempt=1, order="9-x", kind=OrderKind.DUMP, reason="asked by li"
+        attempt=1, order="9-x", kind=OrderKind.DUMP, reason=Message("request.by", by="li")
     )
     ordered = replace(asked, control=control(orders=(Order(id="9-x", kind="dump"),)))
     assert not decide(history(), ordered, WELL, IN_PLACE, NOW)
     [answer] = decide(history(replace(KEPT, order="9-x")), ordered, WELL, IN_PLACE, NOW)
     assert answer.ok
-    assert answer.outcome == "/r/evidence/g0001\nrank 1 in f (a.py:1)\nno flight recorder\nwithout n1"
+    assert answer.outcome == "/r/evidence/g0001\nrank 1 in f (a.py:1)\nno flight recorder\nmissing: n1"
     [nothing] = decide(history(replace(KEPT, order="9-x", nodes=())), ordered, WELL, IN_PLACE, NOW)
     assert not nothing.ok
 
@@ -427,4 +433,4 @@ def test_where_nothing_runs_there_is_nothing_to_look_at() -> None:
     gone = [replace(item, beat=replace(item.beat, workers=())) for item in (node(0), node(1))]
     [answer] = decide(history(), seen(*gone, requests=(WISH,)), WELL, IN_PLACE, NOW)
     assert not answer.ok
-    assert "nothing to look at" in answer.outcome
+    assert has(answer.outcome, "request.nothing_to_dump")

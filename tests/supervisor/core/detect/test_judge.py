@@ -5,12 +5,14 @@ from dataclasses import replace
 import pytest
 
 from contract.journaling import events as ev
+from contract.messages import Message
 from contract.states import AgentPhase, Cause, ControlPhase, JobState, Phase, VerdictKind
 from supervisor.core.detect.judge import judge
 from supervisor.core.messages.failures import sentence, title
 from supervisor.core.messages.legacy import chinese
 from supervisor.core.model.observation import JobLook, LogLine, NodeSeen, Observation
 from supervisor.core.model.verdict import Verdict
+from tests.codes import has
 from tests.supervisor.core.make import (
     BEGUN,
     NOW,
@@ -61,7 +63,7 @@ def test_a_control_file_that_cannot_be_read_is_unknown() -> None:
 def test_healthy() -> None:
     verdict = look(seen())
     assert verdict.kind is VerdictKind.HEALTHY
-    assert verdict.reason == "all 2 workers train, step 10 of 100"
+    assert verdict.reason == Message("detect.training_to_target", count=2, step=10, target=100)
 
 
 @pytest.mark.parametrize(
@@ -196,7 +198,7 @@ def test_all_finished_is_completed() -> None:
     verdict = look(seen(exits=(exit_of(0, 0, step=100), exit_of(1, 0, step=100))))
     assert (verdict.kind, verdict.step) == (VerdictKind.COMPLETED, 100)
     early = look(seen(exits=(exit_of(0, 0, step=3), exit_of(1, 0, step=3))))
-    assert early.reason == "all 2 workers finished, at step 3 of 100: the program says that it is done"
+    assert early.reason == Message("detect.finished_early", count=2, step=3, target=100)
 
 
 def test_one_finished_is_not_completed() -> None:
@@ -212,10 +214,10 @@ def test_saved_before_the_time_limit(code: int) -> None:
 def test_who_dies_of_the_signal_that_asks_to_save_is_not_said_to_have_saved() -> None:
     told = control(phase=ControlPhase.SAVE)
     verdict = look(seen(exits=(exit_of(0, -10), exit_of(1, -10)), control=told, members=()))
-    assert "2 of 2 workers left to pause without saving" in verdict.reason
+    assert has(verdict.reason, "detect.not_saved", unsaved=2, count=2, why=Message("detect.for_pause"))
     assert chinese(verdict.reason, {}).startswith("2 个 worker 中有 2 个未保存就退出")
     limit = look(seen(exits=(exit_of(0, 75), exit_of(1, -10))))
-    assert "1 of 2 workers left before the job's time limit without saving" in limit.reason
+    assert has(limit.reason, "detect.not_saved", unsaved=1, count=2, why=Message("detect.for_time_limit"))
     recorded = failure(verdict="saved", cause="time-limit", reason=limit.reason, limits=limit.limits)
     assert title(recorded, "zh") == "作业到时限，未保存"
     assert "未保存就退出" in sentence(recorded, "zh")
@@ -349,7 +351,7 @@ def test_the_rank_that_is_behind_is_the_suspect() -> None:
     verdict = look(seen(waiting(), stuck()))
     assert (verdict.kind, verdict.cause, verdict.suspects) == (VerdictKind.HUNG, Cause.HANG, (1,))
     assert verdict.reason == (
-        "rank 1 on n1 stands still in forward after step 10 for 30.0 s (limit 8.0 s, usual 1.0 s)"
+        "rank 1 on n1 made no progress in forward after step 10 for 30.0 s (limit 8.0 s, usual 1.0 s)"
     )
     assert verdict.limits["limit_s"] == pytest.approx(8.0)
     assert verdict.detected_s == pytest.approx(30.4)
@@ -376,7 +378,7 @@ def test_all_ranks_at_the_same_point_are_named_and_no_node_is_blamed() -> None:
     verdict = look(seen(waiting(29.0, phase=Phase.FORWARD), stuck(30.0)))
     assert (sorted(verdict.suspects), verdict.nodes) == ([0, 1], ())
     assert verdict.reason == (
-        "all 2 ranks, at the same point, stand still in forward after step 10 for 29.0 s (limit 8.0 s, usual 1.0 s)"
+        "all 2 ranks, at the same point, made no progress in forward after step 10 for 29.0 s (limit 8.0 s, usual 1.0 s)"
     )
     assert verdict.signature == "hang|forward|everywhere"
 
@@ -445,7 +447,7 @@ def test_a_kill_needs_two_signs(phase, idle, busy, quiet, kind) -> None:
 def test_whom_the_kernel_shows_as_stopped_is_the_suspect() -> None:
     verdict = look(seen(waiting(30.0), stuck(29.0, phase=Phase.BACKWARD, os_state="T")))
     assert verdict.suspects == (1,)
-    assert "stopped by a signal" in verdict.reason
+    assert has(verdict.reason, "detect.process_stopped")
 
 
 def test_waiting_for_a_slow_save_of_another_rank_is_no_hang() -> None:
@@ -489,7 +491,7 @@ def test_a_program_that_never_writes_its_page_is_not_called_hung() -> None:
     other = small_config(job={"command": ["./train"]})
     verdict = look(seen(*nodes), config=other)
     assert verdict.kind is VerdictKind.HEALTHY
-    assert "reports no progress: only its exit is watched" in verdict.reason
+    assert has(verdict.reason, "detect.no_progress_reports")
     early = tuple(node(number, worker(number, phase=Phase.UNKNOWN, step=0, idle_s=5.0)) for number in (0, 1))
     assert look(seen(*early), config=other).kind is VerdictKind.STARTING
     assert look(seen(*nodes)).kind is VerdictKind.HUNG
@@ -728,13 +730,13 @@ def test_a_beat_that_was_not_seen_to_move_is_no_sign_of_life() -> None:
     old = tuple(replace(node(number), moved=False, silent_s=1.0) for number in (0, 1))
     verdict = look(seen(*old, watched_s=1.0, running_s=1.0))
     assert (verdict.kind, verdict.failed) == (VerdictKind.UNKNOWN, False)
-    assert "no node's beat has been seen to move yet" in verdict.reason
+    assert has(verdict.reason, "detect.no_heartbeat_yet")
 
 
 def test_a_member_whose_beat_was_not_seen_to_move_does_not_train() -> None:
     verdict = look(seen(node(0), replace(node(1), moved=False, silent_s=4.0), watched_s=4.0, running_s=4.0))
     assert verdict.kind is VerdictKind.UNKNOWN
-    assert "the beat of n1 has not been seen to move yet" in verdict.reason
+    assert has(verdict.reason, "detect.heartbeat_unconfirmed", nodes="n1")
 
 
 def test_an_agent_that_holds_its_lock_lives_before_its_beat_was_seen_to_move() -> None:
@@ -752,4 +754,4 @@ def test_spares_count_among_the_agents_that_are_awaited() -> None:
     config = small_config(job={"spare_nodes": 1})
     nodes = tuple(bare(number) for number in range(config.job.nodes + 1))
     verdict = look(seen(*nodes, members=(), resume_step=None, watched_s=5.0, running_s=5.0), config=config)
-    assert verdict.reason == f"{len(nodes)} of {len(nodes)} agents are there, no worker yet"
+    assert verdict.reason == Message("detect.agents_up", count=len(nodes), total=len(nodes))

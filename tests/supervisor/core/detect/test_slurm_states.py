@@ -13,6 +13,7 @@ from supervisor.core.model import actions as do
 from supervisor.core.model.observation import JobLook
 from supervisor.core.policy.decide import decide
 from supervisor.core.policy.placement import affordable
+from tests.codes import has
 from tests.supervisor.core.make import NOW, bare, control, failure, history, node, seen
 from tests.supervisor.core.world import small_config
 
@@ -34,7 +35,7 @@ def test_a_node_that_slurm_took_out_of_the_job_is_lost_though_it_beats() -> None
     assert verdict_of(job=RUNNING).kind is VerdictKind.HEALTHY
     found = verdict_of(job=replace(RUNNING, nodes=("n0", "n2")))
     assert (found.kind, found.nodes, found.suspects) == (VerdictKind.NODE_LOST, ("n1",), (1,))
-    assert "Slurm has taken it out of job 77" in found.reason
+    assert has(found.reason, "detect.node_removed", job="77")
 
 
 def test_nothing_new_starts_where_slurm_has_taken_the_node_out() -> None:
@@ -243,7 +244,7 @@ def test_a_node_that_came_back_without_its_part_is_named_by_its_number() -> None
     gone = (node(0, silent_s=9.0), node(1, silent_s=9.0))
     found = verdict_of(nodes=gone, job=job, job_lines=(line,))
     assert (found.kind, found.cause, found.nodes) == (VerdictKind.ENDED, Cause.NODE_FAILURE, ("n1",))
-    assert " on n1, " in found.reason
+    assert has(found.reason, "detect.cause_on", nodes="n1")
     assert verdict_of(nodes=gone, job=replace(job, nodes=()), job_lines=(line,)).nodes == ()
 
 

@@ -7,6 +7,7 @@ from contract.journaling.history import History
 from contract.states import RunState, VerdictKind
 from supervisor.core.model import actions as do
 from supervisor.core.model.metrics_window import Curve, Row, row_from
+from tests.codes import has
 from tests.supervisor.core.world import World, small_config, training
 
 LOOK = {"slow_s": 60.0, "sigma": 10.0, "least_scale": 1.0}
@@ -220,7 +221,7 @@ def test_data_that_spikes_wherever_it_is_taken_stops_the_run() -> None:
     pass_time(world, 300)
     assert world.history.state is RunState.FAILED
     assert len(events_of(world, ev.BoundsSet)) == 2
-    assert "loss-spike" in world.history.reason
+    assert has(world.history.reason, "label.cause_loss-spike")
 
 
 def test_stop_stops() -> None:
@@ -228,7 +229,7 @@ def test_stop_stops() -> None:
     world.poison = range(world.positions[max(world.positions)], 10_000_000)
     pass_time(world, 40)
     assert world.history.state is RunState.FAILED
-    assert "policy" in world.history.reason
+    assert has(world.history.reason, "policy.stop_on_divergence")
     assert not [action for action in world.tick() if isinstance(action, do.Prepare)]
 
 

@@ -15,7 +15,7 @@ from supervisor.core.alerting import failures, warnings
 from supervisor.core.detect.causes import End, explain, normalised
 from supervisor.core.detect.evidence import COLLECTIVE
 from supervisor.core.detect.judge import judge
-from supervisor.core.messages.events import TELLERS
+from supervisor.core.messages.events import DESCRIPTIONS
 from supervisor.core.messages.failures import sentence
 from supervisor.core.messages.labels import CAUSES, PHASES, STATES, word
 from supervisor.core.messages.truncate import size
@@ -314,7 +314,7 @@ def test_a_resume_without_the_newest_checkpoint_says_so_unless_it_was_told_to() 
 
 def test_the_same_supervisor_is_told_of_once() -> None:
     one, other = (ev.SupervisorStarted(host="login", pid=pid, version="0") for pid in (7, 8))
-    told_of = [line for line in story(events(*BEGUN, one, one, other, one)) if "took it up" in line]
+    told_of = [line for line in story(events(*BEGUN, one, one, other, one)) if "supervision started" in line]
     assert len(told_of) == 3
 
 
@@ -547,7 +547,7 @@ def test_the_story_tells_every_kind_in_both_languages() -> None:
         assert lines[0].startswith("1970-01-12 13:46:40Z  ")
     silent = {"AlertTried", "AlertDelivered"}
     kinds = {kind for kind in KINDS.values() if kind.__name__ not in silent}
-    assert set(TELLERS) | {ev.AlertQueued} == kinds
+    assert set(DESCRIPTIONS) | {ev.AlertQueued} == kinds
 
 
 def _queued(**changes) -> ev.AlertQueued:
@@ -563,16 +563,20 @@ NO_KEY = ev.AlertFailed(id="a", errcode=0, reason="alerts are not configured (se
     [
         (
             (_queued(receivers=()),),
-            "not told (info): completed; no receiver is configured for info messages",
+            "Alert not sent (info): completed; no receiver is configured for info messages",
             "未通知（提示）：训练完成；没有配置接收提示消息的接收方",
         ),
         (
             (_queued(), NO_KEY),
-            "not told (info): completed; alerts are not configured (set KEY)",
+            "Alert not sent (info): completed; alerts are not configured (set KEY)",
             "未通知（提示）：训练完成；没有配置告警接收方（请设置 KEY）",
         ),
-        ((_queued(),), "to be told (info): completed", "待通知（提示）：训练完成"),
-        ((_queued(), ev.AlertTried(id="b", also=("a",))), "told (info): completed", "通知（提示）：训练完成"),
+        ((_queued(),), "Alert pending (info): completed", "待通知（提示）：训练完成"),
+        (
+            (_queued(), ev.AlertTried(id="b", also=("a",))),
+            "Alert sent (info): completed",
+            "通知（提示）：训练完成",
+        ),
     ],
 )
 def test_the_story_says_once_whether_people_were_told(bodies, en, zh) -> None:

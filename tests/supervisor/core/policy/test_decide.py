@@ -8,6 +8,7 @@ import pytest
 from contract.journaling import events as ev
 from contract.journaling.history import History
 from contract.journaling.replay import fold
+from contract.messages import Message
 from contract.protocol.control import Order
 from contract.protocol.requests import Request, RequestKind
 from contract.states import ControlPhase, JobState, RunState, VerdictKind
@@ -22,6 +23,7 @@ from supervisor.core.policy.case import Case
 from supervisor.core.policy.decide import decide
 from supervisor.core.policy.node_exclusion import suspects
 from supervisor.core.policy.slurm_polling import waits_for_queue
+from tests.codes import has
 from tests.supervisor.core.make import (
     BEGUN,
     NOW,
@@ -372,9 +374,9 @@ def test_before_a_cancel_the_queue_is_asked_again() -> None:
     ("limit", "spare", "why"),
     [
         (0, node(2), "the limit of 0 restarts in place without a new checkpoint is reached"),
-        (4, node(2, done_code=0), "1 of 2 nodes can go on (n1 failed; n2 has left)"),
-        (4, node(2, silent_s=500.0), "1 of 2 nodes can go on (n1 failed; n2 silent for 500 s)"),
-        (4, node(2, alive=False), "1 of 2 nodes can go on (n1 failed; the agent on n2 is dead)"),
+        (4, node(2, done_code=0), "1 of 2 nodes are usable (n1 failed; n2 has left)"),
+        (4, node(2, silent_s=500.0), "1 of 2 nodes are usable (n1 failed; no heartbeat from n2 for 500 s)"),
+        (4, node(2, alive=False), "1 of 2 nodes are usable (n1 failed; the agent on n2 exited)"),
     ],
 )
 def test_a_new_attempt_says_why_no_spare_was_taken(limit, spare, why) -> None:
@@ -383,7 +385,7 @@ def test_a_new_attempt_says_why_no_spare_was_taken(limit, spare, why) -> None:
     observation = seen(node(0), node(1, silent_s=600.0), spare)
     actions = act(history(lost), observation, config, NOW + 300)
     reason = only(actions, do.Cancel).reason
-    assert reason == f"a new attempt is needed, for {why}: {lost.reason}"
+    assert has(reason, "policy.new_attempt", why=why, reason=lost.reason)
     assert not re.search(r"[a-z]{3,} [a-z]{3,}", chinese(reason, {lost.reason: "节点丢失"}))
 
 
@@ -550,7 +552,7 @@ def test_what_is_set_while_it_trains_is_journalled_before_control_json_follows()
     assert names(killed_between) == ["PassOn"]
     refused = only(act(history(), seen(requests=(set_request("model.layers=3"),))), do.Answer)
     assert not refused.ok
-    assert "ciuic resume RUN --set model.layers=VALUE" in refused.outcome
+    assert has(refused.outcome, "live_settings.not_live", key="model.layers")
     paused = history(ev.StateChanged(state="paused", reason="x"))
     for words, way in (
         ("lr_factor=2", "resume it, then set it"),
@@ -677,7 +679,7 @@ def test_a_held_job_that_is_released_is_told_and_told_again_when_it_is_held_agai
         assert act(fold_of(events(*journal)), looks(JobState.HELD)) == ()
         (over,) = act(fold_of(events(*journal)), looks(JobState.PENDING))
         assert over.alert.ends == held.alert.key
-        assert "nothing to do" in over.alert.text["en"]
+        assert Message("alert.released_pending") in over.alert.text["en"]
         journal.append(over.alert)
 
 
@@ -686,7 +688,7 @@ def test_of_a_job_that_asks_for_too_much_nobody_is_asked_to_release_it() -> None
         fold_of(events(*BEGUN[:3])),
         seen(nodes=(), members=(), job=JobLook(state=JobState.HELD, reason="PENDING: PartitionNodeLimit")),
     )
-    assert "never starts. Cancel it, or ask for fewer nodes" in tell.alert.text["en"]
+    assert "never start as requested. Cancel it, or ask for fewer nodes" in tell.alert.text["en"]
     assert "请取消，或减少节点" in tell.alert.text["zh"]
 
 
@@ -766,7 +768,7 @@ def test_a_silent_queue_is_told_once_whatever_fails_meanwhile_and_its_answer_is_
     assert told.key not in again
     answered = history(ev.QueueSilent(reason="timed out", silent_s=30.0), told, recovered, ev.QueueAnswered())
     back = [item.alert for item in act(answered, seen()) if isinstance(item, do.Tell)]
-    assert "The queue answers again." in {item.text["en"].splitlines()[-1] for item in back}
+    assert Message("alert.slurm_back") in {item.text["en"].splitlines()[-1] for item in back}
     quiet = history(
         ev.QueueSilent(reason="timed out", silent_s=30.0), told, recovered, ev.QueueAnswered(), *back
     )
@@ -814,7 +816,7 @@ def test_a_checkpoint_that_was_passed_over_is_told_with_the_recovery() -> None:
         found = past.attempts[-1].generations[-1].recovered
         return alerts.recovered(past, found).text["en"]
 
-    assert "The checkpoint of step 8 could not be used, the run went on from step 4" in told(*bodies)
+    assert "The checkpoint of step 8 could not be used, the run resumed from step 4" in told(*bodies)
     spiked = failure(step=9, verdict="diverged", cause="loss-spike")
     assert "could not be used" not in told(bodies[0], spiked, *bodies[2:]), "back on purpose"
     same = replace(bodies[3], step=8)

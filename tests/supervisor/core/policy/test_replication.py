@@ -9,6 +9,7 @@ from contract.copies.store import Trouble
 from contract.copies.target import Kind
 from contract.journaling import events as ev
 from contract.journaling.history import History
+from contract.messages import Message
 from contract.states import JobState, RunState, VerdictKind
 from supervisor.core.messages.labels import TROUBLES, word
 from supervisor.core.model.actions import Tell
@@ -113,5 +114,5 @@ def test_each_trouble_of_a_place_is_told_in_words(trouble) -> None:
 
 def test_a_place_that_is_only_slow_is_told_as_that() -> None:
     (told,) = replication.tell(case(replace(DONE, behind_since=NOW), step=30, now=NOW + 3600))
-    assert "takes longer" in told.alert.text["en"]
+    assert Message("label.trouble_behind") in told.alert.text["en"]
     assert isinstance(told.alert, ev.AlertQueued)

@@ -3,6 +3,7 @@
 import pytest
 
 from contract.journaling import events as ev
+from contract.messages import Message
 from contract.states import ControlPhase, RunState
 from supervisor.core.model import actions as do
 from supervisor.core.model.observation import CheckpointLook
@@ -33,7 +34,7 @@ def test_the_newest_checkpoint_before_it_and_its_data_jumped() -> None:
     assert (bounds.max_step, bounds.skip_windows) == (5, ((56, 64),))
     text = only(actions, do.Tell).alert.text
     assert "样本 [56, 64)）将被跳过" in text["zh"]
-    assert "samples [56, 64), is jumped" in text["en"]
+    assert Message("alert.samples_skipped", start=56, end=64) in text["en"]
 
 
 def test_killed_between_bounds_and_restart_the_bounds_are_not_set_again() -> None:

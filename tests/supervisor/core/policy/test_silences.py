@@ -15,6 +15,7 @@ from supervisor.core.model.actions import Answer, Tell
 from supervisor.core.model.status import status
 from supervisor.core.policy.decide import decide
 from supervisor.core.policy.silences import heard
+from tests.codes import has
 from tests.supervisor.core.make import NOW, events, failure, history, seen
 from tests.supervisor.core.world import small_config
 
@@ -37,7 +38,7 @@ def test_an_acknowledgement_names_who_and_what() -> None:
     (answer,) = heard(history(failure(cause="hang"), TOLD), [ACK], NOW)
     assert answer.ok
     assert answer.events == (ev.AlertsAcknowledged(by="li", keys=("failure:hang",)),)
-    assert "acknowledged by li: hang" in answer.outcome
+    assert has(answer.outcome, "request.acknowledged", by="li", causes="hang")
     assert not heard(history(), [ACK], NOW)[0].ok
 
 
@@ -155,7 +156,9 @@ def test_the_digest_says_state_step_failures_and_what_they_cost() -> None:
         "损失 62 秒（卡住 62 秒），重算 3 步",
     ):
         assert part in alert.text["zh"]
-    assert "2 failures in 24 h (hang 1, network 1), lost 62 s (hang 62 s), 3 steps twice" in alert.text["en"]
+    assert (
+        "2 failures in 24 h (hang 1, network 1), lost 62 s (hang 62 s), 3 steps repeated" in alert.text["en"]
+    )
     assert "24 小时内无故障" in digests(lived(), seen(), CONFIG, NINE)[0].text["zh"]
 
 

@@ -10,6 +10,7 @@ from supervisor.core.detect.judge import judge
 from supervisor.core.model import actions as do
 from supervisor.core.model.observation import JobLook, NodeSeen
 from supervisor.core.policy.decide import decide
+from tests.codes import has
 from tests.supervisor.core.make import NOW, bare, failure, history, node, seen
 from tests.supervisor.core.world import World, small_config, training
 
@@ -112,5 +113,5 @@ def test_a_survivor_that_is_late_is_waited_for_too() -> None:
     look = seen(node(0, silent_s=4.0), GONE, bare(2), job=RUNNING)
     actions = decide(past, look, judge(look, past, ONE_SPARE, at), ONE_SPARE, at)
     assert [type(item).__name__ for item in actions] == ["SetState", "Wait"]
-    assert "n0 may yet be heard of" in actions[-1].reason
+    assert has(actions[-1].reason, "policy.await_heartbeat", nodes="n0")
     assert at < NOW

@@ -14,6 +14,7 @@ from supervisor.core.model.actions import Prepare, Wait
 from supervisor.core.model.observation import Neighbour
 from supervisor.core.policy import storm
 from supervisor.core.policy.decide import decide
+from tests.codes import has
 from tests.supervisor.core.make import NOW, events, failure, history, seen
 from tests.supervisor.core.world import small_config
 
@@ -56,7 +57,7 @@ def test_who_waits_is_what_the_rule_says(runs: int, busy: int, apart: float, ela
     assert (held is not None) is (together and (full or not spread_over))
     if held is not None:
         assert held.until > NOW + elapsed
-        assert held.reason.startswith(f"several runs fail together: {runs} within 120 s")
+        assert has(held.reason, "policy.storm", count=runs, window_s=120)
         assert f"network {runs}" in held.reason
 
 
@@ -113,7 +114,7 @@ def test_the_decision_waits_with_the_reason_and_goes_when_its_turn_has_come() ->
 
     assert not any(isinstance(action, Prepare) for action in answer(*crowd))
     (wait,) = [action for action in answer(*crowd) if isinstance(action, Wait)]
-    assert "at most 2 at once" in wait.reason
+    assert has(wait.reason, "policy.storm", limit=2)
     assert any(isinstance(action, Prepare) for action in answer())
     assert any(isinstance(action, Prepare) for action in answer(*crowd[:3]))
 
