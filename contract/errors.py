@@ -79,6 +79,13 @@ def plainly(error: Exception, language: str = "en") -> str:
     return localize(Message(_SYSTEM[error.errno], place=place), language)
 
 
+def strerror(error: OSError) -> str:
+    """The system's short description without the path; common ones can be localized."""
+    if error.errno in {errno.ENOENT, errno.EACCES, errno.EROFS}:
+        return Message(f"errors.strerror_{errno.errorcode[error.errno].lower()}")
+    return error.strerror or str(error)
+
+
 def _place(error: OSError) -> str:
     """The path that it is about; a file that we were about to make stands for its directory."""
     if error.filename is None:

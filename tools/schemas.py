@@ -14,6 +14,15 @@ FOLDER = Path(__file__).parents[1] / "supervisor" / "schemas"
 OUTPUTS = {
     # Runs
     # Diagnostics, simulation and benchmarks
+    "alert-test": ("ciuic alert-test --json", "supervisor.notify.probe:AlertTestJson"),
+    "bench-comm": ("ciuic bench comm --json", "slurm.cli.bench_output:CommJson"),
+    "bench-pairs": ("ciuic bench pairs --json", "slurm.cli.bench_output:PairsJson"),
+    "bench-read": ("ciuic bench read DATA --json", "slurm.cli.bench_output:ReadJson"),
+    "diagnose": ("ciuic diagnose LOG… --json", "supervisor.diagnose.verdict:DiagnosisJson"),
+    "doctor": ("ciuic doctor --json", "supervisor.doctor.finding:DoctorJson"),
+    "presets": ("ciuic simulate --list --json", "supervisor.simulate.presets:PresetsJson"),
+    "simulate": ("ciuic simulate --json", "supervisor.simulate.output:SimulationJson"),
+    "tune": ("ciuic tune --json", "slurm.node.explain:TuneJson"),
     # Recipes and training
 }
 

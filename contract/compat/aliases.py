@@ -89,6 +89,7 @@ MODULES = {
     "slurm.hostlist": "contract.hostlist",
     "slurm.node.addresses": "slurm.node.network.addresses",
     "slurm.node.agree": "slurm.node.network.agree",
+    "slurm.node.chinese": "slurm.compat.node_translations",
     "slurm.node.choose": "slurm.node.network.choose",
     "slurm.node.explicit": "slurm.node.network.overrides",
     "slurm.node.hcas": "slurm.node.network.hcas",
@@ -202,6 +203,7 @@ MODULES = {
     "supervisor.diagnose.places": "supervisor.diagnose.file_names",
     "supervisor.diagnose.rank": "supervisor.diagnose.ranking",
     "supervisor.diagnose.stamps": "supervisor.diagnose.timestamps",
+    "supervisor.doctor.chinese": "supervisor.compat.tool_translations",
     "supervisor.doctor.news": "supervisor.doctor.write_visibility",
     "supervisor.doctor.outside": "supervisor.doctor.connectivity",
     "supervisor.lanes": "supervisor.service.thread_pool",
@@ -310,4 +312,6 @@ FALLBACKS: dict[str, str] = {
     "supervisor.core.policy.profiles": "supervisor.compat.core_labels",
     "contract.language": "contract.compat.books",
     "supervisor.core.messages.labels": "supervisor.compat.core_labels",
+    "supervisor.notify.probe": "supervisor.compat.tool_translations",
+    "supervisor.simulate.render": "supervisor.compat.tool_translations",
 }

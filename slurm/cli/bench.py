@@ -1,4 +1,4 @@
-"""`ciuic bench`: collectives, pairs of nodes, sample reads. Alone it starts its ranks here; under `srun` it is one."""
+"""`ciuic bench`: benchmarks of collectives, node pairs and sample reads, locally or under `srun`."""
 
 import json
 import os
@@ -10,11 +10,13 @@ from typing import Annotated, Any
 import typer
 
 from contract.installation import module_command
+from contract.messages import Message
 from contract.states import ExitCode
+from slurm.cli.bench_output import CommJson, PairsJson, ReadJson, SuspectPair
 
-app = typer.Typer(no_args_is_help=True, help="Measure collectives, pairs of nodes, and sample reads.")
+app = typer.Typer(no_args_is_help=True, help="Benchmark collectives, node pairs and sample reads.")
 
-AsJson = Annotated[bool, typer.Option("--json", help="Print facts for programs.")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Backend = Annotated[str, typer.Option(help="nccl on GPUs, gloo on CPU.")]
 _LIMIT_S = 1800.0
 _UNITS = {"K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
@@ -36,15 +38,17 @@ def _bytes(text: str) -> int:
 def comm(
     ranks: Annotated[int, typer.Option(help="Ranks to start on this machine (not under srun).", min=2)] = 2,
     backend: Backend = "gloo",
-    sizes: Annotated[str, typer.Option(help="Bytes, with K, M or G.")] = "64K,1M,16M,64M",
-    collectives: Annotated[str, typer.Option(help="Which ones.")] = _NAMES,
-    seconds: Annotated[float, typer.Option(help="Time for each row, about.", min=0.01)] = 1.0,
+    sizes: Annotated[
+        str, typer.Option(help="Comma-separated message sizes in bytes, with K, M or G.")
+    ] = "64K,1M,16M,64M",
+    collectives: Annotated[str, typer.Option(help="Comma-separated collectives to run.")] = _NAMES,
+    seconds: Annotated[float, typer.Option(help="Approximate time per collective and size.", min=0.01)] = 1.0,
     as_json: AsJson = False,
 ) -> None:
     """Algorithm and bus bandwidth of collectives, as nccl-tests define them, with the spread between the ranks."""
     unknown = set(collectives.split(",")) - set(_NAMES.split(","))
     if unknown:
-        raise typer.BadParameter(f"{', '.join(sorted(unknown))}: there are {_NAMES}")
+        raise typer.BadParameter(f"{', '.join(sorted(unknown))}: choose from {_NAMES}")
     wanted = [str(_bytes(size)) for size in sizes.split(",")]
     found = _measured("trainer.measure.collectives", [backend, str(seconds), collectives, *wanted], ranks)
     if found is None:
@@ -52,7 +56,7 @@ def comm(
     typer.echo(json.dumps(found) if as_json else _table(found))
 
 
-def _table(found: dict[str, Any]) -> str:
+def _table(found: CommJson) -> str:
     head = f"{found['ranks']} ranks, {found['backend']}; S/t and, for the bus, 2(n-1)/n or (n-1)/n of it, as in nccl-tests"
     lines = [
         head,
@@ -79,20 +83,20 @@ def pairs(backend: Backend = "gloo", as_json: AsJson = False) -> None:
     nodes, seen, products = read(everybody)
     found = judge(nodes, seen, products)
     if as_json:
-        unclear = [{"nodes": list(pair), "why": why} for pair, why in found.doubtful.items()]
-        typer.echo(json.dumps({"nodes": nodes, "bad": dict(found.bad), "doubtful": unclear}))
+        unclear = [SuspectPair(nodes=list(pair), why=why) for pair, why in found.doubtful.items()]
+        typer.echo(json.dumps(PairsJson(nodes=nodes, bad=dict(found.bad), doubtful=unclear)))
     else:
         for name, why in found.bad.items():
             typer.echo(f"{name} {why}")
         for (one, other), why in found.doubtful.items():
-            typer.echo(f"{one} or {other}, or the way between them: {why}")
+            typer.echo(Message("pairing.suspect_pair", one=one, other=other, why=why))
         if len(set(nodes)) == 1:
             typer.echo(
                 f"all {len(nodes)} ranks ran on {nodes[0]}: nothing was compared."
                 " Run it on several nodes: srun --ntasks-per-node=1 ciuic bench pairs"
             )
         elif not found.bad and not found.doubtful:
-            typer.echo(f"all {len(nodes)} nodes are alike")
+            typer.echo(f"all {len(nodes)} nodes passed")
     if found.bad or found.doubtful:
         raise typer.Exit(ExitCode.FAILED)
 
@@ -104,14 +108,17 @@ def read(
         typer.Argument(metavar="DATA", help="Prepared directory, s3://bucket/prefix, or a recipe (.toml)."),
     ],
     stage: Annotated[
-        Path | None, typer.Option(help="Also from the copies here; of a recipe, its [node] stage.")
+        Path | None,
+        typer.Option(help="Also read staged data from this directory (default: the recipe's [node] stage)."),
     ] = None,
-    length: Annotated[int, typer.Option(help="Tokens of a sample; 0: the recipe's, else 4096.", min=0)] = 0,
-    samples: Annotated[int, typer.Option(help="How many are read.", min=2)] = 1000,
-    seed: Annotated[int, typer.Option(help="Which ones.")] = 0,
+    length: Annotated[
+        int, typer.Option(help="Tokens per sample; 0 uses the recipe's length, or 4096.", min=0)
+    ] = 0,
+    samples: Annotated[int, typer.Option(help="Number of samples to read.", min=2)] = 1000,
+    seed: Annotated[int, typer.Option(help="Seed for choosing the samples.")] = 0,
     as_json: AsJson = False,
 ) -> None:
-    """How long a sample takes to read: median and 99th percentile, from the source and from the node's own disk."""
+    """Measure sample read latency (p50, p99) from the source and from the node's local disk."""
     numbers = [data, str(length), str(samples), str(seed)]
     command = module_command("trainer.measure.reads", *numbers, *([str(stage)] if stage else []))
     done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -128,7 +135,7 @@ def read(
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _tell_reads(found: dict[str, Any]) -> None:
+def _tell_reads(found: ReadJson) -> None:
     for place in ("source", "staged"):
         if place in found:
             row = found[place]

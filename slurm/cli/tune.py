@@ -3,10 +3,12 @@
 import json
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from contract.errors import strerror
+from contract.messages import Message, join, localize
 from contract.options import Lang
 from contract.states import ExitCode
 
@@ -23,46 +25,43 @@ def tune(
         Path | None,
         typer.Option(metavar="ROOT", help="A recorded sysfs with addresses.json, instead of this node."),
     ] = None,
-    interface: Annotated[str, typer.Option(help="What [node] interface says: it wins.")] = "",
-    explain: Annotated[bool, typer.Option("--explain", help="Also say what was not taken, and why.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print facts for programs.")] = False,
-    apply: Annotated[bool, typer.Option("--apply", help="As root: set what is wrong, remember it.")] = False,
-    restore: Annotated[bool, typer.Option("--restore", help="As root: put back what was changed.")] = False,
+    interface: Annotated[str, typer.Option(help="Use this interface, like [node] interface.")] = "",
+    explain: Annotated[
+        bool, typer.Option("--explain", help="Also list rejected interfaces and HCAs, with reasons.")
+    ] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    apply: Annotated[
+        bool, typer.Option("--apply", help="As root: apply the recommended settings and save the old ones.")
+    ] = False,
+    restore: Annotated[bool, typer.Option("--restore", help="As root: restore the saved settings.")] = False,
     state: Annotated[
-        Path, typer.Option(metavar="DIR", help="Where --apply remembers; prolog and epilog use the same.")
+        Path,
+        typer.Option(metavar="DIR", help="Directory for saved settings, shared with the prolog and epilog."),
     ] = _STATE,
     lang: Lang = "",
 ) -> None:
     """Show the network and the settings of this node, or of a recorded one; exit 1 when no network is usable."""
     if apply and restore:
-        raise typer.BadParameter("--apply and --restore exclude each other")
+        raise typer.BadParameter("--apply and --restore are mutually exclusive")
     if (apply or restore) and sysfs is not None:
         raise typer.BadParameter("a recorded node cannot be changed")
     if apply or restore:
         _change(state, put_back=restore)
         return
     from contract.language import language
+    from slurm.node.explain import tune_json
     from slurm.node.settings import read_settings
 
     choice = _choice(sysfs or _SYSFS, interface)
     settings = [] if sysfs else read_settings()
     if as_json:
-        typer.echo(json.dumps(choice.as_json() | _facts(settings), indent=1))
+        typer.echo(json.dumps(tune_json(choice, settings), indent=1))
     else:
         _show(choice, settings, explain=explain, to=language(lang))
     if not choice.ok:
         if as_json:
             typer.echo(f"no network: {choice.reason}", err=True)
         raise typer.Exit(ExitCode.FAILED)
-
-
-def _facts(settings: "list[Setting]") -> dict[str, Any]:
-    """The settings as JSON; a recorded node has none."""
-    known = [
-        {"name": item.name, "found": item.found, "wanted": item.wanted, "state": item.state, "fix": item.fix}
-        for item in settings
-    ]
-    return {"settings": known} if known else {}
 
 
 def _show(choice: "Choice", settings: "list[Setting]", *, explain: bool, to: str) -> None:
@@ -75,7 +74,6 @@ def _show(choice: "Choice", settings: "list[Setting]", *, explain: bool, to: str
 def _change(state: Path, *, put_back: bool) -> None:
     """Apply or restore; exit 1 when something did not become what it should."""
     from slurm.node.apply import apply, restore
-    from slurm.node.chinese import NODE
     from slurm.node.settings import read_settings
 
     holder = os.environ.get("SLURM_JOB_ID") or "manual"
@@ -86,23 +84,23 @@ def _change(state: Path, *, put_back: bool) -> None:
         else:
             changes = apply(read_settings(), state, holder)
     except OSError as error:
-        what = f"{error.filename or state}: {error.strerror} (only root changes a node)"
-        typer.echo(NODE.told(what), err=True)
+        what = Message("tune.needs_root", path=error.filename or state, error=strerror(error))
+        typer.echo(localize(what), err=True)
         raise typer.Exit(ExitCode.FAILED) from error
     for change in changes:
-        typer.echo(NODE.told(str(change)), err=bool(change.problem))
+        typer.echo(localize(str(change)), err=bool(change.problem))
     if others:
-        typer.echo(NODE.told(f"still needed by {', '.join(others)}: nothing put back"))
+        typer.echo(localize(Message("tune.still_needed", jobs=", ".join(others))))
     elif not changes:
-        typer.echo(NODE.told("nothing to change"))
+        typer.echo(localize(Message("tune.unchanged")))
     if any(change.problem for change in changes):
         raise typer.Exit(ExitCode.FAILED)
 
 
 def _words(error: OSError | ValueError) -> str:
     """As people read it: what cannot be used, and why."""
-    if isinstance(error, OSError) and error.filename and error.strerror:
-        return f"{error.filename}: {error.strerror}"
+    if isinstance(error, OSError) and error.strerror:
+        return join([error.filename or "", strerror(error)], "colon")
     return str(error)
 
 
@@ -125,4 +123,4 @@ def _choice(root: Path, interface: str) -> "Choice":
     except OSError as error:
         return Choice(reason=_words(error))
     choice = choose(machine, Wanted.from_environment(os.environ, interface))
-    return replace(choice, reason="; ".join([*problems, *addresses.unread, choice.reason]))
+    return replace(choice, reason=join([*problems, *addresses.unread, choice.reason]))

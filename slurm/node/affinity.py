@@ -1,4 +1,4 @@
-"""Which CPUs are beside which GPU, and where the workers of a node should run. Pure but for the reading of sysfs."""
+"""CPU affinity: bind each worker to the CPUs local to its GPU."""
 
 import re
 from collections.abc import Collection, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Write a node's settings as root, remember what was there, put it back. The same files as prolog.sh and epilog.sh.
+"""Apply and restore a node's settings as root, sharing state with prolog.sh and epilog.sh.
 
 The state directory (on a tmpfs: what it remembers ends with the boot, like the settings themselves):
 `saved` has a line `path, before, applied` (tabs between) for each value that was changed, written before the change;
@@ -12,6 +12,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from contract.errors import strerror
+from contract.messages import Message, join
 from slurm.node.settings import Setting, State, selected
 
 STATE = Path("/run/ciuic/tuning")
@@ -27,7 +29,7 @@ class Change:
     problem: str = ""
 
     def __str__(self) -> str:
-        return f"{self.path}: {self.before} → {self.after}" + (f": {self.problem}" if self.problem else "")
+        return join([self.path, f"{self.before} → {self.after}", self.problem], "colon")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,7 +88,7 @@ def _put_back(item: _Saved) -> Change:
     except OSError as error:
         return Change(path=item.path, before=item.applied, after="?", problem=str(error))
     if now != item.applied:
-        problem = "" if now == item.before else f"changed since by somebody else, {item.before} not put back"
+        problem = "" if now == item.before else Message("tune.changed_elsewhere", before=item.before)
         return Change(path=item.path, before=now, after=now, problem=problem)
     return _write(item.path, item.before)
 
@@ -105,9 +107,12 @@ def _write(path: Path, value: str) -> Change:
         path.write_text(value, encoding="ascii")
         after = _value(path)
     except OSError as error:
-        return Change(path=path, before=before, after=before, problem=error.strerror or str(error))
+        return Change(path=path, before=before, after=before, problem=strerror(error))
     return Change(
-        path=path, before=before, after=after, problem="" if after == value else f"{value} did not stay"
+        path=path,
+        before=before,
+        after=after,
+        problem="" if after == value else Message("tune.not_applied", value=value),
     )
 
 

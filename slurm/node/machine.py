@@ -1,4 +1,4 @@
-"""What one node shows of its network and its GPUs: plain values. `sysfs` and `addresses` fill them, `choose` judges."""
+"""Data classes for a node's interfaces, HCAs and GPUs."""
 
 import ipaddress
 import re

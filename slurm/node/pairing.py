@@ -1,4 +1,4 @@
-"""Which node is slow, loses packets or computes wrongly, from what pairs of neighbours in a ring saw. Pure.
+"""Find slow, lossy or miscomputing nodes from pairwise tests in a ring. Pure.
 
 Each node is in two pairs. One that is bad spoils both, so that the node between two bad pairs is to blame; a longer run
 of bad pairs is explained by as few nodes as possible. A single bad pair blames the way between two nodes.
@@ -8,6 +8,8 @@ import statistics
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
+
+from contract.messages import Message, join
 
 _SLOW = 0.5  # of the best pair's bandwidth
 _LOST = 0.005  # share of segments sent again
@@ -65,19 +67,19 @@ def judge(nodes: Sequence[str], pairs: Sequence[Pair], products: Sequence[float]
     median = statistics.median(products)
     for node, seconds in zip(nodes, products, strict=True):
         if len(nodes) > 2 and seconds > _SLOW_PRODUCT * median:
-            _add(bad, node, f"its matrix product takes {seconds / median:.1f} times as long as the others'")
+            _add(bad, node, Message("pairing.slow_matmul", factor=seconds / median))
     best = max(pair.bytes_per_s for pair in pairs)
     worst = max(pair.lost for pair in pairs)
     lossy = {pair.first for pair in pairs if pair.lost > max(_LOST, _LOST_BESIDE * worst)}
     kinds = (
         (
             {pair.first for pair in pairs if pair.differs},
-            "computes or receives something else than its neighbours",
+            Message("pairing.wrong_result"),
         ),
-        (lossy, "loses packets"),
+        (lossy, Message("pairing.packet_loss")),
         (
             {pair.first for pair in pairs if pair.bytes_per_s < _SLOW * best} - lossy,
-            f"is slow: less than half of the {best / 1e6:.0f} MB/s of the best pair",
+            Message("pairing.low_bandwidth", mb_per_s=best / 1000000.0),
         ),
     )
     for edges, what in kinds:
@@ -93,14 +95,14 @@ def judge_missing(nodes: Sequence[str], missing: Sequence[int], heard: Collectio
     """Whose network it is when some did not reach the first node; `heard`: those that certainly tried to."""
     names = [nodes[rank] for rank in missing]
     tried = [node for node in names if node in heard]
-    absent = tuple(f"{node} did not come, and may not have heard" for node in names if node not in heard)
+    absent = tuple(Message("pairing.absent", node=node) for node in names if node not in heard)
     if len(tried) == len(nodes) - 1 > 1:  # not one of them: then it is the first
-        return Findings(bad={nodes[0]: "is reached by no other node"}, absent=absent)
-    return Findings(bad=dict.fromkeys(tried, f"does not reach {nodes[0]}"), absent=absent)
+        return Findings(bad={nodes[0]: Message("pairing.unreachable")}, absent=absent)
+    return Findings(bad=dict.fromkeys(tried, Message("pairing.cannot_reach", node=nodes[0])), absent=absent)
 
 
 def _add(bad: dict[str, str], node: str, what: str) -> None:
-    bad[node] = f"{bad[node]}; {what}" if node in bad else what
+    bad[node] = join([bad.get(node, ""), what])
 
 
 def blamed(edges: set[int], world: int) -> tuple[list[int], list[tuple[int, int]]]:

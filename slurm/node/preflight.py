@@ -1,8 +1,10 @@
-"""Whether a node is fit to train: the figures of its GPUs, memory, disks and of the shared directory, judged. Pure."""
+"""Preflight checks of a node's GPUs, memory, disks and run directory. Pure."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
+
+from contract.messages import Message
 
 _FOREIGN_MIB = 1024  # less is a display, a monitor, a server that shares the device on purpose
 _UNSEEN = 0.1  # share of a GPU's memory: more than an idle driver keeps for itself
@@ -73,42 +75,45 @@ def _gpus(seen: Figures) -> Iterator[tuple[bool, str]]:
         yield True, seen.gpus_problem
         return
     if len(seen.gpus) < seen.gpus_wanted:
-        yield True, f"{len(seen.gpus)} GPUs are there, the job needs {seen.gpus_wanted}"
+        yield True, Message("preflight.too_few_gpus", count=len(seen.gpus), needed=seen.gpus_wanted)
     for gpu in seen.gpus:
         yield from _gpu(gpu)
     for one in seen.foreign:
-        who = (
-            f"process {one.pid}{f' ({one.name})' if one.name else ''}, which is not ours, holds {one.mib} MiB"
-        )
-        yield one.mib >= _FOREIGN_MIB, f"GPU {one.gpu}: {who}"
+        process = f"{one.pid} ({one.name})" if one.name else one.pid
+        found = Message("preflight.foreign_process", gpu=one.gpu, process=process, mib=one.mib)
+        yield one.mib >= _FOREIGN_MIB, found
 
 
 def _gpu(gpu: Mapping[str, Any]) -> Iterator[tuple[bool, str]]:
-    name = f"GPU {gpu['index']}"
+    index = gpu["index"]
     remapped = gpu.get("remapped") or {}
     if remapped.get("failed"):
-        yield True, f"{name}: remapping of faulty memory rows has failed; it must be replaced"
+        yield True, Message("preflight.remap_failed", gpu=index)
     if remapped.get("pending"):
-        yield True, f"{name}: remapped memory rows wait for a reset"
+        yield True, Message("preflight.remap_pending", gpu=index)
     if gpu.get("recovery_action", "none") != "none":
-        yield True, f"{name}: the driver asks for: {gpu['recovery_action']}"
+        yield True, Message("preflight.recovery_action", gpu=index, action=gpu["recovery_action"])
     for what in (
         "handle",
         "uuid",
         "memory_used_mib",
     ):  # nothing works on a device that does not even answer these
         if problem := gpu.get(f"{what}_problem"):
-            yield True, f"{name}: {problem}"
+            yield True, Message("preflight.gpu_error", gpu=index, error=problem)
     if gpu.get("ecc_uncorrected"):
-        yield False, f"{name}: {gpu['ecc_uncorrected']} uncorrected memory errors since the driver was loaded"
+        yield False, Message("preflight.ecc_errors", gpu=index, count=gpu["ecc_uncorrected"])
     used, total = gpu.get("memory_used_mib") or 0, gpu.get("memory_total_mib") or 0
     seen = sum(one["mib"] for one in gpu.get("processes", ()))
     # Only told: where the processor shares this memory, the page cache may lie in it.
     if used - seen > _UNSEEN * total > 0:
-        some = f"{(used - seen) / 1024:.1f} of {total / 1024:.1f} GiB"
-        yield False, f"{name}: {some} are in use, by no process that can be seen from here"
+        yield (
+            False,
+            Message(
+                "preflight.unattributed_memory", gpu=index, used=(used - seen) / 1024, total=total / 1024
+            ),
+        )
     if slowdown := gpu.get("slowdown"):
-        yield False, f"{name}: its clock is lowered: {', '.join(slowdown)}"
+        yield False, Message("preflight.throttled", gpu=index, reasons=", ".join(slowdown))
 
 
 def _memory(seen: Figures) -> Iterator[tuple[bool, str]]:
@@ -116,7 +121,9 @@ def _memory(seen: Figures) -> Iterator[tuple[bool, str]]:
         return
     least, share = _MEMORY
     if seen.memory_free < max(least, share * seen.memory):
-        text = f"{_gb(seen.memory_free)} of {_gb(seen.memory)} memory are free"
+        text = Message(
+            "preflight.low_memory", free=seen.memory_free / 1000000000.0, total=seen.memory / 1000000000.0
+        )
         yield seen.memory_free < least, text
 
 
@@ -124,21 +131,17 @@ def _space(seen: Figures) -> Iterator[tuple[bool, str]]:
     least, few = _SPACE
     for place, free in seen.space.items():
         if free < few:
-            yield free < least, f"{place} has {_gb(free)} free"
+            yield free < least, Message("preflight.low_space", path=place, free=free / 1000000000.0)
 
 
 def _shared(shared: Shared) -> Iterator[tuple[bool, str]]:
     if shared.problem:
-        yield True, f"the run directory cannot be used: {shared.problem}"
+        yield True, Message("preflight.run_directory_unusable", error=shared.problem)
         return
     if shared.free is not None and shared.free < _SPACE[1]:  # for all nodes alike: none is to blame
-        yield False, f"the run directory has {_gb(shared.free)} free"
+        yield False, Message("preflight.run_directory_low_space", free=shared.free / 1000000000.0)
     if shared.write_s > _SLOW_S:
-        yield False, f"a small synced write in the run directory takes {shared.write_s:.1f} s"
+        yield False, Message("preflight.slow_fsync", seconds=shared.write_s)
     if shared.offset_s is not None and abs(shared.offset_s) > _CLOCK_S + shared.write_s:
-        side = "behind" if shared.offset_s > 0 else "before"
-        yield False, f"the clock is {abs(shared.offset_s):.1f} s {side} that of the file server"
-
-
-def _gb(count: int) -> str:
-    return f"{count / 1e9:.2f} GB"
+        side = "behind" if shared.offset_s > 0 else "ahead"
+        yield False, Message(f"preflight.clock_{side}", seconds=abs(shared.offset_s))

@@ -1,4 +1,4 @@
-"""The settings of a node that cost training time when they are wrong: what is there, what is wanted. Reads only."""
+"""Read the kernel settings and resource limits that affect training speed."""
 
 import os
 import re
@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
+from contract.messages import Message, join
 from slurm.node.affinity import beside_gpus, written
 from slurm.node.machine import natural
 
@@ -49,13 +50,13 @@ def read_settings(
             "numa_balancing",
             proc / "sys/kernel/numa_balancing",
             "0",
-            "it moves pages that are pinned to their GPU's side anyway",
+            Message("tune.numa_balancing_why"),
         ),
         _one(
             "zone_reclaim_mode",
             proc / "sys/vm/zone_reclaim_mode",
             "0",
-            "with it the page cache of a data set stalls allocations",
+            Message("tune.zone_reclaim_why"),
         ),
         _swappiness(proc),
         _governor(sys),
@@ -74,7 +75,7 @@ def selected(text: str) -> str:
 
 def _huge_pages(sys: Path) -> Iterator[Setting]:
     """Both switches; and sizes that have a switch of their own which does not follow (kernel 6.8 and later)."""
-    why = "the kernel compacts memory in the middle of steps"
+    why = Message("tune.huge_pages_why")
     for name in ("enabled", "defrag"):
         yield _one(f"transparent_hugepage/{name}", sys / _THP / name, "never", why)
     sizes = sorted((sys / _THP).glob("hugepages-*kB/enabled"), key=lambda path: natural(path.parent.name))
@@ -98,7 +99,7 @@ def _one(name: str, path: Path, wanted: str, why: str) -> Setting:
         wanted=wanted,
         state=State.OK if right else State.WRONG,
         why=why,
-        fix="" if right else f"as root: echo {wanted} > {path}",
+        fix="" if right else Message("tune.as_root", command=f"echo {wanted} > {path}"),
         value=wanted,
         paths=(path,),
     )
@@ -106,7 +107,7 @@ def _one(name: str, path: Path, wanted: str, why: str) -> Setting:
 
 def _swappiness(proc: Path) -> Setting:
     path = proc / "sys/vm/swappiness"
-    item = _one("swappiness", path, str(_SWAPPINESS), "swapped-out pages of a rank make all the others wait")
+    item = _one("swappiness", path, str(_SWAPPINESS), Message("tune.swappiness_why"))
     low = item.found.isdecimal() and int(item.found) <= _SWAPPINESS
     if not low:
         return item
@@ -114,7 +115,7 @@ def _swappiness(proc: Path) -> Setting:
 
 
 def _governor(sys: Path) -> Setting:
-    name, wanted, why = "cpu governor", "performance", "the launch of kernels waits for a sleepy core"
+    name, wanted, why = "cpu governor", "performance", Message("tune.governor_why")
     paths = sorted((sys / "devices/system/cpu").glob("cpu[0-9]*/cpufreq/scaling_governor"), key=str)
     items = [_one(name, path, wanted, why) for path in paths]
     if not items:
@@ -122,7 +123,7 @@ def _governor(sys: Path) -> Setting:
     found = ", ".join(sorted({item.found for item in items}))
     wrong = tuple(path for item in items if item.state is State.WRONG for path in item.paths)
     state = State.WRONG if wrong else min((item.state for item in items), key=list(State).index)
-    fix = f"as root: cpupower frequency-set -g {wanted}" if wrong else ""
+    fix = Message("tune.as_root", command=f"cpupower frequency-set -g {wanted}") if wrong else ""
     return Setting(
         name=name, found=found, wanted=wanted, state=state, why=why, fix=fix, value=wanted, paths=wrong
     )
@@ -146,12 +147,12 @@ def _within(limit: int, other: int) -> bool:
 
 
 def _memlock() -> Setting:
-    why = "RDMA pins its buffers"
+    why = Message("tune.memlock_why")
     return _of_process("memlock limit", resource.RLIMIT_MEMLOCK, resource.RLIM_INFINITY, "MEMLOCK", why)
 
 
 def _open_files() -> Setting:
-    why = "loaders, sockets and shards all hold files open"
+    why = Message("tune.open_files_why")
     return _of_process("open files limit", resource.RLIMIT_NOFILE, _OPEN_FILES, "NOFILE", why)
 
 
@@ -162,13 +163,13 @@ def _of_process(name: str, which: int, enough: int, word: str, why: str) -> Sett
     systemd = "infinity" if enough == resource.RLIM_INFINITY else str(enough)
     return Setting(
         name=name,
-        found=_limit(soft) + ("" if soft == hard else f" (hard {_limit(hard)})"),
+        found=_limit(soft)
+        if soft == hard
+        else Message("tune.soft_and_hard", soft=_limit(soft), hard=_limit(hard)),
         wanted=_limit(enough) if enough == resource.RLIM_INFINITY else f"≥ {enough}",
         state=State.OK if right else State.WRONG,
         why=why,
-        fix=""
-        if right
-        else f"Limit{word}={systemd} in slurmd.service, PropagateResourceLimitsExcept={word} in slurm.conf",
+        fix="" if right else Message("tune.limit_fix", name=word, value=systemd),
     )
 
 
@@ -177,17 +178,17 @@ def _threads(environment: Mapping[str, str]) -> Setting:
     name, wanted, why = (
         "OMP_NUM_THREADS",
         "1",
-        "every rank starts so many threads, and all ranks share the cores",
+        Message("tune.threads_why"),
     )
     found = environment.get(name, "")
     right = found in {"", wanted}
     return Setting(
         name=name,
-        found=found or "not set: 1 for workers",
+        found=found or Message("tune.threads_unset"),
         wanted=wanted,
         state=State.OK if right else State.WRONG,
         why=why,
-        fix="" if right else f"unset {name}, or set it in [job] environment to cores divided by ranks",
+        fix="" if right else Message("tune.threads_fix", name=name),
     )
 
 
@@ -195,8 +196,8 @@ def _cpus(sys: Path, allowed: frozenset[int]) -> Setting:
     """Nothing to write: agents keep each worker on these CPUs, as far as the job has them ([node] bind_cpus)."""
     name, wanted, why = (
         "cpus of workers",
-        "some beside each GPU",
-        "a worker far from its GPU feeds it over the other side",
+        Message("tune.cpus_wanted"),
+        Message("tune.cpus_why"),
     )
     try:
         beside = [near for near in beside_gpus(sys) if near]
@@ -208,17 +209,16 @@ def _cpus(sys: Path, allowed: frozenset[int]) -> Setting:
     right = all(near & allowed for near in sides)
     return Setting(
         name=name,
-        found="; ".join(
-            f"{written(near & allowed) or 'none'} beside {count} GPUs" for near, count in sides.items()
+        found=join(
+            Message("tune.cpus_found", cpus=written(near & allowed) or Message("network.none"), count=count)
+            for near, count in sides.items()
         ),
         wanted=wanted,
         state=State.OK if right else State.WRONG,
         why=why,
-        fix=""
-        if right
-        else "ask for CPUs of both sides ([job] cpus_per_node), or name them in gres.conf (Cores=)",
+        fix="" if right else Message("tune.cpus_fix"),
     )
 
 
 def _limit(value: int) -> str:
-    return "unlimited" if value == resource.RLIM_INFINITY else str(value)
+    return Message("tune.unlimited") if value == resource.RLIM_INFINITY else str(value)

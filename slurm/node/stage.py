@@ -1,4 +1,4 @@
-"""Copies a data set's shards to this node's own disk, one at a time, and keeps them within their room.
+"""Stage a dataset's shards on the node's local disk, one at a time, within a space limit.
 
 Whatever happens, what is there under a shard's name is whole: it was compared with the index before it got the name,
 and readers compare again. So a turn can be ended anywhere, and two jobs can share the disk: each copy is made under one
@@ -24,6 +24,7 @@ from contract.data import staged
 from contract.data.sampling import Sampler
 from contract.data.sources import Source
 from contract.data.staged import Shard, Sums
+from contract.messages import Message, join
 
 _PIECE = 4 << 20
 _READERS = 4  # pieces in flight: a network file system is slow to answer, not slow to send
@@ -121,16 +122,22 @@ class Stager:
                 self.told(progress)
         except (OSError, NoRoomError, SourceError, ValueError, KeyError, TypeError) as error:
             return replace(progress, problem=self._in_words(error))
-        return replace(progress, problem="; ".join(refused))
+        return replace(progress, problem=join(refused))
 
     def _in_words(self, error: Exception) -> str:
         if isinstance(error, NoRoomError | SourceError):
             return str(error)
         if isinstance(error, OSError) and error.errno == errno.ENOSPC:
-            return f"the disk of {self.stage} is full"
+            return Message("staging.disk_full", path=self.stage)
         if isinstance(error, OSError):
             return f"{error.filename or self.stage}: {error.strerror or error}"
-        return f"{self.source.where}/{INDEX} cannot be used: {type(error).__name__}: {error}"
+        return Message(
+            "staging.invalid_index",
+            source=self.source.where,
+            file=INDEX,
+            kind=type(error).__name__,
+            error=error,
+        )
 
     def _index(self) -> bytes:
         try:
@@ -192,11 +199,11 @@ class Stager:
         home = staged.home(self.stage)
         taken = sum(size for _, size, _ in _copies(home))
         if self.cap and taken + need > self.cap:
-            return f"the cap of {self.cap / 1e9:.1f} GB ([node] stage_gb) is reached"
+            return Message("staging.cap_reached", gb=self.cap / 1000000000.0)
         disk = os.statvfs(home)
         free, total = disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
         if free - need < share * total:
-            return f"{self.stage} has {free / 1e9:.1f} GB free, and {share:.0%} of the disk stay free"
+            return Message("staging.reserve_reached", path=self.stage, gb=free / 1000000000.0, share=share)
         return ""
 
     def _give_back(self, place: Path, shards: Sequence[Shard]) -> None:
@@ -257,7 +264,7 @@ def _copy(source: Source, target: Path, shard: Shard) -> None:
     finally:
         part.unlink(missing_ok=True)
     raise SourceError(
-        f"{source.where}/{shard.file} is not what its index says: another checksum, {_TRIES} times"
+        Message("staging.checksum_mismatch", source=source.where, file=shard.file, tries=_TRIES)
     )
 
 

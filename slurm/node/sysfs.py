@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from contract.messages import Message
 from slurm.node.machine import (
     Bond,
     Hca,
@@ -170,15 +171,19 @@ def _completed(links: Sequence[Interface]) -> Iterator[Interface]:
 def _down(entry: Path) -> str:
     flags = first_number([entry / "flags"])
     if flags >= 0 and not flags & _FLAG_UP:
-        return "switched off"
+        return Message("network.admin_down")
     state, carrier = read(entry / "operstate") or "", raw(entry / "carrier")
     if state not in {"up", "unknown", ""}:
-        return state
+        return (
+            Message(f"network.state_{state}")
+            if state in {"down", "dormant", "lowerlayerdown", "notpresent"}
+            else state
+        )
     # The kernel answers EINVAL for the carrier of an interface that is switched off.
     if carrier == "0" or (carrier == "" and state != "up"):
-        return "no carrier"
+        return Message("network.no_carrier")
     if carrier is None and not state and flags < 0:
-        return "its state cannot be read"
+        return Message("network.unreadable_state")
     return ""
 
 

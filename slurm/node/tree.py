@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from contract.messages import Message
 from slurm.node.machine import Place, natural
 
 _FUNCTION = re.compile(r"[0-9a-f]{4,}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]")
@@ -40,7 +41,7 @@ class Tree:
         """
         base = next((place for place in (root / "sys", root) if (place / "class").is_dir()), None)
         if base is None:
-            raise FileNotFoundError(f"{root}: no sysfs there (neither class/ nor sys/class/)")
+            raise FileNotFoundError(Message("network.no_sysfs", root=root))
         paths: dict[str, tuple[str, ...]] = {}
         files: dict[str, Path] = {}
         for function, where in _functions(base):

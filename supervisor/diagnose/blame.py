@@ -1,4 +1,4 @@
-"""Whom the cause points at: the rank that failed first, and the node if the machine is to blame. Pure."""
+"""Attribute a failure to the rank that failed first and, for hardware faults, to its node. Pure."""
 
 import re
 from collections.abc import Sequence

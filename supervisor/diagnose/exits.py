@@ -1,4 +1,4 @@
-"""Exit records: srun's words, shell codes and signals, brought to one number and to the entry that it stands for. Pure."""
+"""Normalize exit codes and signals, and map them to failure signatures. Pure."""
 
 import re
 import signal

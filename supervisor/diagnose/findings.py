@@ -1,4 +1,4 @@
-"""What a scan of the logs found: plain values, the input of the judgement."""
+"""Data classes for the results of a log scan."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field

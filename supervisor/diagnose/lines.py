@@ -1,4 +1,4 @@
-"""What one line of a log says beside its message: when, which rank, which node, how serious. Pure.
+"""Parse a log line's timestamp, rank, node and level. Pure.
 
 Launchers put their own prefix before every line; signatures are anchored on messages, so prefixes come off here.
 """

@@ -1,4 +1,4 @@
-"""The catalogue asked about a few lines in memory: the same answer as `ciuic diagnose` gives of a file that holds them.
+"""Diagnose log lines held in memory.
 
 Pure: the catalogue is data of this package, read once in a process, like code.
 """

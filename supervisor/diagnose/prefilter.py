@@ -1,4 +1,4 @@
-"""The one combined test that decides which lines of a gigabyte are looked at at all.
+"""A fast keyword filter that selects the log lines to match against signatures.
 
 Python's `re` tries an alternation at every position. Tried only where a word begins, and with the words folded
 into a tree, the same test is twice as fast; the few stems that also stand inside words are searched for plainly.

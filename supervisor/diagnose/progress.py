@@ -1,4 +1,4 @@
-"""Training steps as logs print them, counted: a message that training outlived was not the end of it."""
+"""Count training steps in a log, to rule out errors after which training continued."""
 
 import re
 

@@ -15,17 +15,19 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, cast
 
+from contract.errors import strerror
 from contract.layout import by_number
+from contract.messages import Message
 from supervisor.diagnose.run_logs import is_record, own_logs, record_lines
 
 BLOCK = 1 << 20
 LONGEST_LINE = 8 << 20  # a line longer than this is cut: nothing that people wrote is
 MOST_FILES = 20_000
 # Why something is not read, where we say it.
-EMPTY = "is empty"
-NO_TEXT = "is no text: nothing that can be read as a log"
-NO_LOGS = "the directory holds no file that may be a log"
-ZSTD = "packed with zstd; unpack it first (zstd -d)"
+EMPTY = Message("diagnose.empty")
+NO_TEXT = Message("diagnose.not_text")
+NO_LOGS = Message("diagnose.no_logs")
+ZSTD = Message("diagnose.zstd")
 # What training directories hold beside logs.
 _NOT_LOGS = frozenset(
     [
@@ -239,5 +241,5 @@ def _wide(head: bytes) -> str:
 
 def _why(error: BaseException) -> str:
     if isinstance(error, OSError) and error.strerror:
-        return error.strerror
+        return strerror(error)
     return f"{type(error).__name__}: {error}"

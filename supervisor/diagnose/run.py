@@ -4,11 +4,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import IO
 
+from contract.messages import code_of
 from supervisor.diagnose.catalogue import load
 from supervisor.diagnose.findings import FileScan
 from supervisor.diagnose.live import the_gate
 from supervisor.diagnose.ranking import judge
-from supervisor.diagnose.read import EMPTY, NO_TEXT, Problem, blocks, sources
+from supervisor.diagnose.read import EMPTY, Problem, blocks, sources
 from supervisor.diagnose.scan import scan
 from supervisor.diagnose.verdict import Diagnosis
 
@@ -40,5 +41,5 @@ def diagnose(paths: Sequence[str], stdin: IO[bytes] | None = None) -> Outcome:
         empty = tuple(Problem(name=found.name, why=EMPTY) for found in scans)
         return Outcome(diagnosis=None, problems=(*problems, *empty), files=0)
     # Beside logs a directory holds all sorts of things: only what was named is missed.
-    told = tuple(item for item in problems if item.why != NO_TEXT or item.name in paths)
+    told = tuple(item for item in problems if code_of(item.why) != "diagnose.not_text" or item.name in paths)
     return Outcome(diagnosis=judge(scans, catalogue), problems=told, files=len(scans))

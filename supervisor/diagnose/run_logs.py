@@ -1,4 +1,4 @@
-"""What of a ciuic run directory is a log, and exit records as lines that can be read like one."""
+"""Find the logs of a run directory and convert exit records to log lines."""
 
 import json
 import re

@@ -1,11 +1,35 @@
-"""The answer: what killed the job, as a value and as the JSON that programs read. Pure."""
+"""The diagnosis and its JSON form. Pure."""
 
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any
+from typing import NotRequired
+
+from typing_extensions import TypedDict
 
 from contract.states import Cause
 from supervisor.diagnose.catalogue import Entry
+
+
+class Fix(TypedDict):
+    zh: str
+    en: str
+
+
+DiagnosisJson = TypedDict(
+    "DiagnosisJson",
+    {
+        "cause": str,
+        "class": str,
+        "retry": bool,
+        "blame_node": str | None,
+        "suspect_rank": int | None,
+        "file": str | None,
+        "line": int | None,
+        "text": str,
+        "fix": Fix,
+        "last_lines": NotRequired[list[str]],
+    },
+)
 
 
 class Why(StrEnum):
@@ -74,9 +98,9 @@ class Diagnosis:
     def failed(self) -> bool:
         return self.cause is not Cause.NONE
 
-    def json(self) -> dict[str, Any]:
+    def json(self) -> DiagnosisJson:
         """The contract of `ciuic diagnose --json`."""
-        facts: dict[str, Any] = {
+        facts: DiagnosisJson = {
             "cause": self.entry.name,
             "class": self.cause.value,
             "retry": self.entry.retry.again,

@@ -5,9 +5,12 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
+from importlib import metadata
 from pathlib import Path
 
 from contract.config import RunConfig, load
+from contract.messages import with_codes
+from supervisor.doctor.collisions import check_collisions
 from supervisor.doctor.connectivity import probe_alerts, probe_copies
 from supervisor.doctor.finding import Finding
 from supervisor.doctor.machine import judge_machine, measure_machine
@@ -21,7 +24,10 @@ PROBES: dict[str, Probe] = {
     "slurm": lambda _, config: probe_slurm(config),
     "storage": lambda root, _: judge_storage(measure_storage(root)),
     "news": lambda root, _: probe_news(root, os.environ),
-    "packages": lambda _, config: judge_packages(measure_packages(), config),
+    "packages": lambda _, config: [
+        *judge_packages(measure_packages(), config),
+        check_collisions(metadata.distributions()),
+    ],
     "machine": lambda *_: judge_machine(measure_machine()),
     "alerts": lambda _, config: probe_alerts(config or RunConfig()),
     "copies": lambda _, config: probe_copies(config or RunConfig()),
@@ -32,7 +38,7 @@ def main(arguments: Sequence[str]) -> int:
     """The configuration was checked by the caller, which reports its problems."""
     probe, root, recipe = arguments
     config = load(Path(recipe)) if recipe else None
-    print(json.dumps([asdict(finding) for finding in PROBES[probe](Path(root), config)]))  # noqa: T201
+    print(json.dumps([with_codes(asdict(finding)) for finding in PROBES[probe](Path(root), config)]))  # noqa: T201
     return 0
 
 

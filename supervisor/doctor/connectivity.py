@@ -1,10 +1,11 @@
-"""What goes out of the cluster, only when asked: one test message to each receiver, one question to each store."""
+"""Optional checks of alert receivers and checkpoint replica stores."""
 
 import os
 
 from contract.config import RunConfig
 from contract.copies.store import StoreError
 from contract.copies.target import Kind, open_store, wanted
+from contract.messages import Message
 from supervisor.doctor.finding import Finding, State, ok, skipped
 from supervisor.notify.probe import try_receivers
 
@@ -19,19 +20,19 @@ def probe_alerts(config: RunConfig) -> list[Finding]:
             Finding(
                 id="alerts",
                 state=State.WARN,
-                what="[alerts] names no receiver",
-                why="nobody will be told anything",
-                fix="make a group robot and name its key's variable in [alerts.wecom]",
+                what=Message("doctor.no_receiver"),
+                why=Message("doctor.no_receiver_why"),
+                fix=Message("doctor.no_receiver_fix"),
             )
         ]
     return [
-        ok(f"alerts.{trial.receiver}", "delivered")
+        ok(f"alerts.{trial.receiver}", Message("doctor.delivered"))
         if trial.delivered
         else Finding(
             id=f"alerts.{trial.receiver}",
             state=State.FAIL,
-            what=f"not delivered: {trial.reason}",
-            why="alerts would not arrive either",
+            what=Message("doctor.not_delivered", reason=trial.reason),
+            why=Message("doctor.not_delivered_why"),
             fix=trial.hint,
         )
         for trial in try_receivers(receivers)
@@ -42,7 +43,7 @@ def probe_copies(config: RunConfig) -> list[Finding]:
     """Lists what a run that does not exist has there: credentials, address and bucket must be right for that."""
     kinds = wanted(config)
     if not kinds:
-        return [skipped("copies", "the recipe asks for no copies of checkpoints")]
+        return [skipped("copies", Message("doctor.no_replicas"))]
     return [_store(config, kind) for kind in kinds]
 
 
@@ -55,7 +56,7 @@ def _store(config: RunConfig, kind: Kind) -> Finding:
             id=f"copies.{kind}",
             state=State.FAIL,
             what=str(error),
-            why="checkpoints exist on one file system only until this works",
-            fix="check [mirror] or [backup], the label ciuic.io/checkpoint-path, and AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+            why=Message("doctor.store_why"),
+            fix=Message("doctor.store_fix"),
         )
-    return ok(f"copies.{kind}", f"{store.where} answers (reading; writing is not tried)")
+    return ok(f"copies.{kind}", Message("doctor.store_ok", store=store.where))

@@ -1,4 +1,4 @@
-"""All probes at once, each in a process of its own: one that hangs (a dead mount) costs its limit and nothing else."""
+"""Run the probes in parallel processes, so that one stuck on a dead mount can time out."""
 
 import contextlib
 import json
@@ -12,6 +12,7 @@ from pathlib import Path
 
 import contract
 from contract.installation import module_command
+from contract.messages import Message, restore_codes
 from supervisor.doctor.finding import Finding, State
 
 LIMIT_S = 40.0
@@ -56,19 +57,26 @@ class _Probe:
                 os.killpg(self._process.pid, signal.SIGKILL)
                 self._process.wait(_END_S)
             return [
-                self._broken(f"no answer within {limit_s:g} s", "a file system or a service does not answer")
+                self._broken(
+                    Message("doctor.probe_timeout", seconds=limit_s), Message("doctor.probe_timeout_why")
+                )
             ]
         try:
             return [
-                Finding(**{**item, "state": State(item["state"])})
+                Finding(**{**restore_codes(item), "state": State(item["state"])})
                 for item in json.loads(self._out.read_bytes())
             ]
         except (ValueError, TypeError, KeyError):
             said = self._err.read_text(errors="replace").strip().splitlines()
-            return [self._broken((said or ["no output"])[-1], f"it ended with {self._process.returncode}")]
+            return [
+                self._broken(
+                    (said or [Message("doctor.probe_no_output")])[-1],
+                    Message("doctor.probe_exited", code=self._process.returncode),
+                )
+            ]
 
     def _broken(self, what: str, why: str) -> Finding:
-        fix = "run it again; if it stays so, look at that service or file system by hand"
+        fix = Message("doctor.probe_failed_fix")
         return Finding(
-            id=self._name, state=State.FAIL, what=f"could not be examined: {what}", why=why, fix=fix
+            id=self._name, state=State.FAIL, what=Message("doctor.probe_failed", error=what), why=why, fix=fix
         )

@@ -1,17 +1,18 @@
-"""What doctor says: one finding, and what follows from all of them."""
+"""The findings of `ciuic doctor`, its report and its exit code."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
+from typing import Literal
 
 from rich.cells import cell_len, set_cell_size
 
+from contract.messages import localize, text
 from contract.states import ExitCode
-from supervisor.doctor.chinese import FINDINGS
 
 
 class State(StrEnum):
-    """FAIL: runs will not work or will be lost. WARN: they work, worse than they could. SKIPPED: not looked at."""
+    """FAIL: runs will not work or will be lost. WARN: they work, worse than they could. SKIPPED: not checked."""
 
     FAIL = "fail"
     WARN = "warn"
@@ -28,6 +29,12 @@ class Finding:
     what: str
     why: str = ""
     fix: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class DoctorJson:
+    version: Literal[1] = 1
+    findings: list[Finding]
 
 
 def ok(id_: str, what: str) -> Finding:
@@ -49,19 +56,19 @@ def report(findings: Iterable[Finding], to: str = "en") -> list[str]:
     order = [State.SKIPPED, State.OK, State.WARN, State.FAIL]
     known = sorted(findings, key=lambda finding: (order.index(finding.state), finding.id))
     width = max((len(finding.id) for finding in known), default=0)
-    labels = {state: FINDINGS.told(state.upper(), to) for state in order}
+    labels = {state: text(f"doctor.state_{state}", to) for state in order}
     room = max(map(cell_len, labels.values()))
     lines = []
     for finding in known:
         label = set_cell_size(labels[finding.state], room)
-        lines.append(f"{label} {finding.id:{width}}  {FINDINGS.told(finding.what, to)}")
-        lines += [f"{'':{room + 1}}{'':{width}}  {text}" for text in _more(finding, to)]
-    counts = ", ".join(f"{sum(f.state is state for f in known)} {state}" for state in reversed(order))
-    return [*lines, FINDINGS.told(counts, to)]
+        lines.append(f"{label} {finding.id:{width}}  {localize(finding.what, to)}")
+        lines += [f"{'':{room + 1}}{'':{width}}  {line}" for line in _more(finding, to)]
+    counts = {state.value: sum(finding.state is state for finding in known) for state in State}
+    return [*lines, text("doctor.totals", to, **counts)]
 
 
 def _more(finding: Finding, to: str) -> Iterator[str]:
-    colon = "：" if to == "zh" else ": "
-    for label, text in (("why", finding.why), ("do", finding.fix)):
-        if text:
-            yield f"{FINDINGS.told(label, to)}{colon}{FINDINGS.told(text, to)}"
+    if finding.why:
+        yield text("doctor.why", to, why=finding.why)
+    if finding.fix:
+        yield text("doctor.fix", to, fix=finding.fix)

@@ -1,4 +1,4 @@
-"""This machine: clock, stacks of running processes, and the settings that `ciuic tune` knows."""
+"""Checks of this machine: clock, py-spy, drivers and the settings of `ciuic tune`."""
 
 import ctypes
 import os
@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from slurm.agent.diagnostics.stacks import StacksError, by_py_spy
+from contract.messages import Message, code_of, join
+from slurm.agent.diagnostics.stacks import StacksError, by_py_spy, py_spy
 from slurm.node.settings import Setting, read_settings
 from slurm.node.settings import State as SettingState
 from supervisor.doctor.finding import Finding, State, ok, skipped
@@ -41,7 +42,7 @@ def measure_machine() -> MachineSeen:
         by_py_spy(os.getpid(), "R", seconds=_STACKS_S)
         stacks = ""
     except StacksError as error:
-        stacks = str(error)
+        stacks = str(error) if py_spy() else Message("doctor.py_spy_missing")
     yama = _YAMA.read_text(encoding="ascii").strip() if _YAMA.exists() else ""
     return MachineSeen(
         clock=clock, yama=yama, stacks=stacks, settings=tuple(read_settings()), drivers=drivers(_DRIVERS)
@@ -60,40 +61,40 @@ def drivers(places: Mapping[str, Path]) -> str:
 def judge_machine(seen: MachineSeen) -> list[Finding]:
     """What was measured, in findings."""
     found = [_clock(seen.clock), _stacks(seen), *map(_setting, seen.settings)]
-    none = skipped("machine.drivers", "neither NVIDIA's driver nor Mellanox's OFED")
+    none = skipped("machine.drivers", Message("doctor.no_drivers"))
     return [*found, ok("machine.drivers", seen.drivers) if seen.drivers else none]
 
 
 def _clock(code: int) -> Finding:
     if code < 0:
-        return skipped("machine.clock", "the kernel does not tell whether the clock is synchronised")
+        return skipped("machine.clock", Message("doctor.clock_unknown"))
     if code != _UNSYNCHRONISED:
-        return ok("machine.clock", "synchronised")
+        return ok("machine.clock", Message("doctor.clock_ok"))
     return Finding(
         id="machine.clock",
         state=State.WARN,
-        what="not synchronised",
-        why="munge, and with it Slurm, refuses hosts that are 300 s apart; merged logs are out of order",
-        fix="run chrony, ntpd or systemd-timesyncd (a container takes its host's clock: look there)",
+        what=Message("doctor.clock_unsynchronised"),
+        why=Message("doctor.clock_why"),
+        fix=Message("doctor.clock_fix"),
     )
 
 
 def _stacks(seen: MachineSeen) -> Finding:
-    scope = f", Yama's ptrace_scope is {seen.yama}" if seen.yama else ""
+    scope = Message("doctor.ptrace_scope", scope=seen.yama) if seen.yama else ""
     if not seen.stacks:
-        return ok("machine.py-spy", f"reads the stacks of a running process{scope}")
+        return ok("machine.py-spy", join([Message("doctor.py_spy_ok"), scope], "comma"))
     restricted = seen.yama in {"2", "3"}
-    missing = "not installed" in seen.stacks
+    missing = code_of(seen.stacks) == "doctor.py_spy_missing"
     return Finding(
         id="machine.py-spy",
         state=State.WARN,
-        what=f"{seen.stacks}{scope}",
-        why="without stacks the evidence of a hang is what a worker can still write by itself",
+        what=join([seen.stacks, scope], "comma"),
+        why=Message("doctor.py_spy_why"),
         fix="pip install py-spy"
         if missing
-        else "as root: sysctl kernel.yama.ptrace_scope=1"
+        else Message("tune.as_root", command="sysctl kernel.yama.ptrace_scope=1")
         if restricted
-        else "a container needs the capability SYS_PTRACE",
+        else Message("doctor.ptrace_fix"),
     )
 
 
@@ -106,11 +107,11 @@ def _setting(item: Setting) -> Finding:
             return Finding(
                 id=name,
                 state=State.WARN,
-                what=f"{item.found}, wanted {item.wanted}",
+                what=Message("doctor.setting_wrong", found=item.found, wanted=item.wanted),
                 why=item.why,
                 fix=item.fix,
             )
         case SettingState.ABSENT:
-            return skipped(name, "not on this machine")
+            return skipped(name, Message("tune.state_absent"))
         case SettingState.UNKNOWN:
-            return skipped(name, f"cannot be read {item.found}")
+            return skipped(name, Message("doctor.setting_unreadable", error=item.found))

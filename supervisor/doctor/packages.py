@@ -1,4 +1,4 @@
-"""What is installed: versions against what ciuic asks for, and operators that would be compiled in a start."""
+"""Checks of installed package versions and prebuilt DeepSpeed operators."""
 
 import platform
 import re
@@ -10,6 +10,7 @@ from importlib import metadata
 from pathlib import Path
 
 from contract.config import RunConfig
+from contract.messages import Message
 from supervisor.doctor.finding import Finding, State, ok, skipped
 
 _TRAINING = ("torch", "deepspeed", "transformers")
@@ -42,7 +43,7 @@ def measure_packages() -> PackagesSeen:
     except metadata.PackageNotFoundError:
         asked = []
     found = [re.match(r"([\w.-]+)>=([\d.]+)", line) for line in asked]
-    extensions = Path(sys.prefix) / "share" / "ciuic" / "torch_extensions"
+    extensions = Path(sys.prefix, "share/ciuic/torch_extensions")
     return PackagesSeen(
         versions=versions,
         wanted={match[1].lower(): match[2] for match in found if match},
@@ -74,51 +75,54 @@ def judge_packages(seen: PackagesSeen, config: RunConfig | None) -> list[Finding
     found += [_package(name, seen, foreign=foreign) for name in _TRAINING]
     nccl = sorted(f"{name} {version}" for name, version in seen.versions.items() if _NCCL.match(name))
     found.append(
-        ok("packages.nccl", ", ".join(nccl))
-        if nccl
-        else skipped("packages.nccl", "none as a package; runs without GPUs use Gloo")
+        ok("packages.nccl", ", ".join(nccl)) if nccl else skipped("packages.nccl", Message("doctor.no_nccl"))
     )
-    verbs = seen.verbs or "no libibverbs.so.1; NCCL then reaches no RDMA device and uses sockets"
+    verbs = seen.verbs or Message("doctor.no_verbs")
     found.append((ok if seen.verbs else skipped)("packages.rdma", verbs))
-    return [*found, _operators(seen)]
+    return [
+        *found,
+        _operators(seen, offloads=config is not None and not foreign and config.deepspeed.offload_optimizer),
+    ]
 
 
 def _package(name: str, seen: PackagesSeen, *, foreign: bool) -> Finding:
     version, least = seen.versions.get(name, ""), seen.wanted.get(name, "")
     if not version:
         if foreign:
-            return skipped(
-                f"packages.{name}", "not in this environment; the recipe runs a program of its own"
-            )
+            return skipped(f"packages.{name}", Message("doctor.package_not_needed"))
         return Finding(
             id=f"packages.{name}",
             state=State.WARN,
-            what=f"not installed in {seen.python}",
-            why="ciuic's trainer needs it on every node (not where only the supervisor runs)",
-            fix="pip install 'ciuic[train]' into the environment that the nodes use",
+            what=Message("doctor.package_missing", prefix=seen.python),
+            why=Message("doctor.package_missing_why"),
+            fix=Message("doctor.package_missing_fix", command="pip install 'ciuic[train]'"),
         )
     if least and _numbers(version) < _numbers(least):
         return Finding(
             id=f"packages.{name}",
             state=State.WARN,
-            what=f"{version}, {least} or later is wanted",
-            why="older versions are not tested with ciuic's trainer",
-            fix=f"pip install '{name}>={least}'",
+            what=Message("doctor.package_old", version=version, minimum=least),
+            why=Message("doctor.package_old_why"),
+            fix="pip install 'ciuic[train]'",
         )
     return ok(f"packages.{name}", version)
 
 
-def _operators(seen: PackagesSeen) -> Finding:
+def _operators(seen: PackagesSeen, *, offloads: bool) -> Finding:
     if "deepspeed" not in seen.versions:
-        return skipped("packages.operators", "no DeepSpeed here")
+        return skipped("packages.operators", Message("doctor.no_deepspeed"))
     if seen.built:
-        return ok("packages.operators", f"{_OPERATOR} is built in {seen.operators}")
+        return ok(
+            "packages.operators", Message("doctor.operator_ok", operator=_OPERATOR, path=seen.operators)
+        )
+    if not offloads:
+        return skipped("packages.operators", Message("doctor.operator_optional", operator=_OPERATOR))
     return Finding(
         id="packages.operators",
         state=State.WARN,
-        what=f"{_OPERATOR} is not built in {seen.operators}",
-        why="with it the update of offloaded weights runs in DeepSpeed's own kernel; without it torch's is used",
-        fix=f"TORCH_EXTENSIONS_DIR={seen.operators} {seen.python}/bin/python -P -m trainer.ops",
+        what=Message("doctor.operator_missing", operator=_OPERATOR, path=seen.operators),
+        why=Message("doctor.operator_why"),
+        fix="ciuic trainer build-ops",
     )
 
 

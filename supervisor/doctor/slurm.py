@@ -1,4 +1,4 @@
-"""Slurm: its clients and its controller; the settings are judged in `slurm_settings`."""
+"""Checks of the Slurm clients and controller."""
 
 import re
 import shutil
@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from contract.config import RunConfig
+from contract.messages import Message
 from supervisor.doctor.finding import Finding, State, ok, skipped
 from supervisor.doctor.slurm_settings import judge_settings
 
@@ -43,9 +44,7 @@ def measure_slurm(which: Callable[[str], str | None] = shutil.which) -> SlurmSee
 def probe_slurm(config: RunConfig | None) -> list[Finding]:
     """What concerns this recipe, or, without one, any that will be run."""
     if config is not None and config.job.executor != "slurm":
-        return [
-            skipped("slurm.clients", f"this recipe runs with executor {config.job.executor}: no Slurm needed")
-        ]
+        return [skipped("slurm.clients", Message("doctor.slurm_not_needed", executor=config.job.executor))]
     return judge_slurm(measure_slurm(), config)
 
 
@@ -59,31 +58,34 @@ def judge_slurm(seen: SlurmSeen, config: RunConfig | None) -> list[Finding]:
     """What the settings mean for a run; all is said as a warning when no recipe asks for Slurm."""
     needed = config is not None and config.job.executor == "slurm"
     if len(seen.missing) == len(_CLIENTS) and not needed:
-        return [skipped("slurm.clients", "no Slurm here; runs with executor local need none")]
+        return [skipped("slurm.clients", Message("doctor.no_slurm"))]
     if seen.missing:
         return [
             Finding(
                 id="slurm.clients",
                 state=State.FAIL,
-                what=f"missing: {', '.join(seen.missing)}",
-                why="runs are submitted, watched and ended through Slurm's clients",
-                fix="install them where the supervisor runs (Debian: apt-get install slurm-client), or put them into PATH",
+                what=Message("doctor.clients_missing", names=", ".join(seen.missing)),
+                why=Message("doctor.clients_why"),
+                fix=Message("doctor.clients_fix"),
             )
         ]
-    found = [ok("slurm.clients", "all there"), *([_version(seen.version)] if seen.version else [])]
+    found = [
+        ok("slurm.clients", Message("doctor.clients_ok")),
+        *([_version(seen.version)] if seen.version else []),
+    ]
     if seen.config is None:
         return [
             *found,
             Finding(
                 id="slurm.controller",
                 state=State.FAIL if needed else State.WARN,
-                what=f"does not answer: {seen.problem}",
-                why="no run with executor slurm can be submitted; a supervisor that hears nothing does nothing",
-                fix="set SLURM_CONF, start munge, check that this host may talk to the controller",
+                what=Message("doctor.controller_down", error=seen.problem),
+                why=Message("doctor.controller_why"),
+                fix=Message("doctor.controller_fix"),
             ),
         ]
     found.append(
-        ok("slurm.controller", f"answers ({seen.config.get('ClusterName', 'a cluster without a name')})")
+        ok("slurm.controller", Message("doctor.controller_ok", cluster=seen.config.get("ClusterName", "?")))
     )
     return [*found, *judge_settings(seen.config, config)]
 
@@ -96,8 +98,8 @@ def _version(text: str) -> Finding:
         id="slurm.version",
         state=State.WARN,
         what=text,
-        why="ciuic is tested with 22.05; nothing is known about versions before 20.11",
-        fix="try a small run with a killed node first, or upgrade Slurm",
+        why=Message("doctor.slurm_old_why"),
+        fix=Message("doctor.slurm_old_fix"),
     )
 
 
@@ -108,9 +110,11 @@ def _ask(*command: str) -> tuple[str, str]:
             command, capture_output=True, text=True, errors="replace", timeout=_ASK_S, check=False
         )
     except subprocess.TimeoutExpired:
-        return "", f"{command[0]} did not answer within {_ASK_S:g} s"
+        return "", Message("doctor.client_timeout", command=command[0], seconds=_ASK_S)
     except OSError as error:
         return "", str(error)
     if done.returncode:
-        return "", (done.stderr.strip().splitlines() or [f"exit code {done.returncode}"])[-1]
+        return "", (
+            done.stderr.strip().splitlines() or [Message("doctor.client_exited", code=done.returncode)]
+        )[-1]
     return done.stdout, ""

@@ -1,10 +1,11 @@
-"""The settings of Slurm that decide how a run dies and how soon that is known: a table, a row each. Pure."""
+"""Checks of the slurm.conf settings that affect failure detection and recovery. Pure."""
 
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from contract.config import RunConfig
+from contract.messages import Message
 from supervisor.doctor.finding import Finding, State, ok
 
 _DEFAULT_QUEUE_S = 15.0
@@ -71,77 +72,62 @@ def _rows(slurm: _Values, config: RunConfig | None) -> Iterator[_Row]:
     forced = "ForceRequeueOnFail" in slurm.text("PrologFlags")
     yield _Row(
         id="slurm.requeue",
-        what="PrologFlags has ForceRequeueOnFail"
+        what=Message("doctor.forced_requeue")
         if forced
-        else f"JobRequeue={slurm.text('JobRequeue') or '?'}; ciuic submits with --no-requeue, which wins",
-        why="Slurm then restarts a job by itself although it was submitted with --no-requeue, beside the supervisor's "
-        "restart"
-        if forced
-        else "",
-        fix="ask the administrator to take ForceRequeueOnFail out of PrologFlags",
+        else Message("doctor.requeue_ok", value=slurm.text("JobRequeue") or "?"),
+        why=Message("doctor.requeue_why") if forced else "",
+        fix=Message("doctor.requeue_fix"),
     )
     yield _Row(
         id="slurm.kill-wait",
         what=slurm.said("KillWait"),
-        why="so long after SIGTERM everything is killed; evidence of a hang and last lines of logs need longer"
-        if slurm.below("KillWait", 30)
-        else "",
-        fix="KillWait=30 (Slurm's default) or more in slurm.conf",
+        why=Message("doctor.kill_wait_why") if slurm.below("KillWait", 30) else "",
+        fix=Message("doctor.kill_wait_fix"),
     )
     yield _min_job_age(slurm, config)
     yield _Row(
         id="slurm.slurmd-timeout",
         what=slurm.said("SlurmdTimeout"),
-        why="a dead node is never taken out of its job, so a job whose nodes died ends only at its time limit"
+        why=Message("doctor.slurmd_timeout_off_why")
         if slurm.seconds("SlurmdTimeout") == 0
-        else "a node daemon that stalls for a moment costs its node"
+        else Message("doctor.slurmd_timeout_short_why")
         if slurm.below("SlurmdTimeout", 60)
-        else "so long a dead node counts as allocated; a replacement from the same partition has to wait for it"
+        else Message("doctor.slurmd_timeout_long_why")
         if slurm.above("SlurmdTimeout", 600)
         else "",
-        fix="SlurmdTimeout=300 (Slurm's default) in slurm.conf",
+        fix=Message("doctor.slurmd_timeout_fix"),
     )
     yield _Row(
         id="slurm.message-timeout",
         what=slurm.said("MessageTimeout"),
-        why="a client waits so long for a silent controller; the supervisor gives it up sooner and knows less"
-        if slurm.above("MessageTimeout", 60)
-        else "",
-        fix="MessageTimeout=60 or less in slurm.conf",
+        why=Message("doctor.message_timeout_why") if slurm.above("MessageTimeout", 60) else "",
+        fix=Message("doctor.message_timeout_fix"),
     )
     warning_s = config.job.signal_before_limit_s if config else _DEFAULT_WARNING_S
     yield _Row(
         id="slurm.time-limit-signal",
-        what=f"workers are told to save {warning_s} s before the limit (signal_before_limit_s)",
-        why="Slurm sends the signal up to 60 s off its time; a save that takes longer than the rest is lost"
-        if warning_s < 120
-        else "",
-        fix="[job] signal_before_limit_s: the time of a save plus 120",
+        what=Message("doctor.limit_signal", seconds=warning_s),
+        why=Message("doctor.limit_signal_why") if warning_s < 120 else "",
+        fix=Message("doctor.limit_signal_fix"),
     )
     tracking = slurm.text("ProctrackType")
     yield _Row(
         id="slurm.proctrack",
         what=f"ProctrackType={tracking}" if tracking else "",
-        why=""
-        if tracking.endswith("/cgroup")
-        else "a worker that leaves its process group outlives its job and holds GPU memory",
-        fix="ProctrackType=proctrack/cgroup in slurm.conf",
+        why="" if tracking.endswith("/cgroup") else Message("doctor.proctrack_why"),
+        fix=Message("doctor.proctrack_fix"),
     )
     yield _Row(
         id="slurm.unkillable",
         what=slurm.said("UnkillableStepTimeout"),
-        why="a node whose processes die slowly (stuck in a file system or driver) is drained after that"
-        if slurm.below("UnkillableStepTimeout", 60)
-        else "",
-        fix="UnkillableStepTimeout=60 (Slurm's default) or more in slurm.conf",
+        why=Message("doctor.unkillable_why") if slurm.below("UnkillableStepTimeout", 60) else "",
+        fix=Message("doctor.unkillable_fix"),
     )
     yield _Row(
         id="slurm.accounting",
-        what=slurm.accounting or "no accounting (AccountingStorageType)",
-        why=""
-        if slurm.accounting
-        else "how a job ended is known only until MinJobAge is over; after that the agents' own records must do",
-        fix="run slurmdbd, or keep MinJobAge at 300 or more",
+        what=slurm.accounting or Message("doctor.no_accounting"),
+        why="" if slurm.accounting else Message("doctor.accounting_why"),
+        fix=Message("doctor.accounting_fix"),
     )
 
 
@@ -152,10 +138,9 @@ def _min_job_age(slurm: _Values, config: RunConfig | None) -> _Row:
     said = slurm.said("MinJobAge")
     return _Row(
         id="slurm.min-job-age",
-        what=f"{said}, questions to Slurm come every {queue_s:g} s" if soon else said,
-        why="a job that ended is forgotten before its end is certain to be read"
-        + ("; accounting is asked then" if slurm.accounting else ", and there is no accounting to ask")
+        what=Message("doctor.job_age", setting=said, seconds=queue_s) if soon else said,
+        why=Message("doctor.job_age_why" if slurm.accounting else "doctor.job_age_no_accounting_why")
         if soon
         else "",
-        fix=f"MinJobAge=300 (Slurm's default) in slurm.conf, at least {least:g}",
+        fix=Message("doctor.job_age_fix", minimum=least),
     )

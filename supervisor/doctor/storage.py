@@ -1,4 +1,4 @@
-"""The shared root: does what the contract rests on hold there, and how long does it take."""
+"""Checks of the runs' file system: locks, exclusive creation, latency, clock skew and free space."""
 
 import contextlib
 import os
@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from contract.files import FileLock, create_file, lock_is_held, replace_file
+from contract.messages import Message
 from supervisor.adapters.lag import Mount, is_network_kind, mount_of
 from supervisor.doctor.finding import Finding, State, ok
 
@@ -18,7 +19,6 @@ _SLOW_S = 0.25
 _LITTLE = 50 << 30
 _TOO_LITTLE = 1 << 30
 _CLOCK_S = 5.0
-_LATE = "it keeps attributes for up to 60 s, so a beat may be seen late"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,38 +74,37 @@ def judge_storage(seen: StorageSeen) -> list[Finding]:
                 id="storage.write",
                 state=State.FAIL,
                 what=f"{seen.root}: {seen.problem}",
-                why="the runs' directories, journals and checkpoints lie there",
-                fix="give this user write access, mend the mount, or choose another place with --root",
+                why=Message("doctor.unwritable_why"),
+                fix=Message("doctor.unwritable_fix"),
             ),
         ]
     return [
         _place(seen),
         _locking(seen),
         _linking(seen),
-        _latency("storage.fsync", "write and fsync of 4 KiB", seen.fsync_s),
-        _latency("storage.rename", "rename", seen.rename_s),
+        _latency("storage.fsync", Message("doctor.fsync"), seen.fsync_s),
+        _latency("storage.rename", Message("doctor.rename"), seen.rename_s),
         _clocks(seen.clock_s),
         _room(seen),
     ]
 
 
 def _place(seen: StorageSeen) -> Finding:
-    where = f"{seen.root}: {seen.mount.kind or 'unknown file system'}" + (
-        "" if seen.exists else " (is made at the first submission)"
-    )
+    kind = seen.mount.kind or Message("doctor.unknown_file_system")
+    root = seen.root if seen.exists else Message("doctor.root_not_created", root=seen.root)
     if not is_network_kind(seen.mount.kind):
         return Finding(
             id="storage.kind",
             state=State.OK,
-            what=f"{where}, local",
-            why="for runs on one machine; nodes of a cluster must all see this directory",
+            what=Message("doctor.local_storage", root=root, kind=kind),
+            why=Message("doctor.local_storage_why"),
         )
     nfs = seen.mount.kind.startswith("nfs")
     return Finding(
         id="storage.kind",
         state=State.OK,
-        what=f"{where}, shared",
-        why=f"{_LATE}; the limits know it" if nfs else "",
+        what=Message("doctor.shared_storage", root=root, kind=kind),
+        why=Message("doctor.nfs_why") if nfs else "",
     )
 
 
@@ -116,69 +115,69 @@ def _locking(seen: StorageSeen) -> Finding:
         return Finding(
             id="storage.lock",
             state=State.FAIL,
-            what="a lock that one process holds is not seen by another",
-            why="locks keep two supervisors, and two writers of one journal, apart",
-            fix="mount with locks (Lustre: -o flock; NFS: without nolock, lockd running)",
+            what=Message("doctor.locks_broken"),
+            why=Message("doctor.locks_broken_why"),
+            fix=Message("doctor.locks_broken_fix"),
         )
     if local:
         return Finding(
             id="storage.lock",
             state=State.WARN,
-            what=f"locks work on this host only ({', '.join(local)})",
-            why="a second supervisor on another host sees the first one's counter only, and takes 60 s to decide",
-            fix="mount with locks for the whole cluster (Lustre: -o flock; NFS: without nolock and local_lock)",
+            what=Message("doctor.locks_local", options=", ".join(local)),
+            why=Message("doctor.locks_local_why"),
+            fix=Message("doctor.locks_local_fix"),
         )
-    return ok("storage.lock", "held across processes")
+    return ok("storage.lock", Message("doctor.locks_ok"))
 
 
 def _linking(seen: StorageSeen) -> Finding:
     if seen.links:
-        return ok("storage.create", "exclusive creation works")
+        return ok("storage.create", Message("doctor.create_ok"))
     return Finding(
         id="storage.create",
         state=State.FAIL,
-        what="a name could be created twice, or no hard link can be made",
-        why="epochs, claims and generations are names that exactly one process may create",
-        fix="use a file system with hard links (NFS, Lustre, GPFS, any local one)",
+        what=Message("doctor.create_broken"),
+        why=Message("doctor.create_why"),
+        fix=Message("doctor.create_fix"),
     )
 
 
 def _latency(id_: str, what: str, seconds: float) -> Finding:
-    text = f"{what} takes {seconds * 1000:.1f} ms (median of {_TRIES})"
+    text = Message("doctor.latency", operation=what, ms=seconds * 1000, count=_TRIES)
     if seconds <= _SLOW_S:
         return ok(id_, text)
     return Finding(
         id=id_,
         state=State.WARN,
         what=text,
-        why="each node writes one such file a second, the supervisor several for a restart",
-        fix="raise [monitor] beat_s, or put the root on a faster file system and only checkpoints on this one",
+        why=Message("doctor.latency_why"),
+        fix=Message("doctor.latency_fix"),
     )
 
 
 def _clocks(seconds: float) -> Finding:
     if abs(seconds) <= _CLOCK_S:
-        return ok("storage.clock", f"its server's clock is {round(seconds, 1) + 0.0:+.1f} s from ours")
+        return ok("storage.clock", Message("doctor.clock_skew", seconds=round(seconds, 1) + 0.0))
     return Finding(
         id="storage.clock",
         state=State.WARN,
-        what=f"its server's clock is {seconds:+.1f} s from ours",
-        why="ciuic compares counters, never clocks; but merged logs are out of order, and munge refuses after 300 s",
-        fix="run chrony or ntpd on both",
+        what=Message("doctor.clock_skew", seconds=seconds),
+        why=Message("doctor.clock_skew_why"),
+        fix=Message("doctor.clock_skew_fix"),
     )
 
 
 def _room(seen: StorageSeen) -> Finding:
-    text = f"{seen.free / 2**30:.0f} GiB free"
+    text = Message("doctor.free_space", gib=seen.free / 2**30)
     few = seen.inodes > 0 and seen.free_inodes < 10_000
     if seen.free >= _LITTLE and not few:
         return ok("storage.space", text)
     return Finding(
         id="storage.space",
         state=State.FAIL if seen.free < _TOO_LITTLE else State.WARN,
-        what=f"{text}, {seen.free_inodes} files more" if few else text,
-        why="a checkpoint takes about 14 bytes a parameter, and the old one stays until the new one is complete",
-        fix="make room, or lower [checkpoint] keep_last",
+        what=Message("doctor.few_inodes", space=text, count=seen.free_inodes) if few else text,
+        why=Message("doctor.space_why"),
+        fix=Message("doctor.space_fix"),
     )
 
 

@@ -1,4 +1,4 @@
-"""How late news of one node reach the others through the runs' directory, where doctor runs on several at once.
+"""Measure how long a write to the runs' directory takes to become visible on other nodes.
 
 `srun -N2 ciuic doctor`: each node counts in a file of its own and writes down what it has read of the others. A count
 is answered once every other node has written it down: there and back, by this node's clock alone.
@@ -13,6 +13,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from contract.files import replace_file
+from contract.messages import Message
 from supervisor.doctor.finding import Finding, State, ok, skipped
 
 ID = "storage.lag"
@@ -110,28 +111,33 @@ def measure_news(
 def judge_news(seen: NewsSeen | None) -> Finding:
     """What was measured, as a finding."""
     if seen is None:
-        return skipped(ID, "measured where doctor runs on several nodes at once: srun -N2 ciuic doctor")
+        return skipped(ID, Message("doctor.visibility_skipped"))
     if seen.silent:
         return Finding(
             id=ID,
             state=State.FAIL,
-            what=f"of {seen.nodes} nodes {len(seen.silent)} were not heard within {LIMIT_S:g} s "
-            f"(SLURM_NODEID {', '.join(map(str, seen.silent))})",
-            why="beats, orders and checkpoints go through this directory: it must be the same one on all nodes",
-            fix="look at its mount on those nodes, or choose another place with --root",
+            what=Message(
+                "doctor.writes_invisible",
+                nodes=seen.nodes,
+                count=len(seen.silent),
+                seconds=LIMIT_S,
+                ids=", ".join(map(str, seen.silent)),
+            ),
+            why=Message("doctor.writes_invisible_why"),
+            fix=Message("doctor.writes_invisible_fix"),
         )
     worst = max(seen.taken_s, default=LIMIT_S)
-    text = f"news reach all {seen.nodes} nodes and are answered within {worst:.1f} s (the latest of {len(seen.taken_s)})"
+    text = Message("doctor.visibility", nodes=seen.nodes, seconds=worst, count=len(seen.taken_s))
     if not seen.taken_s:
-        text = f"news were not answered by all {seen.nodes} nodes within {LIMIT_S:g} s"
+        text = Message("doctor.visibility_timeout", nodes=seen.nodes, seconds=LIMIT_S)
     elif worst < _LATE_S:
         return ok(ID, text)
     return Finding(
         id=ID,
         state=State.WARN,
         what=text,
-        why="a node counts as lost that much later",
-        fix="mount without attribute caching for long (NFS: actimeo=3)",
+        why=Message("doctor.visibility_why"),
+        fix=Message("doctor.visibility_fix"),
     )
 
 

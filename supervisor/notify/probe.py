@@ -1,54 +1,29 @@
-"""One test message to each receiver: does the robot work, before the night comes."""
+"""Send a test message to each alert receiver."""
 
 import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from typing import Any, Literal, NotRequired
+
+from typing_extensions import TypedDict
 
 from contract.config.sections.alerts import Receiver
+from contract.messages import Message, localize, text
 from supervisor.core.alerting.providers import Fate, classify
 from supervisor.notify.http import Letter
 from supervisor.notify.webhooks import robot_for
 
-_TEXTS = {
-    "zh": "【ciuic】测试消息：告警通道正常。来自 {host}。",
-    "en": "[ciuic] Test message: alerts arrive. From {host}.",
-}
-# (service, code) → what to do. Codes as in core/services.py.
-_WRONG_KEY = (
-    "the key is wrong or the robot was deleted: copy it again from the group's robot",
-    "key 不对，或机器人已被删除：从群机器人处重新复制",
-)
-HINTS: Mapping[tuple[str, int], tuple[str, str]] = {
-    ("wecom", 93000): _WRONG_KEY,
-    ("wecom", 45009): (
-        "20 messages a minute are the robot's limit: wait a minute",
-        "机器人每分钟最多 20 条：等一分钟",
-    ),
-    ("feishu", 19001): _WRONG_KEY,
-    ("feishu", 19021): (
-        "the signature does not fit: set secret_env to the robot's secret; is this machine's clock right?",
-        "签名不符：把 secret_env 设为机器人的密钥；并检查本机时钟",
-    ),
-    ("feishu", 19022): (
-        "the robot's safety setting does not allow this machine's address",
-        "机器人的安全设置不允许本机地址",
-    ),
-    ("feishu", 19024): (
-        "the robot asks for a keyword: set keyword in [alerts.feishu]",
-        "机器人要求关键词：在 [alerts.feishu] 中设置 keyword",
-    ),
-    ("dingtalk", 300001): (
-        "the token is wrong or the robot was deleted: copy it again from the group's robot",
-        "token 不对，或机器人已被删除：从群机器人处重新复制",
-    ),
-    ("dingtalk", 310000): (
-        "the robot's safety setting refuses it: set keyword or secret_env in [alerts.dingtalk]; is the clock right?",
-        "机器人的安全设置拒绝了它：在 [alerts.dingtalk] 中设置 keyword 或 secret_env；并检查本机时钟",
-    ),
-    ("dingtalk", 130101): (
-        "20 messages a minute are the robot's limit: it now refuses all for ten minutes",
-        "机器人每分钟最多 20 条：之后十分钟内全部拒绝",
-    ),
+# (service, its error code) -> message code of the fix.
+HINT_CODES = {
+    ("wecom", 93000): "alert_test.wrong_key",
+    ("wecom", 45009): "alert_test.wecom_rate_limit",
+    ("feishu", 19001): "alert_test.wrong_key",
+    ("feishu", 19021): "alert_test.wrong_signature",
+    ("feishu", 19022): "alert_test.address_not_allowed",
+    ("feishu", 19024): "alert_test.keyword_required",
+    ("dingtalk", 300001): "alert_test.wrong_token",
+    ("dingtalk", 310000): "alert_test.security_rejected",
+    ("dingtalk", 130101): "alert_test.dingtalk_rate_limit",
 }
 
 
@@ -62,36 +37,42 @@ class Trial:
     hint: str = ""
 
 
+class TrialJson(TypedDict):
+    receiver: str
+    delivered: bool
+    reason: str
+    reason_code: NotRequired[str]
+    reason_args: NotRequired[dict[str, Any]]
+    hint: str
+    hint_code: NotRequired[str]
+    hint_args: NotRequired[dict[str, Any]]
+
+
+class AlertTestJson(TypedDict):
+    version: Literal[1]
+    receivers: list[TrialJson]
+
+
 def try_receivers(
     receivers: Iterable[Receiver], environment: Mapping[str, str] = os.environ, lang: str = "en"
 ) -> tuple[Trial, ...]:
     """Send each one test message, now, past rate budget and quiet hours. Never raises, shows no key."""
-    return tuple(_try(receiver, environment, lang == "zh") for receiver in receivers)
+    return tuple(_try(receiver, environment, lang) for receiver in receivers)
 
 
-def _try(receiver: Receiver, environment: Mapping[str, str], chinese: bool) -> Trial:
+def _try(receiver: Receiver, environment: Mapping[str, str], lang: str) -> Trial:
     robot = robot_for(receiver, environment)
     if robot.problem:
-        hint = (
-            f"在启动看护进程的地方 export {receiver.key_env}=…（机器人的 key 或完整 URL）"
-            if chinese
-            else f"export {receiver.key_env}=… (the robot's key or its whole URL) where the supervisor starts"
-        )
+        hint = localize(Message("alert_test.export_key", variable=receiver.key_env), lang)
         return Trial(receiver=receiver.name, delivered=False, reason=robot.problem, hint=hint)
-    text = receiver.keyword + _TEXTS[receiver.language].format(host=os.uname().nodename)
-    answer = robot.send(Letter(text=text, title=text, mentions=tuple(receiver.mention)))
+    body = receiver.keyword + text("alert_test.message", receiver.language, host=os.uname().nodename)
+    answer = robot.send(Letter(text=body, title=body, mentions=tuple(receiver.mention)))
     good = classify(answer.errcode, answer.status, service=receiver.service) is Fate.SENT
-    hints = HINTS.get((receiver.service, answer.errcode or 0)) or _way_out(answer.status, receiver)
-    return Trial(
-        receiver=receiver.name, delivered=good, reason=answer.reason, hint="" if good else hints[chinese]
-    )
+    hint = "" if good else localize(_hint(receiver, answer.status, answer.errcode or 0), lang)
+    return Trial(receiver=receiver.name, delivered=good, reason=answer.reason, hint=hint)
 
 
-def _way_out(status: int, receiver: Receiver) -> tuple[str, str]:
+def _hint(receiver: Receiver, status: int, errcode: int) -> Message:
     if status == 0:
-        where = f"[alerts.{receiver.service}]"
-        return (
-            f"{receiver.base_url} cannot be reached from here: set HTTPS_PROXY, or proxy in {where}",
-            f"从这里连不上 {receiver.base_url}：设置 HTTPS_PROXY，或 {where} 中的 proxy",
-        )
-    return ("look the answer up in the service's manual", "在该服务的手册中查这个应答")
+        return Message("alert_test.unreachable", url=receiver.base_url, service=receiver.service)
+    return Message(HINT_CODES.get((receiver.service, errcode), "alert_test.unknown_error"))

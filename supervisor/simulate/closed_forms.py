@@ -1,4 +1,4 @@
-"""What can be said without simulating: the oracles of the simulation, and the best interval between two saves.
+"""Closed-form results that the simulation is checked against.
 
 All times in one unit, whichever. M: mean running time between failures of the job; D: mean dead time of one
 failure (detect, decide, queue, restart, load); Δ (`interval`): productive time between two saves; w (`stall`):

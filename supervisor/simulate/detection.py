@@ -1,4 +1,4 @@
-"""How long the real judgement needs to see a fault, with the limits of a configuration."""
+"""Fault detection latency of the real detector under a given configuration."""
 
 from contract.config import RunConfig
 from contract.journaling.history import History

@@ -74,21 +74,23 @@ def parse(value: Any) -> Law:
     if not colon:
         name, rest = "constant", name
     if name not in _NUMBERS:
-        raise ValueError(f"unknown distribution {name!r}; known are seconds alone, or {HELP}")
+        raise ValueError(f"unknown distribution {name!r}; use a number of seconds, or {HELP}")
     try:
         numbers = [float(item) for item in rest.split(",")]
     except ValueError:
         numbers = []
     wanted = sum(bool(item) for item in _NUMBERS[name])
     if len(numbers) != wanted or not all(math.isfinite(item) for item in numbers):
-        raise ValueError(f"{value!r} is no duration: seconds alone, or {HELP}")
+        raise ValueError(f"{value!r} is not a duration: use a number of seconds, or {HELP}")
     law = Law(name=name, first=numbers[0], second=numbers[1] if wanted == 2 else 0.0)
     if (
         min(numbers) < 0
         or (name == "weibull" and law.first == 0)
         or (name == "uniform" and law.second < law.first)
     ):
-        raise ValueError(f"{value!r}: numbers must not be negative, a shape not 0, a range not backwards")
+        raise ValueError(
+            f"{value!r}: numbers must not be negative, a shape must be positive and a range ascending"
+        )
     return law
 
 

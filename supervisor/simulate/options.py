@@ -1,4 +1,4 @@
-"""The scenario that a command line tells: a preset, a configuration, options, each over the one before."""
+"""Build a scenario from a preset, a configuration and command-line options, in rising priority."""
 
 import csv
 import json
@@ -84,7 +84,9 @@ def with_hangs(kinds: Mapping[Kind, float], share: float) -> dict[Kind, float]:
     others: dict[Kind, float] = {kind: weight for kind, weight in kinds.items() if kind is not Kind.HANG}
     total = sum(others.values())
     if not 0 <= share <= 1 or (share < 1 and not total):
-        raise ScenarioError(f"hang share {share}: a share between 0 and 1, beside another kind of fault")
+        raise ScenarioError(
+            f"hang share {share}: must be between 0 and 1; below 1 it needs another fault kind"
+        )
     scaled: dict[Kind, float] = (
         {kind: weight / total * (1 - share) for kind, weight in others.items()} if share < 1 else {}
     )
@@ -101,7 +103,7 @@ def all_in(told: Mapping[str, Any]) -> dict[str, Any]:
         ScenarioError: something that it holds already is told as well.
     """
     if twice := [f"--{name}" for name in _IN_DOWNTIME if told.get(name)]:
-        raise ScenarioError(f"--downtime is all in, from the fault on: leave out {', '.join(twice)}")
+        raise ScenarioError(f"--downtime covers the whole recovery: leave out {', '.join(twice)}")
     kinds = dict.fromkeys(Kind, 0.0) | {Kind.CRASH: 1.0}
     return {
         "detect": dict.fromkeys(Kind, 0),
@@ -140,7 +142,7 @@ def read_trace(path: Path) -> tuple[Arrival, ...]:
                 f"{path}, entry {number}: {'.'.join(map(str, first['loc']))}: {required(first)}"
             ) from error
     if not found:
-        raise ScenarioError(f"{path}: no fault in it")
+        raise ScenarioError(f"{path}: no faults listed")
     return tuple(found)
 
 

@@ -4,7 +4,7 @@ import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib.resources import files
-from typing import Any
+from typing import Any, Literal
 
 DEFAULT = "slurm-default"
 
@@ -19,6 +19,12 @@ class Preset:
     assumed: tuple[str, ...]
     published: str
     scenario: Mapping[str, Any]
+
+
+@dataclass(frozen=True, kw_only=True)
+class PresetsJson:
+    version: Literal[1] = 1
+    presets: list[Preset]
 
 
 def presets() -> dict[str, Preset]:

@@ -1,21 +1,22 @@
-"""Replicas of a scenario, what they come to, what limits them, and what one changed number does."""
+"""Run replicas of a scenario and compute their summary, bottleneck and sensitivity."""
 
 import math
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 from statistics import fmean, stdev
-from types import MappingProxyType
 from typing import Any
 
 from contract.checkpoints.interval import best_interval
+from contract.messages import Message, text
 from supervisor.simulate.closed_forms import ettr, spares_needed
 from supervisor.simulate.distributions import Law
 from supervisor.simulate.ledger import Loss
+from supervisor.simulate.output import Summary
 from supervisor.simulate.scenario import DAY_S, Kind, Scenario
 from supervisor.simulate.world import World
 
-DEFINITION = "useful / elapsed time, from the first step on; useful is training that no resume repeats, and time in the queue counts as lost"
+DEFINITION = Message("simulate.definition")
 
 _LEAST_REPLICAS, _MOST_REPLICAS, _FAULTS = 3, 20, 300
 
@@ -152,23 +153,25 @@ def variants(result: Result) -> dict[str, Scenario]:
     scenario, every = result.scenario, result.interval_s
     best = best_interval(scenario.mtbf_s, scenario.checkpoint_cost)
     changes: dict[str, dict[str, Any]] = {
-        f"save every {every / 2:.0f} s": {"interval": every / 2},
-        f"save every {2 * every:.0f} s": {"interval": 2 * every},
+        Message("simulate.change_interval", seconds=every / 2): {"interval": every / 2},
+        Message("simulate.change_interval", seconds=2 * every): {"interval": 2 * every},
     }
     if scenario.interval != "auto" and math.isfinite(best):
-        changes[f"save every {max(best, scenario.step_s):.0f} s (auto)"] = {"interval": "auto"}
+        changes[Message("simulate.change_auto_interval", seconds=max(best, scenario.step_s))] = {
+            "interval": "auto"
+        }
     for name in ("checkpoint_cost", "checkpoint_lag"):
         if value := getattr(scenario, name):
-            changes[f"{name} halved"] = {name: value / 2, "interval": every}
+            changes[Message("simulate.change_halved", name=name)] = {name: value / 2, "interval": every}
     decided = ("restart", "start", "queue", "repair")
     for name in ("load", *(("downtime",) if scenario.downtime else decided)):
         law: Law = getattr(scenario, name)
         if law.mean:
-            changes[f"{name} halved"] = {name: law.scaled(0.5)}
+            changes[Message("simulate.change_halved", name=name)] = {name: law.scaled(0.5)}
     changes |= _rates(scenario) | _detections(scenario)
     if scenario.kinds.get(Kind.NODE) and not scenario.cluster and not scenario.downtime:
         for spares in sorted({0, scenario.spares // 2, max(4, 2 * scenario.spares)} - {scenario.spares}):
-            changes[f"{spares} spare nodes"] = {"spares": min(1000, spares)}
+            changes[Message("simulate.change_spares", count=spares)] = {"spares": min(1000, spares)}
     return {what: scenario.model_copy(update=change) for what, change in changes.items()}
 
 
@@ -179,90 +182,35 @@ def _rates(scenario: Scenario) -> dict[str, dict[str, Any]]:
     value = getattr(scenario, name)
     halved, doubled = (value * 2, value / 2) if name == "mtbf_h" else (value / 2, value * 2)
     whole = int if name == "stops" else float
-    return {"half as many faults": {name: whole(halved)}, "twice as many faults": {name: whole(doubled)}}
+    return {
+        Message("simulate.change_fewer_faults"): {name: whole(halved)},
+        Message("simulate.change_more_faults"): {name: whole(doubled)},
+    }
 
 
 def _detections(scenario: Scenario) -> dict[str, dict[str, Any]]:
     if not scenario.kinds.get(Kind.HANG):
         return {}
     late = scenario.detect.model_copy(update={"hang": Law(first=600.0)})
-    return {"hangs seen after 600 s (PyTorch's time-out)": {"detect": late}}
-
-
-# Loss → what it is made of, English and Chinese.
-_ADVICE: Mapping[Loss, tuple[str, str]] = MappingProxyType(
-    {
-        Loss.DETECTION: (
-            "faults are seen late: lower the limits of the kinds that take longest",
-            "故障发现得晚：降低最慢的那几类的上限",
-        ),
-        Loss.RESTART: ("a restart in place takes {restart:.0f} s", "原地重启一次要 {restart:.0f} 秒"),
-        Loss.DOWNTIME: (
-            "{downtime:.0f} s from a fault until the run trains again",
-            "从故障到恢复训练要 {downtime:.0f} 秒",
-        ),
-        Loss.LOAD: (
-            "loading a checkpoint takes {load:.0f} s at every restart",
-            "每次重启加载检查点要 {load:.0f} 秒",
-        ),
-        Loss.START: (
-            "a new job starts in {start:.0f} s: spares keep the run in its job (one job loses {week:.1f} nodes)",
-            "新作业启动要 {start:.0f} 秒：备用节点可避免换作业（一个作业平均失去 {week:.1f} 个节点）",
-        ),
-        Loss.REPEATED: (
-            "saves every {every:.0f} s, durable {lag:.0f} s later; {best:.0f} s is best for this cost",
-            "每 {every:.0f} 秒保存一次，{lag:.0f} 秒后落盘；按此开销，间隔 {best:.0f} 秒最好",
-        ),
-        Loss.CHECKPOINT: (
-            "a save stops training for {cost:g} s every {every:.0f} s; {best:.0f} s is best for this cost",
-            "每 {every:.0f} 秒保存一次，每次停 {cost:g} 秒；按此开销，间隔 {best:.0f} 秒最好",
-        ),
-        Loss.ENDING: (
-            "the old job ends slowly: nodes that answer nobody hold it up",
-            "旧作业结束得慢：没有应答的节点拖住了它",
-        ),
-        Loss.QUEUE: (
-            "a new job waits {queue:.0f} s in the queue: spares avoid new jobs (one job loses {week:.1f} nodes)",
-            "新作业排队 {queue:.0f} 秒：备用节点可避免换作业（一个作业平均失去 {week:.1f} 个节点）",
-        ),
-        Loss.NODES: (
-            "{repaired:.1f} nodes are in repair on average: {spares} more than the job needs suffice in 99 % of the time",
-            "平均 {repaired:.1f} 个节点在修：比作业所需多 {spares} 个，99% 的时间够用",
-        ),
-        Loss.BACKOFF: (
-            "restarts wait because no checkpoint comes between failures",
-            "故障之间没有新的检查点，所以重启前要等待",
-        ),
-        Loss.STOPPED: (
-            "the supervisor gives up and a person resumes after {person:.1f} h: the budgets are too small for this rate",
-            "看护进程放弃后，人要 {person:.1f} 小时才恢复：对这样的故障率，预算太小",
-        ),
-        Loss.SLOW: (
-            "slow nodes drag the others until somebody takes them out",
-            "慢节点一直拖累其他节点，直到有人把它们换下",
-        ),
-        Loss.PLANNED: (
-            "planned stops of {planned:.0f} s every {planned_h:g} h",
-            "每 {planned_h:g} 小时有一次 {planned:.0f} 秒的计划内停机",
-        ),
-    }
-)
+    return {Message("simulate.change_hang_timeout"): {"detect": late}}
 
 
 def advice(result: Result, lang: str = "en") -> str:
     """What the largest loss is made of, with its figures."""
-    scenario, loss, chinese = result.scenario, result.bottleneck, lang == "zh"
+    scenario, loss = result.scenario, result.bottleneck
     if not result.losses[loss]:
-        return "没有损失" if chinese else "nothing is lost"
+        return text("simulate.no_loss", lang)
     repaired = scenario.node_rate * scenario.nodes * scenario.repair.mean
     job_s = min(scenario.config.job.time_limit_min * 60, scenario.horizon_s)
-    return _ADVICE[loss][chinese].format(
+    return text(
+        f"simulate.advice_{loss}",
+        lang,
         restart=scenario.restart.mean,
         downtime=scenario.downtime.mean if scenario.downtime else 0.0,
         load=scenario.load.mean,
         start=scenario.start.mean,
         queue=scenario.queue.mean,
-        week=job_s / scenario.mtbf_s * _node_share(scenario),
+        lost_nodes=job_s / scenario.mtbf_s * _node_share(scenario),
         every=result.interval_s,
         lag=scenario.checkpoint_lag,
         cost=scenario.checkpoint_cost,
@@ -281,7 +229,7 @@ def _node_share(scenario: Scenario) -> float:
     )
 
 
-def facts(result: Result) -> dict[str, Any]:
+def facts(result: Result) -> Summary:
     """For programs."""
     values = [item.ettr for item in result.replicas]
     losses, elapsed = result.losses, result.elapsed_s
@@ -295,10 +243,10 @@ def facts(result: Result) -> dict[str, Any]:
         "ettr": round(result.ettr, 6),
         "ettr_with_spares": round(_with_spares(result), 6),
         "definition": DEFINITION,
-        "losses": {loss.value: round(seconds, 3) for loss, seconds in losses.items()},
-        "loss_shares": {loss.value: round(seconds / elapsed, 6) for loss, seconds in losses.items()},
+        "losses": {loss: round(seconds, 3) for loss, seconds in losses.items()},
+        "loss_shares": {loss: round(seconds / elapsed, 6) for loss, seconds in losses.items()},
         "bottleneck": {
-            "cause": result.bottleneck.value,
+            "cause": result.bottleneck,
             "share": round(losses[result.bottleneck] / elapsed, 6),
             "what": advice(result),
         },

@@ -1,4 +1,4 @@
-"""A scenario: everything that a simulation is told. Frozen; unknown keys and impossible numbers are refused."""
+"""The validated inputs of a simulation."""
 
 from enum import StrEnum
 from typing import Annotated, Any, ClassVar, Literal
@@ -150,9 +150,9 @@ class Scenario(Part):
         if self.lemons > self.nodes:
             found.append(f"lemons: {self.lemons} of {self.nodes} nodes")
         if sum(self.kinds.values()) <= 0:
-            found.append("kinds: the weights add up to nothing")
+            found.append("kinds: the weights add up to 0")
         if sum(map(bool, (self.stops, self.trace, self.gaps))) > 1:
-            found.append("stops, trace, gaps: only one of them says when failures come")
+            found.append("stops, trace, gaps: set only one of them")
         return found
 
     @property

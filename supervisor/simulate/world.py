@@ -1,4 +1,4 @@
-"""The run in its world: it trains, faults strike, the real decisions answer, and the ledger takes down every second."""
+"""The simulation loop: training, faults, the supervisor's decisions and time accounting."""
 
 import math
 from collections import Counter

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from contract.journaling import events as ev
+from contract.messages import Message
 from contract.states import Cause
 from tests.cluster.conftest import Field, bodies, losses, members
 from tests.standin import expected_losses
@@ -47,5 +48,5 @@ def test_a_node_that_computes_wrongly_never_trains(field: Field, tmp_path: Path)
     verdict = bodies(run, ev.Judged)[0]
     assert verdict.cause == Cause.LAUNCH
     assert bad in verdict.nodes
-    assert "computes or receives something else than its neighbours" in verdict.reason
     assert f"{bad} was excluded before training" in field.explain(run)
+    assert Message("pairing.wrong_result") in verdict.reason

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from contract.messages import Message
 from slurm.node.machine import Ip
 
 RECORDED = "addresses.json"
@@ -52,10 +53,10 @@ def read_addresses(root: Path) -> Addresses:
             try:
                 return parse_recorded(json.loads(place.read_text(encoding="utf-8")))
             except json.JSONDecodeError as error:
-                raise ValueError(f"{RECORDED}: no JSON: {error}") from error
+                raise ValueError(Message("network.invalid_json", file=RECORDED, error=error)) from error
     if root.resolve() == Path("/sys"):
         return kernel_addresses()
-    raise FileNotFoundError(f"{root}: no {RECORDED} there, and sysfs holds no addresses")
+    raise FileNotFoundError(Message("network.no_address_file", root=root, file=RECORDED))
 
 
 def parse_recorded(value: Any) -> Addresses:
@@ -69,7 +70,7 @@ def parse_recorded(value: Any) -> Addresses:
     if isinstance(links, list):  # `ip` prints {} for each interface that a filter leaves out
         links = {item["ifname"]: item for item in links if isinstance(item, dict) and item.get("ifname")}
     if not isinstance(links, dict):
-        raise ValueError(f"{RECORDED}: no interfaces in it")  # noqa: TRY004 -- what a person recorded
+        raise ValueError(Message("network.no_interfaces_recorded", file=RECORDED))  # noqa: TRY004 -- what a person recorded
     found: dict[str, list[Ip]] = {}
     unread: list[str] = []
     for name, known in links.items():
@@ -79,13 +80,15 @@ def parse_recorded(value: Any) -> Addresses:
             try:
                 found.setdefault(base, []).extend(ip for ip in [_recorded_ip(entry)] if ip)
             except (ValueError, AttributeError):
-                unread.append(f"{RECORDED}: {name}: not an address: {json.dumps(entry)[:80]}")
+                unread.append(
+                    Message("network.invalid_address", file=RECORDED, name=name, entry=json.dumps(entry)[:80])
+                )
     routes = []
     for entry in _entries(whole.get("routes")):
         try:
             routes += [route for route in [_recorded_route(entry)] if route]
         except (ValueError, TypeError, AttributeError):
-            unread.append(f"{RECORDED}: not a route: {json.dumps(entry)[:80]}")
+            unread.append(Message("network.invalid_route", file=RECORDED, entry=json.dumps(entry)[:80]))
     return Addresses(
         host=str(whole.get("hostname") or ""),
         interfaces={name: _ordered(ips) for name, ips in found.items()},
@@ -197,7 +200,7 @@ def _dump(kind: int) -> Iterator[bytes]:
                     return
                 if what == _ERROR:
                     code = -struct.unpack_from("=i", data, 16)[0]
-                    raise OSError(code, "the kernel refuses to list addresses")
+                    raise OSError(code, Message("network.netlink_refused"))
                 yield data[16:length]
                 data = data[(length + 3) & ~3 :]
 

@@ -1,9 +1,10 @@
-"""One network for all nodes of a run: each may call its interface otherwise. Pure."""
+"""Select one network for all nodes of a run, whatever each names its interface. Pure."""
 
 import ipaddress
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from contract.messages import Message, join
 from slurm.node.machine import Network
 from slurm.node.network.choose import Choice
 from slurm.node.network.links import ASSUMED, Candidate
@@ -36,7 +37,11 @@ def agree(nodes: Mapping[str, Choice]) -> Agreement:
     """The fastest network that every node is on; as fast as its slowest node there."""
     lost = sorted(name for name, choice in nodes.items() if not choice.usable)
     if lost or not nodes:
-        why = f"no usable interface on {', '.join(lost)}" if lost else "no nodes"
+        why = (
+            Message("network.nodes_without_interface", nodes=", ".join(lost))
+            if lost
+            else Message("network.no_nodes")
+        )
         return Agreement(network=None, reason=why, missing=tuple(lost))
     on = {network: _members(network, nodes) for network in _networks(nodes)}
     common = [network for network, members in on.items() if len(members) == len(nodes)]
@@ -51,9 +56,9 @@ def agree(nodes: Mapping[str, Choice]) -> Agreement:
         if _alike(on[other], on[best])
         and any(on[other][name].under != way.under for name, way in on[best].items())
     )
-    text = f"{best}: all {len(nodes)} nodes are on it, the slowest at {_slowest(on[best]) / 1000:g} Gb/s"
+    text = Message("network.common", network=best, count=len(nodes), gbps=_slowest(on[best]) / 1000)
     if rivals:
-        text += f"; as fast as {', '.join(str(other) for other in rivals)}: a probe between two nodes decides"
+        text = Message("network.common_tied", choice=text, rivals=join(rivals, "list"))
     return Agreement(network=best, ways=_ways(best, on[best]), reason=text, rivals=rivals)
 
 
@@ -130,12 +135,13 @@ def _apart(nodes: Mapping[str, Choice], on: Mapping[Network, Mapping[str, Candid
     if most is not None and len(on[most]) * 2 > len(nodes):
         missing = sorted(nodes.keys() - on[most].keys())
     if most is not None and missing:
-        text = f"no common network: {_named(missing)} no address in {most}, which the other {len(on[most])} nodes have"
+        text = Message(
+            "network.nodes_outside",
+            nodes=join(missing, "list"),
+            count=len(missing),
+            network=most,
+            others=len(on[most]),
+        )
     else:
-        text = "no common network: each node goes its own way, and routers must connect them"
+        text = Message("network.routed")
     return Agreement(network=None, ways=ways, reason=text, missing=tuple(missing))
-
-
-def _named(names: Iterable[str]) -> str:
-    listed = list(names)
-    return f"{', '.join(listed)} {'has' if len(listed) == 1 else 'have'}"

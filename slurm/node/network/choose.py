@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from contract.messages import Message, join, with_codes
 from slurm.node.machine import Interface, Kind, Machine, natural
 from slurm.node.network.hcas import Rejected, choose_hcas
 from slurm.node.network.links import ASSUMED, Candidate, candidates, equals, rate_of, why_not
@@ -46,7 +47,7 @@ class Choice:
             NCCL_HCA: self.nccl_hca,
             GLOO_SOCKET: self.gloo_socket,
             "address": self.address,
-            "reason": self.reason,
+            **with_codes({"reason": self.reason}),
             "rejected": [{"name": item.name, "why": item.why} for item in self.rejected],
             "warnings": list(self.warnings),
         }
@@ -62,24 +63,32 @@ def choose(machine: Machine, wanted: Wanted | None = None) -> Choice:
     taken, alike = (usable[0] if usable else None), list[Candidate]()
     if wanted.source:
         name, address, why = _obeyed(machine, wanted, usable)
-        odd += [f"{address} reaches only what is on the same cable or switch"] if name in narrow else []
+        odd += [Message("network.link_local", address=address)] if name in narrow else []
         odd += _regrets(machine, name, usable, address)
     elif taken is None:
-        name, address, why = "", None, f"no usable interface among {_listing(unusable)}"
+        name, address, why = (
+            "",
+            None,
+            Message("network.no_interface", rejected=_listing({item.name: item.why for item in unusable}, 8)),
+        )
     else:
         alike = equals(taken, usable[1:])
         name, address, why = taken.name, str(taken.address.ip), _why(taken, usable, alike)
     rejected = [*unusable, *(_passed_over(item, usable, name) for item in usable if item.name != name)]
     rejected = [item for item in rejected if item.name != name]
     warnings = [*odd, *hcas.warnings]
-    set_hca = f"{NCCL_HCA}={wanted.nccl_hca} is set" if wanted.nccl_hca else hcas.reason
+    set_hca = (
+        Message("network.variable_set", variable=NCCL_HCA, value=wanted.nccl_hca)
+        if wanted.nccl_hca
+        else hcas.reason
+    )
     return Choice(
         interface=name,
         address=address,
         nccl_socket=wanted.nccl_socket or (f"={name}" if name and (address or wanted.source) else None),
         nccl_hca=wanted.nccl_hca or (hcas.setting if address else None),
         gloo_socket=wanted.gloo_socket or name or None,
-        reason="; ".join([why, set_hca, *warnings]),
+        reason=join([why, set_hca, *warnings]),
         rejected=(*sorted(rejected, key=lambda item: natural(item.name)), *hcas.rejected),
         warnings=tuple(warnings),
         undecided=tuple(item.name for item in alike),
@@ -104,33 +113,51 @@ def _obeyed(machine: Machine, wanted: Wanted, usable: Sequence[Candidate]) -> tu
     names = wanted.named([link.name for link in machine.interfaces])
     best = next((item for item in usable if item.name in names), None)
     if best is not None:
-        return best.name, str(best.address.ip), f"{wanted.source} is set: {best.name} at {_rate(best.rate)}"
+        return (
+            best.name,
+            str(best.address.ip),
+            Message("network.configured", setting=wanted.source, name=best.name, rate=_rate(best.rate)),
+        )
     link = next((machine.interface(name) for name in names if name not in good), None)
     if link is None:
-        there = ", ".join(item.name for item in machine.interfaces) or "none"
+        there = ", ".join(item.name for item in machine.interfaces) or Message("network.none")
         return (
             wanted.interface,
             None,
-            f"{wanted.source} is set, but there is no such interface here ({there})",
+            Message("network.configured_missing", setting=wanted.source, present=there),
         )
     address = str(link.addresses[0].ip) if link.addresses else None
     if link.kind is Kind.LOOPBACK:
         address = address or "127.0.0.1"
-    return link.name, address, f"{wanted.source} is set: {link.name} at {_rate(rate_of(machine, link))}"
+    return (
+        link.name,
+        address,
+        Message(
+            "network.configured", setting=wanted.source, name=link.name, rate=_rate(rate_of(machine, link))
+        ),
+    )
 
 
 def _regrets(machine: Machine, name: str, usable: Sequence[Candidate], address: str | None) -> list[str]:
     """What speaks against the interface that somebody has set."""
     link = machine.interface(name)
-    found = []
+    found: list[str] = []
     why = why_not(machine, link) if link else ""
     if link and not address:
-        found.append(f"{name} has no address that others can reach")
+        found.append(Message("network.unreachable", name=name))
     elif why:
-        found.append(f"{name}: {why}")
+        found.append(join([name, why], "colon"))
     best = usable[0] if usable else None
     if best and link and best.name != name and _slower(machine, link, best):
-        found.append(f"{name} runs at {_rate(rate_of(machine, link))}, {best.name} at {_rate(best.rate)}")
+        found.append(
+            Message(
+                "network.configured_slower",
+                name=name,
+                rate=_rate(rate_of(machine, link)),
+                best=best.name,
+                best_rate=_rate(best.rate),
+            )
+        )
     return found
 
 
@@ -140,56 +167,53 @@ def _slower(machine: Machine, link: Interface, best: Candidate) -> bool:
 
 
 def _why(taken: Candidate, usable: Sequence[Candidate], alike: Sequence[Candidate]) -> str:
-    text = f"{taken.name} ({taken.address}) at {_rate(taken.rate)}"
+    link = Message("network.link", name=taken.name, address=taken.address, rate=_rate(taken.rate))
     slower = [item for item in usable if item.tier == taken.tier and item not in (taken, *alike)]
     later = [item for item in usable if item.tier > taken.tier]
     if taken.against:
-        text += f", {taken.against}, for want of anything better"
+        link = Message("network.last_resort", link=link, drawback=taken.against)
     if alike:
-        some = ", ".join(f"{item.name} ({_rate(item.rate)})" for item in alike[:3])
-        like = some + (f" and {len(alike) - 3} more" if len(alike) > 3 else "")
-        open_ones = any(item.address.is_global for item in alike) and not taken.address.is_global
-        basis = "on the default route" if taken.default else "the first in order"
-        basis = "with a private address" if open_ones else basis
-        text += f": the advertised rates do not tell it from {like}, a probe between the nodes decides; {basis} meanwhile"
-    elif slower:
-        text += f", the fastest of {1 + len(slower)} usable interfaces"
-    elif later:
-        text += f", preferred to {later[0].name} ({later[0].against})"
-    elif len(usable) == 1:
-        text += ", the only usable interface"
-    return text
+        private = any(item.address.is_global for item in alike) and not taken.address.is_global
+        basis = "private" if private else "default_route" if taken.default else "order"
+        others = _listing({item.name: _rate(item.rate) for item in alike}, 3)
+        return Message("network.tied", link=link, others=others, basis=Message(f"network.basis_{basis}"))
+    if slower:
+        return Message("network.fastest", link=link, count=1 + len(slower))
+    if later:
+        return Message("network.preferred", link=link, other=later[0].name, drawback=later[0].against)
+    return Message("network.only_interface", link=link) if len(usable) == 1 else link
 
 
 def _passed_over(item: Candidate, usable: Sequence[Candidate], taken: str) -> Rejected:
     best = next((other for other in usable if other.name == taken), None)
     rate = _rate(item.rate)
+    why: str
     if best is None:
-        why = f"usable at {rate}, but another one is set"
+        why = Message("network.overridden", rate=rate)
     elif item.under == best.under:
-        why = f"the same cable as {taken}"
+        why = Message("network.same_link", selected=taken)
     elif item.weight < best.weight:
-        why = f"better at {rate}, but {taken} is set"
+        why = Message("network.better_but_overridden", rate=rate, selected=taken)
     elif item.tier > best.tier:
         why = item.against
     elif item.weight > best.weight:
-        why = f"{rate}, slower than {taken} at {_rate(best.rate)}"
+        why = Message("network.slower", rate=rate, selected=taken, selected_rate=_rate(best.rate))
     elif item.address.is_global and not best.address.is_global:
-        why = f"as fast as {taken}, but its address is a public one"
+        why = Message("network.public_address", selected=taken)
     elif (best.default, best.near_default) > (item.default, item.near_default):
-        why = f"as fast as {taken}, which is on the default route's network"
+        why = Message("network.off_default_route", selected=taken)
     else:
-        why = f"as fast as {taken}, which comes first"
+        why = Message("network.listed_later", selected=taken)
     return Rejected(name=item.name, why=why)
 
 
 def _rate(megabits: int | None) -> str:
     if megabits is None:
-        return f"an unknown rate (taken as {ASSUMED // 1000} Gb/s)"
+        return Message("network.assumed_rate", gbps=ASSUMED // 1000)
     return f"{megabits / 1000:g} Gb/s" if megabits >= 1000 else f"{megabits} Mb/s"
 
 
-def _listing(rejected: Sequence[Rejected]) -> str:
-    listed = ", ".join(f"{item.name} ({item.why})" for item in rejected[:8])
-    more = len(rejected) - 8
-    return (listed + (f" and {more} more" if more > 0 else "")) or "none at all"
+def _listing(notes: dict[str, str], limit: int) -> str:
+    items = [Message("network.annotated", name=name, note=note) for name, note in notes.items()]
+    listed = join(items[:limit], "list") or Message("network.none")
+    return Message("network.and_more", items=listed, count=len(items) - limit) if items[limit:] else listed

@@ -6,6 +6,7 @@ Only active ports; those beside the GPUs where the topology shows any; one link 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
+from contract.messages import Message, join
 from slurm.node.machine import (
     FOR_STORAGE,
     Hca,
@@ -19,14 +20,6 @@ from slurm.node.machine import (
     natural,
 )
 from slurm.node.network.pci_distance import Distance, beside
-
-_WHY_NOT = {
-    Verbs.EFA: "EFA: NCCL reaches it through its own plugin, not as an InfiniBand device",
-    Verbs.IWARP: "iWARP: NCCL speaks InfiniBand and RoCE only",
-    Verbs.USNIC: "usNIC: NCCL speaks InfiniBand and RoCE only",
-    Verbs.SOFTWARE: "RDMA in software: not faster than the socket under it",
-    Verbs.UNKNOWN: "neither an InfiniBand nor a RoCE device",
-}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,7 +49,7 @@ _Near = tuple[frozenset[str], Distance]
 def choose_hcas(machine: Machine) -> HcaChoice:
     """The HCAs for the GPUs of this machine, with what was left out and why."""
     if not machine.hcas:
-        return HcaChoice(setting=None, reason="no HCA here, NCCL uses sockets")
+        return HcaChoice(setting=None, reason=Message("network.no_hca"))
     sieve = _Sieve()
     eligible = [hca for hca in machine.hcas if not sieve.drop(hca, unsuited(machine, hca))]
     ports: _Ports = [(hca, port) for hca in eligible for port in hca.ports]
@@ -65,7 +58,9 @@ def choose_hcas(machine: Machine) -> HcaChoice:
     left = awake if near is None else sieve.keep(awake, lambda hca, _: _far(hca, near))
     distant = {hca.name: port.layer for hca, port in awake if (hca, port) not in left}
     if any(not _for_storage(machine, hca, port) for hca, port in left):
-        left = sieve.keep(left, lambda *both: "named for storage" if _for_storage(machine, *both) else "")
+        left = sieve.keep(
+            left, lambda *both: Message("network.storage_name") if _for_storage(machine, *both) else ""
+        )
     layer = _layer(left)
     left = sieve.keep(left, lambda _, port: "" if port.layer is layer else _mixed(port.layer, layer))
     best = max((port.rate for _, port in left), default=0)
@@ -83,19 +78,23 @@ def choose_hcas(machine: Machine) -> HcaChoice:
 def unsuited(machine: Machine, hca: Hca) -> str:
     """Why NCCL should never use this device whatever the state of its ports, "" when it may."""
     if hca.verbs is not Verbs.CA:
-        return _WHY_NOT[hca.verbs]
+        return Message(f"network.verbs_{hca.verbs.lower()}")
     whole = _whole(machine, hca)
     guests = _guests(machine)
     if guests and hca.name not in guests:
-        return "its interface is outside this container"
+        return Message("network.outside_container")
     if whole is not None and not guests:
-        return f"virtual function of {whole.name}"
+        return Message("network.virtual_function", parent=whole.name)
     if hca.subfunction:
-        return "subfunction of its card"
+        return Message("network.subfunction")
     if all(port.layer is Layer.UNKNOWN for port in hca.ports):
-        return "no port with a known link layer" if hca.ports else "no port"
+        return Message("network.unknown_link_layer") if hca.ports else Message("network.no_port")
     bond = _bond_over(machine, hca)
-    return f"leg of {bond}" if bond and not _is_bonded_pair(machine, hca, bond) else ""
+    return (
+        Message("network.bond_member", master=bond)
+        if bond and not _is_bonded_pair(machine, hca, bond)
+        else ""
+    )
 
 
 def _whole(machine: Machine, hca: Hca) -> Hca | None:
@@ -154,16 +153,17 @@ def _beside(machine: Machine, eligible: Sequence[Hca]) -> _Near | None:
 
 
 def _far(hca: Hca, near: _Near) -> str:
-    where = "not on a NUMA node of the GPUs" if near[1] is Distance.NODE else "not beside any GPU"
-    return "" if hca.name in near[0] else f"{where}: storage or management"
+    if hca.name in near[0]:
+        return ""
+    return Message("network.hca_other_numa" if near[1] is Distance.NODE else "network.hca_far")
 
 
 def _inactive(port: Port) -> str:
     if port.state is PortState.ACTIVE:
         return ""
     if port.state is PortState.INIT:
-        return f"port {port.number} is INIT: no subnet manager has seen it"
-    return f"port {port.number} is {port.state}"
+        return Message("network.port_init", port=port.number)
+    return Message("network.port_inactive", port=port.number, state=port.state)
 
 
 def _for_storage(machine: Machine, hca: Hca, port: Port) -> bool:
@@ -182,14 +182,14 @@ def _layer(left: _Ports) -> Layer:
 
 def _mixed(layer: Layer, taken: Layer) -> str:
     words = {Layer.INFINIBAND: "InfiniBand", Layer.ETHERNET: "RoCE", Layer.UNKNOWN: "unknown"}
-    return f"{words[layer]}, and {words[taken]} is taken: link layers are not mixed"
+    return Message("network.mixed_layers", layer=words[layer], selected=words[taken])
 
 
 def _slower(port: Port, best: int) -> str:
     return (
-        f"{port.rate} Gb/s, slower than the {best} Gb/s taken"
+        Message("network.hca_slower", gbps=port.rate, selected=best)
         if port.rate
-        else f"its rate is unknown, {best} Gb/s are taken"
+        else Message("network.hca_rate_unknown", selected=best)
     )
 
 
@@ -205,15 +205,14 @@ def _setting(left: _Ports) -> str:
 
 def _reason(left: _Ports, near: _Near | None, best: int, machine: Machine) -> str:
     if not left:
-        return f"none of {_count(len(machine.hcas), 'HCA')} belongs to NCCL"
+        return Message("network.no_suitable_hca", count=len(machine.hcas))
     word = "InfiniBand" if left[0][1].layer is Layer.INFINIBAND else "RoCE"
-    where = " beside the GPUs" if near and near[1] < Distance.NODE else ""
-    rate = f"{best} Gb/s" if best else "unknown rate"
-    return f"{_count(len({hca.name for hca, _ in left}), 'HCA')} ({word}) at {rate}{where}"
-
-
-def _count(number: int, what: str) -> str:
-    return f"{number} {what}{'' if number == 1 else 's'}"
+    return Message(
+        "network.hcas_near_gpus" if near and near[1] < Distance.NODE else "network.hcas",
+        count=len({hca.name for hca, _ in left}),
+        layer=word,
+        rate=f"{best} Gb/s" if best else Message("network.unknown_rate"),
+    )
 
 
 def _without_address(machine: Machine, left: _Ports) -> Iterable[str]:
@@ -226,7 +225,7 @@ def _without_address(machine: Machine, left: _Ports) -> Iterable[str]:
     }
     bare = ", ".join(name for name, has in found.items() if not has)
     if bare and any(found.values()):
-        yield f"RoCE needs an address on its interface, and there is none for {bare}"
+        yield Message("network.roce_without_address", names=bare)
 
 
 def _through(machine: Machine, link: Interface, port: tuple[Hca, Port]) -> bool:
@@ -245,9 +244,9 @@ def _warnings(left: _Ports, near: _Near | None, ports: _Ports, awake: _Ports) ->
     meant = {hca.name for hca, _ in ports if hca.place.card not in one_each}
     missing = ", ".join(sorted(meant & near[0] - active, key=natural))
     if missing and left:
-        yield f"beside the GPUs, but not active: {missing}"
+        yield Message("network.local_hcas_inactive", names=missing)
     elif missing and awake:
-        yield f"no HCA beside the GPUs is active ({missing}), and the others are not used in their place"
+        yield Message("network.no_local_hca_active", names=missing)
 
 
 class _Sieve:
@@ -279,5 +278,5 @@ class _Sieve:
             if name in taken:
                 found += [Rejected(name=f"{name}:{number}", why=why) for number, why in ports.items()]
             else:
-                found.append(Rejected(name=name, why="; ".join(dict.fromkeys(ports.values()))))
+                found.append(Rejected(name=name, why=join(dict.fromkeys(ports.values()))))
         return tuple(sorted(found, key=lambda item: natural(item.name)))

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 
+from contract.messages import Message
 from slurm.node.machine import FOR_STORAGE, Interface, Ip, Kind, Machine, PortState, natural
 from slurm.node.network.hcas import HcaChoice, Rejected
 
@@ -83,7 +84,7 @@ def why_not(machine: Machine, link: Interface) -> str:
         or _leg_of(machine, link)
         or link.down
         or _nothing_alive(machine, link)
-        or ("" if link.addresses else "no usable address")
+        or ("" if link.addresses else Message("network.no_address"))
         or _last_resort_only(machine, link)
     )
 
@@ -92,19 +93,19 @@ def _wrong_kind(machine: Machine, link: Interface) -> str:
     own = bool(owned(machine, link))
     match link.kind:
         case Kind.LOOPBACK:
-            return "loopback"
+            return Message("network.loopback")
         case Kind.TUNNEL:
-            return "tunnel"
+            return Message("network.tunnel")
         case Kind.VRF:
-            return "routing domain, not a network"
+            return Message("network.vrf")
         case Kind.BRIDGE if not own and (link.lower or _GUESTS.match(link.name)):
-            return "bridge of containers or guests: no network card is its port"
+            return Message("network.guest_bridge")
         case _:
             pass
     is_card = (own and link.kind is not Kind.UNKNOWN) or link.kind in {Kind.WLAN, Kind.USB}
     if not is_card and _GUESTS.match(link.name):
-        return "of containers, guests or an overlay network"
-    return "represents a virtual function or a switch port" if link.representor else ""
+        return Message("network.guest_interface")
+    return Message("network.representor") if link.representor else ""
 
 
 def owned(machine: Machine, link: Interface) -> list[Interface]:
@@ -137,29 +138,31 @@ def _leg_of(machine: Machine, link: Interface) -> str:
     kind = master.kind if master else Kind.UNKNOWN
     if kind is Kind.VRF:
         return ""
-    return f"{'leg' if kind is Kind.BOND else 'port'} of {link.master}"
+    return Message("network.bond_member" if kind is Kind.BOND else "network.bridge_port", master=link.master)
 
 
 def _nothing_alive(machine: Machine, link: Interface) -> str:
     """A driver that says up above hardware that is not."""
     known = machine.hca_port(link)
     if link.kind is Kind.IPOIB and known and known[1].state not in {PortState.ACTIVE, PortState.UNKNOWN}:
-        return f"its port {known[0].name}:{known[1].number} is {known[1].state}"
+        return Message(
+            "network.ipoib_port_inactive", hca=known[0].name, port=known[1].number, state=known[1].state
+        )
     if link.kind in _CARRIERS and link.lower:
         below = [item for name in link.lower if (item := machine.interface(name))]
         if below and all(item.down for item in below):
-            return f"all that is under it is down: {', '.join(item.name for item in below)}"
+            return Message("network.lower_down", names=", ".join(item.name for item in below))
     return ""
 
 
 def _last_resort_only(machine: Machine, link: Interface) -> str:
     if link.kind is Kind.USB and link.name != machine.default_route:
-        return "USB: a service processor's or a gadget's, and no default route"
+        return Message("network.usb")
     if owned(machine, link) or link.kind in {Kind.WLAN, Kind.USB}:
         return ""
     cards = [item for item in machine.interfaces if item.kind in _OWN]
     # In a container all there is can be one end of a pair; on a machine with cards it leads nowhere.
-    return "virtual, with no network card under it" if cards and link.name != machine.default_route else ""
+    return Message("network.virtual_without_card") if cards and link.name != machine.default_route else ""
 
 
 def _candidate(machine: Machine, link: Interface, hcas: HcaChoice) -> Candidate:
@@ -191,14 +194,14 @@ def _against(machine: Machine, link: Interface, hcas: HcaChoice) -> str:
     active = link.bond.active if link.bond else ""
     pairs = all(ip.network.num_addresses == 2 for ip in link.addresses) and link.name != machine.default_route
     reasons = {
-        "wireless": link.kind is Kind.WLAN,
+        Message("network.wireless"): link.kind is Kind.WLAN,
         "USB": link.kind is Kind.USB,
-        "virtual": not owned(machine, link),
-        f"its active leg {active} is down": _is_down(machine, active),
-        f"in the routing domain {link.master}": bool(domain and domain.kind is Kind.VRF),
-        "a link to one neighbour, and no default route": pairs,
-        "named for storage": bool(FOR_STORAGE.search(link.name)),
-        f"on {port[0].name if port else ''}, which is not beside the GPUs: storage": far,
+        Message("network.virtual"): not owned(machine, link),
+        Message("network.active_member_down", name=active): _is_down(machine, active),
+        Message("network.in_vrf", name=link.master): bool(domain and domain.kind is Kind.VRF),
+        Message("network.point_to_point"): pairs,
+        Message("network.storage_name"): bool(FOR_STORAGE.search(link.name)),
+        Message("network.on_storage_hca", hca=port[0].name if port else ""): far,
     }
     return next((reason for reason, holds in reasons.items() if holds), "")
 

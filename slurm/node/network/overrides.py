@@ -1,4 +1,4 @@
-"""Settings that somebody made: they are obeyed, and what is odd about them is said. Pure.
+"""The user's network settings, and warnings about those that look wrong. Pure.
 
 NCCL's lists: one sign for the whole list, `^` excludes, `=` is exact, without it names are prefixes; a value of one
 character is ignored. Gloo's list: exact names, no sign, every one must exist.
@@ -7,6 +7,7 @@ character is ignored. Gloo's list: exact names, no sign, every one must exist.
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from contract.messages import Message
 from slurm.node.machine import Machine, PortState
 from slurm.node.network.hcas import HcaChoice, unsuited
 
@@ -77,31 +78,40 @@ def oddities(wanted: Wanted, machine: Machine, hcas: HcaChoice) -> Iterable[str]
         and wanted.nccl_socket
         and wanted.interface not in matching(wanted.nccl_socket, names)
     ):
-        yield f"{NCCL_SOCKET}={wanted.nccl_socket} does not mean [node] interface = {wanted.interface}"
+        yield Message(
+            "network.override_conflict", variable=NCCL_SOCKET, value=wanted.nccl_socket, name=wanted.interface
+        )
 
 
 def _nccl_list(variable: str, setting: str, names: Sequence[str]) -> Iterable[str]:
     if len(setting) <= 1:
-        yield f"{variable}={setting}: NCCL ignores a value of one character"
+        yield Message("network.override_too_short", variable=variable, value=setting)
         return
     found = matching(setting, names)
     if not found:
-        yield f"{variable}={setting} matches nothing here ({', '.join(names) or 'there is nothing'})"
+        yield Message(
+            "network.override_unmatched",
+            variable=variable,
+            value=setting,
+            names=", ".join(names) or Message("network.none"),
+        )
     if setting[0] in "^=":
         return
     for entry in (item.partition(":")[0] for item in setting.split(",")):
         longer = [name for name in found if name.startswith(entry) and name != entry]
         if entry in found and longer:
-            yield f"{variable}={setting} is a prefix and also matches {', '.join(longer)}; ={setting} is exact"
+            yield Message(
+                "network.override_prefix", variable=variable, value=setting, names=", ".join(longer)
+            )
 
 
 def _gloo_list(setting: str, names: Sequence[str]) -> Iterable[str]:
     if setting[0] in "^=":
-        yield f"{GLOO_SOCKET}={setting}: Gloo knows no signs, only exact names"
+        yield Message("network.gloo_syntax", variable=GLOO_SOCKET, value=setting)
         return
     missing = [name for name in setting.split(",") if name not in names]
     if missing:
-        yield f"{GLOO_SOCKET}={setting}: no interface {', '.join(missing)} here, and Gloo fails without"
+        yield Message("network.gloo_missing", variable=GLOO_SOCKET, value=setting, names=", ".join(missing))
 
 
 def _hca_list(setting: str, machine: Machine, hcas: HcaChoice) -> Iterable[str]:
@@ -111,9 +121,11 @@ def _hca_list(setting: str, machine: Machine, hcas: HcaChoice) -> Iterable[str]:
             continue
         why = unsuited(machine, hca)
         if why:
-            yield f"{NCCL_HCA}={setting} takes {hca.name}: {why}"
+            yield Message(
+                "network.override_unsuitable", variable=NCCL_HCA, value=setting, hca=hca.name, why=why
+            )
         elif all(port.state is not PortState.ACTIVE for port in hca.ports):
-            yield f"{NCCL_HCA}={setting} takes {hca.name}, which has no active port"
+            yield Message("network.override_inactive", variable=NCCL_HCA, value=setting, hca=hca.name)
     ours = {hca.name for hca, _ in hcas.taken}
     if ours and meant and ours != meant:
-        yield f"{NCCL_HCA}={setting}, where {hcas.setting} would be the choice"
+        yield Message("network.override_differs", variable=NCCL_HCA, value=setting, recommended=hcas.setting)

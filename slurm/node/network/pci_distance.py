@@ -1,4 +1,4 @@
-"""Which HCAs sit beside the GPUs, by their places on PCI. Pure."""
+"""Find the HCAs local to the GPUs from the PCI topology. Pure."""
 
 from collections.abc import Sequence
 from enum import IntEnum

@@ -1,4 +1,4 @@
-"""Measure what a network between two nodes carries, where the advertised rates do not tell: a few TCP streams, bounded.
+"""Measure TCP throughput between two nodes, to choose between networks with the same advertised rate.
 
 One node runs a `Sink` on the address in question, the other one sends from its own address on the same network.
 """
@@ -12,6 +12,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Self
+
+from contract.messages import Message, join
 
 STREAMS = 2
 BYTES = 64 << 20  # of all streams together
@@ -124,7 +126,7 @@ def throughput(
     elapsed = time.monotonic() - start
     arrived = sum(item for item in results if isinstance(item, int))
     problems = [item for item in results if isinstance(item, str)]
-    return Measured(bits_per_s=arrived * 8 / elapsed, problem="; ".join(dict.fromkeys(problems)))
+    return Measured(bits_per_s=arrived * 8 / elapsed, problem=join(dict.fromkeys(problems)))
 
 
 def _send(local: str, remote: str, port: int, size: int, deadline: float) -> int | str:
@@ -139,18 +141,21 @@ def _send(local: str, remote: str, port: int, size: int, deadline: float) -> int
             out.shutdown(socket.SHUT_WR)
             out.settimeout(10.0)  # what is in the buffers still has to go through a slow link
             answer = out.recv(8, socket.MSG_WAITALL)
-        return int.from_bytes(answer, "big") if len(answer) == 8 else f"{remote}: closed without a count"
+        return (
+            int.from_bytes(answer, "big")
+            if len(answer) == 8
+            else Message("network.probe_closed", remote=remote)
+        )
     except OSError as error:
-        return f"{remote} from {local}: {error}"
+        return Message("network.probe_failed", remote=remote, local=local, error=error)
 
 
 def fastest(measured: Mapping[str, Measured], standing: str) -> tuple[str, str]:
     """Which of these to take and why. The one that stands keeps its place unless another is clearly faster. Pure."""
     best = max(measured, key=lambda name: measured[name].bits_per_s)
-    mine = measured.get(standing, Measured(bits_per_s=0.0, problem="not measured"))
-    told = ", ".join(
-        f"{name} {item.problem or f'{item.bits_per_s / 1e9:.2f} Gb/s'}" for name, item in measured.items()
-    )
+    mine = measured.get(standing, Measured(bits_per_s=0.0))
+    rates = {name: item.problem or f"{item.bits_per_s / 1e9:.2f} Gb/s" for name, item in measured.items()}
+    results = join((join(pair, "space") for pair in rates.items()), "comma")
     if best != standing and measured[best].bits_per_s > mine.bits_per_s * CLEARLY_FASTER:
-        return best, f"{best} is faster: {told}"
-    return standing, f"{standing} stays: {told}"
+        return best, Message("network.probe_faster", network=best, results=results)
+    return standing, Message("network.probe_kept", network=standing, results=results)

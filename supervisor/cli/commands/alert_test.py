@@ -1,31 +1,31 @@
-"""`ciuic alert-test`: does the robot work, before the night comes."""
+"""`ciuic alert-test`: check that alerts can be delivered."""
 
 import json
 from dataclasses import asdict
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, cast
 
 import typer
 
+from contract.messages import text, with_codes
 from contract.options import Lang
 
 
 def alert_test(
     config: Annotated[
-        Path | None, typer.Argument(metavar="[CONFIG]", help="Recipe with [alerts]; none: the defaults.")
+        Path | None,
+        typer.Argument(metavar="[CONFIG]", help="Recipe with [alerts]; omit it to use the defaults."),
     ] = None,
     assign: Annotated[
         list[str] | None, typer.Option("--set", help="section.key=value; may be repeated.")
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Facts for programs.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     lang: Lang = "",
 ) -> None:
-    """Send one test message to each receiver of the recipe's [alerts], and say what arrived."""
+    """Send one test message to each receiver of the recipe's [alerts] and report the result."""
     from contract.config import ConfigError, load, parse
     from contract.language import language
-    from supervisor.core.messages.legacy import chinese
-    from supervisor.notify.probe import try_receivers
-    from supervisor.view.labels import text
+    from supervisor.notify.probe import AlertTestJson, TrialJson, try_receivers
 
     only = frozenset({"alerts"})
     try:
@@ -40,16 +40,14 @@ def alert_test(
     words = language("en" if as_json else lang)
     trials = try_receivers(found.alerts.receivers, lang=words)
     if as_json:
-        typer.echo(
-            json.dumps({"version": 1, "receivers": [asdict(trial) for trial in trials]}, ensure_ascii=False)
-        )
+        receivers = [cast("TrialJson", with_codes(asdict(trial))) for trial in trials]
+        typer.echo(json.dumps(AlertTestJson(version=1, receivers=receivers), ensure_ascii=False))
     for trial in () if as_json else trials:
-        said = chinese(trial.reason, {}) if words == "zh" else trial.reason
-        outcome = "delivered" if trial.delivered else "not-delivered"
-        typer.echo(text(outcome, words, name=trial.receiver, why=said))
+        code = "alert_test.delivered" if trial.delivered else "alert_test.not_delivered"
+        typer.echo(text(code, words, receiver=trial.receiver, reason=trial.reason))
         if trial.hint:
             typer.echo(f"  {trial.hint}", err=True)
     if not trials:
-        typer.echo(f"alert-test: {text('no-receiver', words)}", err=True)
+        typer.echo(text("alert_test.no_receiver", words), err=True)
     if not trials or not all(trial.delivered for trial in trials):
         raise typer.Exit(1)

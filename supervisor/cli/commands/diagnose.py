@@ -1,4 +1,4 @@
-"""`ciuic diagnose`: what killed a job, from its log files alone."""
+"""`ciuic diagnose`: find the cause of a job failure in its logs."""
 
 import json
 from typing import Annotated
@@ -15,10 +15,10 @@ def diagnose(
             metavar="LOG…", help="Log files, directories, archives (.gz, .tar, …), or - for stdin."
         ),
     ],
-    as_json: Annotated[bool, typer.Option("--json", help="Facts for programs.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     lang: Lang = "",
 ) -> None:
-    """What killed this job: any launcher's logs, of one rank or of all."""
+    """Find the cause of a job failure in the logs of any launcher, from one rank or all."""
     from contract.language import language
     from supervisor.diagnose.run import diagnose as run
     from supervisor.diagnose.show import problems, told

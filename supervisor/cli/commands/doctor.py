@@ -1,4 +1,4 @@
-"""`ciuic doctor`: what on this machine will hurt a run."""
+"""`ciuic doctor`: check this machine for problems that affect training runs."""
 
 from pathlib import Path
 from typing import Annotated
@@ -11,19 +11,19 @@ from contract.options import Lang
 def doctor(
     config: Annotated[Path | None, typer.Option(metavar="CONFIG", help="Recipe that will be run.")] = None,
     root: Annotated[
-        Path | None, typer.Option(help="Directory of the runs; else CIUIC_ROOT, else ./runs.")
+        Path | None, typer.Option(help="Runs directory (default: CIUIC_ROOT, or ./runs).")
     ] = None,
     alert: Annotated[
         bool, typer.Option("--alert", help="Also send one test message to each receiver of [alerts].")
     ] = False,
     copies: Annotated[
-        bool, typer.Option("--copies", help="Also ask the places of [mirror] and [backup].")
+        bool, typer.Option("--copies", help="Also check access to the [mirror] and [backup] stores.")
     ] = False,
     strict: Annotated[bool, typer.Option("--strict", help="Exit 1 for warnings too.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print facts for programs.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     lang: Lang = "",
 ) -> None:
-    """Examine Slurm, the runs' file system, packages and this machine; exit 1 when runs will not work.
+    """Check Slurm, the runs' file system, packages and this machine; exit 1 when runs will not work.
 
     Changes nothing, except that it writes and removes a small directory beside the runs. Takes 45 seconds at most.
     """
@@ -35,10 +35,10 @@ def doctor(
     from contract.states import ExitCode
     from supervisor.adapters.runs import root_of
     from supervisor.doctor.examine import examine
-    from supervisor.doctor.finding import exit_code, report
+    from supervisor.doctor.finding import DoctorJson, exit_code, report
 
     if (alert or copies) and config is None:
-        raise typer.BadParameter("--alert and --copies need --config: the recipe says where to")
+        raise typer.BadParameter("--alert and --copies need --config, which names the receivers and stores")
     try:
         if config is not None:
             load(config)
@@ -48,9 +48,7 @@ def doctor(
     probes = ["slurm", "storage", "news", "packages", "machine", *["alerts"] * alert, *["copies"] * copies]
     findings = examine(probes, root_of(root).path, config.resolve() if config else None)
     typer.echo(
-        json.dumps(
-            {"version": 1, "findings": [asdict(item) for item in findings]}, indent=1, ensure_ascii=False
-        )
+        json.dumps(asdict(DoctorJson(findings=findings)), indent=1, ensure_ascii=False)
         if as_json
         else "\n".join(report(findings, language(lang)))
     )

@@ -1,4 +1,4 @@
-"""`ciuic simulate`: what a cluster's faults cost a run that this supervisor watches. Touches no run."""
+"""`ciuic simulate`: estimate the training time lost to faults."""
 
 import json
 from collections.abc import Callable
@@ -9,45 +9,45 @@ import typer
 
 from contract.options import Lang
 
-_LAW = "seconds, or a law as in lognormal:60,0.5 (median, sigma)"
+_LAW = "seconds, or a distribution such as lognormal:60,0.5 (median, sigma)"
 
 Config = Annotated[
     Path | None, typer.Argument(help="run.toml whose nodes, spares, limits and policy are simulated.")
 ]
-Name = Annotated[str, typer.Option("--preset", help="Scenario to begin with; --list names them.")]
-Show = Annotated[bool, typer.Option("--list", help="The presets, with their sources.")]
+Name = Annotated[str, typer.Option("--preset", help="Base scenario; see --list.")]
+Show = Annotated[bool, typer.Option("--list", help="List the presets with their sources.")]
 Days = Annotated[float | None, typer.Option(help="Days to simulate.")]
-Nodes = Annotated[int | None, typer.Option(help="Nodes that train.")]
-Gpus = Annotated[int | None, typer.Option(help="GPUs of a node (for GPU-hours).")]
+Nodes = Annotated[int | None, typer.Option(help="Number of training nodes.")]
+Gpus = Annotated[int | None, typer.Option(help="GPUs per node (for GPU-hours).")]
 Rate = Annotated[float | None, typer.Option(help="Failures per 1,000 node-days.")]
 Mtbf = Annotated[float | None, typer.Option(metavar="HOURS", help="Hours between failures of the job.")]
 Trace = Annotated[Path | None, typer.Option(help="Faults from a file: CSV `seconds[,kind]` or a JSON list.")]
 Interval = Annotated[
-    str, typer.Option(help="Training between two saves (s); auto: the best; config: run.toml's.")
+    str, typer.Option(help="Seconds between checkpoints; auto: optimal; config: as in run.toml.")
 ]
-Cost = Annotated[float | None, typer.Option(help="Standstill of a save (s).")]
+Cost = Annotated[float | None, typer.Option(help="Training stall per checkpoint (s).")]
 Lag = Annotated[
-    float | None, typer.Option(help="After the standstill, until a save can be resumed from (s).")
+    float | None, typer.Option(help="Time from the end of the stall until the checkpoint is durable (s).")
 ]
 Downtime = Annotated[
     str,
     typer.Option(
-        help=f"From any fault until the run trains again, all in: {_LAW}. Instead of the supervisor's answers and "
-        "their times: what closed forms and published examples tell."
+        help=f"Total time from a fault until training resumes: {_LAW}. Replaces the simulated recovery, "
+        "for comparison with closed forms and published results."
     ),
 ]
 Detect = Annotated[
-    str, typer.Option(help=f"Until a crash, lost node or hang is known: {_LAW}; auto: as judged.")
+    str, typer.Option(help=f"Time to detect a crash, lost node or hang: {_LAW}; auto: the supervisor's own.")
 ]
-HangDetect = Annotated[str, typer.Option(help="The same, for hangs.")]
+HangDetect = Annotated[str, typer.Option(help="Like --detect, for hangs only.")]
 HangShare = Annotated[float | None, typer.Option(help="Share of faults that are hangs, 0 to 1.")]
 Restart = Annotated[str, typer.Option(help=f"Restart in place: {_LAW}.")]
 Start = Annotated[str, typer.Option(help=f"Cold start of a new job: {_LAW}.")]
-Load = Annotated[str, typer.Option(help=f"Loading of a checkpoint: {_LAW}.")]
-Queue = Annotated[str, typer.Option(help=f"Wait of a new job in the queue: {_LAW}.")]
+Load = Annotated[str, typer.Option(help=f"Checkpoint load time: {_LAW}.")]
+Queue = Annotated[str, typer.Option(help=f"Queue wait of a new job: {_LAW}.")]
 Spares = Annotated[int | None, typer.Option(help="Spare nodes in the job.")]
 Cluster = Annotated[int | None, typer.Option(help="Nodes of the partition; 0: always enough.")]
-Repair = Annotated[str, typer.Option(help="Until a lost node is back: hours, or a law in seconds.")]
+Repair = Annotated[str, typer.Option(help="Node repair time: hours, or a distribution in seconds.")]
 Lemons = Annotated[int | None, typer.Option(help="Nodes that fail far more often.")]
 Assign = Annotated[
     list[str] | None,
@@ -57,13 +57,13 @@ Assign = Annotated[
 ]
 Replicas = Annotated[
     int | None,
-    typer.Option(
-        min=1, max=1000, help="Repetitions with other random numbers; by default 3 to 20, as needed."
-    ),
+    typer.Option(min=1, max=1000, help="Number of independent repetitions; by default 3 to 20, as needed."),
 ]
 Seed = Annotated[int, typer.Option(help="The same seed gives the same result.")]
-Sensitivity = Annotated[bool, typer.Option("--sensitivity", help="What one changed number does.")]
-Json = Annotated[bool, typer.Option("--json", help="Facts for programs.")]
+Sensitivity = Annotated[
+    bool, typer.Option("--sensitivity", help="Show the effect of changing one input at a time.")
+]
+Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
 def simulate(  # noqa: PLR0913, PLR0917 - an option each
@@ -98,7 +98,7 @@ def simulate(  # noqa: PLR0913, PLR0917 - an option each
     as_json: Json = False,
     lang: Lang = "",
 ) -> None:
-    """What faults cost: a cluster of this kind, simulated with the supervisor's own decisions."""
+    """Estimate the training time lost to faults, using the supervisor's real recovery policy."""
     if show:
         _list(as_json=as_json)
         return
@@ -150,7 +150,7 @@ def _more(detect: str, hang: str, repair: str, trace: Path | None, options: dict
     if "mtbf_h" in options:  # of the job as it is, whichever nodes it has
         found["spread"] = 0
         if not options["mtbf_h"]:
-            raise ScenarioError("--mtbf 0: more than 0 hours; without failures it is --rate 0")
+            raise ScenarioError("--mtbf 0: must be more than 0 hours; use --rate 0 for no failures")
     if trace is not None:
         arrivals = read_trace(trace)
         found |= {"trace": arrivals, "stops": 0}
@@ -177,6 +177,7 @@ def _run(
     preset: Any, scenario: Any, replicas: int | None, seed: int, wanted: dict[str, bool], lang: str
 ) -> None:
     from contract.language import language
+    from supervisor.simulate.output import SimulationJson
     from supervisor.simulate.render import lines
     from supervisor.simulate.results import advice, enough_replicas, facts, sensitivity, simulate
 
@@ -184,11 +185,17 @@ def _run(
     found = facts(result)
     changes = sensitivity(result) if wanted["sensitivity"] else ()
     if wanted["json"]:
-        about = {"preset": preset.name, "published": preset.published, "sources": list(preset.sources)}
-        told = [
-            {"what": item.what, "ettr": round(item.ettr, 6), "gain": round(item.gain, 6)} for item in changes
-        ]
-        typer.echo(json.dumps({**about, **found, "sensitivity": told}, ensure_ascii=False))
+        output = SimulationJson(
+            preset=preset.name,
+            published=preset.published,
+            sources=list(preset.sources),
+            **found,
+            sensitivity=[
+                {"what": item.what, "ettr": round(item.ettr, 6), "gain": round(item.gain, 6)}
+                for item in changes
+            ],
+        )
+        typer.echo(json.dumps(output, ensure_ascii=False))
         return
     found["bottleneck"]["what"] = advice(result, language(lang))
     for line in lines(found, changes, preset.published, language(lang)):
@@ -198,14 +205,12 @@ def _run(
 def _list(*, as_json: bool) -> None:
     from dataclasses import asdict
 
-    from supervisor.simulate.presets import presets
+    from supervisor.simulate.presets import PresetsJson, presets
     from supervisor.simulate.render import catalogue
 
     known = presets().values()
     if as_json:
-        typer.echo(
-            json.dumps({"version": 1, "presets": [asdict(item) for item in known]}, ensure_ascii=False)
-        )
+        typer.echo(json.dumps(asdict(PresetsJson(presets=list(known))), ensure_ascii=False))
         return
     for line in catalogue(known):
         typer.echo(line)

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from contract.messages import Message
 from slurm.agent.startup.common_network import gone, idle_hcas
 from slurm.agent.startup.network import Link
 from slurm.cli.tune import _choice
@@ -39,7 +40,10 @@ def on(tmp_path, monkeypatch):
 def test_an_interface_that_is_set_wins_and_a_slow_one_is_flagged(on):
     found = on("ethernet-10-25-100", "eno1")
     assert (found.nccl_socket, found.gloo_socket, found.address) == ("=eno1", "eno1", "10.0.0.2")
-    assert "eno1 runs at 10 Gb/s, ens2 at 100 Gb/s" in found.reason
+    assert (
+        Message("network.configured_slower", name="eno1", rate="10 Gb/s", best="ens2", best_rate="100 Gb/s")
+        in found.reason
+    )
     assert {item.name: item.why for item in found.rejected}["ens2"].startswith("better at 100 Gb/s")
 
 
@@ -49,32 +53,39 @@ def test_a_variable_that_is_set_is_kept_as_it_is(on):
     assert found.warnings == ()
 
 
+def clauses(choice) -> dict:
+    return {part.code: part.args for part in choice.reason.args["parts"]}
+
+
 def test_a_setting_that_matches_nothing_is_flagged(on):
     found = on("gcp-a3", NCCL_SOCKET_IFNAME="eth1", NCCL_IB_HCA="mlx5_1")
     assert found.nccl_hca == "mlx5_1"
-    assert "NCCL_IB_HCA=mlx5_1 matches nothing here" in found.reason
+    assert (
+        Message("network.override_unmatched", variable="NCCL_IB_HCA", value="mlx5_1", names="none")
+        in found.reason
+    )
 
 
 def test_an_hca_prefix_is_flagged(on):
     found = on("oci-h100", NCCL_IB_HCA="mlx5_1")
-    assert "prefix and also matches mlx5_10, mlx5_11" in found.reason
-    assert "would be the choice" in found.reason
+    assert clauses(found)["network.override_prefix"]["names"].startswith("mlx5_10, mlx5_11")
+    assert "network.override_differs" in clauses(found)
 
 
 @pytest.mark.parametrize(
-    ("value", "says"),
-    [("=ens2", "Gloo knows no signs"), ("ens", "no interface ens here"), ("ens2,nope", "no interface nope")],
+    ("value", "code", "missing"),
+    [("=ens2", "gloo_syntax", None), ("ens", "gloo_missing", "ens"), ("ens2,nope", "gloo_missing", "nope")],
 )
-def test_gloos_list_is_not_nccls(on, value, says):
+def test_gloos_list_is_not_nccls(on, value, code, missing):
     found = on("ethernet-10-25-100", GLOO_SOCKET_IFNAME=value)
     assert found.gloo_socket == value
-    assert says in found.reason
+    assert clauses(found)[f"network.{code}"].get("names") == missing
 
 
 def test_down_ports_that_are_set_are_flagged(on):
     found = on("hgx-roce-some-down", NCCL_IB_HCA="=mlx5_0,mlx5_5")
     assert found.nccl_hca == "=mlx5_0,mlx5_5"
-    assert "takes mlx5_5, which has no active port" in found.reason
+    assert clauses(found)["network.override_inactive"]["hca"] == "mlx5_5"
 
 
 def test_an_interface_that_is_down_is_obeyed_and_flagged(on):
@@ -87,14 +98,15 @@ def test_an_interface_that_is_not_there_is_a_refusal(on):
     found = on("ethernet-tie", "ib0")
     assert not found.ok
     assert (
-        "[node] interface = ib0 is set, but there is no such interface here (ens1, ens2, lo)" in found.reason
+        Message("network.configured_missing", setting="[node] interface = ib0", present="ens1, ens2, lo")
+        in found.reason
     )
 
 
 def test_a_link_local_address_counts_where_it_was_asked_for(on):
     found = on("cards-half-wired", "enp2s0f0")
     assert (found.gloo_socket, found.address) == ("enp2s0f0", "169.254.14.7")
-    assert "reaches only what is on the same cable" in found.reason
+    assert Message("network.link_local", address=found.address) in found.reason
     assert "enp2s0f0" in {item.name for item in found.usable}, "the other nodes are told of it"
 
 
@@ -214,7 +226,7 @@ def test_routed_nodes_go_their_own_ways():
     assert found.network is None
     assert not found.missing
     assert found.ways["n2"] == Way(interface="eth0", address="10.0.9.2")
-    assert "routers" in found.reason
+    assert found.reason.code == "network.routed"
 
 
 def test_a_wrong_prefix_length_does_not_divide():

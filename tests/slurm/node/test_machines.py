@@ -2,12 +2,14 @@
 
 import json
 import random
+import re
 import shutil
 from pathlib import Path
 
 import pytest
 
 from slurm.cli.tune import _choice
+from slurm.node.explain import story
 from tests.slurm.node.trees import build, described, machines
 
 # Without a device tree the places of GPUs are unknown, and a function has no siblings: not for every shape.
@@ -141,3 +143,9 @@ def test_what_was_not_recorded_is_never_a_crash(name, tmp_path):
         found = _choice(root, "")
         assert found.reason
         assert found.ok or found.address is None
+
+
+@pytest.mark.parametrize("name", machines())
+def test_the_explanation_is_fully_translated(tmp_path, name):
+    choice = _choice(build(tmp_path, described(name)), "")
+    assert not re.search("[a-z]{2,} [a-z]{2,}", "\n".join(story(choice, "zh")))

@@ -11,6 +11,7 @@ import time
 import pytest
 
 from contract.layout import AttemptDir
+from contract.messages import Message
 from contract.protocol.control import read_go
 from slurm.agent.identity import Identity
 from slurm.agent.startup import node_comparison
@@ -84,9 +85,9 @@ def test_a_slow_device_and_a_lossy_link_are_two_things():
 def test_who_does_not_come():
     nodes = NODES[:4]
     found = judge_missing(nodes, (2,), {"n1", "n2", "n3"})
-    assert dict(found.bad) == {"n2": "does not reach n0"}
+    assert dict(found.bad) == {"n2": Message("pairing.cannot_reach", node="n0")}
     found = judge_missing(nodes, (2,), {"n1"})
-    assert (dict(found.bad), found.absent) == ({}, ("n2 did not come, and may not have heard",))
+    assert (dict(found.bad), found.absent) == ({}, (Message("pairing.absent", node="n2"),))
     found = judge_missing(nodes, (1, 2, 3), {"n1", "n2", "n3"})
     assert list(found.bad) == ["n0"], "not three bad nodes, but one"
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from contract.config import parse
+from contract.messages import Message
 from slurm.agent.identity import Identity
 from slurm.agent.startup.preflight import LIMIT_S, Preflight
 from slurm.agent.startup.preflight_child import _ours, look, probe_directory
@@ -22,18 +23,30 @@ GOOD = {"index": 0, "uuid": "GPU-a", "remapped": {"failed": 0, "pending": 0}, "r
 @pytest.mark.parametrize(
     ("seen", "problem"),
     [
-        (Figures(gpus_wanted=2, gpus=[GOOD]), "1 GPUs are there, the job needs 2"),
+        (Figures(gpus_wanted=2, gpus=[GOOD]), Message("preflight.too_few_gpus", count=1, needed=2)),
         (Figures(gpus_wanted=1, gpus_problem="NVML did not answer within 30.0 s"), "NVML did not answer"),
-        (Figures(gpus_wanted=1, gpus=[{**GOOD, "recovery_action": "node reboot"}]), "asks for: node reboot"),
-        (Figures(gpus_wanted=1, gpus=[{**GOOD, "remapped": {"failed": 1}}]), "must be replaced"),
-        (Figures(gpus_wanted=1, gpus=[{**GOOD, "remapped": {"pending": 1}}]), "wait for a reset"),
+        (
+            Figures(gpus_wanted=1, gpus=[{**GOOD, "recovery_action": "node reboot"}]),
+            Message("preflight.recovery_action", gpu=0, action="node reboot"),
+        ),
+        (
+            Figures(gpus_wanted=1, gpus=[{**GOOD, "remapped": {"failed": 1}}]),
+            Message("preflight.remap_failed", gpu=0),
+        ),
+        (
+            Figures(gpus_wanted=1, gpus=[{**GOOD, "remapped": {"pending": 1}}]),
+            Message("preflight.remap_pending", gpu=0),
+        ),
         (Figures(gpus_wanted=1, gpus=[{"index": 0, "uuid_problem": "GPU is lost"}]), "GPU 0: GPU is lost"),
         (
             Figures(gpus_wanted=1, gpus=[GOOD], foreign=[Foreign(gpu=0, pid=7, mib=9000, name="python")]),
-            "GPU 0: process 7 (python), which is not ours, holds 9000 MiB",
+            Message("preflight.foreign_process", gpu=0, process="7 (python)", mib=9000),
         ),
-        (Figures(memory_free=100 << 20, memory=64 << 30), "0.10 GB of 68.72 GB memory are free"),
-        (Figures(space={"/dev/shm": 1 << 20}), "/dev/shm has 0.00 GB free"),
+        (
+            Figures(memory_free=100 << 20, memory=64 << 30),
+            Message("preflight.low_memory", free=0.10, total=68.72),
+        ),
+        (Figures(space={"/dev/shm": 1 << 20}), Message("preflight.low_space", path="/dev/shm", free=0)),
         (Figures(shared=Shared(problem="/r: Read-only file system")), "/r: Read-only file system"),
     ],
 )
@@ -47,19 +60,25 @@ def test_what_keeps_a_node_out(seen, problem):
 @pytest.mark.parametrize(
     ("seen", "note"),
     [
-        (Figures(gpus_wanted=1, gpus=[{**GOOD, "ecc_uncorrected": 3}]), "3 uncorrected memory errors"),
+        (
+            Figures(gpus_wanted=1, gpus=[{**GOOD, "ecc_uncorrected": 3}]),
+            Message("preflight.ecc_errors", gpu=0, count=3),
+        ),
         (Figures(gpus_wanted=1, gpus=[{**GOOD, "slowdown": ["hw-thermal"]}]), "hw-thermal"),
         (Figures(gpus_wanted=1, gpus=[GOOD], foreign=[Foreign(gpu=0, pid=7, mib=9)]), "process 7"),
         (
             Figures(gpus_wanted=1, gpus=[{**GOOD, "memory_used_mib": 9000, "memory_total_mib": 80000}]),
-            "GPU 0: 8.8 of 78.1 GiB are in use",
+            Message("preflight.unattributed_memory", gpu=0, used=8.8, total=78.1),
         ),
-        (Figures(memory_free=1 << 30, memory=64 << 30), "memory are free"),
-        (Figures(shared=Shared(free=500 << 20)), "the run directory has 0.52 GB free"),
-        (Figures(space={"/tmp": 500 << 20}), "/tmp has 0.52 GB free"),
-        (Figures(shared=Shared(write_s=2.0)), "takes 2.0 s"),
-        (Figures(shared=Shared(write_s=0.1, offset_s=600.0)), "600.0 s behind that of the file server"),
-        (Figures(shared=Shared(write_s=0.1, offset_s=-5.0)), "5.0 s before that"),
+        (
+            Figures(memory_free=1 << 30, memory=64 << 30),
+            Message("preflight.low_memory", free=1.07, total=68.72),
+        ),
+        (Figures(shared=Shared(free=500 << 20)), Message("preflight.run_directory_low_space", free=0.52)),
+        (Figures(space={"/tmp": 500 << 20}), Message("preflight.low_space", path="/tmp", free=0.52)),
+        (Figures(shared=Shared(write_s=2.0)), Message("preflight.slow_fsync", seconds=2)),
+        (Figures(shared=Shared(write_s=0.1, offset_s=600.0)), Message("preflight.clock_behind", seconds=600)),
+        (Figures(shared=Shared(write_s=0.1, offset_s=-5.0)), Message("preflight.clock_ahead", seconds=5)),
     ],
 )
 def test_what_is_only_told(seen, note):
@@ -98,7 +117,7 @@ def test_a_full_file_system_is_no_fault_of_the_node(tmp_path):
             while True:
                 file.write(bytes(4096))
         found = judge(Figures(shared=probe_directory(tmp_path, "n1")))
-        assert (found.problems, found.notes) == ((), ("the run directory has 0.00 GB free",))
+        assert (found.problems, found.notes) == ((), (Message("preflight.run_directory_low_space", free=0),))
         assert [path.name for path in tmp_path.iterdir()] == ["all"]
     finally:
         subprocess.run(["umount", "-l", str(tmp_path)], check=True)
@@ -147,13 +166,13 @@ def test_gpus_that_are_not_fit_keep_the_node_out_by_name(tmp_path, gpus):
     gpus.say({}, {"handle": -15}, {"pid": os.getpid(), "process_mib": 9000})
     one, _ = agents(tmp_path, job={"gpus_per_node": 4})
     until_over(one)
-    stranger = f"GPU 2: process {os.getpid()} ({Path('/proc/self/comm').read_text().strip()}), which is not ours, holds 9000 MiB"
-    assert one.unfit == f"3 GPUs are there, the job needs 4; GPU 1: GPU is lost; {stranger}"
+    stranger = f"GPU 2: process {os.getpid()} ({Path('/proc/self/comm').read_text().strip()}) outside this job holds 9000 MiB"
+    assert one.unfit == f"3 GPUs found, the job needs 4; GPU 1: GPU is lost; {stranger}"
     gpus.say({"used": 30})
     one, told = agents(tmp_path, job={"gpus_per_node": 1})
     until_over(one)
     assert one.unfit == ""
-    assert "preflight: GPU 0: 30.0 of 80.0 GiB are in use, by no process that can be seen from here" in told
+    assert "preflight: GPU 0: 30.0 of 80.0 GiB in use by no visible process" in told
 
 
 def test_checks_that_hang_are_an_answer_and_our_own_fault_is_none(tmp_path):

@@ -321,7 +321,7 @@ def test_a_wrong_shard_at_the_source_is_named_and_the_others_come(source, tmp_pa
     data[500] ^= 1
     shard.write_bytes(data)
     done = stager(source, tmp_path / "stage").turn()
-    assert "train-00002.bin is not what its index says" in done.problem
+    assert (done.problem.code, done.problem.args["file"]) == ("staging.checksum_mismatch", "train-00002.bin")
     assert done.shards == done.of - 1
 
 

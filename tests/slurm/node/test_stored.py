@@ -115,7 +115,7 @@ def test_what_is_wrong_there_is_named_and_nothing_of_it_staged(prepared, stored,
     shard.write_bytes(shard.read_bytes()[:-1] + b"x")
     put(broken, stored, endpoint)
     done = staged_once(stored, tmp_path / "stage")
-    assert "train-00001.bin is not what its index says" in done.problem
+    assert (done.problem.code, done.problem.args["file"]) == ("staging.checksum_mismatch", "train-00001.bin")
     assert done.shards == done.of - 1
 
 

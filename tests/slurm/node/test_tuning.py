@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import slurm.node
+from contract.messages import Message
 from slurm.node.apply import apply, restore
 from slurm.node.explain import table
 from slurm.node.settings import State, read_settings, selected
@@ -114,11 +115,14 @@ def test_the_cpus_beside_the_gpus(tmp_path):
         (gpu / "local_cpulist").write_text(f"{mine}\n" if 2 * number < len(gpus) else "4000-4055\n")
     found = {item.name: item for item in read_settings(tmp_path, tmp_path)}["cpus of workers"]
     assert found.state is State.WRONG
-    assert found.found == f"{mine} beside 4 GPUs; none beside 4 GPUs"
+    assert [part.args for part in found.found.args["parts"]] == [
+        {"cpus": str(mine), "count": 4},
+        {"cpus": "none", "count": 4},
+    ]
     for gpu in gpus:
         (gpu / "local_cpulist").write_text(f"{mine},4000\n")
     found = {item.name: item for item in read_settings(tmp_path, tmp_path)}["cpus of workers"]
-    assert (found.state, found.found) == (State.OK, f"{mine} beside 8 GPUs")
+    assert (found.state, found.found) == (State.OK, Message("tune.cpus_found", cpus=mine, count=8))
 
 
 def test_agents_raise_the_limits_that_they_may():

@@ -4,6 +4,7 @@ import os
 import subprocess
 from pathlib import Path
 
+from contract.messages import Message
 from supervisor.doctor.examine import examine
 from supervisor.doctor.finding import State
 from tests.cli import run_ciuic
@@ -33,10 +34,18 @@ def test_a_test_message_is_sent_only_when_asked_for(tmp_path: Path, robot) -> No
         f'[run]\nsteps = 1\n[job]\ncommand = ["true"]\n[alerts.wecom]\nbase_url = "{robot.url}"\n'
     )
     asked = doctor(
-        "--config", str(recipe), "--root", str(tmp_path), "--alert", "--copies", CIUIC_WECOM_KEY=robot.key
+        "--config",
+        str(recipe),
+        "--root",
+        str(tmp_path),
+        "--alert",
+        "--copies",
+        "--lang",
+        "zh",
+        CIUIC_WECOM_KEY=robot.key,
     )
-    assert "delivered" in asked.stdout
-    assert "asks for no copies" in asked.stdout
+    assert "已送达" in asked.stdout
+    assert "未配置检查点副本" in asked.stdout
     assert len(robot.messages) == 1
     assert robot.key not in asked.stdout
     assert doctor("--alert").returncode == 2
@@ -53,4 +62,4 @@ def test_a_probe_that_hangs_costs_its_limit_only(tmp_path: Path) -> None:
     os.mkfifo(hanging)  # reading it waits for ever
     (finding,) = examine(["packages"], tmp_path, hanging, limit_s=3.0)
     assert finding.state is State.FAIL
-    assert "no answer within 3 s" in finding.what
+    assert Message("doctor.probe_timeout", seconds=3) in finding.what

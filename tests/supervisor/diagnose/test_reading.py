@@ -100,15 +100,15 @@ def test_who_is_named_has_its_own_line_and_the_reason(tmp_path):
     path.write_text(timed_out(0, 10, 42) + timed_out(1, 11, 41) + timed_out(2, 12, 42))
     english, chinese = _run(str(path), "--lang", "en").stdout, _run(str(path), "--lang", "zh").stdout
     assert f"Where: {path}:1" in english
-    assert "Whom the others waited for: rank 1 (the number of its collective is the lowest)" in english
+    assert "The other ranks waited for: rank 1 (lowest collective sequence number)" in english
     [own] = [line for line in english.splitlines() if f"{path}:2" in line]
     assert "SeqNum=41" in own, "its line is shown, and not as a victim's"
     assert "First to fail" not in english
     assert "where all do, whose number (SeqNum) is the lowest" in english
-    assert "rank 1（它的集合通信序号最小）" in chinese
+    assert "rank 1（集合通信序号最小）" in chinese
     path.write_text(timed_out(0, 10, 42) + timed_out(2, 12, 42))
     english = _run(str(path), "--lang", "en").stdout
-    assert "Whom the others waited for: rank 1 (the only one that reports no timeout)" in english
+    assert "The other ranks waited for: rank 1 (the only one that reports no timeout)" in english
     assert f"{path}:2 |" not in english
 
 
@@ -117,8 +117,8 @@ def test_what_is_no_log_is_said_and_not_called_a_success(tmp_path):
     noise.write_bytes(random.Random(1).randbytes(20000))
     folder.mkdir()
     for name, en, zh in (
-        (noise, "is no text", "不是文本"),
-        (folder, "holds no file that may be a log", "目录里没有可当日志读的文件"),
+        (noise, "not a text file", "不是文本"),
+        (folder, "contains no log files", "目录中没有日志文件"),
         (tmp_path / "missing", "No such file or directory", "没有这个文件或目录"),
     ):
         english, chinese = _run(str(name), "--lang", "en"), _run(str(name), "--lang", "zh")
@@ -256,7 +256,7 @@ def test_where_only_victims_speak_whom_they_lost_is_told(tmp_path):
     path = tmp_path / "log"
     lost = "{0}:7:9 [0] misc/socket.cc:57 NCCL WARN socketProgress: Connection closed by remote peer {1}<51234>\n"
     path.write_text("step 3 loss 8\n" + lost.format("n01", "n07.cluster") + lost.format("n02", "n07.cluster"))
-    assert "Whom those that failed had lost: n07.cluster" in _run(str(path), "--lang", "en").stdout
+    assert "lost their connection to n07.cluster" in _run(str(path), "--lang", "en").stdout
     path.write_text("step 3 loss 8\n" + lost.format("n01", "n07") + lost.format("n02", "n05"))
     assert "n05; read" not in _run(str(path), "--lang", "en").stdout
 

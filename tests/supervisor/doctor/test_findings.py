@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from contract.config import RunConfig
+from contract.messages import Message
 from supervisor.adapters.lag import Mount
 from supervisor.doctor.finding import Finding, State, exit_code, report
 from supervisor.doctor.machine import MachineSeen, drivers, judge_machine
@@ -42,30 +43,30 @@ def test_slurm_s_defaults_are_in_order() -> None:
 
 
 @pytest.mark.parametrize(
-    ("values", "id_", "word"),
+    ("values", "id_", "code"),
     [
-        ({"PrologFlags": "Contain,ForceRequeueOnFail"}, "slurm.requeue", "ForceRequeueOnFail"),
-        ({"KillWait": "5 sec"}, "slurm.kill-wait", "KillWait=30"),
-        ({"MinJobAge": "10 sec"}, "slurm.min-job-age", "accounting is asked"),
+        ({"PrologFlags": "Contain,ForceRequeueOnFail"}, "slurm.requeue", "requeue"),
+        ({"KillWait": "5 sec"}, "slurm.kill-wait", "kill_wait"),
+        ({"MinJobAge": "10 sec"}, "slurm.min-job-age", "job_age"),
         (
             {"MinJobAge": "10 sec", "AccountingStorageType": "(null)"},
             "slurm.min-job-age",
-            "no accounting to ask",
+            "job_age_no_accounting",
         ),
-        ({"SlurmdTimeout": "0 sec"}, "slurm.slurmd-timeout", "never taken out"),
-        ({"SlurmdTimeout": "10 sec"}, "slurm.slurmd-timeout", "stalls"),
-        ({"SlurmdTimeout": "3600 sec"}, "slurm.slurmd-timeout", "allocated"),
-        ({"MessageTimeout": "100 sec"}, "slurm.message-timeout", "silent controller"),
-        ({"ProctrackType": "proctrack/linuxproc"}, "slurm.proctrack", "outlives"),
-        ({"UnkillableStepTimeout": "10 sec"}, "slurm.unkillable", "drained"),
-        ({"AccountingStorageType": "accounting_storage/none"}, "slurm.accounting", "MinJobAge"),
+        ({"SlurmdTimeout": "0 sec"}, "slurm.slurmd-timeout", "slurmd_timeout_off"),
+        ({"SlurmdTimeout": "10 sec"}, "slurm.slurmd-timeout", "slurmd_timeout_short"),
+        ({"SlurmdTimeout": "3600 sec"}, "slurm.slurmd-timeout", "slurmd_timeout_long"),
+        ({"MessageTimeout": "100 sec"}, "slurm.message-timeout", "message_timeout"),
+        ({"ProctrackType": "proctrack/linuxproc"}, "slurm.proctrack", "proctrack"),
+        ({"UnkillableStepTimeout": "10 sec"}, "slurm.unkillable", "unkillable"),
+        ({"AccountingStorageType": "accounting_storage/none"}, "slurm.accounting", "accounting"),
     ],
 )
-def test_a_setting_that_hurts_is_named_with_its_reason_and_fix(values, id_, word) -> None:
+def test_a_setting_that_hurts_is_named_with_its_reason_and_fix(values, id_, code) -> None:
     finding = judged(values)[id_]
     assert finding.state is State.WARN
     assert finding.fix
-    assert word in f"{finding.what} {finding.why} {finding.fix}"
+    assert finding.why.code == f"doctor.{code}_why"
 
 
 def test_a_recipe_decides_what_is_late() -> None:
@@ -94,7 +95,7 @@ def test_a_recipe_that_needs_no_slurm_hears_nothing_of_it(tmp_path, monkeypatch)
         (tmp_path / name).chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     (only,) = probe_slurm(RunConfig())
-    assert (only.state, "no Slurm needed" in only.what) == (State.SKIPPED, True)
+    assert (only.state, only.what.code) == (State.SKIPPED, "doctor.slurm_not_needed")
     assert probe_slurm(on_slurm())[-1].state is State.FAIL
     assert probe_slurm(None)[-1].state is State.WARN
 
@@ -119,7 +120,7 @@ GOOD = StorageSeen(
 def test_a_good_file_system_is_in_order_and_nfs_s_lag_is_said() -> None:
     findings = judge_storage(GOOD)
     assert {finding.state for finding in findings} == {State.OK}
-    assert "60 s" in findings[0].why
+    assert findings[0].why.code == "doctor.nfs_why"
 
 
 @pytest.mark.parametrize(
@@ -150,7 +151,9 @@ def test_stacks_and_clock() -> None:
     assert "ptrace_scope=1" in stacks.fix
     contained = judge_machine(MachineSeen(clock=-1, yama="", stacks="py-spy: Permission denied"))
     assert contained[0].state is State.SKIPPED
-    assert "SYS_PTRACE" in contained[1].fix
+    assert contained[1].fix.code == "doctor.ptrace_fix"
+    missing = judge_machine(MachineSeen(clock=0, yama="2", stacks=Message("doctor.py_spy_missing")))
+    assert missing[1].fix == "pip install py-spy"
 
 
 def test_the_drivers_that_an_image_must_fit(tmp_path: Path) -> None:
@@ -183,10 +186,12 @@ def test_versions_against_what_ciuic_asks_for() -> None:
         "packages.transformers": State.WARN,
         "packages.nccl": State.OK,
         "packages.rdma": State.SKIPPED,
-        "packages.operators": State.WARN,
+        "packages.operators": State.SKIPPED,
     }
     assert "2.27.5" in found["packages.nccl"].what
-    assert "trainer.ops" in found["packages.operators"].fix
+    offloading = RunConfig.model_validate({"deepspeed": {"offload_optimizer": True}})
+    operators = judge_packages(seen, offloading)[-1]
+    assert (operators.state, operators.fix) == (State.WARN, "ciuic trainer build-ops")
 
 
 def test_the_exit_code_and_the_order_of_the_report() -> None:

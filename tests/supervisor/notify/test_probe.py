@@ -35,9 +35,9 @@ def test_each_receiver_says_what_is_wrong_and_what_to_do(tmp_path, robot) -> Non
         assert done.returncode == 1
         found = check("alert-test", done.stdout)["receivers"]
         assert [item["delivered"] for item in found] == [False, False, False]
-        assert "copy it again" in found[0]["hint"]
+        assert found[0]["hint_code"] == "alert_test.wrong_key"
         assert found[1]["reason"] == "set OPS"
-        assert "keyword" in found[2]["hint"]
+        assert found[2]["hint_code"] == "alert_test.security_rejected"
         again = alert_test(tmp_path, recipe.replace("OPS", "CIUIC_X") + 'keyword = "训练"\n', **keys)
         assert "dingtalk:CIUIC_DINGTALK_KEY: delivered" in again.stdout
         for key in keys.values():

@@ -124,7 +124,7 @@ def test_words(lang):
     assert found.exit_code == 0, found.output
     for word in {
         "en": ("Effective training time", "Bottleneck", "halved"),
-        "zh": ("有效训练时间", "瓶颈", "只改一个数"),
+        "zh": ("有效训练时间", "瓶颈", "敏感性分析"),
     }[lang]:
         assert word in found.stdout
     if lang == "zh":
@@ -185,7 +185,10 @@ def test_failures_by_the_second_end_by_themselves():
     found = facts("--mtbf", "0.001", "--downtime", "1")
     assert found["ettr"] == 0
     assert found["elapsed_s"] < 86_400
-    assert "30 days would tell the same" in call("--mtbf", "0.001", "--downtime", "1", "--lang", "en").stdout
+    assert (
+        "30 days would give the same result"
+        in call("--mtbf", "0.001", "--downtime", "1", "--lang", "en").stdout
+    )
 
 
 def test_one_node_with_every_kind_of_fault():

@@ -8,6 +8,7 @@ from itertools import pairwise
 import pytest
 
 from contract.journaling import events as ev
+from contract.messages import Message
 from supervisor.core.model import goodput
 from supervisor.simulate import closed_forms as forms
 from supervisor.simulate import observations
@@ -257,7 +258,7 @@ def test_sensitivity_changes_one_number_at_a_time():
     assert changes["half as many faults"] > 0 > changes["twice as many faults"]
     assert changes["checkpoint_cost halved"] > 0
     assert [what for what in changes if changed(what, "zh") == what] == [], "each has its Chinese words"
-    assert changes["hangs seen after 600 s (PyTorch's time-out)"] < 0
+    assert changes[Message("simulate.change_hang_timeout")] < 0
 
 
 @pytest.mark.parametrize("loss", Loss)

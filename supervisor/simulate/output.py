@@ -1,0 +1,54 @@
+"""The types of `ciuic simulate --json`."""
+
+from typing import Any, Literal
+
+from typing_extensions import TypedDict
+
+from supervisor.simulate.ledger import Loss
+
+
+class Bottleneck(TypedDict):
+    cause: Loss
+    share: float
+    what: str
+
+
+class Spread(TypedDict):
+    sd: float
+    min: float
+    max: float
+
+
+class Sensitivity(TypedDict):
+    what: str
+    ettr: float
+    gain: float
+
+
+class Summary(TypedDict):
+    version: Literal[1]
+    ettr: float
+    ettr_with_spares: float
+    definition: str
+    losses: dict[Loss, float]
+    loss_shares: dict[Loss, float]
+    bottleneck: Bottleneck
+    expected: float | None
+    elapsed_s: float
+    useful_s: float
+    gpu_hours_lost: float
+    replicas: int
+    seed: int
+    spread: Spread
+    faults: dict[str, float]
+    counts: dict[str, float]
+    interval_s: float
+    mtbf_s: float | None
+    inputs: dict[str, Any]
+
+
+class SimulationJson(Summary):
+    preset: str
+    published: str
+    sources: list[str]
+    sensitivity: list[Sensitivity]
