@@ -1,102 +1,103 @@
-"""The documents stay true: links lead somewhere, commands and settings exist, both languages say the same."""
+"""Links, paths, options and settings in the manual exist, and both languages match."""
 
 import re
 import tomllib
-from pathlib import Path
+from functools import cache
 
-import pytest
-import typer
-
-from ciuic import application
 from contract.config import RunConfig
 from contract.states import Cause, VerdictKind
+from tests.docs.pages import BLOCK, GUIDES, PAGES, ROOT, blocks, command_line
 
-ROOT = Path(__file__).resolve().parents[2]
-DOCS = ROOT / "docs"
-PAGES = [ROOT / "README.md", ROOT / "README.zh-CN.md", *sorted(DOCS.rglob("*.md"))]
-PAIRS = [
-    (ROOT / "README.md", ROOT / "README.zh-CN.md"),
-    *((path, DOCS / "zh" / path.name) for path in sorted((DOCS / "en").glob("*.md"))),
-]
-BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-
-COMMAND = re.compile(r"(?:`|^|bin/)ciuic ([a-z][a-z-]*)([^`\n#]*)", re.MULTILINE)
+SOURCE = "".join(
+    path.read_text(encoding="utf-8")
+    for folder in ("contract", "slurm", "supervisor", "trainer", "configs")
+    for path in (ROOT / folder).rglob("*")
+    if path.suffix in {".py", ".toml", ".service"}
+)
 
 
-def name(path: Path) -> str:
-    return str(path.relative_to(ROOT))
+def mentions(pattern):
+    found = [(page, item) for page, text in PAGES.items() for item in re.findall(pattern, text, re.MULTILINE)]
+    assert found, pattern
+    return found
 
 
-@pytest.mark.parametrize("page", PAGES, ids=name)
-def test_links_lead_somewhere(page: Path) -> None:
-    links = re.findall(r"\]\(([^)#\s]+)[^)]*\)", BLOCK.sub("", page.read_text()))
-    missing = [link for link in links if "://" not in link and not (page.parent / link).exists()]
-    assert not missing
+@cache
+def anchors(path):
+    headings = re.findall(r"\n#+ (.+)", path.read_text(encoding="utf-8"))
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("page", PAGES, ids=name)
-def test_every_command_that_is_named_exists(page: Path) -> None:
-    known = typer.main.get_command(application()).commands
-    wrong = []
-    for first, rest in COMMAND.findall(page.read_text()):
-        command = known.get(first)
+def test_links_and_anchors_resolve():
+    for page, (link, anchor) in mentions(r"\]\((?!\w+://)([^)#\s]*)#?([^)]*)\)"):
+        target = (ROOT / page).parent / link if link else ROOT / page
+        assert target.exists(), (page, link)
+        assert not anchor or anchor in anchors(target), (page, link, anchor)
+
+
+def test_the_readme_links_every_guide():
+    assert set(GUIDES[1:]) <= set(re.findall(r"\]\(([^)#]+)", PAGES["README.md"]))
+
+
+def test_repository_paths_exist():
+    paths = mentions(r"[` =]((?:contract|slurm|supervisor|trainer|configs|tests|tools)/[\w./-]*\w)")
+    assert not [(page, path) for page, path in paths if not (ROOT / path).exists()]
+
+
+def test_pages_and_design_rules_that_the_source_cites_exist():
+    assert set(re.findall(r"docs/[\w/-]+\.md", SOURCE)) <= set(PAGES)
+    rules = re.findall(r"\n(\d+)\. ", PAGES["docs/en/architecture.md"])
+    assert set(re.findall(r"rules? (\d+)", SOURCE)) <= set(rules)
+
+
+def test_commands_and_options_exist():
+    prose = {page: set(BLOCK.sub("", text).splitlines()) for page, text in PAGES.items()}
+    for page, (start, first, rest) in mentions(r"([`\n/])ciuic ([a-z][a-z-]*)([^`\n#]*)"):
+        if start == "\n" and any(line.startswith(f"ciuic {first}{rest}") for line in prose[page]):
+            continue
+        command = command_line().commands.get(first)
         if getattr(command, "commands", None) and (second := re.match(r" ([a-z-]+)", rest)):
             command = command.commands.get(second[1])
-        options = {option for item in getattr(command, "params", ()) for option in item.opts}
-        if command is None or set(re.findall(r"(?<![\w-])--[a-z-]+", rest)) - options - {"--help"}:
-            wrong.append(f"ciuic {first}{rest}")
-    assert not wrong
+        assert command is not None, (page, first, rest)
+        options = {"--help", *(option for item in command.params for option in item.opts)}
+        assert set(re.findall(r"(?<![\w-])--[a-z-]+", rest)) <= options, (page, first, rest)
 
 
-@pytest.mark.parametrize("page", PAGES, ids=name)
-def test_make_targets_exist(page: Path) -> None:
-    targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
-    assert set(re.findall(r"(?:^|`)make ([a-z-]+)", page.read_text(), re.MULTILINE)) <= targets
+def test_make_targets_exist():
+    targets = re.findall(r"\n([a-z-]+):", (ROOT / "Makefile").read_text())
+    assert not [item for item in mentions(r"[\n`]make ([a-z-]+)") if item[1] not in targets]
 
 
-@pytest.mark.parametrize("page", PAGES, ids=name)
-def test_settings_in_snippets_are_accepted(page: Path) -> None:
-    for kind, text in BLOCK.findall(page.read_text()):
-        if kind == "toml":
+def test_toml_examples_are_accepted():
+    for page in GUIDES:
+        for text in blocks(page, "toml"):
             RunConfig.model_validate(tomllib.loads(text))
 
 
-@pytest.mark.parametrize(("english", "chinese"), PAIRS, ids=lambda path: path.name)
-def test_both_languages_have_the_same_shape(english: Path, chinese: Path) -> None:
-    one, other = english.read_text(), chinese.read_text()
-    assert _shape(one) == _shape(other)
-    assert _code(one) == _code(other)
+def test_named_settings_exist_with_the_stated_default():
+    defaults = RunConfig().model_dump()
+    pattern = rf"`({'|'.join(defaults)})\.(?!toml|json|py|env)(\w+)(?: = [^`]+)?`(?: ?[(（]([\d.]+)(?: s)?[)）;])?"
+    for page, (section, key, stated) in mentions(pattern):
+        assert key in defaults[section], (page, section, key)
+        assert not stated or defaults[section][key] == float(stated), (page, section, key)
 
 
-def _shape(text: str) -> list[str]:
-    """Headings and rows of tables, in order."""
-    lines = BLOCK.sub("", text).splitlines()
-    return [found[0] for line in lines if (found := re.match(r"#+(?= )|\|", line))]
+def test_both_languages_have_the_same_structure_and_code():
+    def structure(page):
+        return re.findall(r"\n(#+ |\||- |\d+\. )", BLOCK.sub("", PAGES[page]))
+
+    def code(page):
+        return [re.sub(r" *#.*", "", body) for kind, body in BLOCK.findall(PAGES[page]) if kind != "text"]
+
+    for english in GUIDES:
+        chinese = english.replace("/en/", "/zh/").replace("README", "README.zh-CN")
+        assert structure(english) == structure(chinese), english
+        assert code(english) == code(chinese), english
 
 
-def _code(text: str) -> list[str]:
-    """Code without what a reader reads: comments, and drawings."""
-    blocks = [body for kind, body in BLOCK.findall(text) if "│" not in body]
-    return [re.sub(r"\s*#.*", "", line).strip() for body in blocks for line in body.splitlines()]
-
-
-@pytest.mark.parametrize(
-    ("language", "words"),
-    [("en", (r"[Hh]elps", r"not help|Is refused", "See it")), ("zh", ("有用", "没用|拒绝", "怎样看"))],
-)
-def test_every_operation_says_when_it_helps_when_not_and_how_to_see_it(language: str, words) -> None:
-    _, *parts = re.split(r"^### ([AB]\d) ", (DOCS / language / "training.md").read_text(), flags=re.MULTILINE)
-    operations = dict(zip(parts[::2], parts[1::2], strict=True))
-    assert list(operations) == [
-        *(f"A{number}" for number in range(1, 8)),
-        *(f"B{number}" for number in range(1, 8)),
-    ]
-    assert not [
-        (name, word) for name, text in operations.items() for word in words if not re.search(word, text)
-    ]
-
-
-@pytest.mark.parametrize("language", ["en", "zh"])
-def test_every_verdict_and_cause_is_explained(language: str) -> None:
-    text = (DOCS / language / "operators.md").read_text()
-    assert not [kind for kind in (*VerdictKind, *Cause) if f"`{kind}`" not in text]
+def test_the_tables_list_exactly_the_verdicts_and_causes():
+    for language in ("en", "zh"):
+        *_, verdicts, causes = PAGES[f"docs/{language}/troubleshooting.md"].split("\n## ")
+        for table, values in ((verdicts, VerdictKind), (causes, Cause)):
+            first_column = "".join(re.findall(r"\n\|[^|]+", table))
+            assert set(re.findall(r"`(.+?)`", first_column)) == set(values)
