@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from contract.messages import Message, code_of, join
-from slurm.agent.diagnostics.stacks import StacksError, by_py_spy, py_spy
+from slurm.agent.diagnostics.stacks import StacksError, by_py_spy
 from slurm.node.settings import Setting, read_settings
 from slurm.node.settings import State as SettingState
 from supervisor.doctor.finding import Finding, State, ok, skipped
@@ -42,7 +42,7 @@ def measure_machine() -> MachineSeen:
         by_py_spy(os.getpid(), "R", seconds=_STACKS_S)
         stacks = ""
     except StacksError as error:
-        stacks = str(error) if py_spy() else Message("doctor.py_spy_missing")
+        stacks = str(error)
     yama = _YAMA.read_text(encoding="ascii").strip() if _YAMA.exists() else ""
     return MachineSeen(
         clock=clock, yama=yama, stacks=stacks, settings=tuple(read_settings()), drivers=drivers(_DRIVERS)
@@ -84,7 +84,7 @@ def _stacks(seen: MachineSeen) -> Finding:
     if not seen.stacks:
         return ok("machine.py-spy", join([Message("doctor.py_spy_ok"), scope], "comma"))
     restricted = seen.yama in {"2", "3"}
-    missing = code_of(seen.stacks) == "doctor.py_spy_missing"
+    missing = code_of(seen.stacks) == "agent.no_pyspy"
     return Finding(
         id="machine.py-spy",
         state=State.WARN,

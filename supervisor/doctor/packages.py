@@ -10,6 +10,7 @@ from importlib import metadata
 from pathlib import Path
 
 from contract.config import RunConfig
+from contract.installation import install_command, operators_directory
 from contract.messages import Message
 from supervisor.doctor.finding import Finding, State, ok, skipped
 
@@ -43,7 +44,7 @@ def measure_packages() -> PackagesSeen:
     except metadata.PackageNotFoundError:
         asked = []
     found = [re.match(r"([\w.-]+)>=([\d.]+)", line) for line in asked]
-    extensions = Path(sys.prefix, "share/ciuic/torch_extensions")
+    extensions = operators_directory()
     return PackagesSeen(
         versions=versions,
         wanted={match[1].lower(): match[2] for match in found if match},
@@ -95,7 +96,7 @@ def _package(name: str, seen: PackagesSeen, *, foreign: bool) -> Finding:
             state=State.WARN,
             what=Message("doctor.package_missing", prefix=seen.python),
             why=Message("doctor.package_missing_why"),
-            fix=Message("doctor.package_missing_fix", command="pip install 'ciuic[train]'"),
+            fix=Message("doctor.package_missing_fix", command=install_command("train")),
         )
     if least and _numbers(version) < _numbers(least):
         return Finding(
@@ -103,7 +104,7 @@ def _package(name: str, seen: PackagesSeen, *, foreign: bool) -> Finding:
             state=State.WARN,
             what=Message("doctor.package_old", version=version, minimum=least),
             why=Message("doctor.package_old_why"),
-            fix="pip install 'ciuic[train]'",
+            fix=install_command("train"),
         )
     return ok(f"packages.{name}", version)
 

@@ -6,6 +6,7 @@ from contract.config import RunConfig
 from contract.journaling import events as ev
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from contract.journaling.replay import apply
+from contract.messages import Message
 from contract.states import RunState
 from supervisor.core.detect.judge import judge
 from supervisor.core.model.actions import Action, Cancel, CloseAttempt, Prepare, SetState, Submit, Tell
@@ -13,7 +14,6 @@ from supervisor.core.model.observation import Observation
 from supervisor.core.model.verdict import Verdict
 from supervisor.core.policy import observed_events
 from supervisor.core.policy.decide import decide
-from supervisor.core.policy.requests import RESUMED
 from supervisor.simulate.observations import JOB_ID
 
 _KEPT = 16  # generations of an attempt that are remembered whatever their age
@@ -134,7 +134,9 @@ class Pilot:
 
     def resume(self, now: float) -> None:
         """A person has resumed the run."""
-        self.append(ev.StateChanged(state=RunState.PENDING, reason=f"{RESUMED} a person"), now)
+        self.append(
+            ev.StateChanged(state=RunState.PENDING, reason=Message("request.resumed_by", by="operator")), now
+        )
 
     def _forget(self, now: float) -> None:
         """Drop what no decision looks at any more: exclusions expire, budgets count `history.failures` alone."""

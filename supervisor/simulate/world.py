@@ -5,6 +5,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import assert_never
 
+from contract.messages import code_of
 from contract.states import JobState, RunState
 from supervisor.core.model import actions as do
 from supervisor.core.model.observation import JobLook, NodeSeen, Observation
@@ -364,7 +365,7 @@ class World:
     def _waiting(self, reason: str) -> Loss:
         if self.pilot.history.state.final:
             return Loss.STOPPED
-        return Loss.BACKOFF if reason.startswith("backs off") else Loss.ENDING
+        return Loss.BACKOFF if code_of(reason) == "policy.backoff" else Loss.ENDING
 
     def _draw(self, loss: Loss, law: Law) -> None:
         self._spend(loss, law.draw(self._streams[loss]))

@@ -152,7 +152,7 @@ def test_stacks_and_clock() -> None:
     contained = judge_machine(MachineSeen(clock=-1, yama="", stacks="py-spy: Permission denied"))
     assert contained[0].state is State.SKIPPED
     assert contained[1].fix.code == "doctor.ptrace_fix"
-    missing = judge_machine(MachineSeen(clock=0, yama="2", stacks=Message("doctor.py_spy_missing")))
+    missing = judge_machine(MachineSeen(clock=0, yama="2", stacks=Message("agent.no_pyspy")))
     assert missing[1].fix == "pip install py-spy"
 
 
