@@ -63,7 +63,7 @@ def test_known_clauses_around_25_unknown_ones_are_translated():
     )
 
 
-def test_a_long_old_failure_is_translated_where_it_is_quoted():
+def test_a_long_old_failure_is_kept_whole_where_it_is_quoted():
     what = "failed with exit code 1: " + "x; " * 5000
     old = failure(reason=f"rank 1 on n1 {what}", limits={"what": what, "phase": "forward"})
     quoted = legacy.translate(f"training was refused: {old.reason}", "zh", legacy.failures_in_chinese([old]))
@@ -81,7 +81,13 @@ def test_a_new_message_translates_the_old_failure_that_it_quotes():
 
 
 def test_replay_of_a_released_journal_ignores_rewording():
-    found = replay(JournalReader(RELEASED / "journal.jsonl").new(), read_resolved(RELEASED / "run.toml"))
+    journal = [
+        replace(event, body=replace(event.body, reason="other wording"))
+        if isinstance(event.body, ev.Judged)
+        else event
+        for event in JournalReader(RELEASED / "journal.jsonl").new()
+    ]
+    found = replay(journal, read_resolved(RELEASED / "run.toml"))
     assert any(item.recorded.reason != item.again.reason for item in found)
     assert all(item.same for item in found)
     assert all(item.recorded.signature == item.again.signature for item in found)
