@@ -16,14 +16,17 @@ from contract.states import ExitCode
 def _known(context: typer.Context, value: str) -> str:
     """Zh or en, also as a locale's name (zh_CN.UTF-8). Anything else is said, not taken for English."""
     if value and not value.lower().startswith(("zh", "en")):
-        raise typer.BadParameter(f"{value!r} is not spoken here; zh or en")
+        raise typer.BadParameter(f"{value!r} is not supported; use zh or en")
     speak(value)
     context.call_on_close(lambda: speak(""))
     return value
 
 
 Lang = Annotated[
-    str, typer.Option("--lang", help="zh or en; else CIUIC_LANG, else the locale's.", callback=_known)
+    str,
+    typer.Option(
+        "--lang", help="Output language: zh or en. Default: CIUIC_LANG, then the locale.", callback=_known
+    ),
 ]
 
 
@@ -42,3 +45,8 @@ def exit_on(*errors: type[Exception], command: str) -> Iterator[None]:
     except errors as error:
         typer.echo(f"{command}: {localize(plainly(error))}", err=True)
         raise typer.Exit(ExitCode.FAILED) from error
+
+
+def echo(message: str, *, err: bool = False) -> None:
+    """Print a message in the language of the running command."""
+    typer.echo(localize(message), err=err)

@@ -8,7 +8,8 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any
+
+from typing_extensions import TypedDict
 
 from contract.config.run_config import RunConfig
 from contract.config.sections.schedule import Schedule
@@ -195,7 +196,14 @@ def _kept_reachable(annealed: float, done: float, wanted: Schedule) -> float:
     return min(max(annealed, least), most)
 
 
-def sampled(config: RunConfig, points: int = 200) -> dict[str, Any]:
+class Curves(TypedDict):
+    """The learning rate of each parameter group after each number of `tokens`."""
+
+    tokens: list[int]
+    groups: dict[str, list[float]]
+
+
+def sampled(config: RunConfig, points: int = 200) -> Curves:
     """The curves before a run: `{"tokens": […], "groups": {name: […]}}`, from 0 to the target.
 
     Adaptive annealing depends on the loss; what is drawn is its usual speed.

@@ -24,6 +24,9 @@ OUTPUTS = {
     "simulate": ("ciuic simulate --json", "supervisor.simulate.output:SimulationJson"),
     "tune": ("ciuic tune --json", "slurm.node.explain:TuneJson"),
     # Recipes and training
+    "fit": ("ciuic trainer fit CONFIG --json", "trainer.cli.fit:FitOutput"),
+    "plot": ("ciuic check CONFIG --plot --json", "contract.schedule:Curves"),
+    "prepare-data": ("ciuic trainer prepare-data DIR --json", "trainer.data.preparation.output:Prepared"),
 }
 
 

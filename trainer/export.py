@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from contract.errors import plainly
+from contract.errors import located, plainly
+from contract.messages import Message, join, localize
 
 if __name__ == "__main__":
     from trainer import preload  # noqa: F401 - first: quiet imports, and no device claimed
@@ -63,7 +64,7 @@ def export(run: RunDir, *, step: int, target: Path | None, dtype: str) -> Export
     assert what is not None
     place = target or run.exports / f"step-{found.step:09d}-{dtype}"
     if place.exists():
-        raise ExportError(f"{place} exists already; remove it, or name another place with --out")
+        raise ExportError(Message("export.exists", place=place))
     own: dict[str, Any] = torch.load(found.path / "rank-00000.pt", weights_only=False)
     layout = Layout(own.get("groups", Layout.BY_DECAY))
     stored = open_stored(found.path, ranks=what.world_size, order=lambda d: counted_by(d, layout))
@@ -72,7 +73,7 @@ def export(run: RunDir, *, step: int, target: Path | None, dtype: str) -> Export
     place.parent.mkdir(parents=True, exist_ok=True)
     lock = files.FileLock(place.with_name(f".{place.name}.lock"))
     if not lock.acquire():
-        raise ExportError(f"another export is writing {place}")
+        raise ExportError(Message("export.locked", place=place))
     aside = place.with_name(f".{place.name}.partial")
     shutil.rmtree(aside, ignore_errors=True)  # of one that was killed
     try:
@@ -96,24 +97,24 @@ def _checkpoint(run: RunDir, step: int) -> Checkpoint:
     reasons: list[str] = []
 
     def skipped(checkpoint: Checkpoint) -> None:
-        reasons.append(f"{checkpoint.path.name}: {checkpoint.reason}")
+        reasons.append(located(checkpoint.path.name, checkpoint.reason))
 
     bounds = Bounds() if step < 0 else Bounds(min_step=step, max_step=step)
     found = next(
         manifest.candidates(run, before=(_NEWEST, 1), bounds=bounds, deep=True, skipped=skipped), None
     )
     if found is None:
-        which = "" if step < 0 else f" of step {step}"
-        raise ExportError("; ".join([f"{run.run_id} has no valid checkpoint{which}", *reasons]))
+        problem = Message(
+            "export.no_checkpoint" if step < 0 else "export.no_such_step", run=run.run_id, step=step
+        )
+        raise ExportError(join([problem, *reasons]))
     return found
 
 
 def _settings(own: dict[str, Any], stored: Stored) -> dict[str, Any]:
     """config.json of the model that wrote the checkpoint, checked against its parameters."""
     if "architecture" not in own:
-        raise ExportError(
-            "this checkpoint was written before checkpoints told their architecture; resume the run and let it save once"
-        )
+        raise ExportError(Message("export.no_architecture"))
     config = config_class(own["architecture"]["model_type"]).from_dict(own["architecture"])
     ahead = any(name.startswith(f"model.layers.{config.num_hidden_layers}.") for name in stored.shapes)
     if config.model_type == "deepseek_v3":
@@ -123,7 +124,7 @@ def _settings(own: dict[str, Any], stored: Stored) -> dict[str, Any]:
         model = kind._from_config(config)  # noqa: SLF001 - AutoModel's own way
     change = compare(stored.shapes, {name: tuple(p.shape) for name, p in model.named_parameters()})
     if not change.none:
-        raise ReadError(f"the checkpoint does not hold the model that it describes: {change.sentence()}")
+        raise ReadError(Message("export.model_mismatch", why=change.sentence()))
     settings: dict[str, Any] = config.to_dict()
     for key in ("_name_or_path", "auto_map"):  # the publisher's Python files are not exported
         settings.pop(key, None)
@@ -149,7 +150,7 @@ def _write_inference_files(
     try:
         found = inference_files(run, settings)
     except ValueError as error:
-        raise ExportError(f"the run's tokenizer or generation config cannot be read: {error}") from error
+        raise ExportError(Message("export.tokenizer_unreadable", error=error)) from error
     for name, content in found.files.items():
         (target / name).write_bytes(content)
     has_tokenizer = any(name in TOKENIZER_FILES for name in found.files)
@@ -169,7 +170,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         done = export(RunDir(path=given.run_dir), step=given.step, target=given.out, dtype=given.dtype)
     except (TrainerError, OSError, configuration.ConfigError) as error:
-        print(f"export: {plainly(error)}", file=sys.stderr)  # noqa: T201
+        print(localize(located("export", plainly(error))), file=sys.stderr)  # noqa: T201
         return 1
     facts = {
         "version": 1,

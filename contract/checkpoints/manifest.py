@@ -13,6 +13,7 @@ import xxhash
 
 from contract import files
 from contract.layout import RunDir, checkpoint_name, parse_checkpoint_name
+from contract.messages import Message
 
 NAME = "MANIFEST.json"
 VERSION = 2  # 1 had no checksum of its own
@@ -74,22 +75,22 @@ def _own_digest(value: Mapping[str, Any]) -> str:
 
 def _shard(value: object) -> Shard:
     if not isinstance(value, dict):
-        raise ManifestError("a shard is not an object")
+        raise ManifestError(Message("manifest.shard_not_object"))
     path, size, digest = value.get("path"), value.get("size"), value.get("xxh3")
     if not isinstance(path, str) or not isinstance(digest, str) or type(size) is not int or size < 0:
-        raise ManifestError(f"shard {path!r}: path, size or checksum is missing")
+        raise ManifestError(Message("manifest.shard_fields", path=repr(path)))
     pure = PurePosixPath(path)
     if pure.is_absolute() or ".." in pure.parts or not pure.parts or not path.isprintable():
-        raise ManifestError(f"shard {path!r} lies outside the checkpoint")
+        raise ManifestError(Message("manifest.shard_outside", path=repr(path)))
     if pure.parts == (NAME,):
-        raise ManifestError("the manifest lists itself")
+        raise ManifestError(Message("manifest.lists_itself"))
     return Shard(path=path, size=size, xxh3=digest)
 
 
 def _number(value: Mapping[str, Any], key: str, least: int) -> int:
     number = value.get(key)
     if type(number) is not int or number < least:
-        raise ManifestError(f"{key} is {number!r}, a whole number of at least {least} was expected")
+        raise ManifestError(Message("manifest.invalid_number", key=key, number=repr(number), least=least))
     return number
 
 
@@ -102,22 +103,24 @@ def decode(data: bytes) -> Manifest:
     try:
         value = json.loads(data)
     except (ValueError, RecursionError) as error:
-        raise ManifestError(f"not JSON: {error}") from error
+        raise ManifestError(Message("config.not_json", why=error)) from error
     if not isinstance(value, dict):
-        raise ManifestError("not a JSON object")
+        raise ManifestError(Message("manifest.not_object"))
     if value.get("version") not in (1, VERSION):
-        raise ManifestError(f"format version {value.get('version')!r}, this program reads 1 and {VERSION}")
+        raise ManifestError(
+            Message("manifest.format_version", found=repr(value.get("version")), known=VERSION)
+        )
     if value["version"] != 1 and value.get("xxh3") != _own_digest(value):
-        raise ManifestError("the manifest's own checksum is wrong")
+        raise ManifestError(Message("manifest.own_checksum"))
     shards = value.get("shards")
     if not isinstance(shards, list) or not shards:
-        raise ManifestError("no shards are listed")
+        raise ManifestError(Message("manifest.no_shards"))
     run, digest, code = value.get("run"), value.get("config_digest", ""), value.get("code", "")
     facts = value.get("facts", {})
     if not (isinstance(run, str) and isinstance(digest, str) and isinstance(code, str)):
-        raise ManifestError("run, config_digest or code is no text")
+        raise ManifestError(Message("manifest.not_string"))
     if not isinstance(facts, dict):
-        raise ManifestError("facts is not an object")
+        raise ManifestError(Message("manifest.facts"))
     return Manifest(
         run=run,
         step=_number(value, "step", 0),
@@ -148,11 +151,11 @@ def _real(value: object) -> float | None:
 
 def _windows(value: object) -> tuple[tuple[int, int], ...]:
     if not isinstance(value, list):
-        raise ManifestError("skip_windows is not a list")
+        raise ManifestError(Message("manifest.skip_windows"))
     found = []
     for item in value:
         if not isinstance(item, list) or len(item) != 2 or not all(type(number) is int for number in item):
-            raise ManifestError(f"skip_windows holds {item!r}, a pair of whole numbers was expected")
+            raise ManifestError(Message("manifest.skip_window", item=repr(item)))
         found.append((item[0], item[1]))
     return tuple(found)
 
@@ -218,10 +221,10 @@ def examine(directory: Path, *, deep: bool) -> Checkpoint:
     try:
         data = files.read_bytes(directory / NAME)
         if data is None:
-            raise ManifestError("no manifest: the save did not finish")
+            raise ManifestError(Message("manifest.missing"))
         manifest = decode(data)
         if checkpoint_name(manifest.step, manifest.attempt, manifest.generation) != directory.name:
-            raise ManifestError("the manifest belongs to another checkpoint")
+            raise ManifestError(Message("manifest.other_checkpoint"))
         for shard in manifest.shards:
             _check_shard(directory / shard.path, shard, deep=deep)
         reason = ""
@@ -236,14 +239,14 @@ def _check_shard(path: Path, shard: Shard, *, deep: bool) -> None:
     try:
         status = path.stat()
     except (FileNotFoundError, NotADirectoryError):
-        raise ManifestError(f"{shard.path} is missing") from None
+        raise ManifestError(Message("manifest.shard_missing", path=shard.path)) from None
     if not stat.S_ISREG(status.st_mode):
-        raise ManifestError(f"{shard.path} is no file")
+        raise ManifestError(Message("manifest.not_file", path=shard.path))
     size = status.st_size
     if size != shard.size:
-        raise ManifestError(f"{shard.path} has {size} bytes, the manifest says {shard.size}")
+        raise ManifestError(Message("manifest.shard_size", path=shard.path, size=size, expected=shard.size))
     if deep and digest_file(path) != shard.xxh3:
-        raise ManifestError(f"{shard.path} has another checksum than the manifest says")
+        raise ManifestError(Message("manifest.checksum", path=shard.path))
 
 
 def directories(run: RunDir) -> list[Path]:

@@ -10,13 +10,24 @@ from pydantic import ValidationError
 
 from contract.config.deepspeed_json.apply import translate
 from contract.config.epochs import with_epochs
-from contract.config.load import ConfigError, Problem, anchored_command, contradictions, override, problem_of
+from contract.config.load import (
+    ConfigError,
+    Problem,
+    anchored_command,
+    as_problems,
+    contradictions,
+    override,
+    problem_of,
+)
 from contract.config.recipe.overrides import expand_override
 from contract.config.run_config import RunConfig
+from contract.errors import split_location
+from contract.messages import Message
 
-_ORDER = "it decides which data comes next, and steps would lose or repeat samples"
-_IDENTITY = "it is what this run is; submit a new one"
-FIXED: Mapping[str, str] = {
+_ORDER = "config.fixed_data_order"
+_IDENTITY = "config.fixed_identity"
+# Setting → code of the reason why it cannot change.
+IMMUTABLE: Mapping[str, str] = {
     "run.name": _IDENTITY,
     "run.root": _IDENTITY,
     "run.seed": _ORDER,
@@ -26,10 +37,10 @@ FIXED: Mapping[str, str] = {
     "data.long_records": _ORDER,
     "run.epoch_samples": _ORDER,
     "batch.sequence_length": _ORDER,
-    "deepspeed.config": "the run has taken its JSON in; set single keys, as deepspeed.zero_stage=3 or deepspeed.inline.KEY=VALUE",
-    "model.preset": "the shape stands in the other keys of [model]",
-    "model.hf_config": "the run has started from it already",
-    "model.init_from": "the run has started from it already",
+    "deepspeed.config": "config.fixed_json",
+    "model.preset": "config.fixed_preset",
+    "model.hf_config": "config.fixed_initial_model",
+    "model.init_from": "config.fixed_initial_model",
 }
 _SIZES = (
     "family", "vocab_size", "hidden_size", "intermediate_size", "moe_intermediate_size", "layers", "dense_layers",
@@ -37,9 +48,6 @@ _SIZES = (
     "routed_experts", "shared_experts", "index_heads", "index_head_dim",
 )  # fmt: skip
 _OF_SIZE = frozenset(f"model.{key}" for key in _SIZES)
-_OTHER_NETWORK = (
-    "the run's checkpoints are of another network then; checkpoint.model_change=allow loads what of them fits"
-)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,12 +77,12 @@ def amended(
     problems = [problem for item in overrides if (problem := override(value, item))]
     changed = _settings(before, value)
     problems += [
-        Problem(where=item.key, what=f"cannot change any more: {FIXED[item.key]}")
+        Problem(where=item.key, what=Message("config.immutable", why=Message(IMMUTABLE[item.key])))
         for item in changed
-        if item.key in FIXED
+        if item.key in IMMUTABLE
     ]
     problems += [  # ciuic's trainer and a program of one's own cannot read each other's checkpoints
-        Problem(where=item.key, what=f"cannot change any more: {_IDENTITY}")
+        Problem(where=item.key, what=Message("config.immutable", why=Message(_IDENTITY)))
         for item in changed
         if item.key == "job.command" and not (item.before and item.after)
     ]
@@ -96,14 +104,16 @@ def amended(
     ]
     if not same:  # only checked: the stored settings are not translated again
         translation, reported = translate(found), {problem.where for problem in problems}
-        sentences += [text for text in translation.problems if text.partition(": ")[0] not in reported]
-    problems += _problems(sentences)
+        sentences += [text for text in translation.problems if split_location(text)[0] not in reported]
+    problems += as_problems(sentences)
     if saved is not None and 0 < found.run.steps <= saved and found.run.steps != config.run.steps:
-        problems += [
-            Problem(where="run.steps", what=f"the run has a checkpoint of step {saved}: name a later one")
-        ]
+        problems += [Problem(where="run.steps", what=Message("config.target_reached", step=saved))]
     if saved is not None and not found.job.command and found.checkpoint.model_change == "refuse":
-        problems += [Problem(where=item.key, what=_OTHER_NETWORK) for item in changed if item.key in _OF_SIZE]
+        problems += [
+            Problem(where=item.key, what=Message("config.architecture_changed"))
+            for item in changed
+            if item.key in _OF_SIZE
+        ]
     if problems:
         raise ConfigError(source, problems)
     return found, tuple(_settings(before, found.model_dump(mode="json")))
@@ -116,13 +126,9 @@ def expanded(config: RunConfig, overrides: Sequence[str], *, source: str) -> lis
         ConfigError: a variable is not set, or holds a credential.
     """
     results = [expand_override(item, config) for item in overrides]
-    if problems := _problems([text for _, found in results for text in found]):
+    if problems := as_problems([text for _, found in results for text in found]):
         raise ConfigError(source, problems)
     return [item for item, _ in results]
-
-
-def _problems(sentences: Sequence[str]) -> list[Problem]:
-    return [Problem(where=key, what=what) for key, _, what in (text.partition(": ") for text in sentences)]
 
 
 def anchored(overrides: Sequence[str], changes: Sequence[Setting], here: Path) -> list[str]:

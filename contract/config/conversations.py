@@ -12,6 +12,8 @@ import xxhash
 from contract import files
 from contract.config.sections.data import INDEX, Data, data_problem, holds_conversations, in_storage
 from contract.data.packing import Packing
+from contract.errors import located, warning
+from contract.messages import Message
 
 WORD = 4  # bytes of a token and of a record length
 
@@ -29,7 +31,7 @@ def record_lengths(split: Mapping[str, Any], read: Callable[[str], bytes]) -> "a
         lengths.byteswap()
     intact = "xxh3" not in entry or entry["xxh3"] == xxhash.xxh3_64_hexdigest(content)
     if not intact or sum(lengths) * WORD != sum(shard["bytes"] for shard in split["shards"]):
-        raise OSError(f"{entry['file']} does not match the index; prepare the data again")
+        raise OSError(Message("dataset.lengths_mismatch", file=entry["file"]))
     return lengths
 
 
@@ -42,10 +44,7 @@ def family_problem(family: str) -> str:
     """Why this model family cannot be trained on packed conversations; "" if it can."""
     if family != "deepseek_v4":
         return ""
-    return (
-        "DeepSeek-V4 compresses attention across neighbouring tokens, so packed conversations would see each other; "
-        "train it on text, or use a custom script ([job] command)"
-    )
+    return Message("dataset.v4_conversations")
 
 
 def too_long(packing: Packing, data: Data, sequence_length: int) -> str:
@@ -54,13 +53,11 @@ def too_long(packing: Packing, data: Data, sequence_length: int) -> str:
     if not count:
         return ""
     if data.long_records == "skip":
-        return (
-            f"{count} of {total} conversations exceed batch.sequence_length = {sequence_length} and are skipped "
-            f"(the longest has {longest} tokens)"
+        return Message(
+            "dataset.long_skipped", count=count, total=total, length=sequence_length, longest=longest
         )
-    return (
-        f"{count} of {total} conversations exceed batch.sequence_length = {sequence_length} and are truncated "
-        f"(the longest has {longest} tokens)"
+    return Message(
+        "dataset.long_truncated", count=count, total=total, length=sequence_length, longest=longest
     )
 
 
@@ -69,8 +66,8 @@ def empty_split(split: str, packing: Packing) -> str:
     if packing.sequences:
         return ""
     if split == "validation":
-        return "no usable conversation is held out; set data.evaluate_interval_steps = 0"
-    return f"no conversation fits batch.sequence_length (the longest has {packing.longest} tokens)"
+        return Message("dataset.no_validation")
+    return Message("dataset.nothing_fits", n=packing.longest)
 
 
 def _local(data: Data) -> Iterator[tuple[Path, Mapping[str, Any]]]:
@@ -104,16 +101,16 @@ def conversation_problems(data: Data, *, family: str, sequence_length: int) -> l
     found = []
     for path, splits in _local(data):
         if problem := family_problem(family):
-            return [f"model.family: {problem}"]
+            return [located("model.family", problem)]
         for split in ("train", "validation") if data.evaluate_interval_steps else ("train",):
             try:
                 problem = empty_split(split, _packed(path, splits[split], data, sequence_length))
                 if not problem and not _keeps_a_label(path, splits[split], sequence_length):
-                    problem = f"batch.sequence_length = {sequence_length} cuts off every answer; raise it"
+                    problem = Message("dataset.answers_cut_off", length=sequence_length)
             except OSError as error:
                 problem = str(error)
             if problem:
-                found.append(f"data.{'corpora' if data.corpora else 'path'}: {path}: {problem}")
+                found.append(located("data.corpora" if data.corpora else "data.path", located(path, problem)))
     return found
 
 
@@ -121,4 +118,4 @@ def long_record_warnings(data: Data, sequence_length: int) -> Iterator[str]:
     """A warning for each local corpus with conversations that do not fit. The recipe must have passed its checks."""
     for path, splits in _local(data):
         if text := too_long(_packed(path, splits["train"], data, sequence_length), data, sequence_length):
-            yield f"warning: {path}: {text}"
+            yield warning(located(path, text))

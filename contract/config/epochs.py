@@ -10,6 +10,8 @@ from typing import Any
 from contract.config.conversations import packing_of, record_lengths
 from contract.config.run_config import RunConfig
 from contract.config.sections.data import INDEX, holds_conversations
+from contract.errors import located
+from contract.messages import Message
 
 _LENGTHS = ("steps", "tokens", "epochs")
 
@@ -32,7 +34,7 @@ def with_epochs(config: RunConfig, *, trained: RunConfig | None = None) -> tuple
     """
     run, batch = config.run, config.batch
     if run.epochs and config.job.command:
-        return config, ["run.epochs: the data size of a custom script is unknown; set run.steps"]
+        return config, [located("run.epochs", Message("config.epochs_custom_script"))]
     if not run.epochs or run.contradictions() or config.data.contradictions() or config.data.missing():
         return config, []  # the sections report their own problems
     try:
@@ -40,9 +42,9 @@ def with_epochs(config: RunConfig, *, trained: RunConfig | None = None) -> tuple
             _samples(config, corpus.path) for corpus in config.data.sources
         )
     except (OSError, ValueError, KeyError, TypeError) as error:
-        return config, [f"run.epochs: cannot determine the data size: {error}"]
+        return config, [located("run.epochs", Message("config.epochs_size_unknown", why=error))]
     if not samples:
-        return config, ["run.epochs: the data yields no sample of batch.sequence_length"]
+        return config, [located("run.epochs", Message("config.epochs_no_samples"))]
     wanted = math.ceil(Fraction(str(run.epochs)) * samples)
     resized = trained is not None and (
         not trained.run.steps or trained.batch.global_batch_size != batch.global_batch_size

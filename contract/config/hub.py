@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from pathlib import Path
 
+from contract.messages import Message
 from contract.models.folder import (
     CONFIG,
     GENERATION_CONFIG,
@@ -52,7 +53,7 @@ def resolve(name: str, *, weights: bool) -> Path:
     else:
         folder = Path(os.path.expanduser(name)).absolute()  # noqa: PTH111 - Path's raises for an unknown user
         if not os.path.isdir(folder):  # noqa: PTH112 - Path's raises for an overlong name
-            raise HubError(f"{name} is neither a folder nor a hub name of the form owner/model")
+            raise HubError(Message("models.invalid_name", name=name))
     if weights:
         fetch_weights(folder)
     return folder
@@ -79,7 +80,7 @@ def fetch_weights(folder: Path) -> None:
             names = [*_SMALL_FILES, *shard_names(folder, weight_format)]
             _download(repository, folder.name, names, cache=found["cache"], progress=True)
         except Exception as error:  # the client's transports share no base class for their errors
-            raise HubError(f"the weights of {repository} cannot be downloaded: {_advice(error)}") from error
+            raise HubError(Message("models.download_failed", name=repository, why=_advice(error))) from error
         if not weights_problem(folder):
             return
     raise HubError(weights_problem(folder))
@@ -98,9 +99,7 @@ def _snapshot(repository: str, revision: str) -> Path:
             cached = client.try_to_load_from_cache(repository, CONFIG, revision=revision)
         if isinstance(cached, str):
             return Path(cached).parent
-        raise HubError(
-            f"{repository} is not a local folder and cannot be fetched from the hub: {_advice(error)}"
-        ) from error
+        raise HubError(Message("models.fetch_failed", name=repository, why=_advice(error))) from error
 
 
 def _download(
@@ -123,9 +122,9 @@ def _advice(error: Exception) -> str:
     responses = (getattr(cause, "response", None) for cause in (error, error.__cause__))
     status = next((response.status_code for response in responses if response is not None), 0)
     if status in {401, 403, 404} or isinstance(error, HFValidationError):
-        return "not found or access denied; check the name and revision, and set HF_TOKEN for a gated or private model"
+        return Message("models.hub_denied")
     if isinstance(error, OSError) and error.strerror:
-        return f"{error.strerror}; HF_HOME sets the location of the cache"
+        return Message("models.hub_cache", why=error.strerror)
     if is_offline_mode():
-        return "HF_HUB_OFFLINE is set and the files are not in the cache"
-    return f"the hub is unreachable ({type(error.__cause__ or error).__name__}); set HF_ENDPOINT to a mirror, or name a downloaded folder"
+        return Message("models.hub_offline")
+    return Message("models.hub_unreachable", why=type(error.__cause__ or error).__name__)

@@ -4,7 +4,7 @@ import difflib
 import hashlib
 import os
 import tomllib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, get_args, get_origin
@@ -13,19 +13,25 @@ import tomli_w
 from pydantic import BaseModel, ValidationError
 
 from contract.config import hub
-from contract.config.chinese import PROBLEMS
 from contract.config.deepspeed_json.apply import translate
 from contract.config.epochs import replace_length, with_epochs
 from contract.config.pretrained import shaped
 from contract.config.recipe.expansion import expand
 from contract.config.recipe.overrides import parse_override
-from contract.config.recipe.text import LimitError, check_limits, parse_toml, read_text
+from contract.config.recipe.text import LimitError, check_limits, file_problem, parse_toml, read_text
 from contract.config.recipe.values import SLURM_ADVICE, coerce
 from contract.config.run_config import BETWEEN, RunConfig
 from contract.config.sections.data import in_storage
-from contract.errors import plainly, required
-from contract.language import spoken
+from contract.errors import located, required, split_location, within
+from contract.messages import Message, join, localize
 from contract.models.compatibility import data_problems
+
+_RATIOS = {
+    ("schedule", "warmup"): "warmup",
+    ("schedule", "warmup_ratio"): "warmup",
+    ("schedule", "length"): "length",
+}
+_EXAMPLE_LENGTHS = {"steps": 1000, "tokens": 10**9}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,7 +42,7 @@ class Problem:
     what: str
 
     def __str__(self) -> str:
-        return f"{self.where}: {self.what}"
+        return located(self.where, self.what)
 
 
 class ConfigError(ValueError):
@@ -45,15 +51,21 @@ class ConfigError(ValueError):
     def __init__(self, source: str, problems: Sequence[Problem]) -> None:
         self.source = source
         self.problems = tuple(problems)
-        lines = "\n".join(f"  {problem}" for problem in problems)
-        super().__init__(f"{source}: {len(problems)} problem{'s' if len(problems) != 1 else ''}\n{lines}")
+        lines = join(
+            (Message("config.problem", where=item.where, what=item.what) for item in problems), "lines"
+        )
+        super().__init__(
+            located(source, Message("config.problems", source=self.source, count=len(problems), lines=lines))
+        )
 
     def told(self, to: str = "") -> str:
         """All problems in the language `to`, by default that of the command that runs here."""
-        if (to or spoken()) != "zh":
-            return str(self)
-        lines = "\n".join(f"  {item.where}：{PROBLEMS.chinese(item.what)}" for item in self.problems)
-        return f"{self.source}：{len(self.problems)} 个问题\n{lines}"
+        return localize(str(self), to)
+
+
+def as_problems(messages: Iterable[str]) -> list[Problem]:
+    """Problems from messages that `located` has tied to a setting."""
+    return [Problem(where=where, what=what) for where, what in map(split_location, messages)]
 
 
 def load(
@@ -74,13 +86,8 @@ def load(
     """
     try:
         value = parse_toml(read_text(path))
-    except FileNotFoundError as error:
-        what = f"there is no file {path.absolute()}"
-        raise ConfigError(str(path), [Problem(where="file", what=what)]) from error
-    except OSError as error:
-        raise ConfigError(str(path), [Problem(where="file", what=error.strerror or str(error))]) from error
-    except ValueError as error:
-        raise ConfigError(str(path), [Problem(where="file", what=plainly(error))]) from error
+    except (OSError, ValueError) as error:
+        raise ConfigError(str(path), [Problem(where="file", what=file_problem(path, error))]) from error
     problems = [problem for item in overrides if (problem := override(value, item))]
     if problems:
         raise ConfigError(str(path), problems)
@@ -98,7 +105,7 @@ def override(value: dict[str, Any], item: str) -> Problem | None:
     for name in names[:-1]:
         inner = table.setdefault(name, {})
         if not isinstance(inner, dict):
-            return Problem(where=where, what=f"{name} is not a table")
+            return Problem(where=where, what=Message("config.not_table", name=name))
         table = inner
     table[names[-1]] = new
     if names[:-1] == ["run"]:
@@ -134,11 +141,11 @@ def parse(
     if not broken & {"run", "data", "batch", "job"} and (not only or "run" in only):
         config, more = with_epochs(config)
         found += more
-    problems += [_sentence("", text) for text in found]
+    problems += as_problems(found)
     problems += contradictions(config, broken)
     if not (problems or only or config.job.command):
         found = data_problems(config.model, config.data, config.batch.sequence_length)
-        problems = [_sentence("", text) for text in found]
+        problems = as_problems(found)
     if only:
         problems = [
             item for item in problems if f"{item.where}.".startswith(tuple(f"{name}." for name in only))
@@ -146,8 +153,8 @@ def parse(
     if problems:
         raise ConfigError(source, problems)
     if warn:
-        for text in translation.warnings:
-            warn(_sentence("", text))
+        for problem in as_problems(translation.warnings):
+            warn(problem)
     return config
 
 
@@ -156,7 +163,7 @@ def _validated(
 ) -> tuple[RunConfig, list[Problem], frozenset[str]]:
     """The sections that are valid by themselves, the problems of the others, and their names."""
     value, unexpanded = expand(coerce(value, RunConfig), bases)
-    problems = [_sentence("", text) for text in unexpanded]
+    problems = as_problems(unexpanded)
     broken = frozenset(problem.where.partition(".")[0] for problem in problems)
     try:
         RunConfig.model_validate(value)
@@ -214,34 +221,45 @@ def contradictions(config: RunConfig, broken: frozenset[str]) -> list[Problem]:
     """Problems between keys and between sections, those aside that are `broken` in themselves."""
     found: list[Problem] = []
     for name in RunConfig.model_fields:
-        if name in broken:
-            continue
-        section = getattr(config, name)
-        for text in section.contradictions():
-            key, _, what = text.partition(": ")
-            found.append(Problem(where=f"{name}.{key}", what=what))
+        if name not in broken:
+            found += as_problems(within(name, text) for text in getattr(config, name).contradictions())
     for needs, check in BETWEEN:
         if not needs & broken:
-            found += [_sentence("", text) for text in check(config)]
+            found += as_problems(check(config))
     if config.job.command:  # a custom script may use any feature of DeepSpeed
         return [problem for problem in found if not problem.where.startswith("deepspeed.inline.")]
     return found
 
 
-def _sentence(section: str, text: str) -> Problem:
-    key, _, what = text.partition(": ")
-    return Problem(where=f"{section}.{key}" if section else key, what=what)
-
-
 def problem_of(item: Any, value: Any) -> Problem:
     """One error of pydantic in our words; `value` is the mapping that it is about."""
     where = ".".join(_as_written(item["loc"], value)) or "file"
+    advice = _ratio_advice(item, value)
     if item["type"] == "extra_forbidden":
-        return Problem(where=where, what=f"unknown key{_did_you_mean(item['loc'])}")
+        return Problem(where=where, what=join([required(item), advice or _did_you_mean(item["loc"])]))
     shown = repr(item["input"])
     shown = shown if len(shown) <= 80 else shown[:77] + "..."
-    advice = SLURM_ADVICE.get(tuple(item["loc"][:2])) if isinstance(item["input"], str) else None
-    return Problem(where=where, what=f"is {shown}; {advice or required(item)}")
+    if isinstance(item["input"], str) and (code := SLURM_ADVICE.get(tuple(item["loc"][:2]))):
+        advice = Message(code)
+    return Problem(
+        where=where, what=Message("config.invalid_value", value=shown, why=advice or required(item))
+    )
+
+
+def _ratio_advice(item: Any, recipe: Any) -> str:
+    """How to write a part of the schedule that was given as a ratio, as other trainers allow."""
+    key, given = _RATIOS.get(tuple(item["loc"])), str(item["input"])
+    ratio = coerce(given.removesuffix("%"), float)
+    if key is None or not isinstance(ratio, float):
+        return ""
+    if not 0 < (ratio := ratio / 100 if given.endswith("%") else ratio) < 1:
+        return ""
+    unit = "tokens" if recipe["schedule"].get("unit") == "tokens" else "steps"
+    total = run.get(unit) if isinstance(run := recipe.get("run"), Mapping) else None
+    total = total if type(total) is int and total > 0 else _EXAMPLE_LENGTHS[unit]
+    return Message(
+        f"config.whole_{unit}", key=key, ratio=ratio, total=total, result=max(1, round(ratio * total))
+    )
 
 
 def _as_written(location: Sequence[str | int], value: Any) -> list[str]:
@@ -262,8 +280,8 @@ def _did_you_mean(location: Sequence[str | int]) -> str:
     known = _keys_at([part for part in location[:-1] if isinstance(part, str)])
     close = difflib.get_close_matches(str(location[-1]), known, n=1)
     if close:
-        return f'; did you mean "{close[0]}"?'
-    return f"; known here: {', '.join(known)}" if known else ""
+        return Message("config.did_you_mean", key=close[0])
+    return Message("config.valid_keys", keys=", ".join(known)) if known else ""
 
 
 def _keys_at(parents: Sequence[str]) -> list[str]:
@@ -323,16 +341,13 @@ def read_resolved(path: Path) -> RunConfig:
         if isinstance(job := value.setdefault("job", {}), dict):
             job.setdefault("expand_variables", False)  # the version that wrote it took `$NAME` literally
         return _known_part(value)
-    except FileNotFoundError as error:
-        what = f"there is no file {path.absolute()}"
-        raise ConfigError(str(path), [Problem(where="file", what=what)]) from error
-    except OSError as error:
-        raise ConfigError(str(path), [Problem(where="file", what=error.strerror or str(error))]) from error
-    except UnicodeDecodeError as error:
-        raise ConfigError(str(path), [Problem(where="file", what=plainly(error))]) from error
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(str(path), [Problem(where="file", what=file_problem(path, error))]) from error
     except ValidationError as error:
         raise ConfigError(
             str(path), [problem_of(item, value) for item in error.errors(include_url=False)]
         ) from error
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(str(path), [Problem(where="file", what=f"not TOML: {error}")]) from error
+        raise ConfigError(
+            str(path), [Problem(where="file", what=Message("config.not_toml", why=error))]
+        ) from error

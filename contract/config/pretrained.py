@@ -9,7 +9,8 @@ from pydantic import ValidationError
 
 from contract.config import hub
 from contract.config.sections.model import PRESETS, Model
-from contract.errors import required
+from contract.errors import located, required
+from contract.messages import Message
 from contract.models.folder import CONFIG, read_object, weights_problem
 from contract.models.settings import DENSE_FAMILIES, FAMILIES, family_of, setting_problems
 
@@ -70,7 +71,7 @@ def shaped(model: Model) -> tuple[Model, list[str]]:
     """
     named = [key for key in ("preset", "hf_config", "init_from") if getattr(model, key)]
     if len(named) > 1:
-        return model, [f"model.{named[0]}: set beside {named[1]}, which has a shape of its own"]
+        return model, [located(f"model.{named[0]}", Message("models.several_sources", other=named[1]))]
     taken: dict[str, Any] = {}
     problems: list[str] = []
     if model.preset:
@@ -80,14 +81,14 @@ def shaped(model: Model) -> tuple[Model, list[str]]:
         try:
             model = _located(model, key)
         except hub.HubError as error:
-            return model, [f"model.{key}: {error}"]
+            return model, [located(f"model.{key}", error)]
         path = config_file(model)
         found, problems = _read(path, weights=bool(model.init_from))
         if not problems:
             taken, problems = shape_in(found)
-            problems = [f"{path}: {text}" for text in problems or setting_problems(found)]
+            problems = [located(path, text) for text in problems or setting_problems(found)]
         if problems:
-            return model, [f"model.{key}: {text}" for text in problems]
+            return model, [located(f"model.{key}", text) for text in problems]
         problems = differences(model, taken)
         taken = {key: its for key, its in taken.items() if key not in _CHOSEN & model.model_fields_set}
     family = taken.get("family", model.family)
@@ -111,12 +112,12 @@ def _foreign(model: Model, family: str) -> list[str]:
     """Keys that are set and that a network of this family has nothing for."""
     found: list[str] = []
     if family == "deepseek_v2" and "router_bias_speed" in model.model_fields_set and model.router_bias_speed:
-        found.append("model.router_bias_speed: V2's routers have no bias; use balance_loss_weight")
+        found.append(located("model.router_bias_speed", Message("models.no_router_bias")))
     if family != "deepseek_v3" and model.mtp_loss_weight:
-        found.append("model.mtp_loss_weight: only V3 has a layer for it here; set 0")
+        found.append(located("model.mtp_loss_weight", Message("models.mtp_needs_v3")))
     if family == "deepseek_v4":
         given = model.changed(sorted(_NOT_IN_V4))
-        found += [f"model.{key}: DeepSeek-V4 has no such part; leave the key out" for key in given]
+        found += [located(f"model.{key}", Message("models.not_in_v4")) for key in given]
     return found
 
 
@@ -133,13 +134,20 @@ def shape_in(found: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
     for key, (names, null) in _keys_of(family).items():
         name = next((name for name in names if name in found), None)
         if name is None:
-            problems += [] if key in _OPTIONAL else [f"{names[0]} is missing"]
+            problems += [] if key in _OPTIONAL else [Message("models.key_missing", key=names[0])]
             continue
         value = null if found[name] is None else found[name]
         try:
             taken[key] = getattr(Model.model_validate({key: value}), key)
         except ValidationError as error:
-            problems.append(f"{name} is {value!r}; {required(error.errors(include_url=False)[0])}")
+            problems.append(
+                Message(
+                    "models.invalid_value",
+                    key=name,
+                    value=repr(value),
+                    why=required(error.errors(include_url=False)[0]),
+                )
+            )
     if family:
         taken["family"] = family
     if family in DENSE_FAMILIES and "layers" in taken:
@@ -158,7 +166,12 @@ def _keys_of(family: str) -> Mapping[str, tuple[tuple[str, ...], int | None]]:
 def differences(model: Model, taken: Mapping[str, Any]) -> list[str]:
     """Where a key that is set says something else than the weights (`model.key: sentence`)."""
     return [
-        f"model.{key}: is {getattr(model, key)!r}, but {config_file(model)} has {value!r}; leave the key out"
+        located(
+            f"model.{key}",
+            Message(
+                "models.conflict", ours=repr(getattr(model, key)), path=config_file(model), theirs=repr(value)
+            ),
+        )
         for key, value in taken.items()
         if key in model.model_fields_set and key not in _CHOSEN and getattr(model, key) != value
     ]
@@ -176,17 +189,13 @@ def _read(path: Path, *, weights: bool) -> tuple[dict[str, Any], list[str]]:
     try:
         found = read_object(path)
     except (OSError, ValueError) as error:
-        return {}, [f"{path} cannot be read: {error}"]
+        return {}, [Message("models.unreadable", path=path, why=error)]
     if not family_of(found):
         kind, known = found.get("model_type"), ", ".join(ARCHITECTURES)
-        return {}, [
-            f"{path} describes a {kind!r} model, and the built-in trainer supports {known}; run your own training script with [job] command (docs/en/training.md)"
-        ]
+        return {}, [Message("models.unsupported_family", path=path, kind=repr(kind), known=known)]
     problems = []
     if weights and _quantised(found):
-        problems.append(
-            f"the weights in {path.parent} are quantised; convert them to bf16 first (DeepSeek's fp8_cast_bf16.py)"
-        )
+        problems.append(Message("models.quantized", path=path.parent))
     # The weights of a hub snapshot are fetched at submission.
     if weights and not hub.cache_of(path.parent) and (problem := weights_problem(path.parent)):
         problems.append(problem)

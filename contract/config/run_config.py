@@ -24,6 +24,8 @@ from contract.config.sections.run import Metadata, Run
 from contract.config.sections.schedule import Schedule
 from contract.config.sections.supervision import Supervisor
 from contract.config.sections.trackers import Trackers
+from contract.errors import located, within
+from contract.messages import Message
 
 
 class RunConfig(Section):
@@ -70,7 +72,7 @@ def _batch_divides(config: RunConfig) -> list[str]:
 
 
 def _data_is_there(config: RunConfig) -> list[str]:
-    return [] if config.job.command else [f"data.{text}" for text in config.data.missing()]
+    return [] if config.job.command else [within("data", text) for text in config.data.missing()]
 
 
 def _conversations_fit(config: RunConfig) -> list[str]:
@@ -84,9 +86,7 @@ def _stage_fits(config: RunConfig) -> list[str]:
     if config.job.command or config.deepspeed.zero_stage != 0 or config.precision.dtype == "fp32":
         return []
     dtype = config.precision.dtype
-    return [
-        f"deepspeed.zero_stage: 0 with {dtype} loses optimizer state in DeepSpeed; use 1, or precision.dtype = fp32"
-    ]
+    return [located("deepspeed.zero_stage", Message("config.zero_stage_0", dtype=dtype))]
 
 
 def _experts_divide(config: RunConfig) -> list[str]:
@@ -95,58 +95,47 @@ def _experts_divide(config: RunConfig) -> list[str]:
         return []
     found = []
     if config.job.world_size % size:
-        found.append(f"{size} does not divide {config.job.world_size} ranks")
+        found.append(Message("config.expert_parallel_ranks", size=size, n=config.job.world_size))
     if config.model.routed_experts % size:
-        found.append(f"{size} does not divide {config.model.routed_experts} experts")
+        found.append(Message("config.expert_parallel_experts", size=size, n=config.model.routed_experts))
     if config.deepspeed.zero_stage < 2:
-        found.append("needs zero_stage = 2 or 3: with less, ranks would clip by different norms")
+        found.append(Message("config.expert_parallel_stage"))
     if config.optimizer.name == "muon":
-        found.append("Muon puts matrices together over all ranks, which have different experts; use adamw")
+        found.append(Message("config.expert_parallel_muon"))
     if config.batch.adaptive == "balance":
-        found.append("ranks meet in every layer, so adaptive = balance has nothing to gain; use another")
+        found.append(Message("config.expert_parallel_balance"))
     if config.model.family not in {"deepseek_v2", "deepseek_v3"}:
-        found.append("DeepSpeed divides the experts of DeepSeek-V2 and V3 alone; leave it at 1")
+        found.append(Message("config.expert_parallel_family"))
     if config.model.compile_layers:
-        found.append("its layers read sizes on the host, which cannot be compiled; leave compile_layers off")
-    return [f"deepspeed.expert_parallel: {text}" for text in found]
+        found.append(Message("config.expert_parallel_compile"))
+    return [located("deepspeed.expert_parallel", text) for text in found]
 
 
 def _balance_is_measurable(config: RunConfig) -> list[str]:
     if config.batch.adaptive != "balance" or config.deepspeed.zero_stage < 3:
         return []
-    return [
-        "batch.adaptive: balance with zero_stage = 3 cannot tell a slow rank from one that waits for weights; use 2"
-    ]
+    return [located("batch.adaptive", Message("config.balance_zero_3"))]
 
 
 def _end_is_in_tokens(config: RunConfig) -> list[str]:
     if config.batch.adaptive != "grow" or not config.run.steps:
         return []
-    return [
-        (
-            "batch.adaptive: grow makes steps of different sizes, so run.steps cannot say where the schedule ends; "
-            "set run.tokens instead"
-        )
-    ]
+    return [(located("batch.adaptive", Message("config.grow_needs_tokens")))]
 
 
 def _gpus_are_there(config: RunConfig) -> list[str]:
     if config.batch.adaptive == "off" or config.batch.source != "nvml" or config.job.gpus_per_node:
         return []
-    return ["batch.source: nvml needs gpus_per_node; without GPUs use phases"]
+    return [located("batch.source", Message("config.nvml_needs_gpus"))]
 
 
 def _foreign_checkpoints_are_foreign(config: RunConfig) -> list[str]:
     if not config.checkpoint.foreign_glob:
         return []
     if not config.job.command:
-        return [
-            "checkpoint.foreign_glob: for programs of your own ([job] command); ciuic's trainer has its own place"
-        ]
+        return [located("checkpoint.foreign_glob", Message("config.custom_script_only"))]
     if config.backup.directory or config.metadata.bucket[0]:
-        return [
-            "checkpoint.foreign_glob: copies ([backup], [mirror]) are made of ciuic's own checkpoints only"
-        ]
+        return [located("checkpoint.foreign_glob", Message("config.replicas_builtin_only"))]
     return []
 
 
@@ -155,7 +144,12 @@ def _profiled_ranks_exist(config: RunConfig) -> list[str]:
         return []
     beyond = [str(rank) for rank in config.profile.ranks if rank >= config.job.world_size]
     return (
-        [f"profile.ranks: {', '.join(beyond)} of {config.job.world_size} ranks, counted from 0"]
+        [
+            located(
+                "profile.ranks",
+                Message("config.no_such_rank", ranks=", ".join(beyond), all=config.job.world_size),
+            )
+        ]
         if beyond
         else []
     )
@@ -168,17 +162,13 @@ def _only_our_trainer_tells(config: RunConfig) -> list[str]:
     wanted += ["trackers.tensorboard"] if config.trackers.tensorboard == "on" else []
     wanted += ["profile.at_steps"] if config.profile.at_steps else []
     wanted += ["profile.every_steps"] if config.profile.every_steps else []
-    return [
-        f"{key}: ciuic's own trainer does this, not a program of your own ([job] command)" for key in wanted
-    ]
+    return [located(key, Message("config.builtin_only")) for key in wanted]
 
 
 def _scale_exists(config: RunConfig) -> list[str]:
     if config.numerics.on_nan != "lower-scale" or config.precision.dtype == "fp16":
         return []
-    return [
-        f"numerics.on_nan: lower-scale needs a loss scale, and {config.precision.dtype} has none; use skip"
-    ]
+    return [located("numerics.on_nan", Message("config.no_loss_scale", dtype=config.precision.dtype))]
 
 
 # (sections that must be sound for the check to mean something, the check)

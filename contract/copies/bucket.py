@@ -8,6 +8,8 @@ from typing import Any
 
 from contract.config.sections.copies import Service
 from contract.copies.store import Environment, StoreError, Trouble
+from contract.errors import located
+from contract.messages import Message, code_of
 
 _KEY = "AWS_ACCESS_KEY_ID"
 CREDENTIALS = (_KEY, "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
@@ -40,15 +42,13 @@ class Bucket:
         if settings.endpoint and not environment.get(_KEY):
             raise StoreError(
                 Trouble.CREDENTIALS,
-                f"no credentials: {_KEY} and AWS_SECRET_ACCESS_KEY are not in the environment of this process",
+                Message("storage.no_credentials", key=_KEY),
             )
         try:
             import obstore  # noqa: PLC0415 - an extra: only who uses a store needs it
             from obstore.store import S3Store as Client  # noqa: PLC0415
         except ImportError as error:
-            raise StoreError(
-                Trouble.LIBRARY, f"{error}; install the extra: pip install 'ciuic[s3]'"
-            ) from None
+            raise StoreError(Trouble.LIBRARY, Message("storage.extra_missing", error=error)) from None
         self.library: Any = obstore
         with self.told():
             self.client: Any = Client(name, **_options(name, settings), **_identity(environment))
@@ -121,33 +121,42 @@ def _story(error: Exception, secrets: Sequence[str], where: str) -> StoreError:
         trouble = _BY_CODE.get(code[1]) if code else None
         trouble = trouble or _BY_STATUS.get(number) or (Trouble.SERVER if number >= 500 else Trouble.UNKNOWN)
         said = " ".join(part for part in (code[1], code[2] or "") if part) if code else ""
-        line = f"{where}: HTTP {number or '?'} {said}"
+        what = f"HTTP {number or '?'} {said}"
     else:
         trouble, what = _without_answer(text)
-        line = f"{where}: {what}"
+    return StoreError(
+        trouble, located(_masked(where, secrets), what if code_of(what) else _masked(what, secrets))
+    )
+
+
+def _masked(text: str, secrets: Sequence[str]) -> str:
     for secret in secrets:
-        line = line.replace(secret, "***")
-    return StoreError(trouble, " ".join(line.split())[:400])
+        text = text.replace(secret, "***")
+    return " ".join(text.split())[:300]
 
 
 # What the library says when no answer came, the first that fits: it does not always add which step of it failed.
 _WITHOUT_ANSWER: Sequence[tuple[tuple[str, ...], Trouble, str]] = (
-    (("kind: timeout", "timed out", "timedout"), Trouble.TIMEOUT, "no answer within the time limit"),
-    (("dns error", "failed to lookup"), Trouble.UNREACHABLE, "the name of the endpoint is not known"),
-    (("kind: connect", "connection refused", "tcp connect error"), Trouble.UNREACHABLE, "no connection"),
+    (("kind: timeout", "timed out", "timedout"), Trouble.TIMEOUT, "storage.timeout"),
+    (("dns error", "failed to lookup"), Trouble.UNREACHABLE, "storage.dns"),
+    (
+        ("kind: connect", "connection refused", "tcp connect error"),
+        Trouble.UNREACHABLE,
+        "storage.no_connection",
+    ),
     (
         ("reset", "closed", "incomplete", "kind: body", "kind: decode", "broken pipe"),
         Trouble.CUT,
-        "the connection was cut off",
+        "storage.connection_lost",
     ),
-    (("certificate", "tls"), Trouble.REFUSED, "no secure connection: the certificate is not trusted"),
-    (("error sending request",), Trouble.UNREACHABLE, "the request could not be sent"),
+    (("certificate", "tls"), Trouble.REFUSED, "storage.certificate"),
+    (("error sending request",), Trouble.UNREACHABLE, "storage.not_sent"),
 )
 
 
 def _without_answer(text: str) -> tuple[Trouble, str]:
     low = text.lower()
-    for words, trouble, what in _WITHOUT_ANSWER:
+    for words, trouble, code in _WITHOUT_ANSWER:
         if any(word in low for word in words):
-            return trouble, what
-    return Trouble.UNKNOWN, text.splitlines()[0][:300] if text else "no reason given"
+            return trouble, Message(code)
+    return Trouble.UNKNOWN, text.splitlines()[0] if text else Message("storage.no_reason")

@@ -14,6 +14,7 @@ from contract.copies.rate_limit import Pace
 from contract.copies.store import PIECE, Piece, Store, StoreError, Trouble, pieces
 from contract.copies.stream import ahead
 from contract.layout import RunDir, checkpoint_name, parse_checkpoint_name
+from contract.messages import Message
 
 Moved = Callable[[int], None]
 """Told how many bytes more are through: progress."""
@@ -67,7 +68,7 @@ def fetch(run: RunDir, name: str, store: Store, *, moved: Moved, pace: Pace) -> 
     """
     wanted, data = _manifest(store, name)
     if wanted.run != run.run_id:
-        raise ManifestError(f"{store.where}{name} is of run {wanted.run}")
+        raise ManifestError(Message("storage.other_run", where=store.where, name=name, run=wanted.run))
     directory = run.checkpoints / name
     directory.mkdir(parents=True, exist_ok=True)
     wrong = [shard for shard in wanted.shards if not _right(directory / shard.path, shard, moved)]
@@ -92,10 +93,10 @@ def fetch(run: RunDir, name: str, store: Store, *, moved: Moved, pace: Pace) -> 
 def _manifest(store: Store, name: str) -> tuple[Manifest, bytes]:
     data = store.manifest(name)
     if data is None:
-        raise ManifestError("no manifest: the copy is not complete")
+        raise ManifestError(Message("storage.incomplete"))
     found = manifest.decode(data)
     if checkpoint_name(found.step, found.attempt, found.generation) != name:
-        raise ManifestError("the manifest belongs to another checkpoint")
+        raise ManifestError(Message("manifest.other_checkpoint"))
     return found, data
 
 
@@ -134,7 +135,9 @@ def _download(store: Store, name: str, shard: Shard, path: Path, *, moved: Moved
         if last:
             raise StoreError(
                 Trouble.CORRUPT,
-                f"{store.where}{name}: {shard.path} comes with another checksum, {_TRIES} times",
+                Message(
+                    "storage.download_corrupt", where=store.where, name=name, path=shard.path, tries=_TRIES
+                ),
             )
 
 
@@ -146,7 +149,7 @@ def _wrong(store: Store, name: str, shards: tuple[Shard, ...], moved: Moved) -> 
             state.update(data)
             moved(len(data))
         if state.hexdigest() != shard.xxh3:
-            return f"{shard.path} has another checksum than the manifest says"
+            return Message("manifest.checksum", path=shard.path)
     return ""
 
 

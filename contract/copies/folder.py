@@ -13,6 +13,7 @@ from contract.checkpoints import manifest
 from contract.checkpoints.manifest import Shard
 from contract.copies.store import Piece, StoreError, Trouble
 from contract.layout import parse_checkpoint_name
+from contract.messages import Message
 
 _TROUBLES = {
     errno.ENOSPC: Trouble.FULL,
@@ -44,9 +45,9 @@ class FolderHeld:
             for shard in shards:
                 path = self.path / shard.path
                 if not path.exists() or path.stat().st_size != shard.size:
-                    return f"{shard.path} is missing or has another size"
+                    return Message("storage.shard_incomplete", path=shard.path)
                 if manifest.digest_file(path) != shard.xxh3:
-                    return f"{shard.path} has another checksum than was written"
+                    return Message("storage.write_corrupt", path=shard.path)
         return ""
 
 
@@ -68,7 +69,7 @@ class FolderStore:
         if not self._path.is_dir():
             raise StoreError(
                 Trouble.MISSING,
-                f"{self._path} is gone, and it held copies: is its disk mounted? (emptied on purpose: mkdir it)",
+                Message("storage.directory_gone", path=self._path),
             )
 
     def names(self) -> list[str]:
@@ -124,7 +125,7 @@ class FolderStore:
 
     def _must_be_there(self) -> None:
         if not self._root.is_dir():
-            raise StoreError(Trouble.MISSING, f"{self._root} is not there: is its disk mounted?")
+            raise StoreError(Trouble.MISSING, Message("storage.root_missing", root=self._root))
 
 
 @contextlib.contextmanager

@@ -8,6 +8,7 @@ from contract import files
 from contract.copies.store import Trouble
 from contract.copies.target import Kind
 from contract.layout import RunDir, checkpoint_name
+from contract.messages import restore_codes, with_codes
 
 _VERSION = 1
 Mark = tuple[int, int, int]  # step, attempt, generation
@@ -51,7 +52,7 @@ def lock_path(run: RunDir, kind: Kind) -> Path:
 
 def write_report(run: RunDir, kind: Kind, report: Report) -> None:
     run.copies.mkdir(exist_ok=True)
-    files.replace_json(report_path(run, kind), {"version": _VERSION, **asdict(report)})
+    files.replace_json(report_path(run, kind), {"version": _VERSION, **with_codes(asdict(report))})
 
 
 def read_report(run: RunDir, kind: Kind) -> Report | None:
@@ -65,7 +66,7 @@ def read_report(run: RunDir, kind: Kind) -> Report | None:
     if value is None:
         return None
     try:
-        return _decoded(value)
+        return _decoded(restore_codes(value))
     except (KeyError, TypeError, ValueError) as error:
         raise ValueError(f"{path}: {type(error).__name__}: {error}") from error
 

@@ -15,6 +15,7 @@ from contract.config.sections.copies import Mirror
 from contract.copies.bucket import Bucket
 from contract.copies.store import Environment, Piece, StoreError, Trouble, pieces
 from contract.layout import parse_checkpoint_name
+from contract.messages import Message
 
 _MD5 = re.compile(r'"?([0-9a-f]{32})"?\Z')
 
@@ -34,7 +35,11 @@ class S3Held:
         for piece in (piece for shard in shards for piece in pieces(shard)):
             size, _ = self.objects.get(self.base + key_of(piece), (-1, ""))
             if size != piece.size:
-                return f"{key_of(piece)} is missing" if size < 0 else f"{key_of(piece)} has {size} bytes"
+                return (
+                    Message("manifest.shard_missing", path=key_of(piece))
+                    if size < 0
+                    else Message("storage.piece_size", piece=key_of(piece), size=size)
+                )
         return ""
 
 
@@ -86,7 +91,7 @@ class S3Store:
         key = f"{self._base}{name}/{key_of(piece)}"
         data = self._bucket.get(key)
         if data is None:
-            raise StoreError(Trouble.MISSING, f"{key} is missing")
+            raise StoreError(Trouble.MISSING, Message("manifest.shard_missing", path=key))
         return data
 
     def publish(self, name: str, manifest: bytes) -> None:
@@ -109,7 +114,7 @@ class S3Store:
             answer = self._library.put(self._client, key, data, use_multipart=False)
         told = _MD5.match(answer["e_tag"] or "")
         if told and told[1] != _md5(data):
-            raise StoreError(Trouble.CORRUPT, f"{key} arrived with another checksum than it was sent with")
+            raise StoreError(Trouble.CORRUPT, Message("storage.upload_corrupt", key=key))
 
 
 def _md5(data: bytes) -> str:

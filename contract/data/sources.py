@@ -12,6 +12,8 @@ from contract.config.sections.data import INDEX, bucket_of, data_problem, index_
 from contract.copies.bucket import Bucket
 from contract.copies.store import StoreError
 from contract.data.staged import read_exactly
+from contract.errors import located
+from contract.messages import Message
 
 _OPEN = 128  # files kept open: opening one again costs a round trip on a network file system
 
@@ -108,9 +110,9 @@ class BucketSource:
         try:
             return index_problem(self.whole(INDEX), self.where)
         except FileNotFoundError:
-            return f"{self.where}: no prepared data there (no {INDEX})"
+            return Message("dataset.not_prepared", path=self.where, index=INDEX)
         except OSError as error:
-            return f"{self.where}: {error}"
+            return located(self.where, error)
 
     def whole(self, name: str) -> bytes:
         try:
@@ -118,16 +120,16 @@ class BucketSource:
         except StoreError as error:
             raise OSError(str(error)) from None
         if found is None:
-            raise FileNotFoundError(f"{self.where}/{name} is not there")
+            raise FileNotFoundError(Message("dataset.object_missing", where=self.where, name=name))
         return found
 
     def read(self, name: str, start: int, count: int) -> bytes:
         try:
             found = self._opened().part(self._base + name, start, count)
         except StoreError as error:
-            raise OSError(f"{name}: {error}") from None
+            raise OSError(located(name, error)) from None
         if len(found) != count:
-            raise OSError(f"{name}: {len(found)} bytes came, {count} were asked for")
+            raise OSError(Message("dataset.short_read", name=name, found=len(found), count=count))
         return found
 
     def close(self) -> None:

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from contract.errors import located
+from contract.messages import Message
 from contract.models.folder import TOKENIZER_FILES, read_object
 from contract.models.vocabulary import difference, read_vocabulary
 
@@ -68,7 +70,7 @@ def mismatch(data: DataTokenizer, model: Mapping[str, bytes]) -> str:
     if ours and theirs:
         return difference(ours, theirs)
     built_in = data.index["tokenizer"].get("kind") in {"bytes", "bpe"}
-    return "the data uses a built-in tokenizer" if built_in and _VOCABULARIES & model.keys() else ""
+    return Message("models.builtin_tokenizer") if built_in and _VOCABULARIES & model.keys() else ""
 
 
 def data_problems(model: "Model", data: "Data", sequence_length: int) -> list[str]:
@@ -77,12 +79,15 @@ def data_problems(model: "Model", data: "Data", sequence_length: int) -> list[st
         return []
     key = "data.corpora" if data.corpora else "data.path"
     found = [
-        f"{key}: {text}" for corpus in data.sources if (text := _corpus_problem(model, corpus.path, data))
+        located(key, text) for corpus in data.sources if (text := _corpus_problem(model, corpus.path, data))
     ]
     longest = read_object(model.config_file).get("max_position_embeddings")
     if longest and sequence_length > longest:
         found.append(
-            f"batch.sequence_length: {sequence_length} exceeds the model's max_position_embeddings of {longest}"
+            located(
+                "batch.sequence_length",
+                Message("models.sequence_too_long", length=sequence_length, longest=longest),
+            )
         )
     return found
 
@@ -95,12 +100,12 @@ def _corpus_problem(model: "Model", path: str, data: "Data") -> str:
     try:
         how = mismatch(tokenizer, model_tokenizer(Path(folder))) if folder else ""
     except (OSError, ValueError) as error:
-        return f"a tokenizer file in {path} or {folder} is unreadable: {error}"
+        return Message("models.tokenizer_unreadable", data=path, model=folder, why=error)
     if how:
-        return f"{path} was made with another tokenizer than the model's ({how}); prepare it again with --tokenizer {folder}"
+        return Message("models.tokenizer_mismatch", path=path, how=how, model=folder)
     used = int(tokenizer.index["tokenizer"]["vocab_size"])
     if used > model.vocab_size:
-        return f"{path} has a vocabulary of {used} tokens, but the model's vocab_size is {model.vocab_size}"
+        return Message("models.vocabulary_too_large", path=path, used=used, rows=model.vocab_size)
     return ""
 
 

@@ -4,6 +4,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+from contract.messages import Message
+
 CONFIG = "config.json"
 GENERATION_CONFIG = "generation_config.json"
 TOKENIZER_FILES = (
@@ -35,7 +37,7 @@ def read_object(path: Path) -> dict[str, Any]:
     except RecursionError:
         found = None
     if not isinstance(found, dict):
-        raise ValueError("it does not hold a JSON object")  # noqa: TRY004 - the content is wrong, not an argument
+        raise ValueError(Message("models.not_object"))  # noqa: TRY004 - the content is wrong, not an argument
     return found
 
 
@@ -50,7 +52,7 @@ def shard_names(folder: Path, weight_format: str) -> list[str]:
         return [weight_format]
     listed = read_object(index).get("weight_map")
     if not isinstance(listed, dict) or not listed:
-        raise ValueError(f"{index.name} lists no weight files")
+        raise ValueError(Message("models.empty_index", name=index.name))
     return sorted({str(name) for name in listed.values()})
 
 
@@ -79,10 +81,10 @@ def weights_problem(folder: Path) -> str:
         paths = weight_files(folder)
         for path in paths:
             if not path.exists():
-                return f"{path} is missing; download the model again"
+                return Message("models.weights_missing", path=path)
             with path.open("rb") as file:
                 if file.read(len(_LFS_POINTER)) == _LFS_POINTER:
-                    return f"{path} is only a Git LFS pointer; run `git lfs pull` in its folder"
+                    return Message("models.lfs_pointer", path=path)
     except (OSError, ValueError) as error:
-        return f"{folder} cannot be read: {error}"
-    return "" if paths else f"{folder} has no *.safetensors files and no pytorch_model*.bin files"
+        return Message("models.unreadable", path=folder, why=error)
+    return "" if paths else Message("models.no_weights", path=folder)

@@ -6,6 +6,8 @@ from typing import Any
 
 from contract.config import RunConfig
 from contract.config.sections.model import Model
+from contract.errors import located, warning
+from contract.messages import Message
 from contract.models.compatibility import unverified
 from contract.models.folder import read_object
 from contract.models.settings import DENSE_FAMILIES
@@ -29,16 +31,23 @@ def model_warnings(config: RunConfig) -> Iterator[str]:
     if config.job.command:
         return
     if model.family == "deepseek_v2" and model.dense_layers < model.layers and not model.balance_loss_weight:
-        yield "warning: model.balance_loss_weight is 0, so nothing balances the experts of DeepSeek-V2"
+        yield warning(Message("models.experts_unbalanced"))
     if model.config_file is None:
         return
     settings = read_object(model.config_file)
     yield from _not_implemented(model, settings)
     for key, setting in _left_to_the_recipe(config):
         if settings.get(key):
-            yield f"warning: config.json: {key} = {json.dumps(settings[key])} is not applied; the recipe decides this with {setting}"
+            yield warning(
+                located(
+                    "config.json",
+                    Message(
+                        "models.key_not_applied", key=key, value=json.dumps(settings[key]), setting=setting
+                    ),
+                )
+            )
     for place in unverified(model, config.data):
-        yield f"warning: no tokenizer.json can be read in {place}, so the data's tokenizer was not compared with the model's"
+        yield warning(Message("models.tokenizer_unverified", place=place))
 
 
 def _not_implemented(model: Model, settings: Mapping[str, Any]) -> Iterator[str]:
@@ -48,7 +57,9 @@ def _not_implemented(model: Model, settings: Mapping[str, Any]) -> Iterator[str]
     for key, values in implemented.items():
         if settings.get(key) not in (None, *values):
             given, used = json.dumps(settings[key]), json.dumps(values[0])
-            yield f"warning: config.json: {key} = {given} is not supported; the model trains as with {used}"
+            yield warning(
+                located("config.json", Message("models.key_unsupported", key=key, given=given, used=used))
+            )
 
 
 def _left_to_the_recipe(config: RunConfig) -> Iterator[tuple[str, str]]:

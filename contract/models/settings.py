@@ -3,6 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
+from contract.messages import Message
+
 MIXTURE_FAMILIES = ("deepseek_v2", "deepseek_v3", "deepseek_v32", "deepseek_v4")
 DENSE_FAMILIES = ("llama", "qwen2", "qwen3")
 FAMILIES = (*MIXTURE_FAMILIES, *DENSE_FAMILIES)
@@ -51,14 +53,14 @@ def for_training(settings: Mapping[str, Any]) -> dict[str, Any]:
 def setting_problems(settings: Mapping[str, Any]) -> list[str]:
     """Unusable values among the keys that [model] has no counterpart for. The shape must be valid."""
     found = [
-        f"{key} is {value!r}; it must be a positive integer"
+        Message("models.positive_integer", key=key, value=repr(value))
         for key in ("num_key_value_heads", "head_dim", "max_position_embeddings")
         if (value := settings.get(key)) is not None and (type(value) is not int or value < 1)
     ]
     heads, shared = settings["num_attention_heads"], settings.get("num_key_value_heads") or 1
     if not found and family_of(settings) in DENSE_FAMILIES and heads % shared:
-        found.append(f"num_attention_heads ({heads}) is not a multiple of num_key_value_heads ({shared})")
+        found.append(Message("models.head_counts", heads=heads, shared=shared))
     padding, rows = settings.get("pad_token_id"), settings["vocab_size"]
     if isinstance(padding, int) and padding >= rows:
-        found.append(f"pad_token_id ({padding}) is outside the vocabulary of {rows} tokens")
+        found.append(Message("models.pad_token", number=padding, size=rows))
     return found

@@ -4,6 +4,8 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from contract.messages import Message
+
 
 @dataclass(frozen=True, kw_only=True)
 class Vocabulary:
@@ -59,7 +61,12 @@ def difference(data: Vocabulary, model: Vocabulary) -> str:
     """
     for number in sorted(data.tokens.keys() & model.tokens.keys()):
         if data.tokens[number] != model.tokens[number]:
-            return f"id {number} is {data.tokens[number]!r} in the data and {model.tokens[number]!r} in the model"
+            return Message(
+                "models.token_differs",
+                number=number,
+                ours=repr(data.tokens[number]),
+                theirs=repr(model.tokens[number]),
+            )
     if (data.tokens.keys() ^ model.tokens.keys()) - data.added - model.added:
-        return f"it has {len(data.tokens)} tokens and the model's has {len(model.tokens)}"
-    return "" if data.merges == model.merges else "their merge rules differ"
+        return Message("models.token_counts_differ", ours=len(data.tokens), theirs=len(model.tokens))
+    return "" if data.merges == model.merges else Message("models.merges_differ")

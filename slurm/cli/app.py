@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from contract.options import Lang
+from contract.errors import plainly, warning
+from contract.messages import Message, localize
+from contract.options import Lang, echo
 from contract.states import ExitCode
 from slurm.cli.bench import app as bench
 from slurm.cli.tune import tune
@@ -19,11 +21,11 @@ if TYPE_CHECKING:
     from slurm.submission.create import Outcome
 
 ConfigPath = Annotated[
-    Path, typer.Argument(metavar="CONFIG", help="Recipe in TOML, for example configs/tiny-local.toml.")
+    Path, typer.Argument(metavar="CONFIG", help="Recipe file in TOML; `ciuic init` writes one.")
 ]
 Overrides = Annotated[
     list[str] | None,
-    typer.Option("--set", metavar="SECTION.KEY=VALUE", help="Change one value; may be repeated."),
+    typer.Option("--set", metavar="SECTION.KEY=VALUE", help="Override a setting; repeatable."),
 ]
 
 
@@ -39,33 +41,39 @@ def check(
     config: ConfigPath,
     overrides: Overrides = None,
     plot: Annotated[
-        bool, typer.Option("--plot", help="Draw the learning rates; works before the data is prepared.")
+        bool,
+        typer.Option("--plot", help="Plot the learning rate schedule; works before the data is prepared."),
     ] = False,
-    json_output: Annotated[bool, typer.Option("--json", help="With --plot: the curves as JSON.")] = False,
-    lang: Lang = "",  # noqa: ARG001 — its callback sets what `told` reads
+    json_output: Annotated[
+        bool, typer.Option("--json", help="With --plot: print the curves as JSON.")
+    ] = False,
+    lang: Lang = "",  # noqa: ARG001 — its callback sets the language
 ) -> None:
     """Validate a recipe and print the settings it results in, or every problem at once (exit 78)."""
-    from slurm.chinese import SUMMARY
     from slurm.cli.summary import summary
 
     if json_output and not plot:
-        raise typer.BadParameter("--json goes with --plot")
+        raise typer.BadParameter(localize(Message("check.json_needs_plot")))
     if plot:
         _plot(config, overrides, json_output=json_output)
         return
     loaded = _load(config, overrides)
     _warn(loaded)
     job = loaded.job
-    _tell(f"{config}: in order: {job.nodes} × {job.ranks_per_node} workers, executor {job.executor}")
+    echo(
+        Message(
+            "check.valid", recipe=config, nodes=job.nodes, ranks=job.ranks_per_node, executor=job.executor
+        )
+    )
     for line in summary(loaded):
-        typer.echo(f"  {SUMMARY.told(line)}")
+        typer.echo(f"  {localize(line)}")
 
 
 def submit(
     config: ConfigPath,
     overrides: Overrides = None,
     root: Annotated[
-        Path | None, typer.Option(help="Directory of all runs (else CIUIC_ROOT, else run.root).")
+        Path | None, typer.Option(help="Root directory of runs. Default: CIUIC_ROOT, then run.root.")
     ] = None,
     dry_run: Annotated[
         bool,
@@ -73,12 +81,10 @@ def submit(
             "--dry-run", help="Print what would run (on Slurm: the sbatch script) and submit nothing."
         ),
     ] = False,
-    lang: Lang = "",  # noqa: ARG001 — its callback sets what `told` reads
+    lang: Lang = "",  # noqa: ARG001 — its callback sets the language
 ) -> None:
     """Create a run and submit its first attempt. The last line of the output is the run id."""
     from contract.config import ConfigError
-    from contract.errors import plainly
-    from contract.language import spoken
     from contract.layout import RunDir
     from slurm.submission.create import create_run, first_attempt, submission_problems
     from slurm.submission.submit import local_dry_run, render_dry_run
@@ -94,27 +100,29 @@ def submit(
             run = RunDir(path=place / f"{loaded.run.name}-dry-run")
             on_slurm = loaded.job.executor == "slurm"
             for line in [render_dry_run(run, loaded)] if on_slurm else local_dry_run(run, loaded):
-                _tell(line)
+                echo(line)
             return
         run = create_run(loaded, place)
     except ConfigError as error:
         typer.echo(error.told(), err=True)
         raise typer.Exit(ExitCode.CONFIG) from error
     except OSError as error:
-        _tell(f"{place}: no run can be created: {plainly(error, spoken())}", err=True)
+        echo(Message("submit.create_failed", place=place, why=plainly(error)), err=True)
         raise typer.Exit(ExitCode.FAILED) from error
     outcome = _told_when_slow(lambda: first_attempt(run, loaded), loaded)
     if outcome.problem:
-        what = (
-            "is created; whether it is in the queue the supervisor finds out"
-            if outcome.doubtful
-            else "is created, but not in the queue"
+        echo(
+            Message(
+                "submit.unconfirmed" if outcome.doubtful else "submit.not_queued",
+                run=run.run_id,
+                why=outcome.problem,
+            ),
+            err=True,
         )
-        _tell(f"{run.run_id} {what}: {outcome.problem}", err=True)
     elif outcome.left_to_supervisor:
-        _tell(f"the supervisor submits it, directory {run.path}")
+        echo(Message("submit.delegated", path=run.path))
     else:
-        _tell(f"job {outcome.job_id}, directory {run.path}")
+        echo(Message("submit.submitted", job=outcome.job_id, path=run.path))
     typer.echo(run.run_id)
     if outcome.problem:
         raise typer.Exit(ExitCode.FAILED)
@@ -127,7 +135,7 @@ def _told_when_slow(submission: "Callable[[], Outcome]", config: "RunConfig") ->
     if config.job.executor != "slurm":
         return submission()
     most_s = config.supervisor.submit_timeout_s + FIND_S
-    with telling(partial(_tell, err=True), f"waits for Slurm, for {most_s:.0f} s at most"):
+    with telling(partial(echo, err=True), Message("submit.waiting", seconds=most_s)):
         return submission()
 
 
@@ -140,7 +148,7 @@ def _plot(path: Path, overrides: list[str] | None, *, json_output: bool) -> None
 
     loaded = _load(path, overrides, only=NEEDED)
     if loaded.job.command:
-        _tell("warning: these are the rates of ciuic's trainer, not those of your [job] command", err=True)
+        echo(warning(Message("check.plot_custom_script")), err=True)
     curves = sampled(loaded)
     if json_output:
         typer.echo(json.dumps(curves))
@@ -148,27 +156,18 @@ def _plot(path: Path, overrides: list[str] | None, *, json_output: bool) -> None
     pictures, words = drawn(loaded, curves)
     typer.echo(pictures)
     for line in words:
-        _tell(line)
+        echo(line)
 
 
 def _warn(config: "RunConfig") -> None:
     from slurm.cli.recipe_warnings import doubts
 
     for doubt in doubts(config):
-        _tell(doubt, err=True)
+        echo(doubt, err=True)
 
 
 def _warn_of_setting(problem: "Problem") -> None:
-    from contract.config.chinese import PROBLEMS
-
-    _tell(f"warning: {problem.where}: {PROBLEMS.told(problem.what)}", err=True)
-
-
-def _tell(text: str, *, err: bool = False) -> None:
-    """In the reader's language."""
-    from slurm.chinese import SUBMISSION
-
-    typer.echo(SUBMISSION.told(text), err=err)
+    echo(warning(str(problem)), err=True)
 
 
 def _load(path: Path, overrides: list[str] | None, *, only: frozenset[str] = frozenset()) -> "RunConfig":

@@ -2,9 +2,10 @@
 
 import shutil
 from collections.abc import Sequence
-from typing import Any
 
 from contract.config import RunConfig
+from contract.messages import Message
+from contract.schedule import Curves
 
 # What bends the curves. A recipe can be drawn before its data is there and whatever else is wrong with it.
 NEEDED = frozenset(
@@ -16,7 +17,7 @@ _MARGIN = 11  # the scale at the left
 _DOTS = ((0x01, 0x08), (0x02, 0x10), (0x04, 0x20), (0x40, 0x80))  # Braille dots by row and column of a cell
 
 
-def drawn(config: RunConfig, curves: dict[str, Any]) -> tuple[str, list[str]]:
+def drawn(config: RunConfig, curves: Curves) -> tuple[str, list[str]]:
     """One small picture for the first group, one in the middle, and the last; and sentences on what is drawn."""
     tokens, groups = curves["tokens"], curves["groups"]
     width = max(30, min(100, shutil.get_terminal_size((90, 24)).columns - _MARGIN - 1))
@@ -25,11 +26,15 @@ def drawn(config: RunConfig, curves: dict[str, Any]) -> tuple[str, list[str]]:
     top = max(max(rates) for rates in groups.values()) or 1.0
     parts = [_picture(name, groups[name], tokens, top, width) for name in picked]
     schedule = config.schedule
-    ways = [f"{schedule.kind}, {len(names)} groups, {tokens[-1]:,} tokens"]
+    ways = [Message("check.plot_caption", kind=schedule.kind, n=len(names), tokens=tokens[-1])]
     if schedule.adaptive_from:
         ways.append(
-            f"from {schedule.adaptive_from * tokens[-1]:,.0f} tokens on the loss speeds annealing up or down "
-            f"({schedule.adaptive_slowest:g} to {schedule.adaptive_fastest:g} times); drawn at its usual speed"
+            Message(
+                "check.plot_adaptive",
+                tokens=schedule.adaptive_from * tokens[-1],
+                least=schedule.adaptive_slowest,
+                most=schedule.adaptive_fastest,
+            )
         )
     return "\n".join(parts), ways
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from contract.config import RunConfig
+from contract.messages import Message, join
 from contract.models.size import parameter_count
 from contract.schedule import course_of
 
@@ -13,19 +14,33 @@ def summary(config: RunConfig) -> Iterator[str]:
         return
     batch, optimizer, ranks = config.batch, config.optimizer, config.job.world_size
     yield _model(config)
-    yield f"precision: {config.precision.dtype}"
+    yield Message("check.precision", dtype=config.precision.dtype)
     offloads = [key for key in ("offload_optimizer", "offload_param") if getattr(config.deepspeed, key)]
-    yield ", ".join([f"ZeRO stage: {config.deepspeed.zero_stage}", *offloads])
+    yield join([Message("check.zero_stage", stage=config.deepspeed.zero_stage), *offloads], "comma")
     yield (
-        f"batch: {batch.global_batch_size} sequences of {batch.sequence_length} tokens "
-        f"(micro-batch {batch.micro_batch_size} × accumulation {batch.accumulation_steps(ranks)} × ranks {ranks})"
+        Message(
+            "check.batch",
+            n=batch.global_batch_size,
+            length=batch.sequence_length,
+            micro=batch.micro_batch_size,
+            steps=batch.accumulation_steps(ranks),
+            ranks=ranks,
+        )
     )
     yield _length(config)
     yield (
-        f"optimizer: {optimizer.name}, betas {optimizer.beta1:g} and {optimizer.beta2:g}, "
-        f"weight decay {optimizer.weight_decay:g}, gradient clipping {optimizer.gradient_clipping:g}"
+        Message(
+            "check.optimizer",
+            name=optimizer.name,
+            first=optimizer.beta1,
+            second=optimizer.beta2,
+            decay=optimizer.weight_decay,
+            clipping=optimizer.gradient_clipping,
+        )
     )
-    yield f"learning rate: {optimizer.lr:g}" + ("" if "lr" in optimizer.model_fields_set else " (default)")
+    yield Message(
+        "check.rate" if "lr" in optimizer.model_fields_set else "check.rate_default", rate=optimizer.lr
+    )
     yield _schedule(config)
 
 
@@ -37,24 +52,30 @@ def total_steps(config: RunConfig) -> int:
 def _model(config: RunConfig) -> str:
     family, size = config.model.family, parameter_count(config)
     if size is None:
-        return f"model: {family}, parameters are counted when training starts"
+        return Message("check.model_uncounted", family=family)
     if size.active == size.total:
-        return f"model: {family}, {size.total:,} parameters"
-    return f"model: {family}, {size.total:,} parameters ({size.active:,} active per token)"
+        return Message("check.model_dense", family=family, n=size.total)
+    return Message("check.model_sparse", family=family, n=size.total, active=size.active)
 
 
 def _length(config: RunConfig) -> str:
     steps = total_steps(config)
-    line = f"length: {steps:,} steps, {steps * config.batch.tokens_per_step:,} tokens"
-    return f"{line} (epochs: {config.run.epochs:g})" if config.run.epochs else line
+    line = Message("check.length", steps=steps, tokens=steps * config.batch.tokens_per_step)
+    return (
+        Message("check.length_in_epochs", length=line, epochs=config.run.epochs)
+        if config.run.epochs
+        else line
+    )
 
 
 def _schedule(config: RunConfig) -> str:
     schedule, course, step = config.schedule, course_of(config), config.batch.tokens_per_step
-    warmup = f"{schedule.warmup_type} warm-up over {-(-course.warmup // step):,} steps"
+    warmup = Message(
+        "check.warmup_layerwise" if schedule.layerwise else "check.warmup",
+        shape=schedule.warmup_type,
+        n=-(-course.warmup // step),
+    )
     if not course.warmup:
-        warmup = "no warm-up"
-    elif schedule.layerwise:
-        warmup += " (layer-wise)"
+        warmup = Message("check.no_warmup")
     last = course.rate(course.layers, total_steps(config) * step)
-    return f"schedule: {schedule.kind}, {warmup}, final rate {last:.3g}"
+    return Message("check.schedule", kind=schedule.kind, warmup=warmup, rate=last)

@@ -7,6 +7,7 @@ from enum import StrEnum
 
 from contract.files import lock_is_held
 from contract.layout import RunDir
+from contract.messages import Message
 from contract.protocol.control import read_claim
 from slurm import processes
 from slurm.job import JobRecord, read_job, submission_lock
@@ -40,7 +41,7 @@ def find_attempt(run: RunDir, attempt: int, ask: squeue.Ask = squeue.ask) -> Fou
     try:
         record = read_job(run, attempt)
         if record is None:
-            return Found(finding=Finding.ABSENT, reason="it was never handed in")
+            return Found(finding=Finding.ABSENT, reason=Message("scheduler.never_submitted"))
         return _find_recorded(run, attempt, record, ask)
     except (OSError, ValueError) as error:
         return Found(finding=Finding.UNKNOWN, reason=str(error))
@@ -48,7 +49,7 @@ def find_attempt(run: RunDir, attempt: int, ask: squeue.Ask = squeue.ask) -> Fou
 
 def _find_recorded(run: RunDir, attempt: int, record: JobRecord, ask: squeue.Ask) -> Found:
     if lock_is_held(submission_lock(run, attempt)):  # its supervisor was killed, and the submitter lives on
-        return Found(finding=Finding.UNKNOWN, reason="its submission is still at work")
+        return Found(finding=Finding.UNKNOWN, reason=Message("scheduler.submitting"))
     claim = read_claim(run, attempt)
     if claim is not None:  # it ran, or runs: even if nothing of it is left, its number is used up
         return Found(finding=Finding.FOUND, job_id=record.job_id or claim.job_id)
@@ -65,22 +66,22 @@ def _find_here(run: RunDir, attempt: int, record: JobRecord) -> Found:
         controller = [str(item.pid) for item in seen if item.role is processes.Role.CONTROLLER]
         return Found(finding=Finding.FOUND, job_id=controller[0] if controller else record.job_id)
     if record.this_boot or record.rebooted:
-        return Found(finding=Finding.ABSENT, reason="no process of it is on this machine")
+        return Found(finding=Finding.ABSENT, reason=Message("scheduler.no_local_process"))
     return Found(
         finding=Finding.UNKNOWN,
-        reason=f"it was started on {record.host}, which cannot be looked at from here",
+        reason=Message("scheduler.other_host", host=record.host),
     )
 
 
 def _find_in_slurm(run: RunDir, attempt: int, tag: str, ask: squeue.Ask) -> Found:
     rows = squeue.list_jobs(ask)
     if rows is None:
-        return Found(finding=Finding.UNKNOWN, reason="Slurm gave no answer")
+        return Found(finding=Finding.UNKNOWN, reason=Message("scheduler.no_response", tool="Slurm"))
     ours = sorted((row for row in rows if row.comment == tag), key=lambda row: not row.state.alive)
     ours = ours or _ended_since(run, attempt, tag, ask)
     if ours:
         return Found(finding=Finding.FOUND, job_id=ours[0].job_id)
-    return Found(finding=Finding.ABSENT, reason=f"no job with the comment {tag}")
+    return Found(finding=Finding.ABSENT, reason=Message("scheduler.no_job_with_comment", tag=tag))
 
 
 def _ended_since(run: RunDir, attempt: int, tag: str, ask: squeue.Ask) -> list[Row]:

@@ -8,6 +8,7 @@ from typing import Protocol
 
 from contract.files import lock_is_held
 from contract.layout import RunDir
+from contract.messages import Message
 from contract.protocol.control import read_claim
 from contract.protocol.heartbeat import Beat, read_beat
 from contract.states import ExitCode, JobState
@@ -97,25 +98,31 @@ class LocalQueue:
         names = sorted(place.alive.iterdir()) if place.alive.is_dir() else []
         held = [path.name for path in names if lock_is_held(path)]
         if held:
-            reason = f"agents alive: {', '.join(held)}"
+            reason = Message("scheduler.agents_alive", nodes=", ".join(held))
             return JobSeen(state=JobState.RUNNING, reason=reason, job_id=job_id)
         if record is None:
-            return JobSeen(state=JobState.GONE, reason="never handed in", job_id=job_id)
+            return JobSeen(state=JobState.GONE, reason=Message("scheduler.never_submitted"), job_id=job_id)
         if not record.this_boot and not record.rebooted:
-            return JobSeen(state=JobState.UNKNOWN, reason=f"runs on {record.host}, not here", job_id=job_id)
+            return JobSeen(
+                state=JobState.UNKNOWN,
+                reason=Message("scheduler.other_host", host=record.host),
+                job_id=job_id,
+            )
         return self._without_agents(job, record, job_id, had_agents=bool(names))
 
     def _without_agents(self, job: Job, record: JobRecord, job_id: str, *, had_agents: bool) -> JobSeen:
         left = processes.find(job.run, job.attempt) if record.this_boot else []
         if left and had_agents and all(item.role is processes.Role.CONTROLLER for item in left):
-            return JobSeen(state=JobState.ENDING, reason="the controller is about to end", job_id=job_id)
+            return JobSeen(
+                state=JobState.ENDING, reason=Message("scheduler.controller_exiting"), job_id=job_id
+            )
         if left:  # agents that have not taken their lock yet
-            return JobSeen(state=JobState.PENDING, reason="the agents are starting", job_id=job_id)
+            return JobSeen(state=JobState.PENDING, reason=Message("scheduler.agents_starting"), job_id=job_id)
         beats = read_beats(job.run, job.attempt)
         codes = sorted({beat.done_code for beat in beats if beat.done_code is not None})
         ended_ok = codes == [ExitCode.FINISHED] and all(beat.done_code is not None for beat in beats)
         state = JobState.ENDED_OK if ended_ok else JobState.ENDED_FAILED if beats else JobState.GONE
-        reason = "no process of it is left" if record.this_boot else "the machine has booted since"
+        reason = Message("scheduler.processes_exited") if record.this_boot else Message("scheduler.rebooted")
         return JobSeen(state=state, reason=reason, job_id=job_id, exit=str(codes[-1]) if codes else "")
 
 
@@ -163,12 +170,16 @@ class SlurmQueue:
         if row is None and job.job_id:
             row = squeue.show_job(job.job_id, self._ask)
             if row is None:
-                return JobSeen(state=JobState.UNKNOWN, reason="scontrol gave no answer", job_id=job.job_id)
+                return JobSeen(
+                    state=JobState.UNKNOWN,
+                    reason=Message("scheduler.no_response", tool="scontrol"),
+                    job_id=job.job_id,
+                )
             if row.name not in {"", job.run.run_id}:  # a controller that lost its state counts from 1 again
-                reason = f"job {row.job_id} is {row.name} now: the number was given away again"
+                reason = Message("scheduler.job_id_reused", job_id=row.job_id, name=row.name)
                 return JobSeen(state=JobState.GONE, reason=reason, job_id=job.job_id)
         if row is None:
-            return JobSeen(state=JobState.GONE, reason="no job with the attempt's tag")
+            return JobSeen(state=JobState.GONE, reason=Message("scheduler.no_tagged_job"))
         seen = JobSeen(
             state=row.state,
             reason=row.reason,
@@ -194,7 +205,7 @@ class SlurmQueue:
         )
         if not failed:
             return seen
-        reason = f"{seen.reason}, by Slurm: the prolog failed on {', '.join(failed)}"
+        reason = Message("scheduler.prolog_failed", state=seen.reason, nodes=", ".join(failed))
         return replace(seen, state=JobState.ENDED_FAILED, reason=reason, failed=failed)
 
     def _dead(self, row: Row) -> tuple[str, ...]:

@@ -7,13 +7,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from contract import hostlist
+from contract.errors import located
+from contract.messages import Message
 from contract.states import JobState
 from slurm.scheduler.job_states import Row, reason_of, state_of
 from slurm.scheduler.slurm_json import read_jobs
 
 TIMEOUT_S = 30.0  # a silent controller makes the clients wait about 10 s by themselves
 _NOT_THERE = 127
-_NO_ANSWER = "squeue gave no answer"
 _NO_CONFIG = re.compile("configuration source|SLURM_CONF|slurm.conf")
 _SAID = 300  # of its last line, so many characters
 _SACCT = "JobID,State,ExitCode,NodeList,JobName"
@@ -63,13 +64,14 @@ def list_jobs(ask: Ask = ask) -> list[Row] | None:
 def jobs_or_reason(ask: Ask = ask) -> list[Row] | str:
     """The same; else why there is no reliable answer, as squeue says it."""
     answer = ask(["squeue", "--me", "-h", "-t", "all", "-r", "-o", "%i|%T|%r|%N|%j|%k"])
+    silent = Message("scheduler.no_response", tool="squeue")
     if answer is None:
-        return _NO_ANSWER
+        return silent
     if answer.code != 0:
         lines = [line.strip().removeprefix("squeue: ") for line in answer.err.splitlines() if line.strip()]
-        reason = f"{_NO_ANSWER}: {lines[-1][:_SAID]}" if lines else _NO_ANSWER
+        reason = located(silent, lines[-1][:_SAID]) if lines else silent
         unset = _NO_CONFIG.search(answer.err) and "SLURM_CONF" not in os.environ
-        return f"{reason}; SLURM_CONF is not set for the process that asks" if unset else reason
+        return Message("scheduler.slurm_conf_unset", reason=reason) if unset else reason
     return parse_squeue(answer.out)
 
 
@@ -148,21 +150,21 @@ def _remembered(job_id: str, ask: Ask) -> Row:
     command = ["sacct", "-X", "-n", "--parsable2", "-o", _SACCT, "-j", job_id]
     answer = ask(command)
     if answer is None or (answer.code != 0 and not _ACCOUNTING_OFF.search(answer.err)):
-        said = (answer.err.strip().splitlines() or [""])[-1][:200] if answer else "no answer"
-        return _unclear(
-            job_id, f"the controller has forgotten the job, and accounting does not answer: {said}"
+        said = (
+            (answer.err.strip().splitlines() or [""])[-1][:200]
+            if answer
+            else Message("scheduler.no_response", tool="sacct")
         )
+        return _unclear(job_id, Message("scheduler.accounting_unavailable", why=said))
     if answer.code != 0:
-        return Row(job_id=job_id, state=JobState.GONE, reason="Slurm has forgotten the job")
+        return Row(job_id=job_id, state=JobState.GONE, reason=Message("scheduler.purged"))
     row = parse_sacct(answer.out)
     if row is None:
-        reason = "neither Slurm's controller nor its accounting knows the job"
+        reason = Message("scheduler.unknown_job")
         return Row(job_id=job_id, state=JobState.GONE, reason=reason)
     row = _in_full(row, job_id, ["sacct", "-X", "--json", "-j", job_id], ask) or row
     if not row.state.ended:
-        return _unclear(
-            job_id, f"the controller has forgotten the job, and accounting says {row.reason} still"
-        )
+        return _unclear(job_id, Message("scheduler.accounting_stale", state=row.reason))
     return row
 
 

@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 
+from contract.messages import Message
 from slurm.scheduler import squeue
 from slurm.scheduler.squeue import Answer
 
@@ -48,7 +49,7 @@ class Patience:
         answer = self._ask(command, left) if left > 0 else None
         if unheard(answer):
             said = answer.err.strip().splitlines()[-1] if answer else ""
-            self.silent = said or f"{command[0]}: no answer within {self._limit_s:g} s"
+            self.silent = said or Message("scheduler.timeout", tool=command[0], seconds=self._limit_s)
         return answer
 
 

@@ -15,6 +15,7 @@ from contract.files import FileLock
 from contract.journaling.events import AttemptIntended, AttemptSubmitted, RunCreated, SubmitFailed
 from contract.journaling.journal import Journal
 from contract.layout import RunDir
+from contract.messages import Message
 from contract.protocol.control import Control, write_control
 from contract.states import ControlPhase
 from slurm import search_paths
@@ -96,13 +97,13 @@ def submission_problems(config: RunConfig, root: Path) -> list[Problem]:
     found = []
     odd = [path for path in inside(config, root) if any(sign in path for sign in ",: \t")]
     if config.job.image and odd:
-        what = f"{odd[0]!r} is to be seen in the container, and no mount takes a comma, a colon or a blank in a path"
+        what = Message("config.mount_path", path=repr(odd[0]))
         found.append(Problem(where="job.image", what=what))
     bad = sorted(_NOT_IN_PATHS & set(str(root)))
     if bad:
         found.append(
             Problem(
-                where="run.root", what=f"{str(root)!r} holds {bad[0]!r}, which Slurm does not take in paths"
+                where="run.root", what=Message("config.slurm_path", path=repr(str(root)), sign=repr(bad[0]))
             )
         )
     return found

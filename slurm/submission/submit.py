@@ -16,6 +16,7 @@ from contract.config import RunConfig, dump
 from contract.files import FileLock
 from contract.installation import module_command
 from contract.layout import RunDir
+from contract.messages import Message, code_of
 from slurm.job import submission_lock, write_job
 from slurm.submission.request import attempt_tag
 
@@ -86,19 +87,17 @@ def submit_attempt(
     try:
         place.submission.mkdir(parents=True, exist_ok=True)
         if not lock.acquire(f"submission by pid {os.getpid()}\n"):
-            return SubmitFailed(
-                reason="an earlier submission of this attempt is still at work", doubtful=True
-            )
+            return SubmitFailed(reason=Message("submit.in_progress"), doubtful=True)
         write_job(run, attempt, tag=tag, executor=executor, job_id="")
         answer = _run_submitter(run, attempt, exclude, lock, patience=(timeout_s, executor == "slurm"))
     except subprocess.TimeoutExpired:
-        return SubmitFailed(reason=f"the submission gave no answer within {timeout_s:.0f} s", doubtful=True)
+        return SubmitFailed(reason=Message("submit.timeout", seconds=timeout_s), doubtful=True)
     except OSError as error:
-        return SubmitFailed(reason=f"the submission could not be started: {error}")
+        return SubmitFailed(reason=Message("submit.not_started", why=error))
     finally:
         lock.release()
     if "job_id" not in answer:
-        return classify(str(answer.get("error", "the submitter gave no reason")))
+        return classify(str(answer.get("error", Message("submit.no_reason"))))
     job_id = str(answer["job_id"])
     write_job(run, attempt, tag=tag, executor=executor, job_id=job_id)
     return Submitted(job_id=job_id)
@@ -106,11 +105,12 @@ def submit_attempt(
 
 def classify(error: str) -> SubmitFailed:
     """What an error of sbatch or submitit means for another try."""
-    text = error.lower()
+    text = (error.args.get("why", "") if isinstance(error, Message) else error).lower()
     permanent = any(sign in text for sign in _PERMANENT)
     doubtful = not permanent and any(sign in text for sign in _DOUBTFUL)
     # sbatch and submitit say it in several lines; a reason is a part of a sentence.
-    return SubmitFailed(reason=" ".join(error.split()), permanent=permanent, doubtful=doubtful)
+    reason = error if code_of(error) else " ".join(error.split())
+    return SubmitFailed(reason=reason, permanent=permanent, doubtful=doubtful)
 
 
 def render_dry_run(run: RunDir, config: RunConfig) -> str:
@@ -131,13 +131,15 @@ def render_dry_run(run: RunDir, config: RunConfig) -> str:
 def local_dry_run(run: RunDir, config: RunConfig) -> list[str]:
     """In lines, what the first attempt of a run with `executor = "local"` starts: processes of this machine, no script."""
     job = config.job
+    command = shlex.join(job.command or module_command("trainer"))
     agents = job.nodes + job.spare_nodes
     return [
-        'executor = "local": no sbatch script. On this machine, in the background, through submitit:',
-        f"  {agents} node agent{'s' if agents > 1 else ''}: {sys.executable} -P -m slurm.agent {run.path} 1",
-        f"  {job.world_size} worker{'s' if job.world_size > 1 else ''}: "
-        + shlex.join(job.command or module_command("trainer")),
-        f"  at most {job.time_limit_min} min",
+        Message("submit.local_header"),
+        Message(
+            "submit.local_agents", count=agents, command=f"{sys.executable} -P -m slurm.agent {run.path} 1"
+        ),
+        Message("submit.local_workers", count=job.world_size, command=command),
+        Message("submit.local_time_limit", minutes=job.time_limit_min),
     ]
 
 
@@ -193,5 +195,5 @@ def _answer(out: Path, err: Path, code: int) -> dict[str, Any]:
         value = json.loads(out.read_text(errors="replace").strip().splitlines()[-1])
         if isinstance(value, dict):
             return value
-    last = err.read_text(errors="replace").strip().splitlines()[-1:] or ["no output"]
-    return {"error": f"the submitter ended with {code}: {last[0]}"}
+    last = err.read_text(errors="replace").strip().splitlines()[-1:] or [Message("submit.no_output")]
+    return {"error": Message("submit.submitter_exited", code=code, why=last[0])}

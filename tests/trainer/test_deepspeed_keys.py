@@ -4,10 +4,10 @@ import pytest
 
 from contract.config.deepspeed_json.keys import (
     BF16,
-    ELSEWHERE,
     FLOPS,
     FP16,
     KNOWN,
+    NOT_PASSED,
     OFFLOAD_OPTIMIZER,
     OFFLOAD_PARAM,
     OWNED,
@@ -50,7 +50,7 @@ def asked() -> set[str]:
 
 
 def test_what_deepspeed_reads_is_known_here(asked):
-    assert asked - KNOWN - set(ELSEWHERE) == set()
+    assert asked - KNOWN - NOT_PASSED == set()
 
 
 def test_what_we_pass_on_deepspeed_reads(asked):

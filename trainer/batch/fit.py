@@ -20,6 +20,7 @@ from contract import config as configuration
 from contract import files
 from contract.config import RunConfig
 from contract.installation import module_command
+from contract.messages import Message
 
 _TRIAL_S = 900.0
 _NO_MEMORY = 9
@@ -112,7 +113,9 @@ def try_size(recipe: Path, config: RunConfig, size: int, memory: int) -> Trial:
         if _NO_MEMORY in codes or -signal.SIGKILL in codes:  # the kernel's way of saying it
             return Trial(micro_batch=size, fits=False, limit=memory)
         said.seek(0)
-        raise FitError(f"micro-batch {size}: the trial ended with {codes}\n{said.read()[-2000:].strip()}")
+        raise FitError(
+            Message("fit.trial_failed", size=size, codes=codes, output=said.read()[-2000:].strip())
+        )
 
 
 def _ended(workers: list[subprocess.Popen[bytes]]) -> tuple[list[int | None], str]:
@@ -125,7 +128,7 @@ def _ended(workers: list[subprocess.Popen[bytes]]) -> tuple[list[int | None], st
         with contextlib.suppress(subprocess.TimeoutExpired):
             workers[0].wait(timeout=0.1)
     if None in codes and not any(codes):
-        raise FitError(f"a trial did not end within {_TRIAL_S:.0f} s")
+        raise FitError(Message("fit.trial_timeout", seconds=_TRIAL_S))
     out = workers[0].stdout.read().decode() if codes[0] == 0 and workers[0].stdout else ""
     return codes, out
 

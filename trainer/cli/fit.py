@@ -3,40 +3,59 @@
 import json
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
+from typing_extensions import TypedDict
 
-from contract.options import Lang
+from contract.errors import located
+from contract.messages import Message
+from contract.options import Lang, echo
 from contract.states import ExitCode
-from trainer.chinese import TRAINER
 
 if TYPE_CHECKING:
     from contract.config import RunConfig
     from trainer.batch.fit import Trial
 
 
+class TrialOutput(TypedDict):
+    """One measured size. `peak` is the highest memory use of any rank, in bytes."""
+
+    micro_batch: int
+    fits: bool
+    peak: int
+    tokens_per_s: float
+
+
+class FitOutput(TypedDict):
+    """`micro_batch` is the largest size that fits, 0 if none does."""
+
+    version: Literal[1]
+    micro_batch: int
+    trials: list[TrialOutput]
+
+
 def fit(
     config: Annotated[Path, typer.Argument(metavar="CONFIG", help="Recipe in TOML.")],
     overrides: Annotated[
         list[str] | None,
-        typer.Option("--set", metavar="SECTION.KEY=VALUE", help="Change one value; repeatable."),
+        typer.Option("--set", metavar="SECTION.KEY=VALUE", help="Override a setting; repeatable."),
     ] = None,
     most: Annotated[
         int | None,
         typer.Option(
-            "--max", min=1, help="Try no larger micro-batch; else a rank's share of the global batch."
+            "--max", min=1, help="Largest micro-batch to try. Default: a rank's share of the global batch."
         ),
     ] = None,
     memory_gib: Annotated[
         float,
-        typer.Option(min=0, help="Without GPUs: memory of one rank; 0 takes its share of what is free."),
+        typer.Option(min=0, help="CPU only: memory limit per rank; 0 uses its share of free memory."),
     ] = 0,
-    anew: Annotated[bool, typer.Option("--anew", help="Measure even if an earlier answer is kept.")] = False,
+    anew: Annotated[bool, typer.Option("--anew", help="Ignore cached results.")] = False,
     json_output: Annotated[bool, typer.Option("--json", help="Print the trials as JSON.")] = False,
-    lang: Lang = "",  # noqa: ARG001 — its callback sets what `told` reads
+    lang: Lang = "",  # noqa: ARG001 — its callback sets the language
 ) -> None:
-    """Find the largest micro-batch that fits on this node, by real steps of the run's own model."""
+    """Find the largest micro-batch that fits on this node, by running real training steps."""
     from contract import config as configuration
     from trainer.batch import fit as fitting
 
@@ -46,7 +65,7 @@ def fit(
         typer.echo(error.told(), err=True)
         raise typer.Exit(ExitCode.CONFIG) from error
     if wanted.job.command:
-        _tell("fit: [job] command runs another program; only ciuic's own trainer can be tried", err=True)
+        echo(located("fit", Message("fit.custom_script")), err=True)
         raise typer.Exit(ExitCode.CONFIG)
     memory = int(memory_gib * (1 << 30)) or fitting.free_memory(wanted)
     path = fitting.cache_file(wanted)
@@ -55,22 +74,20 @@ def fit(
     try:
         trials = _tried(wanted, known, bound, memory, path, quiet=json_output)
     except fitting.FitError as error:
-        _tell(f"fit: {error}", err=True)
+        echo(located("fit", error), err=True)
         raise typer.Exit(1) from error
     best = fitting.largest(trials)
     if json_output:
-        lines = [
+        lines: list[TrialOutput] = [
             {"micro_batch": t.micro_batch, "fits": t.fits, "peak": t.peak, "tokens_per_s": t.tokens_per_s}
             for t in trials
         ]
-        typer.echo(json.dumps({"version": 1, "micro_batch": best, "trials": lines}))
+        typer.echo(json.dumps(FitOutput(version=1, micro_batch=best, trials=lines)))
     else:
         for line in _advice(wanted, trials, best):
-            _tell(line)
+            echo(line)
         if best == bound and most is None:
-            _tell(
-                "Larger ones are not tried: the global batch has no more samples for a rank (--max N tries them)"
-            )
+            echo(Message("fit.bounded"))
     if not best:
         raise typer.Exit(1)
 
@@ -84,8 +101,8 @@ def _tried(
     within = [trial for trial in known if trial.micro_batch <= most]
     done = list(known)
     if fitting.next_size({trial.micro_batch: trial.fits for trial in within}, most) is not None:
-        _tell(
-            f"Tries micro-batches up to {most} by real steps, which takes minutes; what is done is kept",
+        echo(
+            Message("fit.starting", most=most),
             err=True,
         )
 
@@ -97,42 +114,29 @@ def _tried(
             done.append(trial)
             fitting.keep(path, done)
             if not quiet:
-                _tell(_line(trial))
+                echo(_line(trial))
             return trial
 
         for trial in [] if quiet else within:
-            _tell(f"{_line(trial)} (measured before; --anew repeats it)")
+            echo(Message("fit.cached", line=_line(trial)))
         return fitting.search(most, attempt, within)
 
 
 def _line(trial: "Trial") -> str:
     if not trial.fits:
-        return f"micro-batch {trial.micro_batch:5d}: out of memory"
-    return (
-        f"micro-batch {trial.micro_batch:5d}: fits, {trial.peak / (1 << 30):.2f} GiB at the peak, "
-        f"{trial.tokens_per_s:,.0f} tokens/s"
-    )
+        return Message("fit.out_of_memory", size=trial.micro_batch)
+    return Message("fit.fits", size=trial.micro_batch, peak=trial.peak / (1 << 30), rate=trial.tokens_per_s)
 
 
 def _advice(wanted: "RunConfig", trials: "list[Trial]", best: int) -> list[str]:
     if not best:
-        return [
-            "Not even one sample fits. Shorter [batch] sequence_length, a higher [deepspeed] zero_stage or offload_optimizer = true need less memory."
-        ]
+        return [Message("fit.nothing_fits")]
     fits = [trial for trial in trials if trial.fits]
     fastest = max(fits, key=lambda trial: trial.tokens_per_s)
-    lines = [f"The largest that fits: [batch] micro_batch_size = {best}"]
+    lines: list[str] = [Message("fit.largest", best=best)]
     if fastest.tokens_per_s > 1.02 * next(t for t in fits if t.micro_batch == best).tokens_per_s:
-        lines.append(f"The fastest measured: micro_batch_size = {fastest.micro_batch}")
+        lines.append(Message("fit.fastest", micro_batch=fastest.micro_batch))
     job = wanted.job
     if job.nodes > 1:
-        lines.append(
-            f"Measured with the {job.ranks_per_node} ranks of one node; {job.nodes} nodes divide optimizer states "
-            "further, so a little more may fit."
-        )
+        lines.append(Message("fit.single_node", ranks=job.ranks_per_node, nodes=job.nodes))
     return lines
-
-
-def _tell(text: str, *, err: bool = False) -> None:
-    """In the reader's language."""
-    typer.echo(TRAINER.told(text), err=err)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from contract import files
+from contract.messages import Message
 from trainer.data.ingest.discovery import Inventory, source_files, standard_library
 from trainer.data.ingest.errors import PrepareError
 from trainer.data.ingest.formats import TEXT_SUFFIXES as SUFFIXES
@@ -63,7 +64,9 @@ def read_documents(sources: Sequence[Path], cap_bytes: int) -> list[Document]:
     documents = []
     for record, end in plan.records():
         if not isinstance(record.value, str):
-            raise PrepareError(f"{record.where} must be text, not {type(record.value).__name__}")
+            raise PrepareError(
+                Message("prepare.not_text", field=record.where, kind=type(record.value).__name__)
+            )
         documents.append(Document(name=plan.document_name(end), text=record.value))
     return documents
 

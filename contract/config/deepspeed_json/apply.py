@@ -7,7 +7,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from contract.config.deepspeed_json.keys import ELSEWHERE, KNOWN, OWNED, REMOVED, TAKEN, suggestion
+from contract.config.deepspeed_json.keys import KNOWN, NOT_PASSED, OWNED, REMOVED, TAKEN, unknown_key
 from contract.config.deepspeed_json.optimizer import translate_optimizer, translate_rate
 from contract.config.deepspeed_json.precision import translate_precision
 from contract.config.deepspeed_json.scheduler import Parameters, translate_scheduler
@@ -17,6 +17,8 @@ from contract.config.deepspeed_json.zero import OFFLOADS, translate_zero
 from contract.config.recipe.values import coerce
 from contract.config.run_config import RunConfig
 from contract.config.sections.deepspeed import without_auto
+from contract.errors import located
+from contract.messages import Message
 
 _TRANSLATED = frozenset({*OWNED, "optimizer", "scheduler", "fp8", "torch_autocast"})
 
@@ -40,16 +42,14 @@ def translate(config: RunConfig) -> Translation:
         return feed
     if config.job.command:  # another program reads the JSON its own way
         remaining = config.deepspeed.settings()
-        for key in sorted(document.keys() - {*KNOWN, *ELSEWHERE, *REMOVED}):
-            feed.ignore(key, f"unknown key{suggestion(key, KNOWN)}")
+        for key in sorted(document.keys() - {*KNOWN, *NOT_PASSED, *REMOVED}):
+            feed.ignore(key, unknown_key(key, KNOWN))
     else:
         remaining = _sections(feed, screen(feed, document))
     if config.job.gpus_per_node and feed.config.precision.dtype == "fp32" != config.precision.dtype:
-        feed.warnings.append(
-            "precision.dtype: the DeepSpeed JSON enables neither bf16 nor fp16, so the run uses fp32"
-        )
+        feed.warnings.append(located("precision.dtype", Message("deepspeed.defaults_to_fp32")))
     feed.problems += [
-        f"deepspeed.{key}: contains NaN, infinity or invalid Unicode"
+        located(f"deepspeed.{key}", Message("deepspeed.not_storable"))
         for key in remaining
         if not _storable(remaining[key])
     ]
@@ -77,7 +77,7 @@ def _sections(feed: Translation, settings: dict[str, Any]) -> dict[str, Any]:
     if "type" in given.get("scheduler", {}):
         translate_scheduler(scheduler)
     elif "scheduler" in given:
-        feed.ignore("scheduler", "it has no type")
+        feed.ignore("scheduler", Message("deepspeed.no_type"))
     if "gradient_clipping" in given:
         feed.give("optimizer.gradient_clipping", given["gradient_clipping"], "gradient_clipping")
     if (apart := given.get("expert_parallel", {})).get("enabled"):
@@ -125,14 +125,28 @@ def _batch(feed: Translation, settings: Mapping[str, Any]) -> None:
         _batch_of_one(feed, settings, ranks)
         return
     if type(steps) is not int or steps < 1:
-        feed.problems.append(f"deepspeed.gradient_accumulation_steps: is {steps!r}; at least 1 was expected")
+        feed.problems.append(
+            located(
+                "deepspeed.gradient_accumulation_steps",
+                Message("deepspeed.accumulation_steps", steps=repr(steps)),
+            )
+        )
         return
     batch, said = feed.config.batch, "gradient_accumulation_steps"
     product = batch.micro_batch_size * steps * ranks
     if settings.keys() >= OWNED.keys() - {"gradient_clipping"} and batch.global_batch_size != product:
         feed.problems.append(
-            f"deepspeed.train_batch_size: is {batch.global_batch_size}, but train_micro_batch_size_per_gpu "
-            f"{batch.micro_batch_size} * gradient_accumulation_steps {steps} * {ranks} ranks make {product}; leave one of the three out"
+            located(
+                "deepspeed.train_batch_size",
+                Message(
+                    "deepspeed.batch_mismatch",
+                    total=batch.global_batch_size,
+                    micro=batch.micro_batch_size,
+                    steps=steps,
+                    ranks=ranks,
+                    product=product,
+                ),
+            )
         )
     elif not feed.is_set("batch.global_batch_size") and (
         feed.is_set("batch.micro_batch_size") or batch.global_batch_size % (steps * ranks)
@@ -140,8 +154,16 @@ def _batch(feed: Translation, settings: Mapping[str, Any]) -> None:
         feed.give("batch.global_batch_size", product, said)
     elif batch.global_batch_size % (steps * ranks):
         feed.problems.append(
-            f"batch.global_batch_size: {batch.global_batch_size} does not divide into the DeepSpeed JSON's "
-            f"{said} {steps} * {ranks} ranks"
+            located(
+                "batch.global_batch_size",
+                Message(
+                    "deepspeed.batch_not_divisible",
+                    size=batch.global_batch_size,
+                    key=said,
+                    steps=steps,
+                    ranks=ranks,
+                ),
+            )
         )
     else:
         feed.give("batch.micro_batch_size", batch.global_batch_size // (steps * ranks), said)

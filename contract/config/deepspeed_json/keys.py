@@ -7,6 +7,9 @@ import difflib
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from contract.errors import located
+from contract.messages import Message, join
+
 AUTO = "auto"  # the Hugging Face Trainer fills these in from its arguments, we from the recipe
 # Top-level keys whose value becomes that of a key of ours (contract/config/deepspeed_json/apply.py).
 OWNED: Mapping[str, str] = {
@@ -17,38 +20,37 @@ OWNED: Mapping[str, str] = {
 }
 # Tables that are read into our sections as well.
 TAKEN: frozenset[str] = frozenset({"optimizer", "fp16", "bf16", "bfloat16", "fp8"})
-_DIVIDES = "nothing: the trainer divides gradients itself"
-# Keys whose meaning belongs to us, with the setting that replaces each. They never reach DeepSpeed.
-ELSEWHERE: Mapping[str, str] = {
+# Keys that never reach DeepSpeed, with the setting that replaces each.
+REPLACED: Mapping[str, str] = {
     "activation_checkpointing": "[memory] recompute",
-    "autotuning": "nothing: `ciuic trainer fit` looks for the micro-batch",
     "checkpoint": "[checkpoint]",
     "comet": "[trackers]",
     "comms_logger": "[profile]",
     "compile": "[model] compile_layers",
-    "csv_monitor": "nothing: the run's metrics files have a line for each step",
     "data_efficiency": "[data]",
     "dataloader_drop_last": "[data]",
     "datastates_ckpt": "[checkpoint]",
-    "gradient_allreduce_op": _DIVIDES,
-    "gradient_predivide_factor": _DIVIDES,
-    "hybrid_engine": "nothing: it serves generation, which is not supported",
-    "managed_gradient_accumulation": _DIVIDES,
-    "pipeline": "nothing: pipelines are not supported",
-    "prescale_gradients": _DIVIDES,
     "scheduler": "[schedule]",
     "seed": "[run] seed",
-    "sequence_parallel_size": "nothing: sequence parallelism is not supported",
-    "tensor_parallel": "nothing: tensor parallelism is not supported",
     "tensorboard": "[trackers]",
     "torch_autocast": "[precision]",
     "wandb": "[trackers]",
-    "weight_quantization": "nothing: it serves inference, which is not supported",
 }
-# The same within zero_optimization.
-_ZERO_ELSEWHERE: Mapping[str, str] = {
-    "zenflow": "nothing: updates that run late are not supported",
+# The same without a replacement, with the code of the reason.
+_DROPPED: Mapping[str, str] = {
+    "autotuning": "deepspeed.autotuning",
+    "csv_monitor": "deepspeed.csv_monitor",
+    "gradient_allreduce_op": "deepspeed.gradient_scaling",
+    "gradient_predivide_factor": "deepspeed.gradient_scaling",
+    "hybrid_engine": "deepspeed.generation",
+    "managed_gradient_accumulation": "deepspeed.gradient_scaling",
+    "pipeline": "deepspeed.pipeline",
+    "prescale_gradients": "deepspeed.gradient_scaling",
+    "sequence_parallel_size": "deepspeed.sequence_parallel",
+    "tensor_parallel": "deepspeed.tensor_parallel",
+    "weight_quantization": "deepspeed.inference",
 }
+NOT_PASSED = frozenset({*REPLACED, *_DROPPED})
 # Keys of older versions, which DeepSpeed refuses today.
 REMOVED: frozenset[str] = frozenset(
     {
@@ -221,7 +223,7 @@ _NEUTRAL: Mapping[str, object] = {
 
 def asked_for(settings: Mapping[str, Any]) -> dict[str, Any]:
     """The settings without those of features that are not used here and that they do not switch on either."""
-    unused = {*ELSEWHERE, *REMOVED}
+    unused = {*NOT_PASSED, *REMOVED}
     return {key: value for key, value in settings.items() if key not in unused or _switches_on(key, value)}
 
 
@@ -241,13 +243,13 @@ def unusable(settings: Mapping[str, Any]) -> list[str]:
     """What cannot be passed to DeepSpeed without translation, as `key: sentence`."""
     found: list[str] = []
     for key, value in settings.items():
-        if key in ELSEWHERE:
-            found.append(f"{key}: belongs into {ELSEWHERE[key]}")
+        if key in NOT_PASSED:
+            found.append(located(key, why_not_passed(key)))
         elif key in REMOVED:
-            found.append(f"{key}: DeepSpeed has removed this feature; take the key out")
+            found.append(located(key, Message("deepspeed.removed")))
         elif key not in KNOWN:
             found.append(
-                f"{key}: DeepSpeed has no such top-level key (it would ignore it silently){suggestion(key, KNOWN)}"
+                located(key, join([Message("deepspeed.unknown_top_level"), _suggestion(key, KNOWN)]))
             )
         elif key in TABLES:
             found += _in_table(key, value)
@@ -256,21 +258,37 @@ def unusable(settings: Mapping[str, Any]) -> list[str]:
 
 def _in_table(name: str, value: Any) -> list[str]:
     if not isinstance(value, dict):
-        return [f"{name}: is {value!r}; a table was expected"]
+        return [
+            located(
+                name,
+                Message("config.invalid_value", value=repr(value), why=Message("deepspeed.table_expected")),
+            )
+        ]
     known, found = TABLES[name], []
     for key, inner in value.items():
         if key not in known:
-            found.append(f"{name}.{key}: unknown key{suggestion(key, known)}")
-        elif name == "zero_optimization" and key in _ZERO_ELSEWHERE:
-            found.append(f"{name}.{key}: belongs into {_ZERO_ELSEWHERE[key]}")
+            found.append(located(f"{name}.{key}", unknown_key(key, known)))
+        elif name == "zero_optimization" and key == "zenflow":
+            found.append(located(f"{name}.{key}", Message("deepspeed.delayed_updates")))
         elif key == "compute_grad_norm" and not inner:
-            found.append(f"{name}.{key}: is {inner!r}; the trainer looks at the norm in each step")
+            found.append(located(f"{name}.{key}", Message("deepspeed.norm_required")))
         elif f"{name}.{key}" in TABLES and inner is not None:
             found += _in_table(f"{name}.{key}", inner)
     return found
 
 
-def suggestion(key: str, known: Iterable[str]) -> str:
-    """The end of a message that names a similar key; "" if there is none."""
+def why_not_passed(key: str) -> str:
+    """The replacement for a key of `NOT_PASSED`, or why it has none."""
+    return (
+        Message("deepspeed.use_instead", place=REPLACED[key]) if key in REPLACED else Message(_DROPPED[key])
+    )
+
+
+def unknown_key(key: str, known: Iterable[str]) -> str:
+    """The message for an unknown key, with a similar one if there is any."""
+    return join([Message("validation.extra_forbidden"), _suggestion(key, known)])
+
+
+def _suggestion(key: str, known: Iterable[str]) -> str:
     close = difflib.get_close_matches(key, sorted(known), n=1)
-    return f'; did you mean "{close[0]}"?' if close else ""
+    return Message("config.did_you_mean", key=close[0]) if close else ""

@@ -6,6 +6,8 @@ from typing import Any
 from contract.config.deepspeed_json.keys import AUTO
 from contract.config.deepspeed_json.scheduler import RATE_PARAMETERS, Parameters
 from contract.config.deepspeed_json.translation import Translation
+from contract.errors import located
+from contract.messages import Message
 
 _DEFAULT_RATE = 1e-3
 # These choose a kernel, which the trainer does itself.
@@ -31,7 +33,7 @@ def translate_rate(translation: Translation, optimizer: Mapping[str, Any], sched
             _default_rate(translation, _DEFAULT_RATE, "optimizer.params.lr")
         return
     if own not in (None, AUTO, translation.config.optimizer.lr):
-        translation.ignore("optimizer.params.lr", f"the learning rate comes from {source}")
+        translation.ignore("optimizer.params.lr", Message("deepspeed.rate_overridden", key=source))
 
 
 def translate_optimizer(translation: Translation, table: Mapping[str, Any]) -> None:
@@ -39,10 +41,10 @@ def translate_optimizer(translation: Translation, table: Mapping[str, Any]) -> N
     kind, params = table.get("type", AUTO), table.get("params", {})
     name = str(kind).lower()
     if name not in {"adam", "adamw", AUTO}:
-        offered = "AdamW is what the JSON may ask for"
+        offered = Message("deepspeed.adamw_only")
         if name == "muon":
             # Its rates are not ours: DeepSpeed scales the update otherwise, and clips it after that.
-            offered = 'take the table out and set [optimizer] name = "muon", with the rate of AdamW'
+            offered = Message("deepspeed.muon")
         translation.refuse("optimizer.type", kind, offered)
         return
     for key, value in params.items():
@@ -51,23 +53,19 @@ def translate_optimizer(translation: Translation, table: Mapping[str, Any]) -> N
     if kind == AUTO:
         return
     if translation.config.optimizer.name != "adamw":
-        translation.ignore("optimizer.type", "the recipe sets optimizer.name")
+        translation.ignore("optimizer.type", Message("deepspeed.recipe_sets", key="optimizer.name"))
     decoupled = name == "adamw" or params.get("adam_w_mode", True)
     if translation.from_file and "betas" not in params:
         translation.default("optimizer.beta2", 0.999)
     if translation.from_file and "weight_decay" not in params:
         translation.default("optimizer.weight_decay", 0.01 if decoupled and params.get("torch_adam") else 0.0)
     if not decoupled and translation.config.optimizer.weight_decay:
-        translation.refuse(
-            "optimizer.params.adam_w_mode", decoupled, "only decoupled weight decay is supported"
-        )
+        translation.refuse("optimizer.params.adam_w_mode", decoupled, Message("deepspeed.coupled_decay"))
 
 
 def _default_rate(translation: Translation, rate: float, source: str) -> None:
     translation.put("optimizer.lr", rate)
-    translation.warnings.append(
-        f"deepspeed.{source}: not set, so the learning rate is DeepSpeed's default of {rate}"
-    )
+    translation.warnings.append(located(f"deepspeed.{source}", Message("deepspeed.default_rate", rate=rate)))
 
 
 def _parameter(translation: Translation, key: str, value: Any) -> None:
@@ -78,10 +76,12 @@ def _parameter(translation: Translation, key: str, value: Any) -> None:
         translation.give("optimizer.beta1", value[0], source)
         translation.give("optimizer.beta2", value[1], source)
     elif key == "betas":
-        translation.refuse(source, value, "a list of two numbers was expected")
+        translation.refuse(source, value, Message("deepspeed.betas"))
     elif key == "max_grad_norm":
-        translation.problems.append(f"deepspeed.{source}: belongs into gradient_clipping")
+        translation.problems.append(
+            located(f"deepspeed.{source}", Message("deepspeed.use_instead", place="gradient_clipping"))
+        )
     elif key not in _FIXED:
-        translation.ignore(source, "AdamW has no such parameter")
+        translation.ignore(source, Message("deepspeed.no_such_parameter", name="AdamW"))
     elif value != _FIXED[key]:
-        translation.refuse(source, value, "this variant of AdamW is not supported")
+        translation.refuse(source, value, Message("deepspeed.adamw_variant"))

@@ -5,6 +5,8 @@ from typing import Any
 
 from contract.config.deepspeed_json.keys import AUTO
 from contract.config.deepspeed_json.translation import Translation
+from contract.errors import located
+from contract.messages import Message
 
 _DTYPE = "precision.dtype"
 _AUTOCAST: Mapping[str, str] = {"bfloat16": "bf16", "float16": "fp16", "half": "fp16"}
@@ -16,12 +18,12 @@ def translate_precision(translation: Translation, settings: Mapping[str, Any]) -
     switches = {name: tables.get(name, {}).get("enabled") for name in ("fp8", "fp16", "bf16")}
     for name, value in switches.items():
         if value not in (None, AUTO, True, False):
-            translation.refuse(f"{name}.enabled", value, "true or false was expected")
+            translation.refuse(f"{name}.enabled", value, Message("deepspeed.boolean_expected"))
     enabled = [name for name, value in switches.items() if value and value != AUTO]
     if "fp8" in enabled and (layout := tables["fp8"].get("format", AUTO)) not in ("HYBRID", AUTO):
-        translation.refuse("fp8.format", layout, "only HYBRID is supported")
+        translation.refuse("fp8.format", layout, Message("deepspeed.fp8_format"))
     if "fp16" in enabled and len(enabled) > 1:
-        translation.problems.append("deepspeed.fp16: enabled beside bf16 or fp8; enable one of them")
+        translation.problems.append(located("deepspeed.fp16", Message("deepspeed.several_precisions")))
     elif enabled:
         translation.give(_DTYPE, enabled[0], f"{enabled[0]}.enabled")
     if settings.get("torch_autocast", {}).get("enabled"):
@@ -37,7 +39,7 @@ def _autocast(translation: Translation, table: Mapping[str, Any], *, decided: bo
     dtype = translation.get(_DTYPE)
     translation.put(_DTYPE, dtype)
     translation.warnings.append(
-        f"deepspeed.torch_autocast: autocast is not used, the model runs in {dtype} with fp32 master weights"
+        located("deepspeed.torch_autocast", Message("deepspeed.autocast", dtype=dtype))
     )
 
 
@@ -49,6 +51,6 @@ def _none_enabled(translation: Translation, switches: Mapping[str, Any]) -> None
         translation.give(_DTYPE, "fp32", "bf16.enabled")
     elif translation.is_set(_DTYPE):
         if switches.get(dtype) is not None:
-            translation.ignore(f"{dtype}.enabled", "the recipe sets precision.dtype")
+            translation.ignore(f"{dtype}.enabled", Message("deepspeed.recipe_sets", key=_DTYPE))
     elif translation.from_file and AUTO not in switches.values():
         translation.put(_DTYPE, "fp32")

@@ -10,6 +10,8 @@ from contract.config.deepspeed_json.keys import AUTO
 from contract.config.deepspeed_json.translation import Translation
 from contract.config.recipe.values import coerce
 from contract.config.sections.schedule import OneCycle, RangeTest
+from contract.errors import located
+from contract.messages import Message
 
 # Scheduler → the parameter that replaces the optimizer's rate, and DeepSpeed's default for it.
 RATE_PARAMETERS: Mapping[str, tuple[str, float | None]] = {
@@ -67,7 +69,9 @@ def translate_scheduler(parameters: Parameters) -> None:
     """Fill in [schedule]. The batch size and the peak rate must be known."""
     translation, name = parameters.translation, parameters.scheduler
     if name not in _SCHEDULERS:
-        translation.refuse("scheduler.type", name, f"use [schedule] or one of {', '.join(_SCHEDULERS)}")
+        translation.refuse(
+            "scheduler.type", name, Message("deepspeed.unknown_scheduler", names=", ".join(_SCHEDULERS))
+        )
         return
     kind, translate = _SCHEDULERS[name]
     translation.replace("schedule.kind", kind, "scheduler.type")
@@ -76,9 +80,9 @@ def translate_scheduler(parameters: Parameters) -> None:
     translate(parameters)
     for key in ("last_batch_iteration", "last_epoch"):
         if (start := parameters.unread.pop(key, -1)) not in (-1, AUTO):
-            translation.refuse(f"scheduler.params.{key}", start, "a schedule always starts at its first step")
+            translation.refuse(f"scheduler.params.{key}", start, Message("deepspeed.scheduler_start"))
     for key in parameters.unread:
-        translation.ignore(f"scheduler.params.{key}", f"{name} has no such parameter")
+        translation.ignore(f"scheduler.params.{key}", Message("deepspeed.no_such_parameter", name=name))
 
 
 def _uniform(value: Any) -> Any:
@@ -90,9 +94,7 @@ def _warmup(parameters: Parameters) -> None:
     translation = parameters.translation
     if parameters.unread.get("warmup_type", "log") not in ("log", "linear"):
         del parameters.unread["warmup_type"]
-        translation.ignore(
-            "scheduler.params.warmup_type", 'DeepSpeed has only "log" (the default) and "linear"'
-        )
+        translation.ignore("scheduler.params.warmup_type", Message("deepspeed.warmup_type"))
     parameters.take("warmup_type", "schedule.warmup_type", "log")
     parameters.take_steps("warmup_num_steps", "schedule.warmup", _DEFAULT_WARMUP)
     translation.put(
@@ -135,7 +137,7 @@ def _cosine_annealing(parameters: Parameters) -> None:
     parameters.take_steps("T_max", "schedule.length")
     parameters.take_ratio("eta_min", "schedule.floor_ratio")
     parameters.translation.warnings.append(
-        "deepspeed.scheduler.type: after T_max the rate stays at eta_min, whereas in torch it rises again"
+        located("deepspeed.scheduler.type", Message("deepspeed.after_t_max"))
     )
 
 

@@ -3,18 +3,29 @@
 from collections.abc import Mapping
 from typing import Any
 
-from contract.config.deepspeed_json.keys import AUTO, ELSEWHERE, KNOWN, REMOVED, TABLES, asked_for, suggestion
+from contract.config.deepspeed_json.keys import (
+    AUTO,
+    KNOWN,
+    NOT_PASSED,
+    REMOVED,
+    TABLES,
+    asked_for,
+    unknown_key,
+    why_not_passed,
+)
 from contract.config.deepspeed_json.translation import Translation
 from contract.config.recipe.values import coerce
+from contract.errors import located
+from contract.messages import Message
 
 # Training without these would not be what the file asks for.
 _UNSUPPORTED: Mapping[str, str] = {
-    "data_efficiency": "curriculum learning and token dropping are not supported",
-    "gradient_allreduce_op": "gradients are always averaged",
-    "sequence_parallel_size": "sequence parallelism is not supported",
-    "tensor_parallel": "tensor parallelism is not supported",
-    "weight_quantization": "it serves inference, which is not supported",
-    "zero_optimization.zenflow": "updates that run late are not supported",
+    "data_efficiency": "deepspeed.data_efficiency",
+    "gradient_allreduce_op": "deepspeed.gradients_averaged",
+    "sequence_parallel_size": "deepspeed.sequence_parallel",
+    "tensor_parallel": "deepspeed.tensor_parallel",
+    "weight_quantization": "deepspeed.inference",
+    "zero_optimization.zenflow": "deepspeed.delayed_updates",
 }
 _TOP_LEVEL = KNOWN | {"scheduler", "torch_autocast"}
 _KEYS: Mapping[str, frozenset[str]] = {"": _TOP_LEVEL, "scheduler": frozenset({"type", "params"}), **TABLES}
@@ -37,7 +48,7 @@ def _table(translation: Translation, parent: str, table: Mapping[str, Any]) -> d
     for key, value in table.items():
         name = f"{parent}.{key}" if parent else key
         if reason := _refusal(name):
-            translation.problems.append(f"deepspeed.{origin}.{name}: {reason}")
+            translation.problems.append(located(f"deepspeed.{origin}.{name}", reason))
         elif reason := _without_effect(parent, key, value):
             translation.ignore(name, reason)
         elif name not in _KEYS and name not in _OPEN_TABLES:
@@ -45,7 +56,7 @@ def _table(translation: Translation, parent: str, table: Mapping[str, Any]) -> d
         elif isinstance(value, dict):
             kept[key] = _table(translation, name, value) if name in _KEYS else value
         elif value != AUTO:
-            translation.refuse(f"{origin}.{name}", value, "a table was expected")
+            translation.refuse(f"{origin}.{name}", value, Message("deepspeed.table_expected"))
         elif name in _NUMERIC:
             kept[key] = {"stage" if name == "zero_optimization" else "enabled": AUTO}
     return kept
@@ -53,19 +64,16 @@ def _table(translation: Translation, parent: str, table: Mapping[str, Any]) -> d
 
 def _refusal(name: str) -> str:
     if name in _UNSUPPORTED:
-        return f"{_UNSUPPORTED[name]}; remove the key, or run a custom script with [job] command"
-    return "DeepSpeed has removed this feature; take the key out" if name in REMOVED else ""
+        return Message("deepspeed.unsupported", why=Message(_UNSUPPORTED[name]))
+    return Message("deepspeed.removed") if name in REMOVED else ""
 
 
 def _without_effect(parent: str, key: str, value: Any) -> str:
     if key in _KEYS[parent]:
-        return (
-            "the trainer looks at the norm in each step" if key == "compute_grad_norm" and not value else ""
-        )
-    if parent or key not in ELSEWHERE:
-        return f"unknown key{suggestion(key, _KEYS[parent])}"
-    place = ELSEWHERE[key]
-    return f"use {place} instead" if place.startswith("[") else place.partition(": ")[2]
+        return Message("deepspeed.norm_required") if key == "compute_grad_norm" and not value else ""
+    if parent or key not in NOT_PASSED:
+        return unknown_key(key, _KEYS[parent])
+    return why_not_passed(key)
 
 
 def _number(translation: Translation, name: str, value: Any) -> Any:
@@ -74,5 +82,5 @@ def _number(translation: Translation, name: str, value: Any) -> Any:
     for kind in (bool, int, float):
         if not isinstance(converted := coerce(value, kind), str):
             return converted
-    translation.refuse(name, value, 'a number, "auto", true or false was expected')
+    translation.refuse(name, value, Message("deepspeed.number_expected"))
     return AUTO

@@ -7,7 +7,8 @@ from pydantic import ValidationError
 
 from contract.config.recipe.values import coerce
 from contract.config.run_config import RunConfig
-from contract.errors import required
+from contract.errors import located, required
+from contract.messages import Message
 
 
 @dataclass
@@ -53,7 +54,9 @@ class Translation:
             return
         if self.is_set(where) and (ours := self.get(where)) != wanted:
             self.problems.append(
-                f"{where}: is {ours!r}, but the DeepSpeed JSON's {source} says {wanted!r}; leave one of the two out"
+                located(
+                    where, Message("deepspeed.conflict", ours=repr(ours), key=source, theirs=repr(wanted))
+                )
             )
         else:
             self.put(where, wanted)
@@ -64,17 +67,23 @@ class Translation:
             return
         if self.is_set(where) and (ours := self.get(where)) != wanted:
             self.warnings.append(
-                f"{where}: {ours!r} is replaced by {wanted!r} from the DeepSpeed JSON's {source}"
+                located(
+                    where, Message("deepspeed.replaced", ours=repr(ours), theirs=repr(wanted), key=source)
+                )
             )
         self.put(where, wanted)
 
     def refuse(self, source: str, value: Any, reason: str) -> None:
         """Report a value of the JSON that cannot be used."""
-        self.problems.append(f"deepspeed.{source}: is {value!r:.80}; {reason}")
+        self.problems.append(
+            located(
+                f"deepspeed.{source}", Message("config.invalid_value", value=f"{value!r:.80}", why=reason)
+            )
+        )
 
     def ignore(self, source: str, reason: str) -> None:
         """Report a key of the JSON that has no effect."""
-        self.warnings.append(f"deepspeed.{source}: has no effect; {reason}")
+        self.warnings.append(located(f"deepspeed.{source}", Message("deepspeed.no_effect", why=reason)))
 
     def _valid(self, where: str, value: Any, source: str) -> Any:
         name, key = where.split(".")

@@ -5,6 +5,8 @@ from typing import Any
 
 from contract.config.deepspeed_json.keys import AUTO
 from contract.config.deepspeed_json.translation import Translation
+from contract.errors import located
+from contract.messages import Message
 
 # Offload table → the switch that older versions of DeepSpeed had for it.
 OFFLOADS: Mapping[str, str] = {"offload_optimizer": "cpu_offload", "offload_param": "cpu_offload_param"}
@@ -26,13 +28,11 @@ def translate_zero(translation: Translation, zero: Mapping[str, Any]) -> dict[st
     for key, lowest in _LOWEST_STAGE.items():
         if stage < lowest and _requested(zero.get(key)):
             del kept[key]
-            translation.ignore(f"zero_optimization.{key}", f"it is not used with ZeRO stage {stage}")
+            translation.ignore(f"zero_optimization.{key}", Message("deepspeed.unused_at_stage", stage=stage))
     _offload(translation, kept)
     if stage == 0 and not in_recipe and (dtype := translation.config.precision.dtype) != "fp32":
         translation.put(_STAGE, 1)
-        translation.warnings.append(
-            f"{_STAGE}: stage 1 is used, because stage 0 with {dtype} loses optimizer state in DeepSpeed"
-        )
+        translation.warnings.append(located(_STAGE, Message("deepspeed.stage_raised", dtype=dtype)))
     return kept
 
 
@@ -58,6 +58,6 @@ def _offload(translation: Translation, zero: Mapping[str, Any]) -> None:
         if device in ("cpu", "none"):
             translation.give(f"deepspeed.{key}", device == "cpu", source)
         elif device != AUTO:
-            translation.refuse(source, device, "'cpu' or 'none' was expected")
+            translation.refuse(source, device, Message("deepspeed.offload_device"))
         elif zero.get(old, AUTO) != AUTO:
             translation.give(f"deepspeed.{key}", zero[old], f"zero_optimization.{old}")

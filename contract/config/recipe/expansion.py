@@ -11,6 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from contract.errors import located
+from contract.messages import Message
 from contract.variables import node_specific, referenced, substitute, undefined
 
 _PATHS = frozenset(
@@ -82,17 +84,15 @@ class _Expander:
 
     def _setting(self, text: str, where: str) -> str:
         if "\0" in text:
-            self.problems.append(f"{where}: contains a NUL character")
+            self.problems.append(located(where, Message("config.nul_character")))
         # An empty value counts as unset: "$SCRATCH/runs" must not become "/runs".
         values = {name: os.environ[name] for name in referenced(text) if os.environ.get(name)}
         if secret := next(filter(self._is_secret, values), None):
-            self.problems.append(
-                f"{where}: ${secret} looks like a credential, and this setting is stored in the run directory"
-            )
+            self.problems.append(located(where, Message("config.credential", name=secret)))
             return text
         if missing := undefined(text, values):
             if not any(map(os.path.exists, (base / text for base in self.bases))):  # "$" in a real name
-                self.problems.append(f"{where}: the environment variable {missing[0]} is not set or is empty")
+                self.problems.append(located(where, Message("config.variable_unset", name=missing[0])))
             return text
         return _home(substitute(text, values))
 

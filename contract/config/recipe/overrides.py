@@ -8,6 +8,7 @@ from contract.config.recipe.expansion import expand
 from contract.config.recipe.text import LimitError, check_limits, parse_toml
 from contract.config.recipe.values import coerce, type_at
 from contract.config.run_config import RunConfig
+from contract.messages import Message
 
 
 def parse_override(item: str) -> tuple[list[str], Any]:
@@ -15,7 +16,7 @@ def parse_override(item: str) -> tuple[list[str], Any]:
     key, equals, text = (part.strip() for part in item.partition("="))
     names = _names(key)
     if not equals or not names or not all(names):
-        raise ValueError("write it as section.key=value")
+        raise ValueError(Message("config.override_syntax"))
     kind = type_at(RunConfig, names)
     try:
         value = parse_toml(f"v = {text}")["v"]

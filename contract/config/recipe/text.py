@@ -9,9 +9,11 @@ import unicodedata
 from pathlib import Path
 from typing import Any
 
+from contract.errors import plainly
+from contract.messages import Message, join
+
 MAX_BYTES = 1 << 20
 MAX_DEPTH = 32
-_TOO_DEEP = f"tables and lists are nested more than {MAX_DEPTH} levels deep"
 # UTF-32 first: its little-endian mark starts with that of UTF-16.
 _MARKS = {
     (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE): "utf-32",
@@ -38,7 +40,7 @@ def read_text(path: Path) -> str:
     with path.open("rb") as file:
         data = file.read(MAX_BYTES + 1)
     if len(data) > MAX_BYTES:
-        raise ValueError(f"larger than {MAX_BYTES >> 20} MiB, which is too large for a configuration file")
+        raise ValueError(Message("config.file_too_large", n=MAX_BYTES >> 20))
     encoding = next((name for marks, name in _MARKS.items() if data.startswith(marks)), "utf-8-sig")
     try:
         text = data.decode(encoding)
@@ -51,20 +53,39 @@ def read_text(path: Path) -> str:
     return re.sub(r"\r\n?", "\n", text)
 
 
+def file_problem(path: Path, error: Exception) -> str:
+    """Why a settings file could not be read or parsed."""
+    return (
+        Message("config.no_file", path=path.absolute())
+        if isinstance(error, FileNotFoundError)
+        else plainly(error)
+    )
+
+
 def parse_toml(text: str) -> dict[str, Any]:
     """The TOML document, with `WrittenFloat` for its floats."""
     if _LONG_KEY.search(text):
-        raise LimitError(_TOO_DEEP)
+        raise LimitError(Message("config.too_deep", n=MAX_DEPTH))
     try:
         value = tomllib.loads(text, parse_float=WrittenFloat)
     except RecursionError:
-        raise LimitError(_TOO_DEEP) from None
+        raise LimitError(Message("config.too_deep", n=MAX_DEPTH)) from None
     except ValueError as error:
-        place = re.search(r"line (\d+), column (\d+)", str(error))
-        hint = _hint(text, int(place[1]), int(place[2])) if place else ""
-        raise ValueError(f"not TOML: {error}{hint}") from error
+        raise ValueError(_toml_problem(text, error)) from error
     check_limits(value)
     return value
+
+
+def _toml_problem(text: str, error: ValueError) -> str:
+    """Before Python 3.14, tomllib gives the position of an error only in its text."""
+    why, hint = str(error), ""
+    if place := re.search(r" \(at line (\d+), column (\d+)\)\Z", why):
+        line, column = map(int, place.groups())
+        why = Message("config.at_position", what=why[: place.start()], line=line, column=column)
+        hint = _hint(text, line, column)
+    elif (what := why.removesuffix(" (at end of document)")) != why:
+        why = Message("config.at_end", what=what)
+    return join([Message("config.not_toml", why=why), hint])
 
 
 def parse_json(text: str) -> Any:
@@ -72,7 +93,7 @@ def parse_json(text: str) -> Any:
     try:
         value = _json_or_hjson(text)
     except RecursionError:
-        raise LimitError(_TOO_DEEP) from None
+        raise LimitError(Message("config.too_deep", n=MAX_DEPTH)) from None
     check_limits(value)
     return value
 
@@ -80,9 +101,9 @@ def parse_json(text: str) -> Any:
 def check_limits(value: Any, depth: int = 0) -> None:
     """Raise LimitError if the value is too deep to walk recursively, or an integer too large to compute with."""
     if depth > MAX_DEPTH:
-        raise LimitError(_TOO_DEEP)
+        raise LimitError(Message("config.too_deep", n=MAX_DEPTH))
     if isinstance(value, int) and abs(value) >= 10**30:
-        raise LimitError("a number is too large")
+        raise LimitError(Message("config.number_too_large"))
     if isinstance(value, dict | list):
         for inner in value.values() if isinstance(value, dict) else value:
             check_limits(inner, depth + 1)
@@ -94,13 +115,12 @@ def _json_or_hjson(text: str) -> Any:
     except json.JSONDecodeError as error:
         import hjson  # noqa: PLC0415 - rarely needed, and every command imports this module
 
+        why = Message("config.at_position", what=error.msg, line=error.lineno, column=error.colno)
         hint = _hint(text, error.lineno, error.colno)
         with contextlib.suppress(hjson.HjsonDecodeError, IndexError, OverflowError):
             if value := hjson.loads(text, object_pairs_hook=_unquoted_object):
                 return value
-        raise ValueError(
-            f"not JSON: {error.msg} (at line {error.lineno}, column {error.colno}){hint}"
-        ) from error
+        raise ValueError(join([Message("config.not_json", why=why), hint])) from error
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -108,7 +128,7 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for key, value in pairs:
         if key in found:
-            raise ValueError(f"{key} is there twice; leave one of the two out")
+            raise ValueError(Message("config.duplicate_key", key=key))
         found[key] = value
     return found
 
@@ -117,14 +137,14 @@ def _unquoted_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """Hjson makes curly quotes and full-width spaces part of an unquoted key, which would then be ignored."""
     for key, _ in pairs:
         if advice := _replacement(key[:1]):
-            raise ValueError(f"not JSON: {key[:80]}; {advice}")
+            raise ValueError(join([Message("config.not_json", why=key[:80]), advice]))
     return _object(pairs)
 
 
 def _hint(text: str, line: int, column: int) -> str:
     """Name the character of this line that only looks like syntax: the one at the error, else the last before it."""
     before = text.split("\n")[line - 1][:column]
-    return next((f"; {advice}" for char in reversed(before) if (advice := _replacement(char))), "")
+    return next(filter(None, map(_replacement, reversed(before))), "")
 
 
 def _replacement(char: str) -> str:
@@ -132,6 +152,10 @@ def _replacement(char: str) -> str:
         return ""
     name = f"U+{ord(char):04X} ({unicodedata.name(char, '?')})"
     if unicodedata.category(char) == "Cf":
-        return f"remove the invisible character {name}"
+        return Message("config.invisible_character", name=name)
     plain = _LOOKALIKES.get(char) or unicodedata.normalize("NFKC", char)
-    return f"replace the character {char} {name} with {plain!r}" if plain.isascii() else ""
+    return (
+        Message("config.lookalike_character", char=char, name=name, plain=repr(plain))
+        if plain.isascii()
+        else ""
+    )

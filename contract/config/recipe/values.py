@@ -17,8 +17,8 @@ _HOST_LIST = re.compile(r"(?:[\w.,-]|\[\d{1,9}(?:-\d{1,9})?(?:,\d{1,9}(?:-\d{1,9
 _BOOLEANS = {"true": True, "false": False}
 # For text that is not one of Slurm's forms.
 SLURM_ADVICE: Mapping[tuple[str, ...], str] = {
-    ("job", "time_limit_min"): 'use minutes, or a Slurm time such as "2-00:00:00"',
-    ("job", "exclude"): 'use node names, or ranges such as "gpu[01-04]"',
+    ("job", "time_limit_min"): "config.time_format",
+    ("job", "exclude"): "config.node_list_format",
 }
 
 

@@ -11,6 +11,8 @@ from pydantic import BeforeValidator, Field, StringConstraints, model_validator
 
 from contract.config.sections.base import Section
 from contract.config.sections.job import VariableName
+from contract.errors import located, within
+from contract.messages import Message
 
 Address = Annotated[str, StringConstraints(pattern=r"^https?://[^\s?#@]+$")]
 # A proxy's password would stand in the run directory: it belongs into HTTPS_PROXY.
@@ -65,8 +67,7 @@ class Receiver(Section):
             zoneinfo.ZoneInfo(self.time_zone)
         except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError):
             if self.quiet or self.digest:
-                known = 'a name such as "Asia/Shanghai" or "UTC" (system package tzdata)'
-                return [f"time_zone: {self.time_zone!r} is not known here; {known}"]
+                return [located("time_zone", Message("config.unknown_time_zone", zone=repr(self.time_zone)))]
         return []
 
 
@@ -139,11 +140,13 @@ class Alerts(Section):
     def contradictions(self) -> list[str]:
         found, seen = [], set()
         for receiver in self.receivers:
-            found += [f"{receiver.service}.{text}" for text in receiver.problems()]
+            found += [within(receiver.service, text) for text in receiver.problems()]
             if receiver.name in seen:
                 found.append(
-                    f"{receiver.service}.key_env: two robots take their key from {receiver.key_env}; "
-                    "name another variable for the second"
+                    located(
+                        f"{receiver.service}.key_env",
+                        Message("config.duplicate_receiver", variable=receiver.key_env),
+                    )
                 )
             seen.add(receiver.name)
         return found

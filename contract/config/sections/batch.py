@@ -5,6 +5,8 @@ from typing import Literal
 from pydantic import Field
 
 from contract.config.sections.base import Section
+from contract.errors import located, within
+from contract.messages import Message
 
 
 class Batch(Section):
@@ -51,13 +53,21 @@ class Batch(Section):
         """Problems between keys of this section."""
         found = []
         if self.lr_rule != "none" and self.adaptive != "grow":
-            found.append('lr_rule: the global batch only changes with adaptive = "grow"')
+            found.append(located("lr_rule", Message("config.lr_rule_needs_grow")))
         if self.memory_headroom >= self.memory_high:
-            found.append(f"memory_headroom: {self.memory_headroom} leaves nothing below memory_high")
+            found.append(
+                located(
+                    "memory_headroom", Message("config.headroom_too_large", headroom=self.memory_headroom)
+                )
+            )
         if 0 < self.max_micro_batch_size < self.micro_batch_size:
-            found.append(f"max_micro_batch_size: is below micro_batch_size = {self.micro_batch_size}")
+            found.append(
+                located(
+                    "max_micro_batch_size", Message("config.below_micro_batch", size=self.micro_batch_size)
+                )
+            )
         if self.source == "prometheus" and not self.prometheus_url:
-            found.append('prometheus_url: source = "prometheus" needs it')
+            found.append(located("prometheus_url", Message("config.prometheus_url_required")))
         return found
 
     def accumulation_steps(self, ranks: int) -> int:
@@ -69,10 +79,19 @@ class Batch(Section):
         portion = self.micro_batch_size * ranks
         if self.global_batch_size % portion:
             below = self.global_batch_size // portion * portion
-            fits = f"{below} or {below + portion}" if below else str(portion)
+            fits = Message("validation.either", first=below, last=below + portion) if below else str(portion)
             raise ValueError(
-                f"global_batch_size: {self.global_batch_size} is not a multiple of micro_batch_size * ranks = "
-                f"{self.micro_batch_size} * {ranks} = {portion}; {fits} would be"
+                located(
+                    "global_batch_size",
+                    Message(
+                        "config.batch_not_divisible",
+                        size=self.global_batch_size,
+                        micro=self.micro_batch_size,
+                        ranks=ranks,
+                        product=portion,
+                        fits=fits,
+                    ),
+                )
             )
         return self.global_batch_size // portion
 
@@ -81,7 +100,7 @@ class Batch(Section):
         try:
             self.accumulation_steps(ranks)
         except ValueError as error:
-            return [f"batch.{error}"]
+            return [within("batch", str(error))]
         return []
 
     @property

@@ -6,6 +6,8 @@ from typing import Literal
 from pydantic import Field
 
 from contract.config.sections.base import Section
+from contract.errors import located
+from contract.messages import Message
 
 
 class Checkpoint(Section):
@@ -52,12 +54,15 @@ class Checkpoint(Section):
         if self.auto_least_minutes > self.auto_most_minutes:
             most = self.auto_most_minutes
             found.append(
-                f"auto_least_minutes: {self.auto_least_minutes:g} is more than auto_most_minutes ({most:g})"
+                located(
+                    "auto_least_minutes",
+                    Message("config.interval_bounds", least=self.auto_least_minutes, most=most),
+                )
             )
         try:
             groups = re.compile(self.foreign_step).groups
         except re.error as error:
-            return [*found, f"foreign_step: no regular expression: {error}"]
+            return [*found, located("foreign_step", Message("config.invalid_regex", why=error))]
         if groups != 1:
-            found.append(f"foreign_step: takes exactly one group, for the step; it has {groups}")
+            found.append(located("foreign_step", Message("config.regex_groups", groups=groups)))
         return found

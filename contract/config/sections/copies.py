@@ -6,6 +6,8 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from contract.config.sections.base import Section
+from contract.errors import located
+from contract.messages import Message
 
 _ADDRESS = re.compile(r"https?://[A-Za-z0-9.\[\]:-]+\Z")
 
@@ -38,7 +40,7 @@ class Service(Section):
     def contradictions(self) -> list[str]:
         if self.endpoint and not _ADDRESS.match(self.endpoint):
             # Not echoed: whoever writes a key into an address must not find it in a log.
-            return ['endpoint: takes "https://host" or "https://host:port", without bucket, path or user']
+            return [located("endpoint", Message("config.endpoint_format"))]
         return []
 
 
@@ -55,5 +57,5 @@ class Backup(_Copied):
 
     def contradictions(self) -> list[str]:
         if self.directory and not self.directory.startswith("/"):
-            return [f"directory: {self.directory!r} is not an absolute path"]
+            return [located("directory", Message("config.not_absolute", path=repr(self.directory)))]
         return []

@@ -11,6 +11,8 @@ from pydantic import Field
 from contract import files
 from contract.config.sections.base import Section
 from contract.config.sections.copies import Service
+from contract.errors import located, within
+from contract.messages import Message
 
 INDEX = "index.json"
 INDEX_VERSION = 1
@@ -78,11 +80,8 @@ class Data(Section):
         wrong = [its for its in self.sources if in_storage(its.path) and not bucket_of(its.path)[0]]
         # Not echoed: whoever writes a key into an address must not find it in a log.
         return [
-            *(
-                f'{"corpora" if self.corpora else "path"}: takes "s3://bucket/prefix" and nothing else'
-                for _ in wrong
-            ),
-            *(f"store.{text}" for text in self.store.contradictions()),
+            *(located("corpora" if self.corpora else "path", Message("config.bucket_format")) for _ in wrong),
+            *(within("store", text) for text in self.store.contradictions()),
         ]
 
     def missing(self) -> list[str]:
@@ -92,14 +91,14 @@ class Data(Section):
         """
         if self.corpora:
             if self.path:
-                return ["path: set beside corpora; list it among them"]
+                return [located("path", Message("dataset.path_and_corpora"))]
             paths = [Path(corpus.path) for corpus in self.corpora if not in_storage(corpus.path)]
             problems = [problem for path in paths if (problem := data_problem(path))]
-            return [f"corpora: {problem}" for problem in problems or _other_tokenizers(paths)]
+            return [located("corpora", problem) for problem in problems or _other_tokenizers(paths)]
         if not self.path:
-            return ["path: not set; `ciuic trainer prepare-data` makes a directory of token shards"]
+            return [located("path", Message("dataset.path_required"))]
         problem = "" if in_storage(self.path) else data_problem(Path(self.path))
-        return [f"path: {problem}"] if problem else []
+        return [located("path", problem)] if problem else []
 
 
 def _other_tokenizers(paths: list[Path]) -> list[str]:
@@ -111,7 +110,7 @@ def other_tokenizers(names: Sequence[str], kept: Sequence[tuple[bytes, bytes | N
     """Corpora whose tokens mean something else than those of the first; `kept`: index and tokenizer of each."""
     found = [(_vocabulary(index), tokenizer) for index, tokenizer in kept]
     return [
-        f"{name} has another tokenizer than {names[0]}; prepare it again with --tokenizer {names[0]}"
+        Message("dataset.tokenizers_differ", name=name, first=names[0])
         for name, its in zip(names, found, strict=True)
         if its != found[0]
     ]
@@ -132,7 +131,9 @@ def _version_problem(index: Mapping[str, Any], where: str | Path) -> str:
     if index.get("version") == INDEX_VERSION or holds_conversations(index):
         return ""
     known = f"{INDEX_VERSION}, {CONVERSATIONS_VERSION} ({CONVERSATIONS})"
-    return f"{where}: {INDEX} has format version {index.get('version')!r}, this program reads {known}"
+    return Message(
+        "dataset.format_version", where=where, index=INDEX, found=repr(index.get("version")), known=known
+    )
 
 
 def _files(index: Mapping[str, Any], split: str) -> list[Mapping[str, Any]]:
@@ -150,7 +151,9 @@ def index_problem(content: bytes, where: str) -> str:
             for shard in _files(index, split):
                 int(shard["bytes"])
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        return f"{where}: {INDEX} cannot be read: {type(error).__name__}: {error}"
+        return located(
+            where, Message("dataset.index_unreadable", index=INDEX, kind=type(error).__name__, why=error)
+        )
     return ""
 
 
@@ -158,10 +161,10 @@ def _unprepared(path: Path) -> str:
     command = f"`ciuic trainer prepare-data OUT --source {path} --tokenizer MODEL`"
     prefix = str(path).removesuffix(".bin").removesuffix(".idx")
     if Path(f"{prefix}.idx").is_file() or any(path.glob("*.idx")):
-        return f"{path} is Megatron data; import it without tokenizing again: {command}"
+        return Message("dataset.megatron", path=path, command=command)
     if path.is_file():
-        return f"{path} is a file, not a prepared directory; prepare it first: {command}"
-    return f"{path}: no prepared data there (no {INDEX}); `ciuic trainer prepare-data` makes it"
+        return Message("dataset.raw_file", path=path, command=command)
+    return Message("dataset.not_prepared", path=path, index=INDEX)
 
 
 def data_problem(path: Path) -> str:
@@ -179,9 +182,11 @@ def data_problem(path: Path) -> str:
             for shard in _files(index, split):
                 size = (path / shard["file"]).stat().st_size
                 if size != shard["bytes"]:
-                    return f"{path}: {shard['file']} has {size} bytes, the index says {shard['bytes']}"
+                    return Message(
+                        "dataset.shard_size", path=path, file=shard["file"], size=size, wanted=shard["bytes"]
+                    )
     except FileNotFoundError as error:
-        return f"{path}: {Path(str(error.filename)).name} is missing, the index names it"
+        return Message("dataset.shard_missing", path=path, file=Path(str(error.filename)).name)
     except (OSError, ValueError, KeyError, TypeError) as error:
-        return f"{path}: cannot be read: {type(error).__name__}: {error}"
+        return located(path, Message("dataset.unreadable", kind=type(error).__name__, why=error))
     return ""

@@ -6,9 +6,10 @@ from typing import Any
 from pydantic import Field
 
 from contract.config.deepspeed_json.keys import AUTO, asked_for, unusable
-from contract.config.recipe.text import parse_json, read_text
+from contract.config.recipe.text import file_problem, parse_json, read_text
 from contract.config.sections.base import Section
-from contract.errors import plainly
+from contract.errors import located, plainly, within
+from contract.messages import Message
 
 
 class DeepSpeed(Section):
@@ -57,11 +58,11 @@ class DeepSpeed(Section):
         try:
             value = _without_nulls(parse_json(read_text(Path(self.config))))
         except OSError as error:
-            raise ValueError(f"config: {self.config}: {error}") from error
+            raise ValueError(located("config", file_problem(Path(self.config), error))) from error
         except ValueError as error:
-            raise ValueError(f"config: {self.config}: {plainly(error)}") from error
+            raise ValueError(located("config", located(self.config, plainly(error)))) from error
         if not isinstance(value, dict):
-            raise ValueError(f"config: {self.config}: a JSON object was expected")  # noqa: TRY004
+            raise ValueError(located("config", Message("deepspeed.object_expected", path=self.config)))  # noqa: TRY004
         return value
 
     def contradictions(self) -> list[str]:
@@ -69,15 +70,15 @@ class DeepSpeed(Section):
         found = []
         if self.offload_param and self.zero_stage < 3:
             found.append(
-                f"offload_param: ZeRO {self.zero_stage} does not divide the weights; use zero_stage = 3"
+                located("offload_param", Message("config.offload_needs_zero_3", stage=self.zero_stage))
             )
         if self.config and self.inline:
-            return [*found, "inline: set either config or inline, not both"]
+            return [*found, located("inline", Message("config.config_and_inline"))]
         try:
             settings = self.settings()
         except ValueError as error:
             return [*found, str(error)]
-        return [*found, *(f"{'config' if self.config else 'inline'}.{text}" for text in unusable(settings))]
+        return [*found, *(within("config" if self.config else "inline", text) for text in unusable(settings))]
 
 
 def without_auto(settings: dict[str, Any]) -> dict[str, Any]:

@@ -7,6 +7,8 @@ from pydantic import Field, StringConstraints
 
 from contract import variables
 from contract.config.sections.base import Section
+from contract.errors import located
+from contract.messages import Message
 
 # What Slurm takes as a name. No blanks, quotes or shell characters: refused here, not repaired later.
 Word = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_.,:@/+=-]*$")]
@@ -113,18 +115,26 @@ class Job(Section):
         found = []
         if self.gpus_per_node and self.ranks_per_node > self.gpus_per_node:
             found.append(
-                f"ranks_per_node: {self.ranks_per_node} workers for {self.gpus_per_node} GPUs; each worker needs one of its own"
+                located(
+                    "ranks_per_node",
+                    Message("config.too_few_gpus", workers=self.ranks_per_node, gpus=self.gpus_per_node),
+                )
             )
         if self.signal_before_limit_s >= self.time_limit_min * 60:
             found.append(
-                f"signal_before_limit_s: {self.signal_before_limit_s} s is the whole time limit of {self.time_limit_min} min"
+                located(
+                    "signal_before_limit_s",
+                    Message(
+                        "config.signal_too_early",
+                        seconds=self.signal_before_limit_s,
+                        minutes=self.time_limit_min,
+                    ),
+                )
             )
         if self.image and self.executor == "local":
-            found.append(
-                'image: the local executor starts no container; use executor = "slurm", or start ciuic inside'
-            )
+            found.append(located("image", Message("config.local_container")))
         taken = sorted(key for key in self.sbatch if key.replace("-", "_") in OWNED_BY_US)
-        found += [f"sbatch.{key}: ciuic sets this option itself; remove it" for key in taken]
+        found += [located(f"sbatch.{key}", Message("config.reserved_sbatch_option")) for key in taken]
         return found
 
 

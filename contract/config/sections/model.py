@@ -7,6 +7,8 @@ from typing import Any, Literal
 from pydantic import Field
 
 from contract.config.sections.base import Section
+from contract.errors import located
+from contract.messages import Message
 from contract.models.folder import CONFIG
 from contract.models.settings import DENSE_FAMILIES
 
@@ -180,26 +182,40 @@ class Model(Section):
         """Problems between keys of this section."""
         found: list[str] = []
         if self.dense_layers > self.layers:
-            found.append(f"dense_layers: {self.dense_layers} is more than the {self.layers} layers there are")
+            found.append(
+                located(
+                    "dense_layers",
+                    Message("models.too_many_dense_layers", dense=self.dense_layers, layers=self.layers),
+                )
+            )
         if self.mtp_loss_weight and self.family != "deepseek_v3":
-            found.append(
-                "mtp_loss_weight: only DeepSeek-V3 has a layer for it here; use family deepseek_v3, or 0"
-            )
+            found.append(located("mtp_loss_weight", Message("models.mtp_needs_v3")))
         if self.family == "deepseek_v4" and not (self.hf_config or self.init_from):
-            found.append(
-                "family: the shape of DeepSeek-V4 comes from a config.json: set hf_config or init_from"
-            )
+            found.append(located("family", Message("models.config_required", family=self.family)))
         found += self._of_indexers() + self._of_dense_families()
         if self.routed_experts % self.expert_groups:
             found.append(
-                f"expert_groups: {self.routed_experts} experts do not divide into {self.expert_groups}"
+                located(
+                    "expert_groups",
+                    Message("models.expert_groups", experts=self.routed_experts, groups=self.expert_groups),
+                )
             )
         if self.groups_per_token > self.expert_groups:
-            found.append(f"groups_per_token: {self.groups_per_token} of {self.expert_groups} groups")
+            found.append(
+                located(
+                    "groups_per_token",
+                    Message(
+                        "models.groups_per_token", wanted=self.groups_per_token, groups=self.expert_groups
+                    ),
+                )
+            )
         reachable = self.routed_experts // self.expert_groups * min(self.groups_per_token, self.expert_groups)
         if self.experts_per_token > reachable:
             found.append(
-                f"experts_per_token: {self.experts_per_token}, a token can reach {reachable} experts"
+                located(
+                    "experts_per_token",
+                    Message("models.experts_per_token", wanted=self.experts_per_token, reachable=reachable),
+                )
             )
         return found
 
@@ -212,26 +228,24 @@ class Model(Section):
         if not self.dense:
             return []
         if self.config_file is None:
-            return [
-                f"family: the shape of a {self.family} model comes from a config.json: set hf_config or init_from"
-            ]
+            return [located("family", Message("models.config_required", family=self.family))]
         given = self.changed([*_NOT_IN_DENSE, *(["router_bias_speed"] if self.router_bias_speed else [])])
-        return [
-            f"{key}: a {self.family} model has no experts or latent attention; leave the key out"
-            for key in given
-        ]
+        return [located(key, Message("models.not_in_dense", family=self.family)) for key in given]
 
     def _of_indexers(self) -> list[str]:
         if self.family != "deepseek_v32":
             given = self.changed(_INDEXED)
-            return [f"{given[0]}: only DeepSeek-V3.2 has indexers; use family deepseek_v32"] if given else []
+            return [located(given[0], Message("models.indexers_need_v32"))] if given else []
         found: list[str] = []
         if not self.q_lora_rank:
-            found.append("q_lora_rank: 0, but DeepSeek-V3.2's indexers read the compressed queries")
+            found.append(located("q_lora_rank", Message("models.indexers_need_queries")))
         if self.index_head_dim < self.qk_rope_head_dim:
             found.append(
-                f"index_head_dim: {self.index_head_dim} is less than qk_rope_head_dim ({self.qk_rope_head_dim})"
+                located(
+                    "index_head_dim",
+                    Message("models.index_head_dim", size=self.index_head_dim, rotary=self.qk_rope_head_dim),
+                )
             )
         if self.compile_layers:
-            found.append("compile_layers: the sparse attention of DeepSeek-V3.2 is not compiled; set false")
+            found.append(located("compile_layers", Message("models.sparse_compile")))
         return found

@@ -5,6 +5,8 @@ from typing import Literal
 from pydantic import Field
 
 from contract.config.sections.base import Section
+from contract.errors import located
+from contract.messages import Message
 
 
 class Numerics(Section):
@@ -29,5 +31,5 @@ class Numerics(Section):
     def contradictions(self) -> list[str]:
         """Problems between keys of this section."""
         if 0 < self.spike_factor <= 1:
-            return [f"spike_factor: {self.spike_factor:g} would drop every other step; use more than 1, or 0"]
+            return [located("spike_factor", Message("config.spike_factor", factor=self.spike_factor))]
         return []

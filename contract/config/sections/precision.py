@@ -3,6 +3,8 @@
 from typing import Literal
 
 from contract.config.sections.base import Section
+from contract.errors import located
+from contract.messages import Message
 
 
 class Precision(Section):
@@ -18,5 +20,5 @@ class Precision(Section):
     def contradictions(self) -> list[str]:
         """Problems between keys of this section."""
         if self.fp8_emulate and self.dtype != "fp8":
-            return [f"fp8_emulate: dtype is {self.dtype}, so there is nothing to emulate"]
+            return [located("fp8_emulate", Message("config.nothing_to_emulate", dtype=self.dtype))]
         return []

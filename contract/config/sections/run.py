@@ -6,6 +6,8 @@ from typing import Annotated
 from pydantic import Field, StringConstraints
 
 from contract.config.sections.base import Section
+from contract.errors import located
+from contract.messages import Message
 
 Name = Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9-]{0,39}$")]
 
@@ -34,11 +36,9 @@ class Run(Section):
     def contradictions(self) -> list[str]:
         if self.epochs:
             given = (self.steps or self.tokens) and not self.epoch_samples
-            return ["epochs: set only one of steps, tokens and epochs"] if given else []
+            return [located("epochs", Message("config.several_lengths"))] if given else []
         if (self.steps > 0) == (self.tokens > 0):
-            return [
-                f"steps: set exactly one of steps ({self.steps}) and tokens ({self.tokens}); or set epochs instead"
-            ]
+            return [located("steps", Message("config.length_required", steps=self.steps, tokens=self.tokens))]
         return []
 
 
@@ -62,8 +62,10 @@ class Metadata(Section):
         problems = []
         value = self.labels.get(WATCHDOG_LABEL, "true")
         if value.strip().lower() not in {"true", "false"}:
-            problems.append(f'labels: {WATCHDOG_LABEL} is {value!r}; it takes "true" or "false"')
+            problems.append(
+                located("labels", Message("config.label_boolean", label=WATCHDOG_LABEL, value=repr(value)))
+            )
         if self.labels.get(CHECKPOINT_PATH_LABEL) and not self.bucket[0]:
             # Not echoed: whoever writes a key into an address must not find it in a log.
-            problems.append(f'labels: {CHECKPOINT_PATH_LABEL} takes "s3://bucket/prefix" and nothing else')
+            problems.append(located("labels", Message("config.label_bucket", label=CHECKPOINT_PATH_LABEL)))
         return problems

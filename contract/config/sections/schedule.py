@@ -5,6 +5,8 @@ from typing import Literal
 from pydantic import Field
 
 from contract.config.sections.base import Section
+from contract.errors import located
+from contract.messages import Message
 
 Curve = Literal[
     "cosine", "quarter_cosine", "as_printed", "wsd", "constant", "linear", "one_cycle", "range_test"
@@ -98,9 +100,14 @@ class Schedule(Section):
         """Problems between keys of this section."""
         found: list[str] = []
         if self.length and self.warmup > self.length and not self.deepspeed_timing:
-            found.append(f"warmup: {self.warmup} {self.unit} are longer than the schedule's {self.length}")
+            found.append(
+                located(
+                    "warmup",
+                    Message("config.warmup_too_long", warmup=self.warmup, unit=self.unit, length=self.length),
+                )
+            )
         if self.warmup and self.kind in {"one_cycle", "range_test"}:
-            found.append(f"warmup: {self.kind} has no warm-up")
+            found.append(located("warmup", Message("config.no_warmup", kind=self.kind)))
         if self.adaptive_from and self.kind in {"constant", "as_printed", "one_cycle", "range_test"}:
-            found.append(f"adaptive_from: {self.kind} does not anneal; use cosine, quarter_cosine or wsd")
+            found.append(located("adaptive_from", Message("config.no_annealing", kind=self.kind)))
         return found

@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 from pydantic import BeforeValidator, Field
 
 from contract.config.sections.base import Section
+from contract.messages import Message
 from contract.states import Cause
 
 
@@ -13,7 +14,7 @@ def _class_of_failure(word: object) -> Cause:
     for cause in known:
         if word == cause.value:
             return cause
-    raise ValueError(f"no class of failures; the classes are {', '.join(known)}")
+    raise ValueError(Message("config.unknown_cause", classes=", ".join(known)))
 
 
 class Rule(Section):

@@ -7,6 +7,8 @@ from types import MappingProxyType
 from typing import Literal
 
 from contract.config.sections.base import Section
+from contract.errors import located
+from contract.messages import Message
 
 # Service → (variable with its key, variable that may say "offline", variables that workers should see).
 SERVICES: Mapping[str, tuple[str, str, tuple[str, ...]]] = MappingProxyType(
@@ -46,14 +48,16 @@ class Trackers(Section):
     def contradictions(self) -> list[str]:
         problems = []
         if self.tensorboard == "on" and not _installed("tensorboard"):
-            problems.append('tensorboard: the package is not installed: pip install "ciuic[trackers]"')
+            problems.append(
+                located("tensorboard", Message("config.package_missing", package='"ciuic[trackers]"'))
+            )
         for name in self.services:
             key, mode, _ = SERVICES[name]
             if not _installed(name):
-                problems.append(f"{name}_project: the package is not installed: pip install {name}")
+                problems.append(located(f"{name}_project", Message("config.package_missing", package=name)))
             elif not os.environ.get(key) and os.environ.get(mode) != "offline":
                 problems.append(
-                    f"{name}_project: no key in the environment variable {key} (or {mode}=offline)"
+                    located(f"{name}_project", Message("config.tracker_key_missing", key=key, mode=mode))
                 )
         return problems
 

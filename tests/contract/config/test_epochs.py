@@ -5,8 +5,8 @@ import pytest
 from contract.config import ConfigError, dump, load, read_resolved
 from contract.config.amend import amended
 from contract.config.conversations import conversation_problems
+from contract.messages import localize
 from contract.schedule import course_of
-from slurm.chinese import SUBMISSION
 from slurm.cli.recipe_warnings import doubts
 from tests.conversation_shards import records_of, write_shards
 
@@ -116,4 +116,4 @@ def test_long_records_are_reported(recipe):
     assert not any("exceed" in text for text in doubts(load(recipe)))
     (warning,) = (text for text in doubts(load(recipe, ["batch.sequence_length=4"])) if "exceed" in text)
     assert "20 of 20 conversations exceed batch.sequence_length = 4 and are truncated" in warning
-    assert "截断" in SUBMISSION.chinese(warning)
+    assert "截断" in localize(warning, "zh")

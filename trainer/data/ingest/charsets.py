@@ -1,15 +1,17 @@
 """Strict, streaming text decoding with encoding detection.
 
 A wrong guess would corrupt the corpus, and general-purpose detectors always answer. So a legacy encoding is accepted
-only when it yields everyday characters; charset-normalizer supplies the suggestion for everything else.
+only when it yields everyday characters; charset-normalizer ranks the candidates for everything else.
 """
 
 import codecs
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import cache
 from typing import IO
 
+from contract.messages import Message, join
 from trainer.data.ingest.errors import PrepareError
 
 _BLOCK_BYTES = 1 << 18
@@ -20,6 +22,12 @@ _BOMS = (
     ((codecs.BOM_UTF8,), "utf-8-sig"),
 )
 _WESTERN = frozenset("àáâãäåæçèéêëìíîïñòóôõöøùúûüßœÀÁÂÃÄÅÆÇÈÉÊËÍÎÑÓÔÕÖØÚÜŒ€£¥©®™°±×½¼²µ§·•–—…‘’“”„«»¡¿ºª\xa0")
+# Rare code pages are left out: on short samples they outrank the right one by chance.
+_COMMON_ENCODINGS = (
+    "cp1252", "cp1251", "cp1250", "cp932", "cp949", "euc_jp", "gb18030", "cp950", "koi8_r", "cp866", "iso8859_2",
+    "cp1253", "cp1254", "cp1255", "cp1256", "cp1257", "cp874",
+)  # fmt: skip
+_PREVIEW_CHARACTERS = 40
 _ASCII = re.compile(r"[\x00-\x7f]+")
 _HIGH_BYTES = re.compile(rb"[\x80-\xff]+")
 
@@ -52,13 +60,13 @@ class TextDecoder:
             if isinstance(error, UnicodeDecodeError):
                 self._line += error.object[: error.start].decode(self.encoding, "replace").count("\n")
             raise PrepareError(
-                f"{self._name}:{self._line}: not valid {self.encoding}. Repair the line or set --encoding"
+                Message("prepare.invalid_encoding", name=self._name, line=self._line, encoding=self.encoding)
             ) from error
 
     def _checked(self, text: str) -> str:
         if (position := text.find("\0")) >= 0:
             line = self._line + text.count("\n", 0, position)
-            raise PrepareError(f"{self._name}:{line}: binary data where text was expected")
+            raise PrepareError(Message("prepare.binary", name=self._name, line=line))
         self._line += text.count("\n")
         return text
 
@@ -69,15 +77,33 @@ class TextDecoder:
             return "utf-8"
         if encoding := self._fallback or _legacy_encoding(sample):
             return encoding
-        from charset_normalizer import from_bytes
-
         line = self._line + block.count(b"\n", 0, first)
         self._checked(block.decode("latin-1"))
-        guess = from_bytes(block).best()
         raise PrepareError(
-            f"{self._name}:{line}: not UTF-8, and the encoding is uncertain. Repair the line or name the "
-            f"encoding, for example --encoding {guess.encoding if guess else 'gb18030'}"
+            join(
+                [Message("prepare.encoding_uncertain", name=self._name, line=line), *_candidates(block)],
+                "lines",
+            )
         )
+
+
+def _candidates(block: bytes) -> list[str]:
+    """Each common encoding that can decode the block, likeliest first, with a preview to choose by."""
+    from charset_normalizer import from_bytes
+
+    # Without the ASCII around them: field names and markup would dominate the statistics.
+    words = b" ".join(word for word in re.split(rb'[\s",<>]+', block) if not word.isascii())
+    sample = words if len(words) < _SAMPLE_BYTES else words[:_SAMPLE_BYTES].rsplit(b" ", 1)[0]
+    ranked = [match.encoding for match in from_bytes(sample, cp_isolation=list(_COMMON_ENCODINGS))]
+    readings: dict[str, str] = {}
+    for encoding in (*ranked, *_COMMON_ENCODINGS):
+        with suppress(UnicodeError):
+            readings.setdefault(codecs.getincrementaldecoder(encoding)().decode(sample), encoding)
+    return [
+        Message("prepare.encoding_candidate", encoding=encoding, preview=repr(text[:_PREVIEW_CHARACTERS]))
+        for text, encoding in readings.items()
+        if text and not re.search(r"[\x80-\x9f\ue000-\uf8ff]", text)  # control or private-use characters
+    ]
 
 
 def _unicode_encoding(head: bytes, fallback: str) -> str:

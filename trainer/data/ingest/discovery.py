@@ -11,6 +11,7 @@ from dataclasses import replace
 from enum import StrEnum
 from pathlib import Path, PurePath
 
+from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError
 from trainer.data.ingest.formats import RECORD_SUFFIXES, TEXT_SUFFIXES, count_json_values, detect_format
 from trainer.data.ingest.messages import Conversation
@@ -26,13 +27,15 @@ _METADATA_BYTES = 1 << 20
 
 
 class Skip(StrEnum):
-    UNSUPPORTED = "unsupported file type"
-    NOT_REGULAR = "linked folder or special file"
-    HIDDEN = "hidden or cache file"
-    METADATA = "documentation or metadata"
-    EMPTY = "empty file"
-    DUPLICATE = "given more than once"
-    NOT_CONVERSATIONS = "plain text beside conversations"
+    """Why a file is not read, as a message code."""
+
+    UNSUPPORTED = "prepare.skip_unsupported"
+    NOT_REGULAR = "prepare.skip_not_regular"
+    HIDDEN = "prepare.skip_hidden"
+    METADATA = "prepare.skip_metadata"
+    EMPTY = "prepare.skip_empty"
+    DUPLICATE = "prepare.skip_duplicate"
+    NOT_CONVERSATIONS = "prepare.skip_not_conversations"
 
 
 def standard_library() -> Path:
@@ -48,7 +51,7 @@ def source_files(sources: Sequence[Path]) -> list[tuple[str, Path]]:
             found.append((source.name, source))
             continue
         if not source.is_dir():
-            raise PrepareError(f"{source}: neither a file nor a directory")
+            raise PrepareError(Message("prepare.source_missing", source=source))
         for path in source.rglob("*"):
             name = path.relative_to(source)
             if path.suffix in TEXT_SUFFIXES and "site-packages" not in name.parts and path.is_file():
@@ -87,7 +90,7 @@ class Inventory:
             source = Path(f"{source}.bin")
         matches = [source] if source.exists() else sorted(map(Path, glob.glob(str(source), recursive=True)))  # noqa: PTH207
         if not any(path.is_file() or path.is_dir() for path in matches):
-            raise PrepareError(f"{source}: neither a file nor a directory")
+            raise PrepareError(Message("prepare.source_missing", source=source))
         found = {
             str(file): file
             for path in matches
@@ -96,10 +99,7 @@ class Inventory:
         named = {str(path) for path in matches}
         files = [self._identify(file, named=str(file.path / file.member) in named) for file in found.values()]
         if self.skipped.get(str(source)) is Skip.UNSUPPORTED:
-            raise PrepareError(
-                f"{source}: unsupported file type. Unpack archives, export documents as text or CSV, and keep "
-                "a Megatron .bin beside its .idx"
-            )
+            raise PrepareError(Message("prepare.unsupported_file", file=source))
         return self._select([file for file in files if file.format is not Format.UNKNOWN])
 
     def _walk(self, path: Path, name: str) -> Iterator[SourceFile]:
@@ -195,7 +195,7 @@ def _members(file: SourceFile) -> list[SourceFile]:
     except zipfile.BadZipFile as error:
         raise unreadable(file, error) from error
     if any(entry.flag_bits & 1 for entry in entries):
-        raise PrepareError(f"{file}: the archive is encrypted. Unpack it first")
+        raise PrepareError(Message("prepare.encrypted", file=file))
     return [
         replace(file, name=f"{file.name}/{entry.filename}", member=entry.filename, size=entry.file_size)
         for entry in entries

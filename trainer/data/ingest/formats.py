@@ -6,6 +6,7 @@ from contextlib import closing
 from dataclasses import replace
 from itertools import islice
 
+from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError
 from trainer.data.ingest.layouts import has_layout
 from trainer.data.ingest.records import Reader
@@ -33,7 +34,7 @@ def detect_format(file: SourceFile, reader: Reader) -> Format:
     with open_stream(file) as stream:
         head = stream.content.read(512)
     if head.startswith(b"version https://git-lfs"):
-        raise PrepareError(f"{file}: this is a Git LFS pointer. Fetch the data with `git lfs pull`")
+        raise PrepareError(Message("prepare.lfs_pointer", file=file))
     if head.startswith((b"PAR1\x15", b"ARROW1\0", b"\xff\xff\xff\xff")):
         return Format.PARQUET if head.startswith(b"PAR1") else Format.ARROW
     if file.suffix == ".bin" or _UNSUPPORTED.match(head):

@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError
 from trainer.data.ingest.layouts import has_layout, is_message
 
@@ -98,7 +99,7 @@ class JsonRecords:
         return added > 0
 
     def _invalid(self, reason: str) -> PrepareError:
-        return PrepareError(f"{self._name}:{self._line}: invalid JSON: {reason}")
+        return PrepareError(Message("prepare.invalid_json", name=self._name, line=self._line, reason=reason))
 
 
 def _unwrap(value: Any) -> list[Any]:

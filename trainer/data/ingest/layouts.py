@@ -4,11 +4,12 @@ from collections.abc import Mapping
 from itertools import product
 from typing import Any
 
+from contract.messages import Message
 from trainer.data.ingest.errors import RecordError
 from trainer.data.ingest.messages import (
     REASONING_KEYS,
+    ChatMessage,
     Conversation,
-    Message,
     as_list,
     as_text,
     is_false,
@@ -59,17 +60,15 @@ def parse_record(record: Any, text_field: str) -> tuple[str, str | Conversation]
     elif isinstance(record, str):
         return "text", record
     if not isinstance(record, dict):
-        raise RecordError(f"a record must be an object, not {type(record).__name__}")
+        raise RecordError(Message("prepare.not_object", kind=type(record).__name__))
     if text_field:
         return text_field, _document(_lookup(record, text_field), text_field)
     fields = _fields(record)
     if fields.get("chosen") and fields.get("rejected"):
-        raise RecordError(
-            "this is preference data (chosen and rejected). Convert the chosen answers to messages"
-        )
+        raise RecordError(Message("prepare.preference_data"))
     layout = () if is_message(record) else _detect(fields)
     if not layout:
-        raise RecordError(f"no text or conversation among the fields {_names(record)}. Set --text-field")
+        raise RecordError(Message("prepare.unknown_layout", names=_names(record)))
     if len(layout) == 1 and layout not in _CHATS:
         return layout[0], _document(fields[layout[0]], layout[0])
     return "/".join(layout), _conversation(fields, layout)
@@ -109,14 +108,14 @@ def _lookup(record: dict[str, Any], field: str) -> Any:
     value: Any = record
     for key in [field] if field in record else field.split("."):
         if not isinstance(value, dict) or key not in value:
-            raise RecordError(f"no field {field!r} among the fields {_names(record)}")
+            raise RecordError(Message("prepare.field_missing", field=repr(field), names=_names(record)))
         value = value[key]
     return value
 
 
 def _document(value: Any, field: str) -> str:
     if value is not None and not isinstance(value, str):
-        raise RecordError(f"{field} must be text, not {type(value).__name__}")
+        raise RecordError(Message("prepare.not_text", field=field, kind=type(value).__name__))
     return value or ""
 
 
@@ -140,8 +139,8 @@ def _messages_of(turn: Any) -> list[Any]:
     return [turn]
 
 
-def _exchange(fields: dict[str, Any], prompt_key: str, answer_key: str) -> list[Message]:
-    messages: list[Message] = []
+def _exchange(fields: dict[str, Any], prompt_key: str, answer_key: str) -> list[ChatMessage]:
+    messages: list[ChatMessage] = []
     for pair in as_list(fields.get("history"), "history"):
         if isinstance(pair, list) and len(pair) == 2:
             messages += [{"role": "user", "content": pair[0]}, {"role": "assistant", "content": pair[1]}]

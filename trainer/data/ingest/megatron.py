@@ -7,6 +7,7 @@ from typing import IO, Any
 
 import numpy as np
 
+from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError
 
 _MAGIC = b"MMIDIDX\0\0"
@@ -19,7 +20,7 @@ def token_documents(data: IO[bytes], path: Path) -> Iterator[tuple[int, Any]]:
     """(document number, token ids) from the open .bin file at `path`."""
     index = path.with_suffix(".idx")
     dtype, sequences, boundaries = _read_header(index)
-    mismatch = PrepareError(f"{path} does not match {index}: one of them is damaged or incomplete")
+    mismatch = PrepareError(Message("prepare.megatron_mismatch", data=path, index=index))
     if index.stat().st_size < _HEADER.size + 12 * sequences + 8 * boundaries:
         raise mismatch
     size, position = path.stat().st_size, 0
@@ -38,7 +39,7 @@ def _read_header(index: Path) -> tuple[Any, int, int]:
         header = file.read(_HEADER.size).ljust(_HEADER.size)
     magic, version, code, sequences, boundaries = _HEADER.unpack(header)
     if magic != _MAGIC or version != 1 or code not in _DTYPES:
-        raise PrepareError(f"{index}: not a Megatron index of integer tokens in the mmap format")
+        raise PrepareError(Message("prepare.megatron_index", index=index))
     return np.dtype(_DTYPES[code]), sequences, boundaries
 
 

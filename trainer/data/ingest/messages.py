@@ -6,9 +6,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from contract.messages import Message
 from trainer.data.ingest.errors import RecordError
 
-Message = dict[str, Any]
+ChatMessage = dict[str, Any]
 REASONING_KEYS = ("reasoning_content", "reasoning", "thinking", "complex_cot", "cot")
 _LOSS_SWITCHES = ("loss", "train", "training", "loss_mask")  # other trainers' names for `weight`
 _ROLES = {
@@ -24,7 +25,7 @@ _ROLES = {
 class Conversation:
     """Messages have `role` and a string `content`; an assistant message with `weight` 0 gets no loss."""
 
-    messages: list[Message]
+    messages: list[ChatMessage]
     tools: list[Any] = field(default_factory=list)
 
     def __len__(self) -> int:
@@ -43,8 +44,8 @@ def as_text(value: Any, name: str) -> str:
     if isinstance(value, list) and all(isinstance(part, dict) and "text" in part for part in value):
         return "".join(as_text(part["text"], name) for part in value)
     if isinstance(value, list) and all(isinstance(part, dict) and "type" in part for part in value):
-        raise RecordError("images, audio and other parts that are not text cannot be trained on")
-    raise RecordError(f"{name} must be text, not {type(value).__name__}")
+        raise RecordError(Message("prepare.multimodal"))
+    raise RecordError(Message("prepare.not_text", field=name, kind=type(value).__name__))
 
 
 def is_false(value: Any) -> bool:
@@ -59,7 +60,7 @@ def as_list(value: Any, name: str) -> list[Any]:
         with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
             value = ast.literal_eval(value)
     if not isinstance(value, list | dict):
-        raise RecordError(f"{name} must be a JSON list, not {type(value).__name__}")
+        raise RecordError(Message("prepare.not_list", field=name, kind=type(value).__name__))
     return value if isinstance(value, list) else [value]
 
 
@@ -70,17 +71,17 @@ def _from_json(value: Any) -> Any:
         return value
 
 
-def parse_message(turn: Any) -> Message:
+def parse_message(turn: Any) -> ChatMessage:
     if not isinstance(turn, dict) or not (turn.get("role") or turn.get("from")):
-        raise RecordError("each message needs role and content, or from and value")
+        raise RecordError(Message("prepare.message_fields"))
     speaker = str(turn.get("role") or turn.get("from"))
     role = _ROLES.get(speaker.strip().lower())
     if role is None:
-        raise RecordError(f"unknown role {speaker[:40]!r}. Use system, user, assistant or tool")
+        raise RecordError(Message("prepare.unknown_role", role=repr(speaker[:40])))
     content = turn.get("content", turn.get("value", turn.get("text")))
     calls = turn.get("tool_calls") or turn.get("function_call")
     if content is None and role in {"system", "user"}:
-        raise RecordError("each message needs role and content, or from and value")
+        raise RecordError(Message("prepare.message_fields"))
     if role == "call":
         role, content, calls = "assistant", "", content
     if role == "tool" and isinstance(content, dict):
@@ -90,8 +91,8 @@ def parse_message(turn: Any) -> Message:
     return message | _assistant_fields(turn, calls) if role == "assistant" else message
 
 
-def _assistant_fields(turn: Message, calls: Any) -> Message:
-    fields: Message = {}
+def _assistant_fields(turn: ChatMessage, calls: Any) -> ChatMessage:
+    fields: ChatMessage = {}
     if any(turn.get(key) == 0 or is_false(turn.get(key)) for key in _LOSS_SWITCHES):
         fields["weight"] = 0
     for key in REASONING_KEYS:
@@ -116,5 +117,5 @@ def _as_function(value: Any) -> dict[str, Any]:
     value = _from_json(value)
     entry = value if isinstance(value, dict) and "function" in value else {"function": value}
     if not isinstance(entry["function"], dict) or not isinstance(entry["function"].get("name"), str):
-        raise RecordError("each tool and tool call needs a name")
+        raise RecordError(Message("prepare.tool_name"))
     return {"type": "function", **entry}

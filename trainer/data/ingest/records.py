@@ -4,6 +4,7 @@ from collections.abc import Generator, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from contract.errors import located
 from trainer.data.ingest.charsets import TextDecoder
 from trainer.data.ingest.errors import PrepareError, RecordError
 from trainer.data.ingest.json_records import JsonRecords
@@ -49,7 +50,7 @@ class Reader:
             try:
                 layout, value = parse_record(raw, self.text_field) if structured else ("", raw)
             except RecordError as error:
-                raise PrepareError(f"{name}:{line}: {error}") from error
+                raise PrepareError(located(f"{name}:{line}", error)) from error
             if not count:
                 self.unused.update(unused_fields(raw, layout, value))
             yield Record(f"{name}:{line}", layout, value)

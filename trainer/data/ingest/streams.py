@@ -13,6 +13,7 @@ from enum import StrEnum
 from pathlib import Path, PurePath
 from typing import IO, Any
 
+from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError
 
 COMPRESSION_SUFFIXES = frozenset({".gz", ".gzip", ".bz2", ".xz", ".lzma", ".zst", ".zstd", ".lz4"})
@@ -81,7 +82,7 @@ def open_stream(file: SourceFile) -> Iterator[Stream]:
 
 
 def unreadable(file: SourceFile, error: Exception) -> PrepareError:
-    return PrepareError(f"{file}: the file is damaged or incomplete: {error}")
+    return PrepareError(Message("prepare.damaged", file=file, why=error))
 
 
 def _decompress(raw: IO[bytes]) -> Any:

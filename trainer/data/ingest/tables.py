@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from itertools import chain, islice
 from typing import IO, Any
 
+from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError
 from trainer.data.ingest.layouts import has_layout
 from trainer.data.ingest.streams import Format, SourceFile, Stream, unreadable
@@ -33,15 +34,17 @@ def csv_records(blocks: Iterable[str], file: SourceFile, text_field: str) -> Ite
                 header = _column_names(row, f"{file}:{line}")
             elif "".join(row).strip() and row != header:
                 if len(row) < len(header) or any(row[len(header) :]):
-                    raise PrepareError(f"{file}:{line}: {len(row)} cells, but the header has {len(header)}")
-                if delimiter == "\t" and _joins_rows(row):
                     raise PrepareError(
-                        f"{file}:{line}: a quotation mark joins lines that look like separate rows. Save the table as CSV or JSONL"
+                        Message(
+                            "prepare.cell_count", file=file, line=line, cells=len(row), columns=len(header)
+                        )
                     )
+                if delimiter == "\t" and _joins_rows(row):
+                    raise PrepareError(Message("prepare.joined_rows", file=file, line=line))
                 yield line, dict(zip(header, row, strict=False))
             line = start + rows.line_num + 1
     except csv.Error as error:
-        raise PrepareError(f"{file}:{line}: invalid CSV: {error}") from error
+        raise PrepareError(Message("prepare.invalid_csv", file=file, line=line, error=error)) from error
 
 
 def _joins_rows(row: list[str]) -> bool:
@@ -57,7 +60,7 @@ def _joins_rows(row: list[str]) -> bool:
 def _column_names(row: list[str], where: str) -> list[str]:
     names = [name.strip() for name in row]
     if repeated := [name for name in names if name and names.count(name) > 1]:
-        raise PrepareError(f"{where}: two columns are named {repeated[0]!r}")
+        raise PrepareError(Message("prepare.duplicate_column", where=where, name=repr(repeated[0])))
     return names
 
 

@@ -9,8 +9,9 @@ import re
 from dataclasses import dataclass
 from itertools import product
 
+from contract.messages import Message
 from trainer.data.ingest.errors import RecordError
-from trainer.data.ingest.messages import Conversation, Message
+from trainer.data.ingest.messages import ChatMessage, Conversation
 from trainer.data.preparation.template import ChatTemplate, Span
 
 # Anchors are made of Unicode noncharacters, which are reserved for use inside programs.
@@ -28,7 +29,7 @@ _OWN_THINK = re.compile(rf"<(?:{_DISGUISE})?think>\s*\Z")
 class Anchored:
     """`text` is the rendering of `messages`; `turns` has the span from first to last anchor by message index."""
 
-    messages: list[Message]
+    messages: list[ChatMessage]
     text: str
     turns: dict[int, Span]
 
@@ -81,7 +82,7 @@ def _render(
         dropped = _dropped(messages, text)
     if dropped := dropped or _dropped_context(template, messages, conversation, text):
         role = "tool_calls" if "tool_calls" in messages[dropped[0]] else messages[dropped[0]]["role"]
-        raise RecordError(f"the chat template drops message {dropped[0] + 1} ({role}). Set --chat-template")
+        raise RecordError(Message("prepare.template_drops_message", number=dropped[0] + 1, role=role))
     return Anchored(messages=messages, text=text, turns=_turns(text))
 
 
@@ -99,7 +100,7 @@ def _enclose(text: str, number: int, label: str) -> str:
     )
 
 
-def _anchor_message(message: Message, number: int, as_string: bool, empty: str | None) -> Message:
+def _anchor_message(message: ChatMessage, number: int, as_string: bool, empty: str | None) -> ChatMessage:
     result = dict(message)
     content, reasoning = message["content"], result.pop("reasoning_content", "")
     block = _THINK_BLOCK.fullmatch(content)
@@ -123,7 +124,7 @@ def _anchor_message(message: Message, number: int, as_string: bool, empty: str |
     return result
 
 
-def _protect_reasoning(message: Message) -> Message:
+def _protect_reasoning(message: ChatMessage) -> ChatMessage:
     """Move the reasoning into the content, where the template cannot recognize and remove it."""
     result = dict(message)
     if reasoning := result.pop("reasoning_content", ""):
@@ -133,7 +134,7 @@ def _protect_reasoning(message: Message) -> Message:
     return result
 
 
-def _dropped(messages: list[Message], text: str) -> list[int]:
+def _dropped(messages: list[ChatMessage], text: str) -> list[int]:
     """Indices of assistant messages with an anchor that is not in the text."""
     present = {found[0] for found in _ANCHOR.finditer(text)}
     dropped = []
@@ -147,7 +148,7 @@ def _dropped(messages: list[Message], text: str) -> list[int]:
 
 
 def _dropped_context(
-    template: ChatTemplate, messages: list[Message], conversation: Conversation, text: str
+    template: ChatTemplate, messages: list[ChatMessage], conversation: Conversation, text: str
 ) -> list[int]:
     """Indices of other messages that the template ignores, as opposed to escaping or editing them."""
     suspects = {

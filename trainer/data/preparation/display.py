@@ -1,12 +1,13 @@
 """Progress on standard error: a bar in a terminal, an occasional line in a batch job's log."""
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 
 from rich import progress as widgets
 from rich.console import Console
 
+from contract.messages import text
 from trainer.data.preparation.plan import Progress
 
 _BAR_INTERVAL_S = 0.1
@@ -14,7 +15,7 @@ _LOG_INTERVAL_S = 10.0
 
 
 @contextmanager
-def progress_display(translate: Callable[[str], str]) -> Iterator[Progress]:
+def progress_display() -> Iterator[Progress]:
     console = Console(stderr=True)
     columns = (
         *widgets.Progress.get_default_columns(),
@@ -37,14 +38,14 @@ def progress_display(translate: Callable[[str], str]) -> Iterator[Progress]:
         nonlocal current, shown
         if stage != current:
             current = stage
-            bar.reset(task, description=translate(stage), completed=done, total=total, visible=True)
+            bar.reset(task, description=text(stage), completed=done, total=total, visible=True)
         if time.monotonic() - shown < interval:
             return
         shown = time.monotonic()
         bar.update(task, completed=done, refresh=True)
         if not console.is_interactive:
             console.out(
-                f"{translate(stage)}: {done / 1e6:,.0f}/{total / 1e6:,.0f} MB ({done / max(total, 1):.0%})"
+                f"{text(stage)}: {done / 1e6:,.0f}/{total / 1e6:,.0f} MB ({done / max(total, 1):.0%})"
             )
 
     with bar if console.is_interactive else nullcontext():

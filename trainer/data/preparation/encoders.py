@@ -9,11 +9,14 @@ from typing import Any
 import numpy as np
 
 from contract.config.sections.data import SUPERVISED_BIT
+from contract.errors import located
+from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError, RecordError
 from trainer.data.ingest.messages import Conversation
 from trainer.data.ingest.records import Record
 from trainer.data.ingest.text import DOCUMENT_CHARACTERS, word_boundary
 from trainer.data.preparation.masks import render_with_spans
+from trainer.data.preparation.output import TokenizerEntry
 from trainer.data.preparation.plan import Batch, Position
 from trainer.data.preparation.published import TEMPLATE, TOOL_TEMPLATE, PublishedTokenizer
 from trainer.data.preparation.template import ChatTemplate
@@ -49,7 +52,11 @@ class Encoder:
     def __init__(self, tokenizer: AnyTokenizer, max_length: int) -> None:
         self.tokenizer, self._max_length = tokenizer, max_length
         self.dtype = "uint16" if tokenizer.vocab_size <= 1 << 16 else "uint32"
-        self.description = {"kind": tokenizer.kind, "vocab_size": tokenizer.vocab_size, "end": tokenizer.end}
+        self.description: TokenizerEntry = {
+            "kind": tokenizer.kind,
+            "vocab_size": tokenizer.vocab_size,
+            "end": tokenizer.end,
+        }
         self._unknown = tokenizer.unknown if isinstance(tokenizer, PublishedTokenizer) else None
 
     def __call__(self, batch: Batch) -> Encoded:
@@ -74,12 +81,12 @@ class Encoder:
     def _located(self, record: Record, notes: list[Note]) -> Any:
         try:
             if isinstance(record.value, Conversation) != isinstance(self, ConversationEncoder):
-                raise RecordError("text and conversations are mixed. Prepare them into separate directories")
+                raise RecordError(Message("prepare.mixed"))
             return self._encode(record.value, notes)
         except RecordError as error:
-            raise PrepareError(f"{record.where}: {error}") from None
+            raise PrepareError(located(record.where, error)) from None
         except UnicodeEncodeError:
-            raise PrepareError(f"{record.where}: the text has an unpaired Unicode surrogate") from None
+            raise PrepareError(Message("prepare.surrogate", where=record.where)) from None
 
     def _truncate(self, tokens: Any, notes: list[Note]) -> Any:
         notes.append(Note.TRUNCATED)
@@ -109,7 +116,7 @@ class Encoder:
     def _token_ids(self, ids: Any, notes: list[Note]) -> Any:
         for extreme in (int(ids.min()), int(ids.max())):
             if not 0 <= extreme < self.tokenizer.vocab_size:
-                raise RecordError(f"token id {extreme} is not in the vocabulary. Check --tokenizer")
+                raise RecordError(Message("prepare.token_id", id=extreme))
         if int(ids[-1]) != self.tokenizer.end:
             notes.append(Note.NO_END_TOKEN)
         return ids.astype(self.dtype)

@@ -19,6 +19,7 @@ from contract.config.sections.data import (
     TOKENIZER,
     data_problem,
 )
+from contract.messages import Message, join
 from trainer.data.ingest.discovery import Inventory
 from trainer.data.ingest.errors import PrepareError
 from trainer.data.ingest.records import Reader
@@ -78,19 +79,17 @@ def _published_encoder(
 ) -> Encoder | None:
     """Check that the sources and the tokenizer fit together."""
     if not inventory.files:
-        skipped = [f"skipped {path}: {reason}" for path, reason in inventory.skipped.items()]
-        raise PrepareError("\n".join(["the sources hold nothing to train on", *skipped[:10]]))
+        skipped = [
+            Message("prepare.skipped_file", path=path, reason=Message(reason.value))
+            for path, reason in inventory.skipped.items()
+        ]
+        raise PrepareError(join([Message("prepare.nothing_to_train"), *skipped[:10]], "lines"))
     if not options.tokenizer and any(file.format is Format.MEGATRON for file in inventory.files):
-        raise PrepareError(
-            "Megatron data does not record its vocabulary. Set --tokenizer to the one that made it"
-        )
+        raise PrepareError(Message("prepare.megatron_tokenizer"))
     if not inventory.conversations:
         return Encoder(published, options.max_length) if published else None
     if not published or TEMPLATE not in published.files:
-        raise PrepareError(
-            "conversations need a chat template. Set --tokenizer to a chat model, add --chat-template, or read "
-            "one field as plain text with --text-field"
-        )
+        raise PrepareError(Message("prepare.template_required"))
     return ConversationEncoder(published, options.max_length)
 
 
@@ -107,7 +106,7 @@ def _finished_index(target: Path, fingerprint: str) -> dict[str, Any] | None:
     if index and index.get("fingerprint") == fingerprint:
         return index
     if target.exists() and (not target.is_dir() or target.is_mount() or any(target.iterdir())):
-        raise PrepareError(f"{target} exists and holds other data; remove it or choose another directory")
+        raise PrepareError(Message("prepare.target_exists", target=target))
     return None
 
 
@@ -140,7 +139,7 @@ class _Job:
         }
 
     def encode(self, workers: int, progress: Progress) -> None:
-        progress("Tokenizing", self._state.position.done, self._plan.size)
+        progress("prepare.stage_tokenizing", self._state.position.done, self._plan.size)
         saved = time.monotonic()
         with (
             closing(self._plan.batches(self._state.position)) as batches,
@@ -152,7 +151,7 @@ class _Job:
                     self._sync()
                     workspace.checkpoint(self._folder, self._state)
                     saved = time.monotonic()
-                progress("Tokenizing", encoded.end.done, self._plan.size)
+                progress("prepare.stage_tokenizing", encoded.end.done, self._plan.size)
         self._sync()
 
     def _append(self, encoded: Encoded) -> None:
@@ -179,7 +178,7 @@ class _Job:
             require_enough(state.records, self._share)
         except PrepareError as error:
             reasons = (describe_note(name, note) for name, note in state.notes.items())
-            raise PrepareError("\n".join([str(error), *reasons])) from None
+            raise PrepareError(join([str(error), *reasons], "lines")) from None
         conversations = {"version": CONVERSATIONS_VERSION, "kind": CONVERSATIONS}
         report = {"layouts": state.layouts, "encodings": state.encodings, "notes": state.notes}
         return {

@@ -19,7 +19,7 @@ from trainer.data.preparation.splits import by_hash, held_out_documents, is_held
 
 BATCH_CHARACTERS = 1 << 19
 _RECORD_OVERHEAD = 64  # bounds the number of tiny records in a batch
-Progress = Callable[[str, int, int], None]  # stage, bytes done, bytes in total
+Progress = Callable[[str, int, int], None]  # message code of the stage, bytes done, bytes in total
 
 
 class Position(NamedTuple):
@@ -74,14 +74,14 @@ class Plan:
         for record, end in self.records():
             names.append(self.document_name(end))
             sizes.append(len(record.value))
-            progress("Scanning", end.done + self.reader.position, self.size)
+            progress("prepare.stage_scanning", end.done + self.reader.position, self.size)
             yield names[-1], record.value
         self._held = held_out_documents(names, sizes, self._recipe.validation_share)
 
     def _scan_files(self, progress: Progress) -> Iterator[tuple[str, str]]:
         done, digests = 0, {}
         for file in self.files:
-            progress("Scanning", done, self.size)
+            progress("prepare.stage_scanning", done, self.size)
             done += file.size
             if file.path not in digests:
                 digests[file.path] = digest_file(file.path)

@@ -16,6 +16,7 @@ from typing import Any
 
 from contract.config import hub
 from contract.config.sections.data import INDEX, TOKENIZER
+from contract.messages import Message
 from contract.models.folder import TOKENIZER_FILES
 from trainer.data.ingest.charsets import TextDecoder
 from trainer.data.ingest.errors import PrepareError
@@ -73,7 +74,7 @@ def _template(name: str) -> bytes:
             return "".join(TextDecoder(file, name)).encode()
     if template := _files(name, "").get(TEMPLATE):
         return template
-    raise PrepareError(f"--chat-template: {name} has no chat template")
+    raise PrepareError(Message("prepare.no_template", name=name))
 
 
 def _files(name: str, eos_token: str) -> dict[str, bytes]:
@@ -97,7 +98,7 @@ def _find_and_convert(
     if (path / INDEX).is_file() and (path / SETTINGS).is_file() and not eos_token:
         return _read_saved(path)  # unchanged, so that both corpora can be mixed
     if path.is_dir() and not any((path / file).is_file() for file in TOKENIZER_FILES):
-        raise PrepareError(f"{name}: no tokenizer files and no prepared data there")
+        raise PrepareError(Message("prepare.no_tokenizer", name=name))
     return convert(path)
 
 
@@ -118,15 +119,15 @@ def _convert(path: Path, eos_token: str) -> dict[str, bytes]:
         tokenizer = _load(path)
         vocabulary = tokenizer.backend_tokenizer.get_vocab()
     except Exception as error:  # the tokenizers library raises plain Exception
-        raise PrepareError(f"{path}: the tokenizer cannot be loaded: {error}") from None
+        raise PrepareError(Message("prepare.tokenizer_unloadable", path=path, why=error)) from None
     if len(vocabulary) <= len(
         tokenizer.all_special_tokens
     ):  # transformers builds one from the settings alone
-        raise PrepareError(f"{path}: no tokenizer files and no prepared data there")
+        raise PrepareError(Message("prepare.no_tokenizer", name=path))
     usual = (token for token in _USUAL_EOS if token in tokenizer.get_added_vocab())
     eos_token = eos_token or tokenizer.eos_token or next(usual, "")
     if eos_token not in vocabulary:
-        raise PrepareError(f"{path}: the end-of-text token is unknown. Set --eos-token to one of its tokens")
+        raise PrepareError(Message("prepare.eos_unknown", path=path))
     tokenizer.eos_token = eos_token
     for key in ("tokenizer_file", "auto_map"):  # they point to files that are not copied
         tokenizer.init_kwargs.pop(key, None)

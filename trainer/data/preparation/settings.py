@@ -3,6 +3,7 @@
 import codecs
 from dataclasses import dataclass
 
+from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError
 
 
@@ -40,12 +41,10 @@ class Options:
 
 def check_settings(recipe: Recipe, options: Options) -> None:
     if not 0 <= recipe.validation_share < 1:
-        raise PrepareError(
-            f"--validation is {recipe.validation_share:g}, but must be at least 0 and below 1 (0.05 is 5 %)"
-        )
+        raise PrepareError(Message("prepare.validation_share", share=recipe.validation_share))
     if (options.chat_template or options.eos_token) and not options.tokenizer:
-        raise PrepareError("--chat-template and --eos-token need a published --tokenizer")
+        raise PrepareError(Message("prepare.tokenizer_required"))
     try:
         "a".encode(codecs.lookup(options.encoding or "utf-8").name)
     except (LookupError, ValueError) as error:
-        raise PrepareError(f"--encoding: {options.encoding!r} is not a known text encoding") from error
+        raise PrepareError(Message("prepare.unknown_encoding", name=repr(options.encoding))) from error

@@ -9,6 +9,7 @@ import numpy as np
 
 from contract.checkpoints.manifest import digest_file
 from contract.config.sections.data import SUPERVISED_BIT
+from trainer.data.preparation.output import FileEntry, ShardEntry, SplitEntry
 
 
 @dataclass(kw_only=True)
@@ -58,9 +59,9 @@ class SplitWriter:
             with self._unsynced.pop().open("ab") as file:
                 os.fsync(file.fileno())
 
-    def index_entry(self) -> dict[str, Any]:
+    def index_entry(self) -> SplitEntry:
         state = self._state
-        shards = [_file_entry(self._path(number), tokens=count) for number, count in enumerate(state.shards)]
+        shards = [_shard_entry(self._path(number), count) for number, count in enumerate(state.shards)]
         if not self._lengths:
             return {"shards": shards}
         return {
@@ -79,5 +80,9 @@ class SplitWriter:
         self._unsynced.add(path)
 
 
-def _file_entry(path: Path, **counts: int) -> dict[str, Any]:
-    return {"file": path.name, **counts, "bytes": path.stat().st_size, "xxh3": digest_file(path)}
+def _file_entry(path: Path) -> FileEntry:
+    return {"file": path.name, "bytes": path.stat().st_size, "xxh3": digest_file(path)}
+
+
+def _shard_entry(path: Path, tokens: int) -> ShardEntry:
+    return {"file": path.name, "tokens": tokens, "bytes": path.stat().st_size, "xxh3": digest_file(path)}

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 import xxhash
 
+from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError
 
 _SCALE = 10**9
@@ -16,11 +17,9 @@ def by_hash(name: str) -> tuple[int, str]:
 
 def require_enough(documents: int, share: float) -> None:
     if not documents:
-        raise PrepareError("the sources hold nothing to train on")
+        raise PrepareError(Message("prepare.nothing_to_train"))
     if documents < 2 and share:
-        raise PrepareError(
-            "at least two documents are needed: one to train on, one to hold out (or set --validation 0)"
-        )
+        raise PrepareError(Message("prepare.too_few_documents"))
 
 
 def held_out_documents(names: Sequence[str], sizes: Sequence[int], share: float) -> set[int]:

@@ -4,8 +4,9 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError, RecordError
-from trainer.data.ingest.messages import Message
+from trainer.data.ingest.messages import ChatMessage
 
 Span = tuple[int, int]
 _PROBE_TEXT = "Probe0text"
@@ -37,7 +38,7 @@ class ChatTemplate:
         except ValueError:
             parts = []
         if len(parts) <= len(_PROBE):
-            raise PrepareError("the chat template leaves out user or assistant messages. Set --chat-template")
+            raise PrepareError(Message("prepare.template_incomplete"))
         self.has_prompt = prompt != bare or without_prefill(prompt) == without_prefill(opening)
         header = prompt if self.has_prompt else opening
         self.headers = [header, without_prefill(header)]
@@ -57,22 +58,22 @@ class ChatTemplate:
         start, negative_length = min(found, default=(0, 0))
         return text[: start - negative_length]
 
-    def render(self, messages: list[Message], tools: Sequence[Any] = (), *, prompt: bool = False) -> str:
+    def render(self, messages: list[ChatMessage], tools: Sequence[Any] = (), *, prompt: bool = False) -> str:
         text: str = self._apply(messages, tools, add_generation_prompt=prompt)[0][0]
         return text
 
-    def marked_spans(self, messages: list[Message], tools: Sequence[Any]) -> list[Span]:
+    def marked_spans(self, messages: list[ChatMessage], tools: Sequence[Any]) -> list[Span]:
         """The character spans of the template's own `generation` blocks."""
         spans: list[Span] = self._apply(messages, tools, return_assistant_tokens_mask=True)[1][0]
         return spans
 
-    def _apply(self, messages: list[Message], tools: Sequence[Any], **flags: bool) -> Any:
+    def _apply(self, messages: list[ChatMessage], tools: Sequence[Any], **flags: bool) -> Any:
         try:
             return self._render(
                 [messages], tools=tools or None, chat_template=self._source, **flags, **self._special_tokens
             )
         except Exception as error:  # a template is a program and can raise anything
-            raise RecordError(f"the chat template failed: {error}") from error
+            raise RecordError(Message("prepare.template_failed", why=error)) from error
 
 
 def without_prefill(prompt: str) -> str:

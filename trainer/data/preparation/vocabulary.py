@@ -6,6 +6,7 @@ from pathlib import Path
 
 from contract import files
 from contract.config.sections.data import INDEX, TOKENIZER, data_problem
+from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError
 from trainer.data.preparation.plan import Plan, Progress
 from trainer.data.preparation.published import SETTINGS, PublishedTokenizer, load_published
@@ -25,7 +26,7 @@ def recipe_like(prepared: Path, recipe: Recipe) -> Recipe:
     if problem := data_problem(prepared):
         raise PrepareError(problem)
     if (prepared / SETTINGS).is_file():
-        raise PrepareError(f"{prepared} has a published tokenizer: pass it as Options.tokenizer")
+        raise PrepareError(Message("prepare.published_tokenizer", path=prepared))
     content = files.read_bytes(prepared / TOKENIZER)
     if content is None:
         return replace(recipe, vocab_size=0)
@@ -72,7 +73,7 @@ def _training_sample(plan: Plan, progress: Progress) -> Iterator[str]:
     for number, (text, end) in enumerate(texts):
         if number % stride or plan.holds_out(number):
             continue
-        progress("Training the tokenizer", end.done + plan.reader.position, plan.size)
+        progress("prepare.stage_training", end.done + plan.reader.position, plan.size)
         sample.append(text[: 1 << 20].encode(errors="replace"))
         size += _cost(sample[-1])
         if size > _TRAINING_BYTES:

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from itertools import chain, islice
 from typing import Any, TypeVar
 
+from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError
 
 Task = TypeVar("Task")
@@ -54,9 +55,7 @@ def _pool(function: Callable[[Any], Any], count: int) -> Iterator[ProcessPoolExe
     try:
         yield pool
     except BrokenProcessPool as error:
-        raise WorkerKilledError(
-            "a worker process was killed, possibly for lack of memory. Continue with fewer --workers"
-        ) from error
+        raise WorkerKilledError(Message("prepare.worker_killed")) from error
     finally:
         pool.shutdown(cancel_futures=True)
 

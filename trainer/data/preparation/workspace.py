@@ -12,7 +12,9 @@ from pydantic import TypeAdapter
 
 from contract import files
 from contract.config.sections.data import INDEX, TOKENIZER
+from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError
+from trainer.data.preparation.output import NoteEntry
 from trainer.data.preparation.plan import Position
 from trainer.data.preparation.shards import SplitState
 from trainer.data.preparation.workers import WorkerKilledError
@@ -31,7 +33,7 @@ class State:
     splits: dict[str, SplitState] = field(default_factory=lambda: {name: SplitState() for name in SPLITS})
     sizes: dict[str, int] = field(default_factory=dict)
     layouts: dict[str, int] = field(default_factory=dict)
-    notes: dict[str, dict[str, Any]] = field(default_factory=dict)
+    notes: dict[str, NoteEntry] = field(default_factory=dict)
     encodings: dict[str, str] = field(default_factory=dict)
 
     @property
@@ -54,7 +56,7 @@ def workspace(target: Path) -> Iterator[Path]:
     folder.mkdir(parents=True, exist_ok=True)
     lock = files.FileLock(folder / _LOCK)
     if not lock.acquire():
-        raise PrepareError(f"{target} is being prepared by another process")
+        raise PrepareError(Message("prepare.locked", target=target))
     try:
         yield folder
     except BaseException as error:

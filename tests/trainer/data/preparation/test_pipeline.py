@@ -30,7 +30,7 @@ def corpus(folder, conversations):
 
 def interrupt(monkeypatch, sources, target, options):
     def stop(stage, done, total):
-        if stage == "Tokenizing" and done == total:  # on reaching the last file
+        if stage == "prepare.stage_tokenizing" and done == total:  # on reaching the last file
             raise KeyboardInterrupt
 
     monkeypatch.setattr(plan, "BATCH_CHARACTERS", 1000)
