@@ -21,7 +21,7 @@ def tag(attempt: int, generation: int) -> str:
 
 
 def checkpoint_name(step: int, attempt: int, generation: int) -> str:
-    """Directory name of a checkpoint; two generations never share one (design rule 6)."""
+    """Directory name of a checkpoint; two generations never share one."""
     return f"step-{step:09d}-{tag(attempt, generation)}"
 
 

@@ -1,4 +1,4 @@
-"""Closed vocabularies. Every word that comes from outside has UNKNOWN as its last resort."""
+"""Enumerations of states and causes. Unrecognized external values map to UNKNOWN."""
 
 from enum import StrEnum
 
@@ -82,7 +82,7 @@ class Cause(StrEnum):
 
     @property
     def names_a_peer(self) -> bool:
-        """Whether the message blames somebody else: a victim's cause (design rule 9)."""
+        """Whether the message blames somebody else: a victim's cause."""
         return self in {Cause.COMM_TIMEOUT, Cause.COMM_PEER}
 
 

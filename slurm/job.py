@@ -1,4 +1,4 @@
-"""job.json: where and how an attempt was handed in. Written before and after the submission, read to find the job."""
+"""job.json: the record of an attempt's submission, written before and after it and used to find the job."""
 
 import socket
 from dataclasses import asdict, dataclass

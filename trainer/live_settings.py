@@ -1,4 +1,4 @@
-"""Settings that change while the run trains: rank 0 hears of them, all ranks take them over before the same step."""
+"""Settings changed during training: rank 0 receives them, and all ranks apply them at the same step."""
 
 import logging
 from collections.abc import Mapping

@@ -269,7 +269,7 @@ def read_resumes(run: RunDir) -> dict[tuple[int, int], int]:
 
 
 def in_lineage(step: int, writer: tuple[int, int], resumes: Mapping[tuple[int, int], int]) -> bool:
-    """Whether what `writer` (attempt, generation) wrote at `step` counts (design rule 6).
+    """Whether what `writer` (attempt, generation) wrote at `step` counts.
 
     It counts up to the resume step of every later generation; beyond, it is a zombie's or was rolled back.
     """

@@ -1,4 +1,4 @@
-"""Which checkpoints are given up. Pure: the same for local checkpoints and for copies elsewhere."""
+"""The retention policy for local checkpoints and replicas. Pure."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Settings of a run that exists, changed between two attempts. Pure but for looking whether files are there."""
+"""Validates changes to the settings of an existing run between attempts."""
 
 import json
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,4 @@
-"""A bucket of an S3-compatible service, through obstore: whatever happens there becomes one line without a secret."""
+"""An S3-compatible bucket, through obstore. Errors are reduced to one line without secrets."""
 
 import contextlib
 import re

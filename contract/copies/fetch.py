@@ -1,4 +1,4 @@
-"""Reading copies: what is there, whether it is right, and bringing one back into the run directory."""
+"""Verifies replicas and restores them into the run directory."""
 
 import os
 from collections.abc import Callable, Iterator

@@ -1,4 +1,4 @@
-"""Copies in a directory: each is a checkpoint directory like the original, which can be moved back by hand."""
+"""Replicas in a directory. Each is an ordinary checkpoint directory that can be moved back by hand."""
 
 import contextlib
 import errno

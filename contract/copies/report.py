@@ -1,4 +1,4 @@
-"""copies/KIND.json: what the copier says of itself. Status and alerts rest on it; nobody else writes it."""
+"""copies/KIND.json: the replication status, written only by the replicating process."""
 
 from dataclasses import asdict, dataclass
 from pathlib import Path

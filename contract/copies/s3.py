@@ -1,4 +1,4 @@
-"""Copies in object storage, through obstore. One object a piece, so that nothing is ever half an object.
+"""Replicas in object storage, with one object per chunk so that each upload is atomic.
 
 A shard of several pieces becomes `NAME.piece-00000`, `.piece-00001` …: `cat` of them in order is the shard. Each is
 one signed PUT, which the server checks against the signature's SHA-256 and we against the MD5 that it answers.

@@ -1,4 +1,4 @@
-"""The port: what a place for copies can do, whatever it is, and how it says that it cannot."""
+"""The interface and the errors of a replica store."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

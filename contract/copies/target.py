@@ -1,4 +1,4 @@
-"""Which copies a run wants, and opening the place of one."""
+"""The replica destinations that a run is configured with."""
 
 from collections.abc import Mapping
 from enum import StrEnum

@@ -1,4 +1,4 @@
-"""What in a sound recipe is probably not meant. Told and not refused: nodes may have files that this machine has not."""
+"""Likely mistakes in a valid recipe. Only warnings: compute nodes may have files that this machine lacks."""
 
 import os
 import shutil

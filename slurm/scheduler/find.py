@@ -1,4 +1,4 @@
-"""Whether a job of an attempt exists, when its submission is in doubt: no answer came, or nobody lived to hear it."""
+"""Finds the job of an attempt whose submission timed out or was interrupted."""
 
 import math
 import time

@@ -1,4 +1,4 @@
-"""Slurm's words for the state of a job, and what they mean to us. Pure."""
+"""Maps Slurm job states to `JobState`. Pure."""
 
 import re
 from collections.abc import Mapping

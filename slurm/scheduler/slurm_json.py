@@ -1,4 +1,4 @@
-"""Slurm's JSON of jobs, from 22.05 to 25.11: the second reader, for what its text cuts off or says in a new word. Pure.
+"""Parses Slurm's job JSON (22.05 to 25.11), the fallback for truncated or unknown states. Pure.
 
 The text of a job's state is one word, and a flag stands in front of the state itself: a flag that is newer than this
 program hides whether the job runs. The JSON of 23.11 and later names both.

@@ -1,4 +1,4 @@
-"""Slurm's own words: the text of squeue, scontrol and sacct, and what it means. Text first: its JSON changes yearly."""
+"""Runs and parses squeue, scontrol and sacct. Text output is preferred, because the JSON changes yearly."""
 
 import os
 import re

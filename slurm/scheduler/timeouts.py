@@ -1,4 +1,4 @@
-"""How long a command waits for Slurm: one limit for all its questions, and people are told while they wait.
+"""One deadline for all Slurm queries of a command, and a notice while it waits.
 
 Slurm's clients try for a minute or more by themselves when the controller is gone; they are ended when the time is up.
 """

@@ -1,4 +1,4 @@
-"""Create a run and hand in its first attempt. Until the attempt is intended, a failure leaves nothing behind."""
+"""Creates a run and submits its first attempt. A failure before the intent is journalled leaves nothing behind."""
 
 import os
 import secrets

@@ -37,7 +37,7 @@ PICKLE = "agent.pkl"
 
 
 def attempt_tag(run_id: str, attempt: int) -> str:
-    """The comment by which a job is found again when its submission is in doubt (design rule 5)."""
+    """The comment by which a job is found again when its submission is in doubt."""
     return f"ciuic:{run_id}:a{attempt:04d}"
 
 

@@ -1,4 +1,4 @@
-"""Hand an attempt in, exactly once as far as anyone can know; `slurm.scheduler.find` finds it again when in doubt."""
+"""Submits an attempt once; `slurm.scheduler.find` resolves an unconfirmed submission."""
 
 import contextlib
 import json

@@ -1,4 +1,4 @@
-"""The controller at work: gathers the figures of all ranks, keeps the plan, remembers what did not fit."""
+"""Runs adaptive batching: gathers metrics from all ranks, and keeps the plan and the sizes that did not fit."""
 
 import json
 import logging

@@ -1,4 +1,4 @@
-"""The next plan from what the last step measured. Pure: state and figures in, state and the reason out.
+"""Chooses the next batch plan from the metrics of the last step. Pure.
 
 Every rank computes it from the same figures, so that no rank has to be told.
 """

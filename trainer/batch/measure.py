@@ -1,4 +1,4 @@
-"""What one rank can say about a step: how busy its device was, how full, how long a sample takes."""
+"""Device utilization, memory use and time per sample on one rank."""
 
 import logging
 import threading

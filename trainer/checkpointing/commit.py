@@ -1,4 +1,4 @@
-"""From bytes to a checkpoint that counts. No torch here: what must survive a kill at any system call is this file.
+"""Commits a checkpoint atomically, surviving a kill at any system call. Imports no torch.
 
 Order: shards, each synced; then, once all ranks have theirs, the manifest; then the removal of what retention gives up.
 """

@@ -1,4 +1,4 @@
-"""Saving and loading. A checkpoint is complete or it does not exist: the manifest is written last (design rule 11).
+"""Saves and loads checkpoints. The manifest is written last, so an incomplete checkpoint is never used.
 
 The loop stands still while the state is copied into host memory. A thread writes the copy, agrees with those of the
 other ranks through a channel of their own, and rank 0's publishes. The loop learns of the end at a step boundary.

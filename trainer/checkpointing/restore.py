@@ -1,4 +1,4 @@
-"""Bringing checkpoints back from their copies (the mirror, the backup) when they are missing or damaged here."""
+"""Restores missing or corrupt checkpoints from their replicas (mirror, backup)."""
 
 import logging
 import os

@@ -1,4 +1,4 @@
-"""Where a generation starts. Chosen by rank 0 when the generation starts, never earlier (design rule 12)."""
+"""The resume point, chosen by rank 0 when a generation starts."""
 
 import logging
 import re

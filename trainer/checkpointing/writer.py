@@ -1,4 +1,4 @@
-"""DeepSpeed's way to disk, replaced: its save hands states over, and ours are the copy, the writing and the errors.
+"""A checkpoint engine for DeepSpeed that takes over snapshots, writing and error handling.
 
 DeepSpeed's save has barriers inside. An exception in one rank's part would leave the others waiting there until
 the communicator's time limit, so it is remembered, and all ranks learn of it when the save is through.

@@ -1,4 +1,4 @@
-"""A network from the configuration, by the classes of transformers."""
+"""Builds the model from the configuration with transformers' classes."""
 
 import hashlib
 from collections.abc import Callable, Mapping

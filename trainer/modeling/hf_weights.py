@@ -1,4 +1,4 @@
-"""Weights in Hugging Face format, read piece by piece, so that a network larger than a host's memory can start from them.
+"""Streams Hugging Face weights, so that a model larger than host memory can be loaded.
 
 DeepSeek publishes V3 and later ones in fp8, with a scale for each block of weights: both are multiplied out here.
 """

@@ -1,4 +1,4 @@
-"""How evenly the routers load their experts: counted on the device, evened out after each step, told in the metrics.
+"""Measures expert load on the device, rebalances it after each step and reports it in the metrics.
 
 The update without an auxiliary loss and the sequence-wise loss are those of DeepSeek-V3 (arXiv:2412.19437, 2.1.2).
 """

@@ -1,4 +1,4 @@
-"""Under ZeRO 3 a network is divided while it comes into being, so that it may be larger than a rank's memory."""
+"""Shards the model during construction under ZeRO 3, so that it may exceed one rank's memory."""
 
 from collections.abc import Mapping
 from typing import Any

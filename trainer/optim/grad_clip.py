@@ -1,4 +1,4 @@
-"""Around DeepSpeed's update: the norm that drops a step, the embedding's own limit, and a look at the weights."""
+"""Hooks around DeepSpeed's update: the gradient norm check, embedding clipping and the parameter check."""
 
 import math
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""What becomes of a step whose numbers are not to be trusted. Pure but for its memory, which checkpoints keep."""
+"""Decides whether to skip a step with non-finite values or a spike. Its state is checkpointed."""
 
 import logging
 import statistics

@@ -1,4 +1,4 @@
-"""Named ranges inside the network while a profile is made: attention, experts, dense layers, embedding, head."""
+"""Named profiler ranges inside the model: attention, experts, dense layers, embedding, head."""
 
 from collections.abc import Callable
 from typing import Any

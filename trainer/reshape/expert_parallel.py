@@ -1,4 +1,4 @@
-"""Experts that ranks have apart (DeepSpeed's AutoEP), under the names and in the shapes of the whole model. Pure.
+"""Maps experts sharded by DeepSpeed's AutoEP to the names and shapes of the full model. Pure.
 
 AutoEP keeps three stacks of matrices, w1 (gate), w2 (down) and w3 (up), of a share of the experts on each rank: rank r
 has share r % size. The whole model keeps gate and up of an expert one behind the other in one parameter.

@@ -1,4 +1,4 @@
-"""Carries a checkpoint over into an engine that did not write it. Each rank reads what it keeps."""
+"""Reshards a checkpoint into an engine with a different layout. Each rank reads only its own shard."""
 
 from collections.abc import Callable
 from dataclasses import dataclass

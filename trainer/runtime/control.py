@@ -1,4 +1,4 @@
-"""What reaches rank 0 through its page: one-off orders, and settings that change while the run trains."""
+"""Commands and live settings that rank 0 receives through its shared-memory progress record."""
 
 import logging
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""What a worker does for those who will ask where it stands: nothing until then, and nothing that needs its help.
+"""Prepares a worker for stack dumps, which cost nothing until requested and work while it hangs.
 
 Stacks on a signal come from C code, so that they appear also while another thread holds the interpreter. The flight
 recorder needs the interpreter for a moment: a rank that waits in a collective has let go of it.

@@ -1,4 +1,4 @@
-"""What a rank says: its level by rank, and no message so often that it hides the others."""
+"""Logging with per-rank levels and rate limiting."""
 
 import logging
 import sys

@@ -1,4 +1,4 @@
-"""Everything that rank 0 tells of a step outside the run's own metrics."""
+"""Sends the metrics of each step from rank 0 to the experiment trackers."""
 
 import logging
 import subprocess

@@ -1,6 +1,6 @@
-"""[alerts]: whom the supervisor tells, through which robot, in which language, and when not.
+"""[alerts]: alert receivers, their language and their quiet hours.
 
-Each of `wecom`, `feishu`, `dingtalk`, `webhook` is a table, or an array of tables for several robots of a kind.
+Each of `wecom`, `feishu`, `dingtalk`, `webhook` is a table, or an array of tables for several bots of a kind.
 """
 
 import zoneinfo
@@ -23,34 +23,34 @@ Severity = Literal["info", "warning", "critical"]
 
 
 class Receiver(Section):
-    """What all robots have in common. `name` stands in the journal; it holds the variable's name, never its value."""
+    """Settings common to all receivers. `name` is written to the journal and contains no secret."""
 
     service: ClassVar[str] = ""
 
     key_env: VariableName = ""
-    """Name of the environment variable that holds the robot's key (or its whole URL). Never the key itself."""
+    """Environment variable that holds the bot's key or its full URL. Never put the key itself here."""
     secret_env: VariableName | Literal[""] = ""
-    """Name of the variable with the signing secret (webhook: a bearer token). "": the robot checks no signature."""
+    """Environment variable that holds the signing secret (webhook: a bearer token); "" disables signing."""
     base_url: Address = "https://unset.invalid"
-    """Where the robot's API lives; change it for an egress gateway or a test server."""
+    """Base URL of the bot's API; change it for an egress gateway or a test server."""
     per_minute: Annotated[int, Field(ge=1, le=600)] = 15
-    """Messages per minute; more are folded or wait."""
+    """Rate limit in messages per minute; further alerts are grouped or delayed."""
     min_severity: Severity = "info"
-    """The least that this receiver is told: info, warning or critical."""
+    """Lowest severity sent to this receiver: info, warning or critical."""
     mention: list[str] = Field(default_factory=list)
     """User ids to mention when a person must act; `@all` for everybody."""
     keyword: Annotated[str, StringConstraints(max_length=40)] = ""
-    """The word that the robot's safety setting asks for; put in front of a message that lacks it."""
+    """Keyword required by the bot's security setting; prepended to messages that lack it."""
     language: Literal["zh", "en"] = "zh"
     """Language of the alerts."""
     proxy: Proxy = ""
-    """HTTP proxy on the way out. "": HTTPS_PROXY and NO_PROXY of the environment are honoured."""
+    """Outbound HTTP proxy; "" uses HTTPS_PROXY and NO_PROXY from the environment."""
     quiet: Span = ""
-    """Quiet hours of the reader, as in "22:00-08:00": all but critical messages wait for their end."""
+    """Quiet hours, such as "22:00-08:00". Alerts that are not critical are delayed until they end."""
     digest: Clock = ""
     """Time of day of the daily digest, as in "09:00"; "": none."""
     time_zone: str = "Asia/Shanghai"
-    """Time zone of the reader, for `quiet` and `digest`."""
+    """Time zone for `quiet` and `digest`."""
 
     @property
     def name(self) -> str:
@@ -77,7 +77,7 @@ class WeCom(Receiver):
     key_env: VariableName = "CIUIC_WECOM_KEY"
     base_url: Address = "https://qyapi.weixin.qq.com"
     per_minute: Annotated[int, Field(ge=1, le=20)] = 15
-    """Messages per minute; the robot itself refuses more than 20."""
+    """Messages per minute; WeCom allows at most 20."""
 
 
 class Feishu(Receiver):
@@ -86,7 +86,7 @@ class Feishu(Receiver):
     key_env: VariableName = "CIUIC_FEISHU_KEY"
     base_url: Address = "https://open.feishu.cn"
     per_minute: Annotated[int, Field(ge=1, le=100)] = 30
-    """Messages per minute; the robot itself refuses more than 100."""
+    """Messages per minute; Feishu allows at most 100."""
 
 
 class DingTalk(Receiver):
@@ -95,11 +95,11 @@ class DingTalk(Receiver):
     key_env: VariableName = "CIUIC_DINGTALK_KEY"
     base_url: Address = "https://oapi.dingtalk.com"
     per_minute: Annotated[int, Field(ge=1, le=20)] = 15
-    """Messages per minute; after more than 20 the robot refuses everything for ten minutes."""
+    """Messages per minute; above 20, DingTalk blocks the bot for ten minutes."""
 
 
 class Webhook(Receiver):
-    """Any server that takes JSON. Its whole URL is the key: such URLs often hold a token."""
+    """Any server that accepts JSON. The whole URL is treated as a secret, because it often contains a token."""
 
     service: ClassVar[str] = "webhook"
 
@@ -114,13 +114,13 @@ def _listed(value: Any) -> Any:
 
 class Alerts(Section):
     wecom: Annotated[list[WeCom], BeforeValidator(_listed)] = Field(default_factory=list)
-    """Group robots of WeChat Work (企业微信)."""
+    """WeCom (WeChat Work, 企业微信) group bots."""
     feishu: Annotated[list[Feishu], BeforeValidator(_listed)] = Field(default_factory=list)
-    """Custom robots of Feishu (飞书)."""
+    """Feishu (飞书) custom bots."""
     dingtalk: Annotated[list[DingTalk], BeforeValidator(_listed)] = Field(default_factory=list)
-    """Custom robots of DingTalk (钉钉)."""
+    """DingTalk (钉钉) custom bots."""
     webhook: Annotated[list[Webhook], BeforeValidator(_listed)] = Field(default_factory=list)
-    """Servers that take JSON: `{"title", "text", "severity", "run", ...}`."""
+    """Generic webhooks, which receive JSON: `{"title", "text", "severity", "run", ...}`."""
 
     @model_validator(mode="before")
     @classmethod

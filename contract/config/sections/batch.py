@@ -1,4 +1,4 @@
-"""[batch]: how many tokens an optimizer step sees, and in which portions."""
+"""[batch]: global batch, micro-batch and adaptive batching."""
 
 from typing import Literal
 
@@ -10,44 +10,44 @@ from contract.messages import Message
 
 
 class Batch(Section):
-    """The global batch decides about the optimisation, the micro-batch about memory and speed."""
+    """The global batch affects optimization; the micro-batch affects memory and speed."""
 
     global_batch_size: int = Field(default=16, ge=1)
-    """Samples of one optimizer step, all ranks together."""
+    """Samples per optimizer step, across all ranks."""
     micro_batch_size: int = Field(default=4, ge=1)
-    """Samples that one rank computes at once; raise it while memory lasts."""
+    """Samples per forward pass on one rank; raise it as far as memory allows."""
     sequence_length: int = Field(default=128, ge=2)
-    """Tokens of one sample."""
+    """Tokens per sample."""
     adaptive: Literal["off", "grow", "fixed-global-batch", "balance"] = "off"
-    """Who changes the plan while training. grow: more accumulation, and so a larger global batch, while the devices
-    idle; fixed-global-batch: larger micro-batches in fewer steps, the optimizer sees the same; balance: slower ranks
-    get fewer samples; off: nobody, and nothing is measured for it."""
+    """Adaptive batching. grow: add accumulation steps, and so grow the global batch, while devices are underused.
+    fixed-global-batch: use larger micro-batches and fewer accumulation steps. balance: give slower ranks fewer
+    samples. off: no adaptation and no measurement."""
     source: Literal["phases", "nvml", "prometheus"] = "phases"
-    """Where utilisation and memory come from: the step's own times and this process's memory (works on CPU too), the
-    node agent's NVML figures, or a Prometheus server."""
+    """Source of utilization and memory metrics: step timings and process memory (phases; also works on CPU), NVML
+    through the node agent, or a Prometheus server."""
     utilization_low: float = Field(default=0.6, gt=0, lt=1)
-    """Below this share of working time a step counts as idle."""
+    """Utilization below which a step counts as underused."""
     patience: int = Field(default=3, ge=1)
-    """So many idle steps in a row, or measured speeds, come before a change."""
+    """Consecutive underused steps, or speed measurements, required before a change."""
     memory_high: float = Field(default=0.92, gt=0, le=1)
-    """From this share of the device's memory on the micro-batch shrinks."""
+    """Fraction of device memory at which the micro-batch is reduced."""
     memory_headroom: float = Field(default=0.1, ge=0, lt=1)
-    """So far below memory_high it must be before anything grows."""
+    """Margin below memory_high that is required before the batch grows."""
     max_micro_batch_size: int = Field(default=0, ge=0)
-    """Never larger micro-batches than this; 0: only memory decides."""
+    """Upper limit of the micro-batch; 0: limited only by memory."""
     max_accumulation_steps: int = Field(default=64, ge=1)
-    """Never more micro-steps than this in grow."""
+    """Upper limit of accumulation steps with adaptive = "grow"."""
     cooldown_steps: int = Field(default=10, ge=0)
-    """Steps between two changes."""
+    """Minimum number of steps between changes."""
     lr_rule: Literal["none", "sqrt", "linear"] = "none"
-    """What a grown global batch does to the learning rate: nothing, its square root, or in proportion."""
+    """Learning rate scaling when the global batch grows: none, square root or linear."""
     prometheus_url: str = ""
-    """The server, as http://host:9090; for source = "prometheus"."""
+    """Server URL for source = "prometheus", such as http://host:9090."""
     prometheus_utilization: str = "ciuic_gpu_utilization_ratio"
     """PromQL of the utilisation, 0 to 1, one series per device with the labels `node` and `gpu` (for DCGM's exporter:
     DCGM_FI_DEV_GPU_UTIL / 100 with relabelling)."""
     prometheus_memory: str = "ciuic_gpu_memory_used_bytes / ciuic_gpu_memory_total_bytes"
-    """PromQL of the share of memory in use, likewise."""
+    """PromQL for the fraction of memory in use, with the same labels."""
 
     def contradictions(self) -> list[str]:
         """Problems between keys of this section."""

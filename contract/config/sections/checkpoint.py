@@ -1,4 +1,4 @@
-"""[checkpoint]: how often the run is saved, how a save goes on beside the training, and which saves are kept."""
+"""[checkpoint]: checkpoint interval, background saving and retention."""
 
 import re
 from typing import Literal
@@ -11,43 +11,45 @@ from contract.messages import Message
 
 
 class Checkpoint(Section):
-    """Saves also happen at the last step, before a time limit and on order.
+    """Checkpoints are also saved at the last step, before a time limit and on request.
 
-    With `interval_steps` and `interval_minutes` both 0 the interval is found by itself, from what a save costs this
-    run and how often it fails; with both set, whichever comes first.
+    If `interval_steps` and `interval_minutes` are both 0, the interval is derived from the run's save time and
+    failure rate. If both are set, whichever comes first applies.
     """
 
     interval_steps: int = Field(default=0, ge=0)
-    """Steps between two saves; 0: not by steps."""
+    """Steps between checkpoints; 0 disables the step interval."""
     interval_minutes: float = Field(default=0.0, ge=0, le=10_080)
-    """Minutes between two saves; 0: not by minutes."""
+    """Minutes between checkpoints; 0 disables the time interval."""
     auto_least_minutes: float = Field(default=2.0, gt=0, le=10_080)
-    """An interval that is found by itself is never shorter."""
+    """Lower limit of the automatic interval."""
     auto_most_minutes: float = Field(default=60.0, gt=0, le=10_080)
-    """An interval that is found by itself is never longer."""
+    """Upper limit of the automatic interval."""
     mtbf_hours: float = Field(default=24.0, gt=0, le=100_000)
-    """Expected hours of training between two failures, believed until the run has a history of its own."""
+    """Assumed mean time between failures, used until the run has its own failure history."""
     background: bool = True
-    """Training goes on as soon as the state is copied into the host's memory, which must have room for one such
-    copy of each rank. false: it stands still until everything is on disk, and no memory is needed."""
+    """Save asynchronously: training continues once the state is copied to host memory, which must hold one copy per
+    rank. false blocks training until the checkpoint is on disk and needs no extra memory."""
     while_saving: Literal["wait", "skip"] = "wait"
-    """When a save is due and the one before is still being written: wait for its end, or leave the new one out."""
+    """Action when a save is due while the previous one is still being written: wait for it, or skip the new one."""
     on_error: Literal["continue", "stop"] = "continue"
-    """When a checkpoint could not be written: tell people and train on, or end with the error. The last save of a
-    run, and the one before it leaves its nodes, always end with the error."""
+    """Action when a save fails: alert and continue, or exit with the error. A failure of the final save, or of the
+    save before the job ends, always exits."""
     keep_last: int = Field(default=3, ge=2)
-    """Complete checkpoints that are kept. At least 2, because a checkpoint can turn out damaged when it is needed."""
+    """Number of complete checkpoints to keep. At least 2, in case the newest turns out to be corrupt."""
     model_change: Literal["refuse", "allow"] = "refuse"
-    """What a resume does when [model] is not the checkpoint's: `allow` loads what fits and starts the rest new."""
+    """Action on resume when [model] differs from the checkpoint: `allow` loads matching parameters and initializes
+    the rest."""
     keep_every_steps: int = Field(default=0, ge=0)
-    """Of every so many steps the first checkpoint is kept for ever; 0: none is."""
+    """Permanently keep the first checkpoint in each interval of this many steps; 0 disables."""
     keep_best: int = Field(default=0, ge=0, le=100)
-    """So many checkpoints with the lowest validation loss are kept."""
+    """Number of checkpoints with the lowest validation loss to keep."""
     foreign_glob: str = ""
-    """Where a program of your own ([job] command) leaves its checkpoints, as in `/shared/out/checkpoint-*/trainer_state.json`
-    (best: the file that it writes last). Relative: to the run's directory. Only looked at, for `status` and budgets."""
+    """Glob for the checkpoints of a custom training script ([job] command), such as
+    `/shared/out/checkpoint-*/trainer_state.json`; ideally the file written last. Relative to the run directory.
+    Only read, for `status` and restart budgets."""
     foreign_step: str = r"(\d+)(?!.*\d)"
-    """Regular expression whose group is the step in such a path; the default takes the last number."""
+    """Regular expression whose group captures the step in such a path; the default takes the last number."""
 
     def contradictions(self) -> list[str]:
         found = []

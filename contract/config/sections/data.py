@@ -39,21 +39,21 @@ class Corpus(Section):
     """[[data.corpora]]: one of several prepared directories."""
 
     path: str
-    """What `ciuic trainer prepare-data` wrote, like [data] path."""
+    """A directory written by `ciuic trainer prepare-data`, like [data] path."""
     weight: float = Field(default=1.0, gt=0)
-    """Its share of the samples, in proportion to the weights of the others. A small corpus with a large weight is read
-    several times while a large one is not yet through."""
+    """Sampling weight, relative to the other corpora. A small corpus with a large weight is repeated before a large
+    one is exhausted."""
 
 
 class Data(Section):
-    """What is read, in which order, and how often the held-out part is evaluated."""
+    """Training data and evaluation on the validation split."""
 
     path: str = ""
-    """Directory that `ciuic trainer prepare-data` wrote; relative: to the recipe, else to the working directory. Or
-    `s3://bucket/prefix`, to which such a directory was copied as it is: then [node] stage brings it to the node's disk,
-    and what is not there yet is fetched sample by sample."""
+    """Directory written by `ciuic trainer prepare-data`, relative to the recipe or else the working directory. Or
+    `s3://bucket/prefix` with a copy of such a directory: [node] stage then downloads it, and samples not yet staged
+    are fetched on demand."""
     store: Service = Field(default_factory=Service)
-    """The service of an `s3://` path."""
+    """Object storage settings for an `s3://` path."""
     corpora: list[Corpus] = Field(default_factory=list)
     """Several directories instead of `path`, mixed by weight. All must have the same tokenizer: prepare the others with
     `--tokenizer` and the first."""
@@ -61,10 +61,10 @@ class Data(Section):
     """What happens to a conversation that does not fit [batch] sequence_length: its end is cut off, or it is left out.
     `check`, `submit` and the training log report how many are affected."""
     evaluate_interval_steps: int = Field(default=0, ge=0)
-    """Steps between two evaluations on the held-out part; 0 never evaluates. Every evaluation costs forward passes."""
+    """Steps between evaluations on the validation split; 0 disables evaluation."""
     evaluate_samples: int = Field(default=64, ge=1)
-    """Samples of one evaluation, all ranks together; rounded up to whole micro-batches on every rank. Several
-    corpora are evaluated in the mixture of the training."""
+    """Samples per evaluation across all ranks, rounded up to whole micro-batches. Several corpora are mixed as in
+    training."""
 
     @property
     def sources(self) -> list[Corpus]:

@@ -13,31 +13,30 @@ from contract.messages import Message
 
 
 class DeepSpeed(Section):
-    """How states are divided over the ranks. A DeepSpeed JSON has the meaning that it has for DeepSpeed.
+    """Sharding of the training state across ranks. A DeepSpeed JSON keeps its DeepSpeed semantics.
 
-    Its batch, precision, clipping, optimizer and scheduler go into [batch], [precision], [optimizer] and [schedule].
+    Its batch, precision, clipping, optimizer and scheduler go into [batch], [precision], [optimizer] and
+    [schedule].
     """
 
     zero_stage: int = Field(default=2, ge=0, le=3)
-    """What is divided: 1 optimizer states, 2 also gradients, 3 also weights. 0 divides nothing (fp32 only)."""
+    """ZeRO stage: 1 shards optimizer states, 2 also gradients, 3 also parameters. 0 shards nothing (fp32 only)."""
     reduce_bucket_size: int = Field(default=50_000_000, ge=1)
     """Elements reduced at once: smaller needs less memory, larger fewer messages (DeepSpeed: 500 million)."""
     expert_parallel: int = Field(default=1, ge=1)
-    """Ranks over which the routed experts are divided (DeepSpeed's AutoEP): each computes its own and tokens travel to
-    them. It helps when a layer's experts together do not fit beside each other, or ZeRO 3 spends its time gathering
-    them; for small models the travel costs more than it saves. Divides ranks and experts; ZeRO 2 or 3."""
+    """Expert parallel size (DeepSpeed's AutoEP): routed experts are sharded across this many ranks. Useful when a
+    layer's experts do not fit on one device or ZeRO 3 is dominated by gathering them; for small models the
+    all-to-all costs more than it saves. Must divide the numbers of ranks and experts; needs ZeRO 2 or 3."""
     offload_optimizer: bool = False
-    """Keep optimizer states in the host's memory and update there: frees 12 bytes of device memory for each parameter
-    that a rank keeps, and costs the way of gradients and weights and an update by the CPU in each step. Helps when the
-    states do not fit and the batch is large (the step is rare then); first try a higher zero_stage or more ranks. On a
-    CPU it changes nothing."""
+    """Keep and update optimizer states in host memory. Frees 12 bytes of device memory per parameter in a rank's
+    shard, at the cost of transfers and a CPU update at every step. Suits large batches; try a higher zero_stage or
+    more ranks first. No effect when training on CPU."""
     offload_param: bool = False
-    """Keep the weights in the host's memory as well (ZeRO 3): each is fetched for each pass. Only where nothing else
-    makes a model fit; the slowest of all choices."""
+    """Also keep parameters in host memory (ZeRO 3) and fetch them for each pass. The slowest option; a last resort."""
     timeout_s: int = Field(default=600, ge=10)
-    """Seconds that a collective of the training may take before torch gives up (DeepSpeed: 600)."""
+    """Timeout of collective operations, in seconds (DeepSpeed: 600)."""
     config: str = ""
-    """A DeepSpeed JSON file; "" has none. Relative: to the recipe, else to the working directory."""
+    """Path of a DeepSpeed JSON file, relative to the recipe or else the working directory; "" for none."""
     inline: dict[str, Any] = Field(default_factory=dict)
     """The same keys as in DeepSpeed's JSON, written here instead of in a file."""
 

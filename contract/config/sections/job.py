@@ -1,4 +1,4 @@
-"""[job] and [node]: what is asked of Slurm (or of this machine) and how each node is set up."""
+"""[job] and [node]: the resources to request, and the setup of each node."""
 
 from collections.abc import Mapping
 from typing import Annotated, Literal
@@ -47,43 +47,44 @@ class Job(Section):
     nodes: Annotated[int, Field(ge=1, le=100_000)] = 1
     """Nodes that train. With `local` each "node" is one agent process on this machine."""
     spare_nodes: Annotated[int, Field(ge=0, le=1000)] = 0
-    """Extra nodes in the same allocation that stand in for a lost one without a new job."""
+    """Extra nodes in the same allocation that replace a lost node without a new job."""
     gpus_per_node: Annotated[int, Field(ge=0, le=64)] = 0
-    """GPUs asked for on each node; 0 trains on CPU."""
+    """GPUs requested per node; 0 trains on CPU."""
     ranks_per_node: Annotated[int, Field(ge=1, le=32)] = 1
-    """Workers on each node, normally one per GPU. At most 32: their lines must fit the node's beat."""
+    """Workers per node, normally one per GPU. At most 32, the capacity of a heartbeat."""
     cpus_per_node: Annotated[int, Field(ge=0)] = 0
-    """CPU cores asked for on each node; 0 leaves it to the partition."""
+    """CPU cores requested per node; 0 uses the partition's default."""
     time_limit_min: Annotated[int, Field(ge=1)] = 7 * 24 * 60
-    """Time limit of one job, in minutes or as for `sbatch --time` ("2-00:00:00").
-    A run that needs longer chains jobs by itself."""
+    """Time limit of one job, in minutes or as for `sbatch --time` ("2-00:00:00"). Longer runs continue in a new job
+    automatically."""
     signal_before_limit_s: Annotated[int, Field(ge=10, le=65_000)] = 300
-    """So many seconds before the limit the workers are told to save. Slurm may be 60 s early."""
+    """Seconds before the time limit at which workers are signalled to save. Slurm may signal up to 60 s early."""
     partition: Word = ""
     account: Word = ""
     qos: Word = ""
     exclude: list[Word] = Field(default_factory=list)
-    """Nodes never to use (names, or ranges such as "gpu[01-04]"), on top of those that the supervisor excludes on evidence."""
+    """Nodes to exclude (names, or ranges such as "gpu[01-04]"), in addition to those the supervisor excludes after
+    failures."""
     image: str = ""
     """Container image to run in, with ciuic in it (`make image`): a .sqsh file or [USER@][REGISTRY#]NAME for pyxis, a
     .sif file for Apptainer; "" runs on the node itself."""
     container: Literal["pyxis", "apptainer"] = "pyxis"
-    """What runs the image: Slurm's pyxis plugin (enroot), or `apptainer exec` in each task."""
+    """Container runtime: Slurm's pyxis plugin (enroot), or `apptainer exec` in each task."""
     image_python: str = "/opt/ciuic/bin/python"
     """Python in the image that has ciuic; `make image` puts it there."""
     mounts: list[Mount] = Field(default_factory=list)
-    """Further directories that the container sees, as "/path" or "/path:/path/inside". The run's, the data's and
-    [node] stage are there already, under the same paths as outside."""
+    """Additional container mounts, as "/path" or "/path:/path/inside". The run, data and [node] stage directories
+    are mounted automatically under their host paths."""
     sbatch: dict[SbatchKey, SbatchValue] = Field(default_factory=dict)
     """Further sbatch options, as `key = "value"` or `flag = true`; the ones that ciuic sets itself are refused."""
     command: list[str] = Field(default_factory=list)
-    """Program of each worker; empty means ciuic's trainer. It gets the usual RANK, WORLD_SIZE, MASTER_*, and starts in
-    the run's directory; files that are named here are looked for beside the recipe, then where you submit."""
+    """Command of each worker; empty runs the built-in trainer. It gets RANK, WORLD_SIZE and MASTER_*, and starts in
+    the run directory. File arguments are resolved relative to the recipe, then to the submission directory."""
     warm: bool = True
-    """Fork workers from a process that has the heavy imports loaded: a restart saves those seconds."""
+    """Start workers from a fork server that has the heavy imports loaded, which shortens restarts."""
     export: list[VariableName] = Field(default_factory=list)
-    """Names of environment variables of the submitter that workers should see. Values are never written down:
-    the supervisor, which submits the later attempts, needs them in its environment too."""
+    """Environment variables to pass from the submitter to the workers. Values are never stored, so the supervisor
+    needs them in its environment to submit later attempts."""
     environment: dict[VariableName, str] = Field(default_factory=dict)
     """Variables for the workers, with their values (no secrets: this file is copied). `$NAME` and `~` are expanded
     on the node, so the values that they stand for are not stored."""
@@ -140,23 +141,23 @@ class Job(Section):
 
 class Node(Section):
     interface: str = ""
-    """Network interface for the process group, for example `ib0`; "" chooses (`ciuic tune --explain` says which and why)."""
+    """Network interface for the process group, such as `ib0`; "" selects one automatically (see `ciuic tune
+    --explain`)."""
     preflight: bool = True
-    """Look at each node before it trains (GPUs, strangers on them, memory, disks, the run directory, the clock); a node
-    that is not fit leaves, with the reason."""
+    """Check each node before training: GPUs, other processes on them, memory, disks, the run directory and the
+    clock. A node that fails reports why and leaves the job."""
     compare_s: Annotated[float, Field(ge=0, le=600)] = 0.0
-    """Before an attempt's first start each node is paired with two others (all-gather, matrix product); one that is
-    slow, loses packets or computes wrongly leaves, with the reason. The most seconds that this may take (60 is enough;
-    usually it takes about 15, most of it for torch's imports); 0: not done. On Slurm, from three nodes on, spares included."""
+    """Time limit in seconds for pairwise node tests (all-gather, matrix multiplication) at the start of each
+    attempt; 0 disables them. A node that is slow, drops packets or miscalculates leaves the job. They take about 15
+    s; 60 is enough. Needs Slurm and at least three nodes, spares included."""
     bind_cpus: bool = True
-    """Keep each worker on the CPUs on its GPU's side of the machine, as far as the job has them. Without GPUs, and where
-    the machine does not tell, nothing is bound."""
+    """Bind each worker to the job's CPUs on its GPU's NUMA node. No effect without GPUs or topology information."""
     stage: str = ""
-    """Directory on the node's own disk, for example `/nvme` or `$TMPDIR`: the data set is copied there while training
-    runs, once a node, and read from there as far as it is there and right. "" copies nothing."""
+    """Directory on node-local disk, such as `/nvme` or `$TMPDIR`. The data set is copied there once per node during
+    training, and verified parts are read from there. "" disables staging."""
     stage_gb: Annotated[float, Field(ge=0)] = 0.0
-    """The most that all copies of this user take there, in GB (10⁹ bytes); 0: until 5 % of the disk is left."""
+    """Size limit for all of this user's staged data, in GB (10⁹ bytes); 0 fills the disk until 5 % is free."""
     metrics_port: Annotated[int, Field(ge=0, le=65_000)] = 0
-    """Port of the node agent's Prometheus metrics; 0 serves none. Local "nodes" count up from it."""
+    """Port of the node agent's Prometheus exporter; 0 disables it. Local "nodes" use consecutive ports."""
     metrics_address: str = "127.0.0.1"
-    """Address that it listens on; 0.0.0.0 when the Prometheus server is on another machine."""
+    """Listen address of the exporter; 0.0.0.0 if Prometheus runs on another machine."""

@@ -1,4 +1,4 @@
-"""[memory]: time traded for memory. The numbers stay the same but for the order of summation."""
+"""[memory]: options that trade speed for memory. Results differ only by summation order."""
 
 from typing import Literal
 
@@ -8,11 +8,11 @@ from contract.config.sections.base import Section
 
 
 class Memory(Section):
-    """What is computed twice, or in portions, so that it need not be kept."""
+    """Activation checkpointing and chunked loss computation."""
 
     recompute: Literal["none", "half", "all"] = "none"
-    """Decoder layers whose activations are computed again in the backward pass: none, every second, all. All costs
-    about a fifth of the speed and keeps one layer's activations; first try whether a smaller micro-batch fits."""
+    """Decoder layers with activation checkpointing: none, every second one, or all. `all` costs about a fifth of
+    the speed and keeps one layer's activations; try a smaller micro-batch first."""
     loss_chunk_tokens: int = Field(default=0, ge=0)
-    """Logits and loss of so many tokens at a time; 0: of the whole micro-batch, whose logits take tokens * vocabulary *
-    6 bytes and as much again for the gradient. 1024 is a good value for large vocabularies."""
+    """Tokens per chunk for logits and loss. 0 uses the whole micro-batch, whose logits take tokens * vocabulary * 6
+    bytes and as much again for the gradient. 1024 suits large vocabularies."""

@@ -1,4 +1,4 @@
-"""[model]: the shape of the network. The defaults are the small model of the demo."""
+"""[model]: the model architecture. The defaults are the small model of the demo."""
 
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -88,11 +88,11 @@ _NOT_IN_DENSE = (
 
 
 class Model(Section):
-    """Shape and initialisation. A changed shape resumes from older checkpoints if [checkpoint] model_change allows."""
+    """Architecture and initialization. After a change, older checkpoints load only if [checkpoint] model_change allows it."""
 
     preset: Literal["", "tiny", "100m", "v2-lite", "v3", "v3.2"] = ""
-    """A shape by name: tiny (the defaults), 100m, and the published v2-lite (16B), v3 and v3.2 (671B). Keys set beside
-    it count."""
+    """A named architecture: tiny (the defaults), 100m, or the published v2-lite (16B), v3 and v3.2 (671B). Other
+    keys override it."""
     hf_config: str = ""
     """A config.json in Hugging Face format (the file, its folder or a hub name) that describes the model; the weights
     start random. Read once, as init_from is."""
@@ -117,7 +117,7 @@ class Model(Section):
     layers: int = Field(default=3, ge=1)
     """Number of decoder layers."""
     dense_layers: int = Field(default=1, ge=0)
-    """The first so many layers have no experts (DeepSeek-V3: 3 of 61); routing is unstable near the input."""
+    """Number of initial layers without experts (DeepSeek-V3: 3 of 61); routing is unstable near the input."""
     attention_heads: int = Field(default=4, ge=1)
     """Heads of the latent attention; every head has its own keys and values."""
     q_lora_rank: int = Field(default=48, ge=0)
@@ -125,44 +125,44 @@ class Model(Section):
     kv_lora_rank: int = Field(default=32, ge=1)
     """Rank of the compressed keys and values: what attention would have to cache for each token."""
     qk_nope_head_dim: int = Field(default=16, ge=1)
-    """Size of the part of a head's query and key that carries no position."""
+    """Query and key dimensions per head without rotary position embedding."""
     qk_rope_head_dim: int = Field(default=16, ge=2, multiple_of=2)
-    """Size of the part that carries the rotary position; even."""
+    """Query and key dimensions per head with rotary position embedding; must be even."""
     v_head_dim: int = Field(default=32, ge=1)
-    """Size of a head's value."""
+    """Value dimensions per head."""
     routed_experts: int = Field(default=8, ge=2)
-    """Experts of each mixture layer among which the router chooses."""
+    """Routed experts per MoE layer."""
     shared_experts: int = Field(default=1, ge=1)
-    """Experts that every token passes."""
+    """Shared experts, which process every token."""
     experts_per_token: int = Field(default=2, ge=1)
     """Experts that the router chooses for each token."""
     expert_groups: int = Field(default=1, ge=1)
-    """Groups into which the experts are cut (on a cluster: one for each node)."""
+    """Number of expert groups (on a cluster: one per node)."""
     groups_per_token: int = Field(default=1, ge=1)
     """Groups from which a token's experts may come; limits the traffic between nodes."""
     routed_scaling_factor: float = Field(default=1.0, gt=0)
     """Factor on the routed experts' output (DeepSeek-V3: 2.5); keeps it in proportion to the shared expert."""
     router_bias_speed: float = Field(default=0.001, ge=0)
-    """How far the bias of a router moves after each step against the load of its experts (DeepSeek-V3: 0.001, and 0
-    for the last 3 % of its tokens); 0 leaves it alone. V2 has no such bias."""
+    """Update rate of the router bias for auxiliary-loss-free load balancing (DeepSeek-V3: 0.001, and 0 for the last
+    3 % of its tokens); 0 freezes the bias. V2 has no such bias."""
     balance_loss_weight: float = Field(default=0.0, ge=0)
-    """Weight of the balance loss within each sequence (DeepSeek-V3: 0.0001); 0 has none. V2 has nothing else that
-    keeps its experts in use, and defaults to the aux_loss_alpha of its config.json."""
+    """Weight of the sequence-wise balance loss (DeepSeek-V3: 0.0001); 0 disables it. For V2 it is the only load
+    balancing, and defaults to aux_loss_alpha in config.json."""
     mtp_loss_weight: float = Field(default=0.0, ge=0)
-    """Weight of the loss of predicting the token after the next one too, by one layer more (DeepSeek-V3: 0.3, and 0.1
-    for its last third); 0 has no such layer. It trains the network to plan ahead, and can draft tokens in inference."""
+    """Weight of the multi-token prediction loss (DeepSeek-V3: 0.3, and 0.1 for its last third); 0 omits the MTP
+    layer. The layer can also serve for speculative decoding."""
     index_topk: int = Field(default=2048, ge=1)
-    """Earlier tokens that a token sees under V3.2's sparse attention. From sequence_length on it sees all of them."""
+    """Tokens that each token attends to in V3.2's sparse attention. At sequence_length or above, attention is
+    dense."""
     index_heads: int = Field(default=4, ge=1)
     """Heads of V3.2's indexer."""
     index_head_dim: int = Field(default=32, ge=2)
-    """Size of a head of V3.2's indexer; qk_rope_head_dim of it carry the position."""
+    """Head dimension of V3.2's indexer, including qk_rope_head_dim rotary dimensions."""
     indexer_loss_weight: float = Field(default=1.0, gt=0)
-    """Weight of the loss by which V3.2's indexers learn what the attention looks at. It moves nothing else, so it is
-    a factor on the indexers' gradient."""
+    """Weight of the loss that trains V3.2's indexers to match the attention. It scales only the indexers' gradient."""
     compile_layers: bool = False
-    """Let torch compile each decoder layer: faster on a GPU once it is done. The first step of a node takes minutes
-    (kept in TORCHINDUCTOR_CACHE_DIR for the next start); needs a C++ compiler on the node."""
+    """Apply torch.compile to each decoder layer, which is faster on GPUs. The first step on a node takes minutes
+    (cached in TORCHINDUCTOR_CACHE_DIR); needs a C++ compiler on the node."""
     initializer_range: float = Field(default=0.02, gt=0)
     """Standard deviation of the initial weights. Small models learn faster with 0.02, V3 itself uses 0.006."""
 

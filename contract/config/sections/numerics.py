@@ -1,4 +1,4 @@
-"""[numerics]: what happens when a number goes wrong. The weights never take a step that is not finite."""
+"""[numerics]: handling of NaN, infinity and gradient spikes. A non-finite update is never applied."""
 
 from typing import Literal
 
@@ -10,23 +10,23 @@ from contract.messages import Message
 
 
 class Numerics(Section):
-    """Answers to NaN and infinity in loss, gradients or parameters, and to spikes of the gradient norm."""
+    """Handling of NaN and infinity in loss, gradients or parameters, and of gradient norm spikes."""
 
     on_nan: Literal["roll-back", "skip", "lower-scale", "stop"] = "roll-back"
-    """Loss or gradient not finite on any rank. roll-back: restart from the newest checkpoint before it and jump the
-    step's data. skip: drop the step's update on all ranks and go on. lower-scale (fp16): the same, and halve the
-    loss scale. stop: end the run and tell. Parameters that are not finite cannot be skipped: they roll back or stop."""
+    """Action on a non-finite loss or gradient on any rank. roll-back: restart from the latest earlier checkpoint
+    and skip the step's data. skip: drop the update on all ranks. lower-scale (fp16): also halve the loss scale.
+    stop: end the run and alert. Non-finite parameters always roll back or stop."""
     skip_limit: int = Field(default=8, ge=1)
-    """So many steps dropped one after the other end the training; then roll-back rolls back, the others stop."""
+    """Consecutive skipped steps after which training exits; on_nan = "roll-back" then rolls back, the others stop."""
     roll_back_limit: int = Field(default=4, ge=1)
-    """So many roll-backs at the same step end the run: other data did not help, so it is not the data."""
+    """Rollbacks at the same step after which the run is stopped, since the data is evidently not the cause."""
     spike_factor: float = Field(default=0.0, ge=0)
-    """Drop a step whose gradient norm is more than so many times the median of the last ones; 0 drops none. 10 is
-    a cautious value: clipping already bounds what a spike can do to the weights."""
+    """Skip a step whose gradient norm exceeds this multiple of the recent median; 0 disables. 10 is conservative,
+    as clipping already limits the effect of a spike."""
     spike_window: int = Field(default=64, ge=8)
-    """Steps whose norms make the median. A quarter of them must be there before a spike can be told."""
+    """Window of that median, in steps. Detection starts when a quarter of it is filled."""
     embedding_clipping: float = Field(default=0.0, ge=0)
-    """Tighter limit for the norm of the embedding's gradient, after the global clipping; 0 has none."""
+    """Norm limit for the embedding gradient, applied after global clipping; 0 disables."""
 
     def contradictions(self) -> list[str]:
         """Problems between keys of this section."""

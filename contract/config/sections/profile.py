@@ -10,17 +10,17 @@ Rank = Annotated[int, Field(ge=0)]
 
 
 class Profile(Section):
-    """`ciuic profile RUN` asks for one at any time; these make them by themselves."""
+    """Automatic profiling. `ciuic profile RUN` requests a profile at any time."""
 
     at_steps: list[Annotated[int, Field(ge=1)]] = Field(default_factory=list)
     """A profile begins after each of these steps."""
     every_steps: Annotated[int, Field(ge=0)] = 0
-    """A profile begins each time when so many steps more are done; 0: none by itself."""
+    """Steps between periodic profiles; 0 disables them."""
     steps: Annotated[int, Field(ge=1, le=20)] = 3
-    """Steps of a profile, after one that warms the profiler up. They are slower; the table says by how much."""
+    """Steps per profile, after one warm-up step. The summary shows the profiling overhead."""
     ranks: Annotated[list[Rank], Field(min_length=1, max_length=8)] = Field(default_factory=lambda: [0])
-    """Ranks that are profiled. Traces of many are files of many megabytes; one healthy and one slow rank tell most."""
+    """Ranks to profile. Each trace takes many megabytes; one healthy and one slow rank are usually enough."""
     on_slow: Annotated[int, Field(ge=0, le=100)] = 2
-    """So many profiles at most, over the whole run, are made by themselves when the run is found to be slow."""
+    """Maximum number of profiles per run that slow steps trigger automatically."""
     keep: Annotated[int, Field(ge=1, le=100)] = 10
-    """The newest so many profiles of an attempt are kept."""
+    """Number of most recent profiles to keep per attempt."""

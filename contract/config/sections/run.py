@@ -1,4 +1,4 @@
-"""[run] and [metadata]: what is trained for how long, and where its directory lies."""
+"""[run] and [metadata]: name, location, length and labels of a run."""
 
 import re
 from typing import Annotated
@@ -20,7 +20,7 @@ class Run(Section):
     name: Name = "run"
     """First part of the run id and of the Slurm job name: lower-case letters, digits, dashes."""
     root: str = "runs"
-    """Directory of all runs, on the shared file system. Relative: to where `submit` is called."""
+    """Root directory of runs, on the shared file system. Relative to the submission directory."""
     steps: Annotated[int, Field(ge=0)] = 0
     """Optimiser steps to train for. Set one of `steps`, `tokens` and `epochs`; 0 means "not set"."""
     tokens: Annotated[int, Field(ge=0)] = 0
@@ -44,7 +44,7 @@ class Run(Section):
 
 class Metadata(Section):
     labels: dict[str, str] = Field(default_factory=dict)
-    """Free labels. `ciuic.io/watchdog = "false"` makes the supervisor leave the run alone; checkpoints are copied to
+    """Arbitrary labels. `ciuic.io/watchdog = "false"` leaves the run unmanaged; checkpoints are replicated to
     `ciuic.io/checkpoint-path = "s3://bucket/prefix"` (see [mirror])."""
 
     @property

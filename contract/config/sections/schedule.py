@@ -56,14 +56,14 @@ class Schedule(Section):
     """
 
     kind: Curve = "cosine"
-    """After the warm-up: half a cosine to the floor; a quarter of one (steepest at the end); the published formula
-    cos(π·(1-p)/2) to the letter, which rises from 0; stay, then fall in a line (wsd); stay; fall in a line.
-    one_cycle and range_test have tables of their own and no warm-up."""
+    """Decay after the warm-up. cosine: half a cosine period down to the floor. quarter_cosine: steepest at the end.
+    as_printed: the published formula cos(π·(1-p)/2) taken literally, which rises from 0. wsd: constant, then
+    linear. Also constant and linear. one_cycle and range_test have their own tables and no warm-up."""
     unit: Literal["tokens", "steps"] = "steps"
-    """What warmup and length count. A step stands for global_batch_size * sequence_length tokens: the schedule runs on
-    tokens, which stay true when the batch changes during the run."""
+    """Unit of warmup and length. Steps are converted to tokens (global_batch_size * sequence_length each), so the
+    schedule stays valid if the batch size changes."""
     warmup: int = Field(default=0, ge=0)
-    """Length of the rise to the peak, in `unit`."""
+    """Warm-up length as a whole number in `unit`, not a ratio: 3 % of 1000 steps is 30."""
     warmup_type: Literal["linear", "log"] = "linear"
     """Shape of the rise. log is DeepSpeed's default: log(step) / log(warm-up steps)."""
     warmup_min_ratio: float = Field(default=0.0, ge=0)
@@ -74,23 +74,23 @@ class Schedule(Section):
     """Layer i warms up for warmup * i / layers: the embedding and layer 0 start at once, the last layer comes last.
     false gives every layer the whole warm-up."""
     length: int = Field(default=0, ge=0)
-    """End of the annealing, in `unit`; 0 is the run's target. Past the end the rate stays as it is there."""
+    """End of the decay, in `unit`; 0 uses the length of the run. The rate is constant afterwards."""
     floor_ratio: float = Field(default=0.1, ge=0, le=1)
-    """Last learning rate as a share of the peak (cosine, quarter_cosine, wsd, linear, one_cycle)."""
+    """Final learning rate as a fraction of the peak (cosine, quarter_cosine, wsd, linear, one_cycle)."""
     decay_share: float = Field(default=0.2, gt=0, le=1)
-    """wsd: the last so much of the annealing falls, the rest stays at the peak."""
+    """wsd: the final fraction of the schedule after warm-up in which the rate decays."""
     adaptive_from: float = Field(default=0, ge=0, lt=1)
-    """From this share of the training on, annealing goes faster while the smoothed loss stands still and slower while
-    it improves, and ends at the same place at the same time. 0: never."""
+    """Fraction of training after which annealing speeds up while the smoothed loss plateaus and slows down while it
+    improves. The end point is unchanged. 0 disables."""
     adaptive_slowest: float = Field(default=0.5, gt=0, le=1)
     """Slowest speed of adaptive annealing; 1 is the speed without it."""
     adaptive_fastest: float = Field(default=2.0, ge=1)
     """Fastest speed of adaptive annealing."""
     adaptive_smoothing: float = Field(default=0.02, gt=0, le=0.5)
-    """Share of the training over which the loss is smoothed. Larger is calmer and later."""
+    """Smoothing window of the loss, as a fraction of training. Larger values react more slowly."""
     adaptive_improvement: float = Field(default=0.1, gt=0)
-    """The improvement at which annealing keeps its usual speed: by which share the loss would fall over a whole
-    training at the present pace. Twice as much gives the slowest speed, none the fastest."""
+    """Relative loss improvement, extrapolated to the whole training, at which annealing keeps its nominal speed.
+    Twice as much gives the slowest speed, none the fastest."""
     one_cycle: OneCycle = Field(default_factory=OneCycle)
     """Used with kind = "one_cycle"."""
     range_test: RangeTest = Field(default_factory=RangeTest)

@@ -1,4 +1,4 @@
-"""[trackers]: where the figures of each step go besides the run directory."""
+"""[trackers]: experiment trackers that receive the metrics of each step."""
 
 import importlib.util
 import os
@@ -20,18 +20,19 @@ SERVICES: Mapping[str, tuple[str, str, tuple[str, ...]]] = MappingProxyType(
 
 
 class Trackers(Section):
-    """Rank 0 writes TensorBoard's files; a process beside it feeds the services, and training never waits for that."""
+    """Rank 0 writes TensorBoard files. A separate process uploads to the services, so training never waits for them."""
 
     tensorboard: Literal["auto", "on", "off"] = "auto"
-    """Event files in the run directory's `tensorboard/`, one curve over all restarts. auto: when the package is there."""
+    """Write event files to `tensorboard/` in the run directory, continuous across restarts. auto: if the package is
+    installed."""
     wandb_project: str = ""
     """Project at Weights & Biases; "": not used. The key comes from WANDB_API_KEY."""
     wandb_entity: str = ""
-    """User or team that the project belongs to; "": the key's own."""
+    """User or team that owns the project; "" uses the API key's default."""
     swanlab_project: str = ""
     """Project at SwanLab; "": not used. The key comes from SWANLAB_API_KEY."""
     swanlab_workspace: str = ""
-    """Workspace that the project belongs to; "": the key's own."""
+    """Workspace that owns the project; "" uses the API key's default."""
 
     @property
     def services(self) -> tuple[str, ...]:
