@@ -92,7 +92,7 @@ def test_accounting_that_is_down_or_behind_is_no_death(place: Field) -> None:
     assert seen(run).state is JobState.UNKNOWN
     place.supervise()
     told = place.until_event(run, ev.AlertQueued, 60)
-    assert "accounting does not answer" in str(told.body.text)
+    assert "accounting is unavailable" in str(told.body.text)
     assert len(bodies(run, ev.AttemptIntended)) == 1
     assert history(run).state == "unknown"
 

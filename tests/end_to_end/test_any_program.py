@@ -7,11 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from contract.config import ConfigError, load
+from contract.config import load
 from contract.journaling import events as ev
 from contract.layout import RunDir
 from slurm.submission.create import create_run, first_attempt
 from supervisor.demo.webhook_server import Robot
+from tests.contract.coded import Coded, refused
 from tests.supervisor.conftest import wait_for
 from tests.supervisor.place import Place, bodies, hurt, wait_for_state, workers
 
@@ -135,13 +136,16 @@ def test_a_program_that_listens_saves_when_paused_and_goes_on_from_there(place, 
 @pytest.mark.parametrize(
     ("text", "word"),
     [
-        ('[checkpoint]\nforeign_glob = "x-*"', "programs of your own"),
-        ('[job]\ncommand = ["x"]\n[checkpoint]\nforeign_step = "x"', "exactly one group"),
-        ('[job]\ncommand = ["x"]\n[checkpoint]\nforeign_glob = "x-*"\n[backup]\ndirectory = "/b"', "copies"),
+        ('[checkpoint]\nforeign_glob = "x-*"', Coded("config.custom_script_only")),
+        ('[job]\ncommand = ["x"]\n[checkpoint]\nforeign_step = "x"', Coded("config.regex_groups")),
+        (
+            '[job]\ncommand = ["x"]\n[checkpoint]\nforeign_glob = "x-*"\n[backup]\ndirectory = "/b"',
+            Coded("config.replicas_builtin_only"),
+        ),
     ],
 )
 def test_rules_that_make_no_sense_are_refused(tmp_path, text, word) -> None:
     recipe = tmp_path / "r.toml"
     recipe.write_text(f"[run]\nsteps = 1\n{text}\n")
-    with pytest.raises(ConfigError, match=word):
+    with refused(word):
         load(recipe)

@@ -26,6 +26,7 @@ from contract.checkpoints.manifest import (
     retire,
 )
 from contract.layout import RunDir, checkpoint_name, parse_checkpoint_name
+from tests.contract.coded import Coded
 
 
 def _save(run: RunDir, step: int, attempt: int = 1, generation: int = 1, *, finish: bool = True) -> Path:
@@ -75,7 +76,7 @@ def test_newest_first_and_the_half_written_one_is_skipped_with_the_reason(run: R
     _save(run, 10)
     _save(run, 20)
     _save(run, 30, finish=False)
-    assert _found(run, (1, 2)) == ([20, 10], ["no manifest: the save did not finish"])
+    assert _found(run, (1, 2)) == ([20, 10], [Coded("manifest.missing")])
 
 
 def test_truncated_and_flipped_shards_are_skipped_with_the_reason(run: RunDir) -> None:
@@ -87,8 +88,8 @@ def test_truncated_and_flipped_shards_are_skipped_with_the_reason(run: RunDir) -
     flipped.write_bytes(data)
     steps, reasons = _found(run, (1, 2))
     assert steps == [10]
-    assert reasons[0].startswith("shard-0 has another checksum")
-    assert reasons[1].startswith("shard-0 has 17 bytes, the manifest says 18")
+    assert reasons[0] == Coded("manifest.checksum", path="shard-0")
+    assert reasons[1] == Coded("manifest.shard_size", path="shard-0", size=17, expected=18)
 
 
 def test_a_missing_shard_and_a_foreign_manifest_do_not_count(run: RunDir) -> None:
@@ -97,7 +98,7 @@ def test_a_missing_shard_and_a_foreign_manifest_do_not_count(run: RunDir) -> Non
     (other / NAME).write_bytes((run.checkpoint(10, 1, 1) / NAME).read_bytes())
     steps, reasons = _found(run, (1, 2))
     assert steps == []
-    assert reasons == ["the manifest belongs to another checkpoint", "shard-0 is missing"]
+    assert reasons == [Coded("manifest.other_checkpoint"), Coded("manifest.shard_missing", path="shard-0")]
 
 
 def test_bounds_are_inclusive(run: RunDir) -> None:

@@ -7,6 +7,7 @@ import pytest
 
 from contract.config import ConfigError, dump, load, parse, read_resolved
 from contract.config.amend import amended
+from tests.contract.coded import Coded, parts, refused
 from tests.contract.models.recipes import write_model
 
 GOOD = '[run]\nname = "tiny"\nsteps = 10\n[job]\ncommand = ["true"]\n'
@@ -35,11 +36,11 @@ def test_all_problems_come_in_one_go(tmp_path: Path) -> None:
         micro_batch_size = 4
         """,
     )
-    assert "valid integer" in found["run.steps"]
+    assert Coded("validation.int_type") in parts(found["run.steps"])
     assert "'many'" in found["run.steps"]
     assert found["run.stepz"] == 'unknown key; did you mean "steps"?'
-    assert 'did you mean "job"' in found["jobs"]
-    assert "greater than or equal to 1" in found["job.nodes"]
+    assert Coded("config.did_you_mean", key="job") in parts(found["jobs"])
+    assert Coded("validation.greater_than_equal", ge=1) in parts(found["job.nodes"])
 
 
 def test_contradictions_are_told_beside_wrong_types(tmp_path: Path) -> None:
@@ -72,9 +73,9 @@ def test_a_place_for_copies_that_cannot_be_is_told_without_what_was_written(tmp_
         directory = "elsewhere"
         """,
     )
-    assert found["metadata.labels"].endswith('takes "s3://bucket/prefix" and nothing else')
-    assert "without bucket, path or user" in found["mirror.endpoint"]
-    assert "not an absolute path" in found["backup.directory"]
+    assert found["metadata.labels"] == Coded("config.label_bucket")
+    assert Coded("config.endpoint_format") in parts(found["mirror.endpoint"])
+    assert Coded("config.not_absolute") in parts(found["backup.directory"])
     assert "hunter2" not in str(found)
 
 
@@ -108,7 +109,7 @@ def test_each_bad_value_is_refused_at_its_place(tmp_path: Path, text: str, where
 
 
 def test_a_missing_file_and_bad_overrides_are_problems_too(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="there is no file /"):
+    with refused(Coded("config.no_file", path=str(tmp_path / "nothing.toml"))):
         load(tmp_path / "nothing.toml")
     assert "--set run.steps" in _problems(tmp_path, GOOD, ("run.steps",))
     assert "run.steps" in _problems(tmp_path, GOOD, ("run.steps=x",))
@@ -171,7 +172,7 @@ def test_a_run_of_another_version_keeps_what_is_known_and_names_the_rest(tmp_pat
             "alerts.wecom.shout",
         }
         assert len(found.alerts.receivers) == 1
-    with pytest.raises(ConfigError, match="unknown key"):
+    with refused(Coded("validation.extra_forbidden")):
         load(resolved)
     resolved.write_text('[gone]\na = 1\n[run]\nsteps = "many"\n')
     with pytest.raises(ConfigError, match="steps"):
@@ -205,7 +206,7 @@ def test_a_venvs_python_stays_the_venvs_and_an_argument_may_be_long(tmp_path: Pa
 
 def test_a_program_of_ones_own_does_not_become_our_trainer(tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text(GOOD)
-    with pytest.raises(ConfigError, match=r"job\.command: cannot change any more"):
+    with refused(Coded("config.immutable"), at="job.command"):
         amended(load(tmp_path / "run.toml"), ["job.command=[]"], source="r", saved=4)
 
 
@@ -258,11 +259,11 @@ def test_settings_of_a_run_change_between_two_attempts(tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as caught:
         amended(config, ["run.seed=4", "job.executor=slurm", "jobs.nodes=2", "x"], source="r", saved=4)
     told = {problem.where: problem.what for problem in caught.value.problems}
-    assert "lose or repeat samples" in told["run.seed"]
+    assert Coded("config.fixed_data_order") in parts(told["run.seed"])
     assert {"job.executor", "--set x"} <= set(told)
-    with pytest.raises(ConfigError, match=r"run\.steps.*checkpoint of step 4: name a later one"):
+    with refused(Coded("config.target_reached", step=4), at="run.steps"):
         amended(config, ["run.steps=4"], source="r", saved=4)
-    with pytest.raises(ConfigError, match='did you mean "job"'):
+    with refused(Coded("config.did_you_mean", key="job")):
         amended(config, ["jobs.nodes=2"], source="r", saved=4)
 
 
@@ -270,7 +271,7 @@ def test_ranks_that_the_global_batch_does_not_divide_by_are_refused_with_what_wo
     path = tmp_path / "run.toml"
     path.write_text("[run]\nsteps = 3\n[job]\nranks_per_node = 2\n")
     config = load(path, only=frozenset({"run"}))
-    with pytest.raises(ConfigError, match="12 or 24 would be"):
+    with refused(Coded("config.batch_not_divisible"), Coded("validation.either", first=12, last=24)):
         amended(config, ["job.ranks_per_node=3"], source="r", saved=4)
 
 
@@ -282,12 +283,12 @@ def test_a_run_with_checkpoints_keeps_its_json_and_the_sizes_of_its_network(tmp_
     )
     path.write_text('[run]\nname = "tiny"\nsteps = 10\n[data]\npath = "tokens"\n')
     config = load(path)
-    with pytest.raises(ConfigError, match=r"deepspeed\.config.*set single keys"):
+    with refused(Coded("config.fixed_json"), at="deepspeed.config"):
         amended(config, ["deepspeed.config=ds.json"], source="r", saved=4)
-    with pytest.raises(ConfigError, match=r"optimizer\.gradient_clipping: is 1\.0, but"):
+    with refused(Coded("deepspeed.conflict", ours="1.0"), at="optimizer.gradient_clipping"):
         amended(config, ["deepspeed.inline.gradient_clipping=0.5"], source="r", saved=4)
     wider, order = "model.hidden_size=256", "checkpoint.model_change=allow"
-    with pytest.raises(ConfigError, match=r"hidden_size.*another network.*model_change=allow"):
+    with refused(Coded("config.architecture_changed"), at="model.hidden_size"):
         amended(config, [wider], source="r", saved=4)
     for settings, saved in (
         ([wider], None),
@@ -302,9 +303,25 @@ def test_what_only_our_trainer_does_is_refused_for_another_program(tmp_path: Pat
     text = GOOD + '[profile]\nat_steps = [3]\nevery_steps = 9\n[trackers]\ntensorboard = "on"\n'
     found = _problems(tmp_path, text)
     assert set(found) >= {"profile.at_steps", "profile.every_steps", "trackers.tensorboard"}
-    assert "[job] command" in found["profile.at_steps"]
+    assert Coded("config.builtin_only") in parts(found["profile.at_steps"])
 
 
 def test_ranks_of_a_profile_are_ranks_of_the_run(tmp_path: Path) -> None:
     text = "[run]\nsteps = 1\n[job]\nranks_per_node = 2\n[batch]\nglobal_batch_size = 8\n[profile]\nranks = [0, 2]\n"
-    assert _problems(tmp_path, text)["profile.ranks"] == "2 of 2 ranks, counted from 0"
+    assert _problems(tmp_path, text)["profile.ranks"] == Coded("config.no_such_rank", ranks="2", all=2)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "expected"),
+    [
+        (["run.steps=2000", "schedule.warmup=0.03"], Coded("config.whole_steps", total=2000, result=60)),
+        (["schedule.warmup=20%"], Coded("config.whole_steps", ratio=0.2, result=2)),
+        (["schedule.warmup_ratio=0.5"], Coded("config.whole_steps", key="warmup", result=5)),
+        (["schedule.unit=tokens", "schedule.length=0.9"], Coded("config.whole_tokens", key="length")),
+        (["run.steps=many", "schedule.warmup=0.03"], Coded("config.whole_steps", total=1000, result=30)),
+        (["schedule.warmup=nan"], Coded("validation.int_type")),
+    ],
+)
+def test_a_ratio_in_the_schedule_is_refused_with_its_unit_and_conversion(tmp_path, overrides, expected):
+    with refused(expected):
+        load(_written(tmp_path, GOOD), overrides)

@@ -7,6 +7,7 @@ import pytest
 
 from contract.config import ConfigError, RunConfig, dump, load, read_resolved
 from contract.config.amend import amended
+from tests.contract.coded import Coded, refused
 
 # The two configurations of the published practices, to the letter.
 FP8_ZERO3 = {
@@ -131,7 +132,7 @@ def test_any_two_of_the_batch_give_the_third(tmp_path: Path) -> None:
     assert loaded(tmp_path, micro_and_steps).batch.global_batch_size == 64
     all_three = {**micro_and_steps, "train_batch_size": 128}
     assert "make 64" in problems(tmp_path, all_three)["deepspeed.train_batch_size"]
-    with pytest.raises(ConfigError, match=r"256 does not divide into the DeepSpeed JSON's .* 4 \* 3 ranks"):
+    with refused(Coded("deepspeed.batch_not_divisible", size=256, steps=4, ranks=3)):
         loaded(tmp_path, FP16_ZERO2, ranks=3)
 
 
@@ -210,25 +211,37 @@ def test_expert_parallelism_of_the_json_is_our_key(tmp_path) -> None:
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ("[deepspeed]\nexpert_parallel = 3", "3 does not divide 2 ranks"),
-        ("[model]\nrouted_experts = 5\n[deepspeed]\nexpert_parallel = 2", "2 does not divide 5 experts"),
-        ("[deepspeed]\nexpert_parallel = 2\nzero_stage = 1", "needs zero_stage = 2 or 3"),
-        ('[optimizer]\nname = "muon"\n[deepspeed]\nexpert_parallel = 2', "use adamw"),
-        ('[batch]\nadaptive = "balance"\n[deepspeed]\nexpert_parallel = 2', "use another"),
-        ("[model]\ncompile_layers = true\n[deepspeed]\nexpert_parallel = 2", "leave compile_layers off"),
+        ("[deepspeed]\nexpert_parallel = 3", Coded("config.expert_parallel_ranks", size=3, n=2)),
+        (
+            "[model]\nrouted_experts = 5\n[deepspeed]\nexpert_parallel = 2",
+            Coded("config.expert_parallel_experts", size=2, n=5),
+        ),
+        ("[deepspeed]\nexpert_parallel = 2\nzero_stage = 1", Coded("config.expert_parallel_stage")),
+        (
+            '[optimizer]\nname = "muon"\n[deepspeed]\nexpert_parallel = 2',
+            Coded("config.expert_parallel_muon"),
+        ),
+        (
+            '[batch]\nadaptive = "balance"\n[deepspeed]\nexpert_parallel = 2',
+            Coded("config.expert_parallel_balance"),
+        ),
+        (
+            "[model]\ncompile_layers = true\n[deepspeed]\nexpert_parallel = 2",
+            Coded("config.expert_parallel_compile"),
+        ),
     ],
 )
 def test_what_expert_parallelism_does_not_go_with(tmp_path, text, told) -> None:
     recipe = tmp_path / "run.toml"
     recipe.write_text(f"[run]\nsteps = 1\n[job]\nranks_per_node = 2\n{text}\n")
-    with pytest.raises(ConfigError, match=rf"deepspeed.expert_parallel: .*{told}"):
+    with refused(told, at="deepspeed.expert_parallel"):
         load(recipe)
 
 
 def test_weights_on_the_host_need_zero_3(tmp_path) -> None:
     recipe = tmp_path / "run.toml"
     recipe.write_text("[run]\nsteps = 1\n[deepspeed]\noffload_param = true\n")
-    with pytest.raises(ConfigError, match=r"deepspeed\.offload_param: ZeRO 2 .* use zero_stage = 3"):
+    with refused(Coded("config.offload_needs_zero_3", stage=2), at="deepspeed.offload_param"):
         load(recipe)
 
 
@@ -248,18 +261,18 @@ def test_optimizer_auto_and_switched_off_formats(tmp_path: Path) -> None:
 def test_a_json_that_is_not_there(tmp_path: Path) -> None:
     recipe = tmp_path / "run.toml"
     recipe.write_text('[run]\nsteps = 1\n[deepspeed]\nconfig = "ds.json"\n')
-    with pytest.raises(ConfigError, match=r"deepspeed.config: .*ds\.json: .*No such file"):
+    with refused(Coded("config.no_file", path=str(tmp_path / "ds.json")), at="deepspeed.config"):
         load(recipe)
     assert load(recipe, only=frozenset({"run"})).run.steps == 1
     for text, told in (
-        ('{"seed": 1,', "not JSON: .* line 1"),
-        ('{"fp16": {}, "fp16": {}}', "there twice"),
+        ('{"seed": 1,', Coded("config.not_json", why=Coded("config.at_position", line=1))),
+        ('{"fp16": {}, "fp16": {}}', Coded("config.duplicate_key", key="fp16")),
     ):
         (tmp_path / "ds.json").write_text(text)
-        with pytest.raises(ConfigError, match=told):
+        with refused(told):
             load(recipe)
     (tmp_path / "ds.json").write_text('{"zero_optimization": {"stage": 0}}')
-    with pytest.raises(ConfigError, match="0 with bf16 loses optimizer state"):
+    with refused(Coded("config.zero_stage_0", dtype="bf16")):
         load(recipe, ["deepspeed.zero_stage=0", "precision.dtype=bf16"])
 
 

@@ -5,8 +5,9 @@ from operator import attrgetter
 
 import pytest
 
-from contract.config import ConfigError, dump, load, read_resolved
+from contract.config import dump, load, read_resolved
 from contract.config.amend import amended
+from tests.contract.coded import Coded, refused
 
 AUTO, ON, OFF = ({"enabled": value} for value in ("auto", True, False))
 STAGE_0 = {"zero_optimization": {"stage": 0}}
@@ -79,7 +80,10 @@ def test_the_scheduler_replaces_the_schedule_but_not_an_explicit_rate(translate)
     config, warnings = translate(WARMUP, "schedule.kind=cosine", "schedule.warmup=20")
     assert (config.schedule.kind, config.schedule.warmup) == ("constant", 5)
     assert warnings == ["schedule.kind", "schedule.warmup"]
-    with pytest.raises(ConfigError, match=r"optimizer.lr: is 0.5, but .*warmup_max_lr says 0.0001"):
+    with refused(
+        Coded("deepspeed.conflict", ours="0.5", key="scheduler.params.warmup_max_lr", theirs="0.0001"),
+        at="optimizer.lr",
+    ):
         translate(WARMUP, "optimizer.lr=0.5")
 
 
@@ -99,18 +103,21 @@ def test_a_custom_script_may_use_what_the_trainer_cannot(translate):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ('{"a":' * 3000 + "1" + "}" * 3000, "nested more than"),
-        ('{"a":' * 300 + "1" + "}" * 300, "nested more than"),
-        ("{}" + " " * (1 << 20), "too large"),
-        ('{"steps_per_print": NaN}', "contains NaN"),
-        ("", "not JSON"),
-        ("{ /* never closed", "not JSON"),
-        ("{“fp16”: {“enabled”: true}}", "U\\+201C"),
-        ('{"fp16": {\n"enabled": True,\n}}', "true or false"),
+        ('{"a":' * 3000 + "1" + "}" * 3000, Coded("config.too_deep")),
+        ('{"a":' * 300 + "1" + "}" * 300, Coded("config.too_deep")),
+        ("{}" + " " * (1 << 20), Coded("config.file_too_large")),
+        ('{"steps_per_print": NaN}', Coded("deepspeed.not_storable")),
+        ("", Coded("config.not_json")),
+        ("{ /* never closed", Coded("config.not_json")),
+        (
+            "{“fp16”: {“enabled”: true}}",
+            Coded("config.lookalike_character", name="U+201C (LEFT DOUBLE QUOTATION MARK)"),
+        ),
+        ('{"fp16": {\n"enabled": True,\n}}', Coded("deepspeed.number_expected")),
     ],
-    ids=lambda value: value[:20],
+    ids=lambda value: str(value)[:20],
 )
 def test_unreadable_files_get_one_problem(translate, text, message):
-    with pytest.raises(ConfigError, match=message) as caught:
+    with refused(message) as caught:
         translate(text)
     assert len(caught.value.problems) == 1

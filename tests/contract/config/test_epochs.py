@@ -8,6 +8,7 @@ from contract.config.conversations import conversation_problems
 from contract.messages import localize
 from contract.schedule import course_of
 from slurm.cli.recipe_warnings import doubts
+from tests.contract.coded import Coded, parts, refused
 from tests.conversation_shards import records_of, write_shards
 
 
@@ -63,25 +64,34 @@ def test_a_resume_recomputes_the_target(recipe, override, target):
 
 @pytest.mark.parametrize(
     ("override", "message"),
-    [("run.epochs=1", "checkpoint of step 4"), ("data.long_records=skip", "cannot change")],
+    [
+        ("run.epochs=1", Coded("config.target_reached", step=4)),
+        ("data.long_records=skip", Coded("config.immutable")),
+    ],
 )
 def test_a_resume_refuses_a_past_target_and_another_packing(recipe, override, message):
-    with pytest.raises(ConfigError, match=message):
+    with refused(message):
         amended(load(recipe), [override], source="run", saved=4)
 
 
 @pytest.mark.parametrize(
     ("overrides", "message"),
     [
-        (['job.command=["true"]'], "custom script"),
-        (["data.evaluate_interval_steps=5"], "no usable conversation is held out"),
-        (["data.long_records=skip", "batch.sequence_length=4"], "the longest has 9 tokens"),
-        (["data.path=absent"], "1 problem\n.*no prepared data"),
+        (['job.command=["true"]'], Coded("config.epochs_custom_script")),
+        (["data.evaluate_interval_steps=5"], Coded("dataset.no_validation")),
+        (["data.long_records=skip", "batch.sequence_length=4"], Coded("dataset.nothing_fits", n=9)),
+        (
+            ["data.path=absent"],
+            Coded(
+                "config.problems", count=1, lines=Coded("config.problem", what=Coded("dataset.not_prepared"))
+            ),
+        ),
     ],
 )
 def test_what_cannot_be_trained_is_refused(recipe, overrides, message):
-    with pytest.raises(ConfigError, match=message):
+    with pytest.raises(ConfigError) as caught:
         load(recipe, overrides)
+    assert message in parts(str(caught.value))
 
 
 @pytest.mark.parametrize(
@@ -96,24 +106,24 @@ def test_unprepared_data_is_refused_with_the_command_that_prepares_it(recipe, na
 
 def test_a_recipe_sets_one_length(recipe):
     recipe.write_text(recipe.read_text().replace("epochs = 3", "epochs = 3\nsteps = 2"))
-    with pytest.raises(ConfigError, match="only one of"):
+    with refused(Coded("config.several_lengths")):
         load(recipe)
 
 
 def test_damaged_record_lengths_are_refused(recipe):
     path = recipe.parent / "chat" / "train.lengths"
     path.write_bytes(b"\x08\0\0\0\x0a\0\0\0" + path.read_bytes()[8:])  # same size, same sum
-    with pytest.raises(ConfigError, match="does not match the index"):
+    with refused(Coded("dataset.lengths_mismatch")):
         load(recipe)
 
 
 def test_a_family_that_cannot_separate_records_is_refused(recipe):
     (problem,) = conversation_problems(load(recipe).data, family="deepseek_v4", sequence_length=16)
-    assert problem.startswith("model.family: DeepSeek-V4")
+    assert problem == Coded("errors.located", where="model.family", what=Coded("dataset.v4_conversations"))
 
 
 def test_long_records_are_reported(recipe):
     assert not any("exceed" in text for text in doubts(load(recipe)))
     (warning,) = (text for text in doubts(load(recipe, ["batch.sequence_length=4"])) if "exceed" in text)
-    assert "20 of 20 conversations exceed batch.sequence_length = 4 and are truncated" in warning
+    assert Coded("dataset.long_truncated", count=20, total=20, length=4) in parts(warning)
     assert "截断" in localize(warning, "zh")

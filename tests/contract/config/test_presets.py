@@ -6,6 +6,7 @@ import pytest
 
 from contract.config import ConfigError, parse
 from contract.config.sections.model import PRESETS, Model
+from tests.contract.coded import Coded, refused
 
 
 def model_of(tmp_path, **keys) -> Model:
@@ -44,13 +45,20 @@ def test_a_config_file_gives_the_shape_and_must_not_be_contradicted(tmp_path):
     found = model_of(tmp_path, hf_config="shape.json")
     assert (found.family, found.hidden_size, found.q_lora_rank) == ("deepseek_v2", 64, 0)
     assert found.hf_config == str(tmp_path / "shape.json")
-    for keys, words in (
-        ({"hf_config": "shape.json", "layers": 5}, "layers: is 5"),
-        ({"hf_config": "shape.json", "preset": "v3"}, "preset: set beside hf_config"),
-        ({"hf_config": "nothing.json"}, "cannot be read"),
-        ({"family": "deepseek_v2", "router_bias_speed": 0.01}, "have no bias"),
-        ({"preset": "v4"}, "preset: is 'v4'"),
+    for keys, key, expected in (
+        ({"hf_config": "shape.json", "layers": 5}, "layers", Coded("models.conflict", ours="5")),
+        (
+            {"hf_config": "shape.json", "preset": "v3"},
+            "preset",
+            Coded("models.several_sources", other="hf_config"),
+        ),
+        ({"hf_config": "nothing.json"}, "hf_config", Coded("models.unreadable")),
+        (
+            {"family": "deepseek_v2", "router_bias_speed": 0.01},
+            "router_bias_speed",
+            Coded("models.no_router_bias"),
+        ),
+        ({"preset": "v4"}, "preset", Coded("config.invalid_value", value="'v4'")),
     ):
-        with pytest.raises(ConfigError) as caught:
+        with refused(expected, at=f"model.{key}"):
             parse({"model": keys}, source="test", bases=[tmp_path], only=frozenset({"model"}))
-        assert words in str(caught.value)

@@ -4,8 +4,9 @@ from operator import attrgetter
 
 import pytest
 
-from contract.config import ConfigError, dump, load
+from contract.config import dump, load
 from contract.config.amend import amended, expanded
+from tests.contract.coded import Coded, refused
 
 BASE = 'run.steps = 10\njob.command = ["true"]\n'
 
@@ -71,33 +72,34 @@ def test_set_keeps_text_and_takes_quoted_keys(read):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("job.nodes = 1.5", "valid integer"),
-        ("job.nodes = true", "valid integer"),
-        ("schedule.length = 1e300", "valid integer"),
-        ("schedule.length = " + "9" * 400, "too large"),
-        ('job.time_limit_min = "2 days"', "Slurm time"),
-        ('job.exclude = ["gpu[1,4-2]"]', "ranges"),
-        ('job.exclude = ["gpu[1-999999999]"]', "ranges"),
-        ('run.root = "$UNSET/runs"', "UNSET is not set"),
-        ('run.root = "$EMPTY/runs"', "EMPTY is not set or is empty"),
-        ('data.path = "a\\u0000"', "NUL"),
-        ("run.name = “a”", "line 3.*U\\+201C"),
-        ("job.nodes\u3000= 1", "IDEOGRAPHIC SPACE"),
-        ("a = " + "[" * 3000 + "]" * 3000, "nested more than"),
-        ("a" + ".a" * 100_000 + " = 1", "nested more than"),
-        ("#" * (1 << 20), "too large"),
+        ("job.nodes = 1.5", Coded("validation.int_type")),
+        ("job.nodes = true", Coded("validation.int_type")),
+        ("schedule.length = 1e300", Coded("validation.int_type")),
+        ("schedule.length = " + "9" * 400, Coded("config.number_too_large")),
+        ('job.time_limit_min = "2 days"', Coded("config.time_format")),
+        ('job.exclude = ["gpu[1,4-2]"]', Coded("config.node_list_format")),
+        ('job.exclude = ["gpu[1-999999999]"]', Coded("config.node_list_format")),
+        ('run.root = "$UNSET/runs"', Coded("config.variable_unset", name="UNSET")),
+        ('run.root = "$EMPTY/runs"', Coded("config.variable_unset", name="EMPTY")),
+        ('data.path = "a\\u0000"', Coded("config.nul_character")),
+        ("run.name = “a”", Coded("config.at_position", line=3)),
+        ("run.name = “a”", "U+201C (LEFT DOUBLE QUOTATION MARK)"),
+        ("job.nodes\u3000= 1", "U+3000 (IDEOGRAPHIC SPACE)"),
+        ("a = " + "[" * 3000 + "]" * 3000, Coded("config.too_deep")),
+        ("a" + ".a" * 100_000 + " = 1", Coded("config.too_deep")),
+        ("#" * (1 << 20), Coded("config.file_too_large")),
     ],
-    ids=lambda value: value[:30],
+    ids=lambda value: str(value)[:30],
 )
 def test_bad_input_gets_one_problem(read, text, message):
-    with pytest.raises(ConfigError, match=message) as caught:
+    with refused(message) as caught:
         read(text)
     assert len(caught.value.problems) == 1
 
 
 def test_deep_overrides_are_refused(read):
     for item in ("a=" + "[" * 3000, "a." * 3000 + "a=1"):
-        with pytest.raises(ConfigError, match="nested more than"):
+        with refused(Coded("config.too_deep")):
             read("", item)
 
 
@@ -120,7 +122,7 @@ def test_credentials_are_neither_stored_nor_printed(read, monkeypatch, name):
     monkeypatch.setenv(name, "not-for-files")
     recipe = f'alerts.wecom.key_env = "OPS"\njob.environment.A = "${name}"'
     assert "not-for-files" not in dump(read(recipe, f'job.command=["run", "--key=${name}"]'))
-    with pytest.raises(ConfigError, match="credential") as caught:
+    with refused(Coded("config.credential")) as caught:
         read(recipe, f"data.path=/data/${name}")
     assert "not-for-files" not in str(caught.value)
 

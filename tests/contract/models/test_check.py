@@ -10,6 +10,7 @@ from contract.config.pretrained import differences, shape_in, shaped
 from contract.config.sections.model import Model
 from contract.models.notes import model_warnings
 from contract.models.size import count, parameter_count
+from tests.contract.coded import Coded, parts
 from tests.contract.models.recipes import edit_json, recipe, refusal, write_data, write_model
 from tests.trainer.tiny_published import model_settings
 
@@ -40,19 +41,19 @@ def test_the_same_tokenizer_saved_differently_or_extended_is_accepted(place, cha
     [
         (
             lambda tokenizer: tokenizer["added_tokens"][1].update(content="<User>"),
-            "id 1 is '<User>' in the data",
+            Coded("models.token_differs", number=1, ours="'<User>'"),
         ),
         (
             lambda tokenizer: tokenizer["model"]["vocab"].popitem(),
-            "it has 299 tokens and the model's has 300",
+            Coded("models.token_counts_differ", ours=299, theirs=300),
         ),
-        (lambda tokenizer: tokenizer["model"]["merges"].reverse(), "merge rules differ"),
-        (lambda tokenizer: tokenizer.pop("model"), "is unreadable"),
+        (lambda tokenizer: tokenizer["model"]["merges"].reverse(), Coded("models.merges_differ")),
+        (lambda tokenizer: tokenizer.pop("model"), Coded("models.tokenizer_unreadable")),
     ],
 )
 def test_another_tokenizer_is_refused(place, change, reason):
     edit_json(place / "data" / "tokenizer.json", change)
-    assert reason in refusal(place)
+    assert reason in parts(refusal(place))
 
 
 @pytest.mark.parametrize("data", [{"text": "other words entirely"}, {"index": {"kind": "bytes"}}])
@@ -66,35 +67,40 @@ def test_a_vocabulary_in_the_older_two_files_is_compared(place):
     folder = place / "model"
     bpe = json.loads((folder / "tokenizer.json").read_text())["model"]
     (folder / "tokenizer.json").unlink()
-    assert "was not compared" in next(model_warnings(recipe(place)))
+    assert Coded("models.tokenizer_unverified") in parts(next(model_warnings(recipe(place))))
     (folder / "vocab.json").write_text(json.dumps(bpe["vocab"]))
     (folder / "merges.txt").write_text("\n".join(["#version: 0.2", *map(" ".join, bpe["merges"])]))
     assert list(model_warnings(recipe(place))) == []
     edit_json(folder / "vocab.json", lambda vocab: vocab.update(a=vocab["b"], b=vocab["a"]))
-    assert "'a' in the data and 'b' in the model" in refusal(place)
+    assert Coded("models.token_differs", ours="'a'", theirs="'b'") in parts(refusal(place))
 
 
 @pytest.mark.parametrize(
     ("settings", "reason"),
     [
-        ({"model_type": "deepseek"}, "config.json describes a 'deepseek' model"),
-        ({"model_type": "gpt2", "architectures": ["GPT2LMHeadModel"]}, "[job] command"),
-        ({"vocab_size": 280}, "vocab_size is 280"),
+        ({"model_type": "deepseek"}, Coded("models.unsupported_family", kind="'deepseek'")),
+        (
+            {"model_type": "gpt2", "architectures": ["GPT2LMHeadModel"]},
+            Coded("models.unsupported_family", kind="'gpt2'"),
+        ),
+        ({"vocab_size": 280}, Coded("models.vocabulary_too_large", rows=280)),
         ({"max_position_embeddings": 4}, "batch.sequence_length"),
-        ({"num_key_value_heads": 3}, "not a multiple"),
-        ({"head_dim": "8"}, "positive integer"),
-        ({"pad_token_id": 320}, "outside the vocabulary"),
-        ({"quantization_config": "awq"}, "quantised"),
+        ({"num_key_value_heads": 3}, Coded("models.head_counts", shared=3)),
+        ({"head_dim": "8"}, Coded("models.positive_integer", key="head_dim")),
+        ({"pad_token_id": 320}, Coded("models.pad_token", number=320)),
+        ({"quantization_config": "awq"}, Coded("models.quantized")),
     ],
 )
 def test_an_unusable_config_json_is_refused(place, settings, reason):
     write_model(place / "model", **settings)
-    assert reason in refusal(place)
+    assert reason in parts(refusal(place))
 
 
 def test_a_dense_model_needs_a_config_json_and_takes_no_expert_settings(place):
-    assert "set hf_config or init_from" in refusal(place, model={"family": "qwen2"})
-    assert "has no experts" in refusal(place, model={"init_from": "model", "routed_experts": 16})
+    assert Coded("models.config_required") in parts(refusal(place, model={"family": "qwen2"}))
+    assert Coded("models.not_in_dense") in parts(
+        refusal(place, model={"init_from": "model", "routed_experts": 16})
+    )
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
@@ -106,14 +112,14 @@ def test_a_config_json_saved_on_windows(place, encoding):
 def test_incomplete_downloads_are_refused(place):
     weights = place / "model" / "model.safetensors"
     weights.write_text("version https://git-lfs.github.com/spec/v1\n")
-    assert "git lfs pull" in refusal(place)
+    assert Coded("models.lfs_pointer") in parts(refusal(place))
     weights.unlink()
-    assert "has no *.safetensors files" in refusal(place)
+    assert Coded("models.no_weights") in parts(refusal(place))
     weights.with_name("1.bin").touch()
     weights.with_name("pytorch_model.bin.index.json").write_text(
         '{"weight_map": {"a": "1.bin", "b": "2.bin"}}'
     )
-    assert "2.bin is missing" in refusal(place)
+    assert Coded("models.weights_missing", path=str(weights.with_name("2.bin"))) in parts(refusal(place))
 
 
 def test_v2_takes_its_balance_loss_from_config_json_unless_the_recipe_sets_it(place):
@@ -121,7 +127,7 @@ def test_v2_takes_its_balance_loss_from_config_json_unless_the_recipe_sets_it(pl
     config = recipe(place)
     assert (config.model.balance_loss_weight, list(model_warnings(config))) == (0.003, [])
     config = recipe(place, model={"init_from": "model", "balance_loss_weight": 0.0})
-    assert "nothing balances the experts" in next(model_warnings(config))
+    assert Coded("models.experts_unbalanced") in parts(next(model_warnings(config)))
     stored = Model.model_validate(config.model.model_dump())
     assert differences(stored, shape_in(model_settings("deepseek_v2", aux_loss_alpha=0.003))[0]) == []
 

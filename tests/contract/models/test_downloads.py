@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
-from contract.config import ConfigError, hub, read_resolved
+from contract.config import hub, read_resolved
 from slurm.submission.container import inside
 from slurm.submission.create import create_run
+from tests.contract.coded import Coded, parts, refused
 from tests.contract.models.recipes import recipe, refusal, write_data, write_model
 
 NAME, FIRST, SECOND = "owner/tiny", "a" * 40, "b" * 40
@@ -125,7 +126,7 @@ def test_the_cache_serves_when_the_hub_is_down(server, tmp_path):
 def test_a_failed_download_creates_no_run(server, tmp_path, monkeypatch):
     config = recipe(tmp_path, **FROM_HUB)
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-    with pytest.raises(ConfigError, match="cannot be downloaded: HF_HUB_OFFLINE is set"):
+    with refused(Coded("models.download_failed"), Coded("models.hub_offline")):
         create_run(config, tmp_path / "runs")
     assert not (tmp_path / "runs").exists()
 
@@ -133,6 +134,6 @@ def test_a_failed_download_creates_no_run(server, tmp_path, monkeypatch):
 def test_a_folder_takes_precedence_and_an_unknown_name_is_explained(server, tmp_path):
     folder = write_model(tmp_path / NAME)
     assert recipe(tmp_path, **FROM_HUB).model.init_from == str(folder)
-    assert "check the name" in refusal(tmp_path, model={"init_from": "owner/typo"})
+    assert Coded("models.hub_denied") in parts(refusal(tmp_path, model={"init_from": "owner/typo"}))
     with pytest.raises(hub.HubError, match="neither a folder nor a hub name"):
         hub.resolve("./owner/typo", weights=False)

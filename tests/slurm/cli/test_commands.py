@@ -82,9 +82,9 @@ def test_submit_says_that_it_waits_for_slurm_and_for_how_long(tmp_path, monkeypa
     recipe = tmp_path / "slurm.toml"
     recipe.write_text(dump(config_of(job={"executor": "slurm"}, supervisor={"submit_timeout_s": 4})))
     done = ciuic("submit", recipe, "--root", "runs", cwd=tmp_path)
-    assert done.stderr.splitlines()[0] == "waits for Slurm, for 9 s at most"
+    assert done.stderr.splitlines()[0] == "waiting up to 9 s for Slurm"
     assert "no answer within 4 s" in done.stderr
-    assert "whether it is in the queue the supervisor finds out" in done.stderr
+    assert "the supervisor will determine whether it is in the queue" in done.stderr
 
 
 def test_make_submit_without_a_recipe_submits_nothing():
@@ -138,7 +138,7 @@ def test_dry_run_prints_what_would_run_and_makes_no_run(recipe, tmp_path):
 def test_check_says_yes(recipe, tmp_path):
     done = ciuic("check", recipe, cwd=tmp_path)
     assert (done.returncode, done.stderr) == (0, "")
-    assert "in order" in done.stdout
+    assert ": valid: " in done.stdout
 
 
 def test_a_new_run_is_whole_or_not_there(tmp_path, monkeypatch):
@@ -245,7 +245,7 @@ def test_a_run_knows_where_it_lies_whatever_the_recipe_says(tmp_path):
 
 def test_check_warns_of_what_is_probably_not_meant(recipe, tmp_path):
     assert ciuic("check", recipe, cwd=tmp_path).stderr == ""
-    assert "not those of your [job] command" in ciuic("check", recipe, "--plot", cwd=tmp_path).stderr
+    assert "not to your [job] command" in ciuic("check", recipe, "--plot", cwd=tmp_path).stderr
     typos = ("--set", 'job.command=["pyhton", "trian.py"]', "--set", 'job.export=["NOT_SET_HERE"]')
     done = ciuic("check", recipe, *typos, cwd=tmp_path)
     assert done.returncode == 0, "the nodes may have them"

@@ -19,6 +19,7 @@ from slurm.scheduler.queue import Job, LocalQueue, SlurmQueue
 from slurm.scheduler.squeue import Answer, ask, parse_sacct, parse_scontrol, parse_squeue
 from slurm.scheduler.timeouts import Patience
 from slurm.submission.submit import classify
+from tests.contract.coded import Coded
 from tests.slurm.conftest import config_of, wait_for
 
 
@@ -160,29 +161,48 @@ def test_slurm_is_believed_only_when_it_answers(answers, state):
 @pytest.mark.parametrize(
     ("sacct", "state", "said"),
     [
-        (failed("Slurm accounting storage is disabled"), JobState.GONE, "forgotten"),
-        (ask(["ciuic-no-such-program"]), JobState.UNKNOWN, "not installed"),
-        (failed("sacct: not installed"), JobState.GONE, "forgotten"),
+        (failed("Slurm accounting storage is disabled"), JobState.GONE, Coded("scheduler.purged")),
+        (
+            ask(["ciuic-no-such-program"]),
+            JobState.UNKNOWN,
+            Coded("scheduler.accounting_unavailable", why="ciuic-no-such-program: not installed"),
+        ),
+        (failed("sacct: not installed"), JobState.GONE, Coded("scheduler.purged")),
         (ok("12|COMPLETED|0:0|n1|deep-1\n"), JobState.ENDED_OK, "COMPLETED"),
-        (ok("12|CANCELLED by 1000|0:15|n1|deep-1\n"), JobState.ENDED_CANCELLED, "by 1000"),
+        (ok("12|CANCELLED by 1000|0:15|n1|deep-1\n"), JobState.ENDED_CANCELLED, "CANCELLED by 1000"),
         # Down or behind is no word on how the job ended: a person may have cancelled it.
-        (None, JobState.UNKNOWN, "accounting does not answer"),
+        (None, JobState.UNKNOWN, Coded("scheduler.accounting_unavailable")),
         (
             failed("sacct: error: Problem talking to the database: Connection refused"),
             JobState.UNKNOWN,
-            "Connection refused",
+            Coded(
+                "scheduler.accounting_unavailable",
+                why="sacct: error: Problem talking to the database: Connection refused",
+            ),
         ),
-        (ok("12|RUNNING|0:0|n1|deep-1\n"), JobState.UNKNOWN, "RUNNING still"),
-        (ok("12|PENDING|0:0|None assigned|deep-1\n"), JobState.UNKNOWN, "PENDING still"),
-        (ok(""), JobState.GONE, "neither"),
-        (ok("12|COMPLETED|0:0|n1|of-long-ago\n"), JobState.GONE, "given away again"),
+        (
+            ok("12|RUNNING|0:0|n1|deep-1\n"),
+            JobState.UNKNOWN,
+            Coded("scheduler.accounting_stale", state="RUNNING"),
+        ),
+        (
+            ok("12|PENDING|0:0|None assigned|deep-1\n"),
+            JobState.UNKNOWN,
+            Coded("scheduler.accounting_stale", state="PENDING"),
+        ),
+        (ok(""), JobState.GONE, Coded("scheduler.unknown_job")),
+        (
+            ok("12|COMPLETED|0:0|n1|of-long-ago\n"),
+            JobState.GONE,
+            Coded("scheduler.job_id_reused", name="of-long-ago"),
+        ),
     ],
 )
 def test_a_forgotten_job_is_accountings_to_tell(sacct, state, said):
     clients = Clients(squeue=ok(), scontrol=FORGOTTEN, sacct=sacct)
     seen = SlurmQueue(clients).look([JOB])[JOB.key]
     assert seen.state is state
-    assert said in seen.reason
+    assert seen.reason == said
 
 
 def test_the_node_that_ended_a_job_is_named_though_it_is_back():
@@ -230,7 +250,7 @@ def test_one_command_waits_for_slurm_once_whatever_it_asks():
     patience(["scontrol", "show"])
     patience(["sacct"])
     assert asked == [("squeue", 5.0), ("scontrol", 2.0)]
-    assert (now[0], patience.silent) == (5.0, "sacct: no answer within 5 s")
+    assert (now[0], patience.silent) == (5.0, Coded("scheduler.timeout", tool="sacct", seconds=5))
 
 
 def test_a_client_that_tries_for_ever_is_ended(tmp_path):
@@ -395,7 +415,7 @@ def test_a_squeue_without_configuration_says_what_is_missing(monkeypatch, conf, 
     seen = SlurmQueue(Clients(squeue=failed(said))).look([JOB])[JOB.key]
     assert seen.state is JobState.UNKNOWN
     assert seen.reason.startswith("squeue gave no answer: fatal: Could not establish a configuration source")
-    assert ("SLURM_CONF is not set" in seen.reason) is hinted
+    assert (seen.reason == Coded("scheduler.slurm_conf_unset")) is hinted
 
 
 def test_cancel_also_ends_what_a_starting_job_forks_meanwhile(monkeypatch):

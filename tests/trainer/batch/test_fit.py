@@ -82,11 +82,11 @@ def small(tmp_path, monkeypatch):
 def test_a_search_ends_at_the_share_of_the_global_batch_and_goes_on_after_an_interruption(small):
     first = CliRunner().invoke(app, ["fit", "x.toml"])
     assert first.exit_code != 0
-    assert "Tries micro-batches up to 4 by real steps" in first.stderr
+    assert "Trying micro-batches up to 4 with real training steps" in first.stderr
     second = CliRunner().invoke(app, ["fit", "x.toml"])
     assert second.exit_code == 0, second.output
     assert small == [1, 2, 4, 4], "what was done is not done again, and nothing larger than 8 / 2 is tried"
-    assert "--max N tries them" in second.stdout
+    assert "use --max N" in second.stdout
     again = CliRunner().invoke(app, ["fit", "x.toml", "--max", "2"])
     assert "micro_batch_size = 2" in again.stdout
     assert len(small) == 4
@@ -140,5 +140,5 @@ def test_fit_names_the_largest_that_a_limit_of_memory_allows(bench, corpus, tmp_
     assert False in sizes.values()
     assert found["micro_batch"] == max(size for size, fits in sizes.items() if fits)
     again = fit("--max", "64")
-    assert "measured before" in again.stdout
+    assert "(cached; " in again.stdout
     assert f"micro_batch_size = {found['micro_batch']}" in again.stdout

@@ -207,7 +207,7 @@ def test_damaged_checkpoints_are_skipped_with_the_reason(bench):
     text = run.train().text()
     assert "step-000000008-a0001-g0001 skipped: " in text
     assert "bytes, the manifest says" in text
-    assert "another checksum than the manifest says" in text
+    assert "does not match its checksum in the manifest" in text
     assert "is missing" in text
     assert "no manifest: the save did not finish" in text
     assert "starting from step-000000004-a0001-g0001" in text

@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 
 from contract.config.sections.data import INDEX, Corpus, Data, data_problem
 from contract.data.sampling import Sampler
+from tests.contract.coded import Coded, parts
 from tests.supervisor.schemas import check
 from trainer.batch.plan import Plan
 from trainer.cli.app import app
@@ -106,7 +107,7 @@ def test_a_preparation_that_dies_leaves_nothing_that_could_be_read(texts, tmp_pa
     with pytest.raises(OSError, match="No space"):
         prepare([texts], tmp_path / "a", BYTES)
     assert [path.name for path in tmp_path.iterdir()] == ["texts"]
-    assert "no prepared data" in data_problem(tmp_path / "a")
+    assert Coded("dataset.not_prepared") in parts(data_problem(tmp_path / "a"))
 
 
 def test_what_is_wrong_with_a_directory_is_told(texts, tmp_path):
@@ -114,11 +115,11 @@ def test_what_is_wrong_with_a_directory_is_told(texts, tmp_path):
     assert data_problem(tmp_path / "a") == ""
     shard = tmp_path / "a" / "train-00000.bin"
     shard.write_bytes(shard.read_bytes()[:-2])
-    assert "the index says" in data_problem(tmp_path / "a")
-    with pytest.raises(ConfigError, match="the index says"):
+    assert Coded("dataset.shard_size") in parts(data_problem(tmp_path / "a"))
+    with pytest.raises(ConfigError, match=Coded("dataset.shard_size")):
         TokenReader(tmp_path / "a", "train", length=8)
     shard.unlink()
-    assert "train-00000.bin is missing" in data_problem(tmp_path / "a")
+    assert Coded("dataset.shard_missing", file="train-00000.bin") in parts(data_problem(tmp_path / "a"))
     (tmp_path / "a" / INDEX).write_text("{")
     assert "not JSON" in data_problem(tmp_path / "a")
 
@@ -177,13 +178,15 @@ def test_corpora_with_other_tokenizers_are_refused_until_prepared_alike(texts, t
 
     first = made("a", texts, "--vocab", "300")
     data = Data(corpora=[first, made("b", tmp_path / "other", "--vocab", "300")])
-    assert "another tokenizer" in data.missing()[0]
+    assert Coded("dataset.tokenizers_differ") in parts(data.missing()[0])
     assert f"--tokenizer {tmp_path / 'a'}" in data.missing()[0]
     alike = made("c", tmp_path / "other", "--tokenizer", str(tmp_path / "a"))
     assert Data(corpora=[first, alike]).missing() == []
     made("c", tmp_path / "other", "--tokenizer", str(tmp_path / "a"))  # finds its work done
-    assert "beside corpora" in Data(path="x", corpora=[first]).missing()[0]
-    assert "no prepared data" in Data(corpora=[first, Corpus(path=str(tmp_path / "none"))]).missing()[0]
+    assert Coded("dataset.path_and_corpora") in parts(Data(path="x", corpora=[first]).missing()[0])
+    assert Coded("dataset.not_prepared") in parts(
+        Data(corpora=[first, Corpus(path=str(tmp_path / "none"))]).missing()[0]
+    )
 
 
 class Slow:

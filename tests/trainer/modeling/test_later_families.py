@@ -9,6 +9,7 @@ from transformers import AutoModelForCausalLM
 
 from contract.config.pretrained import shaped
 from contract.config.sections.model import Model
+from tests.contract.coded import Coded
 from tests.matrix import cases
 from trainer.modeling.build import architecture, build_model, started_architecture
 from trainer.modeling.precision import fits_fp8
@@ -176,7 +177,7 @@ def test_the_shape_of_v4_comes_from_its_config_json(tmp_path):
     assert problems == []
     assert (model.family, model.layers, model.routed_experts) == ("deepseek_v4", 3, 4)
     assert shaped(Model(hf_config=str(path), kv_lora_rank=16))[1] == [
-        "model.kv_lora_rank: DeepSeek-V4 has no such part; leave the key out"
+        Coded("errors.located", where="model.kv_lora_rank", what=Coded("models.not_in_v4"))
     ]
     assert Model(family="deepseek_v4").contradictions()
     again, problems = shaped(Model.model_validate(model.model_dump()))

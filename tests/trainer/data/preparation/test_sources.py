@@ -113,6 +113,20 @@ def test_other_encodings_must_be_named(tmp_path, encoding, text):
     assert texts(tmp_path / "out") == [text, text]
 
 
+@pytest.mark.parametrize(
+    ("encoding", "text"),
+    [
+        ("cp1251", "Привет"),
+        ("cp1251", "Сегодня хорошая погода"),
+        ("cp1253", "Καλημέρα κόσμε"),
+        ("cp932", "こんにちは"),
+    ],
+)
+def test_an_uncertain_encoding_lists_candidates_with_previews(tmp_path, encoding, text):
+    source = write(tmp_path / "a.jsonl", f'{{"id": 1, "text": "{text}"}}\n'.encode(encoding))
+    assert f"--encoding {encoding} gives {text!r}" in refused(tmp_path / "out", source)
+
+
 BROKEN = {
     "syntax.jsonl": (LINES + b'{"text": "x"\n' + LINES, ":4: invalid JSON"),
     "cut.json": (json.dumps(RECORDS)[:-1], ":1: invalid JSON"),
