@@ -33,7 +33,7 @@ Lang = Annotated[
 def require_modules(*modules: str) -> None:
     """Exit with the command that installs the extra, unless these modules are installed."""
     if missing := missing_extra(*modules):
-        typer.echo(localize(missing), err=True)
+        echo(missing, err=True)
         raise typer.Exit(ExitCode.CONFIG)
 
 

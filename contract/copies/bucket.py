@@ -9,7 +9,8 @@ from typing import Any
 from contract.config.sections.copies import Service
 from contract.copies.store import Environment, StoreError, Trouble
 from contract.errors import located
-from contract.messages import Message, code_of
+from contract.installation import not_installed
+from contract.messages import Message, code_of, join
 
 _KEY = "AWS_ACCESS_KEY_ID"
 CREDENTIALS = (_KEY, "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
@@ -48,7 +49,7 @@ class Bucket:
             import obstore  # noqa: PLC0415 - an extra: only who uses a store needs it
             from obstore.store import S3Store as Client  # noqa: PLC0415
         except ImportError as error:
-            raise StoreError(Trouble.LIBRARY, Message("storage.extra_missing", error=error)) from None
+            raise StoreError(Trouble.LIBRARY, join([error, not_installed("obstore")])) from None
         self.library: Any = obstore
         with self.told():
             self.client: Any = Client(name, **_options(name, settings), **_identity(environment))

@@ -185,7 +185,10 @@ def test_wrong_bytes_at_the_place_are_found_and_sent_again(run, place, tmp_path)
     shard = newest(run).manifest.shards[1]
     piece = list(port.pieces(shard))[-1]
     place.write(directory.name, piece, b"\0" * piece.size)
-    assert "checksum" in examine(place, directory.name, deep=True).reason
+    assert examine(place, directory.name, deep=True).reason.code in {
+        "manifest.checksum",
+        "storage.write_corrupt",
+    }
     shutil.rmtree(directory)
     with pytest.raises(StoreError) as caught:
         back(run, directory.name, place)

@@ -11,7 +11,9 @@ import pytest
 
 from contract import config as configuration
 from contract.config.sections.trackers import Trackers
+from contract.errors import split_location
 from contract.layout import RunDir
+from tests.contract.coded import Coded
 from trainer.trackers.services import Rows
 
 
@@ -43,10 +45,10 @@ def test_what_a_service_needs_is_asked_for_before_the_run(monkeypatch):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr("contract.config.sections.trackers._installed", lambda package: package == "wandb")
     wanted = Trackers(tensorboard="on", wandb_project="p", swanlab_project="q")
-    assert wanted.contradictions() == [
-        'tensorboard: the package is not installed: pip install "ciuic[trackers]"',
-        "wandb_project: no key in the environment variable WANDB_API_KEY (or WANDB_MODE=offline)",
-        "swanlab_project: the package is not installed: pip install swanlab",
+    assert [split_location(problem) for problem in wanted.contradictions()] == [
+        ("tensorboard", Coded("install.missing_extra", module="tensorboard")),
+        ("wandb_project", Coded("config.tracker_key_missing", key="WANDB_API_KEY", mode="WANDB_MODE")),
+        ("swanlab_project", Coded("config.package_missing", package="swanlab")),
     ]
     monkeypatch.setenv("WANDB_API_KEY", "secret")
     assert Trackers(wandb_project="p").contradictions() == []

@@ -8,6 +8,7 @@ from typing import Literal
 
 from contract.config.sections.base import Section
 from contract.errors import located
+from contract.installation import not_installed
 from contract.messages import Message
 
 # Service → (variable with its key, variable that may say "offline", variables that workers should see).
@@ -49,9 +50,7 @@ class Trackers(Section):
     def contradictions(self) -> list[str]:
         problems = []
         if self.tensorboard == "on" and not _installed("tensorboard"):
-            problems.append(
-                located("tensorboard", Message("config.package_missing", package='"ciuic[trackers]"'))
-            )
+            problems.append(located("tensorboard", not_installed("tensorboard")))
         for name in self.services:
             key, mode, _ = SERVICES[name]
             if not _installed(name):

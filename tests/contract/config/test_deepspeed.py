@@ -290,7 +290,7 @@ def test_another_program_reads_its_json_itself(tmp_path: Path) -> None:
 def test_a_run_of_an_earlier_version_keeps_the_keys_that_it_was_given(tmp_path: Path) -> None:
     config, inline = loaded(tmp_path, {}), {"wandb": {"enabled": True}}
     older = config.model_copy(update={"deepspeed": config.deepspeed.model_copy(update={"inline": inline})})
-    for setting, refused in (("run.steps=9", False), ("deepspeed.inline.wandb.project=x", True)):
+    for setting, rejected in (("run.steps=9", False), ("deepspeed.inline.wandb.project=x", True)):
         with pytest.raises(ConfigError) as caught:  # there is no data in either case
             amended(older, [setting], source="r", saved=4)
-        assert ("deepspeed.inline.wandb" in {each.where for each in caught.value.problems}) == refused
+        assert ("deepspeed.inline.wandb" in {each.where for each in caught.value.problems}) == rejected
