@@ -82,7 +82,7 @@ def measure(row: Row, place: Path, tries: int) -> None:
         copy, universal = place / f"run-{number}", place / f"universal-{number}"
         shutil.copytree(source, copy)
         _, text = run([*torchrun, "--master-port", str(free_port()), sys.executable, *trainer, str(copy)])
-        found = re.search(r"carried over .* in ([0-9.]+) s", text)
+        found = re.search(r"resharded .* in ([0-9.]+) s", text)
         if found is None:
             raise SystemExit(f"nothing was carried over\n{text}")
         row.ours.append(float(found[1]))

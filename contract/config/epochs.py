@@ -10,7 +10,7 @@ from typing import Any
 from contract.config.conversations import packing_of, record_lengths
 from contract.config.run_config import RunConfig
 from contract.config.sections.data import INDEX, holds_conversations
-from contract.errors import located
+from contract.errors import located, plainly
 from contract.messages import Message
 
 _LENGTHS = ("steps", "tokens", "epochs")
@@ -42,7 +42,7 @@ def with_epochs(config: RunConfig, *, trained: RunConfig | None = None) -> tuple
             _samples(config, corpus.path) for corpus in config.data.sources
         )
     except (OSError, ValueError, KeyError, TypeError) as error:
-        return config, [located("run.epochs", Message("config.epochs_size_unknown", why=error))]
+        return config, [located("run.epochs", Message("config.epochs_size_unknown", why=plainly(error)))]
     if not samples:
         return config, [located("run.epochs", Message("config.epochs_no_samples"))]
     wanted = math.ceil(Fraction(str(run.epochs)) * samples)

@@ -54,9 +54,7 @@ class ConfigError(ValueError):
         lines = join(
             (Message("config.problem", where=item.where, what=item.what) for item in problems), "lines"
         )
-        super().__init__(
-            located(source, Message("config.problems", source=self.source, count=len(problems), lines=lines))
-        )
+        super().__init__(Message("config.problems", source=source, count=len(problems), lines=lines))
 
     def told(self, to: str = "") -> str:
         """All problems in the language `to`, by default that of the command that runs here."""

@@ -9,7 +9,7 @@ from pydantic import ValidationError
 
 from contract.config import hub
 from contract.config.sections.model import PRESETS, Model
-from contract.errors import located, required
+from contract.errors import located, plainly, required
 from contract.messages import Message
 from contract.models.folder import CONFIG, read_object, weights_problem
 from contract.models.settings import DENSE_FAMILIES, FAMILIES, family_of, setting_problems
@@ -189,7 +189,7 @@ def _read(path: Path, *, weights: bool) -> tuple[dict[str, Any], list[str]]:
     try:
         found = read_object(path)
     except (OSError, ValueError) as error:
-        return {}, [Message("models.unreadable", path=path, why=error)]
+        return {}, [Message("models.unreadable", path=path, why=plainly(error))]
     if not family_of(found):
         kind, known = found.get("model_type"), ", ".join(ARCHITECTURES)
         return {}, [Message("models.unsupported_family", path=path, kind=repr(kind), known=known)]

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from contract.errors import located
+from contract.errors import located, plainly
 from contract.messages import Message
 from contract.models.folder import TOKENIZER_FILES, read_object
 from contract.models.vocabulary import difference, read_vocabulary
@@ -100,7 +100,7 @@ def _corpus_problem(model: "Model", path: str, data: "Data") -> str:
     try:
         how = mismatch(tokenizer, model_tokenizer(Path(folder))) if folder else ""
     except (OSError, ValueError) as error:
-        return Message("models.tokenizer_unreadable", data=path, model=folder, why=error)
+        return Message("models.tokenizer_unreadable", data=path, model=folder, why=plainly(error))
     if how:
         return Message("models.tokenizer_mismatch", path=path, how=how, model=folder)
     used = int(tokenizer.index["tokenizer"]["vocab_size"])

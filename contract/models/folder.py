@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+from contract.errors import plainly
 from contract.messages import Message
 
 CONFIG = "config.json"
@@ -86,5 +87,5 @@ def weights_problem(folder: Path) -> str:
                 if file.read(len(_LFS_POINTER)) == _LFS_POINTER:
                     return Message("models.lfs_pointer", path=path)
     except (OSError, ValueError) as error:
-        return Message("models.unreadable", path=folder, why=error)
+        return Message("models.unreadable", path=folder, why=plainly(error))
     return "" if paths else Message("models.no_weights", path=folder)

@@ -148,13 +148,13 @@ class Checkpoints:
         name = checkpoint_name(progress.step, self._worker.attempt, self._worker.generation)
         if self._job is not None:
             if agreed.saving and not must and not agreed.save and self._wanted.while_saving == "skip":
-                log.warning("%s is left out: the save before it is still being written", name)
+                log.warning("%s is skipped: the previous checkpoint is still being written", name)
                 return False
             self._wait()
             self._settle(must=False)
         self._moved()
         self._take_over(engine, progress, name)
-        log.info("%s: training stood still for %.2f s", name, time.perf_counter() - started)
+        log.info("%s: training was blocked for %.2f s", name, time.perf_counter() - started)
         content = self._content(progress, loss=loss, val_loss=val_loss)
         self._job = Background(partial(self._write, name, content))
         if must or not self._wanted.background:
@@ -364,7 +364,7 @@ class Checkpoints:
             attempt = self._worker.run.attempt(self._worker.attempt)
             files.create_json(attempt.model_change(self._worker.generation), change.facts())
         log.info(
-            "%s carried over from %d ranks, %s, to %d, %s, in %.2f s",
+            "%s resharded from %d ranks, %s, to %d, %s, in %.2f s",
             before.directory.name,
             before.ranks,
             before.form,

@@ -84,7 +84,7 @@ class Recall:
                 self._pass_over(f"{kind}: {error}")
                 continue
             log.warning(
-                "%s brought back from %s in %.1f s: %d files from there, %d were right here",
+                "%s restored from %s in %.1f s: %d files fetched, %d already intact",
                 name,
                 store.where,
                 time.perf_counter() - started,

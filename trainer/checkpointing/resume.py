@@ -141,13 +141,13 @@ def tell_changes(worker: Worker, point: ResumePoint, config: RunConfig) -> None:
     directory = worker.run.checkpoints / point.checkpoint
     what = manifest.examine(directory, deep=False).manifest
     if what is not None and what.code not in {"", code_version()}:
-        log.warning("other code than in %s: %s, was %s", point.checkpoint, code_version(), what.code)
+        log.warning("code changed since %s: %s, was %s", point.checkpoint, code_version(), what.code)
     before = files.read_bytes(directory / CONFIG_NAME)
     for line in changes(before.decode(), config) if before is not None else []:
         log.warning("setting changed since %s: %s", point.checkpoint, line)
     new = sorted({*worker.skip_windows} - {*point.skip_windows})
     if new:
-        log.info("jumped from now on: sampler positions %s", ", ".join(f"[{a}, {b})" for a, b in new))
+        log.info("skipped from now on: sampler positions %s", ", ".join(f"[{a}, {b})" for a, b in new))
 
 
 def _next_generation(worker: Worker) -> Worker:

@@ -105,7 +105,7 @@ class Published:
         left = sorted(name for name in self._files.keys() - used if not re.search("|".join(ignored), name))
         if left:
             listed = ", ".join(left[:6])
-            log.warning("%s: %d tensors have no place in the network: %s", self.directory, len(left), listed)
+            log.warning("%s: %d tensors are not used by the model: %s", self.directory, len(left), listed)
 
     def fill(self, name: str, target: torch.Tensor) -> None:
         """Put the weight of this name into `target`, in the format that `target` has."""

@@ -78,9 +78,7 @@ def load_weights(directory: Path, config: Any) -> torch.nn.Module:
         )
     left = sorted(told["unexpected_keys"])
     if left:
-        log.warning(
-            "%s: %d tensors have no place in the network: %s", directory, len(left), ", ".join(left[:6])
-        )
+        log.warning("%s: %d tensors are not used by the model: %s", directory, len(left), ", ".join(left[:6]))
     log.info("starting from the weights in %s", directory)
     model.train()
     found: torch.nn.Module = model

@@ -113,7 +113,7 @@ def check_levers(engine: Any, config: RunConfig, *, packed: bool = False) -> Non
             *head_sizes(settings),
         )
     log.info(
-        "levers: experts %s, attention %s (%s), %s (%s), layers %s, recomputed: %s, loss %s, throughput timer of DeepSpeed %s",
+        "optimizations: experts %s, attention %s (%s), %s (%s), layers %s, recomputed: %s, loss %s, throughput timer of DeepSpeed %s",
         experts,
         attention,
         kernel.name.lower().removesuffix("_attention") if kernel else "no kernel of torch",

@@ -33,9 +33,11 @@ class Tracking:
                 words = run.trackers / f"{tag(attempt, generation)}.log"
                 with words.open("ab") as file:  # not ours: their failures explain no end of a worker
                     self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=file, stderr=file)
-                log.info("a process beside us feeds %s; what it says: %s", ", ".join(wanted.services), words)
+                log.info("a separate process uploads to %s; its log: %s", ", ".join(wanted.services), words)
             except OSError as error:
-                log.warning("%s get nothing of this generation: %s", ", ".join(wanted.services), error)
+                log.warning(
+                    "%s will receive no metrics from this generation: %s", ", ".join(wanted.services), error
+                )
 
     def write(self, row: Mapping[str, Any]) -> None:
         """One step's line of the metrics. The services read the file that it also stands in."""

@@ -11,7 +11,7 @@ from pydantic import Field
 from contract import files
 from contract.config.sections.base import Section
 from contract.config.sections.copies import Service
-from contract.errors import located, within
+from contract.errors import located, plainly, within
 from contract.messages import Message
 
 INDEX = "index.json"
@@ -152,7 +152,8 @@ def index_problem(content: bytes, where: str) -> str:
                 int(shard["bytes"])
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         return located(
-            where, Message("dataset.index_unreadable", index=INDEX, kind=type(error).__name__, why=error)
+            where,
+            Message("dataset.index_unreadable", index=INDEX, kind=type(error).__name__, why=plainly(error)),
         )
     return ""
 
@@ -188,5 +189,5 @@ def data_problem(path: Path) -> str:
     except FileNotFoundError as error:
         return Message("dataset.shard_missing", path=path, file=Path(str(error.filename)).name)
     except (OSError, ValueError, KeyError, TypeError) as error:
-        return located(path, Message("dataset.unreadable", kind=type(error).__name__, why=error))
+        return located(path, Message("dataset.unreadable", kind=type(error).__name__, why=plainly(error)))
     return ""

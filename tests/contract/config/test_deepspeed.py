@@ -131,7 +131,10 @@ def test_any_two_of_the_batch_give_the_third(tmp_path: Path) -> None:
     micro_and_steps = {"train_micro_batch_size_per_gpu": 8, "gradient_accumulation_steps": 4}
     assert loaded(tmp_path, micro_and_steps).batch.global_batch_size == 64
     all_three = {**micro_and_steps, "train_batch_size": 128}
-    assert "make 64" in problems(tmp_path, all_three)["deepspeed.train_batch_size"]
+    assert (
+        Coded("deepspeed.batch_mismatch", product=64)
+        == problems(tmp_path, all_three)["deepspeed.train_batch_size"]
+    )
     with refused(Coded("deepspeed.batch_not_divisible", size=256, steps=4, ranks=3)):
         loaded(tmp_path, FP16_ZERO2, ranks=3)
 

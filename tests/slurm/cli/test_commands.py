@@ -83,7 +83,7 @@ def test_submit_says_that_it_waits_for_slurm_and_for_how_long(tmp_path, monkeypa
     recipe.write_text(dump(config_of(job={"executor": "slurm"}, supervisor={"submit_timeout_s": 4})))
     done = ciuic("submit", recipe, "--root", "runs", cwd=tmp_path)
     assert done.stderr.splitlines()[0] == "waiting up to 9 s for Slurm"
-    assert "no answer within 4 s" in done.stderr
+    assert "timed out after 4 s" in done.stderr
     assert "the supervisor will determine whether it is in the queue" in done.stderr
 
 

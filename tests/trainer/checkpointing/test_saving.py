@@ -68,7 +68,7 @@ def test_training_goes_on_while_a_save_is_written(bench, tmp_path, policy):
     assert valid_steps(run) == []
     if policy == "skip":
         generation.until(lambda page: page.step >= 14)
-        assert "step-000000008-a0001-g0001 is left out" in generation.text()
+        assert "step-000000008-a0001-g0001 is skipped" in generation.text()
         assert valid_steps(run) == []
     else:
         # At step 8 it waits for the end of the save before, and shows that it lives.
@@ -150,8 +150,8 @@ def test_what_has_changed_is_told_at_the_resume(bench):
     told = run.train(CIUIC_SKIP_WINDOWS="[[70, 72]]").text()
     assert "setting changed since step-000000008-a0001-g0001: run.steps: 8 → 10" in told
     assert told.count("setting changed") <= 2
-    assert f"other code than in {directory.name}: {before.code}, was 0.0.9 xxh3:0" in told
-    assert "jumped from now on: sampler positions [70, 72)" in told
+    assert f"code changed since {directory.name}: {before.code}, was 0.0.9 xxh3:0" in told
+    assert "skipped from now on: sampler positions [70, 72)" in told
     assert run.steps(2)[0]["positions"] == [64, 74]
     # The windows are in the checkpoint: a resume that is told of none jumps them all the same.
     found = manifest.examine(run.run.checkpoint(10, 1, 2), deep=True).manifest

@@ -116,7 +116,7 @@ def test_what_is_wrong_with_a_directory_is_told(texts, tmp_path):
     shard = tmp_path / "a" / "train-00000.bin"
     shard.write_bytes(shard.read_bytes()[:-2])
     assert Coded("dataset.shard_size") in parts(data_problem(tmp_path / "a"))
-    with pytest.raises(ConfigError, match=Coded("dataset.shard_size")):
+    with pytest.raises(ConfigError, match="the index says"):
         TokenReader(tmp_path / "a", "train", length=8)
     shard.unlink()
     assert Coded("dataset.shard_missing", file="train-00000.bin") in parts(data_problem(tmp_path / "a"))

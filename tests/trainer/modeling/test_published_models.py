@@ -238,7 +238,7 @@ def test_training_resharding_and_export_agree_with_transformers(
     assert exported.config.rope_parameters == rope
     assert (exported.lm_head.weight is exported.model.embed_tokens.weight) == bool(settings)
     run.world_size = 1
-    assert "carried over" in run.train(CIUIC_MAX_STEP="2").text()
+    assert "resharded" in run.train(CIUIC_MAX_STEP="2").text()
     assert [line["loss"] for line in run.steps(2)] == pytest.approx(expected[2:], rel=1e-5)
 
 

@@ -131,7 +131,7 @@ def test_both_train_under_zero_like_the_plain_run(bench, stage):
             memory=memory,
         )
         told = run.train().text()
-        assert "levers: experts grouped_mm, attention sdpa (flash)" in told
+        assert "optimizations: experts grouped_mm, attention sdpa (flash)" in told
         assert "throughput timer of DeepSpeed off" in told
         found.append([row[key] for row in run.steps(1) for key in ("loss", "grad_norm", "balance_loss")])
     assert found[0] == pytest.approx(found[1], rel=2e-5)

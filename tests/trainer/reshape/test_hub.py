@@ -201,7 +201,7 @@ def test_a_run_starts_from_weights_once(bench, tmp_path, corpus, kind, dtype, st
         path.unlink()
     run.run.config.write_text(run.run.config.read_text().replace("steps = 1\n", "steps = 2\n", 1))
     run.world_size = 1
-    assert "carried over" in run.train().text()
+    assert "resharded" in run.train().text()
     done = export(run.run, step=-1, target=None, dtype="bf16")
     assert "tokenizer_config.json" in done.tokenizer
     assert str(tmp_path) not in (done.path / "config.json").read_text()
