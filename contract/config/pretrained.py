@@ -193,7 +193,7 @@ def _read(path: Path, *, weights: bool) -> tuple[dict[str, Any], list[str]]:
     if not family_of(found):
         kind, known = found.get("model_type"), ", ".join(ARCHITECTURES)
         return {}, [Message("models.unsupported_family", path=path, kind=repr(kind), known=known)]
-    problems = []
+    problems: list[str] = []
     if weights and _quantised(found):
         problems.append(Message("models.quantized", path=path.parent))
     # The weights of a hub snapshot are fetched at submission.

@@ -52,7 +52,7 @@ def for_training(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 def setting_problems(settings: Mapping[str, Any]) -> list[str]:
     """Unusable values among the keys that [model] has no counterpart for. The shape must be valid."""
-    found = [
+    found: list[str] = [
         Message("models.positive_integer", key=key, value=repr(value))
         for key in ("num_key_value_heads", "head_dim", "max_position_embeddings")
         if (value := settings.get(key)) is not None and (type(value) is not int or value < 1)

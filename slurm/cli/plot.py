@@ -26,7 +26,7 @@ def drawn(config: RunConfig, curves: Curves) -> tuple[str, list[str]]:
     top = max(max(rates) for rates in groups.values()) or 1.0
     parts = [_picture(name, groups[name], tokens, top, width) for name in picked]
     schedule = config.schedule
-    ways = [Message("check.plot_caption", kind=schedule.kind, n=len(names), tokens=tokens[-1])]
+    ways: list[str] = [Message("check.plot_caption", kind=schedule.kind, n=len(names), tokens=tokens[-1])]
     if schedule.adaptive_from:
         ways.append(
             Message(

@@ -18,7 +18,7 @@ from contract.messages import Message, localize
         (SUBMISSION, Message("submit.local_workers", count=1, command="true")),
         (SUBMISSION, Message("errors.warning", what=Message("check.default_rate", rate=0.003))),
         (TRAINER, Message("fit.fits", size=4, peak=1.5, rate=12345.0)),
-        (HOT, Message("errors.not_found", place="/a")),
+        (HOT, Message("live_settings.setting_syntax", setting="lr")),
     ],
 )
 def test_books_translate_messages_and_their_plain_text(book, message):

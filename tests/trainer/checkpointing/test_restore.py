@@ -66,7 +66,7 @@ def test_lost_or_damaged_checkpoints_come_back(bench, proxy, tmp_path) -> None:
     generation = run.start(CIUIC_MIN_STEP="1")
     assert generation.codes() == [0, 0], generation.text()
     assert _resumed(run, 2) == 6
-    assert "1 files from there" in generation.text()
+    assert "1 files fetched" in generation.text()
     record = json.loads(run.run.attempt(1).resume(2).read_text())
     assert record["restored_from"].startswith("s3://bucket/trained/")
 
