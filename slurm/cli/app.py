@@ -90,6 +90,8 @@ def submit(
     from slurm.submission.submit import local_dry_run, render_dry_run
 
     loaded = _load(config, overrides)
+    if not dry_run:
+        _require_trainer(loaded)
     _warn(loaded)
     place = Path(root or os.environ.get("CIUIC_ROOT") or loaded.run.root).expanduser().resolve()
     try:
@@ -157,6 +159,17 @@ def _plot(path: Path, overrides: list[str] | None, *, json_output: bool) -> None
     typer.echo(pictures)
     for line in words:
         echo(line)
+
+
+def _require_trainer(config: "RunConfig") -> None:
+    """Refuse a local run that cannot start. Slurm's nodes may have packages that this machine lacks."""
+    from contract.installation import TRAINER_MODULES
+    from slurm.cli.recipe_warnings import missing_in_job
+
+    job = config.job
+    if job.executor == "local" and not job.command and (missing := missing_in_job(job, *TRAINER_MODULES)):
+        echo(missing, err=True)
+        raise typer.Exit(ExitCode.CONFIG)
 
 
 def _warn(config: "RunConfig") -> None:

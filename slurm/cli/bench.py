@@ -11,6 +11,7 @@ import typer
 
 from contract.installation import module_command
 from contract.messages import Message
+from contract.options import require_modules
 from contract.states import ExitCode
 from slurm.cli.bench_output import CommJson, PairsJson, ReadJson, SuspectPair
 
@@ -119,6 +120,7 @@ def read(
     as_json: AsJson = False,
 ) -> None:
     """Measure sample read latency (p50, p99) from the source and from the node's local disk."""
+    require_modules("numpy")
     numbers = [data, str(length), str(samples), str(seed)]
     command = module_command("trainer.measure.reads", *numbers, *([str(stage)] if stage else []))
     done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -147,6 +149,7 @@ def _tell_reads(found: ReadJson) -> None:
 
 def _measured(module: str, arguments: list[str], ranks: int) -> Any:
     """What rank 0 found, None in the tasks of the other ranks."""
+    require_modules("torch")
     from slurm.cli.launch_ranks import RanksError, run
 
     try:

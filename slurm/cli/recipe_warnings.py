@@ -10,6 +10,7 @@ from contract.config.conversations import long_record_warnings
 from contract.config.recipe.expansion import script_start
 from contract.config.sections.job import Job
 from contract.errors import located, warning
+from contract.installation import TRAINER_MODULES, missing_extra
 from contract.messages import Message
 from contract.models.notes import model_warnings
 from contract.schedule import course_of
@@ -21,6 +22,10 @@ def doubts(config: RunConfig) -> Iterator[str]:
     """A sentence for each, for `check` and `submit`."""
     job, interval, steps = config.job, config.checkpoint.interval_steps, config.run.steps
     yield from missing_files(job)
+    if not job.command and (missing := missing_in_job(job, *TRAINER_MODULES)):
+        yield warning(missing)
+    if (config.metadata.bucket[0] or config.data.stored) and (missing := missing_in_job(job, "obstore")):
+        yield warning(missing)
     for name in job.export:
         if name not in os.environ:
             yield warning(located("job.export", Message("check.export_unset", name=name)))
@@ -33,6 +38,12 @@ def doubts(config: RunConfig) -> Iterator[str]:
         yield from _learning_rate(config)
         yield from model_warnings(config)
         yield from long_record_warnings(config.data, config.batch.sequence_length)
+
+
+def missing_in_job(job: Job, *modules: str) -> str:
+    """The message for an extra that the workers will lack; empty for an image, which has its own packages."""
+    search = job.environment_on(os.environ).get("PYTHONPATH", "").split(os.pathsep)
+    return "" if job.image else missing_extra(*modules, search=[folder for folder in search if folder])
 
 
 def _learning_rate(config: RunConfig) -> Iterator[str]:

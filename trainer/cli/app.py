@@ -7,7 +7,7 @@ import typer
 
 from contract.errors import located, plainly
 from contract.messages import Message, localize
-from contract.options import Lang
+from contract.options import Lang, require_modules
 from trainer.cli.build_ops import build_ops
 from trainer.cli.fit import fit
 
@@ -72,6 +72,7 @@ def prepare_data(  # noqa: PLR0913, PLR0917 — options of a command
     workers: _Workers = 0,
 ) -> None:
     """Turn text or conversations into token shards. The same command continues after an interruption."""
+    require_modules("numpy", "tokenizers")
     from trainer.data.prepare import Options, Recipe, standard_library
 
     sources = [*(source or []), *([standard_library()] if stdlib else [])]

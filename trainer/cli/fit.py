@@ -9,8 +9,9 @@ import typer
 from typing_extensions import TypedDict
 
 from contract.errors import located
+from contract.installation import TRAINER_MODULES
 from contract.messages import Message
-from contract.options import Lang, echo
+from contract.options import Lang, echo, require_modules
 from contract.states import ExitCode
 
 if TYPE_CHECKING:
@@ -56,6 +57,7 @@ def fit(
     lang: Lang = "",  # noqa: ARG001 — its callback sets the language
 ) -> None:
     """Find the largest micro-batch that fits on this node, by running real training steps."""
+    require_modules(*TRAINER_MODULES)
     from contract import config as configuration
     from trainer.batch import fit as fitting
 

@@ -9,8 +9,8 @@ from typing import Annotated
 
 import typer
 
-from contract.installation import module_command
-from contract.options import Lang
+from contract.installation import TRAINER_MODULES, module_command
+from contract.options import Lang, require_modules
 
 
 class Dtype(StrEnum):
@@ -35,6 +35,7 @@ def export(
     lang: Lang = "",
 ) -> None:
     """Write a checkpoint in Hugging Face format, for `AutoModelForCausalLM.from_pretrained`."""
+    require_modules(*TRAINER_MODULES)
     from contract.language import language
     from supervisor.adapters.runs import NoSuchRunError, find_run, root_of
     from supervisor.view.labels import text

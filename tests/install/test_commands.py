@@ -1,0 +1,123 @@
+"""`ciuic init`, `ciuic service` and what they build on."""
+
+import ast
+import os
+import re
+import sys
+import tomllib
+
+import pytest
+
+from contract.config import load
+from contract.installation import missing_extra, operators_directory
+from contract.messages import code_of
+from slurm.agent.workers.group import Program
+from supervisor.demo.scenario import write_recipe
+from supervisor.service import unit
+from tests.cli import run_ciuic
+from tests.compat.public_names import PACKAGES
+from tests.install.environment import CHECKOUT
+
+
+@pytest.mark.parametrize("lang", ["en", "zh"])
+def test_init_keeps_the_command_and_overwrites_nothing(tmp_path, lang):
+    recipe = tmp_path / "new/ciuic.toml"
+    done = run_ciuic("init", "new", "--lang", lang, "--command", """echo '{a} "b" \\ 训练'""", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert load(recipe).job.command == ["echo", '{a} "b" \\ 训练']
+    before = recipe.read_bytes()
+    again = run_ciuic("init", cwd=recipe.parent)
+    assert (again.returncode, len(again.stderr.splitlines())) == (1, 1)
+    assert [path.read_bytes() for path in recipe.parent.iterdir()] == [before]
+
+
+def test_the_demo_runs_the_recipe_of_the_checkout(tmp_path):
+    expected = tomllib.loads((CHECKOUT / "configs/tiny-local.toml").read_text())
+    expected["data"]["path"] = "data/stdlib"
+    assert tomllib.loads(write_recipe(tmp_path).read_text()) == expected
+
+
+@pytest.fixture
+def systemctl(tmp_path, monkeypatch):
+    """The log of a mock, which is the only program on PATH."""
+    (tmp_path / "systemctl").write_text('#!/bin/sh\necho "$@" >>"$0.log"\nexit ${STATUS:-0}\n')
+    (tmp_path / "systemctl").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setattr(unit, "_BOOTED", tmp_path)
+    return tmp_path / "systemctl.log"
+
+
+def test_a_unit_is_removed_only_after_the_service_has_stopped(systemctl, tmp_path, monkeypatch):
+    service = unit.Unit(system=False, prefix=tmp_path, destdir=None)
+    service.install(tmp_path, "")
+    monkeypatch.setenv("STATUS", "1")
+    with pytest.raises(unit.UnitError):
+        service.uninstall()
+    assert service.path.exists()
+    monkeypatch.setenv("STATUS", "0")
+    service.uninstall()
+    assert not service.path.exists()
+    reload, disable = "--user daemon-reload", "--user disable --now ciuic-supervisor"
+    assert systemctl.read_text().splitlines() == [reload, disable, disable, reload]
+
+
+@pytest.mark.parametrize(
+    ("system", "root", "run_as", "code"),
+    [
+        (False, "missing", "", "unit.no_root"),
+        (False, "100%", "", "unit.special_characters"),
+        (False, "", "trainer", "unit.run_as_needs_system"),
+        (True, "", "two\nlines", "unit.special_characters"),
+        (True, "", "", "unit.which_user"),
+    ],
+)
+@pytest.mark.usefixtures("systemctl")
+def test_a_unit_that_would_not_work_is_not_written(tmp_path, monkeypatch, *, system, root, run_as, code):
+    monkeypatch.setenv("SUDO_USER", "root")
+    service = unit.Unit(system=system, prefix=tmp_path, destdir=tmp_path if system else None)
+    with pytest.raises(unit.UnitError) as raised:
+        service.install(tmp_path / root, run_as)
+    assert code_of(str(raised.value)) == code
+    assert not service.path.exists()
+
+
+def test_operators_go_to_the_home_directory_if_the_environment_is_not_writable(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(sys, "prefix", str(tmp_path / "venv"))
+    assert operators_directory().is_relative_to(tmp_path / "home")
+    (tmp_path / "venv").mkdir()
+    assert operators_directory() == tmp_path / "venv/share/ciuic/torch_extensions"
+
+
+def test_build_ops_names_a_missing_compiler(tmp_path):
+    done = run_ciuic("trainer", "build-ops", env={**os.environ, "CXX": str(tmp_path / "none")})
+    assert done.returncode == 1
+    assert "g++" in done.stderr
+
+
+def test_a_package_that_the_site_provides_is_not_missing(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "obstore", None)
+    assert code_of(missing_extra("obstore")) == "install.missing_extra"
+    (tmp_path / "obstore.py").touch()
+    assert missing_extra("obstore", search=[str(tmp_path)]) == ""
+
+
+def test_a_projects_trainer_module_binds_the_rendezvous_port_itself():
+    assert not Program(command=("python", "-m", "trainer")).takes_socket
+
+
+def test_child_processes_are_started_through_module_command():
+    paths = [path for package in PACKAGES for path in (CHECKOUT / package).rglob("*.py")]
+    direct = re.compile(r'sys\.executable,\s*("-P",\s*)?"-[mc]"')
+    assert {str(path.relative_to(CHECKOUT)) for path in paths if direct.search(path.read_text())} == {
+        "contract/installation.py",
+        "slurm/launched.py",
+        "trainer/compat/stale_fork.py",
+    }
+
+
+def test_the_progress_module_needs_only_the_standard_library_of_python_3_9():
+    body = ast.parse((CHECKOUT / "ciuic_progress.py").read_text(), feature_version=(3, 9)).body
+    imports = [ast.unparse(node) for node in body if isinstance(node, ast.Import | ast.ImportFrom)]
+    assert {re.split("[ .]", line)[1] for line in imports} <= sys.stdlib_module_names

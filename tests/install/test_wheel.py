@@ -1,0 +1,182 @@
+"""ciuic installed without a checkout, and used in a project that has modules of the same names."""
+
+import json
+import signal
+import sys
+import tomllib
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from contract.installation import EXTRAS
+from contract.layout import Root
+from contract.protocol.heartbeat import read_beat
+from contract.protocol.metrics import merged
+from slurm import processes
+from tests.compat.public_names import PACKAGES
+from tests.end_to_end.small import SMALL
+from tests.install.environment import CHECKOUT, Environment, build, copy_source, run
+from tests.waiting import wait_for
+
+SCRIPT = """
+import importlib.util, json, os, time
+import ciuic_progress as progress
+import contract, slurm, supervisor, trainer
+
+page, stop = progress.page_from_environment(), progress.StopFlag.listen()
+page.mark(step=7, phase=progress.Phase.FORWARD)
+while not stop.requested:
+    time.sleep(0.02)
+with open("seen.json", "w") as file:
+    owners = [module.OWNER for module in (contract, slurm, supervisor, trainer)]
+    json.dump([owners, os.environ["PYTHONPATH"], bool(importlib.util.find_spec("ciuic"))], file)
+raise SystemExit(progress.ExitCode.SAVED)
+"""
+
+
+def plant(project, *patterns):
+    for path in (project / pattern.format(package) for package in PACKAGES for pattern in patterns):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("OWNER = 'project'\n")
+    return {"cwd": project, "PYTHONPATH": str(project)}
+
+
+def submit(installed, project, *settings):
+    output = installed.ciuic(
+        "submit", "ciuic.toml", *(f"--set={item}" for item in settings), **project
+    ).stdout
+    return Root(path=project["cwd"] / "runs").run(output.split()[-1])
+
+
+def test_the_wheel_holds_every_file_of_the_packages(wheel):
+    source = wheel.parents[1]
+    paths = [*source.glob("ciuic*.py"), *(path for name in PACKAGES for path in (source / name).rglob("*"))]
+    with zipfile.ZipFile(wheel) as archive:
+        assert {str(path.relative_to(source)) for path in paths if path.is_file()} <= set(archive.namelist())
+
+
+@pytest.mark.train
+def test_the_starter_recipe_trains_beside_colliding_packages(installed, corpus, tmp_path):
+    project, before = plant(tmp_path, "{}/__init__.py", "ciuic_progress.py"), installed.files()
+    (tmp_path / "sitecustomize.py").write_text(
+        "import sys, slurm\nif 'trainer.preload' in sys.orig_argv: open('site-reached', 'w').close()\n"
+    )
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/stdlib").symlink_to(corpus)
+    installed.ciuic("init", **project)
+    trained = submit(installed, project, *SMALL, "run.steps=3", "schedule.warmup=1")
+    wait_for(lambda: not processes.find(trained, 1), 250, every_s=0.5)
+    assert list(merged(trained)) == [1, 2, 3]
+    assert (trained.path / "site-reached").exists()
+    assert installed.files() == before
+
+
+def test_a_script_without_ciuic_gets_its_own_modules_and_reports_progress(installed, tmp_path):
+    project = plant(tmp_path, "{}.py")
+    (tmp_path / "train.py").write_text(SCRIPT)
+    installed.ciuic("init", "--command", f"{Path(sys.executable).resolve()} -S train.py", **project)
+    started = submit(installed, project, "monitor.beat_s=0.2")
+
+    def steps():
+        beats = filter(None, map(read_beat, started.attempt(1).beats.glob("*")))
+        return [worker.step for beat in beats for worker in beat.workers]
+
+    wait_for(lambda: 7 in steps())
+    (agent,) = (found for found in processes.find(started, 1) if found.role is processes.Role.AGENT)
+    processes.end(started, 1, agent, signal.SIGUSR1)
+    wait_for(lambda: not processes.find(started, 1), every_s=0.2)
+    owners, path, has_ciuic = json.loads((started.path / "seen.json").read_text())
+    assert (owners, has_ciuic) == (["project"] * 4, False)
+    assert path == f"{tmp_path}:{started.attempt(1).path}/python"
+
+
+@pytest.mark.parametrize(
+    ("files", "own", "ours"),
+    [
+        (["{}/model.py", "{}/data/text.py"], [f"{name}.data.text" for name in PACKAGES], "contract.page"),
+        (["{}/model.py"], ["trainer.model"], "trainer.stop"),
+        (["trainer/__init__.py", "trainer/model.py"], ["trainer.model"], "contract.page"),
+        (["contract.py", "slurm/job.py"], ["slurm.job", "contract"], "ciuic_progress"),
+    ],
+)
+def test_a_project_in_the_same_environment_keeps_its_modules(installed, tmp_path, files, own, ours):
+    plant(tmp_path, *files)
+    script = f"import {ours}\n" + "".join(f"from {name} import OWNER; print(OWNER)\n" for name in own)
+    done = run(installed.python, "-c", script, cwd=tmp_path, env=installed.variables)
+    assert done.stdout.split() == ["project"] * len(own)
+
+
+def test_the_cli_ignores_project_folders_without_init(installed, tmp_path):
+    project = plant(tmp_path, "{}/cli.py", "{}/options.py")
+    version = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]["version"]
+    assert installed.ciuic("--version", **project).stdout == f"ciuic {version}\n"
+
+
+def test_bash_completes_commands(installed, tmp_path):
+    script = """
+        ciuic --install-completion >/dev/null; . ~/.bashrc
+        COMP_WORDS=(ciuic service un) COMP_CWORD=2; _ciuic_completion ciuic; echo "${COMPREPLY[@]}"
+    """
+    assert run("bash", "-c", script, cwd=tmp_path, env=installed.variables).stdout == "uninstall\n"
+
+
+@pytest.fixture(scope="module")
+def base(wheel, tmp_path_factory):
+    """No extras, and two package files damaged as by other distributions of the same names."""
+    made = Environment(tmp_path_factory.mktemp("base"), wheel, without=EXTRAS)
+    (made.site / "trainer/__init__.py").write_text("import another_distribution")
+    (made.site / "supervisor/__init__.py").unlink()
+    return made
+
+
+@pytest.mark.parametrize(
+    ("command", "extra", "code"),
+    [
+        ("demo --lang zh", "train", 78),
+        ("init other.toml", "train", 0),
+        ("submit ciuic.toml", "train", 78),
+        ("check ciuic.toml", "train", 0),
+        ("check mirror.toml", "s3", 0),
+        ("export some-run", "train", 78),
+        ("bench comm", "train", 78),
+        ("bench read data", "train", 78),
+        ("trainer fit ciuic.toml", "train", 78),
+        ("trainer build-ops", "train", 78),
+        ("trainer prepare-data data --stdlib", "train", 78),
+    ],
+)
+def test_a_missing_extra_is_one_line_with_the_command(base, corpus, tmp_path, command, extra, code):
+    (tmp_path / "ciuic.toml").write_text(f'run.steps = 200\ndata.path = "{corpus}"\n')
+    (tmp_path / "mirror.toml").write_text(
+        'run.steps = 1\njob.command = ["true"]\nmetadata.labels."ciuic.io/checkpoint-path" = "s3://bucket/runs"\n'
+    )
+    (line,) = base.ciuic(*command.split(), cwd=tmp_path, code=code).stderr.splitlines()
+    assert line.endswith(f"{base.python} -m pip install 'ciuic[{extra}]'")
+    assert not (tmp_path / "runs").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.train
+@pytest.mark.timeout(1000)
+@pytest.mark.parametrize("origin", ["wheel", "git"])
+def test_the_demo_and_an_export(origin, wheel, tmp_path):
+    requirement = wheel if origin == "wheel" else f"git+{CHECKOUT.as_uri()}"
+    installed = Environment(tmp_path, requirement)
+    project, before = plant(tmp_path / "my project", "{}.py"), installed.files()
+    assert installed.ciuic("demo", **project).stdout.count("recovered: step") == 2
+    installed.ciuic("export", "demo", "--root", "runs/demo", "--out", "model", **project)
+    assert (project["cwd"] / "model/config.json").exists()
+    assert installed.files() == before
+
+
+@pytest.mark.slow
+def test_the_sdist_installs_the_same_files(installed, tmp_path):
+    other = Environment(tmp_path, build("sdist", copy_source(tmp_path / "source")))
+    names = [{path.relative_to(one.prefix) for path in one.files()} for one in (installed, other)]
+    assert names[0] == names[1]
+    assert {"LICENSE", "THIRD-PARTY.md"} <= {path.name for path in names[1]}
+    other.ciuic("init", "--executor", "slurm", cwd=tmp_path)
+    assert "#SBATCH" in other.ciuic("submit", "--dry-run", "ciuic.toml", cwd=tmp_path).stdout
+    log = CHECKOUT / "tests/data/logs/accelerate-oom.log"
+    assert "gpu-oom" in other.ciuic("diagnose", log, "--json", cwd=tmp_path).stdout
