@@ -122,7 +122,7 @@ def judge_gave_up(look: Look) -> Verdict | None:
     if not needed or (not look.members and len(observation.agents) - len(left) >= look.config.job.nodes):
         return None
     code, notes = needed[0][1].done_code, needed[0][1].notes
-    said = one_line(join(notes)) or Message("phrase.exit_code", code=code)
+    said = join(map(one_line, notes[-3:])) or Message("phrase.exit_code", code=code)
     names = tuple(seen.node for seen, _ in needed)
     return Verdict(
         kind=VerdictKind.REFUSED if code == ExitCode.REFUSED else VerdictKind.CRASHED,

@@ -309,7 +309,7 @@ def test_a_node_that_is_not_fit_leaves_and_the_spare_takes_its_place(start):
     trial.at_step(1, 5)
     assert trial.members() == ("1", "2")
     assert trial.beat("0").done_code == 1
-    assert "not fit: the run directory cannot be used" in trial.beat("0").notes[-1]
+    assert "failed its health check: the run directory cannot be used" in trial.beat("0").notes[-1]
     trial.end()
     assert trial.losses() == expected_losses(15)
     assert {item.code for item in trial.exits().values()} == {0}
@@ -318,5 +318,5 @@ def test_a_node_that_is_not_fit_leaves_and_the_spare_takes_its_place(start):
 def test_without_a_spare_the_node_that_is_not_fit_is_named(start):
     trial = start(config_of(job={"nodes": 2}), before=_spoiled("1"))
     wait_for(lambda: trial.beat("1") and trial.beat("1").done_code == 1, what=f"its leave\n{trial.log()}")
-    assert "not fit" in trial.beat("1").notes[-1]
+    assert "failed its health check" in trial.beat("1").notes[-1]
     assert trial.worker(0) is None

@@ -237,7 +237,7 @@ def test_a_lost_journal_is_told_and_nothing_is_done(place, how: str) -> None:
     else:
         run.journal.write_text("not json\n")
     assert place.supervise("--once").wait(30) == 0
-    assert f"left alone: journal.jsonl {how}" in place.log.read_text()
+    assert f"unmanaged: journal.jsonl {how}" in place.log.read_text()
     assert run.journal.exists() is (how != "is missing")
     facts = place.facts(run)
     assert (facts["run"], facts["state"]) == (run.run_id, "unknown")
