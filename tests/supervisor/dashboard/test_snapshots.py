@@ -317,7 +317,7 @@ def test_a_start_that_was_ordered_is_told_in_the_readers_language() -> None:
     seen = look_at("r", history=history_of("r", 2, ordered, at=1.0))
     assert row(seen)["reason"] == [
         "generation 2 of attempt 1 was requested",
-        "已要求第 1 次作业的第 2 次启动",
+        "已请求启动第 1 次尝试的第 2 代",
     ]
 
 

@@ -54,3 +54,9 @@ def test_an_alert_uses_one_language_for_reasons_and_truncation_marks():
     text = failed(history(), small_config(), failure(reason="x" * 5000), "attempt", None, 2).text
     assert "(truncated)" in text["en"]
     assert "已截断" in text["zh"]
+
+
+def test_long_earlier_notes_do_not_hide_why_an_agent_exited():
+    notes = ("x" * 300, Message("agent.fork_server_failing"))
+    verdict = judge(seen(bare(0), bare(1, done_code=1, notes=notes)), history(), small_config(), NOW)
+    assert verdict.reason.endswith(notes[-1])
