@@ -13,6 +13,15 @@ FOLDER = Path(__file__).parents[1] / "supervisor" / "schemas"
 # File name -> (command, "module:type").
 OUTPUTS = {
     # Runs
+    "checkpoints": ("ciuic checkpoints RUN --json", "supervisor.copies.listing:CheckpointsOutput"),
+    "explain": ("ciuic explain RUN --json", "supervisor.view.outputs:ExplainOutput"),
+    "export": ("ciuic export RUN --json", "supervisor.view.outputs:ExportOutput"),
+    "log-line": ("ciuic logs RUN --json: one line", "supervisor.view.outputs:LogLineOutput"),
+    "profile": ("ciuic profile RUN --json", "supervisor.cli.profile_table:ProfileOutput"),
+    "replay": ("ciuic replay JOURNAL --json", "supervisor.view.outputs:ReplayOutput"),
+    "report": ("ciuic report RUN --json", "supervisor.report.outputs:ReportOutput"),
+    "runs": ("ciuic status --json", "supervisor.view.outputs:RunsOutput"),
+    "status": ("ciuic status RUN --json", "supervisor.view.outputs:StatusOutput"),
     # Diagnostics, simulation and benchmarks
     "alert-test": ("ciuic alert-test --json", "supervisor.notify.probe:AlertTestJson"),
     "bench-comm": ("ciuic bench comm --json", "slurm.cli.bench_output:CommJson"),

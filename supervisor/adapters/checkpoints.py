@@ -1,5 +1,6 @@
 """Reads a run's newest valid checkpoint and its resume points incrementally."""
 
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -9,7 +10,10 @@ from contract.layout import RunDir, parse_checkpoint_name
 from supervisor.core.model.observation import CheckpointLook
 
 _Stamp = tuple[int, int]  # mtime (ns) and size of the manifest
+_Check = tuple[_Stamp | None, Checkpoint, float]  # with its expiry (monotonic)
 _OLDER = 4  # a roll-back may need one of them
+_RECHECK_S = 2.0
+_RECHECK_SHARE = 0.002  # of the time: a checkpoint with thousands of shards is checked less often
 
 
 class ResumeReader:
@@ -41,11 +45,11 @@ class ResumeReader:
 
 
 class CheckpointReader:
-    """Shallow check of the newest checkpoints. A manifest that has not changed is not examined again."""
+    """Shallow check of the newest checkpoints. Results expire: a shard can be lost while its manifest stays."""
 
     def __init__(self, run: RunDir) -> None:
         self._run = run
-        self._known: dict[str, tuple[_Stamp | None, Checkpoint]] = {}
+        self._known: dict[str, _Check] = {}
 
     def look(self, resumes: dict[tuple[int, int], int]) -> CheckpointLook | None:
         """The newest valid one of the lineage, and the steps of a few before it."""
@@ -55,10 +59,7 @@ class CheckpointReader:
             step, attempt, generation = parse_checkpoint_name(directory.name) or (0, 0, 0)
             if not in_lineage(step, (attempt, generation), resumes):
                 continue
-            stamp = _stamp(directory / NAME)
-            before = known.get(directory.name)
-            checkpoint = before[1] if before and before[0] == stamp else examine(directory, deep=False)
-            self._known[directory.name] = (stamp, checkpoint)
+            _, checkpoint, _ = self._known[directory.name] = _checked(directory, known.get(directory.name))
             if checkpoint.valid:
                 found.append(
                     CheckpointLook(step=step, attempt=attempt, generation=generation, path=str(directory))
@@ -66,6 +67,14 @@ class CheckpointReader:
             if len(found) > _OLDER:
                 break
         return replace(found[0], older=tuple(item.step for item in found[1:])) if found else None
+
+
+def _checked(directory: Path, before: _Check | None) -> _Check:
+    stamp, start = _stamp(directory / NAME), time.monotonic()
+    if before and before[0] == stamp and start < before[2]:
+        return before
+    checkpoint = examine(directory, deep=False)
+    return stamp, checkpoint, start + max(_RECHECK_S, (time.monotonic() - start) / _RECHECK_SHARE)
 
 
 def _stamp(path: Path) -> _Stamp | None:

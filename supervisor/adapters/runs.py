@@ -8,8 +8,8 @@ from typing import NoReturn
 
 import typer
 
-from contract.language import spoken
 from contract.layout import RUN_ID, Root, RunDir
+from contract.messages import Message, text
 
 _STAMP = re.compile(r"-\d{8}t\d{6}-[0-9a-f]{4}\Z")  # what `submit` puts behind a run's name
 
@@ -32,16 +32,14 @@ def root_of(option: Path | None) -> Root:
     except FileNotFoundError:
         pass
     except NotADirectoryError:
-        _no_root(place, "is no directory")
+        _no_root(text("command.root_not_directory", path=place))
     except (OSError, RuntimeError) as error:  # a loop of links is a RuntimeError
-        _no_root(place, f"cannot be read: {getattr(error, 'strerror', None) or error}")
+        _no_root(text("command.root_unreadable", path=place, error=getattr(error, "strerror", None) or error))
     return Root(path=found)
 
 
-def _no_root(place: Path, what: str) -> NoReturn:
-    typer.echo(
-        f"{place} {what}; --root (else CIUIC_ROOT, else ./runs) is the directory of the runs", err=True
-    )
+def _no_root(message: str) -> NoReturn:
+    typer.echo(message, err=True)
     raise typer.Exit(2)
 
 
@@ -59,22 +57,11 @@ def find_run(root: Root, name: str) -> RunDir:
     if name and len(begun) == 1:
         return known[begun[0]]
     if not known:
-        raise NoSuchRunError(
-            f"没有任务 {name}：{root.path} 下没有任何任务（用 --root 或 CIUIC_ROOT 指定目录）"
-            if spoken() == "zh"
-            else f"no run {name}: there are no runs under {root.path} (--root or CIUIC_ROOT says where)"
-        )
+        raise NoSuchRunError(Message("command.root_empty", name=name, root=root.path))
     if begun:
-        which = ", ".join(sorted(begun))
-        raise NoSuchRunError(
-            f"{name} 可能是其中任何一个：{which}" if spoken() == "zh" else f"{name} may be any of: {which}"
-        )
+        raise NoSuchRunError(Message("command.run_ambiguous", name=name, runs=", ".join(sorted(begun))))
     close = ", ".join(difflib.get_close_matches(name, known, n=3, cutoff=0.4) or sorted(known)[-3:])
-    raise NoSuchRunError(
-        f"{root.path} 下没有任务 {name}；相近的：{close}"
-        if spoken() == "zh"
-        else f"no run {name} under {root.path}; nearest: {close}"
-    )
+    raise NoSuchRunError(Message("command.run_not_found", name=name, root=root.path, runs=close))
 
 
 def runs_under(root: Root) -> list[RunDir]:
@@ -84,4 +71,12 @@ def runs_under(root: Root) -> list[RunDir]:
             names = sorted(entry.name for entry in entries if RUN_ID.match(entry.name) and entry.is_dir())
     except FileNotFoundError:
         return []
-    return [run for name in names if (run := root.run(name)).config.exists()]
+    return [run for name in names if _is_run(run := root.run(name))]
+
+
+def _is_run(run: RunDir) -> bool:
+    """A directory that cannot be read is listed, so that its error is reported for that run alone."""
+    try:
+        return run.config.exists()
+    except OSError:
+        return True

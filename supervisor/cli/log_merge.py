@@ -1,20 +1,22 @@
-"""The logs of all nodes and attempts of a run as one, by the time that each line begins with."""
+"""Merges the logs of a run's nodes and attempts by timestamp."""
 
 import heapq
 import json
 import re
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Final
 
 from contract.config import ConfigError, read_resolved
-from contract.language import spoken
 from contract.layout import RunDir
+from contract.messages import Message
 from supervisor.adapters.tail import Tail
-from supervisor.core.detect.stacks import some_ranks
+from supervisor.view.labels import number_ranges
+from supervisor.view.outputs import LogLineOutput
 
-VERSION = 1
+VERSION: Final = 1
 _LINE = re.compile(r"(\S+Z) g(\d+) r(\S+) \| ")  # as the node agents write it
 _LEVEL = re.compile(r"(DEBUG|INFO|WARNING|ERROR|CRITICAL) ")  # as ciuic's trainer begins its own
 _FILE = re.compile(r"(?P<node>.+)\.log(\.\d+)?\Z")  # rotated ones have a number
@@ -68,46 +70,32 @@ def _of_a_rank(
     if silent and wanted.rank >= 0:
         ranks = _ranks(found)
         if wanted.rank not in ranks and wanted.rank >= _world(run):
-            where, there = _attempts_words([number for number, _ in found]), _numbers(ranks)
+            attempts = number_ranges(number for number, _ in found)
+            there = number_ranges(ranks) or Message("logs.none")
             raise NoSuchLogError(
-                f"{run.run_id}：{where}中没有 rank {wanted.rank} 的日志；有日志的 rank：{there or '无'}"
-                if spoken() == "zh"
-                else f"{run.run_id}: no rank {wanted.rank} in the logs of {where}; ranks that wrote: {there or 'none'}"
+                Message(
+                    "logs.no_rank",
+                    run=run.run_id,
+                    rank=wanted.rank,
+                    attempts=attempts,
+                    count=len(found),
+                    ranks=there,
+                )
             )
 
 
 def _nothing(run: RunDir, wanted: Wanted) -> str:
     """What was asked for that is not there, and what is."""
-    there = _numbers(number for number, _ in _paths(run, replace(wanted, attempt=-1, node=""), rotated=True))
-    nodes = sorted({_node(path) for _, paths in _paths(run, replace(wanted, node="")) for path in paths})
-    if spoken() == "zh":
-        asked = f"第 {wanted.attempt} 次作业" if wanted.attempt > 0 else "任务"
-        of = (
-            f"没有节点 {wanted.node} 的日志；有日志的节点：{', '.join(nodes)}"
-            if wanted.node and nodes
-            else "还没有日志"
-        )
-        more = f"；有日志的作业：{there}" if wanted.attempt > 0 and there and not nodes else ""
-        return f"{run.run_id}：{asked}{of}{more}"
-    asked = f"attempt {wanted.attempt}" if wanted.attempt > 0 else "the run"
-    of = (
-        f"no log of node {wanted.node}; nodes with logs: {', '.join(nodes)}"
-        if wanted.node and nodes
-        else "no logs"
+    there = number_ranges(
+        number for number, _ in _paths(run, replace(wanted, attempt=-1, node=""), rotated=True)
     )
-    more = f"; attempts with logs: {there}" if wanted.attempt > 0 and there and not nodes else ""
-    return f"{run.run_id}: {asked} has {of}{more}"
-
-
-def _attempts_words(numbers: Sequence[int]) -> str:
-    if spoken() == "zh":
-        return f"第 {_numbers(numbers)} 次作业"
-    return f"attempt{'s' if len(numbers) > 1 else ''} {_numbers(numbers)}"
-
-
-def _numbers(numbers: Iterable[int]) -> str:
-    """`0-3, 7`."""
-    return some_ranks(tuple(numbers)).partition(" ")[2]
+    nodes = sorted({_node(path) for _, paths in _paths(run, replace(wanted, node="")) for path in paths})
+    scope = Message("logs.attempt", attempt=wanted.attempt) if wanted.attempt > 0 else Message("logs.run")
+    if wanted.node and nodes:
+        return Message("logs.no_node", run=run.run_id, scope=scope, node=wanted.node, nodes=", ".join(nodes))
+    if wanted.attempt > 0 and there:
+        return Message("logs.no_attempt", run=run.run_id, scope=scope, attempts=there)
+    return Message("logs.empty", run=run.run_id, scope=scope)
 
 
 def _world(run: RunDir) -> int:
@@ -223,7 +211,7 @@ def _shown(path: Path, text: str, wanted: Wanted, *, named: bool) -> str:
     head = _LINE.match(text)
     said = text[head.end() if head else 0 :].rstrip("\n")
     level = _LEVEL.match(said)
-    value = {
+    value: LogLineOutput = {
         "version": VERSION,
         "time": head[1] if head else None,
         "attempt": int(path.parent.parent.name),

@@ -1,19 +1,42 @@
 """`ciuic profile RUN`: the profiles of a run as values and as a table."""
 
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, Literal
+
+from rich.cells import cell_len
 
 from contract.layout import RunDir
+from contract.messages import localize, text
 from contract.protocol.profile import RankProfile, Region, Timing, read_profiles, trace_of
-from supervisor.core.policy.profiles import region_word
+from supervisor.core.messages.labels import label
 
-VERSION = 1
-_HEADS = {
-    "en": ("region", "s a step", "share", "on the device", "peak memory"),
-    "zh": ("区段", "秒/步", "占比", "设备", "内存峰值"),
-}
+VERSION: Final = 1
+_COLUMNS = ("region", "seconds", "share", "device", "memory")
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Rank(RankProfile):
+    """The profile of one rank. Durations are seconds per step, memory is in bytes."""
+
+    trace: str | None
+    overhead: float | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Profile:
+    path: str
+    ranks: list[_Rank]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ProfileOutput:
+    """The requested profiles, oldest first."""
+
+    version: Literal[1]
+    run: str
+    profiles: list[_Profile]
 
 
 def places(run: RunDir) -> list[Path]:
@@ -23,20 +46,17 @@ def places(run: RunDir) -> list[Path]:
 
 def facts(run: RunDir, found: Sequence[Path]) -> dict[str, Any]:
     """`ciuic profile RUN --json`. Lengths in seconds a step, memory in bytes."""
-    return {
-        "version": VERSION,
-        "run": run.run_id,
-        "profiles": [{"path": str(place), "ranks": _ranks(place)} for place in found],
-    }
+    profiles = [_Profile(path=str(place), ranks=_ranks(place)) for place in found]
+    return asdict(ProfileOutput(version=VERSION, run=run.run_id, profiles=profiles))
 
 
-def _ranks(place: Path) -> list[dict[str, Any]]:
+def _ranks(place: Path) -> list[_Rank]:
     return [
-        {
-            **asdict(item),
-            "overhead": item.overhead,
-            "trace": str(trace_of(place, item.rank)) if item.timing else None,
-        }
+        _Rank(
+            **vars(item),
+            overhead=item.overhead,
+            trace=str(trace_of(place, item.rank)) if item.timing else None,
+        )
         for item in read_profiles(place)
     ]
 
@@ -47,54 +67,36 @@ def table(place: Path, language: str) -> str:
 
 
 def _rank(place: Path, item: RankProfile, language: str) -> list[str]:
-    chinese = language == "zh"
     steps = f"{item.first_step}-{item.first_step + item.steps - 1}"
     timing = item.timing
     if timing is None:
         return [f"rank {item.rank}: {item.error}"]
-    head = (
-        f"rank {item.rank}，第 {steps} 步，每步 {timing.step_s:.4g} 秒"
-        if chinese
-        else f"rank {item.rank}, steps {steps}, {timing.step_s:.4g} s a step"
-    )
+    titles = [text(f"profile_table.column_{name}", language) for name in _COLUMNS]
     return [
-        head,
+        text("profile_table.rank", language, rank=item.rank, steps=steps, seconds=timing.step_s),
         cost(item, language),
-        *_grid([_HEADS[language], *_regions(timing.regions, timing, language)]),
+        *_grid([titles, *_regions(timing.regions, timing, language)]),
         *_parts(timing, language),
         _communication(timing, language),
-        "算子（自身时间，秒/步，次数/步）：" if chinese else "operators (own time, s a step, calls a step):",
+        text("profile_table.operators", language),
         *_grid([(one.name[:70], f"{one.seconds:.4f}", f"{one.calls:.0f}") for one in timing.operators]),
         f"trace: {trace_of(place, item.rank)}",
-        "  （在 https://ui.perfetto.dev 或 TensorBoard 中打开）"
-        if chinese
-        else "  (open it at https://ui.perfetto.dev, or in TensorBoard)",
+        "  " + text("profile_table.open_trace", language),
     ]
 
 
 def cost(item: RankProfile, language: str) -> str:
-    """What profiling itself has cost."""
-    if item.plain_s is None:
-        return (
-            "分析的开销未知：之前的步数太少"
-            if language == "zh"
-            else "what profiling costs is not known: too few steps before it"
-        )
-    if item.overhead is not None and item.overhead < 0:
-        return (
-            f"分析的开销看不出来：之前的步（每步 {item.plain_s:.4g} 秒）太少或波动太大，分析时反而更快（{item.profiled_s:.4g} 秒）"
-            if language == "zh"
-            else f"what profiling costs cannot be told: the steps before it ({item.plain_s:.4g} s) are too few or too noisy "
-            f"to compare with, those with it were faster ({item.profiled_s:.4g} s)"
-        )
-    if language == "zh":
-        return (
-            f"不分析时每步 {item.plain_s:.4g} 秒，分析时 {item.profiled_s:.4g} 秒（{item.overhead:+.0%}），"
-            f"结束时停 {item.stopped_s:.2g} 秒"
-        )
-    return (
-        f"without profiling {item.plain_s:.4g} s, with it {item.profiled_s:.4g} s ({item.overhead:+.0%}), "
-        f"and {item.stopped_s:.2g} s of standstill at its end"
+    """The overhead of profiling."""
+    if item.overhead is None:
+        return text("profile_table.overhead_unknown", language)
+    code = "profile_table.overhead_noisy" if item.overhead < 0 else "profile_table.overhead"
+    return text(
+        code,
+        language,
+        plain=item.plain_s,
+        profiled=item.profiled_s,
+        share=item.overhead,
+        pause=item.stopped_s,
     )
 
 
@@ -102,14 +104,14 @@ def _parts(timing: Timing, language: str) -> list[str]:
     """The network's parts. Memory is the regions': parts come and go inside them."""
     if not timing.parts:
         return []
-    said = "网络各部分（前向与反向）：" if language == "zh" else "of the network, forward and backward:"
+    said = text("profile_table.modules", language)
     return [said, *_grid([row[:-1] for row in _regions(timing.parts, timing, language)])]
 
 
 def _regions(regions: Sequence[Region], timing: Timing, language: str) -> list[tuple[str, ...]]:
     return [
         (
-            region_word(region.name, language),
+            localize(label("region", region.name), language),
             f"{region.seconds:.4f}",
             f"{region.seconds / timing.step_s:.1%}" if timing.step_s else "-",
             f"{region.device_s:.4f}" if timing.device != "cpu" else "-",
@@ -120,28 +122,18 @@ def _regions(regions: Sequence[Region], timing: Timing, language: str) -> list[t
 
 
 def _communication(timing: Timing, language: str) -> str:
-    share = timing.exposed_s / timing.step_s if timing.step_s else 0.0
-    if language == "zh":
-        return (
-            f"通信 {timing.comm_s:.4f} 秒，其中 {timing.exposed_s:.4f} 秒未被计算掩盖（占一步的 {share:.1%}）"
-        )
-    return (
-        f"communication {timing.comm_s:.4f} s, of which {timing.exposed_s:.4f} s were not covered by computation "
-        f"({share:.1%} of the step)"
+    share = f"{timing.exposed_s / timing.step_s:.1%}" if timing.step_s else "-"
+    return text(
+        "profile_table.communication", language, total=timing.comm_s, exposed=timing.exposed_s, share=share
     )
 
 
 def _grid(rows: Sequence[Sequence[str]]) -> list[str]:
-    widths = [max(_wide(cell) for cell in column) for column in zip(*rows, strict=True)]
+    widths = [max(cell_len(cell) for cell in column) for column in zip(*rows, strict=True)]
     lines = []
     for row in rows:
         first, *rest = row
-        cells = [first + " " * (widths[0] - _wide(first))]
-        cells += [" " * (width - _wide(cell)) + cell for cell, width in zip(rest, widths[1:], strict=True)]
+        cells = [first + " " * (widths[0] - cell_len(first))]
+        cells += [" " * (width - cell_len(cell)) + cell for cell, width in zip(rest, widths[1:], strict=True)]
         lines.append("  " + "  ".join(cells))
     return lines
-
-
-def _wide(text: str) -> int:
-    """Columns in a terminal: Chinese characters take two."""
-    return sum(2 if ord(char) > 0x2E7F else 1 for char in text)

@@ -1,4 +1,4 @@
-"""All runs, one line each, those that need a person first. On a terminal the reason stands under the line, in full width."""
+"""The run list: one line per run, those that need attention first."""
 
 import time
 from collections.abc import Mapping, Sequence
@@ -9,6 +9,7 @@ from rich.console import Console, Group, RenderableType
 from rich.padding import Padding
 from rich.text import Text
 
+from contract.messages import join, localize, text
 from supervisor.adapters.leadership import Holder
 from supervisor.cli.tables import (
     Facts,
@@ -16,14 +17,14 @@ from supervisor.cli.tables import (
     alert_notes,
     checkpoint_of,
     lines_of,
-    queue_lines,
+    problem_lines,
     request_lines,
     show,
     step_of,
     watcher,
 )
 from supervisor.core.messages.truncate import duration, one_line
-from supervisor.view.labels import ORDER, headline, text
+from supervisor.view.labels import ORDER, headline
 
 _REASON_BYTES = 2000
 _INDENT = 4
@@ -37,7 +38,10 @@ def show_runs(rows: Sequence[Facts], root: Path, holder: Holder | None, lang: st
         console.print(_on_terminal(rows, lang, console.width))
     else:
         show([_plain(rows, lang) if rows else _none(root, lang)])
-    Console(stderr=True, highlight=False, soft_wrap=True).print(watcher(root, holder, lang))
+    notes = Console(stderr=True, highlight=False, soft_wrap=True, markup=False)
+    if count := sum(bool(row.get("alerts", {}).get("off")) for row in rows):
+        notes.print(text("view.runs_without_alerts", lang, count=count))
+    notes.print(watcher(root, holder, lang))
 
 
 def runs_view(
@@ -49,13 +53,18 @@ def runs_view(
 
 
 def _none(root: Path, lang: str) -> Text:
-    return Text(text("none", lang, place=root))
+    return Text(text("view.no_runs", lang, place=root))
 
 
 def _plain(rows: Sequence[Facts], lang: str) -> Grid:
     """For pipes and files: everything of a run in its line, its whole name first."""
-    cells = [[*_cells(row, row["run"], lang), Text(_why(row, lang))] for row in _in_order(rows)]
-    return Grid(titles=[*_titles(lang), text("reason", lang)], rows=cells)
+    cells = [plain_cells(row, lang) for row in _in_order(rows)]
+    return Grid(titles=[*_titles(lang), text("view.reason", lang)], rows=cells)
+
+
+def plain_cells(row: Facts, lang: str) -> list[Text]:
+    """All columns of one run, its reason included."""
+    return [*_cells(row, row["run"], lang), Text(_why(row, lang))]
 
 
 def _on_terminal(rows: Sequence[Facts], lang: str, width: int) -> Group:
@@ -117,7 +126,7 @@ def _open(row: Facts) -> bool:
 
 
 def _titles(lang: str) -> list[str]:
-    return [text(key, lang) for key in ("run", "state", "since", "step", "left", "checkpoint")]
+    return [text(f"view.{key}", lang) for key in ("run", "state", "since", "step", "left", "checkpoint")]
 
 
 def _cells(row: Facts, name: str, lang: str) -> list[Text]:
@@ -139,11 +148,10 @@ def _why(row: Facts, lang: str, *, known: bool = False) -> str:
     dull = known and not _open(row) and row["state"] in {"running", "completed", "cancelled"}
     said = [
         "" if dull else str(row["reason"]),
-        text("save-problem", lang, why=row["save_problem"]) if row.get("save_problem") else "",
-        *queue_lines(row, lang),
+        *problem_lines(row, lang),
         *request_lines(row, lang),
         *alert_notes(alerts, lang),
     ]
-    if alerts.get("failed"):
-        said.append(text("untold", lang, count=alerts["failed"]))
-    return one_line(("；" if lang == "zh" else "; ").join(part for part in said if part), _REASON_BYTES)
+    if alerts.get("failed") and not alerts.get("off"):
+        said.append(text("view.alerts_undelivered", lang, count=alerts["failed"]))
+    return one_line(localize(join(said), lang), _REASON_BYTES)

@@ -1,4 +1,4 @@
-"""The newest steps of a run in a line of text: what `status RUN` shows of its curve."""
+"""Sparklines of the latest loss and throughput, for `ciuic status RUN`."""
 
 import math
 from collections.abc import Mapping, Sequence

@@ -13,16 +13,16 @@ from rich.console import Console, Group
 from rich.table import Table
 from rich.text import Text
 
+from contract.messages import localize, text
 from supervisor.adapters.leadership import Holder
 from supervisor.cli.sparkline import Trend, sparkline
-from supervisor.core.messages.labels import COPIES, PHASES, REQUESTS, TROUBLES, word
-from supervisor.core.messages.legacy import chinese
+from supervisor.core.messages.labels import label
+from supervisor.core.messages.legacy import translate
 from supervisor.core.messages.truncate import duration, one_line
-from supervisor.view.labels import command_name, headline, text
+from supervisor.view.labels import alert_summary, command_name, headline, number_ranges
 
 Facts = Mapping[str, Any]
 _FEW_RANKS = 16
-_MOST_RANGES = 12
 _LINE_BYTES = 2000
 _OVER = frozenset({"completed", "failed", "paused", "cancelled"})
 
@@ -59,41 +59,38 @@ def console_for_live() -> Console:
 
 def watcher(root: Path, holder: Holder | None, lang: str) -> str:
     if holder:
-        return text("watching", lang, pid=holder.pid, host=holder.host, since=_moment(holder.since))
-    return text("unwatched", lang, place=root, ciuic=command_name(), quoted=shlex.quote(str(root)))
+        return text("view.watching", lang, pid=holder.pid, host=holder.host, since=_moment(holder.since))
+    return text("view.unwatched", lang, place=root, ciuic=command_name(), quoted=shlex.quote(str(root)))
 
 
 def _run(facts: Facts, trend: Trend | None, lang: str, unwatched_s: float | None, advice: str) -> list[Part]:
     parts: list[Part] = [
         Text(f"{facts['run']}  ") + Text(*headline(facts, lang)) + Text(_since(facts, lang), style="dim"),
         *_stale(unwatched_s, lang),
-        Text(f"{text('reason', lang)}{_colon(lang)}{facts['reason']}"),
+        Text(f"{text('view.reason', lang)}{_colon(lang)}{facts['reason']}"),
     ]
     if advice:
-        parts.append(Text(text("next", lang, text=advice), style="bold"))
-    parts.append(Text(_figures(facts, lang)))
-    if facts["save_problem"]:
-        parts.append(Text(text("save-problem", lang, why=facts["save_problem"]), style="red"))
-    parts += [Text(line, style="red") for line in queue_lines(facts, lang)]
+        parts.append(Text(text("view.next", lang, text=advice), style="bold"))
+    parts.append(Text(progress_line(facts, lang)))
+    parts += [Text(line, style="red") for line in problem_lines(facts, lang)]
     parts += [Text(line, style="yellow") for line in request_lines(facts, lang)]
     parts += _trend(trend, lang)
     if not facts["watched"] and facts["state"] not in _OVER:
-        parts.append(Text(text("alone", lang), style="yellow"))
+        parts.append(Text(text("view.unmanaged", lang), style="yellow"))
     if facts["observe_only"]:
-        parts.append(Text(text("observed", lang), style="yellow"))
+        parts.append(Text(text("view.observed", lang), style="yellow"))
     for problem in facts["journal_problems"]:
-        parts.append(Text(text("damaged", lang, what=problem), style="yellow"))
+        parts.append(Text(text("view.damaged", lang, what=problem), style="yellow"))
     if facts["unknown_settings"]:
         parts.append(Text(passed_over(facts["unknown_settings"], lang), style="yellow"))
     for copy in facts["copies"]:
         parts.append(Text(_copy_line(copy, lang), style="yellow" if copy["trouble"] else ""))
     alerts = facts["alerts"]
-    counts = text("alert-counts", lang, **{key: alerts[key] for key in ("sent", "pending", "failed")})
-    parts.append(Text(f"{text('alerts', lang)}{_colon(lang)}{counts}"))
+    parts.append(Text(alert_summary(alerts, lang)))
     parts += [Text(line, style="yellow") for line in alert_notes(alerts, lang)]
-    if alerts.get("problem"):
-        parts.append(Text(text("no-alerts", lang, why=alerts["problem"]), style="yellow"))
-    titles = [text(key, lang) for key in ("attempt", "job", "nodes", "generations", "reason")]
+    if alerts.get("problem") and not alerts.get("off"):
+        parts.append(Text(text("view.no_alerts", lang, why=alerts["problem"]), style="yellow"))
+    titles = [text(f"view.{key}", lang) for key in ("attempt", "job", "nodes", "generations", "reason")]
     rows = [_attempt_cells(item, facts["reason"]) for item in facts["attempts"]]
     parts.append(Grid(titles=titles, rows=rows))
     parts.append(_ranks(facts["ranks"], lang))
@@ -101,7 +98,7 @@ def _run(facts: Facts, trend: Trend | None, lang: str, unwatched_s: float | None
 
 
 def _colon(lang: str) -> str:
-    return "：" if lang == "zh" else ": "
+    return text("view.colon", lang)
 
 
 def _since(facts: Facts, lang: str) -> str:
@@ -109,19 +106,30 @@ def _since(facts: Facts, lang: str) -> str:
     if facts["since"] is None:
         return ""
     age = duration(max(0.0, time.time() - facts["since"]), lang)
-    return "  " + text("since-when", lang, age=age, at=_moment(facts["since"]))
+    return "  " + text("view.since_when", lang, age=age, at=_moment(facts["since"]))
 
 
-def _figures(facts: Facts, lang: str) -> str:
-    """How far it is, how long it still takes, and what is saved."""
-    left = None if facts["left_s"] is None else duration(facts["left_s"], lang)
-    found = (("step", step_of(facts)), ("left", left), ("checkpoint", checkpoint_of(facts)))
-    return "   ".join(f"{text(key, lang)}{_colon(lang)}{value}" for key, value in found if value is not None)
+def progress_line(facts: Facts, lang: str) -> str:
+    """Step, remaining time, newest checkpoint and effective training time."""
+    left, ettr = facts["left_s"], facts.get("ettr")
+    found = {
+        "view.step": step_of(facts),
+        "view.left": None if left is None else duration(left, lang),
+        "view.checkpoint": checkpoint_of(facts),
+        "view.effective": text("view.unknown", lang) if ettr is None else f"{ettr:.2%}",
+    }
+    return "   ".join(f"{text(code, lang)}{_colon(lang)}{value}" for code, value in found.items() if value)
+
+
+def problem_lines(facts: Facts, lang: str) -> list[str]:
+    """Failing checkpoint saves and a Slurm outage."""
+    saves = [text("view.save_problem", lang, why=facts["save_problem"])] if facts.get("save_problem") else []
+    return saves + queue_lines(facts, lang)
 
 
 def passed_over(keys: Sequence[str], lang: str) -> str:
     """What became of settings that only the version that started this run knows."""
-    return text("passed-over", lang, keys=", ".join(keys))
+    return text("view.unknown_settings", lang, keys=", ".join(keys))
 
 
 def queue_lines(facts: Facts, lang: str) -> list[str]:
@@ -129,14 +137,19 @@ def queue_lines(facts: Facts, lang: str) -> list[str]:
     found = facts.get("queue_problem")
     if not found:
         return []
-    reason = chinese(found["reason"], {}) if lang == "zh" else found["reason"]
-    return [text("queue-silent", lang, at=_moment(found["since"]), why=reason)]
+    reason = translate(found["reason"], lang)
+    return [text("view.queue_silent", lang, at=_moment(found["since"]), why=reason)]
 
 
 def request_lines(facts: Facts, lang: str) -> list[str]:
     """What people have asked for and is not done yet."""
     return [
-        text("request-open", lang, what=word(REQUESTS, item["kind"], lang), by=item["by"] or "?")
+        text(
+            "view.request_open",
+            lang,
+            what=localize(label("request", item["kind"]), lang),
+            by=item["by"] or "?",
+        )
         for item in facts.get("requests", ())
     ]
 
@@ -144,17 +157,17 @@ def request_lines(facts: Facts, lang: str) -> list[str]:
 def _stale(unwatched_s: float | None, lang: str) -> list[Text]:
     if unwatched_s is None:
         return []
-    return [Text(text("stale", lang, age=duration(unwatched_s, lang)), style="yellow")]
+    return [Text(text("view.stale", lang, age=duration(unwatched_s, lang)), style="yellow")]
 
 
 def _trend(trend: Trend | None, lang: str) -> list[Part]:
     """Loss and throughput of the newest steps as bars, with their newest values."""
     if trend is None:
         return []
-    over = text("over-steps", lang, first=trend.first, last=trend.last)
+    over = text("view.over_steps", lang, first=trend.first, last=trend.last)
     found = (
-        (text("loss", lang), trend.loss, ".4f"),
-        (text("tokens-per-s", lang), trend.tokens_per_s, ",.0f"),
+        (text("view.loss", lang), trend.loss, ".4f"),
+        (text("view.tokens_per_s", lang), trend.tokens_per_s, ",.0f"),
     )
     return [
         Text(f"{title}{_colon(lang)}")
@@ -168,12 +181,12 @@ def _trend(trend: Trend | None, lang: str) -> list[Part]:
 def _ranks(ranks: Sequence[Facts], lang: str) -> Grid:
     """Every rank while they are few; else how many stand where, the fewest first: they are the odd ones."""
     if len(ranks) <= _FEW_RANKS:
-        titles = [text(key, lang) for key in ("rank", "node", "phase", "step")]
+        titles = [text(f"view.{key}", lang) for key in ("rank", "node", "phase", "step")]
         rows = [
             [
                 _plain(item["rank"]),
                 _plain(item["node"]),
-                _plain(word(PHASES, item["phase"], lang)),
+                _plain(localize(label("phase", item["phase"]), lang)),
                 _plain(item["step"]),
             ]
             for item in ranks
@@ -182,61 +195,55 @@ def _ranks(ranks: Sequence[Facts], lang: str) -> Grid:
     groups: dict[tuple[str, int], list[int]] = {}
     for item in ranks:
         groups.setdefault((item["phase"], item["step"]), []).append(item["rank"])
-    titles = [text(key, lang) for key in ("phase", "step", "count", "rank")]
+    titles = [text(f"view.{key}", lang) for key in ("phase", "step", "count", "rank")]
     return Grid(
         titles=titles,
         rows=[
-            [_plain(word(PHASES, phase, lang)), _plain(step), _plain(len(found)), _plain(_ranges(found))]
+            [
+                _plain(localize(label("phase", phase), lang)),
+                _plain(step),
+                _plain(len(found)),
+                _plain(number_ranges(found)),
+            ]
             for (phase, step), found in sorted(groups.items(), key=lambda pair: len(pair[1]))
         ],
     )
 
 
-def _ranges(numbers: Sequence[int]) -> str:
-    """0-3, 7, 9-12; cut after a dozen."""
-    runs: list[list[int]] = []
-    for number in sorted(numbers):
-        if runs and number == runs[-1][1] + 1:
-            runs[-1][1] = number
-        else:
-            runs.append([number, number])
-    shown = ", ".join(str(low) if low == high else f"{low}-{high}" for low, high in runs[:_MOST_RANGES])
-    return shown + (" …" if len(runs) > _MOST_RANGES else "")
-
-
 def _copy_line(copy: Facts, lang: str) -> str:
     """One place: what is there, and why it is not more."""
-    kind = word(COPIES, copy["kind"], lang)
+    kind = localize(label("replica", copy["kind"]), lang)
     step = "-" if copy["step"] is None else copy["step"]
-    line = text("copy", lang, kind=kind, step=step, where=copy["where"])
+    line = text("view.copy", lang, kind=kind, step=step, where=copy["where"])
     if copy["behind_s"]:
-        line += "; " + text("copy-behind", lang, age=duration(copy["behind_s"], lang))
+        line += "; " + text("view.copy_behind", lang, age=duration(copy["behind_s"], lang))
     if copy["sending"]:
         sent, of = (copy["sending"][key] / 1e6 for key in ("bytes", "of"))
         line += f" ({sent:.0f}/{of:.0f} MB)"
     if copy["trouble"]:
-        line += f"; {word(TROUBLES, copy['trouble'], lang)}: {copy['reason']}"
+        line += f"; {localize(label('trouble', copy['trouble']), lang)}: {copy['reason']}"
     return line
 
 
 def show_checkpoints(rows: Sequence[Facts], lang: str) -> None:
     """What is there, newest first."""
     if not rows:
-        show([Text(text("no-checkpoints", lang))])
+        show([Text(text("view.no_checkpoints", lang))])
         return
     titles = [
-        text(key, lang) for key in ("where", "step", "attempt", "size", "age", "val_loss", "valid", "reason")
+        text(f"view.{key}", lang)
+        for key in ("where", "step", "attempt", "size", "age", "val_loss", "valid", "reason")
     ]
     cells = [
         [
-            Text(text(row["where"], lang)),
+            Text(text(f"view.{row['where']}", lang)),
             Text(str(row["step"])),
             Text(f"{row['attempt']}.{row['generation']}"),
             Text("" if row.get("bytes") is None else byte_count(row["bytes"])),
             Text("" if row.get("age_s") is None else duration(row["age_s"], lang)),
             Text("" if row.get("val_loss") is None else f"{row['val_loss']:.4f}"),
             Text("✔" if row["valid"] else "✘", style="green" if row["valid"] else "red"),
-            Text(row["reason"]),
+            Text(translate(row["reason"], lang)),
         ]
         for row in rows
     ]
@@ -256,8 +263,8 @@ def byte_count(number: int) -> str:
 def show_unreadable(places: Sequence[Facts], lang: str) -> None:
     """Places whose copies could not be listed, and why."""
     for place in places:
-        why = f"{word(TROUBLES, place['trouble'], lang)}: {place['reason']}"
-        line = text("unreadable", lang, where=word(COPIES, place["where"], lang), why=why)
+        why = f"{localize(label('trouble', place['trouble']), lang)}: {translate(place['reason'], lang)}"
+        line = text("view.unreadable", lang, where=localize(label("replica", place["where"]), lang), why=why)
         show([Text(line, style="yellow")])
 
 
@@ -265,12 +272,12 @@ def alert_notes(alerts: Facts, lang: str) -> list[str]:
     """Who knows of the incident, who silenced the run."""
     found = []
     if known := alerts.get("acknowledged"):
-        found.append(text("acknowledged", lang, by=known["by"], at=_moment(known["at"])))
+        found.append(text("view.acknowledged", lang, by=known["by"], at=_moment(known["at"])))
     if quiet := alerts.get("silenced"):
-        found.append(text("silenced", lang, by=quiet["by"], until=_moment(quiet["until"])))
+        found.append(text("view.silenced", lang, by=quiet["by"], until=_moment(quiet["until"])))
     if waits := alerts.get("held_back"):
         wait = duration(max(0.0, waits["until"] - time.time()), lang)
-        found.append(text("held-back", lang, why=waits["reason"], wait=wait))
+        found.append(text("view.held_back", lang, why=waits["reason"], wait=wait))
     return found
 
 
@@ -324,9 +331,8 @@ def _group(parts: Sequence[Part]) -> Group:
 
 
 def _flat(part: Text) -> Text:
-    """One line, whatever was said in several (sbatch's errors, exceptions)."""
-    several = len(part.plain.splitlines()) > 1
-    return Text(one_line(part.plain, _LINE_BYTES), style=part.style) if several else part
+    """One printable line: errors from sbatch and exceptions may hold line breaks or undecodable bytes."""
+    return part if part.plain.isprintable() else Text(one_line(part.plain, _LINE_BYTES), style=part.style)
 
 
 def _rich(grid: Grid) -> Table:

@@ -1,7 +1,9 @@
 """The copies of a run's checkpoints as `ciuic checkpoints` shows them: asked at the places, not remembered."""
 
 import os
-from typing import Any
+from typing import Literal
+
+from typing_extensions import TypedDict
 
 from contract.checkpoints.manifest import Checkpoint, in_lineage, read_resumes
 from contract.config import read_resolved
@@ -10,9 +12,38 @@ from contract.copies.store import StoreError
 from contract.copies.target import Kind, open_store, wanted
 from contract.layout import RunDir, parse_checkpoint_name
 from contract.messages import Message
+from contract.messages.coded import Coded
 
 
-def copy_rows(run: RunDir, *, deep: bool, now: float) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+class CheckpointRow(Coded):
+    where: str
+    step: int
+    attempt: int
+    generation: int
+    path: str
+    complete: bool
+    valid: bool
+    reason: str
+    bytes: int | None
+    age_s: float | None
+    world_size: int | None
+    val_loss: float | None
+
+
+class UnreadableStore(Coded):
+    where: str
+    trouble: str
+    reason: str
+
+
+class CheckpointsOutput(TypedDict):
+    version: Literal[1]
+    run: str
+    checkpoints: list[CheckpointRow]
+    unreadable: list[UnreadableStore]
+
+
+def copy_rows(run: RunDir, *, deep: bool, now: float) -> tuple[list[CheckpointRow], list[UnreadableStore]]:
     """(a row for each copy, newest first; a row for each place that does not answer). Ages are those of the original."""
     config = read_resolved(run.config)
     resumes = read_resumes(run)
@@ -26,13 +57,15 @@ def copy_rows(run: RunDir, *, deep: bool, now: float) -> tuple[list[dict[str, An
             found = [examine(store, name, deep=deep) for name in names]
             rows += [_row(kind, item, store.where, resumes, now) for item in found]
         except StoreError as error:
-            unreadable.append({"where": kind.value, "trouble": error.trouble.value, "reason": str(error)})
+            unreadable.append(
+                UnreadableStore(where=kind.value, trouble=error.trouble.value, reason=str(error))
+            )
     return rows, unreadable
 
 
 def _row(
     kind: Kind, item: Checkpoint, where: str, resumes: dict[tuple[int, int], int], now: float
-) -> dict[str, Any]:
+) -> CheckpointRow:
     what = item.manifest
     current = in_lineage(item.step, (item.attempt, item.generation), resumes)
     return {

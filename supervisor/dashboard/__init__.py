@@ -1,1 +1,1 @@
-"""The web dashboard: JSON snapshots of the runs, built once and streamed to all clients."""
+"""The live web dashboard."""

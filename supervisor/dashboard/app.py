@@ -1,4 +1,4 @@
-"""The page: painter and server together, as the daemon holds them."""
+"""The dashboard as the daemon runs it: publisher and HTTP server."""
 
 from collections.abc import Callable, Sequence
 

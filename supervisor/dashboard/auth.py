@@ -1,4 +1,4 @@
-"""Who may look: on this machine everybody, or, with a token, whoever has been given it once. Pure but for the environment.
+"""Dashboard access control: localhost only, or anyone with the token.
 
 The browser keeps a value made from the token, never the token itself; both are compared in constant time.
 """
@@ -39,7 +39,7 @@ def page_place(host: str, port: int, environment: MutableMapping[str, str]) -> P
     place = Place(host=host, port=port, token=token)
     if token and len(token) < _LEAST:
         raise ValueError(
-            f"{TOKEN} has {len(token)} characters; take {_LEAST} or more, as of: openssl rand -hex 16"
+            f"{TOKEN} has {len(token)} characters; use {_LEAST} or more, for example: openssl rand -hex 16"
         )
     if not token and not place.local:
         raise ValueError(

@@ -1,4 +1,4 @@
-"""One picture that many follow: packed once for all who come, and its changes kept for a while for all who stay."""
+"""Distributes a snapshot and its patches to the connected browsers."""
 
 import gzip
 import json
@@ -65,10 +65,11 @@ class Channel:
             self._of, self._at = of, now
             if not patch and self._version:
                 return
-            self._picture = picture
+            version = self._name(ahead=1)
+            event = dumped({"version": version, "of": round(of, 3), "now": round(now, 3), "patch": patch})
+            self._picture = picture  # only once it is known to be encodable
             self._version += 1
-            event = {"version": self._name(), "of": round(of, 3), "now": round(now, 3), "patch": patch}
-            self._changes.append(b"event: change\ndata: " + dumped(event) + b"\n\n")
+            self._changes.append(b"event: change\ndata: " + event + b"\n\n")
             self._news.notify_all()
 
     def whole(self, patience_s: float) -> Whole | None:
@@ -105,8 +106,8 @@ class Channel:
             self._closed = True
             self._news.notify_all()
 
-    def _name(self) -> str:
-        return f"{self._boot}-{self._version}"
+    def _name(self, ahead: int = 0) -> str:
+        return f"{self._boot}-{self._version + ahead}"
 
     def _number(self, version: str) -> int | None:
         boot, _, number = version.rpartition("-")
@@ -115,4 +116,6 @@ class Channel:
 
 def dumped(value: Any) -> bytes:
     """One line of JSON. A number that is none is an error here: the painter makes it null."""
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode(
+        errors="replace"
+    )

@@ -1,4 +1,4 @@
-"""A run's curves as its metrics grow: a look costs what is new, and a long past is read a piece at a time.
+"""Reads a run's metrics incrementally, a long history in chunks.
 
 The buckets are the report's. Where a generation resumes before the end of an earlier one, that one's file alone is
 read again: what lies beyond the resume was done again.

@@ -1,4 +1,4 @@
-"""What a run has been through, for its page: the strip of its life, incidents, changed settings, the newest sentences.
+"""The history on a run's page: timeline, incidents, changed settings and recent events.
 
 From the journal alone, and only when it has grown. Everything is named, so that one more of a kind is a small change.
 """
@@ -38,7 +38,7 @@ def past(history: History, events: Sequence[ev.Event], lost: LostTime) -> dict[s
         "time": {
             "effective": None if lost.ratio is None else round(lost.ratio, 4),
             "lost_s": None if lost.lost_s is None else round(lost.lost_s, 1),
-            "faults": len(lost.faults),
+            "faults": len(failed_starts(history)),
             "jobs": len(history.attempts),
             "starts": sum(len(attempt.generations) for attempt in history.attempts),
         },

@@ -1,4 +1,4 @@
-"""What has changed between two pictures, as a JSON merge patch (RFC 7386): objects in depth, everything else whole."""
+"""JSON merge patches (RFC 7386) between two snapshots."""
 
 from collections.abc import Mapping
 from typing import Any

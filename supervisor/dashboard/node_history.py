@@ -1,4 +1,4 @@
-"""How each node has fared lately: the worst of its ranks, a column every few seconds. Moves with the node, or with the rank?"""
+"""The recent history of each node: the worst status of its ranks, sampled every few seconds."""
 
 from collections import OrderedDict
 from typing import Any

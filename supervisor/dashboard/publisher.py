@@ -1,4 +1,4 @@
-"""Paints what somebody looks at, in one thread of its own: the supervisor's rounds never wait for it, nor it for viewers.
+"""Builds the requested snapshots in its own thread, so that neither the reconcile loop nor viewers block it.
 
 A round swaps one reference to values that never change; this thread reads them when it gets to it.
 """
@@ -7,13 +7,16 @@ import os
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from contract.layout import Root
 from supervisor.dashboard.channel import Channel
-from supervisor.dashboard.finished_runs import OverBefore
+from supervisor.dashboard.current import header
 from supervisor.dashboard.node_history import Track
 from supervisor.dashboard.snapshots import RunPicture, fleet
+from supervisor.view.run_view import build_view, undisplayable
 from supervisor.view.snapshot import RunSeen
+from supervisor.view.unmanaged import Refresher
 
 FLEET = ""
 _EVERY_S = 1.0
@@ -31,7 +34,7 @@ class Painter:
     def __init__(self, root: Root, runs: Callable[[], Sequence[RunSeen]], say: Callable[[str], None]) -> None:
         self._root = root
         self._runs = runs
-        self._over = OverBefore(root, _breathe)
+        self._refresher = Refresher(root)
         self._say = say
         self._boot = os.urandom(6).hex()
         self._lock = threading.Lock()
@@ -89,7 +92,8 @@ class Painter:
         self._tracks = {name: self._tracks.get(name, Track()) for name in runs}
         for name, shown in runs.items():
             if shown is not None:
-                self._tracks[name].add(shown)
+                with suppress(Exception):  # the rank map fails likewise, and the run's page reports it
+                    self._tracks[name].add(shown)
                 _breathe()
 
     def _paint_due(self, now: float) -> None:
@@ -102,7 +106,7 @@ class Painter:
         }
         if not due:
             return
-        runs = {seen.run: seen for seen in self._over.looked_at(self._runs(), frozenset(due))}
+        runs = {seen.run: seen for seen in self._refresher.refreshed(self._runs(), frozenset(due))}
         for name, channel in due.items():
             if channel.viewers == 0 and now - channel.wanted_at > _UNWANTED_S:
                 self._forget(name)
@@ -124,7 +128,9 @@ class Painter:
             what = f"{type(error).__name__}: {error}"
             if self._trouble.get(name) != what:
                 self._trouble[name] = what
-                self._say(f"page: the picture of {name or 'all runs'} cannot be made: {what}")
+                self._say(f"dashboard: cannot display {name or 'the run list'}: {what}")
+            if name != FLEET:
+                channel.show({"head": header(build_view(undisplayable(name, error)))}, ticked_at, time.time())
         self._due_at[name] = time.monotonic() + pace
 
     def _paint_run(self, name: str, channel: Channel, seen: RunSeen | None, ticked_at: float) -> float:

@@ -1,4 +1,4 @@
-"""All ranks in a few short strings: what each does, how long it stands still, how far it is behind. Pure.
+"""The rank map: run-length encoded status, idle time and lag of all ranks.
 
 A healthy run of 16,384 ranks is `g,16384;`: equal neighbours are told once, so that what is sent grows with what is odd.
 """

@@ -1,4 +1,4 @@
-"""The page's HTTP server: a thread for each that looks, in which nothing is computed but who may look.
+"""The dashboard's HTTP server: one thread per connection, which only checks access and sends prepared data.
 
 Only GET and HEAD. A path names one of a handful of things; no path leads to a file of the disk. What counts is the end of the
 path, so that a proxy may put us under any prefix, and strip it or not.
@@ -20,7 +20,7 @@ from urllib.parse import SplitResult, parse_qs, urlsplit
 
 from supervisor.dashboard.auth import Door, Place
 from supervisor.dashboard.channel import Channel
-from supervisor.dashboard.labels import catalogue
+from supervisor.dashboard.labels import catalogue, said
 from supervisor.dashboard.publisher import FLEET, Painter
 
 _MOST_VIEWERS = 256  # streams
@@ -45,14 +45,7 @@ _KINDS = {
     "svg": "image/svg+xml",
     "json": "application/json",
 }
-_DENIED = """<!doctype html><meta charset="utf-8"><title>ciuic</title>
-<p>This page asks for a token. Open the link that ends in <code>?token=…</code>; whoever runs the supervisor has it (CIUIC_PAGE_TOKEN).</p>
-<p lang="zh">此页面需要令牌。请打开以 <code>?token=…</code> 结尾的链接；令牌（CIUIC_PAGE_TOKEN）由运行看护进程的人提供。</p>
-"""
-_STRANGE = """<!doctype html><meta charset="utf-8"><title>ciuic</title>
-<p>Without a token this page is told under the name of this machine only (localhost). Behind a proxy, set CIUIC_PAGE_TOKEN.</p>
-<p lang="zh">没有令牌时只能用本机名（localhost）访问。放在代理之后时，请设置 CIUIC_PAGE_TOKEN。</p>
-"""
+_DENIED = '<!doctype html><meta charset="utf-8"><title>ciuic</title>\n<p>{}</p>\n<p lang="zh">{}</p>\n'
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -121,7 +114,7 @@ class _Handler(BaseHTTPRequestHandler):
         if "token" in query:
             self._let_in(query)
         elif not self.server.door.opens(self.headers.get("Cookie", ""), self.headers.get("Host", "")):
-            self._say(HTTPStatus.FORBIDDEN, _DENIED if self.server.place.token else _STRANGE)
+            self._deny()
         else:
             self._answer(asked, query)
 
@@ -130,10 +123,14 @@ class _Handler(BaseHTTPRequestHandler):
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002
         """Nothing: addresses may hold the token, and the supervisor's log is about runs."""
 
+    def _deny(self) -> None:
+        reason = said("token-required" if self.server.place.token else "localhost-only")
+        self._say(HTTPStatus.FORBIDDEN, _DENIED.format(*reason))
+
     def _let_in(self, query: Mapping[str, str]) -> None:
         cookie = self.server.door.cookie_for(query["token"])
         if cookie is None and self.server.place.token:
-            self._say(HTTPStatus.FORBIDDEN, _DENIED)
+            self._deny()
             return
         headers = {"Location": "./"} | ({"Set-Cookie": cookie} if cookie else {})
         self._send(HTTPStatus.SEE_OTHER, b"", headers)
@@ -165,14 +162,14 @@ class _Handler(BaseHTTPRequestHandler):
     def _picture(self, channel: Channel) -> None:
         whole = channel.whole(_PICTURE_S)
         if whole is None:
-            self._say(HTTPStatus.SERVICE_UNAVAILABLE, "no picture yet\n", "text/plain")
+            self._say(HTTPStatus.SERVICE_UNAVAILABLE, "no snapshot yet\n", "text/plain")
             return
         self._send_packed(whole.data, {"Content-Type": _KINDS["json"], "Cache-Control": "no-store"})
 
     def _follow(self, channel: Channel, version: str) -> None:
         """Changes since a version, until the browser goes; now and then a sign of life with the age of the picture."""
         if not self.server.viewers.acquire(blocking=False):
-            self._say(HTTPStatus.SERVICE_UNAVAILABLE, "too many look already\n", "text/plain")
+            self._say(HTTPStatus.SERVICE_UNAVAILABLE, "too many viewers\n", "text/plain")
             return
         try:
             with channel.viewed():

@@ -1,5 +1,6 @@
-"""The pictures: of all runs, and of one with what its files tell besides the supervisor's last look."""
+"""The JSON snapshots that the dashboard serves: the run list, and one run with its history and metrics."""
 
+import json
 import math
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -8,13 +9,14 @@ from contract.journaling import events as ev
 from contract.journaling.history import History
 from contract.journaling.journal import JournalReader
 from contract.layout import RunDir
-from supervisor.core.model.goodput import lost_time
-from supervisor.dashboard.current import NOTHING, head, row
+from contract.states import RunState
+from supervisor.dashboard.current import header, list_row
 from supervisor.dashboard.curves import GrowingCurves
 from supervisor.dashboard.history import past
 from supervisor.dashboard.ranks import rank_map
 from supervisor.dashboard.stacks import Stacks
 from supervisor.report.curves import Curves, Point
+from supervisor.view.run_view import build_view, undisplayable
 from supervisor.view.snapshot import RunSeen
 
 _JOURNAL_BYTES = 4 << 20  # the newest events: some thousands
@@ -23,7 +25,16 @@ _EVENTS = 5000
 
 def fleet(runs: Iterable[RunSeen]) -> dict[str, Any]:
     """A row for each run."""
-    return {"rows": {seen.run: row(seen) for seen in runs}}
+    return {"rows": {seen.run: _row(seen) for seen in runs}}
+
+
+def _row(seen: RunSeen) -> dict[str, Any]:
+    try:
+        row = list_row(build_view(seen))
+        json.dumps(row, allow_nan=False)  # fail here, not when the whole list is encoded
+    except Exception as error:
+        return list_row(build_view(undisplayable(seen.run, error)))
+    return row
 
 
 class RunPicture:
@@ -35,7 +46,7 @@ class RunPicture:
         self._stacks = Stacks(run)
         self._reader: JournalReader | None = None
         self._events: list[ev.Event] = []
-        self._past_of: History | None = None
+        self._past_of: tuple[History, RunState, int | None] | None = None
         self._past: dict[str, Any] = {}
 
     @property
@@ -49,17 +60,17 @@ class RunPicture:
         Raises:
             OSError: a file of the run cannot be read.
         """
-        history, shown = seen.history, seen.shown
-        if history is not self._past_of:
+        view = build_view(seen)
+        history, shown, lost_s = view.history, seen.shown, view.time.lost_s
+        if (source := (seen.history, view.state, view.failures)) != self._past_of:
             self._read_journal()
-            at = seen.seen_at or history.state_at
-            lost = lost_time(history, shown.observation if shown else NOTHING, at)
-            self._past = past(history, self._events, lost)
-            self._past_of = history
+            self._past, self._past_of = past(history, self._events, view.time), source
         newest = [item["digest"] for item in self._past["incidents"].values()][-1:]
         picture = {
-            "head": head(seen, newest[0] if newest else None),
+            "head": header(view, newest[0] if newest else None),
             **self._past,
+            "time": self._past["time"]
+            | {"effective": view.ettr, "lost_s": lost_s and round(lost_s, 1), "faults": view.failures},
             "stacks": self._stacks.look(history),
             "curves": _curves(self._curves.look(history), self._curves.behind, history),
         }

@@ -1,11 +1,12 @@
-"""Where the ranks stood at the newest failure whose evidence was kept, in groups of equals. Files, read once."""
+"""Stack traces from the latest debug dump, grouped by identical stacks."""
 
 from typing import Any
 
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from contract.layout import RunDir, by_number
 from contract.protocol.evidence import evidence_nodes, read_evidence
-from supervisor.core.detect.stacks import Group, groups, some_ranks
+from supervisor.core.detect.stacks import Group, groups
+from supervisor.view.labels import number_ranges
 
 _NODES, _GROUPS = 256, 24
 
@@ -49,7 +50,7 @@ def _row(group: Group) -> list[Any]:
     """[how many, which, function, place, phase where no stack tells, whether a signal has stopped them]."""
     return [
         len(group.ranks),
-        some_ranks(group.ranks).removeprefix("ranks ").removeprefix("rank "),
+        number_ranges(group.ranks),
         group.doing,
         group.where,
         group.phase,

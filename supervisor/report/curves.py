@@ -1,4 +1,4 @@
-"""A run's metrics in so few points that a page can hold them, with every spike: least, greatest and mean of each bucket.
+"""Downsamples a run's metrics to the minimum, maximum and mean of each bucket, so that spikes stay visible.
 
 Buckets are powers of two of steps, so that one more step moves no other point.
 """

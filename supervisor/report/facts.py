@@ -1,46 +1,51 @@
-"""What the report says, as values: `ciuic report RUN --json`. The page is drawn from these alone."""
+"""Formats a `RunView`, its events and its metrics as `ciuic report --json`. The HTML page uses only this data."""
 
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, Final
 
-from contract.config import RunConfig
 from contract.journaling import events as ev
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
-from supervisor.core.model.goodput import FaultCost, LostTime, failed_starts
+from supervisor.core.model.goodput import FaultCost, failed_starts
 from supervisor.report.curves import Curves, Point
+from supervisor.report.outputs import (
+    Attempt,
+    CauseCost,
+    Cost,
+    EffectiveTime,
+    Fault,
+    Generation,
+    Metrics,
+    Notice,
+    RecoveredFault,
+    ReportOutput,
+    Series,
+)
+from supervisor.view.run_view import RunView
+from supervisor.view.status import alerts, summary
 
-VERSION = 1
+VERSION: Final = 1
 
 
-def facts(
-    status: dict[str, Any],
-    history: History,
-    config: RunConfig,
-    events: Sequence[ev.Event],
-    lost: LostTime,
-    curves: Curves,
-    now: float,
-) -> dict[str, Any]:
-    """Every key is always there; what is not known is null. Times are UTC seconds, lengths are seconds."""
+def report_output(view: RunView, events: Sequence[ev.Event], curves: Curves) -> ReportOutput:
+    """The whole report."""
+    history, config, lost = view.history, view.config, view.time
     return {
         "version": VERSION,
-        "run": history.run or status["run"],
-        "name": config.run.name,
-        "labels": dict(config.metadata.labels),
-        "made_at": round(now, 3),
+        **summary(view),
+        "name": config.run.name if config else view.run,
+        "labels": dict(config.metadata.labels) if config else {},
+        "made_at": round(view.at, 3),
         "made_by": history.version,
         "created_at": history.created_at or None,
-        "state": status["state"],
         "state_at": history.state_at or None,
-        "reason": status["reason"],
-        "step": status["step"] or curves.reached or status["step"],
-        "target_step": status["target_step"],
-        "effective_time": _effective(lost),
-        "failures": len(failed_starts(history)),
-        "lost_time": _by_cause(lost.faults, history),
+        "save_problem": view.save_problem,
+        "effective_time": _effective(view),
+        "lost_time": _by_cause(view),
         "attempts": [attempt_facts(attempt) for attempt in history.attempts],
-        "faults": [_fault(cost, history) for cost in lost.faults],
+        "faults": [_recovered(cost, view) for cost in lost.faults],
+        "open_fault": _fault(lost.open_fault, view) if lost.open_fault else None,
         "notices": _notices(events),
         "checkpoints": [
             {"at": at, "step": body.step, "attempt": body.attempt, "generation": body.generation}
@@ -57,50 +62,62 @@ def facts(
             }
             for at, body in of_kind(events, ev.ProfileKept)
         ],
-        "alerts": status["alerts"],
-        "journal_problems": status["journal_problems"],
+        "alerts": alerts(view),
+        "journal_problems": list(history.damaged),
         "metrics": _metrics(curves, history),
     }
 
 
-def _effective(lost: LostTime) -> dict[str, Any]:
-    known = lost.lost_s is not None
+def _effective(view: RunView) -> EffectiveTime:
+    lost, total = view.time, _cost("", view.time.all_faults, view)
+    known = lost.elapsed_s is not None
+    started = any(
+        item.went_at is not None for attempt in view.history.attempts for item in attempt.generations
+    )
     return {
-        "ratio": None if lost.ratio is None else round(lost.ratio, 4),
+        "ratio": view.ettr,
         "elapsed_s": _rounded(lost.elapsed_s),
         "lost_s": _rounded(lost.lost_s),
-        "detection_s": _rounded(sum(cost.detect_s for cost in lost.faults)),
-        "restart_s": _rounded(sum(cost.restart_s for cost in lost.faults)),
-        "repeated_s": _rounded(sum(cost.repeated_s or 0.0 for cost in lost.faults)) if known else None,
-        "queue_s": _rounded(lost.queue_s),
+        "detection_s": total["detection_s"] if known else None,
+        "restart_s": total["restart_s"] if known else None,
+        "repeated_s": total["repeated_s"] if known else None,
+        "queue_s": _rounded(lost.queue_s) if started else None,
     }
 
 
-def _by_cause(costs: Iterable[FaultCost], history: History) -> list[dict[str, Any]]:
-    """One row a cause, the dearest first."""
+def _by_cause(view: RunView) -> list[CauseCost]:
+    """One row per cause, the most expensive first."""
     groups: dict[str, list[FaultCost]] = defaultdict(list)
-    for cost in costs:
+    for cost in view.time.all_faults:
         groups[cost.cause].append(cost)
-    rows = []
-    for cause, group in groups.items():
-        repeated = [cost.repeated_s for cost in group]
-        known = [seconds for seconds in repeated if seconds is not None]
-        rows.append(
-            {
-                "cause": cause,
-                "faults": len(group),
-                "failures": sum(_failures(cost.fault, history) for cost in group),
-                "detection_s": _rounded(sum(cost.detect_s for cost in group)),
-                "restart_s": _rounded(sum(cost.restart_s for cost in group)),
-                "repeated_steps": sum(cost.fault.repeated_steps for cost in group),
-                "repeated_s": _rounded(sum(known)) if len(known) == len(group) else None,
-                "queue_s": _rounded(sum(cost.queue_s for cost in group)),
-            }
-        )
+    rows: list[CauseCost] = [
+        {**_cost(cause, costs, view), "faults": len(costs)} for cause, costs in groups.items()
+    ]
     return sorted(rows, key=lambda row: -(row["detection_s"] + row["restart_s"] + (row["repeated_s"] or 0)))
 
 
-def attempt_facts(attempt: AttemptHistory) -> dict[str, Any]:
+def _cost(cause: str, costs: Sequence[FaultCost], view: RunView) -> Cost:
+    repeated = [cost.repeated_s for cost in costs if cost.repeated_s is not None]
+    failed = [(attempt.number, item.number) for attempt, item in failed_starts(view.history)]
+
+    def failures(cost: FaultCost) -> int:
+        """A restart may fail again before the run has recovered."""
+        fault, unrecovered = cost.fault, cost is view.time.open_fault
+        end = len(failed) if unrecovered else bisect_left(failed, (fault.attempt, fault.generation))
+        return end - bisect_left(failed, (fault.failed_attempt, fault.failed_generation))
+
+    return {
+        "cause": cause,
+        "failures": sum(map(failures, costs)),
+        "detection_s": round(sum(cost.detect_s for cost in costs), 3),
+        "restart_s": round(sum(cost.restart_s for cost in costs), 3),
+        "queue_s": round(sum(cost.queue_s for cost in costs), 3),
+        "repeated_steps": sum(cost.fault.repeated_steps for cost in costs),
+        "repeated_s": round(sum(repeated), 3) if len(repeated) == len(costs) else None,
+    }
+
+
+def attempt_facts(attempt: AttemptHistory) -> Attempt:
     """One job and its starts of the workers."""
     return {
         "number": attempt.number,
@@ -116,7 +133,7 @@ def attempt_facts(attempt: AttemptHistory) -> dict[str, Any]:
     }
 
 
-def _generation(item: GenerationHistory) -> dict[str, Any]:
+def _generation(item: GenerationHistory) -> Generation:
     failure = item.failure
     suspects, phase = item.accused
     return {
@@ -144,39 +161,28 @@ def _generation(item: GenerationHistory) -> dict[str, Any]:
     }
 
 
-def _fault(cost: FaultCost, history: History) -> dict[str, Any]:
+def _fault(cost: FaultCost, view: RunView) -> Fault:
+    at = [cost.fault.failed_attempt, cost.fault.failed_generation]
+    failed = view.history.generation(*at)
+    return {"at": failed.failed_at if failed else None, "failed": at, **_cost(cost.cause, [cost], view)}
+
+
+def _recovered(cost: FaultCost, view: RunView) -> RecoveredFault:
     fault = cost.fault
-    failed = history.generation(fault.failed_attempt, fault.failed_generation)
-    return {
-        "at": failed.failed_at if failed else None,
-        "failed": [fault.failed_attempt, fault.failed_generation],
-        "recovered": [fault.attempt, fault.generation],
-        "step": fault.step,
-        "cause": cost.cause,
-        "failures": _failures(fault, history),
-        "detection_s": _rounded(cost.detect_s),
-        "restart_s": _rounded(cost.restart_s),
-        "queue_s": _rounded(cost.queue_s),
-        "repeated_steps": fault.repeated_steps,
-        "repeated_s": _rounded(cost.repeated_s),
-    }
+    return {**_fault(cost, view), "recovered": [fault.attempt, fault.generation], "step": fault.step}
 
 
-def _failures(fault: ev.Recovered, history: History) -> int:
-    """Failed starts from the first failure to the recovery; a start may fail again before all train."""
-    return sum(
-        _comes_of(fault, attempt.number, item.number, failed=True) for attempt, item in failed_starts(history)
+def _after_fault(at: tuple[int, int], history: History) -> bool:
+    """Whether a fault, recovered or not, caused the start of this generation."""
+    if (failure := history.open_failure) and at > (failure.verdict.attempt, failure.verdict.generation):
+        return True
+    return any(
+        (fault.failed_attempt, fault.failed_generation) < at <= (fault.attempt, fault.generation)
+        for fault in history.faults
     )
 
 
-def _comes_of(fault: ev.Recovered, attempt: int, generation: int, *, failed: bool = False) -> bool:
-    """Whether this start came of the fault, or, `failed`, was one of its failures."""
-    first, last = (fault.failed_attempt, fault.failed_generation), (fault.attempt, fault.generation)
-    here = (attempt, generation)
-    return first <= here < last if failed else first < here <= last
-
-
-def _notices(events: Sequence[ev.Event]) -> list[dict[str, Any]]:
+def _notices(events: Sequence[ev.Event]) -> list[Notice]:
     return [
         {"at": at, "verdict": body.verdict, "cause": body.cause, "step": body.step, "reason": body.reason}
         for at, body in of_kind(events, ev.Noticed)
@@ -194,12 +200,8 @@ def of_kind(events: Iterable[ev.Event], kind: type[ev.Body]) -> Iterable[tuple[f
             yield event.time, event.body
 
 
-def _metrics(curves: Curves, history: History) -> dict[str, Any]:
-    elsewhere = sum(
-        count
-        for at, count in curves.done_again_by.items()
-        if not any(_comes_of(fault, *at) for fault in history.faults)
-    )
+def _metrics(curves: Curves, history: History) -> Metrics:
+    elsewhere = sum(count for at, count in curves.done_again_by.items() if not _after_fault(at, history))
     return {
         "steps_in_bucket": curves.width,
         "rows": curves.rows,
@@ -215,7 +217,7 @@ def _metrics(curves: Curves, history: History) -> dict[str, Any]:
     }
 
 
-def _series(points: dict[int, Point], width: int) -> dict[str, list[Any]]:
+def _series(points: dict[int, Point], width: int) -> Series:
     """Columns: the bucket's first step, and the least, the greatest and the mean value in it."""
     keys = sorted(points)
     return {

@@ -1,4 +1,4 @@
-"""The report as a page, from its facts. No script, nothing fetched; the facts lie in it as JSON for programs."""
+"""Renders the report as one HTML page without scripts or external resources; its data is embedded as JSON."""
 
 import json
 import statistics
@@ -7,16 +7,15 @@ from datetime import UTC, datetime
 from importlib.resources import files
 from typing import Any
 
+from contract.messages import localize, text
 from contract.schedule import INNER
 from contract.states import RunState
-from supervisor.core.messages.labels import CAUSES, VERDICTS, word
+from supervisor.core.messages.labels import label
 from supervisor.core.messages.truncate import duration
 from supervisor.report.charts import Line, Scale, line_chart
 from supervisor.report.html import Markup, el, join
-from supervisor.report.labels import say
 from supervisor.report.timeline import timeline
-from supervisor.report.unlisted_faults import without_row
-from supervisor.view.labels import state_label
+from supervisor.view.labels import alert_summary, headline
 
 Facts = Mapping[str, Any]
 _MOST_ROWS = 1000
@@ -28,7 +27,7 @@ _POLICY = "default-src 'none'; style-src 'unsafe-inline'"
 
 def page(facts: Facts, language: str) -> str:
     """A whole HTML document."""
-    title = f"{say('report', language)}: {facts['run']}"
+    title = f"{text('report.report', language)}: {facts['run']}"
     head = (
         Markup('<meta charset="utf-8">'),
         Markup(f'<meta http-equiv="Content-Security-Policy" content="{_POLICY}">'),
@@ -39,8 +38,8 @@ def page(facts: Facts, language: str) -> str:
     body = (
         _header(facts, language),
         _tiles(facts, language),
-        el("p", say("definition", language), class_="dim"),
-        el("h2", say("life", language)),
+        el("p", text("report.definition", language), class_="dim"),
+        el("h2", text("report.life", language)),
         timeline(facts, language),
         _charts(facts, language),
         _lost(facts, language),
@@ -51,7 +50,7 @@ def page(facts: Facts, language: str) -> str:
         _batch_changes(facts, language),
         _profiles(facts, language),
         _checkpoints(facts, language),
-        el("p", say("alerts", language, **{k: facts["alerts"][k] for k in ("sent", "pending", "failed")})),
+        el("p", alert_summary(facts["alerts"], language)),
         Markup(f'<script type="application/json" id="facts">{_data(facts)}</script>'),
     )
     document = el("html", el("head", *head), el("body", *body), lang="zh-CN" if language == "zh" else "en")
@@ -64,9 +63,9 @@ def _data(facts: Facts) -> str:
 
 
 def _header(facts: Facts, language: str) -> Markup:
-    look = f"state {_LOOKS.get(facts['state'], '')}"
-    state = el("span", state_label(facts["state"], language), class_=look)
-    made = say("made", language, at=moment(facts["made_at"]), version=facts["made_by"])
+    look = "state bad" if facts.get("trouble") else f"state {_LOOKS.get(facts['state'], '')}"
+    state = el("span", headline(facts, language)[0], class_=look)
+    made = text("report.made", language, at=moment(facts["made_at"]), version=facts["made_by"])
     labels = ", ".join(f"{key}={value}" for key, value in facts["labels"].items())
     return el(
         "header",
@@ -81,25 +80,28 @@ def _header(facts: Facts, language: str) -> Markup:
 def _tiles(facts: Facts, language: str) -> Markup:
     time, faults = facts["effective_time"], facts["faults"]
     starts = [item for attempt in facts["attempts"] for item in attempt["generations"]]
-    steps = "-" if facts["step"] is None else f"{facts['step']:,}"
+    unknown, checkpoint = text("view.unknown", language), facts.get("newest_checkpoint")
+    complete = facts["failures"] is not None
+    steps = unknown if facts["step"] is None else f"{facts['step']:,}"
     if facts["target_step"]:
         steps += f" / {facts['target_step']:,}"
     found = (
         (steps, "steps"),
-        ("-" if time["ratio"] is None else f"{time['ratio']:.2%}", "effective"),
+        (f"{checkpoint['step']:,}" if checkpoint else "-", "checkpoint"),
+        (unknown if time["ratio"] is None else f"{time['ratio']:.2%}", "effective"),
         (seconds(time["elapsed_s"], language), "elapsed"),
         (seconds(time["lost_s"], language), "lost"),
         (seconds(time["queue_s"], language), "queue"),
-        (facts["failures"], "faults"),
-        (len(facts["attempts"]), "jobs"),
-        (len(starts), "starts"),
+        (facts["failures"] if complete else unknown, "faults"),
+        (len(facts["attempts"]) if complete else unknown, "jobs"),
+        (len(starts) if complete else unknown, "starts"),
         (_median(faults, "detection_s", language), "median-detection"),
         (_median(faults, "restart_s", language), "median-restart"),
         (seconds(_longest(starts, facts), language), "longest"),
     )
     return el(
         "div",
-        *(el("div", el("b", value), el("span", say(key, language))) for value, key in found),
+        *(el("div", el("b", value), el("span", text(f"report.{key}", language))) for value, key in found),
         class_="tiles",
     )
 
@@ -111,7 +113,7 @@ def _median(faults: Sequence[Facts], key: str, language: str) -> str:
 def _longest(starts: Sequence[Facts], facts: Facts) -> float | None:
     """The longest training of one generation: to its failure, of the newest to now."""
     spans = [
-        end - item["resumed_at"]
+        max(0.0, end - (item["detected_s"] or 0.0) - item["resumed_at"])
         for item in starts
         if item["resumed_at"] is not None
         and (end := item["failed_at"] or (_end(facts) if item is starts[-1] else None)) is not None
@@ -129,7 +131,7 @@ def _charts(facts: Facts, language: str) -> Markup:
     metrics = facts["metrics"]
     series = metrics["series"]
     if not series:
-        return el("p", say("no-metrics", language))
+        return el("p", text("report.no-metrics", language))
     last = max(max(item["step"]) for item in series.values())
     across = Scale(low=0, high=max(last, 1), size=1000)
     resumes = [
@@ -145,17 +147,19 @@ def _charts(facts: Facts, language: str) -> Markup:
     def chart(key: str, *lines: tuple[str, str, str], zero: bool = False) -> Markup:
         drawn = [
             Line(
-                label=say(label, language) if label else "",
+                label=text(f"report.{legend}", language) if legend else "",
                 style=style,
                 series=metrics["done_again"] if name == "done_again" else series.get(name, {}),
             )
-            for name, style, label in lines
+            for name, style, legend in lines
         ]
         marks = broken if key == "loss" else ()
-        return line_chart(say(key, language), drawn, across, resumes=resumes, broken=marks, zero=zero)
+        return line_chart(
+            text(f"report.{key}", language), drawn, across, resumes=resumes, broken=marks, zero=zero
+        )
 
     count = sum(item["count"] for item in metrics["not_finite"])
-    buckets = say("buckets", language, rows=f"{metrics['rows']:,}", width=metrics["steps_in_bucket"])
+    buckets = text("report.buckets", language, rows=f"{metrics['rows']:,}", width=metrics["steps_in_bucket"])
     return join(
         chart(
             "loss",
@@ -172,8 +176,8 @@ def _charts(facts: Facts, language: str) -> Markup:
         if "gpu_utilization" in series
         else None,
         el("p", buckets, class_="dim"),
-        el("p", say("not-finite", language, count=count), class_="dim") if count else None,
-        el("p", say("dropped", language, count=metrics["dropped_steps"]), class_="dim")
+        el("p", text("report.not-finite", language, count=count), class_="dim") if count else None,
+        el("p", text("report.dropped", language, count=metrics["dropped_steps"]), class_="dim")
         if metrics["dropped_steps"]
         else None,
     )
@@ -185,7 +189,7 @@ def _lost(facts: Facts, language: str) -> Markup:
     columns = ("detection_s", "restart_s", "repeated_s", "queue_s")
     cells = [
         [
-            word(CAUSES, row["cause"], language),
+            localize(label("cause", row["cause"]), language),
             row["failures"],
             *(seconds(row[key], language) for key in columns),
         ]
@@ -193,8 +197,8 @@ def _lost(facts: Facts, language: str) -> Markup:
     ]
     cells.append(
         [
-            say("sum", language),
-            sum(row["failures"] for row in rows),
+            text("report.sum", language),
+            "-" if facts["failures"] is None else facts["failures"],
             *(seconds(time[key], language) for key in columns),
         ]
     )
@@ -209,12 +213,12 @@ def _faults(facts: Facts, language: str) -> Markup:
         for item in attempt["generations"]
     }
     cells = []
-    for fault in facts["faults"]:
+    for fault in filter(None, [*facts["faults"], facts.get("open_fault")]):
         failed = why.get(tuple(fault["failed"]), {})
         cells.append(
             [
                 moment(fault["at"]),
-                word(CAUSES, fault["cause"], language),
+                localize(label("cause", fault["cause"]), language),
                 fault["failures"],
                 failed.get("failed_step"),
                 seconds(fault["detection_s"], language),
@@ -224,7 +228,26 @@ def _faults(facts: Facts, language: str) -> Markup:
             ]
         )
     titles = ("time", "cause", "faults", "step", "detection", "restart", "repeated", "reason")
-    return _table("all-faults", titles, cells, language, numbers=range(2, 7), text=7)
+    return _table("all-faults", titles, cells, language, numbers=range(2, 7), prose=7)
+
+
+def without_row(facts: Mapping[str, Any], language: str) -> Markup:
+    """Notes on repeated steps that no fault explains, and on faults that are not recovered."""
+    again, rows = facts["metrics"]["rows_done_again_without_fault"], facts["metrics"]["rows_done_again"]
+    failures = facts["failures"] or 0
+    open_ = failures - sum(fault["failures"] for fault in facts["faults"])
+    return join(
+        el(
+            "p",
+            text("report.again-without-fault", language, count=f"{again:,}", rows=f"{rows:,}"),
+            class_="dim",
+        )
+        if again
+        else None,
+        el("p", text("report.not-recovered", language, count=open_, faults=failures), class_="dim")
+        if open_ > 0
+        else None,
+    )
 
 
 def _starts(facts: Facts, language: str) -> Markup:
@@ -243,13 +266,13 @@ def _starts(facts: Facts, language: str) -> Markup:
         for item in attempt["generations"] or [{}]
     ]
     titles = ("attempt", "job", "nodes", "from-step", "to-step", "verdict", "reason")
-    return _table("all-starts", titles, cells, language, numbers=range(3, 5), text=6)
+    return _table("all-starts", titles, cells, language, numbers=range(3, 5), prose=6)
 
 
 def _failure(item: Facts, language: str) -> str:
     """What failed and why; once where both say the same."""
     what, cause = item.get("verdict") or "", item.get("cause") or ""
-    words = [word(VERDICTS, what, language), word(CAUSES, cause, language)]
+    words = [localize(label("verdict", what), language), localize(label("cause", cause), language)]
     return words[0] if cause == "hang" or words[0] == words[1] else " · ".join(filter(None, words))
 
 
@@ -263,8 +286,10 @@ def _why(attempt: Facts, item: Facts, told: Collection[str], language: str) -> M
         el("div", attempt["end_reason"], class_="dim")
         if attempt["end_reason"] and item in attempt["generations"][-1:]
         else None,
-        el("details", el("summary", say("lines", language)), el("pre", "\n".join(lines))) if lines else None,
-        el("small", say("evidence", language), "：" if language == "zh" else ": ", item["evidence"])
+        el("details", el("summary", text("report.lines", language)), el("pre", "\n".join(lines)))
+        if lines
+        else None,
+        el("small", text("report.evidence", language), text("view.colon", language), item["evidence"])
         if item.get("evidence")
         else None,
     )
@@ -272,17 +297,17 @@ def _why(attempt: Facts, item: Facts, told: Collection[str], language: str) -> M
 
 def _notices(facts: Facts, language: str) -> Markup:
     cells = [
-        [moment(item["at"]), word(CAUSES, item["cause"], language), item["step"], item["reason"]]
+        [moment(item["at"]), localize(label("cause", item["cause"]), language), item["step"], item["reason"]]
         for item in facts["notices"]
     ]
     return _table(
-        "notices", ("time", "cause", "step", "reason"), cells, language, numbers=range(2, 3), text=3
+        "notices", ("time", "cause", "step", "reason"), cells, language, numbers=range(2, 3), prose=3
     )
 
 
 def _batch_changes(facts: Facts, language: str) -> Markup:
     cells = [[item["step"], item["reason"]] for item in facts["metrics"]["batch_changes"]]
-    return _table("batch-changes", ("step", "reason"), cells, language, numbers=range(1), text=1)
+    return _table("batch-changes", ("step", "reason"), cells, language, numbers=range(1), prose=1)
 
 
 def _profiles(facts: Facts, language: str) -> Markup:
@@ -298,7 +323,7 @@ def _profiles(facts: Facts, language: str) -> Markup:
         for item in facts["profiles"]
     ]
     return _table(
-        "profiles", ("time", "step", "where-time-went"), cells, language, numbers=range(1, 2), text=2
+        "profiles", ("time", "step", "where-time-went"), cells, language, numbers=range(1, 2), prose=2
     )
 
 
@@ -317,7 +342,7 @@ def _table(
     language: str,
     *,
     numbers: range = range(0),
-    text: int = -1,
+    prose: int = -1,
     folded: bool = False,
 ) -> Markup:
     """A section with a table: the newest rows, and how many are left out. Nothing where there are none."""
@@ -325,13 +350,16 @@ def _table(
         return Markup("")
 
     def look(column: int) -> str:
-        return "n" if column in numbers else "t" if column == text else "w" if column == 0 else ""
+        return "n" if column in numbers else "t" if column == prose else "w" if column == 0 else ""
 
-    head = el("tr", *(el("th", say(title, language), class_=look(at)) for at, title in enumerate(titles)))
+    head = el(
+        "tr",
+        *(el("th", text(f"report.{title}", language), class_=look(at)) for at, title in enumerate(titles)),
+    )
 
     def title(column: int) -> str | None:
         """On a phone a row is a paragraph, and a number there needs its title; a sentence and the first cell do not."""
-        return None if column in {0, text} else say(titles[column], language)
+        return None if column in {0, prose} else text(f"report.{titles[column]}", language)
 
     def line(row: Sequence[Any]) -> Markup:
         return el(
@@ -343,13 +371,15 @@ def _table(
         )
 
     shown = [line(row) for row in rows[-_MOST_ROWS:]]
-    kind = "sentences" if text >= 0 else "figures"
+    kind = "sentences" if prose >= 0 else "figures"
     table = el("div", el("table", el("thead", head), el("tbody", *shown), class_=kind), class_="scroll")
     left_out = len(rows) - len(shown)
-    more = el("p", say("cut", language, count=left_out), class_="dim") if left_out else None
+    more = el("p", text("report.cut", language, count=left_out), class_="dim") if left_out else None
     if folded or len(rows) > _MOST_OPEN:
-        table = el("details", el("summary", say("all-of-them", language, count=f"{len(rows):,}")), table)
-    return join(el("h2", say(key, language)), more, table)
+        table = el(
+            "details", el("summary", text("report.all-of-them", language, count=f"{len(rows):,}")), table
+        )
+    return join(el("h2", text(f"report.{key}", language)), more, table)
 
 
 def moment(at: float | None) -> str:
@@ -362,5 +392,5 @@ def seconds(value: float | None, language: str) -> str:
     if value is None:
         return "-"
     if 0 < value < 10:
-        return f"{value:.2f} {'秒' if language == 'zh' else 's'}"
+        return text("report.seconds", language, seconds=value)
     return duration(value, language)

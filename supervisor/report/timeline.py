@@ -1,14 +1,14 @@
-"""The life of a run in four lanes: jobs, what the workers did, verdicts, checkpoints."""
+"""The run's timeline in four lanes: jobs, workers, failures and checkpoints."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
+from contract.messages import localize, text
 from contract.states import RunState
-from supervisor.core.messages.labels import CAUSES, VERDICTS, word
+from supervisor.core.messages.labels import label
 from supervisor.report.charts import HEIGHT, WIDTH, Scale, block, lanes, ticks
 from supervisor.report.html import Markup, el, join
-from supervisor.report.labels import say
 
 Facts = Mapping[str, Any]
 PHASES = ("queue", "start", "train", "stalled", "restart")
@@ -29,12 +29,18 @@ def timeline(facts: Facts, language: str) -> Markup:
             across.at(attempt["ended_at"] or end),
             _LANE,
             "job",
-            f"{say('attempt', language)} {attempt['number']}, {say('job', language)} {attempt['job_id']}: {attempt['reason']}",
+            f"{text('report.attempt', language)} {attempt['number']}, {text('report.job', language)} {attempt['job_id']}: {attempt['reason']}",
         )
         for attempt in attempts
     ]
     work = [
-        block(across.at(start), across.at(stop), _LANE, phase, f"{hint}: {say('phase-' + phase, language)}")
+        block(
+            across.at(start),
+            across.at(stop),
+            _LANE,
+            phase,
+            f"{hint}: {text(f'report.phase-{phase}', language)}",
+        )
         for attempt in attempts
         for phase, start, stop, hint in stretches(attempt, end)
         if stop > start
@@ -53,12 +59,14 @@ def timeline(facts: Facts, language: str) -> Markup:
     ]
     saved = ticks([across.at(item["at"]) for item in facts["checkpoints"]], _LANE, "saved")
     rows = (
-        (say("lane-jobs", language), join(*jobs)),
-        (say("lane-workers", language), join(*work)),
-        (say("lane-verdicts", language), join(*verdicts)),
-        (say("lane-checkpoints", language), saved),
+        (text("report.lane-jobs", language), join(*jobs)),
+        (text("report.lane-workers", language), join(*work)),
+        (text("report.lane-verdicts", language), join(*verdicts)),
+        (text("report.lane-checkpoints", language), saved),
     )
-    keys = join(*(el("span", say(f"phase-{phase}", language), class_=f"key {phase}") for phase in PHASES))
+    keys = join(
+        *(el("span", text(f"report.phase-{phase}", language), class_=f"key {phase}") for phase in PHASES)
+    )
     return el("div", lanes(rows, _labels(across), keys), class_="life")
 
 
@@ -93,7 +101,7 @@ def stretches(attempt: Facts, end: float) -> Iterator[tuple[str, float, float, s
 
 
 def _told(item: Facts, language: str) -> str:
-    return f"{word(VERDICTS, item['verdict'], language)} ({word(CAUSES, item['cause'], language)}): {item['failure']}"
+    return f"{localize(label('verdict', item['verdict']), language)} ({localize(label('cause', item['cause']), language)}): {item['failure']}"
 
 
 def _labels(across: Scale) -> list[tuple[float, str]]:

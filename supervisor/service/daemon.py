@@ -89,7 +89,7 @@ class Daemon:
         self._world = make_world(
             leadership, say, lambda: [run.history for run in self._runs.values()], self._turn, clocks
         )
-        self._exporter = _exporter(self._seen, options.metrics_port) if options.metrics_port else None
+        self._exporter = _exporter(root, self._seen, options.metrics_port) if options.metrics_port else None
         self._page = _page(options.page, root, self._seen, say) if options.page else None
 
     def run(self) -> int:
@@ -235,7 +235,7 @@ class Daemon:
         self._world.say(Message("daemon.exiting"))
 
 
-def _exporter(runs: Callable[[], list[RunSeen]], port: int) -> "Exporter":
+def _exporter(root: Root, runs: Callable[[], list[RunSeen]], port: int) -> "Exporter":
     """Serving already. Its library is loaded only by those who want it.
 
     Raises:
@@ -243,7 +243,7 @@ def _exporter(runs: Callable[[], list[RunSeen]], port: int) -> "Exporter":
     """
     from supervisor.service.exporter import Exporter  # noqa: PLC0415
 
-    exporter = Exporter(runs, our_version())
+    exporter = Exporter(runs, our_version(), root)
     try:
         exporter.serve(port)
     except OSError as error:

@@ -1,12 +1,13 @@
 """The supervisor's own /metrics for Prometheus, on this host only. Rules for alerts: supervisor/prometheus/.
 
-Series per run are bounded: no job, step, rank or message is a label, and of finished runs only the newest are told.
+Series per run are bounded: no job, step, rank or message is a label, and of finished runs only the newest are exported.
+An unknown value has no series.
 """
 
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from prometheus_client import CollectorRegistry, Histogram, start_http_server
 from prometheus_client.core import (
@@ -18,32 +19,32 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from contract.states import JobState, RunState
-from supervisor.core.model.goodput import lost_time
-from supervisor.core.model.observation import JobLook, Observation
-from supervisor.core.model.status import idle_s
+from contract.layout import Root
+from contract.states import RunState
+from supervisor.core.model.goodput import failed_starts
+from supervisor.view.run_view import RunView, build_view, undisplayable
 from supervisor.view.snapshot import RunSeen
+from supervisor.view.unmanaged import Refresher
 
 HOST = "127.0.0.1"
 _MOST_FINISHED, _MOST_RUNS = 20, 500
 _TICK_S = (0.005, 0.02, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 15, 60)
 _DETECTION_S = (0.5, 1, 2.5, 5, 10, 15, 30, 60, 300, 1800)
-_NOTHING = Observation(attempt=0, generation=0, job=JobLook(state=JobState.UNKNOWN))
 _RECOVERY_S = (1, 2.5, 5, 10, 30, 60, 120, 300, 900, 3600, 14_400)
 
 
 class Exporter:
     """Serves /metrics. The daemon says when it has made a round; what the runs are is read when somebody asks."""
 
-    def __init__(self, runs: Callable[[], Sequence[RunSeen]], version: str) -> None:
+    def __init__(self, runs: Callable[[], Sequence[RunSeen]], version: str, root: Root | None = None) -> None:
         self._registry = CollectorRegistry()
         self._ticks = Histogram(
             "ciuic_supervisor_tick_duration_seconds",
-            "Time of one round over all runs that were due.",
+            "Duration of one reconcile iteration over all due runs.",
             buckets=_TICK_S,
             registry=self._registry,
         )
-        self._collector = _Runs(runs, version)
+        self._collector = _Runs(runs, version, root)
         self._registry.register(self._collector)
 
     def serve(self, port: int) -> None:
@@ -61,10 +62,11 @@ class Exporter:
 
 
 class _Runs(Collector):
-    def __init__(self, runs: Callable[[], Sequence[RunSeen]], version: str) -> None:
+    def __init__(self, runs: Callable[[], Sequence[RunSeen]], version: str, root: Root | None = None) -> None:
         self._runs = runs
         self._version = version
-        self.ticked_at = 0.0
+        self._refresher = Refresher(root) if root else None
+        self.ticked_at: float | None = None
 
     def describe(self) -> Iterable[Metric]:
         return ()
@@ -72,22 +74,24 @@ class _Runs(Collector):
     def collect(self) -> Iterable[Metric]:
         runs = self._runs()
         shown = _shown(runs)
+        states = {item.run: item.state for item in runs}
+        families: dict[str, Metric] = {}
+        for seen in self._refresher.refreshed(shown) if self._refresher else shown:
+            states[seen.run], metrics = _isolated(seen)
+            for metric in metrics:
+                if families.setdefault(metric.name, metric) is not metric:
+                    families[metric.name].samples += metric.samples
+        counts = Counter(states.values())
         yield InfoMetricFamily("ciuic_build", "The supervisor's version.", value={"version": self._version})
         yield _gauge(
-            "ciuic_supervisor_last_tick_timestamp_seconds", "When the last round ended.", self.ticked_at
+            "ciuic_supervisor_last_tick_timestamp_seconds", "End of the last iteration.", self.ticked_at
         )
-        states = Counter(item.state for item in runs)
-        yield _by("ciuic_runs", "Runs by state.", "state", {state.value: states[state] for state in RunState})
-        yield from _alerts(runs)
+        yield _by("ciuic_runs", "Runs by state.", "state", {state.value: counts[state] for state in RunState})
         yield _by(
-            "ciuic_export_truncated",
-            "1: not everything is told.",
-            "what",
-            {"runs": float(len(shown) < len(runs))},
+            "ciuic_export_truncated", "1 if some are omitted.", "what", {"runs": len(shown) < len(runs)}
         )
-        yield from _histories(shown)
-        yield from _faults(shown)
-        yield from _looks([item for item in shown if not item.history.state.final])
+        yield from _alerts(runs)
+        yield from families.values()
 
 
 def _shown(runs: Sequence[RunSeen]) -> list[RunSeen]:
@@ -101,103 +105,75 @@ def _shown(runs: Sequence[RunSeen]) -> list[RunSeen]:
 
 def _alerts(runs: Sequence[RunSeen]) -> Iterable[Metric]:
     waiting = [alert.queued_at for item in runs for alert in item.history.outbox.values()]
-    sent = CounterMetricFamily("ciuic_alerts_sent", "Alerts that left the outbox.", labels=["result"])
+    sent = CounterMetricFamily("ciuic_alerts_sent", "Alerts delivered or given up.", labels=["result"])
     sent.add_metric(["delivered"], sum(item.history.alerts_sent for item in runs))
     sent.add_metric(["failed"], sum(item.history.alerts_failed for item in runs))
     yield sent
     yield _gauge("ciuic_alerts_pending", "Alerts in the outbox.", len(waiting))
     oldest = GaugeMetricFamily(
-        "ciuic_alerts_oldest_pending_timestamp_seconds", "When the oldest of them was queued."
+        "ciuic_alerts_oldest_pending_timestamp_seconds", "When the oldest pending alert was queued."
     )
     if waiting:
         oldest.add_metric([], min(waiting))
     yield oldest
 
 
-def _histories(runs: Sequence[RunSeen]) -> Iterable[Metric]:
-    state = GaugeMetricFamily("ciuic_run_state", "1 for the state the run is in.", labels=["run", "state"])
-    since = _per_run("ciuic_run_state_since_timestamp_seconds", "Since when.")
-    attempt = _per_run("ciuic_run_attempt", "Number of the newest job.")
-    target = _per_run("ciuic_run_target_step", "Steps at which the run is complete.")
-    saved = _per_run("ciuic_run_checkpoint_last_valid_step", "Step of the newest checkpoint.")
-    for item in runs:
-        history, key = item.history, [item.run]
-        for known in RunState:
-            state.add_metric([item.run, known.value], float(item.state is known))
-        since.add_metric(key, history.state_at)
-        attempt.add_metric(key, history.newest.number if history.newest else 0)
-        if history.target_steps:
-            target.add_metric(key, history.target_steps)
-        if history.newest_checkpoint:
-            saved.add_metric(key, history.newest_checkpoint.step)
-    yield from (state, since, attempt, target, saved)
+def _isolated(seen: RunSeen) -> tuple[RunState, list[Metric]]:
+    """The state and the metrics of one run. A run that cannot be formatted is exported as unknown."""
+    try:
+        view = build_view(seen)
+        return view.state, [*_status(view), *_faults(view), *_training(view)]
+    except Exception as error:
+        return RunState.UNKNOWN, list(_status(build_view(undisplayable(seen.run, error))))
 
 
-def _faults(runs: Sequence[RunSeen]) -> Iterable[Metric]:
-    verdicts = CounterMetricFamily("ciuic_run_verdicts", "Failures judged.", labels=["run", "verdict"])
-    restarts = CounterMetricFamily("ciuic_run_restarts", "Recoveries by cause.", labels=["run", "cause"])
-    redone = CounterMetricFamily("ciuic_run_steps_redone", "Steps done twice.", labels=["run"])
-    detection = HistogramMetricFamily(
-        "ciuic_run_detection_seconds", "From a fault to its verdict.", labels=["run"]
-    )
-    recovery = HistogramMetricFamily(
-        "ciuic_run_recovery_seconds", "From a verdict to the next finished step.", labels=["run"]
-    )
-    for item in runs:
-        history, key = item.history, [item.run]
-        failed = (
-            generation.failure
-            for attempt in history.attempts
-            for generation in attempt.generations
-            if generation.failure
-        )
-        for verdict, count in Counter(failure.verdict for failure in failed).items():
-            verdicts.add_metric([item.run, verdict], count)
-        costs = lost_time(history, item.observation or _NOTHING, item.seen_at or history.state_at).faults
-        for cause, count in Counter(cost.cause for cost in costs).items():
-            restarts.add_metric([item.run, cause], count)
-        redone.add_metric(key, sum(fault.repeated_steps for fault in history.faults))
-        detection.add_metric(key, *_histogram([fault.detect_s for fault in history.faults], _DETECTION_S))
-        recovery.add_metric(key, *_histogram([fault.restart_s for fault in history.faults], _RECOVERY_S))
-    yield from (verdicts, restarts, redone, detection, recovery)
+def _status(view: RunView) -> Iterator[Metric]:
+    states = {state.value: view.state is state for state in RunState}
+    yield _labelled(view, GaugeMetricFamily, "state", "1 for the current state.", "state", states)
+    yield _value(view, "state_since_timestamp_seconds", "When the state or trouble began.", view.since)
+    yield _value(view, "attempt", "Number of the latest attempt.", view.history.at[0] or None)
+    yield _value(view, "target_step", "Step at which the run is complete.", view.target_step)
+    yield _value(view, "checkpoint_last_valid_step", "Newest valid checkpoint on disk.", view.checkpoint_step)
 
 
-def _looks(runs: Sequence[RunSeen]) -> Iterable[Metric]:
-    step = _per_run("ciuic_run_step", "Steps that every worker has done.")
-    progress = _per_run(
-        "ciuic_run_last_progress_timestamp_seconds",
-        "When the worker that has stood still longest last moved.",
-    )
-    ranks = GaugeMetricFamily("ciuic_run_ranks", "Ranks by phase.", labels=["run", "phase"])
-    usual = _per_run("ciuic_run_step_time_median_seconds", "Usual time of a step.")
-    speed = _per_run("ciuic_run_tokens_per_second", "Median of the newest steps.")
-    loss = _per_run("ciuic_run_loss", "Median loss of the newest steps.")
-    norm = _per_run("ciuic_run_grad_norm", "Median gradient norm of the newest steps.")
-    ratio = _per_run(
-        "ciuic_run_effective_time_ratio", "Share of the time in which training went forward for good."
-    )
-    for item in runs:
-        observation, key = item.observation, [item.run]
-        if observation is None or item.seen_at is None:
-            continue
-        workers = [worker for _, worker in observation.workers]
-        if idle := idle_s(observation):
-            step.add_metric(key, observation.step)
-            progress.add_metric(key, item.seen_at - idle[1])
-        for phase, count in Counter(worker.phase.word for worker in workers).items():
-            ranks.add_metric([item.run, phase], count)
-        curve = observation.curve
-        if curve and curve.pace:
-            usual.add_metric(key, curve.pace.usual_s)
-        if curve and math.isfinite(curve.tokens_per_s):
-            speed.add_metric(key, curve.tokens_per_s)
-        if curve and curve.numbers:
-            loss.add_metric(key, curve.numbers.loss)
-            norm.add_metric(key, curve.numbers.norm)
-        effective = lost_time(item.history, observation, item.seen_at).ratio
-        if effective is not None:
-            ratio.add_metric(key, effective)
-    yield from (step, progress, ranks, usual, speed, loss, norm, ratio)
+def _faults(view: RunView) -> Iterator[Metric]:
+    if view.failures is None:
+        return
+    verdicts = Counter(item.failure.verdict for _, item in failed_starts(view.history) if item.failure)
+    causes, faults = Counter(cost.cause for cost in view.time.faults), view.history.faults
+    yield _labelled(view, CounterMetricFamily, "verdicts", "Failures by verdict.", "verdict", verdicts)
+    yield _labelled(view, CounterMetricFamily, "restarts", "Recoveries by cause.", "cause", causes)
+    redone = CounterMetricFamily("ciuic_run_steps_redone", "Steps repeated after faults.", labels=["run"])
+    redone.add_metric([view.run], float(sum(fault.repeated_steps for fault in faults)))
+    yield redone
+    for name, description, values, limits in (
+        ("detection", "From a fault to its verdict.", [fault.detect_s for fault in faults], _DETECTION_S),
+        ("recovery", "From a verdict to the next step.", [fault.restart_s for fault in faults], _RECOVERY_S),
+    ):
+        family = HistogramMetricFamily(f"ciuic_run_{name}_seconds", description, labels=["run"])
+        family.add_metric([view.run], *_histogram(values, limits))
+        yield family
+
+
+def _training(view: RunView) -> Iterator[Metric]:
+    """Absent for a finished run, so that alert rules on these series stop firing."""
+    if view.state.final:
+        return
+    curve, progress = view.observation.curve, view.progress_at
+    pace, numbers = (curve.pace, curve.numbers) if curve else (None, None)
+    speed = curve.tokens_per_s if curve and math.isfinite(curve.tokens_per_s) else None
+    phases = Counter(worker.phase.word for _, worker in view.observation.workers)
+    yield _labelled(view, GaugeMetricFamily, "ranks", "Ranks by phase.", "phase", phases)
+    for name, description, value in (
+        ("step", "Steps that every worker has completed.", view.step),
+        ("last_progress_timestamp_seconds", "Of the worker idle longest.", progress[1] if progress else None),
+        ("step_time_median_seconds", "Median step time.", pace.usual_s if pace else None),
+        ("tokens_per_second", "Median throughput of the latest steps.", speed),
+        ("loss", "Median loss of the latest steps.", numbers.loss if numbers else None),
+        ("grad_norm", "Median gradient norm of the latest steps.", numbers.norm if numbers else None),
+        ("effective_time_ratio", "Share of the elapsed time not lost to faults.", view.ettr),
+    ):
+        yield _value(view, name, description, value)
 
 
 def _histogram(values: Sequence[float], limits: Sequence[float]) -> tuple[list[tuple[str, float]], float]:
@@ -206,11 +182,28 @@ def _histogram(values: Sequence[float], limits: Sequence[float]) -> tuple[list[t
     return [*buckets, ("+Inf", float(len(values)))], sum(values)
 
 
-def _per_run(name: str, text: str) -> GaugeMetricFamily:
-    return GaugeMetricFamily(name, text, labels=["run"])
+def _value(view: RunView, name: str, description: str, value: float | None) -> Metric:
+    family = GaugeMetricFamily(f"ciuic_run_{name}", description, labels=["run"])
+    if value is not None:
+        family.add_metric([view.run], float(value))
+    return family
 
 
-def _gauge(name: str, text: str, value: float) -> GaugeMetricFamily:
+def _labelled(
+    view: RunView,
+    kind: type[GaugeMetricFamily | CounterMetricFamily],
+    name: str,
+    description: str,
+    label: str,
+    values: Mapping[str, float],
+) -> Metric:
+    family = kind(f"ciuic_run_{name}", description, labels=["run", label])
+    for key, value in values.items():
+        family.add_metric([view.run, key.encode(errors="replace").decode()], float(value))
+    return family
+
+
+def _gauge(name: str, text: str, value: float | None) -> GaugeMetricFamily:
     return GaugeMetricFamily(name, text, value=value)
 
 

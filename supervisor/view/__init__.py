@@ -1,1 +1,1 @@
-"""The read-only view of a run that commands, the report, the dashboard and Prometheus format."""
+"""The `RunView` that status, explain, report, dashboard and Prometheus format, and how it is loaded."""

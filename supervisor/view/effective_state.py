@@ -1,4 +1,4 @@
-"""What a supervisor would make of what one look saw: what it would do, and the state that it would record."""
+"""The state that a supervisor would record for an observation, and the actions that it would take."""
 
 from dataclasses import replace
 
@@ -11,33 +11,45 @@ from contract.states import RunState, VerdictKind
 from supervisor.core.model.actions import Action, SetState
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.serialization import judgement
+from supervisor.core.model.status import idle_s
 from supervisor.core.model.verdict import Verdict
 from supervisor.core.policy.decide import decide
 from supervisor.core.policy.guards import judged
 from supervisor.view.load import Reading
+from supervisor.view.snapshot import Shown
 
 # What a look tells by itself. That a run recovers, or has failed for good, is only true once somebody acts on it.
 _SEEN = frozenset({RunState.STARTING, RunState.RUNNING, RunState.UNKNOWN, RunState.COMPLETED})
 
 
 def coming(reading: Reading, now: float) -> tuple[Action, ...]:
-    """What a supervisor would do at this look; a failure that nobody has recorded yet is recorded first."""
-    return decide(recorded(reading, now), reading.observation, reading.verdict, reading.config, now)
+    """The actions that a supervisor would take now."""
+    history = with_failure(reading.history, reading.observation, reading.verdict, now)
+    return decide(history, reading.observation, reading.verdict, reading.config, now)
 
 
-def as_seen(reading: Reading, now: float) -> Reading:
-    """The reading of a run whose state nobody keeps true, with the state that this look shows."""
-    state = state_seen(reading.history, reading.observation, reading.verdict, reading.config, now)
-    if state is None:
-        return reading
-    return replace(reading, history=replace(reading.history, state=state, reason=reading.verdict.reason))
+def snapshot(reading: Reading, now: float, *, supervised: bool = False) -> Shown:
+    """A reading in the form that the daemon publishes. The recorded state counts only while a supervisor updates it."""
+    history, observation, verdict = reading.history, reading.observation, reading.verdict
+    current = supervised and kept_true(reading.config)
+    return Shown(
+        at=now,
+        observation=observation,
+        verdict=verdict,
+        actions=(),
+        config=reading.config,
+        state=history.state
+        if current
+        else state_seen(history, observation, verdict, reading.config, now) or history.state,
+        logged_step=reading.logged_step,
+    )
 
 
 def state_seen(
     history: History, observation: Observation, verdict: Verdict, config: RunConfig, now: float
 ) -> RunState | None:
     """The state that this look shows, whatever was recorded; None: it shows no other."""
-    known = _with_failure(history, observation, verdict, now)
+    known = with_failure(history, observation, verdict, now)
     if known.state.final:
         return None
     if verdict.kind is VerdictKind.UNKNOWN:  # a supervisor doubts for a while: it looks again
@@ -55,15 +67,12 @@ def kept_true(config: RunConfig) -> bool:
     return config.metadata.watched and not config.supervisor.observe_only
 
 
-def recorded(reading: Reading, now: float) -> History:
-    """The history with the failure that this look shows."""
-    return _with_failure(reading.history, reading.observation, reading.verdict, now)
-
-
-def _with_failure(history: History, observation: Observation, verdict: Verdict, now: float) -> History:
+def with_failure(history: History, observation: Observation, verdict: Verdict, now: float) -> History:
+    """The history with an observed failure that is not recorded yet. It dates from the last progress."""
     if not verdict.failed or judged(history, observation):
         return history
-    body = judgement(observation, verdict)
+    idle, _ = idle_s(observation) or (0.0, 0.0)
+    body = judgement(observation, replace(verdict, detected_s=max(verdict.detected_s, idle)))
     return fold([Event(seq=0, time=now, epoch=history.epoch, body=body)], history)
 
 

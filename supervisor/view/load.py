@@ -1,13 +1,15 @@
-"""What `status` and `explain` know: the same look and the same verdict as the daemon's, without a lock or a write."""
+"""Reads and judges a run as the daemon does, without taking a lock or writing."""
 
 from dataclasses import dataclass, replace
 
 from contract.config import RunConfig, read_resolved
-from contract.journaling.events import AlertDelivered, AlertFailed, Event
+from contract.journaling.events import AlertDelivered, AlertFailed, AlertTried, Event
 from contract.journaling.history import History
 from contract.journaling.journal import JournalReader
 from contract.journaling.replay import fold
 from contract.layout import RunDir
+from contract.messages import Message, join
+from contract.protocol.metrics import merged
 from contract.states import JobState, RunState, VerdictKind
 from slurm.scheduler.queue import Job, LocalQueue, SlurmQueue
 from slurm.scheduler.timeouts import Patience
@@ -17,8 +19,8 @@ from supervisor.adapters.rundir import Observer
 from supervisor.core.detect.judge import judge
 from supervisor.core.model.context import silent_limit_s
 from supervisor.core.model.observation import JobLook, Observation
+from supervisor.core.model.status import step_of
 from supervisor.core.model.verdict import Verdict
-from supervisor.notify.dispatcher import NOT_CONFIGURED
 
 LOOK_S = 5.0  # whoever looks waits no longer for Slurm; the files say enough
 
@@ -33,15 +35,19 @@ class Reading:
     history: History
     observation: Observation
     verdict: Verdict
+    logged_step: int | None = None
 
     @property
     def alert_problem(self) -> str:
         """Why alerts are not delivered, "" when the newest outcome was a delivery (or there was none)."""
+        tries = (event.body for event in self.events if isinstance(event.body, AlertTried))
+        tried = {(body.id, body.receiver) for body in tries}
         for event in reversed(self.events):
             if isinstance(event.body, AlertDelivered):
                 return ""
-            if isinstance(event.body, AlertFailed):
-                return NOT_CONFIGURED if NOT_CONFIGURED in event.body.reason else event.body.reason
+            if isinstance(body := event.body, AlertFailed):
+                dropped = body.permanent and not body.errcode and (body.id, body.receiver) not in tried
+                return Message("view.alerts_not_configured") if dropped else body.reason
         return ""
 
 
@@ -68,6 +74,22 @@ def read(
     lost = journal_trouble(run, history)
     if lost:
         history = replace(history, run=run.run_id, state=RunState.UNKNOWN, reason=lost, lost=lost)
+    reading = observe(run, config, history, now, monotonic, slurm=slurm, observer=observer)
+    return replace(reading, events=events)
+
+
+def observe(
+    run: RunDir,
+    config: RunConfig,
+    history: History,
+    now: float,
+    monotonic: float,
+    *,
+    slurm: Patience | None = None,
+    observer: Observer | None = None,
+) -> Reading:
+    """`read` for a journal that is already replayed. The result has no events."""
+    lost = history.lost
     observation = (observer or Observer(run)).look(
         config, lambda attempt: _job(run, config, history, attempt, slurm), monotonic
     )
@@ -77,16 +99,20 @@ def read(
     )
     unseen = bool(observation.nodes) and not any(seen.moved for seen in observation.nodes)
     if verdict.kind is VerdictKind.UNKNOWN and unseen and not lost:
-        verdict = replace(verdict, reason=f"{verdict.reason}; by the time of the beats' files")
+        verdict = replace(verdict, reason=join([verdict.reason, Message("view.by_file_time")]))
     doubtful = {VerdictKind.HEALTHY, VerdictKind.STARTING, VerdictKind.UNKNOWN}
     if verdict.kind in doubtful and not lost and all_left(observation):
         # A daemon sees their beats stand still; one look cannot.
-        verdict = Verdict(
-            kind=VerdictKind.UNKNOWN,
-            reason="all agents have left or are about to, and no supervisor has said why yet",
-        )
+        verdict = Verdict(kind=VerdictKind.UNKNOWN, reason=Message("view.agents_exited"))
+    progress = observation.workers or step_of(history, observation)
     return Reading(
-        run=run, config=config, events=events, history=history, observation=observation, verdict=verdict
+        run=run,
+        config=config,
+        events=(),
+        history=history,
+        observation=observation,
+        verdict=verdict,
+        logged_step=None if progress else max(merged(run), default=None),
     )
 
 

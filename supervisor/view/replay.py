@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any
 
 from contract.config import RunConfig
 from contract.journaling.events import Event, Judged
@@ -12,6 +11,7 @@ from contract.messages import with_codes
 from supervisor.core.detect.judge import judge
 from supervisor.core.model.serialization import observation_from
 from supervisor.core.model.verdict import Verdict
+from supervisor.view.outputs import ReplayedVerdict
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,7 +40,7 @@ class Replayed:
             again.step,
         )
 
-    def facts(self) -> dict[str, Any]:
+    def facts(self) -> ReplayedVerdict:
         """For `--json`."""
         return {
             "seq": self.seq,

@@ -1,4 +1,4 @@
-"""What the rounds leave for whoever shows the runs: values that never change, swapped whole."""
+"""Immutable snapshots that the reconcile loop publishes for the dashboard and the exporter."""
 
 from dataclasses import dataclass
 
@@ -15,6 +15,7 @@ class Shown:
     """One round's look at a run, what it means, and what was decided on it. `at`: UTC seconds.
 
     `state`: what the look shows where no supervisor records the run's state; None: the recorded one is true.
+    `logged_step`: the last step in the metrics, read only when nothing else shows progress.
     """
 
     at: float
@@ -23,19 +24,29 @@ class Shown:
     actions: tuple[Action, ...]
     config: RunConfig
     state: RunState | None = None
+    logged_step: int | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
 class RunSeen:
-    """One run as its last round left it. `shown` is None while there was no look in this process."""
+    """One run. `shown` is None until its directory has been read; `problem` says why that failed.
+
+    `alerts_configured`: whether a receiver has credentials, which only the supervisor's process can know.
+    """
 
     run: str
     history: History
     shown: Shown | None = None
+    problem: str = ""
+    alerts_configured: bool | None = None
 
     @property
     def state(self) -> RunState:
         """What the run is in."""
+        if self.history.state.final:
+            return self.history.state
+        if self.problem:
+            return RunState.UNKNOWN
         return (self.shown.state if self.shown else None) or self.history.state
 
     @property

@@ -1,10 +1,25 @@
-"""Looks at a run that the supervisor leaves alone: people see it beside the others, as it is."""
+"""Snapshots of the runs that the reconcile loop does not poll: unmanaged, finished or unreadable ones."""
 
-from contract.layout import RunDir
+import math
+import os
+import threading
+import time
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+
+from contract.config import read_resolved
+from contract.errors import plainly
+from contract.layout import Root, RunDir
 from supervisor.adapters.rundir import Observer
-from supervisor.view.effective_state import as_seen
-from supervisor.view.load import read
-from supervisor.view.snapshot import Shown
+from supervisor.notify.webhooks import robot_for
+from supervisor.view.effective_state import snapshot
+from supervisor.view.load import observe, read
+from supervisor.view.snapshot import RunSeen, Shown
+
+_REFRESH_S = 2.0
+_CPU_SHARE = 0.02  # with hundreds of finished runs, each is read less often
+_BUDGET_S = 0.5  # a call starts no further read after this time
+_HUNG_S = 3.0  # a slower read continues in the background
 
 
 class Onlooker:
@@ -20,11 +35,54 @@ class Onlooker:
             seen = read(self._run, now, monotonic, slurm=None, observer=self._observer)
         except (OSError, ValueError):
             return None
-        return Shown(
-            at=now,
-            observation=seen.observation,
-            verdict=seen.verdict,
-            actions=(),
-            config=seen.config,
-            state=as_seen(seen, now).history.state,
-        )
+        return snapshot(seen, now)
+
+
+@dataclass(kw_only=True)
+class _Cached:
+    seen: RunSeen
+    read_at: float = -math.inf  # monotonic; infinite while the read is in progress
+    cost_s: float = 0.0
+
+
+class Refresher:
+    """Keeps these snapshots current: checkpoints are deleted after a run has finished, too. Thread-safe."""
+
+    def __init__(self, root: Root) -> None:
+        self._root = root
+        self._lock = threading.Lock()
+        self._cache: dict[str, _Cached] = {}
+
+    def refreshed(self, runs: Sequence[RunSeen], first: Collection[str] = ()) -> list[RunSeen]:
+        """The runs with what their files show. Those in `first` are read first, and more often."""
+        with self._lock:
+            idle = [seen for seen in runs if seen.shown is None or seen.state.final]
+            cache = self._cache = {seen.run: self._cache.get(seen.run, _Cached(seen=seen)) for seen in idle}
+            start, total_s = time.monotonic(), sum(item.cost_s for item in cache.values())
+            for seen in sorted(idle, key=lambda seen: (seen.run not in first, cache[seen.run].read_at)):
+                item = cache[seen.run]
+                every_s = max(_REFRESH_S, (item.cost_s if seen.run in first else total_s) / _CPU_SHARE)
+                due = start - item.read_at >= (every_s if item.seen.history is seen.history else 0)
+                if due and time.monotonic() - start < _BUDGET_S:
+                    item.seen, item.read_at = replace(seen, shown=None), math.inf
+                    thread = threading.Thread(target=self._read, args=(item,), name="refresh", daemon=True)
+                    thread.start()
+                    thread.join(_HUNG_S)
+            fresh = {seen.run: replace(cache[seen.run].seen, history=seen.history) for seen in idle}
+        return [_with_alerts(fresh.get(seen.run, seen)) for seen in runs]
+
+    def _read(self, item: _Cached) -> None:
+        try:
+            run, now = self._root.run(item.seen.run), time.time()
+            reading = observe(run, read_resolved(run.config), item.seen.history, now, time.monotonic())
+            item.seen = replace(item.seen, shown=snapshot(reading, now))
+        except Exception as error:  # damage of any kind affects only this run
+            item.seen = replace(item.seen, problem=plainly(error))
+        item.cost_s, item.read_at = time.thread_time(), time.monotonic()
+
+
+def _with_alerts(seen: RunSeen) -> RunSeen:
+    if seen.shown is None:
+        return seen
+    problems = (robot_for(receiver, os.environ).problem for receiver in seen.shown.config.alerts.receivers)
+    return replace(seen, alerts_configured=not all(problems))

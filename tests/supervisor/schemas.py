@@ -7,6 +7,12 @@ from pathlib import Path
 import jsonschema
 
 RELEASED = Path(__file__).parents[1] / "data" / "released" / "schemas"
+# Release 0.1.0 printed 0 where these are unknown: the paths of the values that may now be null.
+CORRECTED = {
+    ("failures",),
+    *(("effective_time", key) for key in ("detection_s", "restart_s", "queue_s")),
+    *(("alerts", key) for key in ("sent", "pending", "failed")),
+}
 
 
 def allowing_added_keys(schema: dict) -> dict:
@@ -21,9 +27,11 @@ def allowing_added_keys(schema: dict) -> dict:
 def check(name: str, printed: str | dict) -> dict:
     """The value, which fits supervisor/schemas/NAME.json and, apart from added keys, the released schema."""
     value = json.loads(printed) if isinstance(printed, str) else printed
-    schemas = [json.loads(files("supervisor").joinpath("schemas", f"{name}.json").read_text())]
+    schema = json.loads(files("supervisor").joinpath("schemas", f"{name}.json").read_text())
+    jsonschema.Draft202012Validator(schema).validate(value)
     if (released := RELEASED / f"{name}.json").exists():
-        schemas.append(json.loads(released.read_text(), object_hook=allowing_added_keys))
-    for schema in schemas:
-        jsonschema.Draft202012Validator(schema).validate(value)
+        schema = json.loads(released.read_text(), object_hook=allowing_added_keys)
+        for error in jsonschema.Draft202012Validator(schema).iter_errors(value):
+            if error.instance is not None or tuple(error.absolute_path) not in CORRECTED:
+                raise error
     return value

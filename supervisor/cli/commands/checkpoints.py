@@ -1,31 +1,35 @@
-"""`ciuic checkpoints`: it looks, and changes nothing."""
+"""`ciuic checkpoints`: list and verify a run's checkpoints and their replicas."""
 
 import time
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from contract.messages import Message, text
 from contract.options import Lang
 from supervisor.cli.common import Json, Name, Where, find, out
+
+if TYPE_CHECKING:
+    from supervisor.copies.listing import CheckpointRow
 
 
 def checkpoints(
     run: Name,
     root: Where = None,
     verify: Annotated[
-        bool, typer.Option("--verify", help="Read everything and compare the checksums.")
+        bool, typer.Option("--verify", help="Read all files and verify their checksums.")
     ] = False,
     as_json: Json = False,
     lang: Lang = "",
 ) -> None:
-    """All checkpoints with size and age, here and at the other places, and of those that do not count the reason.
+    """List local checkpoints and their replicas, with size, age and the reason if one is invalid.
 
-    --verify reads the copies too. Exit 1 if it finds a damaged one, or a place cannot be read.
+    --verify also reads the replicas, and exits with 1 if a checkpoint is corrupt or a store is unreadable.
     """
     from contract.language import language
     from supervisor.cli.tables import show_checkpoints, show_unreadable
-    from supervisor.copies.listing import copy_rows
+    from supervisor.copies.listing import CheckpointsOutput, copy_rows
 
     found = find(root, run)
     now = time.time()
@@ -33,7 +37,7 @@ def checkpoints(
     copies, unreadable = copy_rows(found, deep=verify, now=now)
     rows += copies
     if as_json:
-        out({"version": 1, "run": found.run_id, "checkpoints": rows, "unreadable": unreadable})
+        out(CheckpointsOutput(version=1, run=found.run_id, checkpoints=rows, unreadable=unreadable))
     elif not rows and (own := _of_its_own_program(found, language(lang))):
         typer.echo(own)
     else:
@@ -47,24 +51,23 @@ def _of_its_own_program(run: Any, lang: str) -> str:
     """The newest of what `foreign_glob` matches, in a sentence; "" when there is none."""
     from contract.config import read_resolved
     from supervisor.adapters.custom_script import ForeignProgram
-    from supervisor.view.labels import text
 
     settings = read_resolved(run.config).checkpoint
     if not settings.foreign_glob:
         return ""
     newest = ForeignProgram(run.path).checkpoint(settings, (0, 0), written=True)
-    return text("own-checkpoints", lang, step=newest.step, path=newest.path) if newest else ""
+    return text("view.own_checkpoints", lang, step=newest.step, path=newest.path) if newest else ""
 
 
-def _checkpoint_rows(run: Any, *, deep: bool, now: float) -> list[dict[str, Any]]:
+def _checkpoint_rows(run: Any, *, deep: bool, now: float) -> list["CheckpointRow"]:
     """One row a directory. Size and age of one that is not complete are those of what is there of it."""
     from contract.checkpoints.manifest import directories, examine, in_lineage, read_resumes
 
     resumes = read_resumes(run)
-    rows = []
+    rows: list[CheckpointRow] = []
     for item in (examine(directory, deep=deep) for directory in directories(run)):
         current = in_lineage(item.step, (item.attempt, item.generation), resumes)
-        reason = item.reason or ("" if current else "rolled back: a later generation resumed before it")
+        reason = item.reason or ("" if current else Message("daemon.replica_rolled_back"))
         found = item.manifest
         size, changed = (found.size, found.saved_at) if found and found.saved_at else _on_disk(item.path)
         rows.append(
@@ -78,7 +81,7 @@ def _checkpoint_rows(run: Any, *, deep: bool, now: float) -> list[dict[str, Any]
                 "valid": item.valid and current,
                 "reason": reason,
                 "bytes": size,
-                "age_s": round(max(0.0, now - changed), 1),
+                "age_s": round(max(0.0, now - changed), 1) if changed else None,
                 "world_size": found.world_size if found else None,
                 "val_loss": found.val_loss if found else None,
             }

@@ -10,7 +10,9 @@ from typing import Annotated
 import typer
 
 from contract.installation import TRAINER_MODULES, module_command
+from contract.messages import localize, text
 from contract.options import Lang, require_modules
+from supervisor.cli.common import Json, Name, Where
 
 
 class Dtype(StrEnum):
@@ -22,28 +24,26 @@ class Dtype(StrEnum):
 
 
 def export(
-    run: Annotated[str, typer.Argument(metavar="RUN", help="Run id, or the beginning of one.")],
-    root: Annotated[
-        Path | None, typer.Option("--root", help="Directory of the runs; else CIUIC_ROOT, else ./runs.")
-    ] = None,
+    run: Name,
+    root: Where = None,
     step: Annotated[int, typer.Option(help="Step of the checkpoint; -1 is the newest valid one.")] = -1,
     out: Annotated[
-        Path | None, typer.Option(help="Directory to write; it must not exist. Else RUN/exports/step-…")
+        Path | None, typer.Option(help="Output directory, which must not exist. Default: RUN/exports/step-…")
     ] = None,
     dtype: Annotated[Dtype, typer.Option(help="Format of the weights.")] = Dtype.BF16,
-    as_json: Annotated[bool, typer.Option("--json", help="Facts for programs.")] = False,
+    as_json: Json = False,
     lang: Lang = "",
 ) -> None:
     """Write a checkpoint in Hugging Face format, for `AutoModelForCausalLM.from_pretrained`."""
     require_modules(*TRAINER_MODULES)
     from contract.language import language
     from supervisor.adapters.runs import NoSuchRunError, find_run, root_of
-    from supervisor.view.labels import text
+    from supervisor.view.outputs import ExportOutput
 
     try:
         found = find_run(root_of(root), run)
     except NoSuchRunError as error:
-        typer.echo(f"export: {error}", err=True)
+        typer.echo(f"export: {localize(str(error))}", err=True)
         raise typer.Exit(1) from None
     command = module_command("trainer.export", str(found.path), "--step", str(step))
     command += ["--dtype", dtype.value, *(["--out", str(out.expanduser().resolve())] if out else [])]
@@ -53,11 +53,11 @@ def export(
     lines = done.stdout.splitlines()
     if done.returncode or not lines:
         raise typer.Exit(done.returncode or 1)
-    facts = json.loads(lines[-1])
+    facts: ExportOutput = json.loads(lines[-1])
     if as_json:
         typer.echo(json.dumps(facts, ensure_ascii=False))
         return
     words = language(lang)
-    tokenizer = text("with-tokenizer" if facts["tokenizer"] else "no-tokenizer", words)
+    tokenizer = text("view.with_tokenizer" if facts["tokenizer"] else "view.no_tokenizer", words)
     shown = {"step": facts["step"], "size": facts["bytes"] / 1e6, "path": facts["path"]}
-    typer.echo(text("exported", words, dtype=dtype.value, tokenizer=tokenizer, **shown))
+    typer.echo(text("view.exported", words, dtype=dtype.value, tokenizer=tokenizer, **shown))

@@ -1,4 +1,4 @@
-"""`ciuic logs`: it looks, and changes nothing."""
+"""`ciuic logs`: print or follow the merged logs of a run."""
 
 import sys
 from typing import Annotated
@@ -17,16 +17,16 @@ def logs(  # noqa: PLR0913, PLR0917 - each is an option of the command
     root: Where = None,
     attempt: Annotated[int, typer.Option(min=-1, help="Attempt; 0 is the newest, -1 all.")] = 0,
     node: Annotated[str, typer.Option(help="Only this node.")] = "",
-    rank: Annotated[int, typer.Option(min=-1, help="Only what this rank wrote; -1: everything.")] = -1,
-    grep: Annotated[str, typer.Option(help="Only lines in which this regular expression is found.")] = "",
-    tail: Annotated[int, typer.Option(min=0, help="Only the last so many lines; 0 is all.")] = 0,
-    as_json: Annotated[bool, typer.Option("--json", help="One object a line, for programs.")] = False,
+    rank: Annotated[int, typer.Option(min=-1, help="Only this rank; -1 is all.")] = -1,
+    grep: Annotated[str, typer.Option(help="Only lines that match this regular expression.")] = "",
+    tail: Annotated[int, typer.Option(min=0, help="Only the last N lines; 0 is all.")] = 0,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per line.")] = False,
     following: Annotated[
-        bool, typer.Option("--follow", "-f", help="Go on with what comes, until interrupted.")
+        bool, typer.Option("--follow", "-f", help="Follow new output until interrupted.")
     ] = False,
     lang: Lang = "",
 ) -> None:
-    """The output of all nodes of an attempt, merged by time."""
+    """Print the logs of all nodes of an attempt, merged by time."""
     del lang  # its messages ask what is spoken
     import re
 

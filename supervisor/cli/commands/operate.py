@@ -1,4 +1,4 @@
-"""`ciuic pause`, `resume`, `cancel`, `dump`, `ack`, `silence`: a request to whoever supervises the run, and its outcome."""
+"""`ciuic pause`, `resume`, `cancel`, `dump`, `set`, `ack` and `silence`: send a request and print its outcome."""
 
 import errno
 import re
@@ -11,18 +11,16 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from contract.errors import plainly
-from contract.language import language, spoken
+from contract.language import language
+from contract.messages import Message, join, localize, text
 from contract.options import Lang
 from contract.states import ExitCode
+from supervisor.cli.common import Name, Where
 
 if TYPE_CHECKING:
     from contract.journaling.history import History
     from contract.layout import RunDir
 
-Name = Annotated[str, typer.Argument(metavar="RUN", help="Run id, or the beginning of one.")]
-Where = Annotated[
-    Path | None, typer.Option("--root", help="Directory of the runs; else CIUIC_ROOT, else ./runs.")
-]
 Patience = Annotated[float, typer.Option("--wait", help="Seconds to wait for the outcome.")]
 
 WAIT_S = 600.0
@@ -30,7 +28,7 @@ DUMP_WAIT_S = 60.0
 
 
 def pause(run: Name, root: Where = None, wait: Patience = WAIT_S, lang: Lang = "") -> None:
-    """Save, give the nodes back, and keep quiet until `resume`."""
+    """Save a checkpoint and release the nodes until `resume`."""
     _ask(run, "pause", root, wait, language(lang))
 
 
@@ -44,17 +42,17 @@ def resume(
     ] = None,
     lang: Lang = "",
 ) -> None:
-    """Go on with a paused, failed or cancelled run, on other nodes or with other settings if --set says so."""
+    """Resume a paused, failed or cancelled run, optionally with changed settings."""
     _ask(run, "resume", root, wait, language(lang), overrides or ())
 
 
 def cancel(run: Name, root: Where = None, wait: Patience = WAIT_S, lang: Lang = "") -> None:
-    """End the run. Its checkpoints stay; only `resume` brings it back."""
+    """Cancel the run. Its checkpoints are kept for `resume`."""
     _ask(run, "cancel", root, wait, language(lang))
 
 
 def dump(run: Name, root: Where = None, wait: Patience = DUMP_WAIT_S, lang: Lang = "") -> None:
-    """Keep where every rank stands: stacks, flight recorders, GPU health. Training goes on."""
+    """Dump stack traces, flight recorders and GPU health of all ranks while training continues."""
     _ask(run, "dump", root, wait, language(lang))
 
 
@@ -72,44 +70,44 @@ def set_hot(
     wait: Patience = DUMP_WAIT_S,
     lang: Lang = "",
 ) -> None:
-    """Change a setting while the run trains: all ranks take it over before the same step. It holds over restarts."""
+    """Change a setting during training. All ranks apply it at the same step, and it survives restarts."""
     _ask(run, "set", root, wait, language(lang), settings)
 
 
 def ack(run: Name, root: Where = None, wait: Patience = WAIT_S, lang: Lang = "") -> None:
-    """Say that you know of the current incident: it is not told again until it is over."""
+    """Acknowledge the current incident, which stops repeated alerts for it."""
     _ask(run, "ack", root, wait, language(lang))
 
 
 def silence(
     run: Name,
     how_long: Annotated[
-        str, typer.Argument(metavar="FOR", help="As in 90s, 30m, 2h, 1d (at most 7d); 0 or off ends it.")
+        str, typer.Argument(metavar="FOR", help="Such as 90s, 30m, 2h or 1d (at most 7d); 0 or off unmutes.")
     ],
     root: Where = None,
     wait: Patience = WAIT_S,
     lang: Lang = "",
 ) -> None:
-    """Hear nothing of this run for so long; what happens meanwhile is told afterwards in one message."""
+    """Mute this run's alerts for a given time. They are sent afterwards in one message."""
     seconds = _seconds(how_long)
     until = time.time() + seconds if seconds else 0.0
     _ask(run, "silence", root, wait, language(lang), until=until)
 
 
-def _seconds(text: str) -> float:
+def _seconds(value: str) -> float:
     """A length of time as people write it.
 
     Raises:
         typer.BadParameter: it is none, or too long.
     """
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)\s*([smhd])", text.strip().lower())
-    if text.strip().lower() in {"0", "off"}:
+    found = re.fullmatch(r"(\d+(?:\.\d+)?)\s*([smhd])", value.strip().lower())
+    if value.strip().lower() in {"0", "off"}:
         return 0.0
     if not found:
-        raise typer.BadParameter(f"{text!r} is no length of time: write 90s, 30m, 2h, 1d, or off")
+        raise typer.BadParameter(text("command.bad_duration", value=repr(value)))
     seconds = float(found[1]) * {"s": 1, "m": 60, "h": 3600, "d": 86_400}[found[2]]
     if seconds > 7 * 86_400:
-        raise typer.BadParameter(f"{text!r} is longer than 7d")
+        raise typer.BadParameter(text("command.long_duration", value=repr(value)))
     return seconds
 
 
@@ -127,15 +125,15 @@ def _ask(
     from contract.protocol.live_settings import checked
     from contract.protocol.requests import RequestKind
     from supervisor.adapters.runs import NoSuchRunError, find_run, root_of
-    from supervisor.core.messages.legacy import chinese
+    from supervisor.core.messages.legacy import translate
     from supervisor.service.client import ask
 
     place = root_of(root)
     try:
         found = find_run(place, name)
 
-        def say(text: str) -> None:
-            typer.echo(chinese(text, {}) if lang == "zh" else text, err=True)
+        def say(message: str) -> None:
+            typer.echo(translate(message, lang), err=True)
 
         changes: Sequence[object] = ()
         saved = None
@@ -157,8 +155,8 @@ def _ask(
         typer.echo(f"{kind}: {explained(error, place.path)}", err=True)
         raise typer.Exit(1) from None
     for item in changes if outcome.ok else ():
-        say(f"{found.run_id}: {item}")
-    typer.echo(f"{found.run_id}{'：' if lang == 'zh' else ': '}{outcome.told(lang)}")
+        say(join([found.run_id, item], "colon"))
+    typer.echo(localize(join([found.run_id, outcome.told(lang)], "colon"), lang))
     if not outcome.ok:
         raise typer.Exit(1)
 
@@ -167,7 +165,6 @@ def _tried(run: "RunDir", settings: Sequence[str], saved: int | None) -> tuple[l
     """The settings of a resume as the supervisor needs them, and what they change. Raises ConfigError."""
     from contract.config import read_resolved
     from contract.config.amend import amended, anchored, expanded
-    from slurm.chinese import SUBMISSION
     from slurm.cli.recipe_warnings import missing_files
 
     stored = read_resolved(run.config)
@@ -176,7 +173,7 @@ def _tried(run: "RunDir", settings: Sequence[str], saved: int | None) -> tuple[l
     whole = anchored(settings, amend(settings)[1], Path.cwd())
     config, changes = amend(whole)
     for doubt in missing_files(config.job):
-        typer.echo(SUBMISSION.told(doubt), err=True)
+        typer.echo(localize(doubt), err=True)
     return whole, changes
 
 
@@ -188,23 +185,14 @@ def _not_completed(run: "RunDir") -> "History":
 
     history = fold(JournalReader(run.journal).new())
     if history.state is RunState.COMPLETED:
-        raise ValueError(
-            "the run is completed, and nothing of it changes any more. To train further, start a new run from its "
-            f"weights: `ciuic export {run.run_id}`, then `ciuic submit CONFIG --set model.init_from=DIRECTORY` "
-            "(and --set run.steps=N)"
-        )
+        raise ValueError(Message("command.run_completed", run=run.run_id))
     return history
 
 
 def explained(error: Exception, root: Path) -> str:
-    """The error, and on a full file system what to do: the wish itself has to be written there."""
-    if not isinstance(error, OSError) or error.errno not in {errno.ENOSPC, errno.EDQUOT}:
-        from contract.config.chinese import HOT
-        from supervisor.core.messages.legacy import chinese
+    """The error in the user's language, with advice if the request could not be written for lack of space."""
+    from supervisor.core.messages.legacy import translate
 
-        said = plainly(error, spoken())
-        return HOT.chinese(chinese(said, {})) if spoken() == "zh" else said
-    return (
-        f"{error.strerror}. Nothing was asked for: {root} has no room for the request. Make room (`df -h {root}`, or a "
-        "quota), and try again; a Slurm job is ended without it by `scancel JOB` (`ciuic status RUN` names the job)"
-    )
+    if isinstance(error, OSError) and error.errno in {errno.ENOSPC, errno.EDQUOT}:
+        return text("command.no_space", error=error.strerror, root=root)
+    return translate(plainly(error))

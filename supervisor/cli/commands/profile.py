@@ -1,4 +1,4 @@
-"""`ciuic profile`: where the time of the next steps goes, and what earlier profiles said."""
+"""`ciuic profile`: profile the next steps of a run, or show earlier profiles."""
 
 import json
 from pathlib import Path
@@ -7,8 +7,10 @@ from typing import Annotated
 import typer
 
 from contract.language import language, spoken
+from contract.messages import text
 from contract.options import Lang
-from supervisor.cli.commands.operate import Name, Where, explained
+from supervisor.cli.commands.operate import explained
+from supervisor.cli.common import Name, Where
 
 _WAIT_S = 300.0
 
@@ -16,20 +18,20 @@ _WAIT_S = 300.0
 def profile(
     run: Name,
     steps: Annotated[
-        int | None, typer.Option("--steps", min=1, max=20, help="Steps to profile; else as [profile] says.")
+        int | None, typer.Option("--steps", min=1, max=20, help="Steps to profile. Default: from the recipe.")
     ] = None,
     ranks: Annotated[
-        str, typer.Option("--ranks", metavar="N,N…", help="Ranks to profile; else as [profile] says.")
+        str, typer.Option("--ranks", metavar="N,N…", help="Ranks to profile. Default: from the recipe.")
     ] = "",
-    show: Annotated[bool, typer.Option("--show", help="Only show the newest one that is there.")] = False,
+    show: Annotated[bool, typer.Option("--show", help="Show the latest existing profile.")] = False,
     as_json: Annotated[
-        bool, typer.Option("--json", help="For programs; with --show all that are there.")
+        bool, typer.Option("--json", help="Print JSON; with --show, all existing profiles.")
     ] = False,
     lang: Lang = "",
     root: Where = None,
     wait: Annotated[float, typer.Option("--wait", help="Seconds to wait for the outcome.")] = _WAIT_S,
 ) -> None:
-    """Profile the next steps of a run that trains: a table of where the time went, and traces for Perfetto."""
+    """Profile the next training steps: a time breakdown and traces for Perfetto."""
     from supervisor.adapters.runs import NoSuchRunError, find_run, root_of
     from supervisor.cli.profile_table import facts, places, table
 
@@ -47,13 +49,9 @@ def profile(
     elif there:
         typer.echo(table(there[-1], words))
         for older in there[:-1]:
-            typer.echo(f"{'更早的：' if words == 'zh' else 'earlier: '}{older}")
+            typer.echo(text("profile_table.earlier", words, path=older))
     else:
-        typer.echo(
-            f"{found.run_id}：还没有性能分析；训练时用 `ciuic profile {found.run_id}` 生成"
-            if words == "zh"
-            else f"{found.run_id}: no profile yet; `ciuic profile {found.run_id}` makes one while it trains"
-        )
+        typer.echo(text("profile_table.none", words, run=found.run_id))
 
 
 def _ask(root: object, run: object, steps: int, ranks: list[int], wait_s: float) -> Path:
@@ -64,15 +62,15 @@ def _ask(root: object, run: object, steps: int, ranks: list[int], wait_s: float)
     """
     from contract.layout import Root, RunDir
     from contract.protocol.requests import RequestKind
-    from supervisor.core.messages.legacy import chinese
+    from supervisor.core.messages.legacy import translate
     from supervisor.service.client import ask
 
     assert isinstance(root, Root)
     assert isinstance(run, RunDir)
     args = {"steps": steps, "ranks": ranks}
 
-    def say(text: str) -> None:
-        typer.echo(chinese(text, {}) if spoken() == "zh" else text, err=True)
+    def say(message: str) -> None:
+        typer.echo(translate(message), err=True)
 
     outcome = ask(root, run, RequestKind.PROFILE, wait_s=wait_s, say=say, args=args)
     if not outcome.ok:
@@ -80,8 +78,8 @@ def _ask(root: object, run: object, steps: int, ranks: list[int], wait_s: float)
     return Path(outcome.text.splitlines()[0])
 
 
-def _ranks(text: str) -> list[int]:
-    parts = [part.strip() for part in text.split(",") if part.strip()]
+def _ranks(value: str) -> list[int]:
+    parts = [part.strip() for part in value.split(",") if part.strip()]
     if not all(part.isdecimal() for part in parts):
-        raise typer.BadParameter(f"{text!r}: ranks are whole numbers, as in 0,1")
+        raise typer.BadParameter(text("command.bad_ranks", value=repr(value)))
     return [int(part) for part in parts]

@@ -1,21 +1,21 @@
 """`ciuic replay`: the decisions over a recorded journal."""
 
-import json
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from supervisor.cli.common import out
+
 
 def replay(
-    journal: Annotated[
-        Path, typer.Argument(metavar="JOURNAL", help="journal.jsonl, or the run directory it lies in.")
-    ],
-    as_json: Annotated[bool, typer.Option("--json", help="Facts for programs.")] = False,
+    journal: Annotated[Path, typer.Argument(metavar="JOURNAL", help="journal.jsonl, or its run directory.")],
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Judge a recorded journal again, verdict by verdict. Exit 1 if one comes out differently."""
+    """Replay failure detection on a recorded journal. Exits with 1 if a verdict differs."""
     from contract.config import RunConfig, read_resolved
     from contract.journaling.journal import JournalReader
+    from supervisor.view.outputs import ReplayOutput
     from supervisor.view.replay import replay as judge_again
 
     path = journal / "journal.jsonl" if journal.is_dir() else journal
@@ -32,9 +32,7 @@ def replay(
         raise typer.Exit(1)
     found = judge_again(events, config)
     if as_json:
-        typer.echo(
-            json.dumps({"version": 1, "verdicts": [item.facts() for item in found]}, ensure_ascii=False)
-        )
+        out(ReplayOutput(version=1, verdicts=[item.facts() for item in found]))
     else:
         for item in found:
             typer.echo(

@@ -1,6 +1,5 @@
-"""`ciuic report`: one HTML file that tells a run's life, fit for a post-mortem."""
+"""`ciuic report`: a self-contained HTML report of a run."""
 
-import json
 import time
 from pathlib import Path
 from typing import Annotated
@@ -8,21 +7,20 @@ from typing import Annotated
 import typer
 
 from contract.options import Lang
+from supervisor.cli.common import Json, Name, Where, out, patience, tell_silence
 
 
 def report(
-    run: Annotated[str, typer.Argument(metavar="RUN", help="Run id, or the beginning of one.")],
+    run: Name,
     output: Annotated[
         Path | None,
-        typer.Option("--output", "-o", help="Where to write it; - is stdout; else RUN.html here."),
+        typer.Option("--output", "-o", help="Output file, or - for stdout. Default: RUN.html."),
     ] = None,
-    root: Annotated[
-        Path | None, typer.Option("--root", help="Directory of the runs; else CIUIC_ROOT, else ./runs.")
-    ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Its facts for programs, on stdout.")] = False,
+    root: Where = None,
+    as_json: Json = False,
     lang: Lang = "",
 ) -> None:
-    """Write one HTML file that needs no network: the run's life, curves, faults, and where its time went."""
+    """Write a self-contained HTML report: timeline, metrics, faults and lost time."""
     from contract.errors import plainly
     from contract.language import language
     from supervisor.adapters.runs import NoSuchRunError, find_run, root_of
@@ -32,11 +30,13 @@ def report(
     try:
         found = find_run(root_of(root), run)
         words = "en" if as_json else language(lang)
-        facts = report_facts(found, time.time(), time.monotonic(), words)
+        slurm = patience()
+        facts = report_facts(found, time.time(), time.monotonic(), words, slurm)
+        tell_silence(slurm, language(lang))
         if as_json:
-            typer.echo(json.dumps(facts, ensure_ascii=False))
+            out(facts)
             return
-        text = page(facts, words)
+        text = page(facts, words).encode(errors="backslashreplace").decode()
         if output == Path("-"):
             typer.echo(text, nl=False)
             return

@@ -1,8 +1,9 @@
-"""`ciuic status`: it looks, and changes nothing."""
+"""`ciuic status`: the run list, or one run in detail."""
 
 import time
+from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -10,20 +11,21 @@ from contract.options import Lang
 from supervisor.cli.common import (
     Json,
     Where,
-    advice_of,
-    facts_of,
-    find,
     out,
     patience,
     read,
     read_of,
     tell_silence,
     unwatched_s,
+    view_for,
     wait,
 )
 
+if TYPE_CHECKING:
+    from supervisor.view.outputs import RunRow, UnreadableRun
+
 MaybeName = Annotated[
-    str, typer.Argument(metavar="[RUN]", help="Run id, or the beginning of one; none: all runs.")
+    str, typer.Argument(metavar="[RUN]", help="Run ID or a unique prefix. Default: all runs.")
 ]
 _WATCH_S = 2.0
 
@@ -32,43 +34,33 @@ def status(
     run: MaybeName = "",
     root: Where = None,
     watch: Annotated[
-        bool, typer.Option("--watch", "-w", help="Live, until interrupted. Reads files, never asks Slurm.")
+        bool, typer.Option("--watch", "-w", help="Refresh until interrupted, without querying Slurm.")
     ] = False,
     as_json: Json = False,
     lang: Lang = "",
 ) -> None:
-    """How all runs are, or one run in detail."""
+    """Show the status of all runs, or of one run in detail."""
     from contract.language import language
     from supervisor.cli.run_list import show_runs
     from supervisor.cli.tables import show_run
+    from supervisor.view.outputs import RunsOutput
+    from supervisor.view.status import status_output
 
     if watch:
         if as_json:
-            raise typer.BadParameter("--watch is for people; a program calls status --json again")
+            raise typer.BadParameter("--watch cannot be combined with --json; poll status --json instead")
         _watch(root, run, language(lang))
         return
     slurm = patience()
-    if run:
+    if run and as_json:
         now = time.time()
-        reading = read(root, run, now, slurm)
-        if as_json:
-            out(facts_of(reading, seen=unwatched_s(root, reading, now) is not None))
-        else:
-            age = unwatched_s(root, reading, now)
-            show_run(
-                facts_of(reading, language(lang), seen=age is not None),
-                _trend(root, run),
-                language(lang),
-                age,
-                advice_of(reading, language(lang)),
-            )
-        tell_silence(slurm, language(lang))
-        return
-    rows, place, holder = _all_facts(root, slurm, lang="en" if as_json else language(lang))
-    if as_json:
-        out({"version": 1, "runs": rows})
+        out(status_output(view_for(root, read(root, run, now, slurm), now)))
+    elif run:
+        show_run(*_details(root, run, language(lang), slurm))
+    elif as_json:
+        out(RunsOutput(version=1, runs=_all_facts(root, slurm)[0]))
     else:
-        show_runs(rows, place, holder, language(lang))
+        show_runs(*_all_facts(root, slurm, lang=language(lang)), language(lang))
     tell_silence(slurm, language(lang))
 
 
@@ -83,11 +75,7 @@ def _watch(root: Path | None, name: str, lang: str) -> None:
 
     def look() -> Any:
         if name:
-            now = time.time()
-            reading = read(root, name, now, None, seen)
-            age = unwatched_s(root, reading, now)
-            facts = facts_of(reading, lang, seen=age is not None)
-            return run_view(facts, _trend(root, name), lang, age, advice_of(reading, lang))
+            return run_view(*_details(root, name, lang, None, seen))
         return runs_view(*_all_facts(root, None, seen, lang), lang, console.width)
 
     console = console_for_live()
@@ -99,28 +87,48 @@ def _watch(root: Path | None, name: str, lang: str) -> None:
         return
 
 
-def _trend(root: Path | None, name: str) -> Any:
+def _details(
+    root: Path | None, name: str, lang: str, slurm: Any, watched: dict[str, Any] | None = None
+) -> tuple[Any, Any, str, float | None, str]:
+    """The arguments of `show_run`."""
     from supervisor.cli.sparkline import read_trend
+    from supervisor.view.labels import command_name
+    from supervisor.view.outputs import rendered
+    from supervisor.view.status import status_output
+    from supervisor.view.summary import recommendation
 
-    return read_trend(find(root, name))
+    now = time.time()
+    reading = read(root, name, now, slurm, watched)
+    view = view_for(root, reading, now)
+    facts = rendered(status_output(view), partial(view.translate, lang=lang))
+    age = unwatched_s(root, reading, now) if reading.events else None
+    return facts, read_trend(reading.run), lang, age, recommendation(view, command_name())
 
 
 def _all_facts(
     root: Path | None, slurm: Any, watched: dict[str, Any] | None = None, lang: str = "en"
-) -> tuple[list[dict[str, Any]], Any, Any]:
-    """One row a run; a run that cannot be read has a row that says so."""
+) -> tuple[list["RunRow | UnreadableRun"], Path, Any]:
+    """One row per run. A run that cannot be read or formatted is listed as unknown, with the error."""
+    from contract.errors import plainly
     from supervisor.adapters.leadership import current_holder
     from supervisor.adapters.runs import root_of, runs_under
+    from supervisor.cli.run_list import plain_cells
+    from supervisor.core.messages.truncate import one_line
+    from supervisor.view.outputs import UnreadableRun, rendered
+    from supervisor.view.run_view import view_of
+    from supervisor.view.status import run_row
 
     place = root_of(root)
     holder = current_holder(place)
-    rows = []
+    rows: list[RunRow | UnreadableRun] = []
     for run in runs_under(place):
+        now = time.time()
         try:
-            facts = facts_of(read_of(run, time.time(), slurm, watched), lang, seen=holder is None)
-            rows.append(
-                {key: value for key, value in facts.items() if key not in {"version", "attempts", "ranks"}}
-            )
-        except (OSError, ValueError) as error:
-            rows.append({"run": run.run_id, "state": "unknown", "reason": " ".join(str(error).split())})
+            view = view_of(read_of(run, now, slurm, watched), now, supervised=holder is not None)
+            row = rendered(run_row(view), partial(view.translate, lang=lang))
+            plain_cells(row, lang)  # fail here, not when the whole table is printed
+            rows.append(row)
+        except Exception as error:
+            reason = one_line(plainly(error, lang), 2000)
+            rows.append(UnreadableRun(run=run.run_id, state="unknown", reason=reason))
     return rows, place.path, holder

@@ -10,12 +10,14 @@ _COMMAND_S = 30.0  # a person's command that does its work alone is waited for s
 
 def supervise(
     root: Annotated[
-        Path | None, typer.Option(help="Directory of the runs; else CIUIC_ROOT, else ./runs.")
+        Path | None, typer.Option(help="Directory of the runs. Default: CIUIC_ROOT, or ./runs.")
     ] = None,
     once: Annotated[
-        bool, typer.Option("--once", help="One complete look at every run, do what is due, end.")
+        bool, typer.Option("--once", help="Poll every run once, take the due actions and exit.")
     ] = False,
-    until_done: Annotated[bool, typer.Option("--until-done", help="End when every run is final.")] = False,
+    until_done: Annotated[
+        bool, typer.Option("--until-done", help="Exit when all runs have finished.")
+    ] = False,
     takeover: Annotated[
         bool, typer.Option("--takeover", help="Take over from a supervisor on a host that cannot be reached.")
     ] = False,
@@ -29,7 +31,7 @@ def supervise(
             envvar="CIUIC_METRICS_PORT",
             min=0,
             max=65_535,
-            help="Serve /metrics for Prometheus at 127.0.0.1 and this port; 0: not at all.",
+            help="Serve /metrics for Prometheus at 127.0.0.1 and this port; 0 disables it.",
         ),
     ] = 0,
     page_port: Annotated[
@@ -39,7 +41,7 @@ def supervise(
             envvar="CIUIC_PAGE_PORT",
             min=0,
             max=65_535,
-            help="Serve the live page at this port; 0: not at all.",
+            help="Serve the dashboard at this port; 0 disables it.",
         ),
     ] = 0,
     page_host: Annotated[
@@ -47,11 +49,11 @@ def supervise(
         typer.Option(
             "--page-host",
             envvar="CIUIC_PAGE_HOST",
-            help="Address of this machine for the page; any other than 127.0.0.1 or ::1 needs CIUIC_PAGE_TOKEN.",
+            help="Listen address of the dashboard; any other than 127.0.0.1 or ::1 needs CIUIC_PAGE_TOKEN.",
         ),
     ] = "127.0.0.1",
 ) -> None:
-    """Watch over all runs under the root: see, restart, tell. Its end leaves the jobs alone."""
+    """Monitor runs, restart failed ones and send alerts. Jobs keep running when it exits."""
     import os
 
     from supervisor.adapters.leadership import RefusedError, take
@@ -66,7 +68,7 @@ def supervise(
     if not place.path.is_dir():
         # Not made here: a mistyped root would be watched for ever while the runs elsewhere are not.
         typer.echo(
-            f"supervise: {place.path} is no directory; the first `ciuic submit` makes it, or: mkdir -p {place.path}",
+            f"supervise: {place.path} is not a directory; the first `ciuic submit` creates it, or: mkdir -p {place.path}",
             err=True,
         )
         raise typer.Exit(1)

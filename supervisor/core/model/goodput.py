@@ -1,16 +1,20 @@
-"""Where a run's time went: the faults' cost by cause, and the share of the time in which training went forward for good."""
+"""Effective training time, and the time that each fault cost."""
 
+import math
 from dataclasses import dataclass
+from itertools import zip_longest
 
 from contract.journaling.events import Recovered
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
+from contract.messages import code_of
 from contract.states import Cause, RunState
+from supervisor.core.messages.legacy import is_resume
 from supervisor.core.model.observation import Observation
 
 
 @dataclass(frozen=True, kw_only=True)
 class FaultCost:
-    """What one recovered fault cost, in seconds. `repeated_s` None: the run's pace is not known.
+    """What one fault cost, in seconds. `repeated_s` None: the run's pace is not known.
 
     `restart_s` is without `queue_s`, the time between submission and go of the attempt that recovered.
     """
@@ -36,18 +40,28 @@ class LostTime:
     """`elapsed_s`: with a job, from each attempt's go to its last known moment; None: an end is not known.
 
     `queue_s`: from submission to go, of all attempts. `trained`: a step is known to have been done.
+    `faults` are recovered; `open_fault` is the cost so far of the one whose recovery is not recorded.
     """
 
     elapsed_s: float | None
     queue_s: float
     faults: tuple[FaultCost, ...]
     trained: bool = True
+    open_fault: FaultCost | None = None
+
+    @property
+    def all_faults(self) -> tuple[FaultCost, ...]:
+        return (*self.faults, self.open_fault) if self.open_fault else self.faults
 
     @property
     def lost_s(self) -> float | None:
         """None when the cost of a fault is not known."""
-        costs = [item.lost_s for item in self.faults]
-        return None if None in costs else sum(cost for cost in costs if cost is not None)
+        costs = [item.lost_s for item in self.all_faults]
+        return (
+            None
+            if None in costs or self.elapsed_s is None
+            else sum(cost for cost in costs if cost is not None)
+        )
 
     @property
     def ratio(self) -> float | None:
@@ -58,10 +72,13 @@ class LostTime:
 
 
 def lost_time(history: History, observation: Observation, now: float) -> LostTime:
-    """Detection and restart of each recovered fault, and the steps done twice at the run's usual pace."""
+    """Detection and restart of each fault, and the repeated steps at the run's mean step time."""
     pace = seconds_per_step(history, observation, now)
+    known = journal_complete(history, observation) and history.state is not RunState.UNKNOWN
+    spans = _spans(history, now) if known else []
     return LostTime(
-        elapsed_s=_elapsed(history, now),
+        elapsed_s=sum(end - start for start, end in spans) or None,
+        open_fault=_open_cost(history, observation, spans, pace),
         queue_s=sum(_waited(attempt) for attempt in history.attempts),
         faults=tuple(_cost(fault, history, pace) for fault in history.faults),
         trained=pace is not None
@@ -69,6 +86,11 @@ def lost_time(history: History, observation: Observation, now: float) -> LostTim
         or history.state is RunState.COMPLETED
         or bool(history.faults),
     )
+
+
+def journal_complete(history: History, observation: Observation) -> bool:
+    """Whether the journal is readable and covers every generation that the run directory shows."""
+    return not history.lost and (observation.attempt, observation.generation) <= history.at
 
 
 def failed_starts(history: History) -> list[tuple[AttemptHistory, GenerationHistory]]:
@@ -104,21 +126,67 @@ def _cause(fault: Recovered, history: History) -> str:
     return failed.failure.cause if failed and failed.failure else Cause.UNEXPLAINED.value
 
 
-def _elapsed(history: History, now: float) -> float | None:
-    """From each attempt's go to its last known moment. None if an attempt without a go or an end is in the way."""
-    total, last = 0.0, len(history.attempts) - 1
-    for number, attempt in enumerate(history.attempts):
-        begun = _began(attempt)
-        if begun is None:
-            continue
-        if number < last or attempt.ended is not None:
-            end = _last_moment(attempt, history)
-        else:
-            end = history.state_at if history.state.final else now
-        if end is None:
-            return None
-        total += max(0.0, end - begun)
-    return total or None
+def _open_cost(
+    history: History, observation: Observation, spans: list[tuple[float, float]], pace: float | None
+) -> FaultCost | None:
+    """What the open fault would cost if training continued at this moment."""
+    if history.open_failure is None:
+        return None
+    failed_at, first = history.open_failure.at, history.open_failure.verdict
+    until, resume_step = _continuation(history, observation)
+    steps = [
+        item.failure.step
+        for attempt, item in failed_starts(history)
+        if item.failure and (attempt.number, item.number) >= (first.attempt, first.generation)
+    ]
+    fault = Recovered(
+        attempt=first.attempt,  # the spans already exclude queue time
+        generation=first.generation,
+        step=resume_step,
+        failed_attempt=first.attempt,
+        failed_generation=first.generation,
+        detect_s=first.detected_s,
+        restart_s=sum(max(0.0, min(end, until) - max(start, failed_at)) for start, end in spans),
+        repeated_steps=max([resume_step, *steps]) - resume_step,
+    )
+    return _cost(fault, history, pace)
+
+
+def _continuation(history: History, observation: Observation) -> tuple[float, int]:
+    """When training continued after the open fault (infinite if it has not), and from which step.
+
+    No recovery is recorded while the supervisor is down, or when a hang in an observed run ends by itself.
+    """
+    saved = observation.checkpoint.step if observation.checkpoint else 0
+    if not observation.attempt:  # the run directory was not read
+        saved = history.saved_step or 0
+    newest = history.generation(*history.at)
+    if newest is None:
+        return math.inf, saved
+    current = (observation.attempt, observation.generation) == history.at
+    step = observation.step if current else -1
+    resumed = observation.resume_step if current else newest.resume_step
+    completed = history.state is RunState.COMPLETED
+    if newest.failure and newest.failed_at is not None:
+        # The surviving ranks of a failure may still finish one step.
+        if completed or step > max(newest.failure.step, resumed or 0) + 1:
+            return newest.failed_at, newest.failure.step
+        return math.inf, saved
+    resumed = saved if resumed is None else resumed
+    started = newest.resumed_at or newest.went_at
+    return (started if started and (completed or step > resumed) else math.inf), resumed
+
+
+def _spans(history: History, now: float) -> list[tuple[float, float]]:
+    """Start and end of each attempt whose workers started; empty if an end is unknown."""
+    spans = []
+    last = history.state_at if history.state.final else now
+    for attempt, following in zip_longest(history.attempts, history.attempts[1:]):
+        if (start := _began(attempt)) is not None:
+            if (end := _end(attempt, following, last)) is None:
+                return []
+            spans.append((start, max(start, end)))
+    return spans
 
 
 def _began(attempt: AttemptHistory) -> float | None:
@@ -126,15 +194,16 @@ def _began(attempt: AttemptHistory) -> float | None:
     return first.went_at if first else None
 
 
-def _last_moment(attempt: AttemptHistory, history: History) -> float | None:
-    """When the attempt stopped training: its last failure, the end of its job, or the run's final state."""
-    newest = attempt.newest
-    if newest is not None and newest.failed_at is not None:
-        return newest.failed_at
-    if attempt.ended_at is not None:
+def _end(attempt: AttemptHistory, following: AttemptHistory | None, last: float) -> float | None:
+    """A failed attempt counts until its replacement is submitted, unless a user had to resume the run."""
+    failed_at = attempt.newest.failed_at if attempt.newest else None
+    if following is None:
+        return attempt.ended_at if failed_at is None and attempt.ended_at is not None else last
+    if failed_at is None:
         return attempt.ended_at
-    is_last = history.newest is not None and history.newest.number == attempt.number
-    return history.state_at if is_last and history.state.final else None
+    if code_of(following.reason) == "request.resumed_by" or is_resume(following.reason):
+        return failed_at
+    return following.submitted_at or last
 
 
 def _queued(attempt: AttemptHistory | None, failed_attempt: int) -> float:
@@ -171,7 +240,7 @@ def _reached(
 ) -> tuple[int, float]:
     """The last step of a generation, and when."""
     if generation.failure is not None and generation.failed_at is not None:
-        return generation.failure.step, generation.failed_at
+        return generation.failure.step, generation.failed_at - generation.failure.detected_s
     newest = history.newest.newest if history.newest else None
     if generation is newest:
         return observation.step, history.state_at if history.state.final else now

@@ -1,7 +1,7 @@
 // The report's charts, drawn where the numbers change: the same buckets, the same style sheet, one cursor for all of them.
 
 import { el, put, svg } from "./dom.js";
-import { number, say, whole } from "./words.js";
+import { colon, number, say, whole } from "./words.js";
 
 const WIDTH = 1000;
 const HEIGHT = 100;
@@ -33,12 +33,16 @@ export class Charts {
       el("button", { type: "button", onclick: () => this.look(this.tenth()) }, say("last-part")), " ",
       el("span", { class: "dim" }, say("narrower")));
     this.place = el("div", { class: "charts" });
-    return [this.buttons, this.place, this.note];
+    this.constants = el("p", { class: "constants" });
+    return [this.constants, this.buttons, this.place, this.note];
   }
 
   update(curves) {
     this.curves = curves;
-    const there = CHARTS.filter(([, lines]) => lines.some(([name]) => Object.keys(this.series(name)).length));
+    const present = CHARTS.filter(([, lines]) => lines.some(([name]) => Object.keys(this.series(name)).length));
+    const there = present.filter((chart) => this.varies(chart));
+    const constants = present.filter((chart) => !there.includes(chart));
+    put(this.constants, constants.map((chart) => this.constant(chart)).join(" · "));
     const keys = there.map(([key]) => key).join();
     if (keys !== this.keys) {
       this.keys = keys;
@@ -47,6 +51,18 @@ export class Charts {
     }
     this.buttons.hidden = there.length === 0;
     this.draw();
+  }
+
+  // A constant is shown as a number. Non-finite losses are marked in the loss chart, so it stays.
+  varies([key, lines]) {
+    if (key === "loss" && Object.keys(this.curves.broken || {}).length) return true;
+    return lines.some(([name]) => new Set(Object.values(this.series(name)).flat()).size > 1);
+  }
+
+  constant([key, lines]) {
+    const values = lines.map(([name, , title]) => [Object.values(this.series(name))[0]?.[0], title]).filter(([value]) => value !== undefined);
+    const same = values.every(([value]) => value === values[0][0]);
+    return say(key) + colon() + (same ? number(values[0][0]) : values.map(([value, title]) => `${number(value)} (${say(title)})`).join(", "));
   }
 
   series(name) {
@@ -140,7 +156,7 @@ export class Charts {
       chart.below.replaceChildren(...ticks(across, 5).map((tick) => label(number(tick), "left", place(across, tick) / WIDTH)));
     }
     const width = this.curves.width;
-    const notes = [this.drawn.length ? say("buckets", { rows: whole(this.curves.rows), width }) : say("no-metrics")];
+    const notes = [this.drawn.length ? say("buckets", { rows: whole(this.curves.rows), width }) : this.constants.textContent ? "" : say("no-metrics")];
     const broken = Object.values(this.curves.broken || {}).reduce((sum, count) => sum + count, 0);
     if (broken) notes.push(say("not-finite", { count: broken }));
     if (this.curves.again_rows) notes.push(say("ends-here", { count: whole(this.curves.again_rows) }));

@@ -64,15 +64,16 @@ export class Fleet {
 
   update(picture) {
     const all = Object.entries(picture.rows || {});
-    for (const [group, tile] of this.tiles) this.count(tile, all.filter(([, row]) => row.group === group).length);
-    const found = all.filter(([name, row]) => this.wanted(name, row));
+    const matching = all.filter(([name, row]) => this.matches(name, row));
+    for (const [group, tile] of this.tiles) this.count(tile, matching.filter(([, row]) => row.group === group).length);
+    const found = matching.filter(([, row]) => !this.group || row.group === this.group);
     const place = (row) => GROUPS.indexOf(row.group);
     found.sort(([one, a], [other, b]) => place(a) - place(b) || (b.since || 0) - (a.since || 0) || (one < other ? -1 : 1));
     let over = 0;
     const shown = found.filter(([, row]) => row.group !== "done" || this.group === "done" || this.text || ++over <= OVER_ROWS).slice(0, MOST_ROWS);
     this.draw(shown);
     const left = found.length - shown.length;
-    put(this.nothing, all.length === 0 ? say("no-runs") : left ? `+ ${left}` : "");
+    put(this.nothing, all.length === 0 ? say("no-runs") : left ? say("shown-of", { count: shown.length, total: found.length }) : "");
     this.tick(this.live);
   }
 
@@ -81,9 +82,9 @@ export class Fleet {
     tile.button.classList.toggle("none", number === 0);
   }
 
-  wanted(name, row) {
+  matches(name, row) {
     const text = `${name} ${(row.reason || []).join(" ")} ${headline(row)} ${state(row.state)}`.toLowerCase();
-    return (!this.group || row.group === this.group) && (!this.text || text.includes(this.text));
+    return text.includes(this.text);
   }
 
   draw(shown) {
@@ -123,7 +124,7 @@ export class Fleet {
     fillIn(line.cells[AT.left], length(row.left_s));
     fillIn(line.cells[AT["tokens-per-s"]], number(row.speed));
     fillIn(line.cells[AT.checkpoint], whole(row.saved));
-    put(line.cells[AT.faults], String(row.faults));
+    put(line.cells[AT.faults], whole(row.faults));
   }
 
   // What grows old by itself.

@@ -7,6 +7,7 @@ import { Ranks } from "./ranks.js";
 import { Track } from "./track.js";
 import { cause, colon, failure, headline, length, moment, number, phase, pick, say, whole } from "./words.js";
 
+const OPEN_INCIDENTS = 5; // older ones are collapsed, to keep the charts in view
 const REDRAW_S = 5; // what moves by itself: the end of the strip
 
 export class Run {
@@ -22,14 +23,16 @@ export class Run {
     this.live = live;
     this.parts = Object.fromEntries(["bar", "tiles", "life", "stacks", "incidents", "notices", "checkpoints", "changed", "story"].map((key) => [key, el("div")]));
     const { parts } = this;
+    parts.incidents.id = "incidents";
     parts.bar.append(...this.makeBar());
     this.tables = el("section", { id: "ranks" }, el("h2", {}, say("rank-map")), ...this.ranks.make());
     this.over = el("section", { id: "track" }, el("h2", {}, say("track")), ...this.track.make());
     return [
       el("h1", {}, this.name), parts.bar, parts.tiles,
       el("section", {}, el("h2", {}, say("life")), parts.life),
+      parts.incidents, parts.stacks, parts.notices,
       el("section", {}, el("h2", {}, say("values")), ...this.charts.make()),
-      this.tables, this.over, parts.stacks, parts.incidents, parts.notices, parts.checkpoints, parts.changed, parts.story,
+      this.tables, this.over, parts.checkpoints, parts.changed, parts.story,
     ];
   }
 
@@ -43,7 +46,7 @@ export class Run {
       ranks: () => { this.tables.hidden = !picture.ranks; this.ranks.update(picture.ranks); },
       track: () => { this.over.hidden = !Object.keys(picture.track?.columns || {}).length; if (!this.over.hidden) this.track.update(picture.track); },
       stacks: () => this.stacks(parts.stacks, picture.stacks),
-      incidents: () => this.incidents(parts.incidents, picture.incidents || {}),
+      incidents: () => this.incidents(parts.incidents, picture.incidents || {}, picture.head.faults),
       notices: () => this.notices(parts.notices, picture.notices || {}),
       checkpoints: () => this.checkpoints(parts.checkpoints, picture.checkpoints || {}),
       changed: () => this.changed(parts.changed, picture.changed || {}),
@@ -99,11 +102,11 @@ export class Run {
       [pace, say("step-time")],
       [length(head.left_s), say("left")],
       [whole(head.saved), say("checkpoint")],
-      [head.nodes ? `${whole(head.nodes)} × ${Math.round((head.ranks || 0) / head.nodes)}` : "-", say("size")],
+      [head.nodes && head.ranks ? `${whole(head.nodes)} × ${Math.round(head.ranks / head.nodes)}` : "-", say("size")],
       [head.job?.[1] || "-", head.job ? say("job-of", { number: head.job[0], start: head.start ?? "-" }) : say("job")],
-      [String(head.faults), say("faults")],
-      [typeof head.effective === "number" ? `${(head.effective * 100).toFixed(2)} %` : "-", say("effective")],
-      [(head.alerts || []).join(" / "), say("alerts")],
+      [String(head.faults ?? say("unknown")), say("faults")],
+      [typeof head.effective === "number" ? `${(head.effective * 100).toFixed(2)} %` : say("unknown"), say("effective")],
+      head.alerts_off ? [say("alerts-off"), say("no-receiver")] : [head.alerts?.join(" / ") ?? say("unknown"), say("alerts")],
     ];
     place.className = "tiles";
     place.replaceChildren(...found.map(([value, title]) => el("div", {}, typeof value === "string" ? el("b", {}, value) : value, el("span", {}, title))));
@@ -129,12 +132,22 @@ export class Run {
     place.replaceChildren(el("h2", {}, say("stacks")), el("p", { class: "dim" }, say("stacks-of", { name: found.of })), table([say("ranks"), say("rank"), say("doing"), say("where")], rows, "figures", [0]));
   }
 
-  incidents(place, found) {
+  incidents(place, found, total) {
     const rows = Object.entries(found).reverse().map(([name, item]) => [
       moment(item.at), name, failure(item), whole(item.step), length(item.detect_s), length(item.restart_s), whole(item.repeated), this.incident(name, item),
     ]);
     const titles = ["at", "start", "state", "step", "detected", "restarted", "repeated", "reason"].map((key) => say(key));
-    place.replaceChildren(el("h2", {}, say("incidents")), rows.length ? table(titles, rows, "sentences", [3, 4, 5, 6], 7) : el("p", { class: "dim" }, say("no-incidents")));
+    const list = (part) => table(titles, part, "sentences", [3, 4, 5, 6], 7);
+    const note = (key, values) => el("p", { class: "dim" }, say(key, values));
+    const older = rows.slice(OPEN_INCIDENTS);
+    place.replaceChildren(...[
+      el("h2", {}, say("incidents")),
+      typeof total !== "number" && note("incidents-unknown"),
+      total === 0 && note("no-incidents"),
+      total > rows.length && note("shown-of", { count: rows.length, total: whole(total) }),
+      rows.length && list(rows.slice(0, OPEN_INCIDENTS)),
+      older.length && this.folded("incidents", older.length, list(older), "earlier"),
+    ].filter(Boolean));
   }
 
   incident(name, item) {
@@ -166,8 +179,8 @@ export class Run {
     place.replaceChildren(...(lines.length ? [el("h2", {}, say("story")), this.folded("story", lines.length, el("ol", { class: "story", reversed: true }, lines.map((line) => el("li", {}, line))))] : []));
   }
 
-  folded(name, count, inside) {
-    return el("details", { open: this.open.has(name), ontoggle: (event) => this.open[event.target.open ? "add" : "delete"](name) }, el("summary", {}, say("all-of-them", { count: whole(count) })), inside);
+  folded(name, count, inside, title = "latest") {
+    return el("details", { open: this.open.has(name), ontoggle: (event) => this.open[event.target.open ? "add" : "delete"](name) }, el("summary", {}, say(title, { count: whole(count) })), inside);
   }
 }
 

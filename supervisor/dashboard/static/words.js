@@ -30,7 +30,7 @@ function stored() {
   try { return localStorage.getItem("ciuic-language"); } catch { return ""; }
 }
 
-export const colon = () => (at ? "：" : ": ");
+export const colon = () => say("colon");
 export const pick = (pair) => (pair ? pair[at] : "");
 
 export function say(key, values = {}) {
@@ -63,12 +63,12 @@ export function failure({ verdict: found, cause: why }) {
 // 48 seconds, 12.5 minutes, 3.1 hours: as the alerts say it.
 export function length(seconds) {
   if (seconds === null || seconds === undefined) return "-";
-  const units = [[172800, 86400, "天", "days"], [7200, 3600, "小时", "h"], [120, 60, "分钟", "min"]];
-  for (const [least, unit, zh, en] of units) {
-    if (seconds >= least) return `${(seconds / unit).toFixed(1)} ${at ? zh : en}`;
+  const units = [[172800, 86400, "unit-days"], [7200, 3600, "unit-hours"], [120, 60, "unit-minutes"]];
+  for (const [least, unit, name] of units) {
+    if (seconds >= least) return `${(seconds / unit).toFixed(1)} ${say(name)}`;
   }
   const digits = seconds > 0 && seconds < 10 ? 1 : 0;
-  return `${Math.max(0, seconds).toFixed(digits).replace(/\.0$/, "")} ${at ? "秒" : "s"}`;
+  return `${Math.max(0, seconds).toFixed(digits).replace(/\.0$/, "")} ${say("unit-seconds")}`;
 }
 
 export const whole = (value) => (value === null || value === undefined ? "-" : Math.round(value).toLocaleString("en-US"));

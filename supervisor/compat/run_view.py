@@ -1,0 +1,119 @@
+"""Functions of release 0.1.0 that `RunView` supersedes."""
+
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from contract.config import RunConfig
+from contract.journaling.events import Event
+from contract.journaling.history import History
+from contract.layout import Root
+from contract.messages import localize
+from supervisor.core.model.actions import Action
+from supervisor.core.model.goodput import LostTime
+from supervisor.core.model.observation import Observation
+from supervisor.core.model.verdict import Verdict
+from supervisor.dashboard.current import header, list_row
+from supervisor.report.curves import Curves
+from supervisor.report.facts import report_output
+from supervisor.view.effective_state import state_seen, with_failure
+from supervisor.view.labels import command_name
+from supervisor.view.load import Reading
+from supervisor.view.outputs import StatusOutput, rendered
+from supervisor.view.run_view import NOTHING, RunView, build_view, view_of
+from supervisor.view.snapshot import RunSeen
+from supervisor.view.status import status_output
+from supervisor.view.summary import described, recommendation, situation
+from supervisor.view.unmanaged import Refresher
+
+VERSION = 1
+
+
+def _view(history: History, observation: Observation = NOTHING, **fields: Any) -> RunView:
+    return replace(build_view(RunSeen(run=history.run, history=history)), observation=observation, **fields)
+
+
+def status(history: History, observation: Observation, verdict: Verdict, now: float) -> StatusOutput:
+    return status_output(_view(history, observation, verdict=verdict, at=now))
+
+
+def facts_of(reading: Reading, lang: str = "en", *, seen: bool) -> StatusOutput:
+    view = view_of(reading, time.time(), supervised=not seen)  # noqa: TID251 - it has no `now`
+    return rendered(status_output(view), partial(view.translate, lang=lang))
+
+
+def facts(
+    status: Mapping[str, Any],
+    history: History,
+    config: RunConfig,
+    events: Sequence[Event],
+    lost: LostTime,
+    curves: Curves,
+    now: float,
+) -> dict[str, Any]:
+    view = _view(history, config=config, at=now)
+    vars(view)["time"] = lost  # presets the cached property
+    report = dict(report_output(view, events, curves))
+    return report | {key: status[key] for key in (report.keys() & status.keys()) - {"attempts"}}
+
+
+def as_seen(reading: Reading, now: float) -> Reading:
+    state = state_seen(reading.history, reading.observation, reading.verdict, reading.config, now)
+    if state is None:
+        return reading
+    return replace(reading, history=replace(reading.history, state=state, reason=reading.verdict.reason))
+
+
+def recorded(reading: Reading, now: float) -> History:
+    return with_failure(reading.history, reading.observation, reading.verdict, now)
+
+
+def meaning(history: History, observation: Observation, verdict: Verdict, lang: str) -> str:
+    return situation(_view(history, observation, verdict=verdict), lang)
+
+
+def reason_of(history: History, observation: Observation, verdict: Verdict, lang: str) -> str:
+    return _view(with_failure(history, observation, verdict, 0.0)).translate(verdict.reason, lang)
+
+
+def coming(actions: Sequence[Action], lang: str, history: History) -> list[str]:
+    return described(_view(history), actions, lang)
+
+
+def advice(
+    history: History, observation: Observation, shown: tuple[Verdict, RunConfig] | None, lang: str, ciuic: str
+) -> str:
+    fields = {"verdict": shown[0], "config": shown[1]} if shown else {}
+    return localize(recommendation(_view(history, observation, **fields), ciuic), lang)
+
+
+def advice_of(reading: Reading, lang: str) -> str:
+    return advice(
+        reading.history, reading.observation, (reading.verdict, reading.config), lang, command_name()
+    )
+
+
+def row(seen: RunSeen) -> dict[str, Any]:
+    return list_row(build_view(seen))
+
+
+def head(seen: RunSeen, digest: Sequence[str] | None) -> dict[str, Any]:
+    return header(build_view(seen), digest)
+
+
+def group_of(seen: RunSeen) -> str:
+    return str(row(seen)["group"])
+
+
+class OverBefore:
+    """`Refresher` for finished runs."""
+
+    def __init__(self, root: Root, breathe: Callable[[], None]) -> None:
+        self._refresher, self._breathe = Refresher(root), breathe
+
+    def looked_at(self, runs: Sequence[RunSeen], first: Collection[str] = ()) -> list[RunSeen]:
+        finished = iter(self._refresher.refreshed([seen for seen in runs if seen.state.final], first))
+        self._breathe()
+        return [next(finished) if seen.state.final else seen for seen in runs]

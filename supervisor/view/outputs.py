@@ -1,0 +1,211 @@
+"""Types of the `--json` outputs about runs. Times are UTC seconds, durations are seconds, unknown is null."""
+
+from collections.abc import Callable
+from typing import Any, Literal, TypeVar, cast
+
+from typing_extensions import TypedDict
+
+from contract.messages import with_codes
+from contract.messages.coded import Coded
+from contract.states import RunState
+
+T = TypeVar("T")
+_MESSAGES = frozenset({"reason", "failure", "end_reason", "problem", "save_problem", "journal_problems"})
+
+
+class NewestCheckpoint(TypedDict):
+    step: int
+    path: str
+    valid: Literal[True]
+
+
+class Transfer(TypedDict):
+    checkpoint: str
+    bytes: int
+    of: int
+
+
+class Replica(Coded):
+    kind: str
+    where: str
+    step: int | None
+    behind_s: float
+    trouble: str | None
+    reason: str | None
+    sending: Transfer | None
+
+
+class Acknowledged(TypedDict):
+    by: str
+    at: float | None
+    keys: list[str]
+
+
+class Silenced(TypedDict):
+    by: str
+    until: float
+
+
+class Delayed(Coded):
+    reason: str
+    until: float
+
+
+class Alerts(TypedDict):
+    sent: int | None
+    pending: int | None
+    failed: int | None
+    off: bool | None
+    acknowledged: Acknowledged | None
+    silenced: Silenced | None
+    held_back: Delayed | None
+    problem: str
+
+
+class QueueProblem(Coded):
+    since: float
+    reason: str
+
+
+class Request(TypedDict):
+    kind: str
+    by: str
+
+
+class Summary(Coded):
+    """The keys that status, explain and report share."""
+
+    run: str
+    state: RunState
+    reason: str
+    trouble: str | None
+    since: float | None
+    step: int | None
+    target_step: int | None
+    newest_checkpoint: NewestCheckpoint | None
+    failures: int | None
+    ettr: float | None
+
+
+class RunRow(Summary):
+    left_s: float | None
+    copies: list[Replica]
+    hot: dict[str, Any]
+    requests: list[Request]
+    alerts: Alerts
+    journal_problems: list[str]
+    queue_problem: QueueProblem | None
+    save_problem: str | None
+    watched: bool
+    observe_only: bool
+    unknown_settings: list[str]
+
+
+class UnreadableRun(Coded):
+    run: str
+    state: Literal["unknown"]
+    reason: str
+
+
+class RunsOutput(TypedDict):
+    version: Literal[1]
+    runs: list[RunRow | UnreadableRun]
+
+
+class Generation(Coded):
+    number: int
+    verdict: str | None
+    reason: str | None
+    suspects: list[int]
+    phase: str | None
+    first_step: int | None
+    restored_from: str | None
+    last_step: int | None
+
+
+class Attempt(TypedDict):
+    number: int
+    job_id: str | None
+    nodes: list[str]
+    spares: list[str]
+    generations: list[Generation]
+
+
+class Rank(TypedDict):
+    rank: int
+    node: str
+    pid: int
+    phase: str
+    step: int
+
+
+class StatusOutput(RunRow):
+    version: Literal[1]
+    attempts: list[Attempt]
+    ranks: list[Rank]
+
+
+class CurrentVerdict(Coded):
+    kind: str
+    reason: str
+    cause: str
+
+
+class ExplainOutput(Summary):
+    version: Literal[1]
+    story: list[str]
+    verdict: CurrentVerdict
+    next: list[str]
+
+
+class Judgement(Coded):
+    verdict: str
+    cause: str
+    reason: str
+
+
+class ReplayedVerdict(TypedDict):
+    seq: int
+    attempt: int
+    generation: int
+    recorded: Judgement
+    again: Judgement
+    same: bool
+
+
+class ReplayOutput(TypedDict):
+    version: Literal[1]
+    verdicts: list[ReplayedVerdict]
+
+
+class ExportOutput(TypedDict):
+    version: Literal[1]
+    step: int
+    path: str
+    bytes: int
+    tokenizer: list[str]
+
+
+class LogLineOutput(TypedDict):
+    version: Literal[1]
+    time: str | None
+    attempt: int
+    generation: int | None
+    node: str
+    rank: int | None
+    level: str | None
+    text: str
+
+
+def rendered(output: T, translate: Callable[[str], str] = str) -> T:
+    """A copy of an output with the code of each `reason` added and its messages translated."""
+
+    def visit(key: str, value: Any) -> Any:
+        if isinstance(value, list):
+            return [visit(key, item) for item in value]
+        if isinstance(value, dict) and key not in {"labels", "reason_args"}:
+            coded = value | with_codes({"reason": value["reason"]}) if "reason" in value else value
+            return {name: visit(name, item) for name, item in coded.items()}
+        return translate(value) if key in _MESSAGES and isinstance(value, str) else value
+
+    return cast("T", visit("", output))

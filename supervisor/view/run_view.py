@@ -1,0 +1,184 @@
+"""`RunView`: every fact about a run that more than one output shows, derived in one place."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+from contract.config import RunConfig
+from contract.journaling.history import History
+from contract.messages import Message
+from contract.states import JobState, RunState, VerdictKind
+from supervisor.core.messages.legacy import failures_of, translate
+from supervisor.core.messages.truncate import one_line
+from supervisor.core.model.actions import Action
+from supervisor.core.model.goodput import LostTime, failed_starts, journal_complete, lost_time
+from supervisor.core.model.observation import JobLook, Observation
+from supervisor.core.model.status import idle_s, left_s, saved_of, since_of, step_of
+from supervisor.core.model.verdict import Verdict
+from supervisor.view.effective_state import snapshot, with_failure
+from supervisor.view.load import Reading
+from supervisor.view.snapshot import RunSeen
+
+NOTHING = Observation(attempt=0, generation=0, job=JobLook(state=JobState.UNKNOWN))
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunView:
+    """A run at the time `at` (UTC seconds). None always means unknown or not applicable, never zero.
+
+    `history` includes the state and the failure that were observed but are not in the journal.
+    `config` is None, and `observation` empty, while the run directory has not been read.
+    """
+
+    run: str
+    at: float
+    history: History
+    observation: Observation
+    verdict: Verdict
+    config: RunConfig | None = None
+    actions: tuple[Action, ...] = ()
+    state_recorded: bool = True
+    logged_step: int | None = None
+    alerts_configured: bool | None = None
+    alert_problem: str = ""
+
+    @property
+    def state(self) -> RunState:
+        return self.history.state
+
+    @property
+    def reason(self) -> str:
+        """What ended the run or caused its recovery; otherwise the current verdict."""
+        caused = self.state.final or self.state is RunState.RECOVERING
+        return (self.history.reason if caused else "") or self.verdict.reason
+
+    @property
+    def trouble(self) -> str | None:
+        """The current verdict, if it is a failure or a warning."""
+        troubled = (self.verdict.failed or self.verdict.told) and not self.state.final
+        return self.verdict.kind.value if troubled else None
+
+    @property
+    def since(self) -> float | None:
+        """When the current state or trouble began."""
+        history = self.history if self.state_recorded else replace(self.history, state_at=0.0)
+        return since_of(history, self.observation, self.verdict, self.at)
+
+    @cached_property
+    def step(self) -> int | None:
+        return self.logged_step or step_of(self.history, self.observation)
+
+    @property
+    def target_step(self) -> int | None:
+        return self.history.target_steps or None
+
+    @property
+    def left_s(self) -> float | None:
+        return (
+            left_s(self.history, self.observation, self.verdict, self.at)
+            if self.observation.attempt
+            else None
+        )
+
+    @property
+    def checkpoint_step(self) -> int | None:
+        """The newest checkpoint that is valid on disk. The journal also lists deleted ones."""
+        return saved_of(self.observation)
+
+    @property
+    def progress_at(self) -> tuple[float, float] | None:
+        """The last progress of the most recently active worker, and of the one that has been idle longest."""
+        idle = None if self.state.final else idle_s(self.observation)
+        return (self.at - idle[0], self.at - idle[1]) if idle else None
+
+    @property
+    def failures(self) -> int | None:
+        """Generations that failed, recovered or not."""
+        return len(failed_starts(self.history)) if journal_complete(self.history, self.observation) else None
+
+    @cached_property
+    def time(self) -> LostTime:
+        return lost_time(self.history, self.observation, self.at)
+
+    @property
+    def ettr(self) -> float | None:
+        """The effective training time ratio."""
+        return None if self.time.ratio is None else round(self.time.ratio, 4)
+
+    @property
+    def save_problem(self) -> str | None:
+        failure = self.history.save_failure
+        return failure.reason if failure and self.history.saves_failing and not self.state.final else None
+
+    @property
+    def queue_problem(self) -> tuple[float, str] | None:
+        """Since when the supervisor cannot query Slurm, and why."""
+        return None if self.state.final else self.history.queue_silent
+
+    @property
+    def alert_counts(self) -> tuple[int, int, int] | None:
+        """Sent, pending and failed."""
+        history = self.history
+        return None if history.lost else (history.alerts_sent, len(history.outbox), history.alerts_failed)
+
+    @property
+    def alerts_off(self) -> bool | None:
+        """Whether no receiver is configured. In the journal, alerts then fail without a delivery attempt."""
+        history = self.history
+        if history.sent_at or history.alerts_sent:
+            return False
+        if self.alerts_configured is not None:
+            return not self.alerts_configured
+        dropped = history.alerts_failed and not history.outbox
+        return True if dropped or (self.config and not self.config.alerts.receivers) else None
+
+    def translate(self, message: str, lang: str) -> str:
+        """A message, or a reason from an old journal of this run, in `lang`."""
+        return message if lang == "en" else translate(message, lang, self._old_failures)
+
+    @cached_property
+    def _old_failures(self) -> Mapping[str, str]:
+        return failures_of(self.history)
+
+
+def build_view(seen: RunSeen) -> RunView:
+    """The view of a snapshot, from the daemon or from `view_of`."""
+    history, shown = seen.history, seen.shown
+    observation, at = (shown.observation, shown.at) if shown else (NOTHING, history.state_at)
+    verdict = (
+        shown.verdict if shown else Verdict(kind=VerdictKind.UNKNOWN, reason=seen.problem or history.reason)
+    )
+    if not history.run and seen.state is RunState.UNKNOWN:
+        history = replace(history, run=seen.run, lost=verdict.reason)
+    if not history.state.final:
+        history = with_failure(history, observation, verdict, at)
+    recorded = seen.state is history.state
+    if not recorded:  # the last heartbeat is the best estimate for the end of such a run
+        last_heartbeat = at - min((node.silent_s for node in observation.nodes), default=0.0)
+        history = replace(history, state=seen.state, reason=verdict.reason, state_at=last_heartbeat)
+    return RunView(
+        run=seen.run,
+        at=at,
+        history=history,
+        observation=observation,
+        verdict=verdict,
+        config=shown.config if shown else None,
+        actions=shown.actions if shown else (),
+        state_recorded=recorded,
+        logged_step=shown.logged_step if shown else None,
+        alerts_configured=seen.alerts_configured,
+    )
+
+
+def view_of(reading: Reading, now: float, *, supervised: bool) -> RunView:
+    """The view of a command. A Slurm outage that a supervisor recorded is ignored once that supervisor is gone."""
+    history = reading.history if supervised else replace(reading.history, queue_silent=None)
+    shown = snapshot(reading, now, supervised=supervised)
+    view = build_view(RunSeen(run=reading.run.run_id, history=history, shown=shown))
+    return replace(view, alert_problem=reading.alert_problem)
+
+
+def undisplayable(run: str, error: Exception) -> RunSeen:
+    """The replacement for a run whose data raised an error when it was formatted."""
+    reason = Message("view.undisplayable", error=one_line(f"{type(error).__name__}: {error}"))
+    return RunSeen(run=run, history=History(), problem=reason)

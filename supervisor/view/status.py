@@ -1,0 +1,164 @@
+"""Formats a `RunView` as the JSON of `ciuic status` and `ciuic explain`."""
+
+from collections.abc import Sequence
+
+from contract.copies.report import Report
+from contract.copies.target import Kind
+from contract.journaling.history import AttemptHistory, GenerationHistory
+from supervisor.core.model.actions import Action
+from supervisor.notify.dispatcher import held_back
+from supervisor.view.outputs import (
+    Alerts,
+    Attempt,
+    ExplainOutput,
+    Generation,
+    Replica,
+    RunRow,
+    StatusOutput,
+    Summary,
+)
+from supervisor.view.run_view import RunView
+from supervisor.view.summary import described
+
+
+def summary(view: RunView) -> Summary:
+    """The keys that status, explain and report share."""
+    newest = view.observation.checkpoint
+    return {
+        "run": view.run,
+        "state": view.state,
+        "reason": view.reason,
+        "trouble": view.trouble,
+        "since": view.since,
+        "step": view.step,
+        "target_step": view.target_step,
+        "newest_checkpoint": {"step": newest.step, "path": newest.path, "valid": True} if newest else None,
+        "failures": view.failures,
+        "ettr": view.ettr,
+    }
+
+
+def run_row(view: RunView) -> RunRow:
+    """One entry of the run list."""
+    config, queue = view.config, view.queue_problem
+    return {
+        **summary(view),
+        "left_s": view.left_s,
+        "copies": [_copy(kind, report, view.at) for kind, report in view.observation.copies.items()],
+        "hot": dict(view.history.hot),
+        "requests": [{"kind": item.kind.value, "by": item.by} for item in view.observation.requests],
+        "alerts": alerts(view),
+        "journal_problems": list(view.history.damaged),
+        "queue_problem": {"since": queue[0], "reason": queue[1]} if queue else None,
+        "save_problem": view.save_problem,
+        "watched": config is None or config.metadata.watched,
+        "observe_only": config is not None and config.supervisor.observe_only,
+        "unknown_settings": list(config.passed_over) if config else [],
+    }
+
+
+def status_output(view: RunView) -> StatusOutput:
+    """One run with its attempts and ranks."""
+    return {
+        "version": 1,
+        **run_row(view),
+        "attempts": [_attempt(attempt, view) for attempt in view.history.attempts],
+        "ranks": [
+            {"rank": one.rank, "node": seen.node, "pid": one.pid, "phase": one.phase.word, "step": one.step}
+            for seen, one in view.observation.workers
+        ],
+    }
+
+
+def explain_output(view: RunView, story: list[str], actions: Sequence[Action]) -> ExplainOutput:
+    """One run with its timeline and the actions that a supervisor would take."""
+    return {
+        "version": 1,
+        **summary(view),
+        "story": story,
+        "verdict": {"kind": view.verdict.kind, "reason": view.verdict.reason, "cause": view.verdict.cause},
+        "next": described(view, actions, "en"),
+    }
+
+
+def alerts(view: RunView) -> Alerts:
+    """Delivery counts, and whatever keeps alerts from being sent."""
+    history, ack = view.history, view.history.acknowledged
+    sent, pending, failed = view.alert_counts or (None, None, None)
+    delay = held_back(history, view.config.alerts.receivers, view.at) if view.config else None
+    muted = history.silenced_until > view.at
+    return {
+        "sent": sent,
+        "pending": pending,
+        "failed": failed,
+        "off": view.alerts_off,
+        "acknowledged": {"by": ack.by, "at": history.acknowledged_at, "keys": list(ack.keys)}
+        if ack
+        else None,
+        "silenced": {"by": history.silenced_by, "until": history.silenced_until} if muted else None,
+        "held_back": {"reason": delay.reason, "until": delay.until} if delay else None,
+        "problem": view.alert_problem,
+    }
+
+
+def _copy(kind: Kind, report: Report, now: float) -> Replica:
+    """`behind_s`: for how long something newer has been waiting, 0.0 when nothing is."""
+    return {
+        "kind": kind.value,
+        "where": report.where,
+        "step": report.newest[0] if report.newest else None,
+        "behind_s": round(max(0.0, now - report.behind_since), 1) if report.behind_since else 0.0,
+        "trouble": report.trouble.value if report.trouble else None,
+        "reason": report.text or None,
+        "sending": {"checkpoint": report.sending, "bytes": report.sent, "of": report.total}
+        if report.sending
+        else None,
+    }
+
+
+def _attempt(attempt: AttemptHistory, view: RunView) -> Attempt:
+    observation = view.observation
+    current = attempt.number == observation.attempt
+    nodes = next((item.members for item in reversed(attempt.generations) if item.members), ())
+    if current and observation.members:
+        nodes = observation.members
+    known = frozenset(nodes)
+    beating = [seen.node for seen in observation.nodes if seen.beat] if current else []
+    generations = attempt.generations
+    if (
+        current and observation.generation and not generations
+    ):  # begun, and no supervisor has written it down yet
+        generations = (GenerationHistory(number=observation.generation),)
+    return {
+        "number": attempt.number,
+        "job_id": attempt.job_id or None,
+        "nodes": list(nodes),
+        "spares": [node for node in beating if node not in known] if known else [],
+        "generations": [_generation(attempt, generation, view) for generation in generations],
+    }
+
+
+def _generation(attempt: AttemptHistory, generation: GenerationHistory, view: RunView) -> Generation:
+    """A failed generation shows its failure, the current one the current verdict."""
+    failure, observation, verdict = generation.failure, view.observation, view.verdict
+    suspects, phase = generation.accused
+    result: Generation = {
+        "number": generation.number,
+        "verdict": failure.verdict if failure else None,
+        "reason": failure.reason if failure else generation.reason or None,
+        "suspects": list(suspects),
+        "phase": phase or None,
+        "first_step": generation.resume_step,
+        "restored_from": generation.restored_from or None,
+        "last_step": failure.step if failure and failure.step >= 0 else None,
+    }
+    here = (attempt.number, generation.number)
+    if failure is None and here == view.history.at == (observation.attempt, observation.generation):
+        result |= {
+            "verdict": verdict.kind.value,
+            "reason": verdict.reason,
+            "suspects": list(verdict.suspects),
+            "phase": verdict.limits.get("phase"),
+            "last_step": observation.step if observation.workers else None,
+        }
+    return result

@@ -1,0 +1,63 @@
+"""Effective training time while a fault is open, against values computed by hand."""
+
+import pytest
+
+from contract.journaling import events as ev
+from contract.journaling.replay import fold
+from supervisor.core.alerting.digest import digests
+from supervisor.core.model.goodput import lost_time
+from supervisor.core.model.observation import CheckpointLook
+from tests.supervisor.conftest import config_of
+from tests.supervisor.core.make import failure, node, seen, worker
+from tests.supervisor.dashboard.scenes import history_of
+
+START = 1000.0
+SAVED = CheckpointLook(step=80, attempt=1, generation=1, path="p")
+ENDED = (120, ev.AttemptEnded(attempt=1, job_state="ended-failed", reason=""))
+FAILED = (130, ev.StateChanged(state="failed", reason=""))
+RESTARTED = [
+    (115, ev.GenerationWent(attempt=1, generation=2, members=("n0",), master="n0", port=1)),
+    (120, ev.GenerationResumed(attempt=1, generation=2, step=80)),
+]
+
+
+def queued(reason):
+    return [
+        (150, ev.AttemptIntended(attempt=2, tag="t", reason=reason)),
+        (150, ev.AttemptSubmitted(attempt=2, job_id="8")),
+    ]
+
+
+def after_a_hang(later, step=100):
+    """100 steps of one second, a checkpoint at 80, and a hang that is detected after 10 seconds."""
+    timed = [(110, failure(step=100, detected_s=10.0)), *later]
+    events = (ev.Event(seq=9, time=START + at, epoch=1, body=body) for at, body in timed)
+    history = fold(events, history_of("r", 1, at=START))
+    generation = history.attempts[0].newest.number
+    beat = node(0, worker(0, step=step), generation=generation)
+    return history, seen(beat, generation=generation, checkpoint=SAVED, resume_step=80 * (generation - 1))
+
+
+@pytest.mark.parametrize(
+    ("later", "step", "elapsed", "lost"),
+    [
+        pytest.param([], 100, 200, 120, id="not restarted"),
+        pytest.param([ENDED], 100, 200, 120, id="backing off"),
+        pytest.param([ENDED, *queued("hang")], 100, 150, 70, id="queue time is excluded"),
+        pytest.param([ENDED, FAILED], 100, 130, 50, id="given up"),
+        pytest.param([ENDED, FAILED, *queued("resumed by operator")], 100, 110, 30, id="resumed by a user"),
+        pytest.param(RESTARTED, 80, 200, 120, id="restarted without progress"),
+        pytest.param(RESTARTED, 160, 200, 40, id="recovered while the supervisor was down"),
+        pytest.param([], 190, 200, 10, id="the hang ended by itself"),
+    ],
+)
+def test_an_open_fault_counts_until_training_continues(later, step, elapsed, lost):
+    time = lost_time(*after_a_hang(later, step), START + 200)
+    assert (time.elapsed_s, time.lost_s, time.ratio) == pytest.approx((elapsed, lost, 1 - lost / elapsed))
+
+
+def test_the_digest_includes_an_open_fault():
+    config = config_of(alerts={"wecom": [{"digest_at": "00:20", "timezone": "UTC"}]})
+    [digest] = digests(*after_a_hang([]), config, START + 200)
+    assert "40.0%" in digest.text["en"]
+    assert "lost 100 s" in digest.text["en"]

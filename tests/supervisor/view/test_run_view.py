@@ -1,0 +1,273 @@
+"""Status, explain, report, dashboard and Prometheus show the same facts, and one bad run affects no other."""
+
+import gzip
+import json
+import math
+import os
+import shutil
+import threading
+import time
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+
+import pytest
+from prometheus_client import generate_latest
+
+from contract.journaling.journal import JournalReader
+from contract.journaling.replay import fold
+from contract.protocol.metrics import merged
+from supervisor.adapters.checkpoints import CheckpointReader
+from supervisor.cli.commands.explain import explain
+from supervisor.cli.commands.report import report
+from supervisor.cli.commands.status import status
+from supervisor.core.model.actions import Wait
+from supervisor.dashboard.publisher import Painter
+from supervisor.dashboard.snapshots import RunPicture, fleet
+from supervisor.service.exporter import _Runs
+from supervisor.view import unmanaged
+from supervisor.view.run_view import build_view
+from supervisor.view.snapshot import RunSeen
+from supervisor.view.summary import next_line
+from tests.cli import Command
+from tests.ports import free_port
+from tests.supervisor.dashboard.scenes import ask, look_at
+from tests.supervisor.schemas import check
+from tests.supervisor.service.test_exporter import samples, scrape
+from tests.supervisor.view.stored import (
+    STORED,
+    append,
+    checkpoint,
+    crash,
+    delete_checkpoints,
+    events,
+    finish,
+    stored_run,
+    write_journal,
+)
+from tests.waiting import wait_for
+
+
+@pytest.fixture
+def printed(root, capsys):
+    def call(command, name="stored", lang="en", **options):
+        command(name, root=root.path, lang=lang, **options)
+        return capsys.readouterr().out
+
+    return call
+
+
+def snapshot(run):
+    """As the daemon publishes a run that it does not manage."""
+    history = fold(JournalReader(run.journal).new())
+    shown = None if history.state.final else unmanaged.Onlooker(run).look(time.time(), time.monotonic())
+    return RunSeen(run=run.run_id, history=history, shown=shown)
+
+
+def exported(runs, root=None):
+    return samples(generate_latest(_Runs(lambda: runs, "1", root)).decode())
+
+
+def agreed(root, run, printed):
+    """The facts of a run, after checking that all five outputs show them."""
+    keys = ("state", "step", "target_step", "failures", "ettr")
+    outputs = {
+        one.__name__: check(one.__name__, printed(one, as_json=True)) for one in (status, explain, report)
+    }
+    outputs["runs"] = check("runs", printed(status, "", as_json=True))["runs"][0]
+    found = {
+        name: {key: output[key] for key in keys} | {"saved": (output["newest_checkpoint"] or {}).get("step")}
+        for name, output in outputs.items()
+    }
+    facts = found["status"]
+    [seen] = unmanaged.Refresher(root).refreshed([snapshot(run)])
+    picture = RunPicture(run, lambda: None).paint(seen)
+    names = ("state", "step", "target", "faults", "effective", "saved")
+    found["dashboard"] = {key: picture["head"][name] for key, name in zip(facts, names, strict=True)}
+    assert found == dict.fromkeys(found, facts)
+    assert outputs["report"]["effective_time"]["ratio"] == picture["time"]["effective"] == facts["ettr"]
+    assert len({(output["reason"], output["trouble"], output["since"]) for output in outputs.values()}) == 1
+
+    series, label, live = exported([snapshot(run)], root), ("run", run.run_id), not seen.state.final
+    assert series["ciuic_run_state", label, ("state", facts["state"])] == 1
+    assert series.get(("ciuic_run_checkpoint_last_valid_step", label)) == facts["saved"]
+    assert series.get(("ciuic_run_step", label)) == (facts["step"] if live else None)
+    assert series.get(("ciuic_run_effective_time_ratio", label)) == (facts["ettr"] if live else None)
+    verdicts = [value for key, value in series.items() if key[0] == "ciuic_run_verdicts_total"]
+    if facts["failures"] is None:
+        assert not verdicts
+        assert ("ciuic_run_steps_redone_total", label) not in series
+    else:
+        by_cause = sum(row["failures"] for row in outputs["report"]["lost_time"])
+        assert sum(verdicts) == len(picture["incidents"]) == by_cause == facts["failures"]
+    return facts
+
+
+@pytest.fixture
+def frozen(monkeypatch):
+    """All outputs see the same moment."""
+    monkeypatch.setattr(time, "time", cache(time.time))
+
+
+VARIANTS = {
+    "deleted checkpoints": (lambda run: delete_checkpoints(run, 80, 120), {"saved": 40}),
+    "no checkpoints": (lambda run: shutil.rmtree(run.checkpoints), {"saved": None}),
+    "corrupt manifest": (lambda run: (checkpoint(run, 120) / "MANIFEST.json").write_text("{"), {"saved": 80}),
+    "truncated shard": (lambda run: os.truncate(checkpoint(run, 120) / "rank-1.json", 1), {"saved": 80}),
+    "torn journal": (lambda run: os.truncate(run.journal, run.journal.stat().st_size - 20), {"saved": 120}),
+    "truncated journal": (lambda run: write_journal(run, events(run)[:10]), {"failures": None, "ettr": None}),
+    "empty journal": (
+        lambda run: write_journal(run, []),
+        {"state": "unknown", "failures": None, "ettr": None},
+    ),
+    "never supervised": (
+        lambda run: write_journal(run, events(run)[:3]),
+        {"state": "running", "step": 131, "ettr": None},
+    ),
+    "open fault": (crash, {"state": "recovering", "failures": 2, "ettr": pytest.approx(0.02, abs=0.005)}),
+    "no metrics": (lambda run: shutil.rmtree(run.metrics), {"step": 131}),
+    "finished": (finish, {"state": "completed", "failures": 1, "saved": 120}),
+    "finished and cleaned": (lambda run: (finish(run), delete_checkpoints(run, 120)), {"saved": 80}),
+    "failed": (lambda run: (crash(run), finish(run, "failed")), {"state": "failed", "failures": 2}),
+}
+
+
+@pytest.mark.usefixtures("frozen")
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_all_outputs_agree_on_a_damaged_run(root, printed, variant):
+    damage, expected = VARIANTS[variant]
+    damage(run := stored_run(root))
+    facts = agreed(root, run, printed)
+    assert {key: facts[key] for key in expected} == expected
+    ettr = "未知" if facts["ettr"] is None else f"{facts['ettr']:.2%}"
+    assert f"有效训练时间：{ettr}" in printed(status, lang="zh")
+    assert f"有效训练时间：{ettr}" in printed(explain, lang="zh")
+    assert f"<b>{ettr}</b><span>有效训练时间" in printed(report, lang="zh", output=Path("-"))
+
+
+@pytest.mark.usefixtures("frozen")
+@pytest.mark.parametrize("version", sorted(path.name for path in STORED.iterdir()))
+def test_all_outputs_count_a_failure_that_no_supervisor_recorded(root, printed, version):
+    facts = agreed(root, stored_run(root, version), printed)
+    assert facts["failures"] == 2
+    assert 0 < facts["ettr"] < 0.05, "it trained for seconds and has been dead for ten minutes"
+
+
+@pytest.mark.usefixtures("frozen")
+def test_all_outputs_take_the_step_from_the_metrics_if_nothing_else_is_left(root, printed):
+    run = stored_run(root)
+    write_journal(run, events(run)[:3])
+    finish(run, "cancelled")
+    shutil.rmtree(run.checkpoints)
+    shutil.rmtree(run.attempt(1).beats)
+    assert agreed(root, run, printed)["step"] == max(merged(run)) == 132
+
+
+def test_the_daemon_notices_a_deleted_checkpoint(root, tmp_path):
+    finish(run := stored_run(root))
+    stored_run(root, name="unreadable").config.write_text("[run")
+    metrics, page, log = free_port(), free_port(), tmp_path / "log"
+    arguments = ("supervise", "--root", root.path, "--metrics-port", metrics, "--page-port", page)
+    daemon = Command(*arguments, env=os.environ, stdout=log, stderr=log)
+
+    def shown():
+        try:
+            series, rows = samples(scrape(metrics)), json.loads(ask(page, "/picture")[2])["picture"]["rows"]
+        except OSError:  # not listening yet
+            return None
+        return (
+            series.get(("ciuic_run_checkpoint_last_valid_step", ("run", "stored"))),
+            rows["stored"]["saved"],
+            series.get(("ciuic_run_state", ("run", "unreadable"), ("state", "unknown"))),
+            rows["unreadable"]["state"],
+        )
+
+    try:
+        wait_for(lambda: shown() == (120, 120, 1, "unknown"), what=log.read_text, every_s=0.2)
+        delete_checkpoints(run, 80, 120)
+        wait_for(lambda: shown() == (40, 40, 1, "unknown"), what=log.read_text, every_s=0.2)
+    finally:
+        daemon.kill()
+
+
+def test_polling_notices_a_lost_shard_behind_an_unchanged_manifest(root, monkeypatch):
+    reader = CheckpointReader(run := stored_run(root))
+    assert reader.look({}).step == 120
+    (checkpoint(run, 120) / "rank-0.json").unlink()
+    later = time.monotonic() + 3600
+    monkeypatch.setattr(time, "monotonic", lambda: later)
+    assert reader.look({}).step == 80
+
+
+@pytest.mark.parametrize("lang", ["en", "zh"])
+def test_the_next_line_states_a_reason_once(root, printed, lang):
+    stored_run(root)
+    now, following = printed(explain, lang=lang).splitlines()[-2:]
+    assert following.count(now.split("：" if lang == "zh" else ": ", 2)[2]) == 1
+    actions = [Wait(until=1.0, reason=reason) for reason in ("disk", "disk", "twice: disk", "other")]
+    line = next_line(build_view(look_at("r")), actions, lang)
+    assert [line.count(word) for word in ("disk", "twice", "other")] == [1, 1, 1]
+
+
+def test_alerts_without_a_receiver_are_off_not_failed(root, printed):
+    stored_run(root)
+    for output in (printed(status), printed(report, output=Path("-"))):
+        assert "Alerts are off" in output
+        assert "2 failed" not in output
+    assert "undelivered" not in printed(status, "")
+
+
+def test_a_run_that_cannot_be_formatted_does_not_break_the_run_list(root, printed):
+    finish(stored_run(root))
+    append(stored_run(root, name="bad-time"), "alerts-silenced", by="operator", until=1e30)
+    append(stored_run(root, name="bad-bytes"), "state-changed", state="failed", reason="file \udcff")
+    states = {row["run"]: row["state"] for row in check("runs", printed(status, "", as_json=True))["runs"]}
+    assert states == {"stored": "completed", "bad-time": "unknown", "bad-bytes": "failed"}
+    assert len(printed(status, "").splitlines()) == 4
+
+
+def test_a_run_that_cannot_be_formatted_does_not_break_dashboard_or_metrics(root):
+    good, bad = look_at("good"), look_at("bad")
+    broken = replace(bad.history, target_steps=10**400, state_at=math.nan)
+    runs, log = [replace(bad, history=broken, shown=replace(bad.shown, at=math.nan)), good], []
+    assert {name: row["state"] for name, row in fleet(runs)["rows"].items()} == {
+        "bad": "unknown",
+        "good": "running",
+    }
+    series = exported(runs)
+    assert series["ciuic_run_step", ("run", "good")] == 100
+    assert series["ciuic_run_state", ("run", "bad"), ("state", "unknown")] == 1
+    painter = Painter(root, lambda: runs, log.append)
+    try:
+        painter.ticked()
+        pages = [json.loads(gzip.decompress(painter.channel(seen.run).whole(60).data)) for seen in runs]
+    finally:
+        painter.close()
+    assert [page["picture"]["head"]["state"] for page in pages] == ["unknown", "running"]
+    assert len(log) == 1
+
+
+def test_a_run_whose_files_hang_does_not_block_the_others(root, monkeypatch):
+    runs = [stored_run(root, name=name) for name in ("hung", "good")]
+    for run in runs:
+        finish(run)
+    release, observe, reads = threading.Event(), unmanaged.observe, []
+
+    def hanging(run, *arguments):
+        reads.append(run.run_id)
+        if run.run_id == "hung":
+            release.wait()
+        return observe(run, *arguments)
+
+    monkeypatch.setattr(unmanaged, "observe", hanging)
+    monkeypatch.setattr(unmanaged, "_HUNG_S", 0.05)
+    refresher, snapshots = unmanaged.Refresher(root), [snapshot(run) for run in runs]
+
+    def saved():
+        return [build_view(seen).checkpoint_step for seen in refresher.refreshed(snapshots)]
+
+    wait_for(lambda: saved() == [None, 120])
+    assert saved()[0] is None
+    assert reads.count("hung") == 1
+    release.set()
+    wait_for(lambda: saved() == [120, 120])
