@@ -57,7 +57,7 @@ def test_an_open_fault_counts_until_training_continues(later, step, elapsed, los
 
 
 def test_the_digest_includes_an_open_fault():
-    config = config_of(alerts={"wecom": [{"digest_at": "00:20", "timezone": "UTC"}]})
+    config = config_of(alerts={"wecom": [{"digest": "00:20", "time_zone": "UTC"}]})
     [digest] = digests(*after_a_hang([]), config, START + 200)
     assert "40.0%" in digest.text["en"]
     assert "lost 100 s" in digest.text["en"]
