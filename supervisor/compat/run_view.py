@@ -29,14 +29,19 @@ from supervisor.view.summary import described, recommendation, situation
 from supervisor.view.unmanaged import Refresher
 
 VERSION = 1
+_ALERT_KEYS = "sent pending failed acknowledged silenced"
+_STATUS_KEYS = """version run state reason trouble since step target_step left_s attempts ranks newest_checkpoint
+copies hot requests alerts ettr journal_problems queue_problem save_problem"""
 
 
 def _view(history: History, observation: Observation = NOTHING, **fields: Any) -> RunView:
     return replace(build_view(RunSeen(run=history.run, history=history)), observation=observation, **fields)
 
 
-def status(history: History, observation: Observation, verdict: Verdict, now: float) -> StatusOutput:
-    return status_output(_view(history, observation, verdict=verdict, at=now))
+def status(history: History, observation: Observation, verdict: Verdict, now: float) -> dict[str, Any]:
+    output: dict[str, Any] = dict(status_output(_view(history, observation, verdict=verdict, at=now)))
+    output["alerts"] = {key: output["alerts"][key] for key in _ALERT_KEYS.split()}
+    return {key: output[key] for key in _STATUS_KEYS.split()}
 
 
 def facts_of(reading: Reading, lang: str = "en", *, seen: bool) -> StatusOutput:

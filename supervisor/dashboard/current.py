@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from contract.language import LANGUAGES
-from contract.messages import Message
+from contract.messages import Message, text
 from contract.states import RunState
 from supervisor.core.model.actions import SetState, Tell, Wait
 from supervisor.core.model.metrics_window import CurveLook
@@ -70,12 +70,13 @@ def header(view: RunView, digest: Sequence[str] | None = None) -> dict[str, Any]
     """`digest` summarizes the debug dump of the latest failure, in English and Chinese."""
     history, curve = view.history, view.observation.curve
     wait = min((action.until for action in view.actions if isinstance(action, Wait)), default=math.inf)
+    notes = zip(*(_notes(view, lang) for lang in LANGUAGES), strict=True)
     return list_row(view) | {
         "run": view.run,
         "evidence": _evidence(view, digest),
         "next": _next(view),
         "next_at": None if math.isinf(wait) or view.state.final else round(wait, 1),
-        "notes": [_both(view, note) for note in _notes(view)],
+        "notes": [[clean(note) for note in pair] for pair in notes],
         "effective": view.ettr,
         "pace": _pace(curve),
         "loss": _number(curve.numbers.loss) if curve and curve.numbers else None,
@@ -117,21 +118,21 @@ def _next(view: RunView) -> Pair:
     return [view.translate(advice, lang) for lang in LANGUAGES]
 
 
-def _notes(view: RunView) -> Iterator[str]:
+def _notes(view: RunView, lang: str) -> Iterator[str]:
     history, config = view.history, view.config
     if config and config.supervisor.observe_only:
-        yield Message("view.observed")
+        yield text("view.observed", lang)
     if config and not config.metadata.watched and not view.state.final:
-        yield Message("view.unmanaged")
+        yield text("view.unmanaged", lang)
     if config and config.passed_over:
-        yield Message("view.unknown_settings", keys=", ".join(config.passed_over))
+        yield text("view.unknown_settings", lang, keys=", ".join(config.passed_over))
     if view.queue_problem:
-        yield Message("dashboard.page-queue", why=view.queue_problem[1])
+        yield text("dashboard.page-queue", lang, why=view.translate(view.queue_problem[1], lang))
     if history.alerts_failed and not history.alerts_sent and not view.alerts_off:
-        yield Message("dashboard.page-untold", count=history.alerts_failed, run=view.run)
+        yield text("dashboard.page-untold", lang, count=history.alerts_failed, run=view.run)
     if history.acknowledged:
-        yield Message("dashboard.page-acknowledged", by=history.acknowledged.by)
-    yield from (Message("view.damaged", what=problem) for problem in history.damaged)
+        yield text("dashboard.page-acknowledged", lang, by=history.acknowledged.by)
+    yield from (text("view.damaged", lang, what=problem) for problem in history.damaged)
 
 
 def _both(view: RunView, message: str) -> Pair:

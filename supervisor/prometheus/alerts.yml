@@ -8,27 +8,27 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: The supervisor has made no round for two minutes, or is gone; nothing restarts a failed run.
+          summary: The supervisor has not polled for two minutes, or is down; nothing restarts a failed run.
           command: systemctl status ciuic-supervisor
       - alert: CiuicRunNeedsAttention
         expr: ciuic_run_state{state="failed"} == 1
         labels: {severity: critical}
         annotations:
-          summary: Run {{ $labels.run }} has stopped for good and needs a person.
+          summary: Run {{ $labels.run }} has failed and needs manual action.
           command: ciuic explain {{ $labels.run }}
       - alert: CiuicRunUnobservable
         expr: ciuic_run_state{state="unknown"} == 1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Run {{ $labels.run }} cannot be observed; Slurm or the file system is silent.
+          summary: Run {{ $labels.run }} cannot be observed; Slurm or the file system is not responding.
           command: ciuic explain {{ $labels.run }}
       - alert: CiuicRunNotProgressing
         expr: time() - ciuic_run_last_progress_timestamp_seconds > 1800 and on (run) ciuic_run_state{state="running"} == 1
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: Run {{ $labels.run }} counts as running and has not moved for half an hour.
+          summary: Run {{ $labels.run }} is running but has made no progress for half an hour.
           command: ciuic status {{ $labels.run }}
       - alert: CiuicRunRestartsOften
         expr: sum by (run) (increase(ciuic_run_restarts_total[1h])) > 3
@@ -47,14 +47,14 @@ groups:
         expr: time() - ciuic_alerts_oldest_pending_timestamp_seconds > 900
         labels: {severity: critical}
         annotations:
-          summary: An alert has been waiting for a quarter of an hour; people do not hear of faults.
+          summary: An alert has been waiting for a quarter of an hour; faults are going unreported.
           command: ciuic status
       - alert: CiuicSupervisorSlow
         expr: histogram_quantile(0.9, rate(ciuic_supervisor_tick_duration_seconds_bucket[10m])) > 5
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The supervisor's rounds take more than five seconds; faults are noticed late.
+          summary: The supervisor's reconcile iterations take more than five seconds; faults are detected late.
           command: journalctl -u ciuic-supervisor
       - alert: CiuicGpuDriverSilent
         expr: time() - ciuic_gpu_last_sample_timestamp_seconds > 60 and ciuic_gpu_last_sample_timestamp_seconds > 0

@@ -150,7 +150,7 @@ def build_view(seen: RunSeen) -> RunView:
     )
     if not history.run and seen.state is RunState.UNKNOWN:
         history = replace(history, run=seen.run, lost=verdict.reason)
-    if not history.state.final:
+    if not history.state.final and journal_complete(history, observation):
         history = with_failure(history, observation, verdict, at)
     recorded = seen.state is history.state
     if not recorded:  # the last heartbeat is the best estimate for the end of such a run

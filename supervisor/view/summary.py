@@ -6,7 +6,7 @@ from contract.messages import Message, join, localize, text
 from contract.states import Cause, JobState, RunState
 from supervisor.core.detect.slurm_output import never_clears
 from supervisor.core.messages.labels import label
-from supervisor.core.model.actions import Action
+from supervisor.core.model.actions import Action, SetState
 from supervisor.view.effective_state import kept_true
 from supervisor.view.run_view import RunView
 
@@ -25,6 +25,8 @@ def described(view: RunView, actions: Sequence[Action], lang: str) -> list[str]:
 
 def next_line(view: RunView, actions: Sequence[Action], lang: str) -> str:
     """The actions in one line that states each reason once, even where one reason quotes another."""
+    # Bookkeeping goes last, so that the reason stands beside the action that it explains.
+    actions = sorted(actions, key=lambda action: isinstance(action, SetState))
     reasons = [_reason(view, action, lang) for action in actions]
     quotable = sorted({*reasons, view.translate(view.verdict.reason, lang)} - {""}, key=len, reverse=True)
     parts = []

@@ -4,7 +4,8 @@ import time
 
 from supervisor.core.lost_time import lost_time
 from supervisor.core.status import status
-from supervisor.page import over, present
+from supervisor.page.over import OverBefore
+from supervisor.page.present import group_of, head, row
 from supervisor.reading import read
 from supervisor.report.make import report_facts
 from supervisor.seen import RunSeen
@@ -28,9 +29,9 @@ def test_a_finished_run(tmp_path):
     assert report | {"alerts": None} == report_facts(run, now, now) | {"alerts": None}
     assert telling.meaning(history, observation, verdict, "en") == "cancelled: ended"
     assert commands_looking.advice_of(reading, "zh").startswith("不会自行继续")
-    [seen] = over.OverBefore(root, lambda: None).looked_at([RunSeen(run=run.run_id, history=history)])
-    assert (present.group_of(seen), present.row(seen)["saved"]) == ("done", 120)
-    assert present.head(seen, None)["effective"] == current["ettr"]
+    [seen] = OverBefore(root, lambda: None).looked_at([RunSeen(run=run.run_id, history=history)])
+    assert (group_of(seen), row(seen)["saved"]) == ("done", 120)
+    assert head(seen, None)["effective"] == current["ettr"]
 
 
 def test_a_run_that_was_never_supervised(tmp_path):

@@ -48,7 +48,12 @@ def export(
     command = module_command("trainer.export", str(found.path), "--step", str(step))
     command += ["--dtype", dtype.value, *(["--out", str(out.expanduser().resolve())] if out else [])]
     # No device: what the checkpoint's files import must not claim one beside a run that trains here.
-    environment = {**os.environ, "DS_ACCELERATOR": "cpu", "CUDA_VISIBLE_DEVICES": ""}
+    environment = {
+        **os.environ,
+        "DS_ACCELERATOR": "cpu",
+        "CUDA_VISIBLE_DEVICES": "",
+        "CIUIC_LANG": language(lang),
+    }
     done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=False)
     lines = done.stdout.splitlines()
     if done.returncode or not lines:

@@ -17,7 +17,7 @@ from contract.messages.compose import because
 from supervisor.core.alerting.quiet_hours import digest_day
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.truncate import cut, duration, truncation_note
-from supervisor.core.model.goodput import ettr
+from supervisor.core.model.goodput import ettr, lost_time
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.status import step_of
 
@@ -67,22 +67,23 @@ def _line(history: History, observation: Observation, now: float) -> str:
     share = ettr(history, observation, now)
     if share is not None:
         parts.append(Message("alert.digest_goodput", share=share))
-    return because(history.run, join([*parts, *_faults(history, now)], "comma"))
+    return because(history.run, join([*parts, *_faults(history, observation, now)], "comma"))
 
 
-def _faults(history: History, now: float) -> list[str]:
-    """Failures of the last 24 hours, and the time that those which are over have cost, each by cause."""
+def _faults(history: History, observation: Observation, now: float) -> list[str]:
+    """Failures of the last 24 hours, and the time that they have cost so far, each by cause."""
     causes: Counter[str] = Counter()
     lost: dict[str, float] = {}
     steps = 0
-    over = {(item.failed_attempt, item.failed_generation): item for item in history.faults}
+    faults = (cost.fault for cost in lost_time(history, observation, now).all_faults)
+    costs = {(item.failed_attempt, item.failed_generation): item for item in faults}
     for attempt in history.attempts:
         for generation in attempt.generations:
             failure = generation.failure
             if failure is None or generation.failed_at is None or generation.failed_at < now - _DAY_S:
                 continue
             causes[failure.cause] += 1
-            found = over.get((attempt.number, generation.number))
+            found = costs.get((attempt.number, generation.number))
             if found is not None:
                 lost[failure.cause] = lost.get(failure.cause, 0.0) + found.detect_s + found.restart_s
                 steps += found.repeated_steps

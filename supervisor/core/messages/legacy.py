@@ -335,11 +335,6 @@ def failures_of(history: History) -> Mapping[str, str]:
     return failures_in_chinese(item.failure for item in generations if item.failure is not None)
 
 
-def is_resume(reason: str) -> bool:
-    """Whether a reason without a code says that a user resumed the run."""
-    return not code_of(reason) and reason.startswith("resumed by")
-
-
 def sample_window(texts: Iterable[str]) -> tuple[int, int] | None:
     """The first range of samples in an old reason or in a worker's output, whose format is fixed."""
     for text in texts:

@@ -8,7 +8,6 @@ from contract.journaling.events import Recovered
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from contract.messages import code_of
 from contract.states import Cause, RunState
-from supervisor.core.messages.legacy import is_resume
 from supervisor.core.model.observation import Observation
 
 
@@ -91,6 +90,12 @@ def lost_time(history: History, observation: Observation, now: float) -> LostTim
 def journal_complete(history: History, observation: Observation) -> bool:
     """Whether the journal is readable and covers every generation that the run directory shows."""
     return not history.lost and (observation.attempt, observation.generation) <= history.at
+
+
+def resumed_by_user(attempt: AttemptHistory) -> bool:
+    """Whether `ciuic resume` caused this attempt. Journals of release 0.1.0 have the text without a code."""
+    reason = attempt.reason
+    return code_of(reason) == "request.resumed_by" if code_of(reason) else reason.startswith("resumed by")
 
 
 def failed_starts(history: History) -> list[tuple[AttemptHistory, GenerationHistory]]:
@@ -201,7 +206,7 @@ def _end(attempt: AttemptHistory, following: AttemptHistory | None, last: float)
         return attempt.ended_at if failed_at is None and attempt.ended_at is not None else last
     if failed_at is None:
         return attempt.ended_at
-    if code_of(following.reason) == "request.resumed_by" or is_resume(following.reason):
+    if resumed_by_user(following):
         return failed_at
     return following.submitted_at or last
 

@@ -12,12 +12,11 @@ from contract.journaling.events import (
     SaveFailed,
 )
 from contract.journaling.history import History
-from contract.messages import code_of
 from contract.protocol.heartbeat import UNFIT
 from contract.states import ControlPhase
 from supervisor.core.detect.causes import cause_in
-from supervisor.core.messages.legacy import is_resume
 from supervisor.core.model.context import runs_mute
+from supervisor.core.model.goodput import resumed_by_user
 from supervisor.core.model.observation import Observation
 
 
@@ -41,11 +40,7 @@ def recovered(history: History, observation: Observation, now: float) -> Recover
     resumed = _taken_over_at(history, observation, failure.verdict)
     if resumed is None or _has_failed(history):
         return None
-    resumes = [
-        attempt.intended_at
-        for attempt in history.attempts
-        if code_of(attempt.reason) == "request.resumed_by" or is_resume(attempt.reason)
-    ]
+    resumes = [attempt.intended_at for attempt in history.attempts if resumed_by_user(attempt)]
     begun = max([failure.at, *resumes])  # a person's time to think is no restart time
     reached = max((item.step for item in _failures_since(history)), default=failure.verdict.step)
     return Recovered(

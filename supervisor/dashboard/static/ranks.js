@@ -77,9 +77,10 @@ export class Ranks {
       const [x, y] = this.where(rank, plan);
       pen.fillStyle = inks[this.hue(letter)];
       pen.fillRect(x, y, side, side);
+      const background = pen.fillStyle; // read back as #rrggbb
       if (this.marked(letter)) mark(pen, x, y, side, inks.paper);
       if (this.marked(letter) && plan.cell <= 10) odd.push([x, y]);
-      if (plan.cell >= 28) write(pen, String(rank), x, y, side, inks);
+      if (plan.cell >= 28) write(pen, String(rank), x, y, background);
     });
     // Among thousands a single cell is not seen: a ring around it is.
     pen.strokeStyle = inks.ink;
@@ -193,8 +194,9 @@ export function mark(pen, x, y, side, colour) {
   pen.fillRect(x + (side - hole) / 2, y + (side - hole) / 2, hole, hole);
 }
 
-function write(pen, text, x, y, side, inks) {
-  pen.fillStyle = inks.ink;
+function write(pen, text, x, y, background) {
+  const [red, green, blue] = [1, 3, 5].map((at) => parseInt(background.slice(at, at + 2), 16));
+  pen.fillStyle = 0.3 * red + 0.6 * green + 0.1 * blue < 128 ? "#fff" : "#000";
   pen.font = "11px system-ui, sans-serif";
   pen.textAlign = "left";
   pen.textBaseline = "top";

@@ -223,7 +223,7 @@ def test_a_root_that_is_a_file_is_told_in_one_line(tmp_path, command) -> None:
     assert done.returncode == 2
     assert (
         done.stderr
-        == f"{root} is no directory; --root (else CIUIC_ROOT, else ./runs) is the directory of the runs\n"
+        == f"{root} is not a directory; --root (default: CIUIC_ROOT, or ./runs) is the directory of the runs\n"
     )
 
 
@@ -240,7 +240,7 @@ def test_a_completed_run_says_that_nothing_of_it_changes(place) -> None:
         done = place.ciuic(words[0], run.run_id, *words[1:])
         assert done.returncode == 1
         said = (
-            f"{words[0]}: the run is completed, and nothing of it changes any more. To train further, start a new "
+            f"{words[0]}: the run is completed and cannot be changed. To train further, start a new "
             f"run from its weights: `ciuic export {run.run_id}`, then "
             "`ciuic submit CONFIG --set model.init_from=DIRECTORY` (and --set run.steps=N)"
         )
@@ -283,10 +283,10 @@ def test_status_asks_a_silent_slurm_once_for_all_runs_and_says_so(place, silent_
     assert done.returncode == 0, done.stderr
     assert len(check("runs", done.stdout)["runs"]) == 3
     assert done.stderr.splitlines() == [
-        "Slurm does not answer (squeue: error: Unable to contact slurm controller): this is told from the files alone"
+        "Slurm does not answer (squeue: error: Unable to contact slurm controller): this output is based on files only"
     ]
     assert silent_slurm.read_text().split() == ["squeue"]
-    assert "以上只根据文件" in place.ciuic("explain", "t-1", "--lang", "zh").stderr
+    assert "以上内容仅依据文件" in place.ciuic("explain", "t-1", "--lang", "zh").stderr
 
 
 def test_cancel_says_that_it_waits_for_slurm_and_for_how_long(place, silent_slurm) -> None:
@@ -422,10 +422,13 @@ def test_a_language_that_is_not_spoken_is_refused(place) -> None:
 
 def test_a_state_that_nobody_keeps_true_is_said_with_its_age(place) -> None:
     run = place.submit("--step-time", "0.05", steps=4000)
-    assert "nobody watches this run" in place.ciuic("status", run.run_id, "--lang", "en").stdout
+    assert (
+        "No supervisor on this machine monitors this run"
+        in place.ciuic("status", run.run_id, "--lang", "en").stdout
+    )
     place.supervise()
     wait_for(lambda: place.log.exists() and "supervises" in place.log.read_text())
-    assert "nobody watches" not in place.ciuic("status", run.run_id, "--lang", "en").stdout
+    assert "No supervisor" not in place.ciuic("status", run.run_id, "--lang", "en").stdout
 
 
 def test_one_look_at_a_run_whose_agents_have_left_calls_it_not_healthy() -> None:
@@ -453,7 +456,7 @@ def test_a_wish_on_a_full_file_system_says_what_to_do(tmp_path) -> None:
 def test_a_pause_that_is_not_done_yet_is_shown(place) -> None:
     run, _ = place.create()
     write_request(run, Request(id="1", kind=RequestKind.PAUSE, by="li"))
-    assert "Asked by li and not done yet: pause" in place.ciuic("status", run.run_id).stdout
+    assert "Pending request from li: pause" in place.ciuic("status", run.run_id).stdout
     assert "li 已请求、尚未完成：暂停" in place.ciuic("status", "--lang", "zh").stdout
 
 

@@ -64,7 +64,7 @@ def test_all_nodes_and_attempts_are_one_log_by_time(logged) -> None:
 
 
 def test_a_rank_or_an_attempt_that_is_not_there_is_said(logged) -> None:
-    with pytest.raises(NoSuchLogError, match="no rank 7 in the logs of attempts 1-2; ranks that wrote: 0-1"):
+    with pytest.raises(NoSuchLogError, match="no rank 7 in the logs of attempts 1-2; ranks with logs: 0-1"):
         list(merged(logged, Wanted(attempt=-1, rank=7), 0))
     with pytest.raises(NoSuchLogError, match="attempt 9 has no logs; attempts with logs: 1-2"):
         merged(logged, Wanted(attempt=9), 0)

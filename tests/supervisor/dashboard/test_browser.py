@@ -1,5 +1,6 @@
 """The page in a real Chromium: a live run, a daemon that goes and comes, hostile words, keys, and what a blind reader hears."""
 
+import json
 import re
 import time
 
@@ -67,7 +68,7 @@ def drawn_loss(view) -> dict[int, float]:
 
 
 def map_as_the_beats_say(run, view) -> None:
-    view.locator(".legend", has_text="moves: 3").wait_for()
+    view.locator(".legend", has_text="progressing: 3").wait_for()
     beats = workers(run, generation=2)
     cells = view.locator("#ranks tbody tr").evaluate_all(
         "all => all.map(row => [...row.cells].map(cell => cell.innerText))"
@@ -76,7 +77,7 @@ def map_as_the_beats_say(run, view) -> None:
     view.locator("#ranks canvas").focus()
     view.keyboard.press("ArrowRight")
     view.keyboard.press("ArrowRight")
-    assert text_of(view, "#ranks .cell") == "rank 1 on 0: moves"
+    assert text_of(view, "#ranks .cell") == "rank 1 on 0: progressing"
 
 
 def test_a_run_that_crashes_and_recovers_is_followed_without_a_reload(place, view) -> None:
@@ -122,7 +123,7 @@ def test_a_run_that_crashes_and_recovers_is_followed_without_a_reload(place, vie
     for step, value in shown.items():
         assert value == pytest.approx(rows[step]["loss"], rel=1e-4), step
     told = [line for line in events(run) if isinstance(line.body, ev.CheckpointSeen)]
-    assert int(view.locator("summary").last.inner_text().removeprefix("all ")) > 0
+    assert int(view.locator("summary").last.inner_text().removeprefix("latest ")) > 0
     assert view.locator("td.n", has_text=str(told[-1].body.step)).count()
 
 
@@ -160,7 +161,7 @@ def test_a_run_that_is_not_there_is_said_so_and_one_that_goes_keeps_its_picture(
         view.locator(".verdict .word", has_text="Training").wait_for()
         runs.pop(0)
         page.ticked()
-        view.locator("#age", has_text="r-1 is no longer among the runs").wait_for()
+        view.locator("#age", has_text="The directory of r-1 has been removed").wait_for()
         assert text_of(view, "h1") == "r-1"
     view.trouble[:] = [line for line in view.trouble if "404" not in line]
 
@@ -277,9 +278,9 @@ def test_states_are_told_by_words_and_shapes_besides_colours(root, view) -> None
         view.locator(".legend .key").first.wait_for()
         legend = view.locator(".legend .key").all_inner_texts()
         assert {line.partition(":")[0] for line in legend} >= {
-            "moves",
+            "progressing",
             "stopped by a signal",
-            "no progress for half of its limit",
+            "no progress for half of the timeout",
         }
         # Without any colour a failed rank still differs from one that moves: it has a hole.
         flat = view.evaluate(LOOK)
@@ -296,12 +297,38 @@ def test_16384_ranks_are_drawn_and_a_rank_is_found_under_the_pointer(root, view)
         assert view.evaluate("document.querySelectorAll('*').length") < 1500, "no element a rank"
         row = view.locator("#ranks tbody tr").first.locator("td").all_inner_texts()
         assert row[:2] == ["9000", "n1125"]
-        assert "Rows that were odd: 2" in text_of(view, "#track")
+        assert "Rows with anomalies: 2" in text_of(view, "#track")
         view.locator("#ranks canvas").focus()
         for _ in range(9):
             view.keyboard.press("ArrowRight")
-        assert text_of(view, "#ranks .cell") == "rank 8 on n1: no progress for half of its limit"
+        assert text_of(view, "#ranks .cell") == "rank 8 on n1: no progress for half of the timeout"
         view.locator("select").select_option("still")
         view.locator(".legend", has_text="50 – 75 %").or_(view.locator(".legend", has_text="75 – 100 %")).or_(
-            view.locator(".legend", has_text="beyond")
+            view.locator(".legend", has_text="timeout exceeded")
         ).wait_for()
+
+
+@pytest.mark.parametrize(("language", "off"), [("en", "Alerts are off"), ("zh", "告警未启用")])
+def test_incidents_come_first_constants_have_no_chart_and_counts_match(
+    root, view, monkeypatch, language, off
+):
+    monkeypatch.delenv("CIUIC_WECOM_KEY", raising=False)
+    run = long_run(root, steps=300, faults=7)
+    for path in run.metrics.glob("*.jsonl"):
+        rows = (json.loads(line) | {"global_batch": 4321} for line in path.read_text().splitlines())
+        path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    runs = [RunSeen(run=run.run_id, history=fold(JournalReader(run.journal).new())), *many(root, 3)]
+    with page_of(root, lambda: runs) as (_, port):
+        view.goto(f"http://127.0.0.1:{port}/?lang={language}#/{run.run_id}")
+        chart = view.locator("figure[data-chart]").first.bounding_box()
+        assert view.locator("#incidents").bounding_box()["y"] < chart["y"]
+        assert view.locator("#incidents tbody tr").count() == 7
+        assert "7" in view.locator(".tiles b").all_inner_texts()
+        assert view.locator('figure[data-chart="batch"]').count() == 0
+        assert "4321" in text_of(view, ".constants")
+        assert off in text_of(view, ".tiles")
+        view.keyboard.press("g")
+        for search, count in (("", 4), ("r-00", 3)):
+            view.locator("input").fill(search)
+            tiles = map(int, view.locator(".groups b").all_inner_texts())
+            assert sum(tiles) == view.locator(".fleet tbody tr").count() == count

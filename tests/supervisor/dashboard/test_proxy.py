@@ -86,7 +86,7 @@ def test_the_page_is_followed_under_a_path_and_goes_on_when_the_supervisor_is_ba
         context.set_default_timeout(PATIENCE)
         view = context.new_page()
         view.goto(f"http://127.0.0.1:{front}/ciuic/")
-        assert "asks for a token" in view.locator("body").inner_text()
+        assert "requires a token" in view.locator("body").inner_text()
         view.goto(f"http://127.0.0.1:{front}/ciuic?token={TOKEN}#/r-1")
         view.locator("text=100 / 10,000").first.wait_for()
         assert view.url == f"http://127.0.0.1:{front}/ciuic/#/r-1", "the token does not stay in the address"

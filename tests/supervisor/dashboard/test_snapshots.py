@@ -199,10 +199,12 @@ def test_every_failure_counts_whether_it_was_recovered_from_or_not() -> None:
 
 def test_that_no_alert_has_arrived_is_said_on_the_page() -> None:
     queued = ev.AlertQueued(id="1", key="k", severity="warning", title={}, text={"en": "x", "zh": "x"})
-    refused = ev.AlertFailed(id="1", errcode=0, reason="not configured", permanent=True)
-    lost = history_of("r", 2, queued, refused, at=1.0)
+    refused = ev.AlertFailed(id="1", errcode=93000, reason="invalid key", permanent=True)
+    never_tried = head(look_at("r", history=history_of("r", 2, queued, refused, at=1.0)), None)
+    assert (never_tried["alerts_off"], never_tried["notes"]) == (True, [])
+    lost = history_of("r", 2, queued, ev.AlertTried(id="1"), refused, at=1.0)
     notes = head(look_at("r", history=lost), None)["notes"]
-    assert ["No message of this run" in english for english, _ in notes] == [True]
+    assert ["No alert of this run" in english for english, _ in notes] == [True]
     assert head(look_at("r"), None)["notes"] == []
 
 

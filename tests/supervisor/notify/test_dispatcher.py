@@ -450,6 +450,6 @@ def test_status_says_why_a_message_waits() -> None:
     waits = held_back(history, (WeCom(),), 1131.0)
     assert waits is not None
     [line] = alert_notes({"held_back": {"reason": waits.reason, "until": time.time() + 480}}, "en")
-    assert line.startswith("Held back: more than 12 this hour, next in ")
+    assert line.startswith("Alerts delayed: more than 12 this hour, next in ")
     assert waits.until == 1611.0
     assert held_back(history, (WeCom(),), 1611.0) is None

@@ -114,12 +114,13 @@ def test_steps_and_faults_that_are_in_no_row_are_told_so_that_the_numbers_add_up
     assert (metrics["rows_done_again"], metrics["rows_done_again_without_fault"]) == (40, 34)
     assert [fault["repeated_steps"] for fault in facts["faults"]] == [6]
     assert [fault["failures"] for fault in facts["faults"]] == [2]
-    assert sum(item["failures"] for item in facts["lost_time"]) == 2
+    assert sum(item["failures"] for item in facts["lost_time"]) == 3
+    assert (facts["open_fault"]["failed"], facts["open_fault"]["failures"]) == ([2, 3], 1)
     shown = row(RunSeen(run=run.run_id, history=found.history))
     assert facts["failures"] == shown["faults"] == 3, "report and live page count alike"
     assert facts["step"] == shown["step"] == step_of(found.history, found.observation) == 72
     told = page(facts, "en")
-    assert "34 of the 40 steps" in told
+    assert "34 of the 40 repeated steps" in told
     assert "1 of the 3 faults" in told
     assert "重做的 40 步中有 34 步" in page(facts, "zh")
 

@@ -257,7 +257,8 @@ def test_settings_of_another_version_do_not_take_a_run_out_of_care(place) -> Non
     assert place.ciuic("cancel", run.run_id).returncode == 0
     assert place.facts(run)["unknown_settings"] == ["node.rolls"]
     assert (
-        "without effect in this one: node.rolls" in place.ciuic("status", run.run_id, "--lang", "en").stdout
+        "Ignored settings from another version of ciuic: node.rolls"
+        in place.ciuic("status", run.run_id, "--lang", "en").stdout
     )
     run.config.write_text(text.replace("steps = 10", 'steps = "many"', 1))
     refused = place.ciuic("checkpoints", run.run_id)

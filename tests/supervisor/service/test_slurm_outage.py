@@ -129,7 +129,7 @@ def test_it_is_said_and_the_state_is_recorded_all_the_same(scene, root) -> None:
             .run(CliRunner().invoke, application(), [command, scene.run.run_id, "--root", str(root.path)])
             .stdout
         )
-        assert "has not been able to ask the queue since" in said
+        assert "has been unable to query Slurm since" in said
         assert WHY in said
 
 

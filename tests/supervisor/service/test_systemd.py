@@ -157,5 +157,5 @@ def test_a_mistyped_root_is_said_not_made(tmp_path) -> None:
     command = [sys.executable, "-P", "-m", "ciuic", "supervise", "--once", "--root", wrong]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert done.returncode == 1
-    assert "is no directory" in done.stderr
+    assert "is not a directory" in done.stderr
     assert not wrong.exists()

@@ -92,7 +92,7 @@ def test_all_nodes_died_together_and_one_look_does_not_call_it_healthy(run) -> N
     verdict = _look(run)
     assert verdict.kind is VerdictKind.UNKNOWN
     assert "no heartbeat from any node for 66" in verdict.reason
-    assert "by the time of the beats' files" in verdict.reason
+    assert verdict.reason.args["parts"][-1].code == "view.by_file_time"
     assert "心跳" in chinese(verdict.reason, {})
     assert "beat" not in chinese(verdict.reason, {})
 
@@ -116,7 +116,7 @@ def test_a_crash_that_nobody_answers_says_what_a_supervisor_would_do(run) -> Non
     ("lang", "words"),
     [
         ("en", ("restart in place", "; once a supervisor runs: ", "supervise --root ")),
-        ("zh", ("（节点 n1）退出", "原地重启", "；需要先启动看护进程：", "supervise --root ")),
+        ("zh", ("（节点 n1）异常退出", "原地重启", "；需要先启动看护进程：", "supervise --root ")),
     ],
 )
 def test_explain_of_a_crash_that_nobody_answers_names_the_command(run, root, lang, words) -> None:
@@ -141,7 +141,7 @@ def test_the_headline_of_a_run_that_nobody_watches_is_what_the_look_shows(run) -
     ("settings", "advice"),
     [
         ({"metadata": {"labels": {"ciuic.io/watchdog": "false"}}}, "ciuic cancel t-1, then ciuic resume t-1"),
-        ({"supervisor": {"observe_only": True}}, "it is only observed"),
+        ({"supervisor": {"observe_only": True}}, "no automatic restart (observe_only)"),
     ],
 )
 def test_a_run_that_nobody_acts_on_is_shown_as_it_is(run, settings, advice) -> None:

@@ -227,6 +227,8 @@ def test_a_run_that_cannot_be_formatted_does_not_break_the_run_list(root, printe
 
 
 def test_a_run_that_cannot_be_formatted_does_not_break_dashboard_or_metrics(root):
+    for name in ("good", "bad"):
+        stored_run(root, name=name)
     good, bad = look_at("good"), look_at("bad")
     broken = replace(bad.history, target_steps=10**400, state_at=math.nan)
     runs, log = [replace(bad, history=broken, shown=replace(bad.shown, at=math.nan)), good], []
@@ -243,7 +245,7 @@ def test_a_run_that_cannot_be_formatted_does_not_break_dashboard_or_metrics(root
         pages = [json.loads(gzip.decompress(painter.channel(seen.run).whole(60).data)) for seen in runs]
     finally:
         painter.close()
-    assert [page["picture"]["head"]["state"] for page in pages] == ["unknown", "running"]
+    assert [page["picture"]["head"]["state"] for page in pages] == ["unknown", "running"], log
     assert len(log) == 1
 
 
