@@ -22,7 +22,7 @@ from contract.data.sampling import part_seed, shares
 from contract.data.sources import open_source
 from contract.data.staged import Shard
 from contract.layout import RunDir
-from contract.messages import with_codes
+from contract.messages import join, with_codes
 from slurm.agent.workers.fork_server import die_with_parent
 from slurm.node.stage import Progress, Stager, in_order_of_use
 
@@ -86,7 +86,7 @@ def together(parts: Sequence[Progress]) -> Progress:
         of=sum(its.of for its in parts),
         bytes=sum(its.bytes for its in parts),
         of_bytes=sum(its.of_bytes for its in parts),
-        problem="; ".join(dict.fromkeys(its.problem for its in parts if its.problem)),
+        problem=join(dict.fromkeys(its.problem for its in parts if its.problem)),
     )
 
 

@@ -24,16 +24,19 @@ def alert_test(
 ) -> None:
     """Send one test message to each receiver of the recipe's [alerts] and report the result."""
     from contract.config import ConfigError, load, parse
+    from contract.config.load import override
     from contract.language import language
     from supervisor.notify.probe import AlertTestJson, TrialJson, try_receivers
 
     only = frozenset({"alerts"})
     try:
-        found = (
-            load(config, assign or [], only=only)
-            if config
-            else parse({}, source="defaults", bases=(), only=only)
-        )
+        if config:
+            found = load(config, assign or [], only=only)
+        else:
+            settings: dict[str, object] = {}
+            if problems := [problem for item in assign or [] if (problem := override(settings, item))]:
+                raise ConfigError("--set", problems)
+            found = parse(settings, source="--set", bases=(), only=only)
     except ConfigError as error:
         typer.echo(error.told("en" if as_json else ""), err=True)
         raise typer.Exit(78) from None

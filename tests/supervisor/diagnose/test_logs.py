@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from contract.messages import text
 from supervisor.core.detect.causes import End, explain
-from supervisor.core.messages.labels import CAUSES, word
 from supervisor.diagnose.live import diagnose_lines
 from supervisor.diagnose.run import diagnose
 
@@ -84,4 +84,4 @@ def test_what_breaks_while_a_failed_save_is_handled_explains_nothing() -> None:
 
 
 def test_a_failed_write_is_not_headed_as_a_missing_checkpoint() -> None:
-    assert word(CAUSES, "checkpoint", "en") == "a checkpoint could not be read or written"
+    assert text("label.cause_checkpoint", "en") == "checkpoint I/O failed"

@@ -56,3 +56,11 @@ def test_what_to_do_is_said_in_chinese_too(tmp_path, robot) -> None:
     recipe = f'[alerts.wecom]\nbase_url = "{robot.url}"\n'
     done = alert_test(tmp_path, recipe, "--lang", "zh", CIUIC_WECOM_KEY=robot.key)
     assert (done.returncode, "未送达" in done.stdout, "重新复制" in done.stderr) == (1, True, True)
+
+
+def test_overrides_apply_without_a_recipe(robot) -> None:
+    overrides = ["--set", f"alerts.wecom.base_url={robot.url}", "--set", "alerts.wecom.key_env=BOT_KEY"]
+    environment = os.environ | {"BOT_KEY": robot.key, "CIUIC_WECOM_KEY": ""}
+    done = run_ciuic("alert-test", *overrides, env=environment)
+    assert (done.returncode, len(robot.texts())) == (0, 1), done.stderr
+    assert run_ciuic("alert-test", "--set", "nonsense", env=environment).returncode == 78
