@@ -79,7 +79,7 @@ def test_the_users_keys_lie_over_ours():
             "train_batch_size is 99, but batch.global_batch_size makes it 16",
         ),
         ({"zero_stage": 0}, "zero_stage: 0 with bf16"),
-        ({"config": "/nowhere.json"}, "config: /nowhere.json"),
+        ({"config": "/nowhere.json"}, "config: there is no file /nowhere.json"),
     ],
 )
 def test_what_cannot_be_trained_is_refused(deepspeed, told):
