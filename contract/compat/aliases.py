@@ -297,6 +297,12 @@ MODULES = {
     "trainer.waiting": "trainer.runtime.distributed",
     "trainer.worker": "trainer.runtime.worker",
 }
+# `from supervisor.page import door` looks for `door` under the package's current name.
+MODULES |= {
+    child: current
+    for released, current in MODULES.items()
+    if (child := released.replace("supervisor.page.", "supervisor.dashboard.")) != current
+}
 
 # Current module -> the module that supplies the released names which it no longer defines.
 FALLBACKS: dict[str, str] = {

@@ -38,6 +38,8 @@ def accepts(now, before):
 def broken(package):
     for path, names in released(package).items():
         try:
+            if "." in path:
+                exec("from {} import {}".format(*path.rsplit(".", 1)), {})
             module = importlib.import_module(path)
         except ImportError as error:
             yield f"{path}: {error}"
