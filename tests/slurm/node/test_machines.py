@@ -8,9 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from contract.messages import localize, restore_codes
 from slurm.cli.tune import _choice
-from slurm.node.explain import story
+from slurm.node.explain import story, tune_json
+from slurm.node.settings import read_settings
 from tests.slurm.node.trees import build, described, machines
+from tests.supervisor import schemas
 
 # Without a device tree the places of GPUs are unknown, and a function has no siblings: not for every shape.
 NEEDS_TREE = {
@@ -149,3 +152,9 @@ def test_what_was_not_recorded_is_never_a_crash(name, tmp_path):
 def test_the_explanation_is_fully_translated(tmp_path, name):
     choice = _choice(build(tmp_path, described(name)), "")
     assert not re.search("[a-z]{2,} [a-z]{2,}", "\n".join(story(choice, "zh")))
+
+
+def test_the_json_fits_its_schema_and_keeps_the_reason_translatable(tmp_path):
+    choice = _choice(build(tmp_path, described("ethernet-10-25-100")), "")
+    found = schemas.check("tune", json.dumps(tune_json(choice, read_settings())))
+    assert localize(restore_codes(found)["reason"], "zh") == localize(choice.reason, "zh") != choice.reason
