@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from contract.installation import not_installed
 from contract.layout import RunDir
 from trainer.trackers.scalars import scalars
 
@@ -90,8 +91,6 @@ def open_curves(run: RunDir, *, attempt: int, generation: int, resumed_at: int, 
     if wanted == "off":
         return None
     if importlib.util.find_spec("tensorboard") is None:
-        log.info(
-            'no event files for TensorBoard: the package is not installed (pip install "ciuic[trackers]")'
-        )
+        log.info("no event files for TensorBoard: %s", not_installed("tensorboard"))
         return None
     return Curves(run.events_of(attempt, generation), first_step=resumed_at + 1)
