@@ -76,7 +76,9 @@ def test_toml_examples_are_accepted():
 
 def test_named_settings_exist_with_the_stated_default():
     defaults = RunConfig().model_dump()
-    pattern = rf"`({'|'.join(defaults)})\.(?!toml|json|py|env)(\w+)(?: = [^`]+)?`(?: ?[(（]([\d.]+)(?: s)?[)）;])?"
+    pattern = (
+        rf"`({'|'.join(defaults)})\.(?!toml|json|py|env)(\w+)(?: = [^`]+)?`(?: ?[(（]([\d.]+)(?: s)?[)）;])?"
+    )
     for page, (section, key, stated) in mentions(pattern):
         assert key in defaults[section], (page, section, key)
         assert not stated or defaults[section][key] == float(stated), (page, section, key)

@@ -3,6 +3,8 @@
 import json
 import os
 import shlex
+import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -74,3 +76,13 @@ def test_the_trainer_example_resumes_from_the_newest_complete_checkpoint():
 def test_pre_training_on_slurm():
     run = follow(block("README.md", "tiny-slurm"))
     assert list(run.glob("checkpoints/step-000000200-*"))
+
+
+@pytest.mark.timeout(1800)
+def test_fine_tuning_teaches_the_published_model_the_example():
+    run = follow(block("README.md", "prepare-data"))
+    [export] = run.glob("exports/step-*")
+    example = block("docs/en/fine-tuning.md", "pipeline", "python").replace("DIRECTORY", str(export))
+    answer = subprocess.check_output([sys.executable, "-c", example], text=True)
+    shutil.rmtree(run)  # gigabytes
+    assert "ciuic keeps long training runs alive." in answer
