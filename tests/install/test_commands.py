@@ -109,9 +109,8 @@ def test_a_projects_trainer_module_binds_the_rendezvous_port_itself():
 
 def test_child_processes_are_started_through_module_command():
     paths = [path for package in PACKAGES for path in (CHECKOUT / package).rglob("*.py")]
-    direct = re.compile(r'sys\.executable,\s*("-P",\s*)?"-[mc]"')
+    direct = re.compile(r'sys\.executable,\s*("-P",\s*)?"-[mc]"(?!, "pip")')
     assert {str(path.relative_to(CHECKOUT)) for path in paths if direct.search(path.read_text())} == {
-        "contract/installation.py",
         "slurm/launched.py",
         "trainer/compat/stale_fork.py",
     }
