@@ -139,7 +139,7 @@ def test_a_start_without_the_right_keys_says_so(stored, monkeypatch, changes, sa
 
 def test_a_set_that_is_not_there(stored):
     source = open_source(f"{stored.data.path}/nowhere", stored.data.store, CREDENTIALS)
-    assert source.problem().endswith(f"no prepared data there (no {INDEX})")
+    assert f"no prepared data there (no {INDEX})" in source.problem()
 
 
 @pytest.mark.quick
@@ -152,7 +152,7 @@ def test_the_recipe_and_the_job():
         with pytest.raises(ConfigError) as caught:
             config_of("", wrong)
         assert "secret" not in str(caught.value)
-        assert 'takes "s3://bucket/prefix"' in str(caught.value)
+        assert 'must have the form "s3://bucket/prefix"' in str(caught.value)
 
 
 def test_bench_read_compares_the_store_of_a_recipe_with_the_disk(stored, tmp_path):
