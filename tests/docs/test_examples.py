@@ -21,7 +21,8 @@ def commands(pattern):
 
 
 @pytest.fixture(autouse=True)
-def project(checkout):
+def project(checkout, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(checkout / "cache"))
     shutil.copytree(ROOT / "tests/data/written-before/0.1.0", checkout / "runs" / RUN)
     (checkout / "job.toml").write_text(block("docs/en/custom-script.md", "[job]", "toml"))
     (checkout / "train.py").write_text(block("docs/en/custom-script.md", "StopFlag", "python"))
