@@ -6,7 +6,6 @@ import shutil
 import signal
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
@@ -33,6 +32,7 @@ from tests.cleanup import afterwards
 from tests.cli import Command, run_ciuic
 from tests.cluster import slurm_cluster
 from tests.cluster.slurm_cluster import PACKAGES, Cluster, missing_programs
+from tests.waiting import wait_for
 
 pytest.register_assert_rewrite("tests.cluster.faults")
 
@@ -75,16 +75,6 @@ def running(up: Callable[[Cluster], None]) -> Iterator[Cluster]:
         os.environ.pop("SLURM_CONF")
         if before is not None:
             os.environ["SLURM_CONF"] = before
-
-
-def wait_for(look: Callable[[], T], seconds: float, what: Callable[[], str] | str) -> T:
-    """The first true value of `look`; a failure says what did not come about."""
-    deadline = time.monotonic() + seconds
-    while not (found := look()):
-        if time.monotonic() > deadline:
-            pytest.fail(f"not within {seconds:g} s: {what if isinstance(what, str) else what()}")
-        time.sleep(0.1)
-    return found
 
 
 class Field:

@@ -15,19 +15,9 @@ from pathlib import Path
 from contract.journaling import events as ev
 from contract.layout import RunDir
 from contract.states import Cause, VerdictKind
-from tests.cluster.conftest import (
-    Field,
-    beats,
-    bodies,
-    history,
-    hit,
-    job_id,
-    members,
-    newest,
-    pid_of,
-    wait_for,
-)
+from tests.cluster.conftest import Field, beats, bodies, history, hit, job_id, members, newest, pid_of
 from tests.codes import has
+from tests.waiting import wait_for
 
 Outcome = tuple[ev.Judged, ev.Recovered]
 Fault = Callable[[Field, RunDir], Outcome]

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.cleanup import processes_with
-from tests.cluster.conftest import wait_for
 from tests.cluster.slurm_cluster import missing_programs
+from tests.waiting import wait_for
 
 TEST_RUN = """
 import subprocess, sys

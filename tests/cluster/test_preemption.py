@@ -7,8 +7,9 @@ import pytest
 from contract.journaling import events as ev
 from contract.protocol.control import read_claim
 from contract.states import Cause, VerdictKind
-from tests.cluster.conftest import Field, bodies, history, job_id, losses, newest, pid_of, wait_for
+from tests.cluster.conftest import Field, bodies, history, job_id, losses, newest, pid_of
 from tests.standin import expected_losses
+from tests.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(300)
 

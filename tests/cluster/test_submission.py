@@ -9,8 +9,9 @@ import pytest
 
 from contract.journaling import events as ev
 from slurm.submission.create import create_run, first_attempt
-from tests.cluster.conftest import Field, bodies, history, job_id, losses, wait_for
+from tests.cluster.conftest import Field, bodies, history, job_id, losses
 from tests.standin import expected_losses
+from tests.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(200)
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import slurm_cluster
-from tests.cluster.conftest import wait_for
 from tests.cluster.slurm_cluster import Cluster, missing_programs
+from tests.waiting import wait_for
 
 
 def test_a_cluster_that_is_up_is_reported_and_left_alone(cluster: Cluster, monkeypatch, capsys) -> None:

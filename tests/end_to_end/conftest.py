@@ -5,12 +5,11 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -25,21 +24,11 @@ from slurm.agent.workers.progress_records import page_directory
 from supervisor.demo.webhook_server import Robot
 from tests.cli import run_ciuic
 from tests.end_to_end.small import small
+from tests.waiting import wait_for
 
 CIUIC = (sys.executable, "-P", "-m", "ciuic")
 RECIPE = Path(__file__).resolve().parents[2] / "configs" / "tiny-local.toml"
-T = TypeVar("T")
 KEY = "11112222-3333-4444-5555-666677778888"
-
-
-def wait_for(look: Callable[[], T], seconds: float, what: Callable[[], str] | str, every_s: float = 0.1) -> T:
-    """The first true value of `look`; a failure says what did not come about."""
-    deadline = time.monotonic() + seconds
-    while not (found := look()):
-        if time.monotonic() > deadline:
-            pytest.fail(f"not within {seconds:g} s: {what if isinstance(what, str) else what()}")
-        time.sleep(every_s)
-    return found
 
 
 @dataclass

@@ -13,8 +13,8 @@ from contract.layout import RunDir
 from slurm.submission.create import create_run, first_attempt
 from supervisor.demo.webhook_server import Robot
 from tests.contract.coded import Coded, refused
-from tests.supervisor.conftest import wait_for
 from tests.supervisor.place import Place, bodies, hurt, wait_for_state, workers
+from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(500)]
 PROGRAMS = Path(__file__).parents[1] / "programs"

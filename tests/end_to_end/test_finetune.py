@@ -10,10 +10,11 @@ from contract.journaling.events import CheckpointSeen, GenerationResumed, Judged
 from tests.cluster.conftest import running
 from tests.cluster.slurm_cluster import Cluster, missing_programs
 from tests.end_to_end.baseline import undisturbed_losses
-from tests.end_to_end.conftest import RECIPE, bodies, hit, losses, wait_for
+from tests.end_to_end.conftest import RECIPE, bodies, hit, losses
 from tests.end_to_end.small import injected
 from tests.matrix import cases
 from tests.trainer.tiny_published import model_folder
+from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(1800)]
 

@@ -12,16 +12,9 @@ from contract.layout import RunDir
 from contract.protocol.heartbeat import WorkerBeat
 from contract.states import ExitCode, Phase
 from tests.end_to_end.baseline import undisturbed_losses
-from tests.end_to_end.conftest import (
-    KEY,
-    Scene,
-    bodies,
-    hit,
-    losses,
-    wait_for,
-    wait_for_worker,
-)
+from tests.end_to_end.conftest import KEY, Scene, bodies, hit, losses, wait_for_worker
 from tests.supervisor.schemas import check
+from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(600)]
 

@@ -10,8 +10,9 @@ import pytest
 
 from contract.journaling import events as ev
 from contract.protocol.metrics import merged
-from tests.end_to_end.conftest import bodies, wait_for
+from tests.end_to_end.conftest import bodies
 from tests.ports import free_port
+from tests.waiting import wait_for
 
 IDLE = {"busy": 30, "used": 40, "celsius": 41}
 BUSY = {"busy": 95, "used": 40, "celsius": 70}

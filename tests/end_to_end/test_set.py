@@ -9,8 +9,9 @@ from contract.journaling.events import GenerationResumed, HotSet
 from contract.layout import RunDir
 from contract.protocol.control import read_control
 from contract.protocol.metrics import row_of
-from tests.end_to_end.conftest import Scene, bodies, hit, wait_for
+from tests.end_to_end.conftest import Scene, bodies, hit
 from tests.supervisor.schemas import check
+from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(300)]
 

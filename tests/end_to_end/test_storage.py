@@ -12,7 +12,8 @@ import pytest
 
 from contract.checkpoints.manifest import directories, examine
 from contract.journaling.events import SaveFailed
-from tests.end_to_end.conftest import Scene, bodies, wait_for, wait_for_worker
+from tests.end_to_end.conftest import Scene, bodies, wait_for_worker
+from tests.waiting import wait_for
 
 pytestmark = [
     pytest.mark.train,

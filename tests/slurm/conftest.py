@@ -4,7 +4,6 @@ import os
 import shutil
 import signal
 import sys
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -23,17 +22,9 @@ from slurm import processes
 from slurm.agent.workers.progress_records import page_directory
 from slurm.scheduler.queue import Job, LocalQueue
 from slurm.submission.create import create_run, first_attempt
+from tests.waiting import wait_for
 
 STANDIN = Path(__file__).parents[1] / "standin.py"
-
-
-def wait_for(look: Callable[[], Any], seconds: float = 60.0, what: str = "the condition") -> Any:
-    """The first true value of `look`."""
-    deadline = time.monotonic() + seconds
-    while not (found := look()):
-        assert time.monotonic() < deadline, f"{what} did not come about within {seconds} s"
-        time.sleep(0.02)
-    return found
 
 
 def config_of(*arguments: str, command: list[str] | None = None, **tables: dict[str, Any]) -> RunConfig:

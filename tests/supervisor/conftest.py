@@ -1,4 +1,4 @@
-"""What the supervisor's tests share: a robot, a run directory written by hand, and waiting for a condition."""
+"""What the supervisor's tests share: a webhook server and a run directory written by hand."""
 
 import time
 from pathlib import Path
@@ -10,16 +10,6 @@ from contract.journaling import events as ev
 from contract.journaling.journal import Journal
 from contract.layout import Root, RunDir
 from supervisor.demo.webhook_server import Robot
-
-
-def wait_for(condition, *, seconds: float = 60.0, what: str = ""):
-    """The first true value of the condition."""
-    deadline = time.monotonic() + seconds
-    while time.monotonic() < deadline:
-        if value := condition():
-            return value
-        time.sleep(0.04)
-    raise AssertionError(f"not within {seconds} s: {what or condition}")
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from slurm.scheduler.queue import Job, LocalQueue
 from slurm.submission.create import create_run, first_attempt
 from supervisor.demo.webhook_server import Robot
 from tests.cli import Command, run_ciuic
-from tests.supervisor.conftest import wait_for
+from tests.waiting import wait_for
 
 STANDIN = Path(__file__).parents[1] / "standin.py"
 RECIPE = """

@@ -1,9 +1,9 @@
 """What may change while a run trains, and why the rest may not."""
 
 import pytest
+from contract.config.chinese import HOT
 
 from contract.config import RunConfig
-from contract.config.chinese import HOT
 from contract.protocol.live_settings import checked
 
 

@@ -11,7 +11,8 @@ import pytest
 from contract.protocol.exits import KERNEL_OOM
 from slurm.agent.workers.activity import Effort
 from slurm.agent.workers.oom import MemoryWatch
-from tests.slurm.conftest import config_of, wait_for
+from tests.slurm.conftest import config_of
+from tests.waiting import wait_for
 
 SLEEP = "import time\ntime.sleep(600)"
 SPIN = "while True: pass"

@@ -14,8 +14,9 @@ from contract.layout import parse_checkpoint_name
 from contract.protocol.control import Order, read_claim
 from contract.states import AgentPhase, ControlPhase, JobState, Phase
 from slurm import processes
-from tests.slurm.conftest import STANDIN, alive, config_of, wait_for
+from tests.slurm.conftest import STANDIN, alive, config_of
 from tests.standin import expected_losses
+from tests.waiting import wait_for
 from trainer.data.prepare import Recipe, prepare
 
 

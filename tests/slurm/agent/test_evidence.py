@@ -21,7 +21,8 @@ from contract.protocol.evidence import NCCL, read_evidence
 from contract.states import ControlPhase
 from slurm.agent.diagnostics import collector as collect
 from slurm.agent.diagnostics import collector_client, devices, flight_recorder, stacks
-from tests.slurm.conftest import alive, config_of, wait_for
+from tests.slurm.conftest import alive, config_of
+from tests.waiting import wait_for
 
 PAGE = """
 import os, sys

@@ -6,7 +6,8 @@ import time
 
 from slurm.agent.diagnostics import exporter
 from slurm.agent.diagnostics.exporter import Samples, watch
-from tests.slurm.conftest import config_of, wait_for
+from tests.slurm.conftest import config_of
+from tests.waiting import wait_for
 
 
 def test_a_driver_that_does_not_answer_is_said_once_and_its_answer_too(monkeypatch):

@@ -19,8 +19,9 @@ from slurm.scheduler.queue import Job, LocalQueue
 from slurm.submission import submit
 from slurm.submission.create import create_run, first_attempt, new_run_id
 from tests.cli import run_ciuic
-from tests.slurm.conftest import config_of, wait_for
+from tests.slurm.conftest import config_of
 from tests.supervisor.schemas import check
+from tests.waiting import wait_for
 
 
 def ciuic(*arguments, cwd):

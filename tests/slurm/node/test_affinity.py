@@ -70,7 +70,7 @@ def test_nothing_is_bound_without_gpus_or_when_told_not_to():
 def test_a_worker_starts_there(tmp_path):
     """The child of the starter, as an agent orders it."""
     from slurm.agent.workers.fork_client import Exited, Ready, WarmProcess
-    from tests.slurm.conftest import wait_for
+    from tests.waiting import wait_for
 
     cpu, seen = max(os.sched_getaffinity(0)), tmp_path / "seen"
     code = f"import os; open({str(seen)!r}, 'w').write(str(os.sched_getaffinity(0)))"

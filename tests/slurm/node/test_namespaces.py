@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 
 from contract.protocol.control import read_go
-from tests.slurm.conftest import config_of, wait_for
+from tests.slurm.conftest import config_of
 from tests.slurm.node.spaces import agents, ip, need_namespaces
 from tests.supervisor.schemas import check
+from tests.waiting import wait_for
 
 pytestmark = [
     pytest.mark.netns,

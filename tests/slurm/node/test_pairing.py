@@ -19,8 +19,9 @@ from slurm.agent.startup.network import Link, hold_port
 from slurm.agent.startup.node_comparison import Comparison
 from slurm.node.pairing import Pair, blamed, judge, judge_missing, read
 from tests.processes import Processes
-from tests.slurm.conftest import config_of, wait_for
+from tests.slurm.conftest import config_of
 from tests.slurm.node.spaces import agents, ip, need_namespaces
+from tests.waiting import wait_for
 
 NODES = ["n0", "n1", "n2", "n3", "n4", "n5"]
 

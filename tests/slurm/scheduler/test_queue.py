@@ -20,7 +20,8 @@ from slurm.scheduler.squeue import Answer, ask, parse_sacct, parse_scontrol, par
 from slurm.scheduler.timeouts import Patience
 from slurm.submission.submit import classify
 from tests.contract.coded import Coded
-from tests.slurm.conftest import config_of, wait_for
+from tests.slurm.conftest import config_of
+from tests.waiting import wait_for
 
 
 @pytest.mark.parametrize(

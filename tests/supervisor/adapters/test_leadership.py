@@ -12,7 +12,8 @@ import pytest
 from contract.journaling import events as ev
 from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.leadership import OvertakenError, RefusedError, current_holder, read_holder, take
-from tests.supervisor.conftest import bare_run, wait_for
+from tests.supervisor.conftest import bare_run
+from tests.waiting import wait_for
 
 HOLD = """
 import sys, time

@@ -8,8 +8,8 @@ from contract.layout import RunDir
 from contract.states import JobState
 from slurm.scheduler.queue import JobSeen
 from supervisor.adapters.queues import Queues
-from tests.supervisor.conftest import wait_for
 from tests.supervisor.core.world import small_config
+from tests.waiting import wait_for
 
 
 class Slurm:

@@ -9,7 +9,7 @@ from supervisor.adapters.log_reader import BYTES_AT_ONCE, LogReader
 from supervisor.adapters.mounts import file_system_of, is_shared
 from supervisor.adapters.tail import LONGEST_LINE, Tail
 from supervisor.adapters.watcher import Watcher
-from tests.supervisor.conftest import wait_for
+from tests.waiting import wait_for
 
 MEGA = 1 << 20
 OOM = b"torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB\n"

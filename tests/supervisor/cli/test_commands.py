@@ -28,9 +28,10 @@ from supervisor.demo.webhook_server import Robot
 from supervisor.view.load import all_left
 from tests.cli import run_ciuic
 from tests.standin import expected_losses
-from tests.supervisor.conftest import bare_run, config_of, wait_for
+from tests.supervisor.conftest import bare_run, config_of
 from tests.supervisor.place import Place, alive, bodies, history, wait_for_state, wait_for_step, workers
 from tests.supervisor.schemas import check
+from tests.waiting import wait_for
 
 
 @pytest.fixture

@@ -21,8 +21,9 @@ from supervisor.cli.sparkline import read_trend, sparkline
 from supervisor.cli.tables import run_view, show_run
 from supervisor.core.policy.profiles import sentence
 from supervisor.view.timeline import story
-from tests.supervisor.conftest import bare_run, wait_for
+from tests.supervisor.conftest import bare_run
 from tests.supervisor.schemas import check
+from tests.waiting import wait_for
 
 
 def line(second: int, rank: object, words: str) -> str:

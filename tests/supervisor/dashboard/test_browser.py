@@ -14,11 +14,12 @@ from supervisor.demo.webhook_server import Robot
 from supervisor.view.snapshot import RunSeen
 from tests.matrix import cases
 from tests.ports import free_port
-from tests.supervisor.conftest import bare_run, wait_for
+from tests.supervisor.conftest import bare_run
 from tests.supervisor.dashboard.scenes import PATIENCE, history_of, look_at, page_of
 from tests.supervisor.place import Place, bodies, events, wait_for_state, wait_for_step, workers
 from tests.supervisor.report.long_run import long_run
 from tests.supervisor.report.test_report import HARMFUL
+from tests.waiting import wait_for
 
 
 @pytest.fixture

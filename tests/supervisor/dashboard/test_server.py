@@ -9,8 +9,8 @@ from supervisor.dashboard import server
 from supervisor.dashboard.auth import Door, Place
 from supervisor.dashboard.channel import Channel
 from tests.ports import free_port
-from tests.supervisor.conftest import wait_for
 from tests.supervisor.dashboard.scenes import ask
+from tests.waiting import wait_for
 
 
 class One:

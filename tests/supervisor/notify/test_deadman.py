@@ -10,8 +10,9 @@ import pytest
 
 from supervisor.demo.webhook_server import Robot
 from supervisor.notify.deadman import Ping
-from tests.supervisor.conftest import bare_run, wait_for
+from tests.supervisor.conftest import bare_run
 from tests.supervisor.place import Place
+from tests.waiting import wait_for
 
 
 class Waiting:

@@ -16,8 +16,9 @@ from supervisor.cli.tables import alert_notes
 from supervisor.core.alerting.outbox import addressed
 from supervisor.demo.webhook_server import Answer
 from supervisor.notify.dispatcher import Mail, held_back
-from tests.supervisor.conftest import bare_run, config_of, wait_for
+from tests.supervisor.conftest import bare_run, config_of
 from tests.supervisor.robots import DingTalkRobot, FeishuRobot, JsonServer
+from tests.waiting import wait_for
 
 
 def _alert(key: str, severity: str = "critical") -> ev.AlertQueued:

@@ -19,7 +19,6 @@ from slurm.submission.submit import Submitted, submit_attempt
 from supervisor.demo.webhook_server import Robot
 from tests.matrix import cases
 from tests.standin import expected_losses
-from tests.supervisor.conftest import wait_for
 from tests.supervisor.place import (
     Place,
     agents,
@@ -30,6 +29,7 @@ from tests.supervisor.place import (
     wait_for_step,
     workers,
 )
+from tests.waiting import wait_for
 
 
 @pytest.fixture

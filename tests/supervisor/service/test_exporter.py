@@ -19,10 +19,10 @@ from supervisor.demo.webhook_server import Robot
 from supervisor.service.exporter import _Runs
 from supervisor.view.snapshot import RunSeen
 from tests.ports import free_port
-from tests.supervisor.conftest import wait_for
 from tests.supervisor.grafana import queries
 from tests.supervisor.place import Place, bodies, wait_for_state, wait_for_step
 from tests.supervisor.report.long_run import long_run
+from tests.waiting import wait_for
 
 RULES = files("supervisor").joinpath("prometheus", "alerts.yml")
 needs_promtool = pytest.mark.skipif(

@@ -14,8 +14,8 @@ from contract.protocol.metrics import merged
 from slurm.submission.create import first_attempt
 from supervisor.demo.webhook_server import Robot
 from tests.standin import expected_losses
-from tests.supervisor.conftest import wait_for
 from tests.supervisor.place import Place, bodies, history, wait_for_step, workers
+from tests.waiting import wait_for
 
 
 @pytest.fixture

@@ -15,8 +15,9 @@ from supervisor.demo.webhook_server import Robot
 from supervisor.service.daemon import make_world
 from supervisor.service.reconcile import Supervision
 from supervisor.service.thread_pool import Lanes, Turn
-from tests.supervisor.conftest import bare_run, config_of, wait_for
+from tests.supervisor.conftest import bare_run, config_of
 from tests.supervisor.place import Place, hurt, wait_for_state, wait_for_step
+from tests.waiting import wait_for
 
 BEGUN = (
     ev.AttemptIntended(attempt=1, tag="t", reason="the first attempt"),

@@ -11,8 +11,8 @@ from contract.journaling import events as ev
 from supervisor.demo.webhook_server import Robot
 from tests.standin import expected_losses
 from tests.storage import CREDENTIALS, Fault, find_secrets
-from tests.supervisor.conftest import wait_for
 from tests.supervisor.place import Place, bodies, wait_for_state
+from tests.waiting import wait_for
 
 LABEL = '"ciuic.io/checkpoint-path" = "s3://bucket/runs"'
 

@@ -12,7 +12,6 @@ from contract.protocol.metrics import merged
 from contract.states import Phase
 from supervisor.demo.webhook_server import Answer, Robot
 from tests.standin import expected_losses
-from tests.supervisor.conftest import wait_for
 from tests.supervisor.place import (
     Place,
     agents,
@@ -25,6 +24,7 @@ from tests.supervisor.place import (
     wait_for_step,
     workers,
 )
+from tests.waiting import wait_for
 
 
 @pytest.fixture

@@ -20,7 +20,8 @@ from supervisor.adapters.queues import Queues
 from supervisor.core.messages.legacy import chinese
 from supervisor.service.daemon import make_world
 from supervisor.service.reconcile import Supervision
-from tests.supervisor.conftest import bare_run, config_of, wait_for
+from tests.supervisor.conftest import bare_run, config_of
+from tests.waiting import wait_for
 
 MEMBERS, SPARE = ("n0", "n1"), "n2"
 WHY = "squeue gave no answer: fatal: Could not establish a configuration source"

@@ -14,8 +14,8 @@ import pytest
 
 from supervisor.demo.webhook_server import Robot
 from supervisor.service.systemd import credentials
-from tests.supervisor.conftest import wait_for
 from tests.supervisor.place import Place, wait_for_state
+from tests.waiting import wait_for
 
 
 @pytest.fixture

@@ -5,7 +5,6 @@ import os
 import shutil
 import signal
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -17,6 +16,7 @@ from contract import config as configuration
 from contract.checkpoints import manifest
 from contract.states import Cause, Phase
 from supervisor.core.detect.causes import cause_in
+from tests.waiting import wait_for
 from trainer.checkpointing.provenance import code_version, config_digest
 
 pytestmark = pytest.mark.train
@@ -37,11 +37,7 @@ LONG = {"run": {"steps": 100_000}}
 
 
 def until(condition, what, timeout=60.0):
-    deadline = time.monotonic() + timeout
-    while not (found := condition()):
-        assert time.monotonic() < deadline, what() if callable(what) else what
-        time.sleep(0.01)
-    return found
+    return wait_for(condition, timeout, what, every_s=0.01)
 
 
 def valid_steps(run) -> list[int]:

@@ -1,7 +1,6 @@
 """Preparing and reading token shards."""
 
 import threading
-import time
 from contextlib import contextmanager
 
 import numpy as np
@@ -13,6 +12,7 @@ from contract.config.sections.data import INDEX, Corpus, Data, data_problem
 from contract.data.sampling import Sampler
 from tests.contract.coded import Coded, parts
 from tests.supervisor.schemas import check
+from tests.waiting import wait_for
 from trainer.batch.plan import Plan
 from trainer.cli.app import app
 from trainer.data import prepare as preparing
@@ -215,7 +215,7 @@ def test_the_next_step_is_read_while_this_one_is_computed() -> None:
     reader, plan = Slow(), Plan(samples=(4,), micro_steps=2)
     batches = Batches(reader, Sampler(samples=100, seed=0), rank=0, device=CPU)
     first = batches.window(0, plan)
-    wait_until(lambda: len(reader.read) == 8)
+    wait_for(lambda: len(reader.read) == 8)
     reader.go.clear()  # nothing can be read any more, and the second step is there
     second = batches.window(first.taken.end, plan)
     assert second.taken.start == 4
@@ -242,7 +242,7 @@ def test_for_a_gpu_the_samples_wait_in_locked_memory_of_its_own(monkeypatch) -> 
     second = torch.device("cuda", 1)
     batches = Batches(Slow(), Sampler(samples=100, seed=0), rank=0, device=second)
     batches.window(0, Plan(samples=(4,), micro_steps=2))
-    wait_until(lambda: len(locked) == 4)
+    wait_for(lambda: len(locked) == 4)
     assert locked == [[second]] * 4
 
 
@@ -253,10 +253,3 @@ def test_an_error_of_what_is_read_ahead_is_raised_when_it_is_needed() -> None:
     first = batches.window(0, plan)
     with pytest.raises(OSError, match="the source is gone"):
         batches.window(first.taken.end, plan)
-
-
-def wait_until(look) -> None:
-    deadline = time.monotonic() + 20
-    while not look():
-        assert time.monotonic() < deadline
-        time.sleep(0.002)
