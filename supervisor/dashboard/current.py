@@ -114,7 +114,10 @@ def _next(view: RunView) -> Pair:
     actions = [action for action in view.actions if not isinstance(action, Tell | SetState)]
     if actions and not view.state.final:
         return [clean(next_line(view, actions, lang)) for lang in LANGUAGES]
-    advice = recommendation(view, "ciuic") or Message("view.nothing")
+    unresolved = view.state is RunState.UNKNOWN or (view.verdict.failed and not view.state.final)
+    advice = recommendation(view, "ciuic") or Message(
+        "dashboard.see-explain" if unresolved else "view.nothing"
+    )
     return [view.translate(advice, lang) for lang in LANGUAGES]
 
 

@@ -171,8 +171,8 @@ def _rows(
         if item is None:
             rows.append([rank, node, None, letters[rank], None, None, None])
             continue
-        worker = item[1]
-        still = round(worker.idle_s, 1) if letters[rank] not in {GOING, MUTE} else None
+        seen, worker = item
+        still = round(worker.idle_s + seen.silent_s, 1) if letters[rank] not in {GOING, MUTE} else None
         rows.append([rank, node, worker.pid, letters[rank], worker.phase.word, worker.step, still])
     return rows
 

@@ -273,7 +273,11 @@ def _failure(item: Facts, language: str) -> str:
     """What failed and why; once where both say the same."""
     what, cause = item.get("verdict") or "", item.get("cause") or ""
     words = [localize(label("verdict", what), language), localize(label("cause", cause), language)]
-    return words[0] if cause == "hang" or words[0] == words[1] else " · ".join(filter(None, words))
+    return (
+        words[0]
+        if cause == "hang" or what == "node-lost" or words[0] == words[1]
+        else " · ".join(filter(None, words))
+    )
 
 
 def _why(attempt: Facts, item: Facts, told: Collection[str], language: str) -> Markup:

@@ -7,11 +7,10 @@ from contract.config import RunConfig
 from contract.journaling.events import Event, Judged
 from contract.journaling.history import History
 from contract.journaling.replay import apply
-from contract.messages import with_codes
 from supervisor.core.detect.judge import judge
 from supervisor.core.model.serialization import observation_from
 from supervisor.core.model.verdict import Verdict
-from supervisor.view.outputs import ReplayedVerdict
+from supervisor.view.outputs import ReplayedVerdict, rendered
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,22 +41,23 @@ class Replayed:
 
     def facts(self) -> ReplayedVerdict:
         """For `--json`."""
-        return {
+        result: ReplayedVerdict = {
             "seq": self.seq,
             "attempt": self.recorded.attempt,
             "generation": self.recorded.generation,
             "recorded": {
                 "verdict": self.recorded.verdict,
                 "cause": self.recorded.cause,
-                **with_codes({"reason": self.recorded.reason}),
+                "reason": self.recorded.reason,
             },
             "again": {
                 "verdict": self.again.kind.value,
                 "cause": self.again.cause.value,
-                **with_codes({"reason": self.again.reason}),
+                "reason": self.again.reason,
             },
             "same": self.same,
         }
+        return rendered(result)
 
 
 def replay(events: Iterable[Event], config: RunConfig) -> list[Replayed]:

@@ -57,7 +57,7 @@ export function headline({ state: key, group, verdict: found }) {
 // What failed and why; once where both say the same.
 export function failure({ verdict: found, cause: why }) {
   const [what, reason] = [verdict(found), cause(why)];
-  return reason && reason !== what && why !== "hang" ? `${what} · ${reason}` : what;
+  return reason && reason !== what && why !== "hang" && found !== "node-lost" ? `${what} · ${reason}` : what;
 }
 
 // 48 seconds, 12.5 minutes, 3.1 hours: as the alerts say it.

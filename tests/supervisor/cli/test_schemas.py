@@ -53,6 +53,6 @@ def test_the_command_line_is_seen_whole() -> None:
     assert {"ciuic status", "ciuic bench pairs", "ciuic trainer prepare-data"} <= set(WITH_JSON)
 
 
-@pytest.mark.parametrize("name", OUTPUTS)
+@pytest.mark.parametrize("name", sorted({*OUTPUTS, *SCHEMAS}))
 def test_a_schema_matches_its_output_type(name: str) -> None:
     assert (FOLDER / f"{name}.json").read_text() == generate(name), "run `make reference`"

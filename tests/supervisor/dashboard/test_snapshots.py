@@ -177,7 +177,7 @@ def test_the_map_tells_each_odd_rank_by_what_it_does() -> None:
     assert unfolded(found["behind"]) == "000009" + "0?"
     assert unfolded(found["phase"]) == "-F-FFFF-"
     rows = {row[0]: row for row in found["rows"]}
-    assert rows[4][1:] == ["n1", 1004, "s", "forward", 100, 40.0]
+    assert rows[4][1:] == ["n1", 1004, "s", "forward", 100, 40.4], "includes the age of the heartbeat"
     assert rows[7] == [7, "n1", None, "n", None, None, None]
     assert next(iter(rows)) == 1, "the worst first"
 

@@ -60,7 +60,9 @@ def test_a_run_that_failed_and_recovered_is_counted(place) -> None:
 
     def told():
         found = samples(scrape(port))
-        return found if found.get(("ciuic_run_restarts_total", ("cause", "traceback"), name)) else None
+        restarted = found.get(("ciuic_run_restarts_total", ("cause", "traceback"), name))
+        # The recovery is recorded before the change of state.
+        return found if restarted and not found["ciuic_runs", ("state", "recovering")] else None
 
     found = wait_for(told, what="the restart in /metrics")
     assert found["ciuic_runs", ("state", "running")] == 1
