@@ -247,7 +247,7 @@ def test_a_completed_run_says_that_nothing_of_it_changes(place) -> None:
         )
         assert done.stderr.splitlines() == [said]
     zh = place.ciuic("resume", run.run_id, "--lang", "zh", LANG="zh_CN.UTF-8").stderr
-    assert f"要继续训练，请用它的权重开始新任务：先 `ciuic export {run.run_id}`" in zh
+    assert f"如需继续训练，请用它的权重新建任务：先 `ciuic export {run.run_id}`" in zh
 
 
 @pytest.fixture
