@@ -49,7 +49,7 @@ def profiled(scene: Scene, run: RunDir) -> None:
         assert Path(item["trace"]).exists()
     assert len({item["first_step"] for item in found["ranks"]}) == 1, "both ranks profile the same steps"
     shown = scene.ciuic("profile", run.run_id, "--show").stdout
-    assert "not overlapped with computation" in shown
+    assert "did not overlap with computation" in shown
     assert found["path"] in scene.ciuic("explain", run.run_id).stdout
     told = check("report", scene.ciuic("report", run.run_id, "--json").stdout)
     assert [item["path"] for item in told["profiles"]] == [found["path"]]

@@ -54,5 +54,7 @@ def test_the_probe_runs_although_every_init_file_was_overwritten(tmp_path) -> No
                 (tmp_path / package / path.name).symlink_to(path)
     install(tmp_path, "other", b"trainer/__init__.py,,")
     command = [sys.executable, tmp_path / "ciuic_bootstrap.py", "-m", "supervisor.doctor", "packages", "", ""]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        command, capture_output=True, text=True, check=False, env={"PYTHONPATH": str(tmp_path)}
+    )
     assert '"what_code": "doctor.collision"' in done.stdout, done.stderr
