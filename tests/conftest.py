@@ -50,6 +50,7 @@ def pytest_collection() -> None:
 def pytest_collection_finish() -> None:
     # Otherwise each full collection of garbage walks through all of torch, and stops whichever test is being timed.
     gc.freeze()
+    gc.set_threshold(20_000)
     gc.enable()
 
 

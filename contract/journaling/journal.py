@@ -52,7 +52,7 @@ class JournalReader:
             try:
                 event = decode(line)
             except (ValueError, KeyError, TypeError) as error:
-                self.problems.append(f"{self.path} at byte {start}: {error}")
+                self.problems.append(Message("daemon.bad_line", path=self.path, offset=start, error=error))
                 event = None
             start += len(line) + 1
             if event is not None:

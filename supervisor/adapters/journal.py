@@ -1,6 +1,7 @@
 """Appends to a run's journal and keeps its replayed state current."""
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from contract.journaling.events import Body, RequestDone
 from contract.journaling.history import History
@@ -45,7 +46,7 @@ class JournalWriter:
             raise JournalLostError(journal_trouble(run, History()))
         self._journal = Journal(run.journal, clock=clock, epoch=epoch)
         events = self._journal.replay()
-        self.history: History = fold(events)
+        self.history: History = replace(fold(events), damaged=tuple(self.problems))
         if trouble := journal_trouble(run, self.history):
             self._journal.close()
             raise JournalLostError(trouble)

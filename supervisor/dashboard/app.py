@@ -41,7 +41,7 @@ class Page:
         how = (
             "the first time with ?token= and the value of CIUIC_PAGE_TOKEN"
             if self._place.token
-            else "open to every user of this machine; CIUIC_PAGE_TOKEN would close it"
+            else "open to every user of this machine; set CIUIC_PAGE_TOKEN to restrict access"
         )
         return f"http://{host}:{self._place.port}/ ({how})"
 

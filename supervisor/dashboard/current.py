@@ -103,7 +103,7 @@ def _evidence(view: RunView, digest: Sequence[str] | None) -> list[Pair]:
     elif view.verdict.trains and not view.state.final:
         live = [worker.idle_s for _, worker in observation.workers if worker.exit_code is None]
         if live:
-            found.append(said("page-live", ranks=len(live), idle=max(1, math.ceil(max(live)))))
+            found.append(said("page-live", count=len(live), idle=max(1, math.ceil(max(live)))))
     if not view.state.final:  # log lines that differ only in numbers are shown once
         lines = {re.sub(r"\d+", "0", line.text): line.text for line in observation.logs if not line.remark}
         found += [[clean(line)] * 2 for line in list(lines.values())[-_LINES:]]

@@ -17,6 +17,7 @@ from contract import messages
 from contract.journaling.events import Judged, Recovered
 from contract.layout import RunDir
 from supervisor.core.messages.failures import sentence
+from supervisor.core.messages.labels import label
 from supervisor.view.labels import command_name
 
 _PLAIN_EVERY_S = 5.0
@@ -71,6 +72,7 @@ class Display:
     def update(self, rows: Sequence[Mapping[str, Any]], state: str) -> None:
         """Newest step, loss and speed."""
         last = rows[-1] if rows else None
+        state = messages.localize(label("state", state), self._language)
         text = f"0/{self._target}  {state or '…'}"
         if last is not None:
             text = f"{last['step']}/{self._target}  loss {last['loss']:.3f}  {last['tokens_per_s']:,.0f} tokens/s  {state}"

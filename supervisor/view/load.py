@@ -68,14 +68,20 @@ def read(
         ConfigError: run.toml cannot be read.
     """
     config = read_resolved(run.config)
+    events, history = read_journal(run)
+    reading = observe(run, config, history, now, monotonic, slurm=slurm, observer=observer)
+    return replace(reading, events=events)
+
+
+def read_journal(run: RunDir) -> tuple[tuple[Event, ...], History]:
+    """The events and the state replayed from them, with any damage noted."""
     reader = JournalReader(run.journal)
     events = tuple(reader.new())
     history = replace(fold(events), damaged=tuple(reader.problems))
     lost = journal_trouble(run, history)
     if lost:
         history = replace(history, run=run.run_id, state=RunState.UNKNOWN, reason=lost, lost=lost)
-    reading = observe(run, config, history, now, monotonic, slurm=slurm, observer=observer)
-    return replace(reading, events=events)
+    return events, history
 
 
 def observe(
@@ -94,6 +100,10 @@ def observe(
         config, lambda attempt: _job(run, config, history, attempt, slurm), monotonic
     )
     observation = aged_by_files(run, observation, config, now)
+    # A custom script stores no resume step, and a single poll would take its current step for one.
+    recorded = history.generation(observation.attempt, observation.generation)
+    if config.job.command and recorded and recorded.resume_step is not None:
+        observation = replace(observation, resume_step=recorded.resume_step)
     verdict = (
         Verdict(kind=VerdictKind.UNKNOWN, reason=lost) if lost else judge(observation, history, config, now)
     )

@@ -5,15 +5,17 @@ import os
 import threading
 import time
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from contract.config import read_resolved
 from contract.errors import plainly
+from contract.journaling.history import History
 from contract.layout import Root, RunDir
 from supervisor.adapters.rundir import Observer
 from supervisor.notify.webhooks import robot_for
 from supervisor.view.effective_state import snapshot
-from supervisor.view.load import observe, read
+from supervisor.view.load import observe, read, read_journal
 from supervisor.view.snapshot import RunSeen, Shown
 
 _REFRESH_S = 2.0
@@ -43,6 +45,21 @@ class _Cached:
     seen: RunSeen
     read_at: float = -math.inf  # monotonic; infinite while the read is in progress
     cost_s: float = 0.0
+    journal_stamp: tuple[int, ...] | None = None
+    damaged: History | None = None  # replaces what the daemon remembers
+
+    def history(self, seen: RunSeen) -> History:
+        return self.damaged if self.damaged and seen.state.final else seen.history
+
+    def check_journal(self, run: RunDir) -> None:
+        """The daemon no longer reads a finished run's journal, so it would miss later damage."""
+        stamp: tuple[int, ...] = ()
+        with suppress(FileNotFoundError):
+            status = run.journal.stat()
+            stamp = (status.st_ino, status.st_size, status.st_mtime_ns)
+        if stamp != self.journal_stamp:
+            _, history = read_journal(run)
+            self.journal_stamp, self.damaged = stamp, history if history.lost or history.damaged else None
 
 
 class Refresher:
@@ -68,13 +85,19 @@ class Refresher:
                     thread = threading.Thread(target=self._read, args=(item,), name="refresh", daemon=True)
                     thread.start()
                     thread.join(_HUNG_S)
-            fresh = {seen.run: replace(cache[seen.run].seen, history=seen.history) for seen in idle}
+            fresh = {
+                seen.run: replace(cache[seen.run].seen, history=cache[seen.run].history(seen))
+                for seen in idle
+            }
         return [_with_alerts(fresh.get(seen.run, seen)) for seen in runs]
 
     def _read(self, item: _Cached) -> None:
         try:
             run, now = self._root.run(item.seen.run), time.time()
-            reading = observe(run, read_resolved(run.config), item.seen.history, now, time.monotonic())
+            config = read_resolved(run.config)
+            if item.seen.state.final:
+                item.check_journal(run)
+            reading = observe(run, config, item.history(item.seen), now, time.monotonic())
             item.seen = replace(item.seen, shown=snapshot(reading, now))
         except Exception as error:  # damage of any kind affects only this run
             item.seen = replace(item.seen, problem=plainly(error))

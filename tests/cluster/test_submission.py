@@ -48,6 +48,7 @@ def test_one_job_whatever_sbatch_says(field: Field, calls: Callable[[str], int])
         name: field.create(
             field.config(
                 run={"steps": 20, "name": name},
+                job={"nodes": 1},
                 supervisor={"submit_timeout_s": 20.0 if name == "hangs" else 60.0},
             )
         )

@@ -89,6 +89,11 @@ def lost_time(history: History, observation: Observation, now: float) -> LostTim
 
 def journal_complete(history: History, observation: Observation) -> bool:
     """Whether the journal is readable and covers every generation that the run directory shows."""
+    if history.damaged:
+        generations = [item for attempt in history.attempts for item in attempt.generations]
+        ended = generations if history.state in {RunState.FAILED, RunState.RECOVERING} else generations[:-1]
+        if any(item.failure is None for item in ended):  # its failure may be among the unreadable lines
+            return False
     return not history.lost and (observation.attempt, observation.generation) <= history.at
 
 

@@ -159,3 +159,12 @@ def test_a_run_that_nobody_acts_on_is_shown_as_it_is(run, settings, advice) -> N
     _crashed(run)
     assert (shown()["state"], shown()["group"], shown()["left_s"]) == ("running", "bad", None)
     assert advice in shown()["next"][0]
+
+
+def test_a_running_custom_script_is_not_shown_as_starting(run) -> None:
+    run.attempt(1).resume(1).unlink()
+    journal = Journal(run.journal, clock=time.time, epoch=0)
+    journal.replay()
+    journal.append(ev.GenerationResumed(attempt=1, generation=1, step=10))
+    journal.close()
+    assert read(run, time.time(), time.monotonic(), slurm=None).verdict.kind is VerdictKind.HEALTHY

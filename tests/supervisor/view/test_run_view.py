@@ -109,7 +109,12 @@ def frozen(monkeypatch):
     monkeypatch.setattr(time, "time", cache(time.time))
 
 
+def lose_verdict(run):
+    run.journal.write_bytes(run.journal.read_bytes().replace(b'"judged"', b"broken"))
+
+
 VARIANTS = {
+    "unreadable verdict": (lambda run: (finish(run), lose_verdict(run)), {"failures": None, "ettr": None}),
     "deleted checkpoints": (lambda run: delete_checkpoints(run, 80, 120), {"saved": 40}),
     "no checkpoints": (lambda run: shutil.rmtree(run.checkpoints), {"saved": None}),
     "corrupt manifest": (lambda run: (checkpoint(run, 120) / "MANIFEST.json").write_text("{"), {"saved": 80}),
@@ -188,6 +193,15 @@ def test_the_daemon_notices_a_deleted_checkpoint(root, tmp_path):
         wait_for(lambda: shown() == (40, 40, 1, "unknown"), what=log.read_text, every_s=0.2)
     finally:
         daemon.kill()
+
+
+def test_a_journal_destroyed_after_the_end_is_noticed(root, monkeypatch):
+    monkeypatch.setattr(unmanaged, "_REFRESH_S", 0)
+    finish(run := stored_run(root))
+    refresher, remembered = unmanaged.Refresher(root), [snapshot(run)]
+    assert build_view(*refresher.refreshed(remembered)).state == "completed"
+    run.journal.write_text("garbage\n")
+    wait_for(lambda: build_view(*refresher.refreshed(remembered)).state == "unknown")
 
 
 def test_polling_notices_a_lost_shard_behind_an_unchanged_manifest(root, monkeypatch):

@@ -11,6 +11,7 @@ from supervisor.core.model import actions as do
 from supervisor.core.model.observation import JobLook, NodeSeen
 from supervisor.core.policy.decide import decide
 from tests.codes import has
+from tests.matrix import cases
 from tests.supervisor.core.make import NOW, bare, failure, history, node, seen
 from tests.supervisor.core.world import World, small_config, training
 
@@ -22,8 +23,10 @@ def attempts(world: World) -> int:
     return max(world.jobs)
 
 
-@pytest.mark.parametrize("takes_out_after", [None, 0, 2, 5, 30])
-@pytest.mark.parametrize("lost", [0, 1])
+@pytest.mark.parametrize(
+    ("takes_out_after", "lost"),
+    cases(product([None, 0, 2, 5, 30], [0, 1]), default=[(None, 0), (0, 1), (2, 0), (5, 1), (30, 0)]),
+)
 def test_the_spare_takes_over_whoever_tells_of_the_loss(lost: int, takes_out_after: int | None) -> None:
     """Slurm at once, or before the beats' silence, or after it, or never; the other two late when it counts."""
     others = sorted({0, 1, 2} - {lost})
