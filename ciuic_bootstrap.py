@@ -6,6 +6,8 @@ In ciuic's processes the names resolve to this installation (`pin`). In any othe
 take precedence (`initialize`). This file is loaded by its path, before any of the names can be trusted.
 """
 
+import atexit
+import gc
 import os
 import runpy
 import sys
@@ -90,4 +92,7 @@ def initialize(package: ModuleSpec) -> None:
 if __name__ == "__main__":
     pin()
     del sys.argv[:2]
+    # Most children are short-lived. Garbage collection during imports and at exit takes up to a quarter of their time.
+    gc.set_threshold(20_000)
+    atexit.register(gc.freeze)
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

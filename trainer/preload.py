@@ -50,6 +50,7 @@ ops.never_compile_unused()
 logging.getLogger("DeepSpeed").setLevel(logging.WARNING)
 # DeepSpeed collects garbage a dozen times while it builds an engine, each time through all that is imported (0.5 s).
 gc.freeze()
+gc.set_threshold(700)  # undo ciuic_bootstrap: cycles may hold device memory
 gc.enable()
 
 __all__ = ["assembly", "deepspeed", "main", "torch", "transformers"]
