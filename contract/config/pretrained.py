@@ -1,6 +1,7 @@
 """The shape of [model] where it comes from elsewhere: a preset, or a config.json in Hugging Face format."""
 
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -10,9 +11,9 @@ from pydantic import ValidationError
 from contract.config import hub
 from contract.config.sections.model import PRESETS, Model
 from contract.errors import located, plainly, required
-from contract.messages import Message
+from contract.messages import Message, join
 from contract.models.folder import CONFIG, read_object, weights_problem
-from contract.models.settings import DENSE_FAMILIES, FAMILIES, family_of, setting_problems
+from contract.models.settings import DENSE_FAMILIES, FAMILIES, class_of, family_of, setting_problems
 
 ARCHITECTURES = FAMILIES
 
@@ -87,6 +88,8 @@ def shaped(model: Model) -> tuple[Model, list[str]]:
         if not problems:
             taken, problems = shape_in(found)
             problems = [located(path, text) for text in problems or setting_problems(found)]
+            if problems:
+                problems[-1] = join([problems[-1], Message("models.or_custom_script")])
         if problems:
             return model, [located(f"model.{key}", text) for text in problems]
         problems = differences(model, taken)
@@ -103,6 +106,8 @@ def _located(model: Model, key: str) -> Model:
     place = getattr(model, key)
     if hub.is_name(place):
         place = str(hub.resolve(place, weights=False))
+    if key == "init_from" and os.path.basename(place) == CONFIG:  # noqa: PTH119 - stays text
+        place = str(Path(place).parent)
     if key == "hf_config" and os.path.isdir(place):  # noqa: PTH112 - Path's raises for an overlong name
         place = str(Path(place) / CONFIG)
     return model.model_copy(update={key: place})
@@ -184,15 +189,28 @@ def _quantised(found: Mapping[str, Any]) -> bool:
     return bool(form) and (method != "fp8" or family_of(found) == "deepseek_v4")
 
 
+def _no_model(path: Path) -> str:
+    """What was named instead of a model folder, if that explains why this config.json is missing."""
+    if os.path.isfile(path.parent):  # noqa: PTH113 - Path's raises for an overlong name
+        return Message("models.file_not_folder", path=path.parent)
+    if not os.path.lexists(path) and os.path.lexists(path.parent / "adapter_config.json"):
+        return Message("models.adapter", path=path.parent)
+    return ""
+
+
 def _read(path: Path, *, weights: bool) -> tuple[dict[str, Any], list[str]]:
     """The config.json, and what is wrong with it, or with the weights beside it."""
     try:
         found = read_object(path)
     except (OSError, ValueError) as error:
-        return {}, [Message("models.unreadable", path=path, why=plainly(error))]
+        return {}, [_no_model(path) or Message("models.unreadable", path=path, why=plainly(error))]
     if not family_of(found):
         kind, known = found.get("model_type"), ", ".join(ARCHITECTURES)
         return {}, [Message("models.unsupported_family", path=path, kind=repr(kind), known=known)]
+    if weights and re.search(
+        r"For(?!CausalLM)[A-Z]", name := class_of(found)
+    ):  # a classifier or a reward model
+        return {}, [Message("models.other_task", path=path, name=name)]
     problems: list[str] = []
     if weights and _quantised(found):
         problems.append(Message("models.quantized", path=path.parent))

@@ -10,7 +10,7 @@ from contract.errors import located, warning
 from contract.messages import Message
 from contract.models.compatibility import unverified
 from contract.models.folder import read_object
-from contract.models.settings import DENSE_FAMILIES
+from contract.models.settings import DENSE_FAMILIES, LATENT_FAMILIES, ROPE_KEYS, class_of, rope_of
 
 # Keys that the publishers' own model code reads and transformers' classes do not → the values these classes implement.
 _MIXTURE = {"moe_layer_freq": (1,), "seq_aux": (True,), "router_jitter_noise": (0,)}
@@ -23,6 +23,7 @@ _IMPLEMENTED: Mapping[str, Mapping[str, tuple[object, ...]]] = {
     **{family: {"rope_interleaved": (False,), "use_mrope": (False,)} for family in DENSE_FAMILIES},
 }
 _DROPOUTS = dict.fromkeys(("hidden_dropout", "hidden_dropout_prob", "resid_pdrop", "embd_pdrop"), (0,))
+_ANY_ROPE = ("type", "rope_type", "rope_theta", "partial_rotary_factor", "original_max_position_embeddings")
 
 
 def model_warnings(config: RunConfig) -> Iterator[str]:
@@ -36,6 +37,7 @@ def model_warnings(config: RunConfig) -> Iterator[str]:
         return
     settings = read_object(model.config_file)
     yield from _not_implemented(model, settings)
+    yield from (warning(located("config.json", text)) for text in _not_read(model, settings))
     for key, setting in _left_to_the_recipe(config):
         if settings.get(key):
             yield warning(
@@ -54,12 +56,27 @@ def _not_implemented(model: Model, settings: Mapping[str, Any]) -> Iterator[str]
     implemented = {**_IMPLEMENTED[model.family], **_DROPOUTS}
     if model.family != "deepseek_v3":
         implemented["num_nextn_predict_layers"] = (0,)
+    if model.family in LATENT_FAMILIES:
+        implemented["num_key_value_heads"] = (model.attention_heads,)
+    if model.family == "llama":
+        implemented["sliding_window"] = (None,)
     for key, values in implemented.items():
         if settings.get(key) not in (None, *values):
             given, used = json.dumps(settings[key]), json.dumps(values[0])
             yield warning(
                 located("config.json", Message("models.key_unsupported", key=key, given=given, used=used))
             )
+
+
+def _not_read(model: Model, settings: Mapping[str, Any]) -> Iterator[str]:
+    """What only the publisher's code or an inference engine would follow."""
+    name, family = class_of(settings), model.family.replace("_", "")
+    if name and name.lower() not in {f"{family}forcausallm", f"{family}model"}:
+        yield Message("models.other_class", name=name, family=model.family)
+    kind, rope = rope_of(settings)
+    for key, value in rope.items():
+        if key not in (*_ANY_ROPE, *ROPE_KEYS.get(kind, ())) and isinstance(value, int | float | list):
+            yield Message("models.rope_key_ignored", key=key, value=json.dumps(value))
 
 
 def _left_to_the_recipe(config: RunConfig) -> Iterator[tuple[str, str]]:

@@ -6,6 +6,7 @@ from typing import Any
 from contract.messages import Message
 
 MIXTURE_FAMILIES = ("deepseek_v2", "deepseek_v3", "deepseek_v32", "deepseek_v4")
+LATENT_FAMILIES = ("deepseek_v2", "deepseek_v3", "deepseek_v32")
 DENSE_FAMILIES = ("llama", "qwen2", "qwen3")
 FAMILIES = (*MIXTURE_FAMILIES, *DENSE_FAMILIES)
 
@@ -13,6 +14,16 @@ _FAMILY_OF_CLASS = {
     "DeepseekV2ForCausalLM": "deepseek_v2",
     "DeepseekV3ForCausalLM": "deepseek_v3",
     "DeepseekV32ForCausalLM": "deepseek_v32",
+}
+# Kinds of rotary embedding → the parameters that transformers reads for them.
+ROPE_KEYS: Mapping[str, tuple[str, ...]] = {
+    "default": (),
+    "linear": ("factor",),
+    "dynamic": ("factor",),
+    "proportional": ("factor",),
+    "llama3": ("factor", "low_freq_factor", "high_freq_factor"),
+    "longrope": ("factor", "attention_factor", "short_factor", "long_factor"),
+    "yarn": ("factor", "attention_factor", "beta_fast", "beta_slow", "mscale", "mscale_all_dim", "truncate"),
 }
 # How the publisher stored or ran the model. The recipe decides these for a run.
 _RUNTIME_KEYS = frozenset(
@@ -36,16 +47,31 @@ def family_of(settings: Mapping[str, Any]) -> str:
     """The supported architecture, "" for any other. Kimi-K2 and others use a DeepSeek class under their own type."""
     if settings.get("model_type") in FAMILIES:
         return str(settings["model_type"])
+    return _FAMILY_OF_CLASS.get(class_of(settings), "")
+
+
+def class_of(settings: Mapping[str, Any]) -> str:
+    """The name of the model's class, "" if the file has none."""
     classes = settings.get("architectures")
-    return _FAMILY_OF_CLASS.get(str(classes[0]), "") if isinstance(classes, list) and classes else ""
+    return str(classes[0]) if isinstance(classes, list) and classes else ""
+
+
+def rope_of(settings: Mapping[str, Any]) -> tuple[str, Mapping[str, Any]]:
+    """The kind of rotary embedding and its parameters, under their older or newer names."""
+    rope = settings.get("rope_scaling") or settings.get("rope_parameters")
+    rope = rope if isinstance(rope, Mapping) else {}
+    return str(rope.get("rope_type") or rope.get("type") or "default"), rope
 
 
 def for_training(settings: Mapping[str, Any]) -> dict[str, Any]:
     """The settings to hand to transformers."""
     kept = {key: value for key, value in settings.items() if key not in _RUNTIME_KEYS}
     kept["model_type"] = family_of(settings)
-    if kept["model_type"] != "deepseek_v4" and kept.get("num_key_value_heads") is None:
-        # transformers would take the head count of one particular published size.
+    if kept["model_type"] in LATENT_FAMILIES or (
+        kept["model_type"] in DENSE_FAMILIES and kept.get("num_key_value_heads") is None
+    ):
+        # Latent attention has keys and values for every head, whatever the file says. For a missing count,
+        # transformers would take that of one particular published size.
         kept["num_key_value_heads"] = kept["num_attention_heads"]
     return kept
 
@@ -60,6 +86,8 @@ def setting_problems(settings: Mapping[str, Any]) -> list[str]:
     heads, shared = settings["num_attention_heads"], settings.get("num_key_value_heads") or 1
     if not found and family_of(settings) in DENSE_FAMILIES and heads % shared:
         found.append(Message("models.head_counts", heads=heads, shared=shared))
+    if (rope := rope_of(settings)[0]) not in ROPE_KEYS:
+        found.append(Message("models.unsupported_rope", kind=repr(rope), known=", ".join(ROPE_KEYS)))
     padding, rows = settings.get("pad_token_id"), settings["vocab_size"]
     if isinstance(padding, int) and padding >= rows:
         found.append(Message("models.pad_token", number=padding, size=rows))

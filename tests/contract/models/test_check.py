@@ -88,6 +88,9 @@ def test_a_vocabulary_in_the_older_two_files_is_compared(place):
         ({"num_key_value_heads": 3}, Coded("models.head_counts", shared=3)),
         ({"head_dim": "8"}, Coded("models.positive_integer", key="head_dim")),
         ({"pad_token_id": 320}, Coded("models.pad_token", number=320)),
+        ({"rope_scaling": {"type": "su"}}, Coded("models.unsupported_rope", kind="'su'")),
+        ({"intermediate_size": [64, 96]}, Coded("models.or_custom_script")),
+        ({"architectures": ["LlamaForSequenceClassification"]}, Coded("models.other_task")),
         ({"quantization_config": "awq"}, Coded("models.quantized")),
     ],
 )
@@ -143,6 +146,33 @@ def test_keys_without_effect_are_reported(place):
     assert [warning.split()[2] for warning in model_warnings(recipe(place))] == list(keys)
 
 
+@pytest.mark.parametrize(
+    ("family", "settings", "warned"),
+    [
+        (
+            "qwen3",
+            {"rope_scaling": {"rope_type": "yarn", "factor": 4.0, "attn_factor": 0.9}},
+            Coded("models.rope_key_ignored", key="attn_factor"),
+        ),
+        ("llama", {"architectures": ["ScaledLlamaForCausalLM"]}, Coded("models.other_class")),
+        ("llama", {"sliding_window": 16}, Coded("models.key_unsupported", key="sliding_window")),
+        ("deepseek_v3", {"num_key_value_heads": 128}, Coded("models.key_unsupported", used="4")),
+    ],
+)
+def test_what_transformers_would_ignore_is_reported(place, family, settings, warned):
+    write_model(place / "model", family, **settings)
+    (warning,) = model_warnings(recipe(place))
+    assert warned in parts(warning)
+
+
+def test_something_else_than_a_model_folder_is_named(place):
+    assert recipe(place, model={"init_from": "model/config.json"}).model.init_from == str(place / "model")
+    file = {"init_from": "model/model.safetensors"}
+    assert Coded("models.file_not_folder") in parts(refusal(place, model=file))
+    (place / "model" / "config.json").rename(place / "model" / "adapter_config.json")
+    assert Coded("models.adapter") in parts(refusal(place))
+
+
 def test_the_presets_have_their_published_sizes():
     v3, lite = (
         count(model, model.vocab_size)
@@ -159,7 +189,7 @@ V2_LITE = {
     "vocab_size": 102400, "hidden_size": 2048, "intermediate_size": 10944, "moe_intermediate_size": 1408,
     "num_hidden_layers": 27, "num_attention_heads": 16, "q_lora_rank": None, "kv_lora_rank": 512,
     "qk_nope_head_dim": 128, "qk_rope_head_dim": 64, "v_head_dim": 128, "n_routed_experts": 64,
-    "n_shared_experts": 2, "num_experts_per_tok": 6, "aux_loss_alpha": 0.001,
+    "n_shared_experts": 2, "num_experts_per_tok": 6, "aux_loss_alpha": 0.001, "num_key_value_heads": 16,
 }  # fmt: skip
 
 

@@ -12,6 +12,7 @@ from contract import config as configuration
 from contract.config import hub
 from contract.config.pretrained import shaped
 from contract.config.sections.model import Model
+from contract.models.settings import ROPE_KEYS
 from contract.models.size import count, flops_per_token
 from tests.trainer.reshape.test_hub import loss_of
 from tests.trainer.tiny_published import model_folder, model_settings
@@ -107,6 +108,19 @@ def test_flops_match_the_matrix_products_that_torch_counts(tmp_path):
         network(TOKENS).logits.sum().backward()
     measured = counter.get_total_flops() / TOKENS.numel()
     assert flops_per_token(model, model.vocab_size, 2 * TOKENS.shape[1]) == pytest.approx(measured, rel=0.01)
+
+
+def test_the_known_rotary_embeddings_are_those_of_transformers():
+    from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
+
+    assert ROPE_KEYS.keys() == {"default", *ROPE_INIT_FUNCTIONS}
+
+
+@pytest.mark.parametrize("heads", [1, 128])
+def test_latent_attention_ignores_the_number_of_key_value_heads(tmp_path, heads):
+    reference = theirs(model_folder(tmp_path, "deepseek_v3"))
+    change_config(tmp_path, num_key_value_heads=heads)
+    assert_same_logits(tmp_path, reference)
 
 
 def test_the_v3_architecture_under_another_type_name(tmp_path):
