@@ -18,6 +18,8 @@ from contract.config.epochs import replace_length, with_epochs
 from contract.config.pretrained import shaped
 from contract.config.recipe.expansion import expand
 from contract.config.recipe.overrides import parse_override
+from contract.config.recipe.ratios import ratio_of, share_of_run, warmup_ratio, with_warmup
+from contract.config.recipe.synonyms import SETTING_FOR
 from contract.config.recipe.text import LimitError, check_limits, file_problem, parse_toml, read_text
 from contract.config.recipe.values import SLURM_ADVICE, coerce
 from contract.config.run_config import BETWEEN, RunConfig
@@ -28,7 +30,6 @@ from contract.models.compatibility import data_problems
 
 _RATIOS = {
     ("schedule", "warmup"): "warmup",
-    ("schedule", "warmup_ratio"): "warmup",
     ("schedule", "length"): "length",
 }
 _EXAMPLE_LENGTHS = {"steps": 1000, "tokens": 10**9}
@@ -130,7 +131,7 @@ def parse(
         check_limits(value)
     except LimitError as error:
         raise ConfigError(source, [Problem(where="file", what=str(error))]) from error
-    config, problems, broken = _validated(value, bases)
+    config, problems, broken = _validated(_with_whole_warmup(value, bases, only), bases)
     translation = translate(_anchored(config, bases))
     config, found = translation.config, translation.problems
     if not config.job.command:
@@ -154,6 +155,19 @@ def parse(
         for problem in as_problems(translation.warnings):
             warn(problem)
     return config
+
+
+def _with_whole_warmup(
+    value: Mapping[str, Any], bases: Sequence[Path], only: frozenset[str]
+) -> Mapping[str, Any]:
+    """The recipe without a ratio as its warm-up. The length of the run can depend on the JSON and on the data."""
+    if (ratio := warmup_ratio(value)) is None:
+        return value
+    config, _, broken = _validated(with_warmup(value, 0), bases)
+    config = translate(_anchored(config, bases)).config
+    if not broken and (not only or only & {"run", "schedule"}):
+        config, _ = with_epochs(config)
+    return with_warmup(value, share_of_run(config, ratio))
 
 
 def _validated(
@@ -246,11 +260,8 @@ def problem_of(item: Any, value: Any) -> Problem:
 
 def _ratio_advice(item: Any, recipe: Any) -> str:
     """How to write a part of the schedule that was given as a ratio, as other trainers allow."""
-    key, given = _RATIOS.get(tuple(item["loc"])), str(item["input"])
-    ratio = coerce(given.removesuffix("%"), float)
-    if key is None or not isinstance(ratio, float):
-        return ""
-    if not 0 < (ratio := ratio / 100 if given.endswith("%") else ratio) < 1:
+    key = _RATIOS.get(tuple(item["loc"]))
+    if key is None or (ratio := ratio_of(item["input"])) is None:
         return ""
     unit = "tokens" if recipe["schedule"].get("unit") == "tokens" else "steps"
     total = run.get(unit) if isinstance(run := recipe.get("run"), Mapping) else None
@@ -275,6 +286,8 @@ def _as_written(location: Sequence[str | int], value: Any) -> list[str]:
 
 
 def _did_you_mean(location: Sequence[str | int]) -> str:
+    if setting := SETTING_FOR.get(str(location[-1])):
+        return Message("config.did_you_mean", key=setting)
     known = _keys_at([part for part in location[:-1] if isinstance(part, str)])
     close = difflib.get_close_matches(str(location[-1]), known, n=1)
     if close:

@@ -124,6 +124,8 @@ def _warmup_cosine(parameters: Parameters) -> None:
 def _one_cycle(parameters: Parameters) -> None:
     parameters.translation.replace("schedule.warmup", 0, "scheduler.type")
     parameters.take_ratio("cycle_min_lr", "schedule.floor_ratio")
+    if parameters.translation.config.optimizer.name in {"sgd", "adagrad"}:  # DeepSpeed cycles only `betas`
+        parameters.unread["cycle_momentum"] = False
     parameters.take_table(OneCycle.model_fields, "schedule.one_cycle")
 
 

@@ -55,8 +55,12 @@ def _requested(value: Any) -> bool:
 def _offload(translation: Translation, zero: Mapping[str, Any]) -> None:
     for key, old in OFFLOADS.items():
         device, source = zero.get(key, {}).get("device", AUTO), f"zero_optimization.{key}.device"
-        if device in ("cpu", "none"):
-            translation.give(f"deepspeed.{key}", device == "cpu", source)
+        if device in ("cpu", "nvme", "none"):
+            translation.give(f"deepspeed.{key}", device != "none", source)
+            if device == "nvme":  # DeepSpeed's swap files would be outside the checkpoint's manifest
+                translation.warnings.append(
+                    located(f"deepspeed.{source}", Message("deepspeed.nvme_in_memory"))
+                )
         elif device != AUTO:
             translation.refuse(source, device, Message("deepspeed.offload_device"))
         elif zero.get(old, AUTO) != AUTO:

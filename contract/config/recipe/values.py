@@ -4,7 +4,7 @@ import datetime as dt
 import re
 from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal
-from typing import Annotated, Any, get_args, get_origin
+from typing import Annotated, Any, Literal, get_args, get_origin
 
 from pydantic import BaseModel
 
@@ -15,6 +15,8 @@ _NUMBER = re.compile(r"[+-]?(\d[\d_]{0,30}(\.\d{0,30})?|\.\d{1,30})([eE][+-]?\d{
 _SLURM_TIME = re.compile(r"(?:(\d{1,9})-)?(\d{1,9}(?::\d{1,9}){0,2})", re.ASCII)
 _HOST_LIST = re.compile(r"(?:[\w.,-]|\[\d{1,9}(?:-\d{1,9})?(?:,\d{1,9}(?:-\d{1,9})?)*\])+", re.ASCII)
 _BOOLEANS = {"true": True, "false": False}
+_DTYPES = {"float32": "fp32", "bfloat16": "bf16", "float16": "fp16"}
+_UNLIMITED_MINUTES = 365 * 24 * 60  # where Slurm puts the end of a job without a limit
 # For text that is not one of Slurm's forms.
 SLURM_ADVICE: Mapping[tuple[str, ...], str] = {
     ("job", "time_limit_min"): "config.time_format",
@@ -71,6 +73,9 @@ def _scalar(value: Any, kind: Any) -> Any:
                 return int(number)
     elif kind is bool and isinstance(value, str):
         return _BOOLEANS.get(value.strip().lower(), value)
+    elif get_origin(kind) is Literal and isinstance(value, str) and value not in get_args(kind):
+        name = value.strip().lower().removeprefix("torch.")
+        return next((choice for choice in get_args(kind) if choice in (name, _DTYPES.get(name))), value)
     elif kind is str and type(value) is int:
         return str(value)
     return float(value) if isinstance(value, WrittenFloat) else value
@@ -86,6 +91,8 @@ def _text(value: Any) -> Any:
 
 def _minutes(value: Any) -> Any:
     """The forms of `sbatch --time`: M, M:S, H:M:S, D-H, D-H:M and D-H:M:S. Seconds are rounded up, as in Slurm."""
+    if isinstance(value, str) and value.strip().lower() in {"unlimited", "infinite"}:
+        return _UNLIMITED_MINUTES
     match = _SLURM_TIME.fullmatch(str(value).strip()) if isinstance(value, str | dt.time) else None
     if not match:
         return value
@@ -97,17 +104,21 @@ def _minutes(value: Any) -> Any:
 
 def _hosts(value: Any) -> Any:
     """Node names from one host list, or from a list of names and ranges."""
-    if isinstance(value, str):
-        value = [value] if "[" in value else value.replace(",", " ").split()
+    value = [value] if isinstance(value, str) else value
     if not isinstance(value, list):
         return value
     names: list[Any] = []
-    for item in value:
+    for item in (part for entry in value for part in _host_items(entry)):
         expanded = hostlist.expand(item) if _is_range(item) else (item,)
         names += expanded
         if not expanded or len(names) > hostlist.MAX_NAMES:
             return value
     return names
+
+
+def _host_items(entry: Any) -> list[Any]:
+    """The names and ranges of one entry, which commas or spaces outside brackets separate."""
+    return re.findall(r"(?:\[[^\[\]]*\]|[^\s,])+", entry) if isinstance(entry, str) else [entry]
 
 
 def _is_range(item: Any) -> bool:

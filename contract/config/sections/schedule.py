@@ -63,7 +63,7 @@ class Schedule(Section):
     """Unit of warmup and length. Steps are converted to tokens (global_batch_size * sequence_length each), so the
     schedule stays valid if the batch size changes."""
     warmup: int = Field(default=0, ge=0)
-    """Warm-up length as a whole number in `unit`, not a ratio: 3 % of 1000 steps is 30."""
+    """Warm-up length in `unit`. A recipe may give a share of the run (0.03 or "3%"), which is stored rounded up."""
     warmup_type: Literal["linear", "log"] = "linear"
     """Shape of the rise. log is DeepSpeed's default: log(step) / log(warm-up steps)."""
     warmup_min_ratio: float = Field(default=0.0, ge=0)

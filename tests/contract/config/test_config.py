@@ -314,11 +314,10 @@ def test_ranks_of_a_profile_are_ranks_of_the_run(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("overrides", "expected"),
     [
-        (["run.steps=2000", "schedule.warmup=0.03"], Coded("config.whole_steps", total=2000, result=60)),
-        (["schedule.warmup=20%"], Coded("config.whole_steps", ratio=0.2, result=2)),
-        (["schedule.warmup_ratio=0.5"], Coded("config.whole_steps", key="warmup", result=5)),
+        (["run.steps=2000", "schedule.length=0.03"], Coded("config.whole_steps", total=2000, result=60)),
+        (["schedule.length=20%"], Coded("config.whole_steps", ratio=0.2, result=2)),
         (["schedule.unit=tokens", "schedule.length=0.9"], Coded("config.whole_tokens", key="length")),
-        (["run.steps=many", "schedule.warmup=0.03"], Coded("config.whole_steps", total=1000, result=30)),
+        (["run.steps=many", "schedule.length=0.03"], Coded("config.whole_steps", total=1000, result=30)),
         (["schedule.warmup=nan"], Coded("validation.int_type")),
     ],
 )

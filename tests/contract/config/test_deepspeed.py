@@ -180,13 +180,10 @@ def test_keys_that_nobody_would_read(tmp_path, settings, where, told) -> None:
         ({"train_batch_size": "many"}, "deepspeed.train_batch_size"),
         ({"bf16": {"enabled": "perhaps"}}, "deepspeed.bf16.enabled"),
         (
-            {"zero_optimization": {"stage": 3, "offload_param": {"device": "nvme"}}},
+            {"zero_optimization": {"stage": 3, "offload_param": {"device": "disk"}}},
             "deepspeed.zero_optimization.offload_param.device",
         ),
-        (
-            {"optimizer": {"type": "Adam", "params": {"adam_w_mode": False, "weight_decay": 0.1}}},
-            "deepspeed.optimizer.params.adam_w_mode",
-        ),
+        ({"optimizer": {"type": "SGD", "params": {"nesterov": True}}}, "deepspeed.optimizer.params.nesterov"),
         ({"gradient_accumulation_steps": 0}, "deepspeed.gradient_accumulation_steps"),
         ({"optimizer": {"type": "Lamb"}}, "deepspeed.optimizer.type"),
         ({"optimizer": {"type": "Muon"}}, "deepspeed.optimizer.type"),

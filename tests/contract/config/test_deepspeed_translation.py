@@ -121,3 +121,30 @@ def test_unreadable_files_get_one_problem(translate, text, message):
     with refused(message) as caught:
         translate(text)
     assert len(caught.value.problems) == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "params", "expected"),
+    [
+        ("Adam", {}, ("adamw", 1e-3, 0.9, 1e-8)),
+        ("Adam", {"adam_w_mode": False}, ("adam", 1e-3, 0.9, 1e-8)),
+        ("Lion", {"betas": [0.95, 0.98]}, ("lion", 1e-3, 0.95, 1e-8)),
+        ("Adagrad", {}, ("adagrad", 1e-2, 0.9, 1e-10)),
+        ("SGD", {"lr": 0.1, "nesterov": False}, ("sgd", 0.1, 0.0, 1e-8)),
+    ],
+)
+def test_each_optimizer_has_its_own_defaults(translate, kind, params, expected):
+    config, _ = translate({"optimizer": {"type": kind, "params": params}})
+    assert attrgetter("name", "lr", "beta1", "eps")(config.optimizer) == expected
+
+
+def test_another_optimizer_in_the_recipe_is_a_conflict(translate):
+    with refused(Coded("deepspeed.conflict"), at="optimizer.name"):
+        translate({"optimizer": {"type": "Lion"}}, "optimizer.name=adamw")
+
+
+def test_nvme_offloading_uses_host_memory_with_a_warning(translate):
+    zero = {"stage": 3, "offload_optimizer": {"device": "nvme", "nvme_path": "/local_nvme"}}
+    config, warnings = translate({"zero_optimization": zero})
+    assert config.deepspeed.offload_optimizer
+    assert warnings == ["deepspeed.zero_optimization.offload_optimizer.device"]

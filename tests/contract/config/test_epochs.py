@@ -127,3 +127,17 @@ def test_long_records_are_reported(recipe):
     (warning,) = (text for text in doubts(load(recipe, ["batch.sequence_length=4"])) if "exceed" in text)
     assert Coded("dataset.long_truncated", count=20, total=20, length=4) in parts(warning)
     assert "截断" in localize(warning, "zh")
+
+
+@pytest.mark.parametrize(
+    ("overrides", "warmup"),
+    [
+        (["schedule.warmup=0.3"], 3),
+        (["schedule.warmup_ratio=0"], 0),
+        (["schedule.warmup=7%", "run.steps=100"], 7),
+        (["schedule.warmup_ratio=0.5", "schedule.unit=tokens"], 256),
+        (["schedule.warmup=0.5", "deepspeed.inline.scheduler={type='WarmupLR'}"], 4),
+    ],
+)
+def test_a_warm_up_ratio_is_a_share_of_the_run(recipe, overrides, warmup):
+    assert load(recipe, overrides).schedule.warmup == warmup

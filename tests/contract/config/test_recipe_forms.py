@@ -6,6 +6,7 @@ import pytest
 
 from contract.config import dump, load
 from contract.config.amend import amended, expanded
+from contract.config.recipe.synonyms import SETTING_FOR
 from tests.contract.coded import Coded, refused
 
 BASE = 'run.steps = 10\njob.command = ["true"]\n'
@@ -47,6 +48,11 @@ def test_encodings(read, encoding):
         ("job.time_limit_min", '"1-0:30"', 1470),
         ("job.time_limit_min", '"2-00:00:00"', 2880),
         ("job.exclude", '["gpu[08-10,12]", "a"]', ["gpu08", "gpu09", "gpu10", "gpu12", "a"]),
+        ("job.time_limit_min", '"UNLIMITED"', 525_600),
+        ("precision.dtype", '"torch.float32"', "fp32"),
+        ("optimizer.name", '"Muon"', "muon"),
+        ("job.exclude", '"b[1,2] a"', ["b1", "b2", "a"]),
+        ("job.exclude", '["a,b"]', ["a", "b"]),
         ("job.exclude", '"a,b[1-2]"', ["a", "b1", "b2"]),
         ("job.environment", "{A = 8, B = 3.10, C = false}", {"A": "8", "B": "3.10", "C": "false"}),
         ("job.sbatch", "{exclusive = true, mem = 0, overcommit = false}", {"exclusive": "", "mem": "0"}),
@@ -73,6 +79,8 @@ def test_set_keeps_text_and_takes_quoted_keys(read):
     ("text", "message"),
     [
         ("job.nodes = 1.5", Coded("validation.int_type")),
+        ("schedule.warmup_steps = 5", Coded("config.did_you_mean", key="schedule.warmup")),
+        ("run.learning_rate = 1e-5", Coded("config.did_you_mean", key="optimizer.lr")),
         ("job.nodes = true", Coded("validation.int_type")),
         ("schedule.length = 1e300", Coded("validation.int_type")),
         ("schedule.length = " + "9" * 400, Coded("config.number_too_large")),
@@ -131,3 +139,7 @@ def test_gbk_may_hold_traditional_characters(tmp_path):
     path = tmp_path / "recipe.toml"
     path.write_bytes('# 张國的训练任务\n[run]\nsteps = 7\n[job]\ncommand = ["true"]\n'.encode("gbk"))
     assert load(path).run.steps == 7
+
+
+def test_suggested_settings_exist(read):
+    attrgetter(*SETTING_FOR.values())(read())
