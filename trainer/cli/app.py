@@ -33,6 +33,13 @@ _CapMb = Annotated[float, typer.Option(help="Maximum megabytes of text to read; 
 _Validation = Annotated[float, typer.Option(help="Share of the data that is held out; 0 for none.")]
 _JsonOutput = Annotated[bool, typer.Option("--json", help="Print the index and the summary as JSON.")]
 _TextField = Annotated[str, typer.Option(help="Read this field of each record as plain text; a.b if nested.")]
+_Field = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="ROLE=KEY",
+        help="Read conversations from these fields; ROLE is prompt, response, messages, system or reasoning. Repeatable.",
+    ),
+]
 _Encoding = Annotated[str, typer.Option(help="Encoding of files that are not UTF-8; detected by default.")]
 _ChatTemplate = Annotated[str, typer.Option(help="Jinja file, or another model whose chat template is used.")]
 _EosToken = Annotated[str, typer.Option(help="End-of-text token, if the tokenizer names none.")]
@@ -70,6 +77,7 @@ def prepare_data(  # noqa: PLR0913, PLR0917 — options of a command
     eos_token: _EosToken = "",
     max_length: _MaxLength = 0,
     workers: _Workers = 0,
+    field: _Field = None,
 ) -> None:
     """Turn text or conversations into token shards. The same command continues after an interruption."""
     require_modules("numpy", "tokenizers")
@@ -91,6 +99,7 @@ def prepare_data(  # noqa: PLR0913, PLR0917 — options of a command
         encoding=encoding,
         max_length=max_length,
         workers=workers,
+        fields=tuple(field or ()),
     )
     _prepare_and_report(sources, target, recipe, options, json_output)
 

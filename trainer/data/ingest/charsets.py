@@ -21,13 +21,23 @@ _BOMS = (
     ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
     ((codecs.BOM_UTF8,), "utf-8-sig"),
 )
-_WESTERN = frozenset("àáâãäåæçèéêëìíîïñòóôõöøùúûüßœÀÁÂÃÄÅÆÇÈÉÊËÍÎÑÓÔÕÖØÚÜŒ€£¥©®™°±×½¼²µ§·•–—…‘’“”„«»¡¿ºª\xa0")
+_WESTERN = frozenset(
+    "àáâãäåæçèéêëìíîïñòóôõöøùúûüßœÀÁÂÃÄÅÆÇÈÉÊËÍÎÑÓÔÕÖØÚÜŒ€£¥©®™°±×÷½¼¾²µ§·•–—…‘’“”„«»¡¿ºª\xa0"
+)
 # Rare code pages are left out: on short samples they outrank the right one by chance.
 _COMMON_ENCODINGS = (
     "cp1252", "cp1251", "cp1250", "cp932", "cp949", "euc_jp", "gb18030", "cp950", "koi8_r", "cp866", "iso8859_2",
-    "cp1253", "cp1254", "cp1255", "cp1256", "cp1257", "cp874",
+    "big5hkscs", "cp1253", "cp1254", "cp1255", "cp1256", "cp1257", "cp874",
 )  # fmt: skip
 _PREVIEW_CHARACTERS = 40
+_RANKED_BYTES = 512
+_STRICT = "ciuic-strict"
+_HUNGARIAN = re.compile("õ(?!e)")  # ő in cp1250; Portuguese has only õe
+_ACCENT_RUN = re.compile("[À-ž]{4,}")
+_MISREAD = re.compile(
+    rf"{_ACCENT_RUN.pattern}|[\u2500-\u25ff]|[a-zA-Z][\u0370-\u0e7f]+|[\u0370-\u0e7f]+[a-zA-Z]|[а-яα-ω][А-ЯΑ-Ω]+"
+    r"|[a-zÀ-ÿ][¡-¿]+[a-zÀ-ÿ]"
+)
 _ASCII = re.compile(r"[\x00-\x7f]+")
 _HIGH_BYTES = re.compile(rb"[\x80-\xff]+")
 
@@ -50,7 +60,7 @@ class TextDecoder:
             return
         block += self._stream.read(_SAMPLE_BYTES)
         self.encoding = self.encoding or self._detect(block)
-        decoder = codecs.getincrementaldecoder(self.encoding)()
+        decoder = codecs.getincrementaldecoder(self.encoding)(_STRICT)
         try:
             while block:
                 yield self._checked(decoder.decode(block))
@@ -72,7 +82,7 @@ class TextDecoder:
 
     def _detect(self, block: bytes) -> str:
         first = next(_HIGH_BYTES.finditer(block)).start()
-        sample = block[first : first + _SAMPLE_BYTES]
+        sample = block[max(first - 1, 0) : first + _SAMPLE_BYTES]
         if _is_mostly_utf8(sample):
             return "utf-8"
         if encoding := self._fallback or _legacy_encoding(sample):
@@ -94,16 +104,30 @@ def _candidates(block: bytes) -> list[str]:
     # Without the ASCII around them: field names and markup would dominate the statistics.
     words = b" ".join(word for word in re.split(rb'[\s",<>]+', block) if not word.isascii())
     sample = words if len(words) < _SAMPLE_BYTES else words[:_SAMPLE_BYTES].rsplit(b" ", 1)[0]
-    ranked = [match.encoding for match in from_bytes(sample, cp_isolation=list(_COMMON_ENCODINGS))]
+    repeated = b" ".join([sample] * (1 + _RANKED_BYTES // (len(sample) + 1)))  # it does not judge short texts
+    ranked = [match.encoding for match in from_bytes(repeated, cp_isolation=list(_COMMON_ENCODINGS))]
     readings: dict[str, str] = {}
     for encoding in (*ranked, *_COMMON_ENCODINGS):
         with suppress(UnicodeError):
             readings.setdefault(codecs.getincrementaldecoder(encoding)().decode(sample), encoding)
+    usable = [text for text in readings if text and not re.search(r"[\x80-\x9f\ue000-\uf8ff]", text)]
     return [
-        Message("prepare.encoding_candidate", encoding=encoding, preview=repr(text[:_PREVIEW_CHARACTERS]))
-        for text, encoding in readings.items()
-        if text and not re.search(r"[\x80-\x9f\ue000-\uf8ff]", text)  # control or private-use characters
+        Message(
+            "prepare.encoding_candidate", encoding=readings[text], preview=repr(text[:_PREVIEW_CHARACTERS])
+        )
+        for text in sorted(usable, key=_oddity)
     ]
+
+
+def _oddity(text: str) -> int:
+    """From 0 to 4, how much of the text looks like the result of a wrong code page."""
+    rare = [
+        each
+        for each in text
+        if each >= "\u3400" and each not in _common_chinese() and not "가" <= each <= "힣"
+    ]
+    odd = len(rare) + sum(map(len, _MISREAD.findall(text)))
+    return round(4 * min(odd / max(len(_ASCII.sub("", text)), 1), 1))
 
 
 def _unicode_encoding(head: bytes, fallback: str) -> str:
@@ -154,12 +178,44 @@ def _share(text: str, characters: frozenset[str]) -> float:
 
 def _legacy_encoding(sample: bytes) -> str:
     runs = _HIGH_BYTES.findall(sample)
-    if sum(map(len, runs)) < 1.5 * len(runs):  # single accented letters among ASCII
-        has_utf8 = not sample.decode("utf-8", "ignore").isascii()
-        return "cp1252" if not has_utf8 and _share(_non_ascii(sample, "cp1252"), _WESTERN) > 0.97 else ""
-    korean = _non_ascii(sample, "euc_kr")  # Hangul has the same codes as common Chinese characters
+    if sum(map(len, runs)) >= 1.5 * len(runs) and not _is_korean_or_japanese(sample):
+        scores = {name: _share(_non_ascii(sample, name), _common_chinese()) for name in ("gb18030", "cp950")}
+        if max(scores.values()) >= 0.85:
+            return max(scores, key=scores.__getitem__)
+    return "cp1252" if _is_western(sample) else ""
+
+
+def _is_korean_or_japanese(sample: bytes) -> bool:
+    """In the EUC encodings, Hangul and kana have the same codes as common Chinese characters."""
+    korean, japanese = _non_ascii(sample, "euc_kr"), _non_ascii(sample, "euc_jp")
     if len(set(korean)) >= 10 and sum("가" <= character <= "힣" for character in korean) > 0.95 * len(korean):
-        return ""
-    scores = {name: _share(_non_ascii(sample, name), _common_chinese()) for name in ("gb18030", "cp950")}
-    best = max(scores, key=scores.__getitem__)
-    return best if scores[best] >= 0.85 else ""
+        return True
+    kana = [character for character in japanese if "ぁ" <= character <= "ヶ"]
+    return len(set(kana)) >= 5 and len(kana) > 0.2 * len(japanese) > 10 * japanese.count("\ufffd")
+
+
+def _is_western(sample: bytes) -> bool:
+    """Everyday accented letters, in words that also have plain ones."""
+    text = sample.decode("cp1252", "replace")
+    words = [word for word in re.findall(r"[^\W\d_]+", text) if not word.isascii()]
+    return (
+        len(sample.decode("utf-8", "ignore").encode()) - len(sample.decode("ascii", "ignore"))
+        <= len(words) // 20
+        and _share(_ASCII.sub("", _HUNGARIAN.sub("\ufffd", text)), _WESTERN) > 0.97
+        and 2 * sum(bool(_ASCII.search(word)) for word in words) >= len(words)
+        and not _ACCENT_RUN.search(text)
+    )
+
+
+def _windows_euro(error: UnicodeError) -> tuple[str, int]:
+    """Windows' GBK has a euro sign that Python's codecs lack."""
+    if (
+        isinstance(error, UnicodeDecodeError)
+        and error.object[error.start] == 0x80
+        and error.encoding[:2] == "gb"
+    ):
+        return "€", error.start + 1
+    raise error
+
+
+codecs.register_error(_STRICT, _windows_euro)

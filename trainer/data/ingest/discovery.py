@@ -1,10 +1,9 @@
-"""Expands files, folders, zip archives and patterns into the files to read and the files to skip."""
+"""Expands files, folders, archives and patterns into the files to read and the files to skip."""
 
 import glob
 import os
 import re
 import sysconfig
-import zipfile
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
@@ -12,13 +11,22 @@ from enum import StrEnum
 from pathlib import Path, PurePath
 
 from contract.messages import Message
+from trainer.data.ingest.archives import is_archive
 from trainer.data.ingest.errors import PrepareError
 from trainer.data.ingest.formats import RECORD_SUFFIXES, TEXT_SUFFIXES, count_json_values, detect_format
 from trainer.data.ingest.messages import Conversation
 from trainer.data.ingest.records import Reader
-from trainer.data.ingest.streams import COMPRESSION_SUFFIXES, Format, SourceFile, unreadable
+from trainer.data.ingest.streams import COMPRESSION_SUFFIXES, Format, SourceFile, members
 
-_DOCUMENTATION = re.compile(r"(readme|licen[cs]e|notice|changelog|citation)([-_.].*)?", re.IGNORECASE)
+_DOCUMENTATION = re.compile(
+    r"(readme|licen[cs]e|notice|changelog|citation)([-_.].*)?"
+    r"|(requirements|(md5|sha\d+|check)sums?|manifest|data_?(card|sheet)|dataset_card|说明)\.(txt|md)",
+    re.IGNORECASE,
+)
+_TRAINING = re.compile(r"(?<![a-z])train(ing)?(?![a-z])|训练集", re.IGNORECASE)
+_EVALUATION = re.compile(
+    r"(?<![a-z])(test|val|valid|validation|dev|eval)(?![a-z])|测试集|验证集", re.IGNORECASE
+)
 _CACHE = re.compile(r"(^|/)(site-packages/|\.git/|\.cache/|\._|cache-\w+\.arrow$)")
 _HIDDEN = re.compile(r"(^|/)\.[^./]")
 _CODE_SUFFIXES = frozenset({".py", ".toml", ".c", ".h", ".cpp", ".js"})
@@ -36,6 +44,8 @@ class Skip(StrEnum):
     EMPTY = "prepare.skip_empty"
     DUPLICATE = "prepare.skip_duplicate"
     NOT_CONVERSATIONS = "prepare.skip_not_conversations"
+    EVALUATION = "prepare.skip_evaluation"
+    PACKED_COPY = "prepare.skip_packed_copy"
 
 
 def standard_library() -> Path:
@@ -76,6 +86,9 @@ class Inventory:
                 first = unique.setdefault((file.path.absolute(), file.member), file)
                 if first is not file and file.format is not Format.MEGATRON:
                     self.skipped[str(file)] = Skip.DUPLICATE
+        for file in unique.values():  # left out of a folder, but also given by name
+            if self.skipped.get(str(file)) in {Skip.EVALUATION, Skip.PACKED_COPY}:
+                del self.skipped[str(file)]
         self.files = sorted(unique.values(), key=lambda file: (file.name, file.path))
 
     def _expand(self, source: Path) -> list[SourceFile]:
@@ -84,11 +97,11 @@ class Inventory:
                 SourceFile(name=name, path=path, size=path.stat().st_size, format=Format.STDLIB)
                 for name, path in source_files([source])
             ]
-        if source.suffix == ".idx" and source.is_file():
-            source = source.with_suffix(".bin")
-        elif not source.exists() and Path(f"{source}.idx").is_file():
-            source = Path(f"{source}.bin")
-        matches = [source] if source.exists() else sorted(map(Path, glob.glob(str(source), recursive=True)))  # noqa: PTH207
+        matches = [
+            path.with_suffix(".bin") if path.suffix == ".idx" and path.with_suffix(".bin").is_file() else path
+            for path in _matches(source)
+            or _matches(Path(f"{source}.idx"))  # Megatron data goes by its prefix
+        ]
         if not any(path.is_file() or path.is_dir() for path in matches):
             raise PrepareError(Message("prepare.source_missing", source=source))
         found = {
@@ -100,7 +113,23 @@ class Inventory:
         files = [self._identify(file, named=str(file.path / file.member) in named) for file in found.values()]
         if self.skipped.get(str(source)) is Skip.UNSUPPORTED:
             raise PrepareError(Message("prepare.unsupported_file", file=source))
-        return self._select([file for file in files if file.format is not Format.UNKNOWN])
+        files = [file for file in files if file.format is not Format.UNKNOWN]
+        return self._select(self._for_training(files) if source.exists() else files)
+
+    def _for_training(self, files: list[SourceFile]) -> list[SourceFile]:
+        """Without the evaluation splits and compressed copies in a published data set."""
+        names = {file.name for file in files}
+        splits = {file: _split(file.member or file.name) for file in files if not file.is_text}
+        has_training = _TRAINING in splits.values()
+        left_out = {}
+        for file, split in splits.items():
+            stem, suffix = os.path.splitext(file.name)  # noqa: PTH122 - keeps the folder
+            if has_training and split is _EVALUATION:
+                left_out[str(file)] = Skip.EVALUATION
+            elif suffix.lower() in COMPRESSION_SUFFIXES and stem in names:
+                left_out[str(file)] = Skip.PACKED_COPY
+        self.skipped |= left_out
+        return [file for file in files if str(file) not in left_out]
 
     def _walk(self, path: Path, name: str) -> Iterator[SourceFile]:
         if path.is_dir() and not (name and path.is_symlink()):
@@ -113,7 +142,7 @@ class Inventory:
             self.skipped[str(path)] = Skip.NOT_REGULAR
         elif not (path.suffix == ".idx" and path.with_suffix(".bin").is_file()):
             file = SourceFile(name=name, path=path, size=path.stat().st_size)
-            yield from _members(file) if path.suffix.lower() == ".zip" else [file]
+            yield from members(file) if is_archive(path) else [file]
 
     def _identify(self, file: SourceFile, *, named: bool) -> SourceFile:
         """The file with its format; a skipped file keeps `Format.UNKNOWN`."""
@@ -188,15 +217,13 @@ class Inventory:
         return str(file) not in self.skipped
 
 
-def _members(file: SourceFile) -> list[SourceFile]:
-    try:
-        with zipfile.ZipFile(file.path) as archive:
-            entries = [entry for entry in archive.infolist() if not entry.is_dir()]
-    except zipfile.BadZipFile as error:
-        raise unreadable(file, error) from error
-    if any(entry.flag_bits & 1 for entry in entries):
-        raise PrepareError(Message("prepare.encrypted", file=file))
-    return [
-        replace(file, name=f"{file.name}/{entry.filename}", member=entry.filename, size=entry.file_size)
-        for entry in entries
-    ]
+def _matches(source: Path) -> list[Path]:
+    return [source] if source.exists() else sorted(map(Path, glob.glob(str(source), recursive=True)))  # noqa: PTH207
+
+
+def _split(name: str) -> re.Pattern[str] | None:
+    """The kind of split that the innermost telling part of a path names."""
+    kinds = (
+        kind for part in reversed(name.split("/")) for kind in (_TRAINING, _EVALUATION) if kind.search(part)
+    )
+    return next(kinds, None)

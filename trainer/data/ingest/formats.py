@@ -25,6 +25,8 @@ _UNSUPPORTED = re.compile(
     rb"PK\x03\x04|7z\xbc\xaf|Rar!\x1a|%PDF-|\xd0\xcf\x11\xe0|.{257}ustar[\0 ]", re.DOTALL
 )
 _JSON_START = re.compile(rb'[\xef\xbb\xbf\xff\xfe\s\0\[]*\{[\s\0]*"')
+_COMMA_HEADER = re.compile(r"\w*(,\w+)+")
+_HEAD_BYTES = 1 << 14
 
 
 def detect_format(file: SourceFile, reader: Reader) -> Format:
@@ -32,7 +34,7 @@ def detect_format(file: SourceFile, reader: Reader) -> Format:
     if file.path.suffix == ".bin" and file.path.with_suffix(".idx").is_file():
         return Format.MEGATRON
     with open_stream(file) as stream:
-        head = stream.content.read(512)
+        head = stream.content.read(_HEAD_BYTES)
     if head.startswith(b"version https://git-lfs"):
         raise PrepareError(Message("prepare.lfs_pointer", file=file))
     if head.startswith((b"PAR1\x15", b"ARROW1\0", b"\xff\xff\xff\xff")):
@@ -41,16 +43,22 @@ def detect_format(file: SourceFile, reader: Reader) -> Format:
         return Format.UNKNOWN
     if file.suffix in RECORD_SUFFIXES:
         return RECORD_SUFFIXES[file.suffix]
-    if file.suffix == ".txt" and _has_table_header(head, reader.text_field):
+    return Format.TEXT if file.suffix in TEXT_SUFFIXES - {".txt"} else _by_content(file, head, reader)
+
+
+def _by_content(file: SourceFile, head: bytes, reader: Reader) -> Format:
+    if _has_table_header(head, reader.column):
         return Format.CSV
-    may_be_json = file.suffix not in TEXT_SUFFIXES - {".txt"} and _JSON_START.match(head)
-    return Format.JSON if may_be_json and count_json_values(file, reader, 1) else Format.TEXT
+    may_be_json = _JSON_START.match(head)
+    is_json = may_be_json and (b'\n{"' in head or count_json_values(file, reader, 1))  # line 1 may be damaged
+    return Format.JSON if is_json else Format.TEXT
 
 
 def _has_table_header(head: bytes, text_field: str) -> bool:
-    """Excel saves tab-separated tables as .txt: in UTF-16, UTF-8 or the system's code page."""
+    """Excel saves tables as .txt: in UTF-16, UTF-8 or the system's code page."""
     for encoding in ("utf-16",) if head.startswith(codecs.BOM_UTF16_LE) else ("utf-8-sig", "gbk"):
-        cells = head.decode(encoding, "replace").partition("\n")[0].strip().split("\t")
+        line = head[:512].decode(encoding, "replace").partition("\n")[0].strip()
+        cells = line.split("," if _COMMA_HEADER.fullmatch(line) else "\t")
         if len(cells) > 1 and (text_field in cells if text_field else has_layout(dict.fromkeys(cells, ""))):
             return True
     return False

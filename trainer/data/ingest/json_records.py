@@ -10,7 +10,8 @@ from typing import Any
 
 from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError
-from trainer.data.ingest.layouts import has_layout, is_message
+from trainer.data.ingest.layouts import CHAT_KEYS, has_layout
+from trainer.data.ingest.messages import is_message
 
 _SPACE = re.compile(r"[ \t\r\n\ufeff]*")  # concatenated files have a byte order mark in the middle
 _STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"')
@@ -27,13 +28,16 @@ class JsonRecords:
         self._text, self._position, self._line = "", 0, 1
 
     def __iter__(self) -> Iterator[tuple[int, Any]]:
+        is_first = True
         while character := self._peek():
             if character == "[":
                 yield from self._array()
-                continue
-            line, value = self._value()
-            for record in _unwrap(value):
-                yield line, record
+            else:
+                line, value = self._value()
+                is_table = is_first and isinstance(value, dict) and not self._peek()
+                for record in (is_table and _table_rows(value)) or _unwrap(value):
+                    yield line, record
+            is_first = False
 
     def _array(self) -> Iterator[tuple[int, Any]]:
         elements = self._elements()
@@ -110,3 +114,23 @@ def _unwrap(value: Any) -> list[Any]:
             if isinstance(inner, list) and inner and isinstance(inner[0], dict) and not has_layout(value):
                 return [inner] if is_message(inner[0]) else inner
     return [value]
+
+
+def _table_rows(table: dict[str, Any]) -> list[Any]:
+    """The rows of a file that is one object, as pandas' `to_json` and `Dataset.to_dict` write it; else none."""
+    columns = list(table.values())
+    if table.keys() - {"index"} == {"columns", "data"} and all(isinstance(each, list) for each in columns):
+        names = list(map(str, table["columns"]))
+        if all(isinstance(row, list) and len(row) == len(names) for row in table["data"]):
+            return [dict(zip(names, row, strict=True)) for row in table["data"]]
+    if columns and all(isinstance(each, dict) for each in columns):
+        if all(each.keys() == columns[0].keys() for each in columns) and all(map(str.isdecimal, columns[0])):
+            return [{name: cells[row] for name, cells in table.items()} for row in columns[0]]
+        if all(map(str.isdecimal, table)) or (not has_layout(table) and all(map(has_layout, columns))):
+            return columns  # records by their id
+    if has_layout(table) and all(isinstance(each, list) and len(each) == len(columns[0]) for each in columns):
+        cells = [cell for each in columns for cell in each[:1]]
+        turns = [cell for key in CHAT_KEYS for cell in table.get(key, ())[:1]]
+        if not any(map(is_message, cells)) and all(isinstance(cell, list) for cell in turns):
+            return [dict(zip(table, row, strict=True)) for row in zip(*columns, strict=True)]
+    return []

@@ -1,158 +1,212 @@
-"""Record layouts, detected from the keys: a text field, messages, ShareGPT, Alpaca or prompt/completion."""
+"""Record layouts, detected from the keys or named by the user: a text field, a list of messages, or an exchange."""
 
-from collections.abc import Mapping
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
 from itertools import product
 from typing import Any
 
 from contract.messages import Message
+from trainer.data.ingest.conversations import EXTRA_PROMPTS, SYSTEM_KEYS, chat, exchange
 from trainer.data.ingest.errors import RecordError
-from trainer.data.ingest.messages import (
-    REASONING_KEYS,
-    ChatMessage,
-    Conversation,
-    as_list,
-    as_text,
-    is_false,
-    parse_message,
-    parse_tools,
-)
+from trainer.data.ingest.messages import REASONING_KEYS, Conversation, as_json_text, as_messages, is_message
 
-# In order of precedence: Alpaca sets often carry a pre-rendered `text` as well.
-_CHATS = (("messages",), ("conversations",), ("conversation",))
-_PROMPTS = ("instruction", "prompt", "question", "query", "problem", "input", "问题")
-_ANSWERS = ("solution", "response", "answer", "output", "completion", "target", "content", "回答", "答案")
+FIELD_ROLES = ("messages", "prompt", "response", "system", "reasoning")
+CHAT_KEYS = ("messages", "conversations", "conversation")
+_PROMPTS = ("instruction", "prompt", "question", "query", "problem", "input", "问题", "指令")
+_ANSWERS = ("solution", "response", "answer", "output", "completion", "target", "回答", "答案", "输出")
+# In order of precedence: instruction sets often carry a pre-rendered `text` as well.
 _LAYOUTS = (
-    *_CHATS,
+    *zip(CHAT_KEYS),
     ("instruction", "output"),
     ("instruction", "response"),
     ("prompt", "completion"),
     ("prompt", "response"),
-    ("text",),
     *product(_PROMPTS, _ANSWERS),
-    ("content",),
-    ("raw_content",),
-    ("document",),
-    ("body",),
-    ("文本",),
-    ("正文",),
-    ("内容",),
+    ("text",),
+    *product(_PROMPTS, ("content",)),
+    *product(("user", "human"), ("assistant", "bot", "gpt")),
+    ("inputs", "targets"),
+    *zip(("content", "raw_content", "document", "body", "文本", "正文", "内容")),
 )
+_REJECTED = re.compile(r"rejected(_response|_answer|_messages)?|response_rejected|non_preferred_output")
+_MEDIA = frozenset({"image", "images", "video", "videos", "audio", "audios"})
+_CHOICES = frozenset({"choices", "options"})
+_RESULTS = frozenset({*_ANSWERS, "summary", "摘要"})
 
 
-def is_message(value: Any) -> bool:
-    return isinstance(value, dict) and (
-        value.keys() >= {"role", "content"} or value.keys() >= {"from", "value"}
-    )
+@dataclass(frozen=True, kw_only=True, slots=True)
+class _Keys:
+    """What the keys of a record allow. `plain` is the layout, if nothing else has to be considered."""
+
+    names: tuple[str, ...]
+    layouts: tuple[tuple[str, ...], ...]
+    rejected: tuple[str, ...]
+    plain: str
+
+
+@lru_cache(maxsize=256)
+def _keys(keys: tuple[str, ...]) -> _Keys:
+    names = tuple(str(key).strip().lower() for key in keys)
+    present = set(names)
+    layouts = tuple(layout for layout in _LAYOUTS if present.issuperset(layout))
+    rejected = tuple(filter(_REJECTED.fullmatch, names))
+    is_plain = layouts == (("text",),) and "text" in keys and not rejected and not present & _RESULTS
+    return _Keys(names=names, layouts=layouts, rejected=rejected, plain="text" if is_plain else "")
 
 
 def has_layout(record: Mapping[str, Any]) -> bool:
-    return bool(_detect(_fields(record)))
+    return bool(_keys(tuple(record)).layouts)
 
 
-def parse_record(record: Any, text_field: str) -> tuple[str, str | Conversation]:
-    """(the keys that were read, the text or conversation).
+def parse_record(
+    record: Any, text_field: str, chosen: Sequence[tuple[str, str]] = ()
+) -> tuple[str, str | Conversation]:
+    """(the keys that were read, the text or conversation). `chosen` has the (role, key) pairs of `--field`.
 
     Raises:
         RecordError: the layout is unknown, or a value does not fit it.
     """
-    if isinstance(record, list) and record and is_message(record[0]):
-        record = {"messages": record}
-    elif isinstance(record, str):
-        return "text", record
     if not isinstance(record, dict):
-        raise RecordError(Message("prepare.not_object", kind=type(record).__name__))
+        if isinstance(record, str):
+            return "text", record
+        if not (isinstance(record, list) and record and is_message(record[0])):
+            raise RecordError(Message("prepare.not_object", kind=type(record).__name__))
+        record = {"messages": record}
     if text_field:
         return text_field, _document(_lookup(record, text_field), text_field)
-    fields = _fields(record)
-    if fields.get("chosen") and fields.get("rejected"):
+    if chosen:
+        return "/".join(key for _, key in chosen), _chosen(record, chosen)
+    keys = _keys(tuple(record))
+    if keys.plain and isinstance(text := record[keys.plain], str):
+        return keys.plain, text
+    return _detected(record, keys)
+
+
+def _detected(record: dict[str, Any], keys: _Keys) -> tuple[str, str | Conversation]:
+    fields = dict(zip(keys.names, record.values(), strict=True))
+    if any(_is_set(fields[key]) for key in keys.rejected):
         raise RecordError(Message("prepare.preference_data"))
-    layout = () if is_message(record) else _detect(fields)
+    layout = () if is_message(record) else _layout(fields, keys)
     if not layout:
         raise RecordError(Message("prepare.unknown_layout", names=_names(record)))
-    if len(layout) == 1 and layout not in _CHATS:
-        return layout[0], _document(fields[layout[0]], layout[0])
-    return "/".join(layout), _conversation(fields, layout)
+    first = layout[0]
+    if len(layout) == 1 and first not in CHAT_KEYS and not _holds_messages(fields[first]):
+        others = fields.keys() - {first, "id", "idx", "index", ""}
+        if len(others) == 1 and others <= _RESULTS and isinstance(fields[other := others.pop()], str):
+            spelled = dict(zip(keys.names, record, strict=True))
+            raise RecordError(Message("prepare.text_or_pair", text=spelled[first], other=spelled[other]))
+        return first, _document(fields[first], first)
+    if any(_is_set(fields[key]) for key in _MEDIA.intersection(fields)):
+        raise RecordError(Message("prepare.multimodal"))
+    if len(layout) == 1:
+        return _chat(fields, first)
+    for key in _CHOICES.intersection(fields):
+        if _is_set(fields[key]) and first in {"question", "query", "problem", "问题"}:
+            raise RecordError(Message("prepare.choices", prompt=first, choices=key, answer=layout[1]))
+    prompts = [first, *_further_prompts(fields, first)]
+    return "/".join((*prompts, layout[1])), exchange(fields, prompts, layout[1])
 
 
-def unused_fields(record: Any, layout: str, value: str | Conversation) -> list[str]:
+def _is_set(value: Any) -> bool:
+    return isinstance(value, str | bytes | list | dict) and bool(value) and value != "[]"
+
+
+def _layout(fields: Mapping[str, Any], keys: _Keys) -> tuple[str, ...]:
+    """The first layout that has a value: a table that merges several layouts fills the others with nulls."""
+    for layout in keys.layouts:
+        if fields[layout[0]] or fields[layout[-1]]:
+            return layout
+    if keys.layouts:
+        return keys.layouts[0]
+    chats = tuple(key for key, value in fields.items() if _holds_messages(value) and key != "prompt")
+    return chats if len(chats) == 1 else ()
+
+
+def _holds_messages(value: Any) -> bool:
+    return isinstance(value, list) and bool(value) and is_message(value[0])
+
+
+def _chat(fields: dict[str, Any], key: str) -> tuple[str, Conversation]:
+    """Messages that end with a question may have their answer in a field of its own."""
+    conversation = chat(fields, key)
+    if conversation.messages and conversation.messages[-1]["role"] == "user":
+        for answer in _ANSWERS:
+            if fields.get(answer):
+                context = {**fields, key: conversation.messages}
+                return f"{key}/{answer}", exchange(context, [key], answer)
+    return key, conversation
+
+
+def _further_prompts(fields: Mapping[str, Any], first: str) -> list[str]:
+    """Such as the `question` beside a general `instruction`, unless one only repeats the other."""
+    text = fields[first]
+    return [
+        key
+        for key in _PROMPTS
+        if key in fields
+        and key not in EXTRA_PROMPTS
+        and isinstance(other := fields[key], str)
+        and isinstance(text, str)
+        and other.strip() not in text
+        and not (text.strip() and text.strip() in other)
+    ]
+
+
+def _chosen(record: dict[str, Any], chosen: Sequence[tuple[str, str]]) -> Conversation:
+    fields = {key: record[key] for key in ("system", "tools", "history") if key in record}
+    prompts = []
+    for role, key in chosen:
+        value = _lookup(record, key)
+        name = f"prompt {len(prompts)}" if role == "prompt" else role
+        prompts += [name] * (role == "prompt")
+        fields[name] = value if role == "messages" or as_messages(value) else as_json_text(value)
+    if "response" not in fields:
+        return chat(fields, "messages")
+    if "messages" in fields:
+        fields["messages"], prompts = chat(fields, "messages").messages, ["messages"]
+    return exchange(fields, prompts, "response")
+
+
+def unused_fields(record: Any, layout: str, value: str | Conversation, *, chosen: bool = False) -> list[str]:
     """Keys of a record that `parse_record`, which returned `layout` and `value`, does not read."""
-    used = {layout.lower(), layout.lower().partition(".")[0], *layout.split("/")}
-    if isinstance(value, Conversation):
-        used |= {"system", "system_prompt", "tools", "functions"}
-        if (layout,) not in _CHATS:
-            used |= {"input", "context", "history", *REASONING_KEYS}
+    parts = [layout.lower(), *layout.lower().split("/")]
+    used = {*parts, *(part.partition(".")[0] for part in parts)}
+    if chosen:
+        used |= {"system", "tools", "history"}
+    elif isinstance(value, Conversation):
+        used |= {*SYSTEM_KEYS, "tools", "functions"}
+        if "/" in layout:
+            used |= {*EXTRA_PROMPTS, "history", *REASONING_KEYS}
     keys = record if isinstance(record, dict) else ()
     return [key for key in keys if key and key.strip().lower() not in used]
-
-
-def _fields(record: Mapping[str, Any]) -> dict[str, Any]:
-    return {key.strip().lower(): value for key, value in record.items()}
 
 
 def _names(record: Mapping[str, Any]) -> str:
     return str([key[:40] for key in list(record)[:20]])
 
 
-def _detect(fields: Mapping[str, Any]) -> tuple[str, ...]:
-    """The first layout that has a value: a table that merges several layouts fills the others with nulls."""
-    empty: tuple[str, ...] = ()
-    for layout in _LAYOUTS:
-        if layout[0] in fields and layout[-1] in fields:
-            if fields[layout[0]] or fields[layout[-1]]:
-                return layout
-            empty = empty or layout
-    return empty
-
-
 def _lookup(record: dict[str, Any], field: str) -> Any:
     value: Any = record
     for key in [field] if field in record else field.split("."):
-        if not isinstance(value, dict) or key not in value:
+        if isinstance(value, list) and key.isdecimal() and int(key) < len(value):
+            value = value[int(key)]
+        elif isinstance(value, dict) and key in value:
+            value = value[key]
+        else:
             raise RecordError(Message("prepare.field_missing", field=repr(field), names=_names(record)))
-        value = value[key]
     return value
 
 
 def _document(value: Any, field: str) -> str:
-    if value is not None and not isinstance(value, str):
-        raise RecordError(Message("prepare.not_text", field=field, kind=type(value).__name__))
-    return value or ""
-
-
-def _conversation(fields: dict[str, Any], layout: tuple[str, ...]) -> Conversation:
-    turns = as_list(fields[layout[0]], layout[0]) if layout in _CHATS else _exchange(fields, *layout)
-    messages = [parse_message(message) for turn in turns for message in _messages_of(turn)]
-    if any(is_false(fields.get(key)) for key in ("label", "kto_tag")):  # KTO's mark of a bad answer
-        messages = [message | {"weight": 0} for message in messages]
-    system = as_text(fields.get("system") or fields.get("system_prompt"), "system")
-    if system and not (messages and messages[0]["role"] == "system"):
-        messages.insert(0, {"role": "system", "content": system})
-    return Conversation(messages=messages, tools=parse_tools(fields.get("tools") or fields.get("functions")))
-
-
-def _messages_of(turn: Any) -> list[Any]:
-    """XTuner and Firefly store a question and its answer as one turn."""
-    for prompt, answer in (("input", "output"), ("human", "assistant")):
-        if isinstance(turn, dict) and turn.keys() >= {prompt, answer}:
-            system = [{"role": "system", "content": turn["system"]}] if turn.get("system") else []
-            return [*system, *_exchange(turn, prompt, answer)]
-    return [turn]
-
-
-def _exchange(fields: dict[str, Any], prompt_key: str, answer_key: str) -> list[ChatMessage]:
-    messages: list[ChatMessage] = []
-    for pair in as_list(fields.get("history"), "history"):
-        if isinstance(pair, list) and len(pair) == 2:
-            messages += [{"role": "user", "content": pair[0]}, {"role": "assistant", "content": pair[1]}]
-        else:
-            messages.append(pair)
-    prompt, answer = fields[prompt_key], fields[answer_key]
-    if isinstance(prompt, list):  # assistant turns inside a prompt are context, not targets
-        messages += [parse_message(turn) | {"weight": 0} for turn in prompt]
-    else:
-        parts = (as_text(fields.get(key), key) for key in dict.fromkeys((prompt_key, "input", "context")))
-        messages.append({"role": "user", "content": "\n".join(filter(None, parts))})
-    if isinstance(answer, list):
-        return messages + answer
-    reasoning = {key: fields[key] for key in REASONING_KEYS if key in fields}
-    return [*messages, {"role": "assistant", "content": as_text(answer, answer_key), **reasoning}]
+    if isinstance(value, str):
+        return value
+    if value is None or value != value:  # noqa: PLR0124 - pandas writes NaN for an empty cell
+        return ""
+    if isinstance(value, bytes):  # Hive and Impala do not mark Parquet strings as text
+        try:
+            return value.decode()
+        except UnicodeDecodeError:
+            pass
+    raise RecordError(Message("prepare.not_text", field=field, kind=type(value).__name__))

@@ -1,22 +1,36 @@
 """OpenAI and ShareGPT messages, normalized to the form that chat templates read."""
 
-import ast
 import json
-from contextlib import suppress
+import re
 from dataclasses import dataclass, field
 from typing import Any
 
 from contract.messages import Message
 from trainer.data.ingest.errors import RecordError
+from trainer.data.ingest.literals import from_cell, from_json
 
 ChatMessage = dict[str, Any]
-REASONING_KEYS = ("reasoning_content", "reasoning", "thinking", "complex_cot", "cot")
-_LOSS_SWITCHES = ("loss", "train", "training", "loss_mask")  # other trainers' names for `weight`
+REASONING_KEYS = ("reasoning_content", "reasoning", "thinking", "think", "complex_cot", "cot")
+_REASONING_MODES = frozenset(
+    {"", "on", "off", "low", "medium", "high", "none", "true", "false"}
+)  # not thoughts
+_LOSS_SWITCHES = ("weight", "loss", "train", "training", "loss_mask")
+_CALL_KEYS = frozenset({"role", "tool_calls"})
+_MESSAGE_KEYS = frozenset(
+    {*_CALL_KEYS, *REASONING_KEYS, *_LOSS_SWITCHES, "from", "function_call", "name", "id", "tool_call_id"}
+)
+_TEXT_PARTS = ("text", "input_text", "output_text")
+_THINKING_PARTS = ("thinking", "reasoning")
+_THINK_BLOCK = re.compile(r"\s*<think>(.*?)</think>", re.DOTALL)
 _ROLES = {
     **dict.fromkeys(("system", "developer"), "system"),
-    **dict.fromkeys(("user", "human"), "user"),
-    **dict.fromkeys(("assistant", "gpt", "chatgpt", "bing", "bard", "bot", "model"), "assistant"),
-    **dict.fromkeys(("tool", "function", "observation", "ipython", "tool_response"), "tool"),
+    **dict.fromkeys(("user", "human", "prompter"), "user"),
+    **dict.fromkeys(
+        ("assistant", "gpt", "chatgpt", "bing", "bard", "bot", "chatbot", "model", "ai"), "assistant"
+    ),
+    **dict.fromkeys(
+        ("tool", "function", "observation", "ipython", "tool_response", "function_response"), "tool"
+    ),
     **dict.fromkeys(("function_call", "tool_call"), "call"),
 }
 
@@ -33,6 +47,17 @@ class Conversation:
         return sum(len(each["content"]) + len(each.get("reasoning_content", "")) for each in self.messages)
 
 
+def is_message(value: Any) -> bool:
+    return isinstance(value, dict) and (
+        ("role" in value and "content" in value) or ("from" in value and "value" in value)
+    )
+
+
+def is_call(turn: Any) -> bool:
+    """Whether the turn is a tool call under a role of its own."""
+    return _ROLES.get(str(turn.get("role") or turn.get("from")).strip().lower()) == "call"
+
+
 def as_text(value: Any, name: str) -> str:
     """A string, a number, or a list of text parts."""
     if isinstance(value, str):
@@ -41,11 +66,29 @@ def as_text(value: Any, name: str) -> str:
         return ""
     if isinstance(value, int | float):
         return json.dumps(value)
-    if isinstance(value, list) and all(isinstance(part, dict) and "text" in part for part in value):
-        return "".join(as_text(part["text"], name) for part in value)
-    if isinstance(value, list) and all(isinstance(part, dict) and "type" in part for part in value):
-        raise RecordError(Message("prepare.multimodal"))
-    raise RecordError(Message("prepare.not_text", field=name, kind=type(value).__name__))
+    if not _is_parts(value):
+        raise RecordError(Message("prepare.not_text", field=name, kind=type(value).__name__))
+    for kind in (str(part.get("type") or "text") for part in value):
+        if kind not in _TEXT_PARTS:
+            raise RecordError(Message("prepare.unsupported_part", kind=repr(kind[:40])))
+    if not all("text" in part for part in value):
+        raise RecordError(Message("prepare.not_text", field=name, kind="list"))
+    return "".join(as_text(part["text"], name) for part in value)
+
+
+def _is_parts(value: Any) -> bool:
+    return isinstance(value, list) and all(
+        isinstance(part, dict) and ("type" in part or part.keys() == {"text"}) for part in value
+    )
+
+
+def as_json_text(value: Any) -> str:
+    """Like `as_text`, but other lists and objects become JSON."""
+    if isinstance(value, list) and value and _is_parts(value) and value[0].get("type") in _TEXT_PARTS:
+        return as_text(value, "content")
+    if isinstance(value, list | dict):
+        return json.dumps(value, ensure_ascii=False, default=str)
+    return as_text(value, "content")
 
 
 def is_false(value: Any) -> bool:
@@ -54,59 +97,97 @@ def is_false(value: Any) -> bool:
 
 
 def as_list(value: Any, name: str) -> list[Any]:
-    """A list, also when it is stored as a JSON string, as in a CSV cell."""
-    value = _from_json(value) or []
-    if isinstance(value, str):  # pandas writes lists as Python literals; parsing one runs no code
-        with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
-            value = ast.literal_eval(value)
-    if not isinstance(value, list | dict):
-        raise RecordError(Message("prepare.not_list", field=name, kind=type(value).__name__))
-    return value if isinstance(value, list) else [value]
-
-
-def _from_json(value: Any) -> Any:
-    try:
-        return json.loads(value) if isinstance(value, str) else value
-    except (ValueError, RecursionError):
+    """A list, also when it is stored as text, as in a CSV cell."""
+    if isinstance(value, str):
+        value = from_cell(value.strip())
+    if isinstance(value, list):
         return value
+    if not value or value != value:  # noqa: PLR0124 - pandas writes NaN for an empty cell
+        return []
+    if not isinstance(value, dict):
+        raise RecordError(Message("prepare.not_list", field=name, kind=type(value).__name__))
+    return [value]
+
+
+def as_messages(value: Any) -> list[Any]:
+    """The messages in a field that could as well hold text; none if it does."""
+    if isinstance(value, str):
+        value = from_cell(value) if value.startswith(("[{", "[\n")) else None
+    turns = [value] if isinstance(value, dict) else value
+    first = turns[0] if isinstance(turns, list) and turns else None
+    return turns if is_message(first) or (isinstance(first, dict) and first.keys() >= _CALL_KEYS) else []
 
 
 def parse_message(turn: Any) -> ChatMessage:
-    if not isinstance(turn, dict) or not (turn.get("role") or turn.get("from")):
+    if not isinstance(turn, dict) or not (speaker := turn.get("role") or turn.get("from")):
         raise RecordError(Message("prepare.message_fields"))
-    speaker = str(turn.get("role") or turn.get("from"))
-    role = _ROLES.get(speaker.strip().lower())
+    role = _ROLES.get(str(speaker).strip().lower())
     if role is None:
-        raise RecordError(Message("prepare.unknown_role", role=repr(speaker[:40])))
-    content = turn.get("content", turn.get("value", turn.get("text")))
-    calls = turn.get("tool_calls") or turn.get("function_call")
-    if content is None and role in {"system", "user"}:
+        raise RecordError(Message("prepare.unknown_role", role=repr(str(speaker)[:40])))
+    content = turn.get("content")
+    if content is None:
+        content = turn.get("value", turn.get("text"))
+    if content is None and (role == "user" or _has_other_content(turn)):
         raise RecordError(Message("prepare.message_fields"))
-    if role == "call":
-        role, content, calls = "assistant", "", content
-    if role == "tool" and isinstance(content, dict):
-        content = json.dumps(content, ensure_ascii=False, default=str)
-    message = {"role": role, "content": as_text(content, "content")}
-    message |= {key: turn[key] for key in ("name", "tool_call_id", "weight") if turn.get(key) is not None}
-    return message | _assistant_fields(turn, calls) if role == "assistant" else message
+    if role in {"assistant", "call"}:
+        message = _assistant_message(turn, content, role == "call")
+    else:
+        message = {
+            "role": role,
+            "content": as_json_text(content) if role == "tool" else as_text(content, "content"),
+        }
+    for key in ("name", "tool_call_id"):
+        if turn.get(key) is not None:
+            message[key] = turn[key]
+    return message
 
 
-def _assistant_fields(turn: ChatMessage, calls: Any) -> ChatMessage:
-    fields: ChatMessage = {}
-    if any(turn.get(key) == 0 or is_false(turn.get(key)) for key in _LOSS_SWITCHES):
-        fields["weight"] = 0
-    for key in REASONING_KEYS:
-        if isinstance(turn.get(key), str) and turn[key].strip():
-            fields.setdefault("reasoning_content", turn[key])
+def _has_other_content(turn: ChatMessage) -> bool:
+    """Whether a message without content has its text under a key that is not read."""
+    if turn.get("tool_calls") or turn.get("function_call"):
+        return False
+    return any(
+        value and isinstance(value, str | list) for key, value in turn.items() if key not in _MESSAGE_KEYS
+    )
+
+
+def _assistant_message(turn: ChatMessage, content: Any, is_call: bool) -> ChatMessage:
+    if len(turn) == 2 and isinstance(content, str) and not is_call:
+        return {"role": "assistant", "content": content}
+    calls = turn.get("tool_calls") or turn.get("function_call")
+    thoughts = [turn.get(key) for key in REASONING_KEYS]
+    if is_call:
+        content, calls = "", content
+        if isinstance(calls, str) and (block := _THINK_BLOCK.match(calls)):
+            thoughts, calls = [block[1].strip()], calls[block.end() :]
+    elif isinstance(content, list) and _is_parts(content):
+        parts = [part for part in content if part.get("type") in _THINKING_PARTS]
+        thoughts.append(
+            "".join(as_text(part.get(part["type"], part.get("text")), "content") for part in parts)
+        )
+        content = [part for part in content if part not in parts]
+    message: ChatMessage = {"role": "assistant", "content": as_text(content, "content")}
+    if not all(_is_on(turn[key], key) for key in _LOSS_SWITCHES if key in turn):
+        message["weight"] = 0
+    for thought in thoughts:
+        if isinstance(thought, str) and thought.strip().lower() not in _REASONING_MODES:
+            message.setdefault("reasoning_content", thought)
     if calls := as_list(calls, "tool_calls"):
-        fields["tool_calls"] = [_parse_call(call) for call in calls]
-    return fields
+        message["tool_calls"] = [_parse_call(call) for call in calls]
+    return message
+
+
+def _is_on(switch: Any, name: str) -> bool:
+    value = from_json(switch.lower()) if isinstance(switch, str) else switch
+    if value not in (0, 1, None, ""):
+        raise RecordError(Message("prepare.weight", field=name, value=repr(switch)[:40]))
+    return bool(value != 0)
 
 
 def _parse_call(call: Any) -> dict[str, Any]:
     call = _as_function(call)
     arguments = call["function"].get("arguments", call["function"].get("parameters"))
-    return {**call, "function": {"name": call["function"]["name"], "arguments": _from_json(arguments or {})}}
+    return {**call, "function": {"name": call["function"]["name"], "arguments": from_json(arguments or {})}}
 
 
 def parse_tools(value: Any) -> list[Any]:
@@ -114,7 +195,7 @@ def parse_tools(value: Any) -> list[Any]:
 
 
 def _as_function(value: Any) -> dict[str, Any]:
-    value = _from_json(value)
+    value = from_json(value)
     entry = value if isinstance(value, dict) and "function" in value else {"function": value}
     if not isinstance(entry["function"], dict) or not isinstance(entry["function"].get("name"), str):
         raise RecordError(Message("prepare.tool_name"))

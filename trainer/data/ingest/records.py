@@ -14,6 +14,8 @@ from trainer.data.ingest.streams import Format, SourceFile, Stream, open_stream
 from trainer.data.ingest.tables import arrow_records, csv_records
 from trainer.data.ingest.text import documents
 
+_UNUSED_FIELDS = 100
+
 
 class Record(NamedTuple):
     """`value` is a string, a `Conversation` or an array of token ids; `layout` names the keys it came from."""
@@ -25,13 +27,19 @@ class Record(NamedTuple):
 
 @dataclass(kw_only=True)
 class Reader:
-    """Reads files. Collects the `encodings` other than UTF-8, and the `unused` fields of each file's first record."""
+    """Reads files. Collects the `encodings` other than UTF-8, and the `unused` fields."""
 
     text_field: str = ""
+    fields: tuple[tuple[str, str], ...] = ()  # (role, key)
     encoding: str = ""
     encodings: dict[str, str] = field(default_factory=dict)
     unused: set[str] = field(default_factory=set)
     _stream: Stream | None = None
+
+    @property
+    def column(self) -> str:
+        """A column that the user has named, by which the header of a table is found."""
+        return self.text_field or next((key for _, key in self.fields), "")
 
     @property
     def position(self) -> int:
@@ -46,13 +54,15 @@ class Reader:
         """
         name = str(file)
         structured = not file.is_text and file.format is not Format.MEGATRON
-        for count, (line, raw) in enumerate(self.values(file)):
+        seen: Any = None
+        for line, raw in self.values(file):
             try:
-                layout, value = parse_record(raw, self.text_field) if structured else ("", raw)
+                layout, value = parse_record(raw, self.text_field, self.fields) if structured else ("", raw)
             except RecordError as error:
                 raise PrepareError(located(f"{name}:{line}", error)) from error
-            if not count:
-                self.unused.update(unused_fields(raw, layout, value))
+            if isinstance(raw, dict) and raw.keys() != seen and len(self.unused) < _UNUSED_FIELDS:
+                seen = raw.keys()
+                self.unused.update(unused_fields(raw, layout, value, chosen=bool(self.fields)))
             yield Record(f"{name}:{line}", layout, value)
 
     def values(self, file: SourceFile) -> Generator[tuple[int, Any], None, None]:
@@ -70,7 +80,7 @@ class Reader:
                 case Format.JSON:
                     yield from JsonRecords(self._text(stream, file), str(file))
                 case Format.CSV:
-                    yield from csv_records(self._text(stream, file), file, self.text_field)
+                    yield from csv_records(self._text(stream, file), file, self.column)
                 case Format.STDLIB:
                     text = stream.content.read().decode(errors="replace")
                     yield from enumerate(documents([text], cut_lines=False), 1)

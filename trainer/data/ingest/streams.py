@@ -4,19 +4,30 @@ import bz2
 import gzip
 import lzma
 import re
+import tarfile
 import zipfile
 import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path, PurePath
 from typing import IO, Any
 
 from contract.messages import Message
+from trainer.data.ingest.archives import Archive, open_archive
 from trainer.data.ingest.errors import PrepareError
 
 COMPRESSION_SUFFIXES = frozenset({".gz", ".gzip", ".bz2", ".xz", ".lzma", ".zst", ".zstd", ".lz4"})
+_DAMAGE = (
+    OSError,
+    EOFError,
+    zlib.error,
+    lzma.LZMAError,
+    zipfile.BadZipFile,
+    tarfile.TarError,
+    NotImplementedError,
+)
 _MAGIC = re.compile(
     rb"(?P<gzip>\x1f\x8b)|(?P<bz2>BZh[1-9](?:1AY&SY|\x17rE8P))|(?P<xz>\xfd7zXZ\0|\]\0\0[^\0])"
     rb"|(?P<zstd>\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18)|(?P<lz4>\x04\x22\x4d\x18)"
@@ -36,7 +47,7 @@ class Format(StrEnum):
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class SourceFile:
-    """A file, or a `member` of a zip archive. `name` is relative to its source and sets the reading order."""
+    """A file, or a `member` of an archive. `name` is relative to its source and sets the reading order."""
 
     name: str
     path: Path
@@ -69,13 +80,32 @@ class Stream:
 @contextmanager
 def open_stream(file: SourceFile) -> Iterator[Stream]:
     """Open a file. Decompression errors inside the block become a `PrepareError` that names it."""
+    with _reported(file), ExitStack() as stack:
+        raw = stack.enter_context(_archive(file).open(file.member) if file.member else file.path.open("rb"))
+        yield Stream(content=stack.enter_context(_decompress(raw)), raw=raw)
+
+
+def members(file: SourceFile) -> list[SourceFile]:
+    """The files in a zip or tar archive."""
+    with _reported(file):
+        archive = _archive(file)
+    if archive.is_encrypted:
+        raise PrepareError(Message("prepare.encrypted", file=file))
+    return [
+        replace(file, name=f"{file.name}/{name}", member=name, size=size)
+        for name, size in archive.sizes.items()
+    ]
+
+
+def _archive(file: SourceFile) -> Archive:
+    return open_archive(file.path, _decompress)
+
+
+@contextmanager
+def _reported(file: SourceFile) -> Iterator[None]:
     try:
-        with ExitStack() as stack:
-            raw: IO[bytes] = stack.enter_context(file.path.open("rb"))
-            if file.member:
-                raw = stack.enter_context(stack.enter_context(zipfile.ZipFile(raw)).open(file.member))
-            yield Stream(content=stack.enter_context(_decompress(raw)), raw=raw)
-    except (OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, NotImplementedError) as error:
+        yield
+    except _DAMAGE as error:
         if getattr(error, "errno", None) is not None:
             raise
         raise unreadable(file, error) from error

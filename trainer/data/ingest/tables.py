@@ -4,7 +4,7 @@ import csv
 import io
 import shutil
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from itertools import chain, islice
 from typing import IO, Any
@@ -12,9 +12,11 @@ from typing import IO, Any
 from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError
 from trainer.data.ingest.layouts import has_layout
+from trainer.data.ingest.literals import from_json
 from trainer.data.ingest.streams import Format, SourceFile, Stream, unreadable
 
 _BATCH_ROWS = 256
+_BLANK = " \t\r\n\xa0\u3000\ufeff\x1a"  # Windows' `copy` ends joined files with Ctrl-Z
 _HEADER_SEARCH_LINES = 10
 
 
@@ -32,7 +34,7 @@ def csv_records(blocks: Iterable[str], file: SourceFile, text_field: str) -> Ite
         for row in rows:
             if not header:
                 header = _column_names(row, f"{file}:{line}")
-            elif "".join(row).strip() and row != header:
+            elif "".join(row).strip(_BLANK) and [row[0].lstrip("\ufeff"), *row[1:]] != header:
                 if len(row) < len(header) or any(row[len(header) :]):
                     raise PrepareError(
                         Message(
@@ -97,24 +99,42 @@ def arrow_records(stream: Stream, file: SourceFile) -> Iterator[tuple[int, Any]]
             shutil.copyfileobj(stream.content, source)
             source.seek(0)
         try:
-            rows = (
-                row
-                for batch in _batches(source, file.format)
-                for start in range(0, batch.num_rows, _BATCH_ROWS)
-                for row in batch.slice(start, _BATCH_ROWS).to_pylist()
-            )
-            yield from enumerate(map(_without_padding, rows), 1)
+            yield from enumerate(chain.from_iterable(map(_rows, _batches(source, file.format))), 1)
         except (pa.ArrowException, ValueError) as error:
             raise unreadable(file, error) from error
 
 
-def _without_padding(value: Any, *, nested: bool = False) -> Any:
-    """Arrow pads each struct with the keys of all other rows; those nulls must not appear in tool calls."""
-    if isinstance(value, list):
-        return [_without_padding(item, nested=True) for item in value]
-    if isinstance(value, dict):
-        kept = ((key, item) for key, item in value.items() if item is not None or not nested)
-        return {key: _without_padding(item, nested=True) for key, item in kept}
+def _rows(batch: Any) -> Iterator[dict[str, Any]]:
+    nested = {field.name: convert for field in batch.schema if (convert := _converter(field.type))}
+    for start in range(0, batch.num_rows, _BATCH_ROWS):
+        for row in batch.slice(start, _BATCH_ROWS).to_pylist():
+            for name, convert in nested.items():
+                if row[name] is not None:
+                    row[name] = convert(row[name])
+            yield row
+
+
+def _converter(kind: Any) -> Callable[[Any], Any] | None:
+    """What restores the JSON value from a value of this Arrow type; None if they are the same.
+
+    Arrow pads each struct with the keys of all other rows, and those nulls must not appear in tool calls.
+    """
+    from pyarrow import types
+
+    if getattr(kind, "extension_name", "") == "arrow.json":  # how `datasets` stores messages of mixed shape
+        return from_json
+    if types.is_struct(kind):
+        fields = {field.name: _converter(field.type) or _same for field in kind}
+        return lambda value: {key: fields[key](item) for key, item in value.items() if item is not None}
+    if types.is_map(kind):
+        of_value = _converter(kind.item_type) or _same
+        return lambda pairs: {str(key): of_value(item) for key, item in pairs if item is not None}
+    if hasattr(kind, "value_field") and (of_item := _converter(kind.value_type)):
+        return lambda items: [item if item is None else of_item(item) for item in items]
+    return None
+
+
+def _same(value: Any) -> Any:
     return value
 
 

@@ -74,5 +74,6 @@ class Prepared(TypedDict):
     fingerprint: str
     layouts: NotRequired[dict[str, int]]
     encodings: NotRequired[dict[str, str]]
+    unused_fields: NotRequired[list[str]]
     notes: NotRequired[dict[str, NoteEntry]]
     summary: NotRequired[Summary]

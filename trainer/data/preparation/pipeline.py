@@ -52,7 +52,7 @@ def run(
     """
     check_settings(recipe, options)
     recipe, published = resolve_tokenizer(recipe, options)
-    reader = Reader(text_field=options.text_field, encoding=options.encoding)
+    reader = Reader(text_field=options.text_field, fields=options.roles, encoding=options.encoding)
     inventory = Inventory(sources, reader, exclude=(target, workspace.partial_folder(target)))
     encoder = _published_encoder(inventory, published, options)
     plan = Plan(inventory.files, reader, recipe)
@@ -94,7 +94,7 @@ def _published_encoder(
 
 
 def _fingerprint(of_input: str, published: PublishedTokenizer | None, options: Options) -> str:
-    settings = (options.text_field, options.encoding, options.max_length)
+    settings = (options.text_field, options.encoding, options.max_length, *options.roles)
     if not published and not any(settings):
         return of_input
     tokenizer = b"\0".join(published.files.values()) if published else b""
@@ -169,6 +169,7 @@ class _Job:
 
     def _sync(self) -> None:
         self._state.encodings |= self._plan.reader.encodings
+        self._state.unused = sorted({*self._state.unused, *self._plan.reader.unused})
         for writer in self._writers.values():
             writer.sync()
 
@@ -180,7 +181,12 @@ class _Job:
             reasons = (describe_note(name, note) for name, note in state.notes.items())
             raise PrepareError(join([str(error), *reasons], "lines")) from None
         conversations = {"version": CONVERSATIONS_VERSION, "kind": CONVERSATIONS}
-        report = {"layouts": state.layouts, "encodings": state.encodings, "notes": state.notes}
+        report = {
+            "layouts": state.layouts,
+            "encodings": state.encodings,
+            "unused_fields": state.unused,
+            "notes": state.notes,
+        }
         return {
             **(conversations if self._conversations else {"version": INDEX_VERSION}),
             "dtype": self._encoder.dtype,

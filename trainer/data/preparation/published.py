@@ -10,6 +10,7 @@ import os
 import sys
 import tempfile
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -72,7 +73,10 @@ def _template(name: str) -> bytes:
     if path.is_file() and path.suffix != ".json":
         with path.open("rb") as file:
             return "".join(TextDecoder(file, name)).encode()
-    if template := _files(name, "").get(TEMPLATE):
+    if path.name == "chat_template.json" and path.is_file():
+        with suppress(ValueError, LookupError, TypeError, AttributeError):
+            return bytes(json.loads(path.read_bytes())["chat_template"].encode())
+    elif template := _files(name, "").get(TEMPLATE):
         return template
     raise PrepareError(Message("prepare.no_template", name=name))
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError
+from trainer.data.ingest.layouts import FIELD_ROLES
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,6 +38,13 @@ class Options:
     encoding: str = ""
     max_length: int = 0
     workers: int = 0
+    fields: tuple[str, ...] = ()  # ROLE=KEY
+
+    @property
+    def roles(self) -> tuple[tuple[str, str], ...]:
+        return tuple(
+            (role.strip(), key.strip()) for role, _, key in (each.partition("=") for each in self.fields)
+        )
 
 
 def check_settings(recipe: Recipe, options: Options) -> None:
@@ -44,7 +52,21 @@ def check_settings(recipe: Recipe, options: Options) -> None:
         raise PrepareError(Message("prepare.validation_share", share=recipe.validation_share))
     if (options.chat_template or options.eos_token) and not options.tokenizer:
         raise PrepareError(Message("prepare.tokenizer_required"))
+    if options.fields:
+        _check_fields(options)
     try:
         "a".encode(codecs.lookup(options.encoding or "utf-8").name)
     except (LookupError, ValueError) as error:
         raise PrepareError(Message("prepare.unknown_encoding", name=repr(options.encoding))) from error
+
+
+def _check_fields(options: Options) -> None:
+    roles = [role for role, _ in options.roles]
+    for given, (role, key) in zip(options.fields, options.roles, strict=True):
+        if role not in FIELD_ROLES or not key or (role != "prompt" and roles.count(role) > 1):
+            raise PrepareError(
+                Message("prepare.field_syntax", given=repr(given), roles=", ".join(FIELD_ROLES))
+            )
+    is_complete = "prompt" not in roles if "messages" in roles else {"prompt", "response"} <= set(roles)
+    if options.text_field or not is_complete or ("reasoning" in roles and "response" not in roles):
+        raise PrepareError(Message("prepare.field_roles"))

@@ -50,7 +50,7 @@ def summarize(target: Path, outcome: Outcome) -> Summary:
             {"path": path, "reason": Message(str(code)), "reason_code": str(code), "reason_args": {}}
             for path, code in outcome.skipped.items()
         ],
-        "unused_fields": outcome.unused_fields,
+        "unused_fields": index.get("unused_fields", outcome.unused_fields),
         "resumed_records": outcome.resumed_records,
         "sample": _sample(target, index),
     }

@@ -35,6 +35,7 @@ class State:
     layouts: dict[str, int] = field(default_factory=dict)
     notes: dict[str, NoteEntry] = field(default_factory=dict)
     encodings: dict[str, str] = field(default_factory=dict)
+    unused: list[str] = field(default_factory=list)
 
     @property
     def records(self) -> int:
