@@ -109,7 +109,7 @@ def build_engine(
     """
     wanted = config.optimizer
     offloaded = settings["zero_optimization"].get("offload_optimizer", {}).get("device") == "cpu"
-    optimizer_class, extra = ops.muon(wanted) if wanted.name == "muon" else ops.adamw(offloaded=offloaded)
+    optimizer_class, extra = ops.optimizer_for(wanted, offloaded=offloaded)
     plain = settings["zero_optimization"]["stage"] == 0
     if plain:
         settings = settings | {"gradient_clipping": 0.0}

@@ -14,6 +14,7 @@ import deepspeed
 import torch
 
 from contract.config.sections.optimizer import Optimizer
+from trainer.optim.elementwise import ELEMENTWISE
 from trainer.optim.muon import Muon
 
 log = logging.getLogger(__name__)
@@ -46,6 +47,15 @@ def adamw(*, offloaded: bool) -> tuple[type, dict[str, Any]]:
 def muon(wanted: Optimizer) -> tuple[type, dict[str, Any]]:
     """The same for Muon, whose AdamW part is torch's, on the host too."""
     return Muon, {"momentum": wanted.muon_momentum, "fused": True}
+
+
+def optimizer_for(wanted: Optimizer, *, offloaded: bool) -> tuple[type, dict[str, Any]]:
+    """The same for whichever optimizer the recipe names."""
+    if wanted.name in ELEMENTWISE:
+        return ELEMENTWISE[wanted.name], {}
+    if wanted.name == "adam":
+        return torch.optim.Adam, {"fused": True}
+    return muon(wanted) if wanted.name == "muon" else adamw(offloaded=offloaded)
 
 
 def take_built(name: str) -> str:

@@ -28,16 +28,7 @@ def summary(config: RunConfig) -> Iterator[str]:
         )
     )
     yield _length(config)
-    yield (
-        Message(
-            "check.optimizer",
-            name=optimizer.name,
-            first=optimizer.beta1,
-            second=optimizer.beta2,
-            decay=optimizer.weight_decay,
-            clipping=optimizer.gradient_clipping,
-        )
-    )
+    yield _optimizer(config)
     yield Message(
         "check.rate" if "lr" in optimizer.model_fields_set else "check.rate_default", rate=optimizer.lr
     )
@@ -56,6 +47,18 @@ def _model(config: RunConfig) -> str:
     if size.active == size.total:
         return Message("check.model_dense", family=family, n=size.total)
     return Message("check.model_sparse", family=family, n=size.total, active=size.active)
+
+
+def _optimizer(config: RunConfig) -> str:
+    optimizer = config.optimizer
+    name, decay, clipping = optimizer.name, optimizer.weight_decay, optimizer.gradient_clipping
+    if name in {"sgd", "adagrad"}:
+        momentum = optimizer.beta1 if name == "sgd" else 0.0
+        return Message(
+            "check.optimizer_momentum", name=name, momentum=momentum, decay=decay, clipping=clipping
+        )
+    first, second = optimizer.beta1, optimizer.beta2
+    return Message("check.optimizer", name=name, first=first, second=second, decay=decay, clipping=clipping)
 
 
 def _length(config: RunConfig) -> str:

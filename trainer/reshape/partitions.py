@@ -11,6 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from trainer.optim.elementwise import Elementwise
 from trainer.optim.muon import Muon
 from trainer.optim.param_groups import Group
 from trainer.reshape.expert_parallel import to_whole
@@ -38,7 +39,9 @@ class Place:
 
 def form(engine: Any) -> str:
     """How this engine lays out a checkpoint; files of another form cannot be loaded by DeepSpeed itself."""
-    update = " muon" if isinstance(inner_optimizer(engine), Muon) else ""
+    inner = inner_optimizer(engine)
+    named = isinstance(inner, Muon | Elementwise) or type(inner) is torch.optim.Adam
+    update = f" {type(inner).__name__.lower()}" if named else ""
     apart = f" experts/{shares(engine.module)}" if shares(engine.module) > 1 else ""
     return f"zero-{engine.zero_optimization_stage()} {type(engine.optimizer).__name__}{update}{apart}"
 
@@ -145,7 +148,7 @@ def put_state(optimizer: Any, place: Place, kind: Kind) -> torch.Tensor:
 
 def put_updates(optimizer: Any, keeper: torch.Tensor, updates: float) -> None:
     """How many updates the optimizer has made of this tensor, in the type that it counts with."""
-    torchs_own = isinstance(optimizer, torch.optim.AdamW)
+    torchs_own = isinstance(optimizer, torch.optim.Adam)
     optimizer.state[keeper]["step"] = (
         torch.tensor(updates, dtype=torch.float32, device=keeper.device) if torchs_own else int(updates)
     )
@@ -166,7 +169,7 @@ def clear_padding(engine: Any) -> None:
 
 
 def inner_optimizer(engine: Any) -> Any:
-    """The AdamW or Muon that does the arithmetic, within DeepSpeed's optimizer or without one."""
+    """The optimizer that does the arithmetic, within DeepSpeed's optimizer or without one."""
     return getattr(engine.optimizer, "optimizer", engine.optimizer)
 
 

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from trainer.modeling.build import fingerprint
+from trainer.optim.elementwise import Elementwise
 from trainer.optim.muon import Muon, takes_muon
 from trainer.optim.param_groups import Layout, counted_by
 from trainer.reshape.change import Change, compare
@@ -152,5 +153,7 @@ def _parameters(stored: Stored, change: Change, engine: Any, moved: Callable[[],
 
 def _kinds(optimizer: Any, name: str, shape: Shape) -> tuple[Kind, ...]:
     """What this optimizer keeps of the parameter."""
+    if isinstance(optimizer, Elementwise):
+        return (optimizer.kind,)
     muon = isinstance(optimizer, Muon) and takes_muon(name, len(shape))
     return (Kind.MOMENTUM,) if muon else (Kind.MEAN, Kind.SQUARE)

@@ -27,6 +27,10 @@ class Kind(StrEnum):
     MEAN = "exp_avg"
     SQUARE = "exp_avg_sq"
     MOMENTUM = "momentum_buffer"  # Muon's, instead of the two
+    # Names of their own, so that no optimizer continues with another's numbers.
+    LION = "lion_momentum"
+    SUM = "sum_of_squares"
+    VELOCITY = "velocity"
 
 
 @dataclass(frozen=True, kw_only=True)
