@@ -1,32 +1,28 @@
-"""An environment that runs the real code of release 0.1.0, taken from git, with this environment's dependencies."""
+"""An environment that runs the real code of release 0.1.0 with this environment's dependencies.
 
+The code comes from a stored archive, so the upgrade tests also run in a shallow clone or without git.
+"""
+
+import lzma
 import shutil
 import subprocess
 import sysconfig
 import venv
 from pathlib import Path
 
-import pytest
-
 from contract.layout import Root
-from tests.compat.public_names import PACKAGES
+from tests.compat.public_names import PACKAGES, RELEASED
 
-COMMIT = "7a8e1b5"
+# git archive 7a8e1b5 ciuic.py contract slurm supervisor trainer configs tests/standin.py | xz -9e
+SOURCE = RELEASED / "source-0.1.0.tar.xz"
 CHECKOUT = Path(__file__).parents[2]
 
 
 class Released:
     def __init__(self, folder):
-        archive = subprocess.run(
-            ["git", "-C", CHECKOUT, "archive", COMMIT, "ciuic.py", *PACKAGES, "configs", "tests/standin.py"],
-            capture_output=True,
-            check=False,
-        )
-        if archive.returncode:
-            pytest.skip(f"commit {COMMIT} is not in this clone: git fetch --unshallow")
         self.tree, self.python = folder / "released", folder / "venv/bin/python"
         self.tree.mkdir()
-        subprocess.run(["tar", "-x", "-C", self.tree], input=archive.stdout, check=True)
+        subprocess.run(["tar", "-x", "-C", self.tree], input=lzma.decompress(SOURCE.read_bytes()), check=True)
         venv.create(folder / "venv", symlinks=True)
         (packages,) = folder.glob("venv/lib/*/site-packages")
         (packages / "released.pth").write_text(f"{self.tree}\n{sysconfig.get_path('purelib')}\n")

@@ -10,6 +10,17 @@ import sys
 from pathlib import Path
 
 PACKAGES = ("contract", "slurm", "supervisor", "trainer")
+RELEASED = Path(__file__).parents[1] / "data/released"
+
+
+def released(package):
+    found = {}
+    for line in (RELEASED / "names-0.1.0.txt").read_text().splitlines():
+        if not line.startswith(" "):
+            names = found[line] = []
+        else:
+            names.append(line.split())
+    return {module: names for module, names in found.items() if module.split(".")[0] == package}
 
 
 def parameters(value):

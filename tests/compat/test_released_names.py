@@ -9,19 +9,9 @@ from pathlib import Path
 import pytest
 
 from contract.compat.aliases import FALLBACKS, MODULES
-from tests.compat.public_names import PACKAGES, parameters
+from tests.compat.public_names import PACKAGES, RELEASED, parameters, released
 
 ROOT = Path(__file__).parents[2]
-
-
-def released(package):
-    found = {}
-    for line in (ROOT / "tests/data/released/names-0.1.0.txt").read_text().splitlines():
-        if not line.startswith(" "):
-            names = found[line] = []
-        else:
-            names.append(line.split())
-    return {module: names for module, names in found.items() if module.split(".")[0] == package}
 
 
 def accepts(now, before):
@@ -70,6 +60,14 @@ def test_released_names_and_parameters(package):
         check=False,
     )
     assert done.returncode == 0, done.stderr
+
+
+def test_released_flags_settings_values_metrics_and_routes(tmp_path):
+    subprocess.run([sys.executable, "-P", ROOT / "tests/compat/interfaces.py", tmp_path / "now"], check=True)
+    now = set((tmp_path / "now").read_text().splitlines())
+    assert [
+        line for line in (RELEASED / "interfaces-0.1.0.txt").read_text().splitlines() if line not in now
+    ] == []
 
 
 @pytest.mark.parametrize("now", [["a"], ["a", "b"], ["b=", "a"], ["a", "*b="], ["a", "b=", "*c"]])
