@@ -25,8 +25,8 @@ sys.path.insert(
 )  # the throttle is the tests', which nobody installs
 
 from benchmarks.document import put
+from benchmarks.throttle import slowed
 from contract import config as configuration
-from tests.trainer.batch.throttle import slowed
 
 HERE = Path(__file__).resolve().parents[1]
 STEPS, LAST = 60, 20  # the last ones are measured: by then the plan has settled

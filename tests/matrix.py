@@ -1,6 +1,7 @@
 """Parameter matrices of which `make test` runs a covering subset and `make test-full` runs all."""
 
 from collections.abc import Iterable
+from itertools import combinations
 
 import pytest
 
@@ -16,3 +17,14 @@ def cases(every: Iterable, *, default: Iterable) -> list:
         )
         for case in every
     ]
+
+
+def pairwise(every: Iterable[tuple]) -> list:
+    """Like `cases`, with a default subset in which any two values that occur together still do."""
+    every = list(every)
+    pairs = {case: set(combinations(enumerate(case), 2)) for case in every}
+    uncovered, chosen = set().union(*pairs.values()), []
+    while uncovered:
+        chosen.append(max(every, key=lambda case: len(pairs[case] & uncovered)))
+        uncovered -= pairs[chosen[-1]]
+    return cases(every, default=chosen)

@@ -14,6 +14,7 @@ ROOT = Path(__file__).resolve().parents[1]
 SCRIPTS = sorted(
     str(path.relative_to(ROOT)) for path in ROOT.glob("benchmarks/**/*.py") if "argparse" in path.read_text()
 )
+OUR_PACKAGES = ("contract", "slurm", "supervisor", "trainer", "tests", "ciuic")
 PAGES = ("README.md", "docs/benchmarks.md", "Makefile")
 # A whole benchmark takes minutes: stop once the script has parsed its arguments.
 STOP_AFTER_PARSING = """
@@ -58,3 +59,14 @@ def test_every_benchmark_that_the_pages_name_is_started():
     named = set(re.findall(r"python -P (benchmarks/\S+\.py)", text))
     assert named
     assert named <= set(SCRIPTS)
+
+
+def test_what_the_benchmarks_import_after_their_start_exists():
+    imports = {
+        ast.unparse(node)
+        for path in ROOT.glob("benchmarks/**/*.py")
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.ImportFrom) and node.module.startswith(OUR_PACKAGES)
+    }
+    assert imports
+    subprocess.run([sys.executable, "-c", "\n".join(sorted(imports))], env={"PYTHONPATH": ROOT}, check=True)

@@ -1,9 +1,10 @@
-"""Bandwidth of collectives beside a hand-written loop, and sample reads, by the commands that people type."""
+"""Bandwidth of collectives and sample reads, by the commands that people type."""
 
 import os
 import subprocess
 import sys
-import textwrap
+from itertools import chain, repeat
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
@@ -13,39 +14,8 @@ from contract.data.sources import FolderSource
 from slurm.cli.bench import app
 from slurm.cli.launch_ranks import RanksError, as_task, reachable, run
 from slurm.node.stage import Stager
-from tests.ports import free_port
 from tests.supervisor.schemas import check
 from trainer.data.prepare import Recipe, prepare
-
-SIZE = 8 << 20
-BY_HAND = textwrap.dedent(f"""
-    import time, torch, torch.distributed as dist
-    dist.init_process_group("gloo")
-    data = torch.zeros({SIZE} // 4)
-    for _ in range(3):
-        dist.all_reduce(data)
-    dist.barrier()
-    best = 1e9
-    for _ in range(3):
-        begun = time.perf_counter()
-        for _ in range(8):
-            dist.all_reduce(data)
-        best = min(best, (time.perf_counter() - begun) / 8)
-    print(best)
-    dist.destroy_process_group()
-""")
-
-
-def by_hand(port, processes):
-    ranks = []
-    for rank in range(2):
-        environment = os.environ | {
-            "RANK": str(rank), "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port,
-            "OMP_NUM_THREADS": "1",
-        }  # fmt: skip
-        command = [sys.executable, "-P", "-c", BY_HAND]
-        ranks.append(processes.start(command, env=environment, stdout=subprocess.PIPE, text=True))
-    return float(ranks[0].communicate(timeout=120)[0].split()[-1]), ranks[1].communicate(timeout=120)
 
 
 @pytest.fixture
@@ -66,14 +36,23 @@ def test_bench_comm_reports_consistent_bandwidths(rows):
         assert row["fastest_rank_s"] <= row["seconds"] <= row["slowest_rank_s"]
 
 
-@pytest.mark.train
-@pytest.mark.slow
-@pytest.mark.alone
-def test_bench_comm_says_what_a_loop_by_hand_says(rows, processes):
-    ours = rows["all-reduce", SIZE]["seconds"]
-    theirs, _ = by_hand(str(free_port()), processes)
-    print(f"all-reduce of 8 MiB: {ours * 1e3:.2f} ms, by hand {theirs * 1e3:.2f} ms")
-    assert 0.2 < ours / theirs < 5, "a busy machine; an enqueue without a wait would be off by hundreds"
+def test_bench_comm_times_the_collective_and_neither_its_enqueue_nor_its_warm_up(monkeypatch):
+    """On a simulated device, a call only joins a queue; the first takes 100 s to run and each later one 2 s."""
+    from trainer.measure import collectives
+
+    durations, queue, finished = chain([100.0], repeat(2.0)), [], []
+
+    def settle(device):
+        finished.extend(queue)
+        queue.clear()
+
+    ranks = SimpleNamespace(all_reduce=lambda data: queue.append(next(durations)), barrier=lambda: None)
+    monkeypatch.setattr(collectives, "dist", ranks)
+    monkeypatch.setattr(collectives, "settle", settle)
+    monkeypatch.setattr(collectives, "gathered", lambda value, world: [value] * world)
+    monkeypatch.setattr(collectives, "time", SimpleNamespace(perf_counter=lambda: sum(finished)))
+    row = collectives.measure("all-reduce", 64, 2, "cpu", seconds=10)
+    assert (row["calls"], row["seconds"], row["algorithm_bytes_per_s"]) == (5, 2.0, 32.0)
 
 
 @pytest.mark.train

@@ -3,17 +3,13 @@
 import json
 import math
 import os
-import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 from contract.checkpoints import manifest
-from contract.protocol.progress_record import PageReading
-from contract.states import Phase
 from tests.matrix import cases
 
 pytestmark = pytest.mark.train
@@ -179,61 +175,38 @@ def test_alone_from_a_recipe(bench, tmp_path, starts):
         assert record["step"] == (generation - 1) * 2
 
 
-@pytest.fixture
-def endless(bench):
-    """A generation that trains until it is ended; its batches have several micro-batches."""
-    run = bench(
-        run={"steps": 100_000},
-        data={"evaluate_interval_steps": 0},
-        checkpoint={"interval_steps": 100_000},
-        model={"layers": 4, "hidden_size": 64},
-        precision={"dtype": "fp32"},
-        batch={"global_batch_size": 32, "micro_batch_size": 4, "sequence_length": 64},
+# The clock of rank 1 jumps by a day in each forward pass, and that of rank 0 in each agreement, where it would wait.
+SLOW_RANK = """
+import os, time, types, ciuic_progress, trainer.preload, trainer.step as step
+days = 0
+def now():
+    return time.monotonic_ns() + days * 86_400 * 10**9
+def taking_a_day(function):
+    def call(*arguments):
+        global days
+        days += 1
+        return function(*arguments)
+    return call
+ciuic_progress.monotonic_ns = now
+step.time = types.SimpleNamespace(**vars(time) | {"monotonic_ns": now})
+if os.environ["RANK"] == "1":
+    step.summed_loss = taking_a_day(step.summed_loss)
+else:
+    step._agreed = lambda ranks, *rest, agreed=step._agreed: agreed(
+        types.SimpleNamespace(sums=taking_a_day(ranks.sums)), *rest
     )
-    generation = run.start()
-    generation.until(lambda page: page.step >= 3)
-    yield generation
-    generation.signal(signal.SIGTERM)
-    generation.codes()
+"""
 
 
-@pytest.mark.alone  # compares the speed of two ranks
-def test_the_pages_tell_who_keeps_the_others_waiting(endless):
-    """Rank 1 is stopped and let go again and again, as a device that throttles: it works long in its own phases."""
-    before = [page.read() for page in endless.pages]
-    while endless.pages[0].read().step < before[0].step + 12:
-        endless.signal(signal.SIGSTOP, [1])
-        time.sleep(0.03)
-        endless.signal(signal.SIGCONT, [1])
-        time.sleep(0.01)
-    after = [page.read() for page in endless.pages]
-    own = [
-        sum(late.spent[phase] - early.spent[phase] for phase in ("data", "forward"))
-        for early, late in zip(before, after, strict=True)
-    ]
-    assert own[1] > 1.5 * own[0], (before, after)
-
-
-def test_standing_in_an_agreement_is_waiting_and_no_work(endless):
-    """Rank 1 is stopped until rank 0 is found where a step begins, with everything done but for the other."""
-
-    def held() -> PageReading:
-        endless.signal(signal.SIGSTOP, [1])
-        counter, still_since = -1, time.monotonic()
-        while time.monotonic() < still_since + 0.1:  # it stands: nothing moves without the other
-            if (seen := endless.pages[0].read()).counter != counter:
-                counter, still_since = seen.counter, time.monotonic()
-            time.sleep(0.002)
-        return seen
-
-    deadline = time.monotonic() + 60
-    while (stands := held()).phase is not Phase.FORWARD:
-        assert time.monotonic() < deadline, "rank 0 was never found waiting for a step to begin"
-        endless.signal(signal.SIGCONT, [1])
-        endless.until(lambda page, at=stands.counter: page.counter > at + 3)
-    time.sleep(0.4)  # the wait to be measured
-    endless.signal(signal.SIGCONT, [1])
-    moved = endless.until(lambda page: page.counter > stands.counter + 3)
-    waited = moved.spent["wait"] - stands.spent["wait"]
-    assert waited > 0.4
-    assert moved.spent["forward"] - stands.spent["forward"] < waited
+def test_progress_records_tell_a_slow_rank_from_one_that_waits_for_it(bench):
+    run = bench(
+        run={"steps": 3},
+        data={"evaluate_interval_steps": 0},
+        batch={"global_batch_size": 8, "micro_batch_size": 2},
+    )
+    waiting, slow = (
+        {phase: days for phase, seconds in page.read().spent.items() if (days := round(seconds / 86_400))}
+        for page in run.train(CIUIC_TEST_BEFORE=SLOW_RANK).pages
+    )
+    assert slow == {"forward": 3 * 2}  # two micro-batches a step
+    assert waiting == {"wait": 3 * 2}  # two agreements a step

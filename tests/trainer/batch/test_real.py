@@ -3,7 +3,6 @@
 import pytest
 
 from tests.matrix import cases
-from tests.trainer.batch.throttle import slowed
 
 pytestmark = pytest.mark.train
 
@@ -151,20 +150,30 @@ def test_a_resume_continues_with_the_plan(bench):
     assert [row["positions"] for row in run.merged().values()] == [[at, at + 8] for at in range(0, 320, 8)]
 
 
-@pytest.mark.alone  # compares the speed of two ranks
-def test_balance_gives_a_rank_that_is_slowed_from_outside_fewer_samples(bench):
+# A simulated clock: a sample takes one second on rank 0 and four on rank 1. benchmarks/balance.py slows a real rank.
+SLOW_RANK = """
+import os, types, trainer.preload, trainer.step as step, trainer.batch.clock as clock
+plain, now = step.summed_loss, 0.0
+def timed(engine, batch):
+    global now
+    now += len(batch) * (4 if os.environ["RANK"] == "1" else 1)
+    return plain(engine, batch)
+step.summed_loss = timed
+clock.time = types.SimpleNamespace(perf_counter=lambda: now)
+"""
+
+
+def test_balance_gives_a_slow_rank_fewer_samples(bench):
     run = bench(
         **settings(1, global_batch_size=32, micro_batch_size=4, adaptive="balance", cooldown_steps=4)
-        | {"run": {"steps": 40}}
+        | {"run": {"steps": 20}}
     )
-    generation = run.start()
-    with slowed(generation.pids[1], 4):
-        assert generation.codes() == [0, 0], generation.text()
+    generation = run.train(CIUIC_TEST_BEFORE=SLOW_RANK)
     rows = list(run.merged().values())
     changes = [row["batch_change"] for row in rows if "batch_change" in row]
     assert changes, generation.text()
     assert "rank 1 needs" in changes[0]
     own, others = map(int, changes[-1].rsplit(" of ", 1)[1].split()[:2])
-    assert own > others
+    assert own > 2 * others
     assert {row["global_batch"] for row in rows} == {32}
-    assert [row["positions"] for row in rows] == [[at, at + 32] for at in range(0, 40 * 32, 32)]
+    assert [row["positions"] for row in rows] == [[at, at + 32] for at in range(0, 20 * 32, 32)]

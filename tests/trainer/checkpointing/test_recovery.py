@@ -2,6 +2,7 @@
 
 import json
 import signal
+from itertools import product
 
 import numpy as np
 import pytest
@@ -9,7 +10,7 @@ import torch
 
 from contract.checkpoints import manifest
 from contract.states import Phase
-from tests.matrix import cases
+from tests.matrix import pairwise
 
 pytestmark = pytest.mark.train
 
@@ -37,24 +38,27 @@ def reference(bench, known):
 
 
 @pytest.mark.parametrize(
-    ("world_size", "dtype", "stage", "update"),
-    cases(
-        [
-            (2, "bf16", 2, "adamw"),
-            (2, "fp32", 2, "muon"),
-            (1, "bf16", 1, "adamw"),
-            (2, "bf16", 3, "muon"),
-            (2, "fp32", 0, "adamw"),
-            (2, "bf16", 3, "apart"),
-        ],
-        default=[(2, "fp32", 2, "muon"), (1, "bf16", 1, "adamw"), (2, "bf16", 3, "apart")],
-    ),
+    ("world_size", "dtype", "stage", "update", "offload"),
+    [
+        *pairwise(
+            (world_size, dtype, stage, update, offload)
+            for world_size, dtype, stage, update, offload in product(
+                [2, 1], ["bf16", "fp32"], range(4), ["adamw", "muon"], [False, True]
+            )
+            if stage or (dtype == "fp32" and not offload)
+        ),
+        (2, "bf16", 3, "apart", False),
+    ],
 )
-def test_stopped_and_resumed_equals_uninterrupted(bench, world_size, dtype, stage, update):
+def test_stopped_and_resumed_equals_uninterrupted(bench, world_size, dtype, stage, update, offload):
     settings = {
         "run": {"steps": 12},
         "precision": {"dtype": dtype},
-        "deepspeed": {"zero_stage": stage, "expert_parallel": 2 if update == "apart" else 1},
+        "deepspeed": {
+            "zero_stage": stage,
+            "offload_optimizer": offload,
+            "expert_parallel": 2 if update == "apart" else 1,
+        },
         "optimizer": {"name": "muon" if update == "muon" else "adamw"},
         "numerics": {"spike_factor": 50.0},
         "schedule": {"warmup": 4, "adaptive_from": 0.25, "adaptive_smoothing": 0.1},
