@@ -30,6 +30,21 @@ class _FallbackLoader(SourceFileLoader):
         raise AttributeError(f"module {self.name!r} has no attribute {name!r}")
 
 
+# PyYAML dumps only exact strings, and 0.1.0 returned those where there are messages now.
+_YAML_MODULES = ("yaml.representer", "contract.messages.message")
+
+
+class _YamlLoader(SourceFileLoader):
+    """Registers messages with PyYAML as plain strings once a program has imported both."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        yaml, messages = map(sys.modules.get, _YAML_MODULES)
+        if yaml and messages and hasattr(yaml, "Representer") and hasattr(messages, "Message"):
+            for representer in (yaml.SafeRepresenter, yaml.Representer):
+                representer.add_representer(messages.Message, lambda to, text: to.represent_str(text[:]))
+
+
 class _Finder:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, _target: ModuleType | None = None, /
@@ -40,6 +55,13 @@ class _Finder:
             return alias
         if name in FALLBACKS and (spec := PathFinder.find_spec(name, path)) and spec.origin:
             spec.loader = _FallbackLoader(name, spec.origin)
+            return spec
+        if (
+            name in _YAML_MODULES
+            and (spec := PathFinder.find_spec(name, path))
+            and type(spec.loader) is SourceFileLoader
+        ):
+            spec.loader = _YamlLoader(name, spec.loader.path)
             return spec
         return None
 
