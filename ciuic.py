@@ -1,6 +1,8 @@
 """The command line: mounts each program's commands. Importing it takes no torch and no submitit."""
 
+import os
 import sys
+from contextlib import suppress
 from io import TextIOWrapper
 from pathlib import Path
 from runpy import run_path
@@ -56,9 +58,20 @@ def pin_packages() -> None:
     run_path(str(Path(__file__).with_name("ciuic_bootstrap.py")))["pin"]()
 
 
+def _anchor_python_path() -> None:
+    """Follow each relative PYTHONPATH entry with its absolute form: workers start in the run directory."""
+    entries: list[str] = []
+    with suppress(KeyError, FileNotFoundError):  # not set, or the working directory was deleted
+        for entry in os.environ["PYTHONPATH"].split(os.pathsep):
+            relative = entry and not Path(entry).is_absolute()
+            entries += [entry, str(Path(entry).absolute())] if relative else [entry]
+        os.environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(entries))
+
+
 def main() -> None:
     """Entry point of `ciuic`."""
     pin_packages()
+    _anchor_python_path()
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="replace")  # a terminal in GBK or ASCII must not end a command

@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from pathlib import Path
 
 from contract.installation import module_command
@@ -19,7 +20,7 @@ class DemoError(Exception):
 def write(path: Path, executor: str, command: Sequence[str]) -> None:
     """Create the recipe, with comments in the user's language. Raises FileExistsError if `path` exists."""
     program = (
-        text("starter.recipe_script", command=json.dumps(command, ensure_ascii=False))
+        _module_path(command) + text("starter.recipe_script", command=json.dumps(command, ensure_ascii=False))
         if command
         else text("starter.recipe_trainer", corpus=CORPUS)
     )
@@ -27,6 +28,14 @@ def write(path: Path, executor: str, command: Sequence[str]) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("xb") as file:
         file.write(content)
+
+
+def _module_path(command: Sequence[str]) -> str:
+    """The setting that lets `python -m MODULE` find a module of the working directory from the run directory."""
+    names = [name.partition(".")[0] for option, name in pairwise(command) if option == "-m"]
+    if not any(Path(name).is_dir() or Path(f"{name}.py").is_file() for name in names if name.isidentifier()):
+        return ""
+    return text("starter.recipe_module_path", folder=json.dumps(str(Path.cwd()), ensure_ascii=False))
 
 
 def prepare_arguments(corpus: Path) -> list[str]:

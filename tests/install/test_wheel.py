@@ -91,6 +91,21 @@ def test_a_script_without_ciuic_gets_its_own_modules_and_reports_progress(instal
     assert path == f"{tmp_path}:{started.attempt(1).path}/python"
 
 
+@pytest.mark.parametrize("found_by", ["init", "PYTHONPATH"])
+def test_python_m_trainer_runs_the_projects_package(installed, tmp_path, found_by):
+    (tmp_path / "trainer").mkdir()
+    (tmp_path / "trainer/__main__.py").write_text("open('ran', 'w').close()")
+    project = {"cwd": tmp_path}
+    if found_by == "init":
+        installed.ciuic("init", "--command", "python -m trainer", **project)
+    else:
+        (tmp_path / "ciuic.toml").write_text('run.steps = 1\njob.command = ["python", "-m", "trainer"]')
+        project["PYTHONPATH"] = "."
+    started = submit(installed, project)
+    wait_for(lambda: not processes.find(started, 1), every_s=0.2)
+    assert (started.path / "ran").exists()
+
+
 @pytest.mark.parametrize(
     ("files", "own", "ours"),
     [
