@@ -27,7 +27,7 @@ class Display:
     """One console in one language."""
 
     def __init__(self, language: str) -> None:
-        self._language = language
+        self.language = language
         self._console = Console(highlight=False)
         self._progress: Progress | None = None
         self._task: TaskID | None = None
@@ -35,7 +35,7 @@ class Display:
         self._plain_at = 0.0
 
     def _text(self, key: str, **values: Any) -> str:
-        return messages.text(f"demo.{key}", self._language, **values)
+        return messages.text(f"demo.{key}", self.language, **values)
 
     def say(self, word: str, **values: Any) -> None:
         """One sentence with the time of day."""
@@ -47,7 +47,7 @@ class Display:
 
     def verdict(self, failure: Judged) -> None:
         """What the supervisor found, in the words of its alerts."""
-        self.say("verdict", reason=sentence(failure, self._language))
+        self.say("verdict", reason=sentence(failure, self.language))
 
     def submitted(self, run_id: str) -> None:
         self.say("submitted", run=run_id)
@@ -72,7 +72,7 @@ class Display:
     def update(self, rows: Sequence[Mapping[str, Any]], state: str) -> None:
         """Newest step, loss and speed."""
         last = rows[-1] if rows else None
-        state = messages.localize(label("state", state), self._language)
+        state = messages.localize(label("state", state), self.language)
         text = f"0/{self._target}  {state or '…'}"
         if last is not None:
             text = f"{last['step']}/{self._target}  loss {last['loss']:.3f}  {last['tokens_per_s']:,.0f} tokens/s  {state}"

@@ -26,6 +26,8 @@ from supervisor.demo.webhook_server import Robot
 
 _CIUIC = tuple(module_command("ciuic"))
 _KEY_VARIABLE = "CIUIC_WECOM_KEY"
+# These configure the user's real supervisor: the demo must not take its ports or call its dead man's switch.
+_NOT_INHERITED = ("CIUIC_PING_URL", "CIUIC_METRICS_PORT", "CIUIC_PAGE_")
 _GIVE_UP_S = 900.0  # on a busy machine; a quiet one needs a minute
 
 
@@ -62,9 +64,12 @@ def tell_the_story(recipe: Path, root: Path, display: Display) -> bool:
     root.mkdir(parents=True, exist_ok=True)
     _prepare_data(recipe, display)
     with Robot(key=secrets.token_hex(16)) as robot:
-        environment = {**os.environ, _KEY_VARIABLE: robot.key}
+        environment = {
+            name: value for name, value in os.environ.items() if not name.startswith(_NOT_INHERITED)
+        }
+        environment[_KEY_VARIABLE] = robot.key
         started = time.monotonic()
-        run = _submit(recipe, root, robot, environment)
+        run = _submit(recipe, root, robot, environment, display.language)
         display.submitted(run.run_id)
         with _cancelled_on_the_way(run, environment), _supervisor(root, run, environment) as supervisor:
             state = _follow(run, robot, display, supervisor)
@@ -90,7 +95,7 @@ def _prepare_data(recipe: Path, display: Display) -> None:
     run_ciuic(prepare_arguments(target))
 
 
-def _submit(recipe: Path, root: Path, robot: Robot, environment: dict[str, str]) -> RunDir:
+def _submit(recipe: Path, root: Path, robot: Robot, environment: dict[str, str], language: str) -> RunDir:
     settings = [
         "--set",
         "run.name=demo",
@@ -98,6 +103,8 @@ def _submit(recipe: Path, root: Path, robot: Robot, environment: dict[str, str])
         f"run.steps={STEPS}",
         "--set",
         f'alerts.wecom.base_url="{robot.url}"',
+        "--set",
+        f"alerts.wecom.language={language}",
     ]
     output = run_ciuic(["submit", str(recipe), "--root", str(root), *settings], environment)
     return Root(path=root).run(output.split()[-1])

@@ -3,6 +3,7 @@
 import ast
 import os
 import re
+import signal
 import sys
 import tomllib
 
@@ -12,11 +13,14 @@ from contract.config import load
 from contract.installation import missing_extra, operators_directory
 from contract.messages import code_of
 from slurm.agent.workers.group import Program
+from supervisor.demo import scenario
+from supervisor.demo.display import Display
 from supervisor.demo.scenario import write_recipe
+from supervisor.demo.starter import DemoError
 from supervisor.service import unit
 from tests.cli import run_ciuic
 from tests.compat.public_names import PACKAGES
-from tests.install.environment import CHECKOUT
+from tests.install.environment import CHECKOUT, run
 
 
 @pytest.mark.parametrize("lang", ["en", "zh"])
@@ -35,6 +39,41 @@ def test_the_demo_runs_the_recipe_of_the_checkout(tmp_path):
     expected = tomllib.loads((CHECKOUT / "configs/tiny-local.toml").read_text())
     expected["data"]["path"] = "data/stdlib"
     assert tomllib.loads(write_recipe(tmp_path).read_text()) == expected
+
+
+@pytest.mark.parametrize("lang", ["en", "zh"])
+def test_the_demo_alerts_in_its_language_and_ignores_the_real_supervisors_settings(
+    tmp_path, monkeypatch, lang
+):
+    def submit(arguments, environment):
+        assert f"alerts.wecom.language={lang}" in arguments
+        assert not environment.keys() & variables
+        raise DemoError
+
+    variables = {"CIUIC_PING_URL", "CIUIC_METRICS_PORT", "CIUIC_PAGE_PORT"}
+    for name in variables:
+        monkeypatch.setenv(name, "set")
+    monkeypatch.setattr(scenario, "run_ciuic", submit)
+    monkeypatch.setattr(scenario, "_prepare_data", lambda *_: None)
+    with pytest.raises(DemoError):
+        scenario.tell_the_story(write_recipe(tmp_path), tmp_path, Display(lang))
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_a_terminated_demo_runs_its_cleanup(tmp_path, number):
+    script = f"""
+import signal, ciuic
+from supervisor.demo import scenario
+def tell_the_story(*_):
+    try:
+        signal.raise_signal({number:d})
+    finally:
+        print("cleanup")
+signal.signal({number:d}, signal.SIG_DFL)
+scenario.tell_the_story = tell_the_story
+ciuic.main()
+"""
+    assert run(sys.executable, "-Pc", script, "demo", cwd=tmp_path, code=128 + number).stdout == "cleanup\n"
 
 
 @pytest.fixture

@@ -1,5 +1,7 @@
 """`ciuic demo`: a training run with injected faults on this machine."""
 
+import signal
+import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -21,6 +23,10 @@ def demo(
 
     require_modules(*TRAINER_MODULES)
     root = root.expanduser().resolve()
+    # As after Ctrl-C, unwind: the demo's supervisor and job run in sessions of their own.
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) is signal.SIG_DFL:  # not under nohup
+            signal.signal(number, lambda received, _: sys.exit(128 + received))
     with exit_on(DemoError, OSError, command="demo"):
         good = tell_the_story(write_recipe(root), root, Display(language(lang)))
     raise typer.Exit(0 if good else 1)
