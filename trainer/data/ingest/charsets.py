@@ -33,9 +33,8 @@ _PREVIEW_CHARACTERS = 40
 _RANKED_BYTES = 512
 _STRICT = "ciuic-strict"
 _HUNGARIAN = re.compile("õ(?!e)")  # ő in cp1250; Portuguese has only õe
-_ACCENT_RUN = re.compile("[À-ž]{4,}")
 _MISREAD = re.compile(
-    rf"{_ACCENT_RUN.pattern}|[\u2500-\u25ff]|[a-zA-Z][\u0370-\u0e7f]+|[\u0370-\u0e7f]+[a-zA-Z]|[а-яα-ω][А-ЯΑ-Ω]+"
+    r"[À-ž]{4,}|[\u2500-\u25ff]|[a-zA-Z][\u0370-\u0e7f]+|[\u0370-\u0e7f]+[a-zA-Z]|[а-яα-ω][А-ЯΑ-Ω]+"
     r"|[a-zÀ-ÿ][¡-¿]+[a-zÀ-ÿ]"
 )
 _ASCII = re.compile(r"[\x00-\x7f]+")
@@ -65,7 +64,8 @@ class TextDecoder:
             while block:
                 yield self._checked(decoder.decode(block))
                 block = self._stream.read(_BLOCK_BYTES)
-            decoder.decode(b"", final=True)
+            if rest := decoder.decode(b"", final=True):
+                yield rest
         except UnicodeError as error:
             if isinstance(error, UnicodeDecodeError):
                 self._line += error.object[: error.start].decode(self.encoding, "replace").count("\n")
@@ -202,8 +202,7 @@ def _is_western(sample: bytes) -> bool:
         len(sample.decode("utf-8", "ignore").encode()) - len(sample.decode("ascii", "ignore"))
         <= len(words) // 20
         and _share(_ASCII.sub("", _HUNGARIAN.sub("\ufffd", text)), _WESTERN) > 0.97
-        and 2 * sum(bool(_ASCII.search(word)) for word in words) >= len(words)
-        and not _ACCENT_RUN.search(text)
+        and 2 * sum(bool(_ASCII.search(word)) or word in {"à", "è", "é", "È"} for word in words) >= len(words)
     )
 
 

@@ -85,7 +85,8 @@ def _exchange(fields: Mapping[str, Any], prompts: Sequence[str], answer_key: str
     else:
         parts = (_text(fields.get(key), key) for key in dict.fromkeys((*prompts, *EXTRA_PROMPTS)))
         context = [{"role": "user", "content": "\n".join(filter(None, parts))}]
-    if given := as_messages(fields[answer_key]):
+    # After a prompt in words, messages written as JSON are the answer's text.
+    if (given or not isinstance(fields[answer_key], str)) and (given := as_messages(fields[answer_key])):
         answers = _turns(given)
         said = [(message["role"], message["content"]) for message in answers]
         asked = [number for number, turn in enumerate(said) if turn == ("user", context[-1]["content"])]

@@ -42,6 +42,14 @@ class Conversation:
     messages: list[ChatMessage]
     tools: list[Any] = field(default_factory=list)
 
+    @property
+    def has_empty_message(self) -> bool:
+        """Whether a question or an answer is missing."""
+        return any(
+            not each["content"] and each["role"] in {"user", "assistant"} and "tool_calls" not in each
+            for each in self.messages
+        )
+
     def __len__(self) -> int:
         """Characters of text."""
         return sum(len(each["content"]) + len(each.get("reasoning_content", "")) for each in self.messages)

@@ -32,6 +32,7 @@ class Note(StrEnum):
     ANSWER_CUT_OFF = "answer_cut_off"
     TRUNCATED = "truncated"
     TOOLS_IGNORED = "tools_ignored"
+    EMPTY_MESSAGE = "empty_message"
     UNCLOSED_TURN = "unclosed_turn"
     UNKNOWN_TOKENS = "unknown_tokens"
     NO_END_TOKEN = "no_end_token"  # noqa: S105
@@ -166,6 +167,8 @@ class ConversationEncoder(Encoder):
             return ()
         if not all(text[start:end].rstrip().endswith(template.stops) for start, end in spans):
             notes.append(Note.UNCLOSED_TURN)
+        if value.has_empty_message:
+            notes.append(Note.EMPTY_MESSAGE)
         if value.tools and not template.reads_tools:
             notes.append(Note.TOOLS_IGNORED)
         return tokens

@@ -12,6 +12,7 @@ import tempfile
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -103,7 +104,15 @@ def _find_and_convert(
         return _read_saved(path)  # unchanged, so that both corpora can be mixed
     if path.is_dir() and not any((path / file).is_file() for file in TOKENIZER_FILES):
         raise PrepareError(Message("prepare.no_tokenizer", name=name))
+    if _needs_sentencepiece(path):
+        raise PrepareError(Message("prepare.sentencepiece", name=name))
     return convert(path)
+
+
+def _needs_sentencepiece(path: Path) -> bool:
+    """Without the library, transformers takes such a model for a tiktoken file and advises the wrong package."""
+    models = [file for file in path.glob("*.model") if "tiktoken" not in file.name]
+    return bool(models) and not (path / TOKENIZER).is_file() and not find_spec("sentencepiece")
 
 
 def _hide_torch() -> None:

@@ -7,6 +7,7 @@ import io
 import json
 import lzma
 import struct
+import tarfile
 import zipfile
 from pathlib import Path
 
@@ -43,6 +44,16 @@ def as_zip(content):
     return out.getvalue()
 
 
+def as_tar(*contents):
+    out = io.BytesIO()
+    with tarfile.open(fileobj=out, mode="w") as archive:
+        for number, content in enumerate(contents):
+            entry = tarfile.TarInfo(f"./inner/{number}.jsonl")
+            entry.size = len(content)
+            archive.addfile(entry, io.BytesIO(content))
+    return out.getvalue()
+
+
 LINES = jsonl(RECORDS).encode()
 ZSTD = b"".join(pa.compress(part, "zstd", asbytes=True) for part in (LINES[:30], LINES[30:]))
 FORMS = {
@@ -67,6 +78,15 @@ FORMS = {
     "a.jsonl.zst": ZSTD,
     "a.jsonl.lz4": pa.compress(LINES, "lz4", asbytes=True),
     "a.zip": as_zip(LINES),
+    "a.tar": as_tar(*LINES.splitlines()),
+    "a.tgz": gzip.compress(as_tar(gzip.compress(LINES))),
+    "a.tar.zst": pa.compress(as_tar(LINES), "zstd", asbytes=True),
+    "columns.json": json.dumps({"id": dict(enumerate(range(3))), "text": dict(enumerate(TEXTS))}),
+    "index.json": json.dumps(dict(enumerate(RECORDS))),
+    "split.json": json.dumps({"columns": ["id", "text"], "index": [0, 1, 2], "data": list(enumerate(TEXTS))}),
+    "lists.json": json.dumps({"text": TEXTS}),
+    "comma.txt": as_csv(","),
+    "joined.csv": "\ufeff" + as_csv(",") + "\ufeffid,Text\r\n\x1a",
 }
 
 
@@ -85,6 +105,9 @@ def test_formats(tmp_path, name):
         ("gb18030", TEXTS[0] + "😀"),
         ("big5", "今天的天氣很好，我們去公園散步。"),
         ("cp1252", "Un café très “spécial” für 5 €"),
+        ("cp1252", "Größe, Maße"),
+        ("cp1252", "não, informações"),
+        ("cp1252", "café"),
         ("utf-16-le", "one\n" + TEXTS[0]),
         ("utf-16-be", "one\n" + TEXTS[0]),
         ("utf-32", TEXTS[0]),
@@ -101,6 +124,9 @@ def test_encodings_are_detected_and_reported(tmp_path, encoding, text):
     ("encoding", "text"),
     [
         ("cp1251", "Сегодня хорошая погода"),
+        ("cp1251", "Я и ты"),
+        ("cp1250", "Jó időt, erős tető"),
+        ("euc_jp", "今日はとてもいい天気ですね。"),
         ("shift_jis", "今日はとてもいい天気ですね。"),
         ("euc_kr", "오늘은 날씨가 좋아서 공원에 갑니다"),
     ],
@@ -124,7 +150,12 @@ def test_other_encodings_must_be_named(tmp_path, encoding, text):
 )
 def test_an_uncertain_encoding_lists_candidates_with_previews(tmp_path, encoding, text):
     source = write(tmp_path / "a.jsonl", f'{{"id": 1, "text": "{text}"}}\n'.encode(encoding))
-    assert f"--encoding {encoding} gives {text!r}" in refused(tmp_path / "out", source)
+    assert f"--encoding {encoding} gives {text!r}" in refused(tmp_path / "out", source).splitlines()[1]
+
+
+def test_the_euro_sign_of_windows_gbk(tmp_path):
+    prepared(tmp_path / "out", write(tmp_path / "a.txt", TEXTS[0].encode("gbk") + b"5\x80"))
+    assert texts(tmp_path / "out") == [TEXTS[0] + "5€"]
 
 
 BROKEN = {
@@ -142,6 +173,8 @@ BROKEN = {
     "quote.csv": ('id,text\n1,"a\n2,b\n', ":2: invalid CSV"),
     "cut.jsonl.gz": (gzip.compress(LINES)[:-12], ": the file is damaged"),
     "cut.jsonl.zst": (ZSTD[:-5], ": the file is damaged"),
+    "cut.tar": (as_tar(LINES, LINES)[:1100], ": the file is damaged"),
+    "first.txt": (b'{"text": "x" y}\n' + LINES, ":1: invalid JSON"),
     "cut.parquet": (FORMS["a.parquet"][:-9], ": the file is damaged"),
     "lfs.parquet": ("version https://git-lfs.example/spec\n", ": this is a Git LFS pointer"),
     "sheet.xlsx": (as_zip(b""), ": unsupported file type"),
@@ -184,6 +217,19 @@ def test_a_dataset_folder_reports_what_it_skips(tmp_path):
     assert "b.json:1: no text" in refused(tmp_path / "again", tmp_path / "in")
 
 
+def test_only_the_training_split_of_a_data_set_is_read(tmp_path):
+    names = ("train/a.jsonl", "test/a.jsonl", "train/validation-0.jsonl", "contest.jsonl", "md5sum.txt")
+    for name in names:
+        write(tmp_path / "in" / name, jsonl([{"text": name}]) if name.endswith("l") else "0123 a.jsonl")
+    write(tmp_path / "in/contest.jsonl.gz", gzip.compress(LINES))
+    assert len(prepared(tmp_path / "a", tmp_path / "in")["summary"]["skipped_files"]) == 4
+    assert texts(tmp_path / "a") == ["contest.jsonl", "train/a.jsonl"]
+    index = prepared(tmp_path / "b", tmp_path / "in", "--source", tmp_path / "in/test")
+    assert (len(texts(tmp_path / "b")), len(index["summary"]["skipped_files"])) == (3, 3)
+    prepared(tmp_path / "c", tmp_path / "in/*/*.jsonl")
+    assert len(texts(tmp_path / "c")) == 3
+
+
 def test_json_in_source_code_stays_text(tmp_path):
     write(tmp_path / "in/a.js", "let answer = 42;\n")
     write(tmp_path / "in/package.json", '{"v": 1}')
@@ -199,7 +245,7 @@ def test_patterns_and_nested_fields(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("code", "dtype", "name"), [(8, "<u2", "web"), (4, "<i4", "web.idx"), (8, "<u2", "")]
+    ("code", "dtype", "name"), [(8, "<u2", "web"), (4, "<i4", "web.idx"), (8, "<u2", ""), (8, "<u2", "w*b")]
 )
 def test_megatron_tokens_are_imported_unchanged(tmp_path, code, dtype, name):
     ids, width = np.array([5, 6, 7, 2, 280, 9], dtype), np.dtype(dtype).itemsize
