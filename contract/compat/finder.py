@@ -25,6 +25,9 @@ class _FallbackLoader(SourceFileLoader):
         vars(module)["__getattr__"] = self._superseded
 
     def _superseded(self, name: str) -> object:
+        if name == "__all__":  # for `import *`
+            names = {**vars(import_module(FALLBACKS[self.name])), **vars(sys.modules[self.name])}
+            return [public for public in names if not public.startswith("_")]
         if not name.startswith("_") and hasattr(fallback := import_module(FALLBACKS[self.name]), name):
             return getattr(fallback, name)
         raise AttributeError(f"module {self.name!r} has no attribute {name!r}")

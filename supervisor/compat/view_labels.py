@@ -4,7 +4,17 @@ from contract.language import LANGUAGES
 from contract.messages import catalog
 from supervisor.view.labels import ORDER, STYLES, UNSAVED, command_name, headline, state_label, state_style
 
-__all__ = ["ORDER", "UNSAVED", "command_name", "headline", "state_label", "state_style"]
+__all__ = [
+    "ORDER",
+    "STATES",
+    "TEXTS",
+    "UNSAVED",
+    "command_name",
+    "headline",
+    "state_label",
+    "state_style",
+    "text",
+]
 
 _RELEASED_KEYS = {
     "no_runs": "none",

@@ -34,7 +34,9 @@ def test_an_alert_is_built_from_pairs_of_unequal_length():
 
 def test_event_sentences_take_a_language():
     body = failure()
-    assert sentences.TELLERS[type(body)](body, "en") == f"judged crashed (traceback): {body.reason}"
+    assert (
+        sentences.TELLERS[type(body)](body, "en") == f"failure detected, crashed (traceback): {body.reason}"
+    )
     assert "rank 1（节点 n1）" in sentences.TELLERS[type(body)](body, "zh")
     assert sentences.say("zh", "是", "yes") == "是"
     assert stacks.some_ranks([0, 1, 3]) == "ranks 0-1, 3"

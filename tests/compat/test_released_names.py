@@ -36,7 +36,10 @@ def broken(package):
             continue
         if module is not importlib.import_module(MODULES.get(path, path)):
             yield f"{path}: imported twice"
+        exec(f"from {path} import *", starred := {})
         for name, *before in names:
+            if name.split(".")[0] not in starred:
+                yield f"{path}.{name}: missing from import *"
             try:
                 now = parameters(attrgetter(name)(module))
             except AttributeError:
