@@ -89,7 +89,8 @@ def _exchange(fields: Mapping[str, Any], prompts: Sequence[str], answer_key: str
     if (given or not isinstance(fields[answer_key], str)) and (given := as_messages(fields[answer_key])):
         answers = _turns(given)
         said = [(message["role"], message["content"]) for message in answers]
-        asked = [number for number, turn in enumerate(said) if turn == ("user", context[-1]["content"])]
+        question = [("user", message["content"]) for message in context[-1:]]
+        asked = [number for number, turn in enumerate(said) if turn in question]
         if asked and said[0][0] != "assistant":  # the answer is a whole conversation and repeats the prompt
             start = asked[-1] if len(context) > 1 else asked[0]
             context, answers = [message | {"weight": 0} for message in answers[:start]], answers[start:]

@@ -14,7 +14,7 @@ from trainer.data.ingest.messages import REASONING_KEYS, Conversation, as_json_t
 
 FIELD_ROLES = ("messages", "prompt", "response", "system", "reasoning")
 CHAT_KEYS = ("messages", "conversations", "conversation")
-_PROMPTS = ("instruction", "prompt", "question", "query", "problem", "input", "问题", "指令")
+_PROMPTS = ("instruction", "prompt", "question", "query", "problem", "input", "问题", "問題", "指令")
 _ANSWERS = ("solution", "response", "answer", "output", "completion", "target", "回答", "答案", "输出")
 # In order of precedence: instruction sets often carry a pre-rendered `text` as well.
 _LAYOUTS = (

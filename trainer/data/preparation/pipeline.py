@@ -86,6 +86,8 @@ def _published_encoder(
         raise PrepareError(join([Message("prepare.nothing_to_train"), *skipped[:10]], "lines"))
     if not options.tokenizer and any(file.format is Format.MEGATRON for file in inventory.files):
         raise PrepareError(Message("prepare.megatron_tokenizer"))
+    if options.fields and not inventory.conversations:
+        raise PrepareError(Message("prepare.field_without_records"))
     if not inventory.conversations:
         return Encoder(published, options.max_length) if published else None
     if not published or TEMPLATE not in published.files:

@@ -146,6 +146,10 @@ def test_wrong_fields_are_refused(tmp_path, fields, cause):
     assert cause in refused(*source, *(f"--field={each}" for each in fields.split()))
 
 
+def test_fields_are_not_ignored_for_plain_text(tmp_path):
+    assert "plain text" in refused(tmp_path / "out", write(tmp_path / "a.txt", "a b"), "--field=messages=m")
+
+
 def test_other_fields_are_other_data(tmp_path):
     line = (*arguments(tmp_path, [{"q": "q", "a": "a", "b": "b"}], template()), "--field=prompt=q")
     assert prepared(*line, "--field=response=a")["summary"]["unused_fields"] == ["b"]
