@@ -35,6 +35,12 @@ def test_init_keeps_the_command_and_overwrites_nothing(tmp_path, lang):
     assert [path.read_bytes() for path in recipe.parent.iterdir()] == [before]
 
 
+@pytest.mark.parametrize("command", ["init", "demo --root", "service install --destdir stage --root"])
+def test_an_unknown_home_directory_is_one_line(tmp_path, command):
+    done = run_ciuic(*command.split(), "~no-such-user/runs", cwd=tmp_path)
+    assert (done.returncode, len(done.stderr.splitlines())) == (1, 1), done.stderr
+
+
 def test_the_demo_runs_the_recipe_of_the_checkout(tmp_path):
     expected = tomllib.loads((CHECKOUT / "configs/tiny-local.toml").read_text())
     expected["data"]["path"] = "data/stdlib"

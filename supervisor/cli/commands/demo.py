@@ -22,7 +22,8 @@ def demo(
     from supervisor.demo.starter import DemoError
 
     require_modules(*TRAINER_MODULES)
-    root = root.expanduser().resolve()
+    with exit_on(RuntimeError, command="demo"):  # an unknown ~user
+        root = root.expanduser().resolve()
     # As after Ctrl-C, unwind: the demo's supervisor and job run in sessions of their own.
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is signal.SIG_DFL:  # not under nohup

@@ -40,7 +40,7 @@ def init(
         words = shlex.split(command)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--command") from None
-    with exit_on(OSError, command="init"):
+    with exit_on(OSError, RuntimeError, command="init"):  # RuntimeError: an unknown ~user
         path = path.expanduser()
         if path.is_dir() or not (path.suffix or path.exists()):
             path /= _DEFAULT

@@ -34,7 +34,7 @@ def install(
     from supervisor.service.unit import NAME, Unit, UnitError
 
     unit = Unit(system=system, prefix=prefix, destdir=destdir)
-    with exit_on(UnitError, OSError, command="service"):
+    with exit_on(UnitError, OSError, RuntimeError, command="service"):  # RuntimeError: an unknown ~user
         # Not `root_of`, which reads the directory: on NFS, root often may not.
         root = (root or Path(os.environ.get("CIUIC_ROOT") or "runs")).expanduser().resolve()
         unit.install(root, run_as)
