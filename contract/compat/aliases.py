@@ -326,6 +326,7 @@ FALLBACKS: dict[str, str] = {
     "supervisor.notify.probe": "supervisor.compat.tool_translations",
     "supervisor.simulate.render": "supervisor.compat.tool_translations",
     "supervisor.cli.common": "supervisor.compat.run_view",
+    "supervisor.core.model.goodput": "supervisor.compat.run_view",
     "supervisor.core.model.status": "supervisor.compat.run_view",
     "supervisor.dashboard.current": "supervisor.compat.run_view",
     "supervisor.report.facts": "supervisor.compat.run_view",

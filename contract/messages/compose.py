@@ -1,6 +1,6 @@
 """Combining and editing messages without losing their codes."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any
 
 from contract.messages.message import Message
@@ -19,6 +19,20 @@ def aside(what: str, reason: str) -> str:
 def bilingual(en: str, zh: str) -> str:
     """A message from text that is stored in both languages."""
     return Message.stored(en or zh, "phrase.translated", {"text": zh or en})
+
+
+def without(text: str, known: Container[str]) -> str:
+    """The message without the reasons that its reader knows already; empty if it is one of them."""
+    if text in known:
+        return ""
+    if not isinstance(text, Message) or not isinstance(quoted := text.args.get("reason"), str):
+        return text
+    rest = without(quoted, known)
+    if rest == quoted:
+        return text
+    if not rest and text.code in {"phrase.because", "phrase.aside"}:
+        return str(text.args["what"])
+    return Message(text.code, **{**text.args, "reason": rest or Message("phrase.see_above")})
 
 
 def edited(text: str, edit: Callable[[str], str]) -> str:

@@ -1,7 +1,7 @@
 """`Message` and its catalog.
 
 The code `detect.node_lost` names the table `[node_lost]` of `catalog/detect.toml`. A table has the `str.format`
-templates `en` and `zh`, and optionally `en_one`, which replaces `en` when the argument `count` is 1.
+templates `en` and `zh`, and optionally `en_one` and `zh_one`, which replace them when the argument `count` is 1.
 """
 
 import tomllib
@@ -101,9 +101,8 @@ def _render(code: str, args: Mapping[str, Any], lang: str) -> str:
     entry = catalog(namespace)[name]
     if code.startswith(_JOIN):
         return entry[lang].join(localize(part, lang) for part in args["parts"])
-    if lang == "en":
-        return (entry.get("en_one", entry["en"]) if args.get("count") == 1 else entry["en"]).format_map(args)
-    return entry[lang].format_map({name: localize(value, lang) for name, value in args.items()})
+    template = entry.get(f"{lang}_one", entry[lang]) if args.get("count") == 1 else entry[lang]
+    return template.format_map({name: localize(value, lang) for name, value in args.items()})
 
 
 def _render_or_warn(code: str, args: Mapping[str, Any], lang: str) -> str:

@@ -340,7 +340,7 @@ class Hands:
             return
         if action != self._unheard:
             code = "daemon.killing" if action.force else "event.cancelling"
-            self.say(Message(code, attempt=action.attempt, reason=action.reason))
+            self.say(because(Message(code, attempt=action.attempt), action.reason))
         self.book.guard()
         job = Job(run=self.book.run, attempt=action.attempt, job_id=attempt.job_id)
         heard = self.queue.cancel(job, force=action.force)

@@ -13,9 +13,12 @@ from rich.console import Console, Group
 from rich.table import Table
 from rich.text import Text
 
-from contract.messages import localize, text
+from contract.messages import Message, join, localize, text
+from contract.messages.compose import aside, because
+from contract.states import Phase
 from supervisor.adapters.leadership import Holder
 from supervisor.cli.sparkline import Trend, sparkline
+from supervisor.core.messages.events import user
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.legacy import translate
 from supervisor.core.messages.truncate import duration, one_line
@@ -144,12 +147,7 @@ def queue_lines(facts: Facts, lang: str) -> list[str]:
 def request_lines(facts: Facts, lang: str) -> list[str]:
     """What people have asked for and is not done yet."""
     return [
-        text(
-            "view.request_open",
-            lang,
-            what=localize(label("request", item["kind"]), lang),
-            by=item["by"] or "?",
-        )
+        text("view.request_open", lang, what=label("request", item["kind"]), by=user(item["by"]))
         for item in facts.get("requests", ())
     ]
 
@@ -187,7 +185,7 @@ def _ranks(ranks: Sequence[Facts], lang: str) -> Grid:
                 _plain(item["rank"]),
                 _plain(item["node"]),
                 _plain(localize(label("phase", item["phase"]), lang)),
-                _plain(item["step"]),
+                _step(item["phase"], item["step"]),
             ]
             for item in ranks
         ]
@@ -201,7 +199,7 @@ def _ranks(ranks: Sequence[Facts], lang: str) -> Grid:
         rows=[
             [
                 _plain(localize(label("phase", phase), lang)),
-                _plain(step),
+                _step(phase, step),
                 _plain(len(found)),
                 _plain(number_ranges(found)),
             ]
@@ -210,19 +208,23 @@ def _ranks(ranks: Sequence[Facts], lang: str) -> Grid:
     )
 
 
+def _step(phase: str, step: int) -> Text:
+    """A rank that has reported nothing has no step."""
+    return _plain("-" if phase == Phase.UNKNOWN.word and not step else step)
+
+
 def _copy_line(copy: Facts, lang: str) -> str:
     """One place: what is there, and why it is not more."""
-    kind = localize(label("replica", copy["kind"]), lang)
     step = "-" if copy["step"] is None else copy["step"]
-    line = text("view.copy", lang, kind=kind, step=step, where=copy["where"])
+    line = text("view.copy", lang, kind=label("replica", copy["kind"]), step=step, where=copy["where"])
     if copy["behind_s"]:
-        line += "; " + text("view.copy_behind", lang, age=duration(copy["behind_s"], lang))
+        line = join([line, Message("view.copy_behind", age=duration(copy["behind_s"], lang))])
     if copy["sending"]:
         sent, of = (copy["sending"][key] / 1e6 for key in ("bytes", "of"))
-        line += f" ({sent:.0f}/{of:.0f} MB)"
+        line = aside(line, f"{sent:.0f}/{of:.0f} MB")
     if copy["trouble"]:
-        line += f"; {localize(label('trouble', copy['trouble']), lang)}: {copy['reason']}"
-    return line
+        line = join([line, because(label("trouble", copy["trouble"]), copy["reason"])])
+    return localize(line, lang)
 
 
 def show_checkpoints(rows: Sequence[Facts], lang: str) -> None:
@@ -263,8 +265,8 @@ def byte_count(number: int) -> str:
 def show_unreadable(places: Sequence[Facts], lang: str) -> None:
     """Places whose copies could not be listed, and why."""
     for place in places:
-        why = f"{localize(label('trouble', place['trouble']), lang)}: {translate(place['reason'], lang)}"
-        line = text("view.unreadable", lang, where=localize(label("replica", place["where"]), lang), why=why)
+        why = because(label("trouble", place["trouble"]), translate(place["reason"], lang))
+        line = text("view.unreadable", lang, where=label("replica", place["where"]), why=why)
         show([Text(line, style="yellow")])
 
 
@@ -331,8 +333,9 @@ def _group(parts: Sequence[Part]) -> Group:
 
 
 def _flat(part: Text) -> Text:
-    """One printable line: errors from sbatch and exceptions may hold line breaks or undecodable bytes."""
-    return part if part.plain.isprintable() else Text(one_line(part.plain, _LINE_BYTES), style=part.style)
+    """One printable line: errors from sbatch and exceptions may be long, with line breaks or undecodable bytes."""
+    fits = len(part.plain) <= _LINE_BYTES and part.plain.isprintable()
+    return part if fits else Text(one_line(part.plain, _LINE_BYTES), style=part.style)
 
 
 def _rich(grid: Grid) -> Table:

@@ -12,7 +12,7 @@ from contract.journaling.history import History
 from contract.layout import Root
 from contract.messages import localize
 from supervisor.core.model.actions import Action
-from supervisor.core.model.goodput import LostTime
+from supervisor.core.model.goodput import LostTime, lost_time
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.verdict import Verdict
 from supervisor.dashboard.current import header, list_row
@@ -29,6 +29,7 @@ from supervisor.view.summary import described, recommendation, situation
 from supervisor.view.unmanaged import Refresher
 
 VERSION = 1
+GROUPS = ("needs", "bad", "acting", "watch", "ok", "waiting", "done")
 _ALERT_KEYS = "sent pending failed acknowledged silenced"
 _STATUS_KEYS = """version run state reason trouble since step target_step left_s attempts ranks newest_checkpoint
 copies hot requests alerts ettr journal_problems queue_problem save_problem"""
@@ -42,6 +43,15 @@ def status(history: History, observation: Observation, verdict: Verdict, now: fl
     output: dict[str, Any] = dict(status_output(_view(history, observation, verdict=verdict, at=now)))
     output["alerts"] = {key: output["alerts"][key] for key in _ALERT_KEYS.split()}
     return {key: output[key] for key in _STATUS_KEYS.split()}
+
+
+def ettr(history: History, observation: Observation, now: float) -> float | None:
+    ratio = lost_time(history, observation, now).ratio
+    return None if ratio is None else round(ratio, 4)
+
+
+def saved_of(observation: Observation) -> int | None:
+    return _view(History(), observation).checkpoint_step
 
 
 def facts_of(reading: Reading, lang: str = "en", *, seen: bool) -> StatusOutput:

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 
 from contract.layout import Root
+from contract.messages import Message
 from supervisor.dashboard.auth import Door, Place
 from supervisor.dashboard.publisher import Painter
 from supervisor.dashboard.server import Server
@@ -38,12 +39,8 @@ class Page:
     def address(self) -> str:
         """For people: where, and what they need."""
         host = f"[{self._place.host}]" if ":" in self._place.host else self._place.host
-        how = (
-            "the first time with ?token= and the value of CIUIC_PAGE_TOKEN"
-            if self._place.token
-            else "open to every user of this machine; set CIUIC_PAGE_TOKEN to restrict access"
-        )
-        return f"http://{host}:{self._place.port}/ ({how})"
+        code = "daemon.page_token" if self._place.token else "daemon.page_open"
+        return Message(code, url=f"http://{host}:{self._place.port}/")
 
     def ticked(self) -> None:
         """The supervisor has ended a round."""

@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from http.cookies import CookieError, SimpleCookie
 from urllib.parse import urlsplit
 
+from contract.messages import Message
+
 TOKEN = "CIUIC_PAGE_TOKEN"  # noqa: S105 - the variable's name
 _LEAST = 16
 _HERE = frozenset({"127.0.0.1", "::1", "localhost"})
@@ -38,13 +40,9 @@ def page_place(host: str, port: int, environment: MutableMapping[str, str]) -> P
         return None
     place = Place(host=host, port=port, token=token)
     if token and len(token) < _LEAST:
-        raise ValueError(
-            f"{TOKEN} has {len(token)} characters; use {_LEAST} or more, for example: openssl rand -hex 16"
-        )
+        raise ValueError(Message("command.short_token", name=TOKEN, count=len(token), minimum=_LEAST))
     if not token and not place.local:
-        raise ValueError(
-            f"--page-host {host} is open to others: set {TOKEN} (openssl rand -hex 16), or leave it at 127.0.0.1"
-        )
+        raise ValueError(Message("command.token_required", host=host, name=TOKEN))
     return place
 
 

@@ -17,8 +17,7 @@ from supervisor.view.run_view import RunView
 from supervisor.view.summary import next_line, recommendation
 
 _LINES = 3
-# What a reader should do, in the order in which it is shown. A state alone does not say it: a run that trains may be slow.
-GROUPS = ("needs", "bad", "acting", "watch", "ok", "waiting", "done")
+# What a reader should do. A state alone does not say it: a run that trains may be slow.
 _GROUP_OF: Mapping[RunState, str] = {
     RunState.FAILED: "needs",
     RunState.RECOVERING: "acting",
@@ -48,7 +47,7 @@ def list_row(view: RunView) -> dict[str, Any]:
     return {
         "state": view.state.value,
         "group": _group(view),
-        "since": None if since is None else float(round(since)),
+        "since": None if since is None else float(math.floor(since)),
         "verdict": UNSAVED if unsaved else verdict,
         "reason": _both(
             view, Message("view.save_problem", why=view.save_problem) if unsaved else view.reason
@@ -102,7 +101,7 @@ def _evidence(view: RunView, digest: Sequence[str] | None) -> list[Pair]:
         found += [[clean(line)] * 2 for line in latest.verdict.lines[-_LINES:]]
     elif view.verdict.trains and not view.state.final:
         live = [worker.idle_s for _, worker in observation.workers if worker.exit_code is None]
-        if live:
+        if live and view.reports_progress:
             found.append(said("page-live", count=len(live), idle=max(1, math.ceil(max(live)))))
     if not view.state.final:  # log lines that differ only in numbers are shown once
         lines = {re.sub(r"\d+", "0", line.text): line.text for line in observation.logs if not line.remark}
@@ -129,6 +128,8 @@ def _notes(view: RunView, lang: str) -> Iterator[str]:
         yield text("view.unmanaged", lang)
     if config and config.passed_over:
         yield text("view.unknown_settings", lang, keys=", ".join(config.passed_over))
+    if view.read_error and view.state.final:  # otherwise it is the reason
+        yield text("dashboard.page-unreadable", lang, error=view.read_error)
     if view.queue_problem:
         yield text("dashboard.page-queue", lang, why=view.translate(view.queue_problem[1], lang))
     if history.alerts_failed and not history.alerts_sent and not view.alerts_off:

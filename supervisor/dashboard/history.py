@@ -13,6 +13,7 @@ from supervisor.core.messages.failures import sentence
 from supervisor.core.messages.legacy import chinese, failures_of
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model.goodput import LostTime, failed_starts
+from supervisor.core.model.status import failed_step
 from supervisor.dashboard.labels import Pair
 from supervisor.report.facts import attempt_facts, of_kind
 from supervisor.report.timeline import stretches
@@ -23,10 +24,12 @@ _TOLD = 1600  # events of which those sentences are made: checkpoints are many, 
 _LINES, _LINE_BYTES = 8, 300
 
 
-def past(history: History, events: Sequence[ev.Event], lost: LostTime) -> dict[str, Any]:
-    """`events`: the newest of the journal."""
+def past(
+    history: History, events: Sequence[ev.Event], lost: LostTime, *, reported: bool = True
+) -> dict[str, Any]:
+    """`events`: the newest of the journal. `reported`: whether the training script reports its progress."""
     return {
-        "life": _life(history, events),
+        "life": _life(history, events, reported=reported),
         "incidents": _incidents(history, lost),
         "notices": _notices(history),
         "checkpoints": {
@@ -55,7 +58,7 @@ def pair(reason: str, failures: Mapping[str, str]) -> Pair:
     return [reason, chinese(reason, failures)]
 
 
-def _life(history: History, events: Sequence[ev.Event]) -> dict[str, Any]:
+def _life(history: History, events: Sequence[ev.Event], *, reported: bool) -> dict[str, Any]:
     jobs, work = {}, []
     for attempt in history.attempts[-_STRETCHES:]:
         facts = attempt_facts(attempt)
@@ -63,7 +66,7 @@ def _life(history: History, events: Sequence[ev.Event]) -> dict[str, Any]:
         jobs[str(attempt.number)] = [attempt.intended_at, _open(attempt.ended_at or end), attempt.job_id]
         work += [
             (f"{name} {phase}", [phase, start, _open(stop)])
-            for phase, start, stop, name in stretches(facts, end)
+            for phase, start, stop, name in stretches(facts, end, reported=reported)
             if stop > start
         ]
     return {
@@ -98,14 +101,14 @@ def _incidents(history: History, lost: LostTime) -> dict[str, Any]:
             "at": item.failed_at,
             "verdict": failure.verdict,
             "cause": failure.cause,
-            "step": failure.step if failure.step >= 0 else None,
+            "step": failed_step(history, failure),
             "reason": [clean(failure.reason), clean(sentence(failure, "zh"))],
             "suspects": list(suspects[:_LINES]),
             "nodes": list(failure.nodes[:_LINES]),
             "phase": phase or None,
             "detect_s": round(failure.detected_s, 2),
             "restart_s": round(cost.restart_s, 2) if cost else None,
-            "repeated": cost.fault.repeated_steps if cost else None,
+            "repeated": cost.repeated_steps if cost else None,
             "digest": [item.evidence.digest.get(lang, "") for lang in ("en", "zh")]
             if item.evidence
             else None,
@@ -131,7 +134,7 @@ def _notices(history: History) -> dict[str, Any]:
 
 
 def _changed(events: Sequence[ev.Event]) -> dict[str, Any]:
-    """What is different: between two attempts, and what was set while one ran. [attempt, time, what, by whom]."""
+    """Changes between and during attempts, as [attempt, time, what, by whom, what in Chinese]."""
     found: list[list[Any]] = []
     waiting: list[list[Any]] = []  # for the next attempt
     attempt, excluded = 0, frozenset[str]()
@@ -157,7 +160,7 @@ def _changed(events: Sequence[ev.Event]) -> dict[str, Any]:
             case _:
                 pass
     found += [[attempt + 1, *item] for item in waiting]
-    return {str(number): item for number, item in [*enumerate(found)][-_CHANGES:]}
+    return {str(number): [*item, chinese(item[2], {})] for number, item in [*enumerate(found)][-_CHANGES:]}
 
 
 def _story(events: Sequence[ev.Event]) -> dict[str, str]:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from contract.layout import Root
+from contract.messages import Message
 from supervisor.dashboard.channel import Channel
 from supervisor.dashboard.current import header
 from supervisor.dashboard.node_history import Track
@@ -128,7 +129,7 @@ class Painter:
             what = f"{type(error).__name__}: {error}"
             if self._trouble.get(name) != what:
                 self._trouble[name] = what
-                self._say(f"dashboard: cannot display {name or 'the run list'}: {what}")
+                self._say(Message("daemon.page_failed", name=name or "/", error=what))
             if name != FLEET:
                 channel.show({"head": header(build_view(undisplayable(name, error)))}, ticked_at, time.time())
         self._due_at[name] = time.monotonic() + pace

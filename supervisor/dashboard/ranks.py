@@ -15,6 +15,7 @@ from contract.states import Phase
 from supervisor.core.detect.timeouts import Limit, limit_for
 from supervisor.core.model.context import silent_limit_s
 from supervisor.core.model.observation import NodeSeen, Observation
+from supervisor.core.model.status import has_reported
 from supervisor.core.model.verdict import Verdict
 
 # Letters of what a rank does, the worst first: a table shows the ranks in this order.
@@ -113,18 +114,13 @@ def _letters(
             letters.append(STOPPED)
         elif seen.silent_s > silent_s:
             letters.append(UNHEARD)
-        elif _mute(worker):
+        elif not has_reported(worker):
             letters.append(MUTE)
         elif worker.idle_s > limit(worker) / 2:
             letters.append(STILL)
         else:
             letters.append(BEHIND if ahead - worker.step >= _LAG else GOING)
     return letters
-
-
-def _mute(worker: WorkerBeat) -> bool:
-    """It has not told anything: a program that reports no progress, or one that has only just been started."""
-    return worker.phase is Phase.UNKNOWN and not worker.step
 
 
 def _limits(observation: Observation, config: RunConfig) -> Callable[[WorkerBeat], float]:
@@ -140,7 +136,7 @@ def _limits(observation: Observation, config: RunConfig) -> Callable[[WorkerBeat
 
 def _still(item: Worker | None, limit: Callable[[WorkerBeat], float]) -> str:
     """Quarters of the limit for which it has stood still, 4 beyond it."""
-    if item is None or item[1].exit_code is not None or _mute(item[1]):
+    if item is None or item[1].exit_code is not None or not has_reported(item[1]):
         return "?"
     return str(min(_SHARES, int(_SHARES * item[1].idle_s / max(1e-9, limit(item[1])))))
 
@@ -172,8 +168,9 @@ def _rows(
             rows.append([rank, node, None, letters[rank], None, None, None])
             continue
         seen, worker = item
-        still = round(worker.idle_s + seen.silent_s, 1) if letters[rank] not in {GOING, MUTE} else None
-        rows.append([rank, node, worker.pid, letters[rank], worker.phase.word, worker.step, still])
+        still = round(worker.idle_s + seen.silent_s, 1) if letters[rank] != GOING else None
+        progress = [worker.step, still] if has_reported(worker) else [None, None]
+        rows.append([rank, node, worker.pid, letters[rank], worker.phase.word, *progress])
     return rows
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from contract.messages import Message, text
+from contract.messages.compose import bilingual
 from supervisor.diagnose.run import Outcome
 from supervisor.diagnose.verdict import Diagnosis
 
@@ -40,7 +41,7 @@ def _diagnosis(found: Diagnosis, lang: str) -> Iterator[str]:
             yield text("diagnose.node", lang, node=found.blame_node)
         if found.peer:
             yield text("diagnose.peer", lang, peer=found.peer)
-        yield text("diagnose.fix", lang, text=found.entry.zh if lang == "zh" else found.entry.en)
+        yield text("diagnose.fix", lang, text=bilingual(found.entry.en, found.entry.zh))
         yield text(f"diagnose.retry_{found.entry.retry}", lang)
         if found.last:
             yield text("diagnose.last_lines", lang)

@@ -8,6 +8,7 @@ from typing import Any, Final
 from contract.journaling import events as ev
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from supervisor.core.model.goodput import FaultCost, failed_starts
+from supervisor.core.model.status import failed_step
 from supervisor.report.curves import Curves, Point
 from supervisor.report.outputs import (
     Attempt,
@@ -41,6 +42,7 @@ def report_output(view: RunView, events: Sequence[ev.Event], curves: Curves) -> 
         "created_at": history.created_at or None,
         "state_at": history.state_at or None,
         "save_problem": view.save_problem,
+        "reports_progress": view.reports_progress,
         "effective_time": _effective(view),
         "lost_time": _by_cause(view),
         "attempts": [attempt_facts(attempt) for attempt in history.attempts],
@@ -129,11 +131,11 @@ def attempt_facts(attempt: AttemptHistory) -> Attempt:
         "ended_at": attempt.ended_at,
         "job_state": attempt.ended.job_state if attempt.ended else None,
         "end_reason": attempt.ended.reason if attempt.ended else None,
-        "generations": [_generation(item) for item in attempt.generations],
+        "generations": [_generation(attempt, item) for item in attempt.generations],
     }
 
 
-def _generation(item: GenerationHistory) -> Generation:
+def _generation(attempt: AttemptHistory, item: GenerationHistory) -> Generation:
     failure = item.failure
     suspects, phase = item.accused
     return {
@@ -150,7 +152,7 @@ def _generation(item: GenerationHistory) -> Generation:
         "verdict": failure.verdict if failure else None,
         "cause": failure.cause if failure else None,
         "failure": failure.reason if failure else None,
-        "failed_step": failure.step if failure and failure.step >= 0 else None,
+        "failed_step": failed_step(History(attempts=(attempt,)), failure),
         "suspects": list(suspects),
         "phase": phase or None,
         "suspect_nodes": list(failure.nodes) if failure else [],

@@ -141,6 +141,7 @@ class ReportOutput(Summary):
     created_at: float | None
     state_at: float | None
     save_problem: str | None
+    reports_progress: bool
     effective_time: EffectiveTime
     lost_time: list[CauseCost]
     attempts: list[Attempt]

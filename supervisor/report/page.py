@@ -223,7 +223,7 @@ def _faults(facts: Facts, language: str) -> Markup:
                 failed.get("failed_step"),
                 seconds(fault["detection_s"], language),
                 seconds(fault["restart_s"], language),
-                fault["repeated_steps"],
+                fault["repeated_steps"] if facts.get("reports_progress", True) else "-",
                 failed.get("failure") or "",
             ]
         )

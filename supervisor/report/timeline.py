@@ -42,7 +42,7 @@ def timeline(facts: Facts, language: str) -> Markup:
             f"{hint}: {text(f'report.phase-{phase}', language)}",
         )
         for attempt in attempts
-        for phase, start, stop, hint in stretches(attempt, end)
+        for phase, start, stop, hint in stretches(attempt, end, reported=facts.get("reports_progress", True))
         if stop > start
     ]
     verdicts = [
@@ -77,8 +77,13 @@ def _span(facts: Facts) -> tuple[float, float]:
     return facts["created_at"] or facts["attempts"][0]["intended_at"], last
 
 
-def stretches(attempt: Facts, end: float) -> Iterator[tuple[str, float, float, str]]:
-    """(phase, from, to, generation) of one attempt's generations; what goes on lasts to `end`."""
+def stretches(
+    attempt: Facts, end: float, *, reported: bool = True
+) -> Iterator[tuple[str, float, float, str]]:
+    """(phase, from, to, generation) of one attempt's generations; what goes on lasts to `end`.
+
+    Without `reported` progress, start-up cannot be told from training.
+    """
     over = attempt["ended_at"] or end
     generations: Sequence[Facts] = attempt["generations"]
     first = generations[0]["went_at"] if generations else None
@@ -89,7 +94,7 @@ def stretches(attempt: Facts, end: float) -> Iterator[tuple[str, float, float, s
         following = generations[number + 1] if number + 1 < len(generations) else None
         until = (following["intended_at"] or following["went_at"]) if following else None
         stop = item["failed_at"] or until or over
-        went, resumed = item["went_at"], item["resumed_at"]
+        went, resumed = item["went_at"], item["resumed_at" if reported else "went_at"]
         noticed = max(resumed or went or stop, stop - (item["detected_s"] or 0.0))
         if went is not None:
             yield "start", went, resumed or stop, name

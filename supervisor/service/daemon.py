@@ -265,7 +265,7 @@ def _page(
         page = Page(place, root, runs, say)
     except OSError as error:
         raise OSError(f"--page-host {place.host} --page-port {place.port}: {error}") from error
-    say(f"page: {page.address}")
+    say(Message("daemon.page", address=page.address))
     return page
 
 

@@ -145,7 +145,8 @@ def _faults(view: RunView) -> Iterator[Metric]:
     yield _labelled(view, CounterMetricFamily, "restarts", "Recoveries by cause.", "cause", causes)
     redone = CounterMetricFamily("ciuic_run_steps_redone", "Steps repeated after faults.", labels=["run"])
     redone.add_metric([view.run], float(sum(fault.repeated_steps for fault in faults)))
-    yield redone
+    if view.reports_progress:
+        yield redone
     for name, description, values, limits in (
         ("detection", "From a fault to its verdict.", [fault.detect_s for fault in faults], _DETECTION_S),
         ("recovery", "From a verdict to the next step.", [fault.restart_s for fault in faults], _RECOVERY_S),

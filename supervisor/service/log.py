@@ -6,9 +6,11 @@ import os
 import sys
 from collections.abc import Callable
 
+from contract.messages import localize
 
-def line_log() -> Callable[[str], None]:
-    """A function that writes one line. Also: a stack on stderr when systemd aborts us for being silent."""
+
+def line_log(lang: str = "en") -> Callable[[str], None]:
+    """A function that writes one line in `lang`. Also: a stack on stderr when systemd aborts us for being silent."""
     faulthandler.enable()
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(
@@ -18,4 +20,4 @@ def line_log() -> Callable[[str], None]:
     log.handlers = [handler]
     log.propagate = False
     log.setLevel(logging.INFO)
-    return lambda text: log.info("%s", text.replace("\n", " | "))
+    return lambda text: log.info("%s", localize(text, lang).replace("\n", " | "))

@@ -7,6 +7,8 @@ from random import Random
 from types import MappingProxyType
 from typing import Any
 
+from contract.messages import Message
+
 # Law → names of its two numbers (the second unused where it is ""). All durations in seconds.
 _NUMBERS: Mapping[str, tuple[str, str]] = MappingProxyType(
     {
@@ -74,23 +76,21 @@ def parse(value: Any) -> Law:
     if not colon:
         name, rest = "constant", name
     if name not in _NUMBERS:
-        raise ValueError(f"unknown distribution {name!r}; use a number of seconds, or {HELP}")
+        raise ValueError(Message("simulate.unknown_distribution", name=name, choices=HELP))
     try:
         numbers = [float(item) for item in rest.split(",")]
     except ValueError:
         numbers = []
     wanted = sum(bool(item) for item in _NUMBERS[name])
     if len(numbers) != wanted or not all(math.isfinite(item) for item in numbers):
-        raise ValueError(f"{value!r} is not a duration: use a number of seconds, or {HELP}")
+        raise ValueError(Message("simulate.bad_duration", value=value, choices=HELP))
     law = Law(name=name, first=numbers[0], second=numbers[1] if wanted == 2 else 0.0)
     if (
         min(numbers) < 0
         or (name == "weibull" and law.first == 0)
         or (name == "uniform" and law.second < law.first)
     ):
-        raise ValueError(
-            f"{value!r}: numbers must not be negative, a shape must be positive and a range ascending"
-        )
+        raise ValueError(Message("simulate.bad_parameters", value=value))
     return law
 
 

@@ -10,7 +10,8 @@ from typing import Any
 from pydantic import ValidationError
 
 from contract.config import ConfigError, load
-from contract.errors import plainly, required
+from contract.errors import located, plainly, required
+from contract.messages import Message, join
 from supervisor.simulate.presets import Preset, presets
 from supervisor.simulate.scenario import Arrival, Kind, Scenario
 
@@ -38,7 +39,7 @@ def find_preset(name: str) -> Preset:
     """
     known = presets()
     if name not in known:
-        raise ScenarioError(f"unknown preset {name!r}; known: {', '.join(known)}")
+        raise ScenarioError(Message("simulate.unknown_preset", name=name, known=", ".join(known)))
     return known[name]
 
 
@@ -63,10 +64,10 @@ def scenario_of(
             scenario = scenario.model_copy(update={"kinds": with_hangs(scenario.kinds, hang)})
         _ = scenario.config  # its policy must be one that a run could have
     except ValidationError as error:
-        lines = [f"{_where(item['loc'])}: {required(item)}" for item in error.errors(include_url=False)]
-        raise ScenarioError("; ".join(lines)) from error
+        lines = [located(_where(item["loc"]), required(item)) for item in error.errors(include_url=False)]
+        raise ScenarioError(join(lines)) from error
     if problems := scenario.contradictions():
-        raise ScenarioError("; ".join(problems))
+        raise ScenarioError(join(problems))
     return scenario
 
 
@@ -84,9 +85,7 @@ def with_hangs(kinds: Mapping[Kind, float], share: float) -> dict[Kind, float]:
     others: dict[Kind, float] = {kind: weight for kind, weight in kinds.items() if kind is not Kind.HANG}
     total = sum(others.values())
     if not 0 <= share <= 1 or (share < 1 and not total):
-        raise ScenarioError(
-            f"hang share {share}: must be between 0 and 1; below 1 it needs another fault kind"
-        )
+        raise ScenarioError(Message("simulate.bad_hang_share", share=share))
     scaled: dict[Kind, float] = (
         {kind: weight / total * (1 - share) for kind, weight in others.items()} if share < 1 else {}
     )
@@ -103,7 +102,7 @@ def all_in(told: Mapping[str, Any]) -> dict[str, Any]:
         ScenarioError: something that it holds already is told as well.
     """
     if twice := [f"--{name}" for name in _IN_DOWNTIME if told.get(name)]:
-        raise ScenarioError(f"--downtime covers the whole recovery: leave out {', '.join(twice)}")
+        raise ScenarioError(Message("simulate.downtime_conflict", options=", ".join(twice)))
     kinds = dict.fromkeys(Kind, 0.0) | {Kind.CRASH: 1.0}
     return {
         "detect": dict.fromkeys(Kind, 0),
@@ -131,18 +130,19 @@ def read_trace(path: Path) -> tuple[Arrival, ...]:
             ]
     except (OSError, ValueError, TypeError) as error:
         said = plainly(error)
-        raise ScenarioError(said if isinstance(error, OSError) else f"{path}: {said}") from error
+        raise ScenarioError(said if isinstance(error, OSError) else located(path, said)) from error
     found = []
     for number, row in enumerate(rows, start=1):
         try:
             found.append(Arrival.model_validate(row))
         except ValidationError as error:
             first = error.errors(include_url=False)[0]
+            problem = located(".".join(map(str, first["loc"])), required(first))
             raise ScenarioError(
-                f"{path}, entry {number}: {'.'.join(map(str, first['loc']))}: {required(first)}"
+                Message("simulate.bad_trace_entry", path=path, number=number, problem=problem)
             ) from error
     if not found:
-        raise ScenarioError(f"{path}: no faults listed")
+        raise ScenarioError(Message("simulate.empty_trace", path=path))
     return tuple(found)
 
 
@@ -171,7 +171,7 @@ def _assign(value: dict[str, Any], item: str) -> None:
     key, equals, text = item.partition("=")
     names = key.strip().split(".")
     if not equals or not all(names):
-        raise ScenarioError(f"--set {item}: write it as key=value")
+        raise ScenarioError(Message("simulate.bad_assignment", item=item))
     try:
         new = tomllib.loads(f"v = {text.strip()}")["v"]
     except tomllib.TOMLDecodeError:

@@ -9,6 +9,7 @@ from contract.checkpoints.interval import best_interval
 from contract.config import RunConfig
 from contract.config.sections.base import Section
 from contract.config.sections.checkpoint import Checkpoint
+from contract.messages import Message
 from supervisor.simulate.distributions import Law, parse
 
 HOUR_S, DAY_S = 3600.0, 86_400.0
@@ -142,17 +143,17 @@ class Scenario(Part):
 
     def contradictions(self) -> list[str]:
         """Problems that no single key shows; each `key: sentence`."""
-        found = []
+        found: list[str] = []
         if self.cluster and self.cluster < self.nodes + self.spares:
             found.append(
-                f"cluster: {self.cluster} nodes cannot hold a job of {self.nodes} and {self.spares} spares"
+                Message("simulate.small_cluster", cluster=self.cluster, nodes=self.nodes, spares=self.spares)
             )
         if self.lemons > self.nodes:
-            found.append(f"lemons: {self.lemons} of {self.nodes} nodes")
+            found.append(Message("simulate.too_many_lemons", lemons=self.lemons, nodes=self.nodes))
         if sum(self.kinds.values()) <= 0:
-            found.append("kinds: the weights add up to 0")
+            found.append(Message("simulate.zero_weights"))
         if sum(map(bool, (self.stops, self.trace, self.gaps))) > 1:
-            found.append("stops, trace, gaps: set only one of them")
+            found.append(Message("simulate.several_sources"))
         return found
 
     @property

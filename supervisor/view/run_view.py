@@ -6,15 +6,16 @@ from functools import cached_property
 
 from contract.config import RunConfig
 from contract.journaling.history import History
-from contract.messages import Message
+from contract.messages import Message, code_of, join
 from contract.states import JobState, RunState, VerdictKind
 from supervisor.core.messages.legacy import failures_of, translate
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model.actions import Action
-from supervisor.core.model.goodput import LostTime, failed_starts, journal_complete, lost_time
+from supervisor.core.model.goodput import LostTime, failed_starts, journal_complete, lost_time, steps_recorded
 from supervisor.core.model.observation import JobLook, Observation
-from supervisor.core.model.status import idle_s, left_s, saved_of, since_of, step_of
+from supervisor.core.model.status import idle_s, left_s, since_of, step_of
 from supervisor.core.model.verdict import Verdict
+from supervisor.core.policy.requests import newest_checkpoint
 from supervisor.view.effective_state import snapshot, with_failure
 from supervisor.view.load import Reading
 from supervisor.view.snapshot import RunSeen
@@ -41,6 +42,7 @@ class RunView:
     logged_step: int | None = None
     alerts_configured: bool | None = None
     alert_problem: str = ""
+    read_error: str = ""
 
     @property
     def state(self) -> RunState:
@@ -50,7 +52,14 @@ class RunView:
     def reason(self) -> str:
         """What ended the run or caused its recovery; otherwise the current verdict."""
         caused = self.state.final or self.state is RunState.RECOVERING
-        return (self.history.reason if caused else "") or self.verdict.reason
+        reason = (self.history.reason if caused else "") or self.verdict.reason
+        if not (self.config and isinstance(reason, Message) and reason.code == "join.clauses"):
+            return reason
+        # A pause or cancellation names the checkpoint of that moment, which may be gone by now.
+        saved = newest_checkpoint(self.observation)
+        return join(
+            saved if code_of(part) == "request.newest_checkpoint" else part for part in reason.args["parts"]
+        )
 
     @property
     def trouble(self) -> str | None:
@@ -66,7 +75,17 @@ class RunView:
 
     @cached_property
     def step(self) -> int | None:
-        return self.logged_step or step_of(self.history, self.observation)
+        step = self.logged_step or step_of(self.history, self.observation)
+        return step if step or self.reports_progress else None
+
+    @cached_property
+    def reports_progress(self) -> bool:
+        """False for a custom script that is past its start and has never reported a step."""
+        custom = self.config is not None and bool(self.config.job.command)
+        starting = self.state in {RunState.PENDING, RunState.STARTING}
+        return (
+            not custom or starting or self.observation.resume_step is not None or steps_recorded(self.history)
+        )
 
     @property
     def target_step(self) -> int | None:
@@ -83,7 +102,7 @@ class RunView:
     @property
     def checkpoint_step(self) -> int | None:
         """The newest checkpoint that is valid on disk. The journal also lists deleted ones."""
-        return saved_of(self.observation)
+        return self.observation.checkpoint.step if self.observation.checkpoint else None
 
     @property
     def progress_at(self) -> tuple[float, float] | None:
@@ -134,7 +153,7 @@ class RunView:
 
     def translate(self, message: str, lang: str) -> str:
         """A message, or a reason from an old journal of this run, in `lang`."""
-        return message if lang == "en" else translate(message, lang, self._old_failures)
+        return translate(message, lang, self._old_failures)
 
     @cached_property
     def _old_failures(self) -> Mapping[str, str]:
@@ -167,6 +186,7 @@ def build_view(seen: RunSeen) -> RunView:
         state_recorded=recorded,
         logged_step=shown.logged_step if shown else None,
         alerts_configured=seen.alerts_configured,
+        read_error=seen.problem,
     )
 
 

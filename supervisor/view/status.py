@@ -6,6 +6,7 @@ from contract.copies.report import Report
 from contract.copies.target import Kind
 from contract.journaling.history import AttemptHistory, GenerationHistory
 from supervisor.core.model.actions import Action
+from supervisor.core.model.status import failed_step
 from supervisor.notify.dispatcher import held_back
 from supervisor.view.outputs import (
     Alerts,
@@ -150,7 +151,7 @@ def _generation(attempt: AttemptHistory, generation: GenerationHistory, view: Ru
         "phase": phase or None,
         "first_step": generation.resume_step,
         "restored_from": generation.restored_from or None,
-        "last_step": failure.step if failure and failure.step >= 0 else None,
+        "last_step": failed_step(view.history, failure),
     }
     here = (attempt.number, generation.number)
     if failure is None and here == view.history.at == (observation.attempt, observation.generation):
@@ -159,6 +160,6 @@ def _generation(attempt: AttemptHistory, generation: GenerationHistory, view: Ru
             "reason": verdict.reason,
             "suspects": list(verdict.suspects),
             "phase": verdict.limits.get("phase"),
-            "last_step": observation.step if observation.workers else None,
+            "last_step": observation.step if observation.workers and view.reports_progress else None,
         }
     return result

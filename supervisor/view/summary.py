@@ -2,7 +2,8 @@
 
 from collections.abc import Sequence
 
-from contract.messages import Message, join, localize, text
+from contract.messages import Message, join, localize
+from contract.messages.compose import without
 from contract.states import Cause, JobState, RunState
 from supervisor.core.detect.slurm_output import never_clears
 from supervisor.core.messages.labels import label
@@ -24,19 +25,12 @@ def described(view: RunView, actions: Sequence[Action], lang: str) -> list[str]:
 
 
 def next_line(view: RunView, actions: Sequence[Action], lang: str) -> str:
-    """The actions in one line that states each reason once, even where one reason quotes another."""
-    # Bookkeeping goes last, so that the reason stands beside the action that it explains.
-    actions = sorted(actions, key=lambda action: isinstance(action, SetState))
-    reasons = [_reason(view, action, lang) for action in actions]
-    quotable = sorted({*reasons, view.translate(view.verdict.reason, lang)} - {""}, key=len, reverse=True)
-    parts = []
-    for number, action in enumerate(actions):
-        earlier = "\n".join(reasons[:number])
-        reason = "" if reasons[number] in earlier else reasons[number]
-        for quoted in quotable:
-            if quoted in earlier:
-                reason = reason.replace(quoted, text("view.same_reason", lang))
-        parts.append(_with_reason(_name(action), reason, lang))
+    """The actions in one line. It follows the current state, so it repeats neither that reason nor its own."""
+    known, parts = {view.reason, view.verdict.reason}, []
+    for action in [item for item in actions if not isinstance(item, SetState)] or actions:
+        reason = getattr(action, "reason", "")
+        parts.append(_with_reason(_name(action), view.translate(without(reason, known), lang), lang))
+        known.add(reason)
     return localize(join(dict.fromkeys(parts)), lang)
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from contract.journaling import events as ev
 from contract.messages import Message, join
-from contract.messages.compose import bilingual
+from contract.messages.compose import bilingual, without
 from supervisor.core.messages.events import DESCRIPTIONS
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.legacy import failures_in_chinese, translate
@@ -26,6 +26,7 @@ def story(events: Iterable[ev.Event], language: str = "en") -> list[str]:
     """
     told: list[str] = []
     known = ""  # the reason of the newest failure
+    counted = False  # whether the workers report their steps
     saved: list[int] = []  # steps in the last sentence, if it is one of checkpoints, seen or not written
     kind: type[ev.Body] | None = None  # which of the two
     events = tuple(events)
@@ -38,6 +39,10 @@ def story(events: Iterable[ev.Event], language: str = "en") -> list[str]:
             known = event.body.reason if isinstance(event.body, ev.Judged) else known
             body = _without(event.body, known)
             sentence = tell(body)
+            if isinstance(body, ev.GenerationResumed):
+                counted = True
+            elif isinstance(body, ev.Recovered) and not (counted or body.repeated_steps):
+                sentence = Message("event.recovered_unreported", **vars(body))
             if event.seq in passed:
                 sentence = join([sentence, Message("event.checkpoint_unusable", step=passed[event.seq])])
             saved, kind = (saved if type(body) is kind else []), type(body)
@@ -52,12 +57,10 @@ def story(events: Iterable[ev.Event], language: str = "en") -> list[str]:
 
 def _without(body: ev.Body, known: str) -> ev.Body:
     """The event without a reason that was said just before."""
-    if (
-        isinstance(body, ev.StateChanged | ev.GenerationIntended | ev.AttemptIntended)
-        and body.reason == known
-    ):
-        return replace(body, reason="")
-    return body
+    follows = (
+        ev.StateChanged | ev.GenerationIntended | ev.AttemptIntended | ev.AttemptEnded | ev.CancelIntended
+    )
+    return replace(body, reason=without(body.reason, {known})) if isinstance(body, follows) else body
 
 
 def _checkpoints(steps: Sequence[int], newest: ev.CheckpointSeen | ev.SaveFailed) -> str:

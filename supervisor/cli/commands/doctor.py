@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from contract.messages import text
 from contract.options import Lang
 
 
@@ -38,7 +39,7 @@ def doctor(
     from supervisor.doctor.finding import DoctorJson, exit_code, report
 
     if (alert or copies) and config is None:
-        raise typer.BadParameter("--alert and --copies need --config, which names the receivers and stores")
+        raise typer.BadParameter(text("command.needs_config"))
     try:
         if config is not None:
             load(config)

@@ -5,42 +5,47 @@ from typing import Annotated
 
 import typer
 
-from supervisor.cli.common import out
+from contract.language import language
+from contract.messages import Message, text
+from contract.options import Lang, exit_on
+from supervisor.cli.common import Json, out
 
 
 def replay(
     journal: Annotated[Path, typer.Argument(metavar="JOURNAL", help="journal.jsonl, or its run directory.")],
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    as_json: Json = False,
+    lang: Lang = "",
 ) -> None:
     """Replay failure detection on a recorded journal. Exits with 1 if a verdict differs."""
     from contract.config import RunConfig, read_resolved
     from contract.journaling.journal import JournalReader
+    from supervisor.core.messages.labels import label
+    from supervisor.core.messages.legacy import failures_in_chinese, translate
     from supervisor.view.outputs import ReplayOutput
     from supervisor.view.replay import replay as judge_again
 
+    lang = language(lang)
     path = journal / "journal.jsonl" if journal.is_dir() else journal
-    if not path.exists():
-        typer.echo(f"replay: {path}: no such journal", err=True)
-        raise typer.Exit(1)
-    recipe = path.with_name("run.toml")
-    config = read_resolved(recipe) if recipe.exists() else RunConfig()
-    reader = JournalReader(path)
-    events = reader.new()
-    if not events:
-        what = reader.problems[0] if reader.problems else "it is empty"
-        typer.echo(f"replay: {path} is not a journal: {what}", err=True)
-        raise typer.Exit(1)
+    with exit_on(OSError, ValueError, command="replay"):
+        if not path.exists():
+            raise ValueError(Message("command.no_journal", path=path))
+        recipe = path.with_name("run.toml")
+        config = read_resolved(recipe) if recipe.exists() else RunConfig()
+        reader = JournalReader(path)
+        if not (events := reader.new()):
+            problem = reader.problems[0] if reader.problems else Message("command.journal_empty")
+            raise ValueError(Message("command.not_a_journal", path=path, problem=problem))
     found = judge_again(events, config)
     if as_json:
         out(ReplayOutput(version=1, verdicts=[item.facts() for item in found]))
     else:
+        old = failures_in_chinese(item.recorded for item in found)
         for item in found:
-            typer.echo(
-                f"{'same     ' if item.same else 'DIFFERENT'}  {item.recorded.verdict}: {item.recorded.reason}"
-            )
+            code = "command.replay_same" if item.same else "command.replay_different"
+            reason = translate(item.recorded.reason, lang, old)
+            typer.echo(text(code, lang, verdict=label("verdict", item.recorded.verdict), reason=reason))
             if not item.same:
-                typer.echo(f"           now {item.again.kind}: {item.again.reason}")
-        typer.echo(
-            f"verdicts judged again: {len(found)}, the same as recorded: {sum(item.same for item in found)}"
-        )
+                verdict = label("verdict", item.again.kind)
+                typer.echo(text("command.replay_now", lang, verdict=verdict, reason=item.again.reason))
+        typer.echo(text("command.replayed", lang, count=len(found), same=sum(item.same for item in found)))
     raise typer.Exit(0 if all(item.same for item in found) else 1)

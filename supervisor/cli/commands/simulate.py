@@ -7,6 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
+from contract.messages import Message, localize
 from contract.options import Lang
 
 _LAW = "seconds, or a distribution such as lognormal:60,0.5 (median, sigma)"
@@ -150,7 +151,7 @@ def _more(detect: str, hang: str, repair: str, trace: Path | None, options: dict
     if "mtbf_h" in options:  # of the job as it is, whichever nodes it has
         found["spread"] = 0
         if not options["mtbf_h"]:
-            raise ScenarioError("--mtbf 0: must be more than 0 hours; use --rate 0 for no failures")
+            raise ScenarioError(Message("simulate.zero_mtbf"))
     if trace is not None:
         arrivals = read_trace(trace)
         found |= {"trace": arrivals, "stops": 0}
@@ -169,7 +170,7 @@ def _scenario(
         preset = find_preset(name)
         return preset, scenario_of(preset.scenario, config, options(), assign)
     except ScenarioError as error:
-        typer.echo(f"simulate: {error}", err=True)
+        typer.echo(f"simulate: {localize(str(error))}", err=True)
         raise typer.Exit(error.exit_code) from None
 
 

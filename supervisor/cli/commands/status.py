@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from contract.messages import text
 from contract.options import Lang
 from supervisor.cli.common import (
     Json,
@@ -48,7 +49,7 @@ def status(
 
     if watch:
         if as_json:
-            raise typer.BadParameter("--watch cannot be combined with --json; poll status --json instead")
+            raise typer.BadParameter(text("command.watch_json"))
         _watch(root, run, language(lang))
         return
     slurm = patience()

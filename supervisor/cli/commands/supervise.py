@@ -1,17 +1,19 @@
 """`ciuic supervise`: the daemon."""
 
-from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from contract.language import language
+from contract.messages import Message
+from contract.options import Lang, exit_on
+from supervisor.cli.common import Where, fail
+
 _COMMAND_S = 30.0  # a person's command that does its work alone is waited for so long
 
 
-def supervise(
-    root: Annotated[
-        Path | None, typer.Option(help="Directory of the runs. Default: CIUIC_ROOT, or ./runs.")
-    ] = None,
+def supervise(  # noqa: PLR0913, PLR0917 - each is an option of the command
+    root: Where = None,
     once: Annotated[
         bool, typer.Option("--once", help="Poll every run once, take the due actions and exit.")
     ] = False,
@@ -52,6 +54,7 @@ def supervise(
             help="Listen address of the dashboard; any other than 127.0.0.1 or ::1 needs CIUIC_PAGE_TOKEN.",
         ),
     ] = "127.0.0.1",
+    lang: Lang = "",
 ) -> None:
     """Monitor runs, restart failed ones and send alerts. Jobs keep running when it exits."""
     import os
@@ -64,21 +67,14 @@ def supervise(
     from supervisor.service.systemd import credentials
 
     place = root_of(root)
-    say = line_log()
+    say = line_log(language(lang))
     if not place.path.is_dir():
         # Not made here: a mistyped root would be watched for ever while the runs elsewhere are not.
-        typer.echo(
-            f"supervise: {place.path} is not a directory; the first `ciuic submit` creates it, or: mkdir -p {place.path}",
-            err=True,
-        )
-        raise typer.Exit(1)
-    try:
+        fail("supervise", ValueError(Message("command.root_missing", path=place.path)))
+    with exit_on(RefusedError, OSError, ValueError, command="supervise"):
         os.environ.update(credentials(os.environ))
         page = page_place(page_host, page_port, os.environ)
         leadership = take(place, takeover=takeover, patience_s=_COMMAND_S, say=say)
-    except (RefusedError, OSError, ValueError) as error:
-        typer.echo(f"supervise: {error}", err=True)
-        raise typer.Exit(1) from None
     options = Options(
         once=once, until_done=until_done, ping_s=ping_every, metrics_port=metrics_port, page=page
     )
@@ -86,6 +82,5 @@ def supervise(
         daemon = Daemon(place, leadership, options, say)
     except OSError as error:
         leadership.release()
-        typer.echo(f"supervise: {error}", err=True)
-        raise typer.Exit(1) from None
+        fail("supervise", error)
     raise typer.Exit(daemon.run())

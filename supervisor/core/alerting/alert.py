@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from contract.journaling.events import AlertQueued, Judged
 from contract.journaling.history import History
+from contract.language import LANGUAGES
 from contract.messages import Message, localize
 from contract.messages.compose import bilingual
 from contract.states import Cause
@@ -18,7 +19,6 @@ from supervisor.diagnose.live import known_entry
 
 LINE_BYTES = 800  # so that the last line, where the evidence is, still fits
 _TEXT_BYTES = 1900  # the robot takes 2,048; a mark and a note may be added on the way out
-LANGUAGES = ("zh", "en")
 
 
 def build_alert(

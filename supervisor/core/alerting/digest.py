@@ -12,17 +12,17 @@ from contract.config.sections.alerts import Receiver
 from contract.journaling.events import AlertQueued
 from contract.journaling.history import History
 from contract.journaling.outbox import DIGEST
+from contract.language import LANGUAGES
 from contract.messages import Message, join, localize
 from contract.messages.compose import because
 from supervisor.core.alerting.quiet_hours import digest_day
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.truncate import cut, duration, truncation_note
-from supervisor.core.model.goodput import ettr, lost_time
+from supervisor.core.model.goodput import lost_time
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.status import step_of
 
 _DAY_S = 86_400.0
-_LANGUAGES = ("zh", "en")
 _LINE_BYTES = 400
 
 
@@ -36,7 +36,7 @@ def digests(
         if due is None or not history.run or not _wanted(history, receiver, *due):
             continue
         line = _line(history, observation, now)
-        text = {lang: cut(localize(line, lang), _LINE_BYTES, truncation_note(lang)) for lang in _LANGUAGES}
+        text = {lang: cut(localize(line, lang), _LINE_BYTES, truncation_note(lang)) for lang in LANGUAGES}
         found.append(
             AlertQueued(
                 id=f"digest-{due[0]}-{receiver.name}",
@@ -64,7 +64,7 @@ def _line(history: History, observation: Observation, now: float) -> str:
     if step is not None:
         reached = f"{step}/{target}" if target else f"{step}"
         parts.append(Message("alert.digest_step", step=reached))
-    share = ettr(history, observation, now)
+    share = lost_time(history, observation, now).ratio
     if share is not None:
         parts.append(Message("alert.digest_goodput", share=share))
     return because(history.run, join([*parts, *_faults(history, observation, now)], "comma"))

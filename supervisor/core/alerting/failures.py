@@ -8,7 +8,7 @@ from contract.journaling.events import AlertQueued, EvidenceKept, Judged, Recove
 from contract.journaling.history import History
 from contract.layout import AttemptDir, RunDir
 from contract.messages import Message, join
-from contract.messages.compose import aside, bilingual
+from contract.messages.compose import aside, bilingual, without
 from contract.states import Cause, VerdictKind
 from supervisor.core.alerting.alert import advice, build_alert, description
 from supervisor.core.detect.divergence import jumped_window
@@ -18,7 +18,9 @@ from supervisor.core.messages.events import summary
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.ranks import suspicion
 from supervisor.core.messages.truncate import duration, one_line
+from supervisor.core.model.goodput import steps_recorded
 from supervisor.core.model.observation import CheckpointLook
+from supervisor.core.model.status import failed_step
 from supervisor.core.model.verdict import Stop, Suspect
 
 _PLANNED = frozenset({Cause.TIME_LIMIT, Cause.PREEMPTED})
@@ -41,12 +43,13 @@ def failed(
     way = "observe" if config.supervisor.observe_only else way
     observed, saved = way == "observe", checkpoint.step if checkpoint else 0
     origin = Message("alert.from_checkpoint", step=saved) if checkpoint else Message("alert.from_scratch")
+    cost = "alert.cost_unreported" if failed_step(history, failure) is None else "alert.cost"
     lines = [
         description(failure),
         Message(
             f"alert.action_{way}", generation=failure.generation + 1, attempt=next_attempt, origin=origin
         ),
-        Message("alert.cost", seconds=failure.detected_s, steps=max(0, failure.step - saved)),
+        Message(cost, seconds=failure.detected_s, steps=max(0, failure.step - saved)),
         *([] if observed else _precautions(config, failure, avoided)),
         _last_line(failure),
         Message("alert.intervene") if observed else Message("alert.no_action_needed"),
@@ -79,7 +82,7 @@ def stopped(history: History, config: RunConfig, failure: Judged, stop: Stop) ->
         title=aside(title, Message("alert.only_observed") if config.supervisor.observe_only else ""),
         lines=[
             description(failure),
-            Message("alert.stopped", reason=bilingual(stop.en, stop.zh)),
+            Message("alert.stopped", reason=bilingual(without(stop.en, {failure.reason}), stop.zh)),
             Message("alert.fix", fix=advice(failure)),
             _last_line(failure),
             _place(history, config, failure),
@@ -105,6 +108,9 @@ def recovered(history: History, found: Recovered) -> AlertQueued:
     """After a failure, the first new step."""
     lost = found.detect_s + found.restart_s
     failure = _failure_of(history, found)
+    code = (
+        "alert.recovered" if found.repeated_steps or steps_recorded(history) else "alert.recovered_unreported"
+    )
     return build_alert(
         history,
         key=f"recovered:{found.attempt}.{found.generation}",
@@ -114,7 +120,7 @@ def recovered(history: History, found: Recovered) -> AlertQueued:
         answers="info" if failure is not None and failure.cause in _PLANNED else "warning",
         title=Message("alert.recovered_title"),
         lines=[
-            Message("alert.recovered", lost_s=lost, **vars(found)),
+            Message(code, lost_s=lost, **vars(found)),
             *_passed_over(history, found),
             *_seen_then(history, found),
         ],
@@ -124,13 +130,14 @@ def recovered(history: History, found: Recovered) -> AlertQueued:
 def completed(history: History, step: int, now: float) -> AlertQueued:
     """The target is reached."""
     faults, seconds = len(history.faults), max(0.0, now - history.created_at)
+    code = "alert.completed" if step > 0 or steps_recorded(history) else "alert.completed_unreported"
     return build_alert(
         history,
         key="completed",
         place=f"s{step}",
         severity="info",
         title=Message("alert.completed_title"),
-        lines=[Message("alert.completed", step=step, time=duration(seconds), count=faults)],
+        lines=[Message(code, step=step, time=duration(seconds), count=faults)],
     )
 
 
@@ -189,10 +196,10 @@ def _failure_of(history: History, found: Recovered) -> Judged | None:
 
 
 def _last_line(failure: Judged) -> str:
-    """What the suspect said last; several lines where nobody knows what they mean."""
+    """The suspect's last output, unless the reason quotes it; several lines if the cause is unknown."""
     said = [one_line(line, 400) for line in failure.lines if line.strip()]
     output = "\n".join(said[-4:] if failure.cause == Cause.UNEXPLAINED else said[-1:])
-    return output and Message("alert.last_line", output=output)
+    return "" if output in failure.reason else Message("alert.last_line", output=output)
 
 
 def _evidence(history: History, config: RunConfig, failure: Judged) -> str:

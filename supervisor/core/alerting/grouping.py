@@ -81,9 +81,10 @@ def _many_runs(entries: Sequence[Entry], language: str, limit: int) -> str:
             head.append(Message("alert.group_shared_cause"))
     head.append(Message("alert.group_states", states=_states(list(last.values()))))
     ordered = sorted(last.values(), key=lambda entry: (not _needs(entry), not entry.critical))
-    counts = Counter(entry.run for entry in entries)
+    counts = Counter((entry.run, _title(entry, language)) for entry in entries)
     lines = [
-        localize(because(f"- {entry.run}", _title(entry, language)), language) + _times(counts[entry.run])
+        localize(because(f"- {entry.run}", _title(entry, language)), language)
+        + _times(counts[entry.run, _title(entry, language)])
         for entry in ordered
     ]
     return _fill(localize(join(head, "lines"), language), lines, language, limit)

@@ -5,7 +5,7 @@ import signal
 from contract.messages import Message
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import WorkerBeat
-from contract.states import Cause, ExitCode, JobState, VerdictKind
+from contract.states import Cause, ExitCode, JobState, Phase, VerdictKind
 from supervisor.core.detect.causes import End, explain, explain_roughly, from_outside
 from supervisor.core.detect.slurm_output import explain_job
 from supervisor.core.messages.labels import label
@@ -183,8 +183,13 @@ def _crashed(look: Look, failed: list[End]) -> Verdict:
     firsts = [_first_on_node(items) for items in by_node.values()]
     culprits = _culprits(look, firsts)
     end, why = culprits[0], explain(culprits[0])
+    evident = why.cause in {Cause.SIGNAL, Cause.TRACEBACK, Cause.UNEXPLAINED}  # `what` says it already
+    if _reported(end):
+        code = "detect.crashed" if evident else "detect.crashed_with_cause"
+    else:
+        code = "detect.crashed_unreported" if evident else "detect.crashed_unreported_with_cause"
     reason = Message(
-        "detect.crashed" if why.cause in {Cause.SIGNAL, Cause.UNEXPLAINED} else "detect.crashed_with_cause",
+        code,
         rank=end.rank,
         node=end.node,
         what=why.what,
@@ -214,6 +219,11 @@ def _crashed(look: Look, failed: list[End]) -> Verdict:
         lines=end.lines[-8:] or ((end.exception_text,) if end.exception_text else ()),
         limits={"record_s": _RECORD_S, "exit_code": end.code, "phase": end.phase, "what": why.what},
     )
+
+
+def _reported(end: End) -> bool:
+    """Whether the worker ever reported a phase or a step."""
+    return end.phase != Phase.UNKNOWN.word or end.step > 0
 
 
 def _who_keeps_from_the_master(look: Look, failed: list[End], first: tuple[int, ...]) -> tuple[int, ...]:
@@ -254,6 +264,8 @@ def _culprits(look: Look, firsts: list[End]) -> list[End]:
 def _completed(look: Look, found: tuple[End, ...]) -> Verdict:
     step, target = max(item.step for item in found), look.history.target_steps
     code = "detect.finished_early" if 0 <= step < target else "detect.finished"
+    if not any(map(_reported, found)):
+        code = "detect.finished_unreported"
     return Verdict(
         kind=VerdictKind.COMPLETED,
         reason=Message(code, count=len(found), step=step, target=target),
@@ -265,6 +277,8 @@ def _saved(look: Look, found: tuple[End, ...]) -> Verdict:
     step = max(item.step for item in found)
     unsaved = sum(item.unsaved for item in found)
     code = "detect.not_saved" if unsaved else "detect.saved"
+    if not any(map(_reported, found)):
+        code = "detect.not_saved_unreported" if unsaved else "detect.saved_unreported"
     why = Message("detect.for_pause") if look.pausing else Message("detect.for_time_limit")
     reason = Message(code, unsaved=unsaved, count=len(found), why=why, step=step)
     return Verdict(

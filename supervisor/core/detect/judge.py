@@ -27,7 +27,7 @@ from supervisor.core.detect.straggler import judge_slow
 from supervisor.core.detect.timeouts import limit_for
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.truncate import one_line
-from supervisor.core.model.context import Look, progress, runs_mute, some
+from supervisor.core.model.context import Look, runs_mute, some
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.verdict import Verdict
 
@@ -87,7 +87,7 @@ def _job_ended(look: Look) -> Verdict | None:
     if not look.job_over:
         return None
     job = look.observation.job
-    said = aside(Message("detect.job_state", state=job.state), job.reason)
+    said = aside(Message("detect.job_state", state=label("job", job.state)), job.reason)
     if look.ending or look.pausing:  # ordered, so no failure: it has no cause
         return _ended(look, Cause.NONE, Message("detect.ended_on_request", job=said))
     if job.state is JobState.ENDED_CANCELLED:
@@ -143,7 +143,7 @@ def _ended(look: Look, cause: Cause, reason: str) -> Verdict:
     silent = [seen.silent_s for seen, _ in observation.agents]
     return Verdict(
         kind=VerdictKind.ENDED,
-        reason=join([reason, progress(observation.step)], "comma"),
+        reason=join([reason, look.reached], "comma"),
         cause=cause,
         step=observation.step,
         detected_s=min(silent, default=0.0),

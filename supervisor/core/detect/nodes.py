@@ -4,8 +4,9 @@ from contract.messages import Message, join
 from contract.messages.compose import aside
 from contract.states import AgentPhase, Cause, ControlPhase, ExitCode, JobState, VerdictKind
 from supervisor.core.detect.exits import TERMINATED, WELL
+from supervisor.core.messages.labels import label
 from supervisor.core.messages.truncate import one_line
-from supervisor.core.model.context import Look, progress, some
+from supervisor.core.model.context import Look, some
 from supervisor.core.model.observation import NodeSeen
 from supervisor.core.model.verdict import Verdict
 
@@ -23,7 +24,7 @@ def judge_lost(look: Look) -> Verdict | None:
     limit = look.silent_limit_s
     dead = all(seen.alive is False for seen in lost)
     code = "detect.agent_exited" if dead else "detect.heartbeat_lost"
-    after = progress(look.observation.step)
+    after = look.reached
     return Verdict(
         kind=VerdictKind.NODE_LOST,
         reason=Message(
@@ -71,7 +72,7 @@ def judge_taken(look: Look) -> Verdict | None:
             nodes=some(names),
             count=len(names),
             job=job.job_id,
-            progress=progress(look.observation.step),
+            progress=look.reached,
         ),
         cause=Cause.NODE_FAILURE,
         suspects=tuple(worker.rank for seen in taken if seen.beat for worker in seen.beat.workers),
@@ -96,7 +97,8 @@ def judge_silence(look: Look) -> Verdict | None:
             return None if known else _unknown(Message("detect.no_heartbeat_yet"), silent_s)
         job = observation.job
         state = aside(
-            Message("detect.job_state", state=job.state), job.reason if job.state is JobState.UNKNOWN else ""
+            Message("detect.job_state", state=label("job", job.state)),
+            job.reason if job.state is JobState.UNKNOWN else "",
         )
         return _unknown(Message("detect.all_silent", silent_s=silent_s, job=state), silent_s)
     if observation.job.state is JobState.UNKNOWN:

@@ -114,9 +114,11 @@ DESCRIPTIONS: Mapping[type[ev.Body], Callable[[Any], str]] = MappingProxyType(
         ev.AttemptIntended: _submitting,
         ev.AttemptSubmitted: _submitted,
         ev.SubmitFailed: _rejected,
-        ev.CancelIntended: _from_fields("event.cancelling"),
-        ev.AttemptEnded: lambda body: Message(
-            "event.ended", attempt=body.attempt, state=label("job", body.job_state), reason=body.reason
+        ev.CancelIntended: lambda body: because(
+            Message("event.cancelling", attempt=body.attempt), body.reason
+        ),
+        ev.AttemptEnded: lambda body: because(
+            Message("event.ended", attempt=body.attempt, state=label("job", body.job_state)), body.reason
         ),
         ev.GenerationIntended: lambda body: aside(
             Message("event.restart", generation=body.generation, nodes=", ".join(body.members)), body.reason

@@ -122,6 +122,12 @@ class Look:
             worker.phase is not Phase.UNKNOWN for _, worker in self.observation.workers
         )
 
+    @property
+    def reached(self) -> str:
+        """How far training had come, for a verdict's reason."""
+        unreported = self.observation.workers and not self.measurable
+        return Message("phrase.step_unknown") if unreported else progress(self.observation.step)
+
     def is_fresh(self, seen: NodeSeen) -> bool:
         return is_fresh(seen, self.observation, self.config)
 

@@ -25,6 +25,11 @@ class FaultCost:
     repeated_s: float | None
 
     @property
+    def repeated_steps(self) -> int | None:
+        """None: the training script reports no steps."""
+        return self.fault.repeated_steps or (None if self.repeated_s is None else 0)
+
+    @property
     def detect_s(self) -> float:
         return self.fault.detect_s
 
@@ -94,7 +99,13 @@ def journal_complete(history: History, observation: Observation) -> bool:
         ended = generations if history.state in {RunState.FAILED, RunState.RECOVERING} else generations[:-1]
         if any(item.failure is None for item in ended):  # its failure may be among the unreadable lines
             return False
-    return not history.lost and (observation.attempt, observation.generation) <= history.at
+    gaps = any(item.newest and item.newest.number > len(item.generations) for item in history.attempts)
+    return not (history.lost or gaps) and (observation.attempt, observation.generation) <= history.at
+
+
+def steps_recorded(history: History) -> bool:
+    """Whether any generation has reported its first step. Without that, repeated steps cannot be counted."""
+    return any(item.resume_step is not None for attempt in history.attempts for item in attempt.generations)
 
 
 def resumed_by_user(attempt: AttemptHistory) -> bool:
@@ -113,12 +124,6 @@ def failed_starts(history: History) -> list[tuple[AttemptHistory, GenerationHist
     ]
 
 
-def ettr(history: History, observation: Observation, now: float) -> float | None:
-    """1 - lost / elapsed; None while too little is known. Time in the queue counts on neither side."""
-    ratio = lost_time(history, observation, now).ratio
-    return None if ratio is None else round(ratio, 4)
-
-
 def _cost(fault: Recovered, history: History, pace: float | None) -> FaultCost:
     queued = _queued(history.attempt(fault.attempt), fault.failed_attempt)
     repeated = fault.repeated_steps * pace if pace is not None else None
@@ -127,7 +132,7 @@ def _cost(fault: Recovered, history: History, pace: float | None) -> FaultCost:
         cause=_cause(fault, history),
         restart_s=fault.restart_s - queued,
         queue_s=queued,
-        repeated_s=repeated if fault.repeated_steps else 0.0,
+        repeated_s=repeated if fault.repeated_steps or not steps_recorded(history) else 0.0,
     )
 
 

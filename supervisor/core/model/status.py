@@ -1,11 +1,26 @@
 """Progress of a run, derived from its history and one observation."""
 
+from contract.journaling.events import Judged
 from contract.journaling.history import History
-from contract.states import RunState
+from contract.protocol.heartbeat import WorkerBeat
+from contract.states import Phase, RunState
 from supervisor.core.model.context import runs_mute
 from supervisor.core.model.goodput import seconds_per_step
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.verdict import Verdict
+
+
+def has_reported(worker: WorkerBeat) -> bool:
+    """Whether the worker's step, phase and idle time mean anything. A custom script need not report them."""
+    return worker.phase is not Phase.UNKNOWN or worker.step > 0
+
+
+def failed_step(history: History, failure: Judged | None) -> int | None:
+    """The step of a failure; None if its workers reported none, which the journal records as 0 or -1."""
+    if failure is None or failure.step < 0:
+        return None
+    generation = history.generation(failure.attempt, failure.generation)
+    return failure.step if failure.step or (generation and generation.resume_step is not None) else None
 
 
 def idle_s(observation: Observation) -> tuple[float, float] | None:
@@ -13,7 +28,7 @@ def idle_s(observation: Observation) -> tuple[float, float] | None:
 
     A worker whose node is silent has not moved since its last beat, as far as anybody knows.
     """
-    found = [worker.idle_s + seen.silent_s for seen, worker in observation.workers]
+    found = [worker.idle_s + seen.silent_s for seen, worker in observation.workers if has_reported(worker)]
     return (min(found), max(found)) if found else None
 
 
@@ -50,11 +65,6 @@ def step_of(history: History, observation: Observation) -> int | None:
         return observation.checkpoint.step
     unknown = not history.attempts or history.state is RunState.UNKNOWN or runs_mute(observation, history)
     return _last_known(history) or (None if unknown else 0)
-
-
-def saved_of(observation: Observation) -> int | None:
-    """The step of the newest checkpoint that can be used now, whatever was seen before. The same for all who show it."""
-    return observation.checkpoint.step if observation.checkpoint is not None else None
 
 
 def _last_known(history: History) -> int:

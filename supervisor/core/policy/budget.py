@@ -8,6 +8,7 @@ from contract.journaling.history import History
 from contract.messages import Message
 from contract.states import Cause, VerdictKind
 from supervisor.core.messages.labels import label
+from supervisor.core.model.status import failed_step
 from supervisor.core.model.verdict import Stop
 
 INFRASTRUCTURE = frozenset(
@@ -29,7 +30,7 @@ def stop_reason(history: History, failure: Judged, policy: Supervisor) -> Stop |
         return Stop.of(Message("policy.config_error"), failure.reason)
     times = 0 if rule.retry == "always" else _same_in_a_row(history, failure)
     if times >= policy.same_failure_limit:
-        code = "policy.repeated" if failure.step >= 0 else "policy.repeated_at_start"
+        code = "policy.repeated_at_start" if failed_step(history, failure) is None else "policy.repeated"
         return Stop.of(
             Message(code, count=times, step=failure.step, cause=label("cause", cause)), failure.reason
         )

@@ -5,6 +5,7 @@ from contract.layout import by_number
 from contract.messages import Message, join
 from contract.messages.compose import aside
 from contract.states import AgentPhase, JobState, VerdictKind
+from supervisor.core.messages.labels import label
 from supervisor.core.model.context import silent_limit_s
 from supervisor.core.model.observation import NodeSeen
 from supervisor.core.policy.case import Case
@@ -121,7 +122,7 @@ def _barred(case: Case, failure: Judged) -> str:
     if failure.verdict == VerdictKind.SAVED:
         return Message("policy.saved_and_exited")
     if case.job_state not in {JobState.RUNNING, JobState.UNKNOWN}:
-        return Message("detect.job_state", state=case.job_state)
+        return Message("detect.job_state", state=label("job", case.job_state))
     if case.newest is None or case.newest.cancel is not None:
         return Message("policy.job_cancelled")
     here = sum(item.verdict.attempt == failure.attempt for item in case.history.failures)

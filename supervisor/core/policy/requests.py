@@ -11,6 +11,7 @@ from supervisor.core.detect.exits import DEAF
 from supervisor.core.messages.events import user
 from supervisor.core.messages.labels import label
 from supervisor.core.model.actions import Action, Answer, Reconfigure, SaveAndLeave, SetState, Submit, Wait
+from supervisor.core.model.observation import Observation
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.profiles import kept_for
 from supervisor.core.policy.terminate import LEAVE_S, close, end_job
@@ -148,14 +149,19 @@ def _stop_unborn(case: Case, state: RunState, reason: str, request: Request | No
     )
 
 
+def newest_checkpoint(observation: Observation) -> str:
+    """What a stopped run would resume from."""
+    saved = observation.checkpoint
+    return (
+        Message("request.newest_checkpoint", step=saved.step) if saved else Message("request.no_checkpoint")
+    )
+
+
 def _stopped(
     case: Case, state: RunState, reason: str, request: Request | None, closing: tuple[Action, ...] = ()
 ) -> tuple[Action, ...]:
     """State, then the end of the attempt, then the answer: killed in between, the next tick goes on from there."""
-    saved = case.observation.checkpoint
-    kept = [
-        Message("request.newest_checkpoint", step=saved.step) if saved else Message("request.no_checkpoint")
-    ]
+    kept = [newest_checkpoint(case.observation)]
     deaf = sum(item.code == DEAF for item in case.observation.exits) if state is RunState.PAUSED else 0
     if deaf:
         kept.append(Message("request.signal_ignored", count=deaf))

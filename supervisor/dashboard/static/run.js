@@ -97,7 +97,7 @@ export class Run {
     const found = [
       [el("b", {}, whole(head.step), head.target ? el("small", {}, ` / ${whole(head.target)}`) : null), say("step")],
       [this.moved, say("progress")],
-      [number(head.loss), say("loss")],
+      [number(head.loss), say("median-loss")],
       [number(head.speed), say("tokens-per-s")],
       [pace, say("step-time")],
       [length(head.left_s), say("left")],
@@ -170,7 +170,7 @@ export class Run {
   }
 
   changed(place, found) {
-    const rows = Object.values(found).reverse().map(([job, at, what, who]) => [moment(at), String(job), what, who]);
+    const rows = Object.values(found).reverse().map(([job, at, what, who, zh]) => [moment(at), String(job), pick([what, zh]), who]);
     place.replaceChildren(...(rows.length ? [el("h2", {}, say("changed")), table([say("at"), say("before-job"), say("setting"), say("by-whom")], rows, "sentences", [], 2)] : []));
   }
 

@@ -42,7 +42,7 @@ export class Track {
       pen.fillStyle = inks[DOING[letter] || "waiting"];
       pen.fillRect(column * wide, row * high, wide - (wide > 4 ? 1 : 0), high - (high > 4 ? 1 : 0));
       if (MARKED.has(letter) && high > 4) mark(pen, column * wide, row * high, Math.min(wide, high) - 1, inks.paper);
-      if (letter !== "g") odd.add(row);
+      if (!"gu".includes(letter)) odd.add(row);
     }));
     put(this.note, say("track-note", { from: times.length ? moment(Number(times[0])).slice(11) : "-", each, odd: odd.size }));
   }

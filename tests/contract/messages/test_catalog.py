@@ -44,7 +44,9 @@ def called(node):
 
 
 def test_both_languages_show_the_same_arguments(entries):
-    assert [code for code, entry in entries.items() if entry.keys() - {"en_one"} != {"en", "zh"}] == []
+    assert [
+        code for code, entry in entries.items() if entry.keys() - {"en_one", "zh_one"} != {"en", "zh"}
+    ] == []
     assert [code for code, entry in entries.items() if fields(entry["en"]) != fields(entry["zh"])] == []
 
 

@@ -12,6 +12,7 @@ import pytest
 from contract.journaling import events as ev
 from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.leadership import OvertakenError, RefusedError, current_holder, read_holder, take
+from tests.codes import has
 from tests.supervisor.conftest import bare_run
 from tests.waiting import wait_for
 
@@ -60,7 +61,9 @@ def test_a_command_is_waited_for_and_named_and_a_supervisor_is_not(root, holder)
         take(root, patience_s=3.0, wait=waits.append)
     later = iter([lambda: None, lambda: None, command.release])
     leadership = take(root, patience_s=30.0, say=said.append, wait=lambda _: next(later)())
-    assert said == [f"{root.path} is locked by {command.holder}; waiting for it to finish"]
+    assert len(said) == 1
+    assert has(said, "daemon.await_command")
+    assert has(said, "daemon.root_locked", root=str(root.path), holder=str(command.holder))
     assert leadership.holder.command == ""
     leadership.release()
 

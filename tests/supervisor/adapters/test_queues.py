@@ -8,6 +8,7 @@ from contract.layout import RunDir
 from contract.states import JobState
 from slurm.scheduler.queue import JobSeen
 from supervisor.adapters.queues import Queues
+from tests.codes import has
 from tests.supervisor.core.world import small_config
 from tests.waiting import wait_for
 
@@ -97,7 +98,7 @@ def test_a_silent_controller_is_asked_less_often_and_its_last_word_grows_old():
         if second < 60:
             assert (seen.state, seen.age_s) == (JobState.RUNNING, second + 1.0)
     assert seen.state is JobState.UNKNOWN
-    assert "Slurm has not answered for" in seen.reason
+    assert has(seen.reason, "daemon.slurm_stale")
     gaps = [later - earlier for earlier, later in itertools.pairwise(asked)]
     assert min(gaps) >= 17, gaps
     assert max(gaps) <= 45, gaps

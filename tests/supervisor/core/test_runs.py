@@ -48,7 +48,8 @@ def test_a_hung_rank_is_named_and_answered_in_place() -> None:
     assert world.run() is RunState.COMPLETED
     (failure,) = _judged(world)
     assert (failure.verdict, failure.cause, failure.suspects) == ("hung", "hang", (1,))
-    assert has(failure.reason, "detect.hung", who="rank 1 on n1", phase="forward")
+    assert has(failure.reason, "detect.hung", phase="forward")
+    assert has(failure.reason, "detect.ranks_on", ranks="1", nodes="n1")
     assert failure.detected_s < 10
 
 

@@ -187,7 +187,7 @@ def test_a_program_that_reports_nothing_is_not_said_to_move() -> None:
     shown = look_at("r", nodes=1, size=2, odd={0: mute, 1: mute}).shown
     found = rank_map(shown.observation, shown.verdict, shown.config)
     assert (unfolded(found["doing"]), unfolded(found["still"])) == ("uu", "??")
-    assert found["rows"][0][3:] == ["u", "unknown", 0, None]
+    assert found["rows"][0][3:] == ["u", "unknown", None, None]
 
 
 def test_every_failure_counts_whether_it_was_recovered_from_or_not() -> None:

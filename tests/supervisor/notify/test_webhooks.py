@@ -12,6 +12,7 @@ from supervisor.core.messages.truncate import cut
 from supervisor.demo.webhook_server import Answer
 from supervisor.notify.http import Letter
 from supervisor.notify.webhooks import robot_for
+from tests.codes import has
 from tests.supervisor.robots import DingTalkRobot, FeishuRobot, JsonServer, Proxy
 
 WRONG = "00000000-1111-2222-3333-444444444444"
@@ -83,7 +84,9 @@ def test_feishu_takes_a_signed_message_with_its_mentions() -> None:
         unsigned = robot_for(receiver, {"CIUIC_FEISHU_KEY": server.key, "S": "other"}).send(letter())
         assert (unsigned.errcode, classify(19021, 200, service="feishu")) == (19021, Fate.DROP)
         assert "one hour" in unsigned.reason  # the robot's own words: a wrong clock is the usual cause
-        assert robot_for(receiver, {"CIUIC_FEISHU_KEY": server.key}).problem == "set S"
+        assert has(
+            robot_for(receiver, {"CIUIC_FEISHU_KEY": server.key}).problem, "notify.set_variable", name="S"
+        )
 
 
 def test_feishu_limits_are_kept_and_understood() -> None:

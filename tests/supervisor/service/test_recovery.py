@@ -74,7 +74,7 @@ def test_a_half_written_checkpoint_is_never_loaded_and_a_sick_robot_changes_noth
     rows = json.loads(place.ciuic("checkpoints", run.run_id, "--json", "--verify").stdout)["checkpoints"]
     half = [row for row in rows if (row["step"], row["generation"]) == (10, 1)]
     assert [(row["complete"], row["valid"]) for row in half] == [(False, False)]
-    assert "did not finish" in half[0]["reason"]
+    assert half[0]["reason_code"] == "manifest.missing"
     _same_as_undisturbed(run, 15)
 
 

@@ -21,6 +21,7 @@ from supervisor.simulate.render import changed
 from supervisor.simulate.results import Result, advice, facts, sensitivity, simulate
 from supervisor.simulate.scenario import DAY_S, Kind, Scenario
 from supervisor.simulate.world import World
+from tests.codes import has
 from tests.matrix import cases
 from tests.supervisor.simulate.rows import PATIENT, run
 
@@ -107,7 +108,7 @@ def test_the_journal_tells_the_same_ratio():
     world.run()
     at, history = world.pilot.history.at, world.pilot.history
     look = observations.training(at, world.members, world._step(), 0, told.step_s)
-    assert goodput.ettr(history, look, world.now) == pytest.approx(world.ledger.ettr, abs=0.005)
+    assert goodput.lost_time(history, look, world.now).ratio == pytest.approx(world.ledger.ettr, abs=0.005)
 
 
 # --- the real decisions
@@ -179,7 +180,7 @@ def test_a_run_without_progress_is_given_up_and_resumed_by_a_person():
     assert world.counts.gave_up > 0
     assert world.ledger.lost_s[Loss.STOPPED] > 3600
     assert world.ledger.lost_s[Loss.BACKOFF] > 0
-    assert any(body.reason.startswith("8 failures") for body in bodies(world, ev.StateChanged))
+    assert any(has(body.reason, "policy.budget", count=8) for body in bodies(world, ev.StateChanged))
 
 
 def test_the_same_fault_on_two_nodes_is_not_the_same_failure_twice():

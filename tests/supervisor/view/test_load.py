@@ -22,6 +22,7 @@ from supervisor.view.effective_state import as_seen, coming
 from supervisor.view.load import Reading, read
 from supervisor.view.snapshot import RunSeen
 from supervisor.view.unmanaged import Onlooker
+from tests.codes import has
 from tests.supervisor.conftest import bare_run, config_of
 
 NODES = ("n0", "n1")
@@ -91,7 +92,7 @@ def test_all_nodes_died_together_and_one_look_does_not_call_it_healthy(run) -> N
     _aged(run, 660.0, *NODES)
     verdict = _look(run)
     assert verdict.kind is VerdictKind.UNKNOWN
-    assert "no heartbeat from any node for 66" in verdict.reason
+    assert has(verdict.reason, "detect.all_silent", silent_s=pytest.approx(665, abs=5))
     assert verdict.reason.args["parts"][-1].code == "view.by_file_time"
     assert "心跳" in chinese(verdict.reason, {})
     assert "beat" not in chinese(verdict.reason, {})
@@ -101,7 +102,7 @@ def test_one_node_whose_beat_is_old_does_not_train(run) -> None:
     _aged(run, 120.0, "n1")
     verdict = _look(run)
     assert verdict.kind is VerdictKind.UNKNOWN
-    assert "no new heartbeat from n1" in verdict.reason
+    assert has(verdict.reason, "detect.heartbeat_unconfirmed", nodes="n1")
 
 
 def test_a_crash_that_nobody_answers_says_what_a_supervisor_would_do(run) -> None:
@@ -116,7 +117,7 @@ def test_a_crash_that_nobody_answers_says_what_a_supervisor_would_do(run) -> Non
     ("lang", "words"),
     [
         ("en", ("restart in place", "; once a supervisor runs: ", "supervise --root ")),
-        ("zh", ("（节点 n1）异常退出", "原地重启", "；需要先启动看护进程：", "supervise --root ")),
+        ("zh", ("原地重启", "；需要先启动看护进程：", "supervise --root ")),
     ],
 )
 def test_explain_of_a_crash_that_nobody_answers_names_the_command(run, root, lang, words) -> None:
@@ -126,6 +127,7 @@ def test_explain_of_a_crash_that_nobody_answers_names_the_command(run, root, lan
     )
     coming_next = said.stdout.splitlines()[-1]
     assert all(part in coming_next for part in words), said.stdout
+    assert "n1" in said.stdout.splitlines()[-2], "the line before states the failure"
 
 
 def test_the_headline_of_a_run_that_nobody_watches_is_what_the_look_shows(run) -> None:

@@ -16,7 +16,11 @@ from prometheus_client import generate_latest
 
 from contract.journaling.journal import JournalReader
 from contract.journaling.replay import fold
+from contract.messages import Message, join, with_codes
+from contract.messages.compose import because
+from contract.protocol.heartbeat import encode, read_beat
 from contract.protocol.metrics import merged
+from contract.states import Phase
 from supervisor.adapters.checkpoints import CheckpointReader
 from supervisor.cli.commands.explain import explain
 from supervisor.cli.commands.report import report
@@ -113,6 +117,14 @@ def lose_verdict(run):
     run.journal.write_bytes(run.journal.read_bytes().replace(b'"judged"', b"broken"))
 
 
+def lose_first_generation(run):
+    """As after a supervisor has adopted a run with a truncated journal."""
+    found = events(run)
+    second = [event for event in found if (event["kind"], event.get("generation")) == ("generation-went", 2)]
+    write_journal(run, [*found[:3], *second])
+    finish(run)
+
+
 VARIANTS = {
     "unreadable verdict": (lambda run: (finish(run), lose_verdict(run)), {"failures": None, "ettr": None}),
     "deleted checkpoints": (lambda run: delete_checkpoints(run, 80, 120), {"saved": 40}),
@@ -121,6 +133,7 @@ VARIANTS = {
     "truncated shard": (lambda run: os.truncate(checkpoint(run, 120) / "rank-1.json", 1), {"saved": 80}),
     "torn journal": (lambda run: os.truncate(run.journal, run.journal.stat().st_size - 20), {"saved": 120}),
     "truncated journal": (lambda run: write_journal(run, events(run)[:10]), {"failures": None, "ettr": None}),
+    "generation missing from the journal": (lose_first_generation, {"failures": None, "ettr": None}),
     "empty journal": (
         lambda run: write_journal(run, []),
         {"state": "unknown", "failures": None, "ettr": None},
@@ -217,10 +230,79 @@ def test_polling_notices_a_lost_shard_behind_an_unchanged_manifest(root, monkeyp
 def test_the_next_line_states_a_reason_once(root, printed, lang):
     stored_run(root)
     now, following = printed(explain, lang=lang).splitlines()[-2:]
-    assert following.count(now.split("：" if lang == "zh" else ": ", 2)[2]) == 1
-    actions = [Wait(until=1.0, reason=reason) for reason in ("disk", "disk", "twice: disk", "other")]
+    assert now.split("：" if lang == "zh" else ": ", 2)[2] not in following
+    reasons = ("disk", "disk", because("twice", "disk"), Message("policy.backoff", reason="disk"), "other")
+    actions = [Wait(until=1.0, reason=reason) for reason in reasons]
     line = next_line(build_view(look_at("r")), actions, lang)
     assert [line.count(word) for word in ("disk", "twice", "other")] == [1, 1, 1]
+
+
+def test_the_timeline_states_a_failure_once(root, printed):
+    run, cause = stored_run(root), "the fuse has blown"
+    failure = next(event for event in events(run) if event["kind"] == "judged")
+    append(
+        run,
+        **{key: failure[key] for key in failure.keys() - {"seq", "time"}}
+        | {"generation": 2, "reason": cause},
+    )
+    append(run, "state-changed", state="failed", **with_codes({"reason": because("giving up", cause)}))
+    append(run, "attempt-ended", attempt=1, job_state="ended-failed", reason=cause)
+    story = "\n".join(json.loads(printed(explain, as_json=True))["story"])
+    assert (story.count(cause), story.count("giving up")) == (1, 1)
+
+
+def test_a_pause_does_not_name_a_deleted_checkpoint(root, printed):
+    reason = join([Message("request.paused_by", by="li"), Message("request.newest_checkpoint", step=120)])
+    append(run := stored_run(root), "state-changed", state="paused", **with_codes({"reason": reason}))
+    delete_checkpoints(run, 120)
+    parts = json.loads(printed(status, as_json=True))["reason_args"]["parts"]
+    assert [part["args"] for part in parts] == [{"by": "li"}, {"step": 80}]
+
+
+@pytest.mark.parametrize("lang", ["en", "zh"])
+def test_status_truncates_an_endless_reason(root, printed, lang):
+    append(stored_run(root), "state-changed", state="failed", reason="x; {0} {y} }{; " * 20_000)
+    assert len(printed(status, lang=lang)) < 10_000
+
+
+def test_the_dashboard_says_that_a_finished_run_is_unreadable(root):
+    finish(run := stored_run(root))
+    run.config.write_text("[run")
+    [seen] = unmanaged.Refresher(root).refreshed([snapshot(run)])
+    [note] = RunPicture(run, lambda: None).paint(seen)["head"]["notes"]
+    assert all(str(run.config) in text for text in note)
+
+
+def silence(run):
+    """Make it the run of a script that reports no progress and writes no checkpoints that ciuic knows."""
+    kept = [event for event in events(run) if event["kind"] not in {"generation-resumed", "checkpoint-seen"}]
+    zeros = {"judged": {"step": 0}, "recovered": {"step": 0, "repeated_steps": 0}}
+    write_journal(run, [event | zeros.get(event["kind"], {}) for event in kept])
+    for path in (run.checkpoints, run.metrics):
+        shutil.rmtree(path)
+    for path in run.attempt(1).path.glob("resume-*"):
+        path.unlink()
+    beat = read_beat(path := run.attempt(1).beat("0"))
+    workers = tuple(replace(worker, step=0, phase=Phase.UNKNOWN) for worker in beat.workers)
+    path.write_bytes(encode(replace(beat, workers=workers)))
+
+
+@pytest.mark.usefixtures("frozen")
+@pytest.mark.parametrize("state", ["running", "completed"])
+def test_what_a_script_does_not_report_is_unknown(root, printed, state):
+    silence(run := stored_run(root))
+    if state == "completed":
+        finish(run)
+    facts = agreed(root, run, printed)
+    assert (facts["step"], facts["ettr"]) == (None, None)
+    [seen] = unmanaged.Refresher(root).refreshed([snapshot(run)])
+    picture = RunPicture(run, lambda: None).paint(seen)
+    incident = picture["incidents"]["1.1"]
+    assert (picture["head"]["moved_at"], incident["step"], incident["repeated"]) == (None, None, None)
+    assert picture["life"]["work"].keys() >= {"1.1 train", "1.2 train"}
+    assert not any(key[0] == "ciuic_run_last_progress_timestamp_seconds" for key in exported([seen]))
+    assert printed(status).split()[-1] == "-", "the step of the last rank"
+    assert "steps repeated" not in printed(explain)
 
 
 def test_alerts_without_a_receiver_are_off_not_failed(root, printed):

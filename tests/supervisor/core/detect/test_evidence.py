@@ -405,7 +405,7 @@ def test_alerts_and_the_story_show_path_and_digest() -> None:
         restart_s=1,
         repeated_steps=0,
     )
-    assert "当时的现场：rank 1 在 f (a.py:1)" in failures.recovered(history(HUNG, KEPT), back).text["zh"]
+    assert "调用栈：rank 1 在 f (a.py:1)" in failures.recovered(history(HUNG, KEPT), back).text["zh"]
     assert story(events(KEPT))[0].split("Z  ", 1)[1] == (
         "evidence in /r/evidence/g0001 (missing: n1)\n    rank 1 in f (a.py:1)\n    no flight recorder"
     )

@@ -115,7 +115,8 @@ def test_how_a_worker_ended(code: int, text: str, kind: str, cause: str) -> None
     assert (verdict.kind, verdict.cause) == (kind, cause)
     assert (verdict.suspects, verdict.nodes, verdict.step) == ((1,), ("n1",), 10)
     assert verdict.detected_s == pytest.approx(age_s + 0.4)
-    assert (text.partition(": ")[2] or "rank 1 on n1") in verdict.reason
+    assert (verdict.reason.args["rank"], verdict.reason.args["node"]) == (1, "n1")
+    assert text.partition(": ")[2] in verdict.reason
 
 
 def test_a_signal_in_a_beat_needs_no_record() -> None:
@@ -281,7 +282,7 @@ def test_a_job_in_the_queue_is_pending_however_long() -> None:
     verdict = look(seen(nodes=(), members=(), job=job(JobState.PENDING, reason="Resources"), watched_s=1e6))
     assert verdict.kind is VerdictKind.PENDING
     assert "Resources" in verdict.reason
-    assert "by itself" in look(seen(nodes=(), members=(), job=job(JobState.HELD))).reason
+    assert has(look(seen(nodes=(), members=(), job=job(JobState.HELD))).reason, "detect.held")
 
 
 def test_a_dead_agent_is_a_lost_node() -> None:
@@ -350,9 +351,10 @@ def waiting(idle: float = 29.0, **changes) -> NodeSeen:
 def test_the_rank_that_is_behind_is_the_suspect() -> None:
     verdict = look(seen(waiting(), stuck()))
     assert (verdict.kind, verdict.cause, verdict.suspects) == (VerdictKind.HUNG, Cause.HANG, (1,))
-    assert verdict.reason == (
-        "rank 1 on n1 made no progress in forward after step 10 for 30.0 s (limit 8.0 s, usual 1.0 s)"
-    )
+    assert has(verdict.reason, "detect.hung", phase="forward", step=10, idle_s=30.0)
+    assert has(verdict.reason, "detect.ranks_on", ranks="1", nodes="n1")
+    assert has(verdict.reason, "detect.timeout", seconds=8.0)
+    assert has(verdict.reason, "detect.usual", seconds=1.0)
     assert verdict.limits["limit_s"] == pytest.approx(8.0)
     assert verdict.detected_s == pytest.approx(30.4)
 
@@ -377,9 +379,8 @@ def test_who_is_behind(behind: dict, ahead: dict) -> None:
 def test_all_ranks_at_the_same_point_are_named_and_no_node_is_blamed() -> None:
     verdict = look(seen(waiting(29.0, phase=Phase.FORWARD), stuck(30.0)))
     assert (sorted(verdict.suspects), verdict.nodes) == ([0, 1], ())
-    assert verdict.reason == (
-        "all 2 ranks, at the same point, made no progress in forward after step 10 for 29.0 s (limit 8.0 s, usual 1.0 s)"
-    )
+    assert has(verdict.reason, "detect.hung", phase="forward", step=10, idle_s=29.0)
+    assert has(verdict.reason, "detect.all_ranks", count=2)
     assert verdict.signature == "hang|forward|everywhere"
 
 
@@ -503,10 +504,8 @@ def test_a_program_that_never_writes_its_page_is_not_called_hung() -> None:
 def test_starting_until_every_worker_has_done_a_step() -> None:
     nodes = (node(0), node(1, worker(1, step=0)))
     verdict = look(seen(*nodes))
-    assert (verdict.kind, verdict.reason) == (
-        VerdictKind.STARTING,
-        "1 of 2 workers have finished their first step",
-    )
+    assert verdict.kind is VerdictKind.STARTING
+    assert has(verdict.reason, "detect.first_step", count=1, total=2)
     assert look(seen(node(0), bare(1), watched_s=30.0)).kind is VerdictKind.STARTING
     assert look(seen(resume_step=None)).kind is VerdictKind.STARTING
     assert look(seen(node(0), node(1), resume_step=10)).kind is VerdictKind.STARTING
@@ -755,3 +754,12 @@ def test_spares_count_among_the_agents_that_are_awaited() -> None:
     nodes = tuple(bare(number) for number in range(config.job.nodes + 1))
     verdict = look(seen(*nodes, members=(), resume_step=None, watched_s=5.0, running_s=5.0), config=config)
     assert verdict.reason == Message("detect.agents_up", count=len(nodes), total=len(nodes))
+
+
+@pytest.mark.parametrize(
+    ("code", "reason"),
+    [(1, "detect.crashed_unreported"), (0, "detect.finished_unreported"), (75, "detect.saved_unreported")],
+)
+def test_the_end_of_workers_that_reported_nothing_names_no_step(code: int, reason: str) -> None:
+    exits = tuple(exit_of(rank, code, step=0, phase=Phase.UNKNOWN) for rank in (0, 1))
+    assert has(look(seen(exits=exits)).reason, reason)

@@ -10,7 +10,9 @@ from supervisor.core.messages.legacy import chinese, failures_of
 from supervisor.core.policy.decide import decide
 from supervisor.service.client import Outcome
 from supervisor.view.timeline import story
+from tests.cli import run_ciuic
 from tests.supervisor.core.world import World, small_config, training
+from tests.supervisor.view.stored import STORED
 
 
 def _scenes():
@@ -105,3 +107,22 @@ def test_reasons_with_other_peoples_words_keep_them() -> None:
     assert chinese(held, {}) == "作业 7 被挂起，不会自己开始（PENDING: PartitionNodeLimit）"
     assert chinese("attempt 2 is not submitted yet", {}) == "第 2 次提交尚未完成"
     assert chinese("resumed by li; nobody knows", {}) == "li 要求继续；nobody knows"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "supervise --root missing",
+        "supervise --root . --once",
+        "replay missing",
+        f"replay {STORED / '0.1.0'}",
+        "simulate --preset nope",
+        "simulate --mtbf 0",
+        "simulate --downtime nope",
+    ],
+)
+def test_commands_speak_chinese(command, tmp_path) -> None:
+    done = run_ciuic(*command.split(), "--lang", "zh", cwd=tmp_path)
+    lines = (done.stdout + done.stderr).splitlines()
+    assert lines
+    assert [line for line in lines if not re.search(r"[\u4e00-\u9fff]", line)] == []

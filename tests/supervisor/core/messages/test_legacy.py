@@ -137,11 +137,11 @@ def test_the_samples_to_skip_come_from_fields_or_from_released_text():
 def test_a_recorded_crash_is_fully_described_in_chinese():
     line = encode(events(judgement(*crash()))[0])
     recorded = decode(line).body
-    assert json.loads(line)["reason_code"] == code_of(recorded.reason) == "detect.crashed_with_cause"
+    assert json.loads(line)["reason_code"] == code_of(recorded.reason) == "detect.crashed"
     for fact in (
         "rank 1",
         "节点 n1",
-        "程序异常",
+        "异常退出",
         "退出码 1",
         "RuntimeError: bug",
         "前向",

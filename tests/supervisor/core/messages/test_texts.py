@@ -10,6 +10,7 @@ from contract.journaling import events as ev
 from contract.journaling.encoding import KINDS
 from contract.journaling.history import History
 from contract.journaling.replay import fold
+from contract.messages import Message
 from contract.states import Cause, JobState, Phase, RunState, VerdictKind
 from supervisor.core.alerting import failures, warnings
 from supervisor.core.detect.causes import End, explain, normalised
@@ -69,7 +70,7 @@ def test_a_failure_alert_says_who_what_and_what_is_done() -> None:
         "处理：原地重启（第 2 代），从第 8 步的检查点继续\n"
         "代价：发现用时 0.0 秒，约 0 步要重新训练\n"
         "最后输出：RuntimeError: bug\n"
-        "您需要做：无需操作，恢复后另行通知\n"
+        "无需操作，恢复后另行通知\n"
         "位置：第 1 次尝试，第 1 代；证据：runs/r/attempts/0001/evidence/g0001"
     )
     assert "restart in place (generation 2), from the checkpoint of step 8" in found.text["en"]
@@ -564,18 +565,18 @@ NO_KEY = ev.AlertFailed(id="a", errcode=0, reason="alerts are not configured (se
         (
             (_queued(receivers=()),),
             "Alert not sent (info): completed; no receiver is configured for info messages",
-            "未通知（提示）：训练完成；没有配置接收提示消息的接收方",
+            "告警未发送（提示）：训练完成；没有配置接收提示消息的接收方",
         ),
         (
             (_queued(), NO_KEY),
             "Alert not sent (info): completed; alerts are not configured (set KEY)",
-            "未通知（提示）：训练完成；没有配置告警接收方（请设置 KEY）",
+            "告警未发送（提示）：训练完成；没有配置告警接收方（请设置 KEY）",
         ),
-        ((_queued(),), "Alert pending (info): completed", "待通知（提示）：训练完成"),
+        ((_queued(),), "Alert pending (info): completed", "告警待发送（提示）：训练完成"),
         (
             (_queued(), ev.AlertTried(id="b", also=("a",))),
             "Alert sent (info): completed",
-            "通知（提示）：训练完成",
+            "告警已发送（提示）：训练完成",
         ),
     ],
 )
@@ -636,3 +637,11 @@ def test_time_to_think_stays_out_when_the_resumed_attempt_fails_too() -> None:
     )
     back = recovered(past, seen(node(0, attempt=3), node(1, attempt=3), attempt=3), NOW)
     assert back.restart_s == NOW - past.attempt(2).intended_at
+
+
+@pytest.mark.parametrize("language", ["en", "zh"])
+def test_the_final_alert_quotes_the_error_once(language) -> None:
+    error = "ValueError: the fuse has blown"
+    item = failure(reason=Message("detect.crashed_unreported", rank=1, node="n1", what=error), lines=(error,))
+    stop = Stop.of(Message("policy.config_error"), item.reason)
+    assert failures.stopped(history(), CONFIG, item, stop).text[language].count(error) == 1

@@ -121,7 +121,7 @@ def test_observe_only_tells_and_does_nothing() -> None:
     config = small_config(supervisor={"observe_only": True})
     actions = failed(failure(), config=config)
     assert names(actions) == ["Tell"]
-    assert "只观察" in actions[0].alert.text["zh"]
+    assert "仅监控" in actions[0].alert.text["zh"]
     asked = seen(requests=(Request(id="1", kind=RequestKind.PAUSE, by="li"),))
     assert not only(act(history(), asked, config), do.Answer).ok
 
@@ -144,7 +144,7 @@ def test_what_is_never_retried(item: ev.Judged) -> None:
 def test_the_same_failure_at_the_same_step_stops() -> None:
     actions = failed(failure(), failure())
     assert only(actions, do.SetState).state is RunState.FAILED
-    assert "2 times in a row at step 7" in only(actions, do.SetState).reason
+    assert has(only(actions, do.SetState).reason, "policy.repeated", count=2, step=7)
 
 
 @pytest.mark.parametrize(
@@ -190,7 +190,7 @@ def test_the_budget_of_application_failures() -> None:
     assert RunState.FAILED not in {
         getattr(action, "state", None) for action in failed(*items[:2], config=config)
     }
-    assert "3 failures" in only(failed(*items, config=config), do.SetState).reason
+    assert has(only(failed(*items, config=config), do.SetState).reason, "policy.budget", count=3)
 
 
 def test_the_wait_of_two_runs_differs() -> None:
@@ -275,7 +275,7 @@ def test_what_is_no_evidence_against_a_node(places, changes, why) -> None:
 def test_who_only_observes_says_so_when_it_would_stop() -> None:
     config = small_config(supervisor={"observe_only": True})
     (tell,) = failed(failure(cause="config"), config=config)
-    assert "只观察" in tell.alert.title["zh"]
+    assert "仅监控" in tell.alert.title["zh"]
     assert "only observed" in tell.alert.title["en"]
 
 
@@ -298,7 +298,9 @@ def test_infrastructure_has_a_budget_of_its_own() -> None:
     )
     lost = failure(verdict="node-lost", cause="node-failure", nodes=("n9",), signature="")
     assert names(failed(lost, config=config))[-1] == "Prepare"
-    assert "2 infrastructure failures" in only(failed(lost, lost, config=config), do.SetState).reason
+    assert has(
+        only(failed(lost, lost, config=config), do.SetState).reason, "policy.infrastructure_budget", count=2
+    )
 
 
 def test_the_wait_doubles_and_the_first_restart_does_not_wait() -> None:
@@ -521,7 +523,7 @@ def test_resume_with_settings_changes_them_first_and_only_while_nothing_runs() -
     cut_off = history(*bodies, changed, ev.StateChanged(state="pending", reason="resumed by li"))
     assert only(act(cut_off, asked), do.Answer).ok
     running = act(history(), seen(requests=(asking,)))
-    assert "pause it first" in only(running, do.Answer).outcome
+    assert has(only(running, do.Answer).outcome, "request.pause_first")
 
 
 def test_whoever_pauses_a_program_that_does_not_listen_is_told_that_nothing_was_saved() -> None:
@@ -547,7 +549,8 @@ def test_what_is_set_while_it_trains_is_journalled_before_control_json_follows()
     assert (on.order, on.reason) == ("", "lr_factor=0.5"), "at once: nobody may come back"
     assert (passed.kind, passed.order) == ("checkpoint", "7")
     assert answer.events == (ev.HotSet(values={"lr_factor": 0.5}, by="li"),)
-    assert answer.outcome == "lr_factor=0.5 from the next step boundary on; a checkpoint after the next step"
+    assert has(answer.outcome, "request.set_now", values="lr_factor=0.5")
+    assert has(answer.outcome, "request.checkpoint_next")
     killed_between = act(history(*answer.events), seen())
     assert names(killed_between) == ["PassOn"]
     refused = only(act(history(), seen(requests=(set_request("model.layers=3"),))), do.Answer)
