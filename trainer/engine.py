@@ -30,6 +30,9 @@ _SCALING = {
     "min_loss_scale": 1,
 }
 
+# DeepSpeed's guards against optimizers from outside. Ours all are, even those that its JSON selects.
+_ANY_OPTIMIZER = {"zero_allow_untested_optimizer": True, "zero_force_ds_cpu_optimizer": False}
+
 
 def deepspeed_config(config: RunConfig, *, ranks: int) -> dict[str, Any]:
     """DeepSpeed's JSON for this run: ours, overlaid by the user's own keys.
@@ -52,8 +55,6 @@ def deepspeed_config(config: RunConfig, *, ranks: int) -> dict[str, Any]:
         "data_types": {"grad_accum_dtype": "fp32"},
         "bf16": {"enabled": dtype in {"bf16", "fp8"}, "check_grad_overflow": True},
         "fp16": {"enabled": dtype == "fp16", **_SCALING},
-        "zero_allow_untested_optimizer": True,
-        "zero_force_ds_cpu_optimizer": False,
         "steps_per_print": 1 << 62,  # our own metrics tell the progress
         "timers": {"throughput": {"enabled": False}},  # it waits for the device in every micro-batch
         "zero_optimization": {
@@ -77,7 +78,7 @@ def deepspeed_config(config: RunConfig, *, ranks: int) -> dict[str, Any]:
         ours["zero_optimization"]["offload_optimizer"] = {"device": "cpu"}
     if config.deepspeed.offload_param:
         ours["zero_optimization"]["offload_param"] = {"device": "cpu"}
-    merged = _overlay(ours, theirs)
+    merged = _overlay(ours, theirs) | _ANY_OPTIMIZER
     for key, where in OWNED.items():
         if merged[key] != ours[key]:
             raise ConfigError(f"[deepspeed] {key} is {merged[key]}, but {where} makes it {ours[key]}")

@@ -43,7 +43,8 @@ def form(engine: Any) -> str:
     named = isinstance(inner, Muon | Elementwise) or type(inner) is torch.optim.Adam
     update = f" {type(inner).__name__.lower()}" if named else ""
     apart = f" experts/{shares(engine.module)}" if shares(engine.module) > 1 else ""
-    return f"zero-{engine.zero_optimization_stage()} {type(engine.optimizer).__name__}{update}{apart}"
+    order = " round-robin" if getattr(engine.optimizer, "round_robin_gradients", False) else ""
+    return f"zero-{engine.zero_optimization_stage()} {type(engine.optimizer).__name__}{update}{apart}{order}"
 
 
 def shares(module: torch.nn.Module) -> int:
@@ -82,6 +83,8 @@ def _places(engine: Any) -> Iterator[Place]:
     named = dict(engine.module.named_parameters())
     if hasattr(zero, "fp32_partitioned_groups_flat"):
         yield from _sliced(zero, named)
+    elif getattr(zero, "round_robin_gradients", False):
+        yield from _round_robin(zero, named)
     elif hasattr(zero, "update_lp_params"):
         yield from _consecutive(zero, named)
     else:
@@ -102,6 +105,24 @@ def _consecutive(zero: Any, named: dict[str, Any]) -> Iterator[Place]:
                 keeper=masters[part.param_group_index],
                 offset=part.hp_fragment_address.start,
             )
+
+
+def _round_robin(zero: Any, named: dict[str, Any]) -> Iterator[Place]:
+    """With `round_robin_gradients` DeepSpeed reorders each group, but not the mapping that `_consecutive` reads."""
+    names = {id(parameter): name for name, parameter in named.items()}
+    for slot, master in enumerate(_masters(zero)):
+        first = dist.get_rank(zero.real_dp_process_group[slot]) * master.numel()
+        laid = zip(zero.round_robin_bit16_groups[slot], zero.round_robin_bit16_offsets[slot], strict=True)
+        for parameter, at in laid:
+            start, end = max(first, at), min(first + master.numel(), at + parameter.numel())
+            if start < end:
+                yield Place(
+                    name=names[id(parameter)],
+                    start=start - at,
+                    weight=master.data.narrow(0, start - first, end - start),
+                    keeper=master,
+                    offset=start - first,
+                )
 
 
 def _sliced(zero: Any, named: dict[str, Any]) -> Iterator[Place]:

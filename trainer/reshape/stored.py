@@ -229,17 +229,20 @@ class _Consecutive(_Divided):
             raise ReadError("it was written with zero_optimization.parameter_alignment, which is not read")
         for slot, told in enumerate(found["param_slice_mappings"]):
             mine = {name: (piece.start, piece.numel) for name, piece in told.items()}
-            if mine != self._pieces(rank, slot):
+            names = list(self._groups[slot])
+            # With round_robin_gradients the tensors lie in the order of the shapes, but this table ignores that.
+            if mine not in (self._pieces(rank, slot, names), self._pieces(rank, slot, sorted(names))):
                 raise ReadError(
                     f"the optimizer's file of rank {rank} holds other parts of group {slot}: {mine}"
                 )
 
-    def _pieces(self, rank: int, slot: int) -> dict[str, tuple[int, int]]:
-        """Name → (start, length) of what this rank keeps of each parameter of the group."""
-        first, pieces = rank // self._share(slot) * self._parts[slot], {}
-        for name, shape in self._groups[slot].items():
-            start = max(first, self._starts[name])
-            end = min(first + self._parts[slot], self._starts[name] + math.prod(shape))
+    def _pieces(self, rank: int, slot: int, names: Sequence[str]) -> dict[str, tuple[int, int]]:
+        """Name → (start, length) of what this rank keeps of each parameter of the group, if they lie in this order."""
+        first, pieces, at = rank // self._share(slot) * self._parts[slot], {}, 0
+        for name in names:
+            start = max(first, at)
+            at += math.prod(self._groups[slot][name])
+            end = min(first + self._parts[slot], at)
             if start < end:
                 pieces[name] = (start - first, end - start)
         return pieces
