@@ -1,5 +1,6 @@
 """Sort the keys of a DeepSpeed JSON into usable ones, ones without effect, and unsupported features."""
 
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -27,6 +28,19 @@ _UNSUPPORTED: Mapping[str, str] = {
     "weight_quantization": "deepspeed.inference",
     "zero_optimization.zenflow": "deepspeed.delayed_updates",
 }
+# Key → (the value that the trainer needs, the reason). None of them changes what is computed.
+_FIXED: Mapping[str, tuple[object, str]] = {
+    "zero_optimization.compute_grad_norm": (True, "deepspeed.norm_required"),
+    "zero_optimization.elastic_checkpoint": (False, "deepspeed.own_checkpoints"),
+    "zero_optimization.load_from_fp32_weights": (True, "deepspeed.own_checkpoints"),
+    "zero_optimization.parameter_alignment": (False, "deepspeed.own_checkpoints"),
+    "zero_optimization.pipeline_loading_checkpoint": (False, "deepspeed.own_checkpoints"),
+    "zero_optimization.offload_optimizer.ratio": (1, "deepspeed.whole_offload"),
+    "zero_optimization.offload_optimizer.super_offload": (False, "deepspeed.whole_offload"),
+}
+_GPU_ONLY = frozenset(
+    f"zero_optimization.zero_quantized_{part}" for part in ("weights", "gradients", "nontrainable_weights")
+)
 _TOP_LEVEL = KNOWN | {"scheduler", "torch_autocast"}
 _KEYS: Mapping[str, frozenset[str]] = {"": _TOP_LEVEL, "scheduler": frozenset({"type", "params"}), **TABLES}
 _OPEN_TABLES = frozenset({"optimizer.params", "scheduler.params", "torch_autocast", "expert_parallel", "aio"})
@@ -49,7 +63,7 @@ def _table(translation: Translation, parent: str, table: Mapping[str, Any]) -> d
         name = f"{parent}.{key}" if parent else key
         if reason := _refusal(name):
             translation.problems.append(located(f"deepspeed.{origin}.{name}", reason))
-        elif reason := _without_effect(parent, key, value):
+        elif reason := _without_effect(parent, key) or _overruled(translation, name, value):
             translation.ignore(name, reason)
         elif name not in _KEYS and name not in _OPEN_TABLES:
             kept[key] = _number(translation, name, value) if parent in _NUMERIC else value
@@ -68,9 +82,23 @@ def _refusal(name: str) -> str:
     return Message("deepspeed.removed") if name in REMOVED else ""
 
 
-def _without_effect(parent: str, key: str, value: Any) -> str:
+def _overruled(translation: Translation, name: str, value: Any) -> str:
+    """Why this value of a known key is not passed on, "" if it is."""
+    if value == AUTO:
+        return ""
+    if name in _FIXED:
+        needed, code = _FIXED[name]
+        return "" if coerce(value, type(needed)) == needed else Message(code)
+    if name in _GPU_ONLY and coerce(value, bool) and not translation.config.job.gpus_per_node:
+        return Message("deepspeed.gpu_only")
+    if name == "steps_per_print" and not (isinstance(value, int | float) and 0 < value < math.inf):
+        return Message("deepspeed.csv_monitor")
+    return ""
+
+
+def _without_effect(parent: str, key: str) -> str:
     if key in _KEYS[parent]:
-        return Message("deepspeed.norm_required") if key == "compute_grad_norm" and not value else ""
+        return ""
     if parent or key not in NOT_PASSED:
         return unknown_key(key, _KEYS[parent])
     return why_not_passed(key)

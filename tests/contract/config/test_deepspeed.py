@@ -152,6 +152,22 @@ def test_any_two_of_the_batch_give_the_third(tmp_path: Path) -> None:
             "[memory] recompute",
         ),
         ({"wandb": {"enabled": True}}, "wandb", "[trackers]"),
+        ({"steps_per_print": "inf"}, "steps_per_print", "metrics"),
+        (
+            {"zero_optimization": {"elastic_checkpoint": True}},
+            "zero_optimization.elastic_checkpoint",
+            "reshard",
+        ),
+        (
+            {"zero_optimization": {"zero_quantized_weights": True}},
+            "zero_optimization.zero_quantized_weights",
+            "GPUs",
+        ),
+        (
+            {"zero_optimization": {"stage": 3, "offload_optimizer": {"device": "cpu", "ratio": 0.3}}},
+            "zero_optimization.offload_optimizer.ratio",
+            "whole optimizer",
+        ),
         ({"flops_profiler": {"enable": True}}, "flops_profiler.enable", 'did you mean "enabled"?'),
         (
             {"zero_optimization": {"offload_param": {"device": "cpu", "pin_memry": 1}}},

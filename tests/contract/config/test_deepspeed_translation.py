@@ -106,7 +106,7 @@ def test_a_custom_script_may_use_what_the_trainer_cannot(translate):
         ('{"a":' * 3000 + "1" + "}" * 3000, Coded("config.too_deep")),
         ('{"a":' * 300 + "1" + "}" * 300, Coded("config.too_deep")),
         ("{}" + " " * (1 << 20), Coded("config.file_too_large")),
-        ('{"steps_per_print": NaN}', Coded("deepspeed.not_storable")),
+        ('{"aio": {"block_size": NaN}}', Coded("deepspeed.not_storable")),
         ("", Coded("config.not_json")),
         ("{ /* never closed", Coded("config.not_json")),
         (
