@@ -56,6 +56,11 @@ class LibraryTokenizer:
         numbers: list[int] = self.library.encode(text).ids
         return numbers
 
+    def cache_words(self, count: int) -> None:
+        """Keep the tokens of this many distinct words. Only speed depends on it, and WordPiece has no cache."""
+        if resize := getattr(self.library.model, "_resize_cache", None):
+            resize(count)
+
     def file_content(self) -> str:
         """tokenizer.json, as transformers and the tokenizers package read it."""
         content: str = self.library.to_str(pretty=True)

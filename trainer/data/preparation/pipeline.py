@@ -1,5 +1,6 @@
 """Runs a preparation: find the files, encode them in parallel, write the shards, publish the directory."""
 
+import os
 import time
 from collections.abc import Sequence
 from contextlib import closing
@@ -34,8 +35,12 @@ from trainer.data.preparation.splits import require_enough
 from trainer.data.preparation.summary import Outcome, describe_note
 from trainer.data.preparation.vocabulary import own_tokenizer, resolve_tokenizer
 from trainer.data.preparation.workers import ordered_map
+from trainer.data.tokenizer import LibraryTokenizer
 
 CHECKPOINT_INTERVAL_S = 2.0
+# The tokenizer's word cache never evicts, so a larger one saves merges. A Chinese clause can take 2 kB in it.
+_CACHED_WORDS_IN_ALL = 130_000
+_CACHED_WORDS_AT_LEAST = 10_000  # the library's default
 
 
 def run(
@@ -142,6 +147,9 @@ class _Job:
 
     def encode(self, workers: int, progress: Progress) -> None:
         progress("prepare.stage_tokenizing", self._state.position.done, self._plan.size)
+        workers = workers or len(os.sched_getaffinity(0))
+        if isinstance(tokenizer := self._encoder.tokenizer, LibraryTokenizer):
+            tokenizer.cache_words(max(_CACHED_WORDS_IN_ALL // workers, _CACHED_WORDS_AT_LEAST))
         saved = time.monotonic()
         with (
             closing(self._plan.batches(self._state.position)) as batches,

@@ -23,12 +23,12 @@ _inherited: list[Callable[[Any], Any]] = []  # in a worker: its function, which 
 def ordered_map(
     function: Callable[[Task], Result], tasks: Iterator[Task], workers: int
 ) -> Generator[Result, None, None]:
-    """Like `map`, with a bounded number of tasks in flight. `workers` 0 uses every available core."""
-    first = list(islice(tasks, max(workers or len(os.sched_getaffinity(0)), 2)))
+    """Like `map`, with a bounded number of tasks in flight."""
+    first = list(islice(tasks, max(workers, 2)))
     if len(first) < 2:
         yield from map(function, first)
         return
-    count = min(len(first), workers or len(os.sched_getaffinity(0)))
+    count = min(len(first), workers)
     pending: deque[Future[Result]] = deque()
     with _pool(function, count) as pool:
         for task in chain(first, tasks):
