@@ -13,8 +13,10 @@ from contract.config import RunConfig
 from contract.journaling.history import History
 from contract.layout import RunDir
 from contract.messages import Message
+from contract.messages.compose import aside
 from contract.states import JobState
 from slurm.scheduler.queue import Job, JobSeen, LocalQueue, QueueClient, SlurmQueue
+from supervisor.core.messages.labels import label
 from supervisor.core.model.observation import JobLook
 
 _PATIENCE_S = 30.0  # a client may take so long before it gives up
@@ -91,11 +93,13 @@ class Queues:
             return JobLook(state=JobState.UNKNOWN, reason=reason, job_id=job.job_id, age_s=waited)
         age = now - known.at
         if age > _BACK_OFF * queue_s + _PATIENCE_S:
-            reason = Message("daemon.slurm_stale", seconds=age, state=known.seen.state)
-            reason += f" ({excuse})" if excuse else ""
-            return JobLook(state=JobState.UNKNOWN, reason=reason, job_id=known.seen.job_id, age_s=age)
+            reason = Message("daemon.slurm_stale", seconds=age, state=label("job", known.seen.state))
+            return JobLook(
+                state=JobState.UNKNOWN, reason=aside(reason, excuse), job_id=known.seen.job_id, age_s=age
+            )
         if known.seen.state is JobState.GONE and job.job_id and now - self._wanted_at[job] < _SETTLE_S:
-            return JobLook(state=JobState.UNKNOWN, reason=f"{known.seen.reason} (yet)", job_id=job.job_id)
+            reason = Message("daemon.job_not_listed", reason=known.seen.reason)
+            return JobLook(state=JobState.UNKNOWN, reason=reason, job_id=job.job_id)
         return look_of(known.seen, age)
 
     def _due(self, now: float, queue_s: float) -> bool:

@@ -400,8 +400,8 @@ class Supervision:
         wait = min(_BACKOFF_MAX_S, 2.0 ** (self._broken - 1))
         self.due_at = self._world.monotonic() + wait
         where = traceback.extract_tb(error.__traceback__)[-1]
-        what = f"{type(error).__name__}: {error}"
-        place = f"{Path(where.filename).name} line {where.lineno}"
+        what = because(type(error).__name__, str(error))
+        place = f"{Path(where.filename).name}:{where.lineno}"
         self._say(Message("daemon.reconcile_failed", location=place, error=what, seconds=wait))
         if self._broken >= _TELL_AFTER:
             self._tell_people(what)

@@ -8,7 +8,7 @@ from contract.journaling.history import History
 from contract.messages import Message, join
 from contract.protocol.requests import Request, RequestKind
 from supervisor.core.messages.events import user
-from supervisor.core.messages.labels import label
+from supervisor.core.messages.labels import labels
 from supervisor.core.model.actions import Answer
 
 MOST_S = 7 * 86_400.0  # a silence that somebody forgets must end by itself
@@ -28,7 +28,8 @@ def _acknowledge(history: History, request: Request) -> Answer:
     if not keys:
         return Answer(request=request, outcome=Message("request.no_incident"), ok=False)
     who = user(request.by)
-    what = join((label("cause", key.removeprefix("failure:")) for key in keys), "list")
+    causes = [labels("cause").get(key.partition(":")[2], "") for key in keys]  # other keys are internal names
+    what = join(causes, "list") or Message("request.incident")
     return Answer(
         request=request,
         outcome=Message("request.acknowledged", by=who, causes=what),

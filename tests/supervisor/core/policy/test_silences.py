@@ -40,6 +40,9 @@ def test_an_acknowledgement_names_who_and_what() -> None:
     assert answer.events == (ev.AlertsAcknowledged(by="li", keys=("failure:hang",)),)
     assert has(answer.outcome, "request.acknowledged", by="li", causes="hang")
     assert not heard(history(), [ACK], NOW)[0].ok
+    stopped = ev.AlertQueued(id="s", key="stopped:1.1", severity="critical", title={}, text={})
+    (answer,) = heard(history(failure(cause="hang"), TOLD, stopped), [ACK], NOW)
+    assert has(answer.outcome, "request.acknowledged", causes="hang")
 
 
 def _decided(told: History, observation, config=None):
