@@ -165,7 +165,7 @@ def test_looking_changes_nothing(place) -> None:
     chinese = place.ciuic("explain", run.run_id, "--lang", "zh").stdout
     _no_english(chinese)
     assert "目标 10 步" in chinese
-    assert "通知（提示）：" in chinese
+    assert "告警已发送（提示）：" in chinese
     detail = place.ciuic("status", run.run_id[:12])
     assert "Finished" in detail.stdout
     story = place.ciuic("explain", run.run_id)
