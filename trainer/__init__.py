@@ -1,4 +1,4 @@
-"""The DeepSpeed training program. Started by name, never imported by the other packages."""
+"""The DeepSpeed training program, which the other packages start but never import."""
 
 from runpy import run_path
 

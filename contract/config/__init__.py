@@ -1,4 +1,4 @@
-"""The configuration of a run: one file per section, one place that reads, checks and writes the whole."""
+"""Loading, validating and storing the configuration of a run."""
 
 from contract.config.load import ConfigError, Problem, digest, dump, load, parse, read_resolved
 from contract.config.run_config import RunConfig

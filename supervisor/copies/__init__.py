@@ -1,1 +1,1 @@
-"""The copier: a process of low priority that brings the newest checkpoint to another place, once, and ends."""
+"""The low-priority process that replicates the newest checkpoint and exits."""

@@ -1,1 +1,1 @@
-"""Measurements between ranks, started by name: collectives, and pairs of nodes."""
+"""Benchmarks of collectives, node pairs and data reads."""

@@ -1,1 +1,1 @@
-"""Profiles of a few steps. `capture` records inside the rank; `__main__` sums a trace up in a process of its own."""
+"""Capturing a profile of a few steps and summarizing its trace."""

@@ -1,1 +1,1 @@
-"""Carrying a checkpoint over into an engine of another shape: other ranks, another ZeRO stage, another model."""
+"""Resharding a checkpoint for another number of ranks, ZeRO stage or model."""

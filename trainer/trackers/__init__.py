@@ -1,1 +1,1 @@
-"""The figures of each step for TensorBoard (`curves`) and for services on the network (`services`). No torch in here."""
+"""Sending step metrics to TensorBoard, Weights & Biases and SwanLab, without torch."""

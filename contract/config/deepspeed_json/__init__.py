@@ -1,1 +1,1 @@
-"""Translation of a DeepSpeed JSON file into recipe settings. `contract.config.deepspeed_json.apply` is the entry point."""
+"""Translation of a DeepSpeed JSON file into recipe settings, starting at `apply`."""

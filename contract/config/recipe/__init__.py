@@ -1,1 +1,1 @@
-"""Recipes as people write them: encodings, spellings of values, `~` and variables. Never applied to stored runs."""
+"""Recipes as people write them: encodings, spellings of values, `~` and variables."""
