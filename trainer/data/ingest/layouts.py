@@ -155,8 +155,8 @@ def _further_prompts(fields: Mapping[str, Any], first: str) -> list[str]:
 
 
 def _chosen(record: dict[str, Any], chosen: Sequence[tuple[str, str]]) -> Conversation:
-    fields = {key: record[key] for key in ("system", "tools", "history") if key in record}
-    prompts = []
+    fields: dict[str, Any] = {key: record[key] for key in ("system", "tools", "history") if key in record}
+    prompts: list[str] = []
     for role, key in chosen:
         value = _lookup(record, key)
         name = f"prompt {len(prompts)}" if role == "prompt" else role
