@@ -104,7 +104,7 @@ def test_who_is_named_has_its_own_line_and_the_reason(tmp_path):
     [own] = [line for line in english.splitlines() if f"{path}:2" in line]
     assert "SeqNum=41" in own, "its line is shown, and not as a victim's"
     assert "First to fail" not in english
-    assert "where all do, whose number (SeqNum) is the lowest" in english
+    assert "the one with the lowest SeqNum" in english
     assert "rank 1（集合通信序号最小）" in chinese
     path.write_text(timed_out(0, 10, 42) + timed_out(2, 12, 42))
     english = _run(str(path), "--lang", "en").stdout
