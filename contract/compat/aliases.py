@@ -41,7 +41,7 @@ MODULES = {
     "contract.metrics": "contract.protocol.metrics",
     "contract.outbox": "contract.journaling.outbox",
     "contract.packing": "contract.data.packing",
-    "contract.page": "contract.protocol.progress_record",
+    "contract.page": "ciuic_progress",
     "contract.plain": "contract.errors",
     "contract.profile": "contract.protocol.profile",
     "contract.requests": "contract.protocol.requests",

@@ -19,6 +19,8 @@ from contract.layout import RunDir
 from supervisor.core.messages.failures import sentence
 from supervisor.core.messages.labels import label
 from supervisor.view.labels import command_name
+from supervisor.view.load import read
+from supervisor.view.run_view import view_of
 
 _PLAIN_EVERY_S = 5.0
 
@@ -91,7 +93,7 @@ class Display:
         *,
         seconds: float,
     ) -> None:
-        """What each fault cost, and where everything is. Effective time counts each step once, at its own length."""
+        """What each fault cost, and where everything is."""
         table = Table(title=self._text("title"), title_justify="left")
         for name in ("fault", "detect", "restart", "repeated"):
             table.add_column(self._text(name))
@@ -100,10 +102,11 @@ class Display:
                 str(number), f"{item.detect_s:.1f} s", f"{item.restart_s:.1f} s", str(item.repeated_steps)
             )
         self._console.print(table)
-        share = sum(row["step_s"] for row in rows) / seconds
-        self._console.print(
-            f"{self._text('effective')}: {self._text('effective_of', share=share, seconds=seconds)}"
-        )
+        now = time.time()
+        share = view_of(read(run, now, time.monotonic(), slurm=None), now, supervised=False).ettr
+        if share is not None:
+            effective = self._text("effective_of", share=share, seconds=seconds)
+            self._console.print(f"{self._text('effective')}: {effective}", soft_wrap=True)
         values = [row["val_loss"] for row in rows if "val_loss" in row]
         if rows and values:
             self._console.print(

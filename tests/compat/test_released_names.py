@@ -88,6 +88,11 @@ def test_an_alias_hides_no_current_module():
     assert [new for new in [*MODULES.values(), *FALLBACKS, *FALLBACKS.values()] if not exists(new)] == []
 
 
+def test_a_patch_through_a_released_path_reaches_the_running_code(monkeypatch):
+    monkeypatch.setattr("contract.page.VARIABLE", "PATCHED")
+    assert importlib.import_module("ciuic_progress").VARIABLE == "PATCHED"
+
+
 def test_a_released_module_runs_as_a_program():
     command = [sys.executable, "-P", "-m", "supervisor.demo.robot", "--help"]
     assert "usage:" in subprocess.run(command, capture_output=True, text=True, check=True).stdout

@@ -11,6 +11,7 @@ import pytest
 
 from contract.config import load
 from contract.installation import missing_extra, operators_directory
+from contract.layout import Root
 from contract.messages import code_of
 from slurm.agent.workers.group import Program
 from supervisor.demo import scenario
@@ -21,6 +22,7 @@ from supervisor.service import unit
 from tests.cli import run_ciuic
 from tests.compat.public_names import PACKAGES
 from tests.install.environment import CHECKOUT, run
+from tests.supervisor.view.stored import finish, stored_run
 
 
 @pytest.mark.parametrize("lang", ["en", "zh"])
@@ -39,6 +41,13 @@ def test_init_keeps_the_command_and_overwrites_nothing(tmp_path, lang):
 def test_an_unknown_home_directory_is_one_line(tmp_path, command):
     done = run_ciuic(*command.split(), "~no-such-user/runs", cwd=tmp_path)
     assert (done.returncode, len(done.stderr.splitlines())) == (1, 1), done.stderr
+
+
+def test_the_demo_reports_the_effective_training_time_that_explain_shows(tmp_path, capsys):
+    finish(stored := stored_run(Root(path=tmp_path)), "completed")
+    Display("en").summary(stored, [], [], [], seconds=500)
+    (figure,) = re.findall(r"effective training time: \S+%", capsys.readouterr().out)
+    assert figure in run_ciuic("explain", stored.run_id, "--root", tmp_path, "--lang", "en").stdout
 
 
 def test_the_demo_runs_the_recipe_of_the_checkout(tmp_path):
