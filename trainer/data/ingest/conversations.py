@@ -11,6 +11,7 @@ from trainer.data.ingest.messages import (
     as_list,
     as_messages,
     as_text,
+    has_loss,
     is_call,
     is_false,
     parse_message,
@@ -74,7 +75,8 @@ def _pair(turn: Any) -> list[ChatMessage]:
     if isinstance(turn, dict) and "role" not in turn and "from" not in turn:
         for prompt, answer in _PAIRS:
             if prompt in turn and answer in turn:
-                return exchange(turn, [prompt], answer).messages
+                *context, last = exchange(turn, [prompt], answer).messages
+                return [*context, last if has_loss(turn) else last | {"weight": 0}]
     return []
 
 

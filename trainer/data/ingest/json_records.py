@@ -6,6 +6,7 @@ pyarrow's JSON reader cannot stream arrays, forces one schema on all records and
 import json
 import re
 from collections.abc import Iterable, Iterator
+from itertools import chain, islice
 from typing import Any
 
 from contract.messages import Message
@@ -17,6 +18,7 @@ _SPACE = re.compile(r"[ \t\r\n\ufeff]*")  # concatenated files have a byte order
 _STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"')
 _WRAPPER_KEYS = ("data", "instances", "records", "examples", "items", "rows")
 _LONGEST_LITERAL = 16
+_MOST_TURNS = 150
 
 
 class JsonRecords:
@@ -31,7 +33,7 @@ class JsonRecords:
         is_first = True
         while character := self._peek():
             if character == "[":
-                yield from self._array()
+                yield from self._array(is_first=is_first)
             else:
                 line, value = self._value()
                 is_table = is_first and isinstance(value, dict) and not self._peek()
@@ -39,14 +41,21 @@ class JsonRecords:
                     yield line, record
             is_first = False
 
-    def _array(self) -> Iterator[tuple[int, Any]]:
-        elements = self._elements()
-        first = next(elements, None)
-        if first and is_message(first[1]):
-            yield first[0], [first[1], *(message for _, message in elements)]
-        elif first:
-            yield first
-            yield from elements
+    def _array(self, *, is_first: bool) -> Iterator[tuple[int, Any]]:
+        line, elements = self._line, self._elements()
+        head = list(islice(elements, 1))
+        if head and is_message(head[0][1]):
+            yield head[0][0], [message for _, message in chain(head, elements)]
+            return
+        if head and _is_turn(
+            head[0][1]
+        ):  # Baidu Qianfan's JSONL: each line lists the turns of one conversation
+            head += islice(elements, _MOST_TURNS)
+            is_one_line = len(head) <= _MOST_TURNS and self._line == line
+            if is_one_line and all(_is_turn(turn) for _, turn in head) and (not is_first or self._peek()):
+                yield line, {"messages": [turn for _, turn in head], "system": head[0][1].get("system")}
+                return
+        yield from chain(head, elements)
 
     def _elements(self) -> Iterator[tuple[int, Any]]:
         self._position += 1
@@ -104,6 +113,10 @@ class JsonRecords:
 
     def _invalid(self, reason: str) -> PrepareError:
         return PrepareError(Message("prepare.invalid_json", name=self._name, line=self._line, reason=reason))
+
+
+def _is_turn(value: Any) -> bool:
+    return isinstance(value, dict) and value.keys() - {"system", "weight"} == {"prompt", "response"}
 
 
 def _unwrap(value: Any) -> list[Any]:

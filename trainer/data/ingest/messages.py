@@ -175,7 +175,7 @@ def _assistant_message(turn: ChatMessage, content: Any, is_call: bool) -> ChatMe
         )
         content = [part for part in content if part not in parts]
     message: ChatMessage = {"role": "assistant", "content": as_text(content, "content")}
-    if not all(_is_on(turn[key], key) for key in _LOSS_SWITCHES if key in turn):
+    if not has_loss(turn):
         message["weight"] = 0
     for thought in thoughts:
         if isinstance(thought, str) and thought.strip().lower() not in _REASONING_MODES:
@@ -183,6 +183,11 @@ def _assistant_message(turn: ChatMessage, content: Any, is_call: bool) -> ChatMe
     if calls := as_list(calls, "tool_calls"):
         message["tool_calls"] = [_parse_call(call) for call in calls]
     return message
+
+
+def has_loss(turn: dict[str, Any]) -> bool:
+    """False if a key such as `weight` excludes the turn's answer from training."""
+    return all(_is_on(turn[key], key) for key in _LOSS_SWITCHES if key in turn)
 
 
 def _is_on(switch: Any, name: str) -> bool:

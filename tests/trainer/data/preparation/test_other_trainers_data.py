@@ -180,6 +180,16 @@ def test_messages_in_a_json_column(tmp_path):
     assert '«[f{"x": null}]' in masked(target)
 
 
+def test_each_line_of_qianfan_data_is_one_conversation(tmp_path):
+    turns = [{"system": "s", "prompt": "q", "response": "a", "weight": 0}, {"prompt": "r", "response": "b"}]
+    _, _, *option = arguments(tmp_path, [], template())
+    lines = prepared(tmp_path / "lines", write(tmp_path / "a.jsonl", jsonl([turns, turns])), *option)
+    assert (lines["documents"]["train"], masked(tmp_path / "lines").count("«")) == (2, 2)
+    assert masked(tmp_path / "lines").count("«b") == 2
+    array = prepared(tmp_path / "array", write(tmp_path / "a.json", json.dumps([turns[1]] * 3)), *option)
+    assert array["documents"]["train"] == 3
+
+
 def test_a_template_in_a_json_file(tmp_path):
     file = write(tmp_path / "chat_template.json", json.dumps({"chat_template": "T" + template()}))
     prepared(*arguments(tmp_path, [chat("q", "a")], template()), "--chat-template", file)
