@@ -27,6 +27,7 @@ sys.path.insert(
 from benchmarks.document import put
 from benchmarks.throttle import slowed
 from contract import config as configuration
+from contract.messages import restore_codes
 
 HERE = Path(__file__).resolve().parents[1]
 STEPS, LAST = 60, 20  # the last ones are measured: by then the plan has settled
@@ -111,9 +112,7 @@ def compared(ranks: int, factor: float) -> Row:
         fixed=speed(fixed),
         balanced=speed(balanced),
         settled=int(str(last["step"])) if last else 0,
-        plan=str(last["batch_change"]).rsplit(" of ", 1)[1].removesuffix(" a rank")
-        if last
-        else "as configured",
+        plan=restore_codes(last)["batch_change"].args["after"].args["sizes"] if last else "as configured",
     )
 
 

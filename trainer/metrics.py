@@ -10,6 +10,7 @@ from typing import Any, Self
 
 from contract.data.sampling import Taken
 from contract.layout import RunDir
+from contract.messages import with_codes
 from trainer.batch.plan import Plan
 from trainer.runtime.progress import Progress
 from trainer.step import Outcome
@@ -106,7 +107,7 @@ class Metrics:
         if outcome.fault is not None:
             line["dropped"] = outcome.fault.text
         if changed:
-            line["batch_change"] = changed
+            line |= with_codes({"batch_change": changed})
         if val_loss is not None:
             line["val_loss"] = _number(val_loss)
         line |= self._device_figures()

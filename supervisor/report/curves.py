@@ -14,6 +14,7 @@ from typing import Any
 
 from contract.checkpoints.manifest import read_resumes
 from contract.layout import RunDir, parse_metrics_name
+from contract.messages import restore_codes
 from contract.protocol.metrics import row_of
 from contract.schedule import INNER
 
@@ -108,7 +109,9 @@ class Curves:
         if lost:
             self.broken[key] = self.broken.get(key, 0) + lost
         self.dropped += sum("dropped" in row for row in part)
-        self.changes += [(row["step"], str(row["batch_change"])) for row in part if "batch_change" in row]
+        self.changes += [
+            (row["step"], str(restore_codes(row)["batch_change"])) for row in part if "batch_change" in row
+        ]
         del self.changes[:-_CHANGES]
 
 

@@ -10,6 +10,7 @@ from statistics import fmean, median
 from typing import assert_never
 
 from contract.config.sections.batch import Batch
+from contract.messages import Message
 from trainer.batch.plan import Plan
 
 # A change must promise a step this much shorter, else noise would shift samples to and fro.
@@ -78,8 +79,8 @@ def after_oom(state: State, ranks: Sequence[int], wanted: Batch) -> Decision | N
     """The same samples in smaller portions, and never again as large ones; None when they are as small as they get."""
     if state.plan.micro_batch == 1:
         return None
-    who = ", ".join(map(str, ranks))
-    return _halved(state, f"out of memory on rank {who} with micro-batch {state.plan.micro_batch}", wanted)
+    reason = Message("batch.out_of_memory", ranks=", ".join(map(str, ranks)), size=state.plan.micro_batch)
+    return _halved(state, reason, wanted)
 
 
 def _remembered(state: State, figures: Sequence[Figures], wanted: Batch) -> State:
@@ -109,7 +110,7 @@ def _pressure(figures: Sequence[Figures], wanted: Batch) -> str:
     """A sentence when a device is too full, else ""."""
     for rank, its in enumerate(figures):
         if its.memory is not None and its.memory >= wanted.memory_high:
-            return f"memory of rank {rank} is {its.memory:.0%} full, the limit is {wanted.memory_high:.0%}"
+            return Message("batch.memory_high", rank=rank, memory=its.memory, limit=wanted.memory_high)
     return ""
 
 
@@ -118,7 +119,9 @@ def _changed(state: State, plan: Plan, reason: str, wanted: Batch, *, ceiling: i
     if plan == state.plan:
         return Decision(state=replace(state, ceiling=ceiling))
     fresh = State(plan=plan, ceiling=ceiling, rest=wanted.cooldown_steps, seen=state.seen)
-    return Decision(state=fresh, reason=f"{reason}: {state.plan} becomes {plan}")
+    return Decision(
+        state=fresh, reason=Message("batch.changed", reason=reason, before=state.plan, after=plan)
+    )
 
 
 def _usual_memory(state: State) -> float | None:
@@ -130,7 +133,7 @@ def _idle_with_room(state: State, wanted: Batch) -> str:
     memory = _usual_memory(state)
     if state.idle < wanted.patience or memory is None or memory > wanted.memory_high - wanted.memory_headroom:
         return ""
-    return f"utilisation under {wanted.utilization_low:.0%} for {state.idle} steps, memory {memory:.0%} full"
+    return Message("batch.utilization_low", limit=wanted.utilization_low, steps=state.idle, memory=memory)
 
 
 def _grown(state: State, wanted: Batch) -> Decision:
@@ -222,13 +225,11 @@ def _balanced(state: State, wanted: Batch) -> Decision:
 def _uneven(plan: Plan, seconds: Sequence[float]) -> str:
     """Who is slow; where nobody is, who has too much to do."""
     slowest = max(range(len(seconds)), key=seconds.__getitem__)
-    times = f"{seconds[slowest] / min(seconds):.1f}"
-    if times != "1.0":
-        return f"rank {slowest} needs {times} times as long for a sample as the fastest"
+    factor = round(seconds[slowest] / min(seconds), 1)
+    if factor > 1:
+        return Message("batch.slow_rank", rank=slowest, factor=factor)
     most = max(range(len(seconds)), key=plan.samples.__getitem__)
-    return (
-        f"all ranks are equally fast, and rank {most} has {plan.samples[most]} samples of {plan.global_batch}"
-    )
+    return Message("batch.overloaded_rank", rank=most, samples=plan.samples[most], total=plan.global_batch)
 
 
 def _shares(weights: Sequence[float], total: int, least: int, most: int) -> tuple[int, ...]:

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from contract.config.sections.batch import Batch
+from contract.messages import Message
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,11 +46,11 @@ class Plan:
 
     def __str__(self) -> str:
         """As a sentence has it: `16 samples in 2 micro-steps of 4 a rank`, `16 samples in 2 micro-steps, 11 5 a rank`."""
-        steps = "1 micro-step" if self.micro_steps == 1 else f"{self.micro_steps} micro-steps"
+        total, steps = self.global_batch, self.micro_steps
         if any(count % self.micro_steps for count in self.samples):
-            return f"{self.global_batch} samples in {steps}, {_each(self.samples)} a rank"
+            return Message("batch.uneven_plan", total=total, count=steps, sizes=_each(self.samples))
         sizes = [count // self.micro_steps for count in self.samples]
-        return f"{self.global_batch} samples in {steps} of {_each(sizes)} a rank"
+        return Message("batch.plan", total=total, count=steps, sizes=_each(sizes))
 
     def state(self) -> dict[str, Any]:
         """For a checkpoint; short when all ranks have the same."""

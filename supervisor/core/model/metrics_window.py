@@ -10,6 +10,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from contract.messages import restore_codes
+
 _ROWS = 160  # steps whose numbers are kept
 _LEAST_ROWS = 48  # before them there is no curve to leave
 _NEWEST = 8  # steps that may be a spike and do not count as usual
@@ -125,7 +127,7 @@ def row_from(value: Mapping[str, Any], at: tuple[int, int]) -> Row:
         dropped="dropped" in value,
         scale=_number(value.get("loss_scale")),
         plan=tuple(value.get(key) for key in ("global_batch", "micro_steps")),
-        change=str(value.get("batch_change", "")),
+        change=str(restore_codes(value)["batch_change"]) if "batch_change" in value else "",
     )
 
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from contract.messages import restore_codes
 from tests.matrix import cases
 
 pytestmark = pytest.mark.train
@@ -170,10 +171,11 @@ def test_balance_gives_a_slow_rank_fewer_samples(bench):
     )
     generation = run.train(CIUIC_TEST_BEFORE=SLOW_RANK)
     rows = list(run.merged().values())
-    changes = [row["batch_change"] for row in rows if "batch_change" in row]
+    changes = [restore_codes(row)["batch_change"].args for row in rows if "batch_change" in row]
     assert changes, generation.text()
-    assert "rank 1 needs" in changes[0]
-    own, others = map(int, changes[-1].rsplit(" of ", 1)[1].split()[:2])
+    assert changes[0]["reason"].code == "batch.slow_rank"
+    assert changes[0]["reason"].args == {"rank": 1, "factor": 4.0}
+    own, others = map(int, changes[-1]["after"].args["sizes"].split())
     assert own > 2 * others
     assert {row["global_batch"] for row in rows} == {32}
     assert [row["positions"] for row in rows] == [[at, at + 32] for at in range(0, 20 * 32, 32)]

@@ -10,7 +10,7 @@ from contract.journaling import events as ev
 from contract.journaling.encoding import KINDS
 from contract.journaling.history import History
 from contract.journaling.replay import fold
-from contract.messages import Message
+from contract.messages import Message, with_codes
 from contract.states import Cause, JobState, Phase, RunState, VerdictKind
 from supervisor.core.alerting import failures, warnings
 from supervisor.core.detect.causes import End, explain, normalised
@@ -360,6 +360,14 @@ def test_each_change_of_the_batch_plan_is_recorded_once() -> None:
     (again,) = news(history(*found), seen(curve=curve.look(slow_s=60, sigma=6, least_scale=1)))
     assert again == ev.BatchChanged(attempt=1, generation=2, step=4, reason="done again")
     assert "step 4: done again" in story(events(again), "en")[-1]
+
+
+def test_a_change_of_the_batch_plan_keeps_its_code() -> None:
+    line = {"step": 1, "batch_change": Message("batch.out_of_memory", ranks="1", size=4)}
+    curve = Curve()
+    curve.add(row_from(json.loads(json.dumps(with_codes(line))), (1, 1)))
+    found = news(history(), seen(curve=curve.look(slow_s=60, sigma=6, least_scale=1)))
+    assert "内存不足" in story(events(*found), "zh")[-1]
 
 
 NOT_SAVED = ev.SaveFailed(attempt=1, generation=1, step=9, cause="disk-full", reason=FULL)
