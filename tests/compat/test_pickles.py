@@ -1,0 +1,17 @@
+"""A configuration that release 0.1.0 pickled can still be used."""
+
+import pickle
+
+from contract.config import load
+from tests.compat.installation import Released
+
+
+def test_added_settings_get_their_defaults(tmp_path):
+    recipe = tmp_path / "job.toml"
+    recipe.write_text('run.steps = 1\njob.command = ["true"]')
+    script = (
+        "import pathlib, pickle, sys; from contract.config import load;"
+        "print(pickle.dumps(load(pathlib.Path(sys.argv[1]))).hex())"
+    )
+    stored = pickle.loads(bytes.fromhex(Released(tmp_path).run("-c", script, recipe)))
+    assert stored.model_dump() == load(recipe).model_dump()
