@@ -14,6 +14,7 @@ from contract.journaling import events as ev
 from contract.messages import restore_codes, with_codes
 
 VERSION = 1
+_YEAR_9999 = 253_370_764_800  # later times cannot be displayed
 
 KINDS: Mapping[str, type[ev.Body]] = {
     "run-created": ev.RunCreated,
@@ -93,8 +94,9 @@ def decode(line: bytes) -> ev.Event | None:
     found = {name: _tuples(item) for name, item in restore_codes(value).items() if name in known}
     if missing := needed - found.keys():
         raise ValueError(f"{value['kind']}: {', '.join(sorted(missing))} missing")
-    body = kind(**found)
-    return ev.Event(seq=int(value["seq"]), time=float(value["time"]), epoch=int(value["epoch"]), body=body)
+    if not 0 <= (time := float(value["time"])) < _YEAR_9999:
+        raise ValueError(f"{value['kind']}: {time} is not a time")
+    return ev.Event(seq=int(value["seq"]), time=time, epoch=int(value["epoch"]), body=kind(**found))
 
 
 def _tuples(value: Any) -> Any:

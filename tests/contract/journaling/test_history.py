@@ -2,6 +2,8 @@
 
 from dataclasses import fields
 
+import pytest
+
 from contract.journaling import events as ev
 from contract.journaling.encoding import KINDS, decode, encode
 from contract.journaling.history import History
@@ -125,6 +127,15 @@ def test_every_kind_survives_the_round_trip_and_folds() -> None:
         event = ev.Event(seq=1, time=1.0, epoch=1, body=kind(**values))
         assert decode(encode(event)) == event
         fold([event], History())
+
+
+@pytest.mark.parametrize("time", [b"1e18", b"NaN", b"-Infinity"])
+def test_a_line_with_an_impossible_time_is_damaged(time) -> None:
+    with pytest.raises(ValueError, match="not a time"):
+        decode(
+            b'{"v": 1, "seq": 1, "epoch": 1, "kind": "state-changed", "state": "failed", "reason": "", "time": %s}'
+            % time
+        )
 
 
 def test_what_was_seen_of_a_failure_stays_in_the_journal() -> None:
