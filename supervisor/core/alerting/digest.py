@@ -18,7 +18,7 @@ from contract.messages.compose import because
 from supervisor.core.alerting.quiet_hours import digest_day
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.truncate import cut, duration, truncation_note
-from supervisor.core.model.goodput import lost_time
+from supervisor.core.model.goodput import lost_time, steps_recorded
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.status import step_of
 
@@ -95,8 +95,11 @@ def _faults(history: History, observation: Observation, now: float) -> list[str]
     if lost:
         worst = sorted(lost.items(), key=lambda item: -item[1])[:4]
         times = _by_cause((cause, duration(seconds)) for cause, seconds in worst)
+        total = duration(sum(lost.values()))
         parts.append(
-            Message("alert.digest_lost", time=duration(sum(lost.values())), causes=times, steps=steps)
+            Message("alert.digest_lost", time=total, causes=times, steps=steps)
+            if steps or steps_recorded(history)
+            else Message("alert.digest_lost_unreported", time=total, causes=times)
         )
     return parts
 

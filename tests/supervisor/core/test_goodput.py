@@ -1,5 +1,7 @@
 """Effective training time while a fault is open, against values computed by hand."""
 
+from dataclasses import replace
+
 import pytest
 
 from contract.journaling import events as ev
@@ -61,3 +63,14 @@ def test_the_digest_includes_an_open_fault():
     [digest] = digests(*after_a_hang([]), config, START + 200)
     assert "40.0%" in digest.text["en"]
     assert "lost 100 s" in digest.text["en"]
+
+
+def test_the_digest_counts_no_repeated_steps_of_a_script_that_reports_none():
+    config = config_of(alerts={"wecom": [{"digest": "00:20", "time_zone": "UTC"}]})
+    history, observation = after_a_hang([], step=0)
+    [attempt] = history.attempts
+    silent = replace(attempt.newest, resume_step=None, failure=replace(attempt.newest.failure, step=0))
+    history = replace(history, attempts=(replace(attempt, generations=(silent,)),))
+    [digest] = digests(history, replace(observation, checkpoint=None, resume_step=None), config, START + 200)
+    assert "lost at least" in digest.text["en"]
+    assert "repeated" not in digest.text["en"]
