@@ -2,7 +2,8 @@
 
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from pathlib import Path
 
 from contract.config import RunConfig
@@ -87,3 +88,17 @@ def missing_files(job: Job) -> Iterator[str]:
         for word in arguments:
             if word.endswith((".py", ".sh")) and not {" ", "="} & set(word) and not Path(word).exists():
                 yield warning(located("job.command", Message("check.script_missing", path=word)))
+        search = job.environment_on(os.environ).get("PYTHONPATH", "").split(os.pathsep)
+        if not any(Path(folder).resolve() == Path.cwd() for folder in search if folder):
+            for name in local_modules(job.command):
+                yield warning(located("job.command", Message("check.module_not_on_path", name=name)))
+
+
+def local_modules(command: Sequence[str]) -> list[str]:
+    """The modules or packages of the working directory that a command starts with `-m`."""
+    names = (name.partition(".")[0] for option, name in pairwise(command) if option == "-m")
+    return [
+        name
+        for name in names
+        if name.isidentifier() and (Path(name).is_dir() or Path(f"{name}.py").is_file())
+    ]

@@ -4,11 +4,11 @@ import json
 import os
 import subprocess
 from collections.abc import Mapping, Sequence
-from itertools import pairwise
 from pathlib import Path
 
 from contract.installation import module_command
 from contract.messages import Message, text
+from slurm.cli.recipe_warnings import local_modules
 
 CORPUS = "data/stdlib"
 
@@ -32,8 +32,7 @@ def write(path: Path, executor: str, command: Sequence[str]) -> None:
 
 def _module_path(command: Sequence[str]) -> str:
     """The setting that lets `python -m MODULE` find a module of the working directory from the run directory."""
-    names = [name.partition(".")[0] for option, name in pairwise(command) if option == "-m"]
-    if not any(Path(name).is_dir() or Path(f"{name}.py").is_file() for name in names if name.isidentifier()):
+    if not local_modules(command):
         return ""
     return text("starter.recipe_module_path", folder=json.dumps(str(Path.cwd()), ensure_ascii=False))
 
