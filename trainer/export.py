@@ -65,6 +65,8 @@ def export(run: RunDir, *, step: int, target: Path | None, dtype: str) -> Export
     place = target or run.exports / f"step-{found.step:09d}-{dtype}"
     if place.exists():
         raise ExportError(Message("export.exists", place=place))
+    if not (found.path / "rank-00000.pt").exists():
+        raise ExportError(Message("export.custom_script", path=found.path))
     own: dict[str, Any] = torch.load(found.path / "rank-00000.pt", weights_only=False)
     layout = Layout(own.get("groups", Layout.BY_DECAY))
     stored = open_stored(found.path, ranks=what.world_size, order=lambda d: counted_by(d, layout))

@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from contract import config as configuration
 from contract.checkpoints import manifest
 from contract.config.pretrained import shape_in
 from contract.config.sections.model import Model
+from contract.messages import code_of
 from tests import crash
 from tests.supervisor.schemas import check
 from tests.trainer.conftest import ENVIRONMENT
@@ -125,6 +127,20 @@ def test_export_says_why_it_cannot(bench, tmp_path):
     with pytest.raises(ExportError, match="bytes, the manifest says"):
         export(run.run, step=1, target=None, dtype="bf16")
     assert not list(run.run.path.glob("exports/*"))
+
+
+def test_export_names_a_checkpoint_of_a_custom_script(bench):
+    run = bench(run={"steps": 1})
+    run.train()
+    place = manifest.directories(run.run)[0]
+    found = manifest.examine(place, deep=False).manifest
+    (place / "rank-00000.pt").unlink()
+    manifest.publish(
+        place, replace(found, shards=tuple(item for item in found.shards if (place / item.path).exists()))
+    )
+    with pytest.raises(ExportError) as error:
+        export(run.run, step=-1, target=None, dtype="bf16")
+    assert code_of(str(error.value)) == "export.custom_script"
 
 
 @crash.needs_strace
