@@ -42,15 +42,20 @@ quietly() { "$@" >>"$log" 2>&1 || { tail -n 30 "$log" >&2; fail "this failed: $*
 pip() { quietly env -u PYTHONSAFEPATH "$VENV/bin/python" -P -m pip install --no-compile --disable-pip-version-check -c constraints.txt "$@"; }
 # Where processes may not write bytecode (a read-only file system, PYTHONDONTWRITEBYTECODE), each command and agent
 # would compile its imports at every start. pip would make us wait for this; here it runs beside the next step.
-compile_packages() { "$VENV/bin/python" -P -m compileall -qq -x 'site-packages/.*/tests/' "$VENV/lib" >>"$log" 2>&1; }
+compile_packages() { "$VENV/bin/python" -P -m compileall -qq -x "site-packages/($1)/" "$VENV/lib" >>"$log" 2>&1; }
+compile_imports() { env -u PYTHONDONTWRITEBYTECODE "$VENV/bin/python" -P -c "import $1" >>"$log" 2>&1; }
+# Training uses a third of these large packages, so only the tests have all their modules compiled.
+skipped='.*/tests'
+[[ $extras == *dev* ]] || skipped+='|torch|torchao|transformers|sympy|networkx|deepspeed|tensorboard|setuptools'
 
 echo "setup: installing pinned packages (a minute or two)"
 # torch first and pinned: without the pin another package's range could pull a much larger build.
 pip setuptools ninja torch
-compile_packages &
+{ compile_imports torch._inductor.compile_fx; compile_packages "$skipped"; } &
 pip -e ".[$extras]"
 quietly "$VENV/bin/python" -P -m compileall -q ciuic*.py contract slurm supervisor trainer
-compile_packages &
+compile_imports trainer.preload &
+compile_packages "$skipped" &
 if [ "$operator" ]; then
   echo "setup: building DeepSpeed's CPU operator (a minute or more; output in $log)"
   quietly env -u TORCH_EXTENSIONS_DIR "$VENV/bin/ciuic" trainer build-ops
