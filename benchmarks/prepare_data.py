@@ -160,7 +160,7 @@ def table(folder, arguments):
     yield from speed_rows("conversations", chats, (*options, "--chat-template", template), ["datasets.map"])
     if arguments.tokenize_large:
         large = write_corpus(folder / "text.jsonl", records, arguments.large_mb)
-        yield from speed_rows("text", large, options, ["encode_batch_fast"])
+        yield from speed_rows("text", large, options, [])
         return
     for size in (arguments.mb, arguments.large_mb):
         result = ours(write_corpus(folder / "text.jsonl", records, size), "--vocab", 0)
