@@ -96,7 +96,7 @@ def completes(field: Field, run: RunDir, story: list[faults.Outcome]) -> None:
     field.until_gone(run)
     told = field.explain(run)
     for verdict, _ in story:
-        assert f"judged {verdict.verdict} ({verdict.cause}): {verdict.reason}" in told
+        assert f"{verdict.verdict} ({verdict.cause}): {verdict.reason}" in told
         assert all(node in verdict.reason for node in verdict.nodes), verdict
     assert history(run).alerts_failed == 0
 

@@ -104,7 +104,7 @@ def _minutes(value: Any) -> Any:
 
 def _hosts(value: Any) -> Any:
     """Node names from one host list, or from a list of names and ranges."""
-    value = [value] if isinstance(value, str) else value
+    value = value.split() if isinstance(value, str) else value
     if not isinstance(value, list):
         return value
     names: list[Any] = []
@@ -117,8 +117,8 @@ def _hosts(value: Any) -> Any:
 
 
 def _host_items(entry: Any) -> list[Any]:
-    """The names and ranges of one entry, which commas or spaces outside brackets separate."""
-    return re.findall(r"(?:\[[^\[\]]*\]|[^\s,])+", entry) if isinstance(entry, str) else [entry]
+    """The names and ranges of one entry, which commas outside brackets separate."""
+    return re.findall(r"(?:\[[^\[\]]*\]|[^,])+", entry) if isinstance(entry, str) else [entry]
 
 
 def _is_range(item: Any) -> bool:
