@@ -71,7 +71,7 @@ test: $(DEV) ## every feature end to end, within 12 minutes on two cores
 	@echo "left out: the tests marked slow (wider matrices, Slurm's own timeouts, downloads); make test-full runs them"
 
 test-quick: $(DEV) ## pure decisions and small files, within 90 seconds
-	@$(PYTEST) -n 2 -m "quick"
+	@$(PYTEST) -n 2 -m "quick" tests/contract tests/docs tests/slurm tests/supervisor tests/trainer/batch/test_controller.py tests/test_chinese.py
 
 test-full: $(DEV) ## everything
 	@$(PYTEST) -n 2

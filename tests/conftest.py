@@ -28,10 +28,11 @@ QUICK = (
     "tests/supervisor/diagnose",
     "tests/docs",
     "tests/supervisor/doctor",
-    "tests/supervisor/simulate",
     "tests/trainer/batch",
     "tests/test_chinese.py",
 )
+# Pure too, but they simulate hours of training.
+LONG = ("tests/supervisor/core/test_runs.py", "tests/supervisor/core/detect/test_healthy_hours.py")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -39,7 +40,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         place = str(Path(item.path).relative_to(root))
         slow = {"train", "slow", "slurm", "gpu", "netns"} & {mark.name for mark in item.iter_markers()}
-        if place.startswith(QUICK) and not slow:
+        if place.startswith(QUICK) and place not in LONG and not slow:
             item.add_marker(pytest.mark.quick)
 
 

@@ -76,7 +76,6 @@ def test_a_rank_that_fails_is_told():
         run("trainer.measure.collectives", ["no-such-backend", "1", "all-reduce", "64"], ranks=2, limit_s=120)
 
 
-@pytest.mark.quick
 def test_what_a_task_of_srun_is(monkeypatch):
     assert as_task({}) is None
     assert as_task({"SLURM_PROCID": "0", "SLURM_NTASKS": "1", "SLURM_JOB_NODELIST": "n1"}) is None
@@ -94,7 +93,6 @@ def test_what_a_task_of_srun_is(monkeypatch):
     assert as_task({"RANK": "0", "WORLD_SIZE": "2"}) == {}
 
 
-@pytest.mark.quick
 def test_rank_0s_node_is_reached_by_the_address_that_slurm_has(tmp_path, monkeypatch):
     assert reachable("localhost") == "localhost"
     tool = tmp_path / "scontrol"
