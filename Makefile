@@ -66,7 +66,7 @@ slurm-kill-node: ## make slurm-kill-node NODE=n2 [KEEP=1]: SIGKILL a node daemon
 slurm-start-node: ## make slurm-start-node NODE=n2: bring the node back
 	@$(PYTHON) -P tests/cluster/slurm_cluster.py start-node "$(NODE)"
 
-test: $(DEV) ## every feature end to end, within 12 minutes on two cores
+test: $(DEV) ## every feature end to end
 	@$(PYTEST) -n $(WORKERS) -m "not slow"
 	@echo "left out: the tests marked slow (wider matrices, Slurm's own timeouts, downloads); make test-full runs them"
 
