@@ -12,6 +12,7 @@ import math
 import os
 import platform
 import resource
+import shutil
 import statistics
 import subprocess
 import sys
@@ -219,10 +220,12 @@ def main():
     parser.add_argument("--turns", type=int, default=300)
     parser.add_argument("--no-write", action="store_true", help="print the tables, leave the document alone")
     arguments = parser.parse_args()
-    python, turns = arguments.python, arguments.turns
+    found = shutil.which(arguments.python) or parser.error(f"{arguments.python} is not an executable")
+    python, turns = str(Path(found).absolute()), arguments.turns  # the programs run in another folder
+    option = "" if python == sys.executable else " --python PYTHON"
     lines = [
         (
-            f"`python -P benchmarks/hook.py --turns {turns}` on {platform.machine()}. "
+            f"`python -P benchmarks/hook.py --turns {turns}{option}` on {platform.machine()}. "
             "CPU time; medians of paired turns, with 95 % confidence intervals."
         ),
         "",

@@ -73,8 +73,10 @@ def null_model(config: Any) -> Any:
             hidden = state.expand(*input_ids.shape, 4)
             return type("Output", (), {"logits": self.lm_head(hidden)})()
 
+        def get_experts_implementation(self) -> dict[str, str]:
+            return {"": "grouped_mm"}
+
     torch.manual_seed(0)
-    config._experts_implementation_internal = "grouped_mm"
     return Null()
 
 
@@ -322,10 +324,10 @@ def table(found: dict[str, dict[str, list[Any]]], command: str) -> str:
         (
             f"`{command}` on {os.cpu_count()} cores: the `tiny` preset in float32, ZeRO 1, one rank with one thread, "
             f"{MICRO_STEPS} micro-batches a step; medians over {len(found['null']['bare'])} tries; the overhead is "
-            "the difference from the bare loop in processor time with the null model, each the best of its tries."
+            "the difference from the bare loop in CPU time with a model that computes almost nothing, best try of each."
         ),
         "",
-        "| loop | overhead for each micro-batch | tokens/s against bare | processor time of a step against bare | peak memory |",
+        "| loop | overhead per micro-batch | relative tokens/s | relative CPU time per step | peak memory |",
         "|---|---|---|---|---|",
     ]
     for arm, rows in found["real"].items():
