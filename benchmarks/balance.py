@@ -61,7 +61,6 @@ def trained(adaptive: str, ranks: int, factor: float, directory: Path) -> list[d
         f"batch.micro_batch_size={PER_RANK // 3}",
         "batch.cooldown_steps=3",
         "deepspeed.zero_stage=1",
-        "precision.dtype=bf16",
         "data.evaluate_interval_steps=0",
         f"checkpoint.interval_steps={STEPS}",
     ]
@@ -170,7 +169,7 @@ def table(rows: list[Row], cost: float) -> str:
         f"{row.balanced / row.fixed:.2f} | {row.ideal:.2f} | {row.settled} | {row.plan} |"
         for row in rows
     ]
-    lines += ["", f"Measuring and deciding cost {cost * 1e3:.2f} ms a step with two ranks on this machine."]
+    lines += ["", f"Measuring and deciding cost {cost * 1e3:.2f} ms a step with two ranks."]
     return "\n".join(lines)
 
 

@@ -138,7 +138,7 @@ def table(found: dict[Case, list[Loss]], when: list[float], command: str) -> str
                 f"every {INTERVAL} steps, compared faults after steps {steps}. Means, with the maximum in parentheses."
             ),
             "",
-            "| fault | launcher | step | steps repeated | restart | replay | time lost | against ft_launcher |",
+            "| fault | launcher | step | steps repeated | restart | replay | time lost | ratio to ft_launcher |",
             "|---|---|---|---|---|---|---|---|",
             *(row(case, losses, peers.get(case.when)) for case, losses in found.items()),
         ]

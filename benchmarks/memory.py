@@ -181,7 +181,7 @@ def table(trained: dict[str, list[Any]], built: dict[str, list[Any]], command: s
             "memory. The losses are the same."
         ),
         "",
-        "| training | processor time of a step against its stage without offload | peak memory of a rank |",
+        "| training | CPU time per step, relative to no offload | peak memory of a rank |",
         "|---|---|---|",
     ]
     for name, rows in trained.items():

@@ -156,7 +156,7 @@ def table(cases: Sequence[Case], megabytes: int, tries: int, version: str) -> st
             "medians, whole commands."
         ),
         "",
-        "| case | seconds | MB/s | peak memory | processor | time against aws |",
+        "| case | seconds | MB/s | peak memory | CPU time | time relative to aws |",
         "|---|---|---|---|---|---|",
     ]
     for case in cases:

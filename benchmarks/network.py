@@ -108,7 +108,7 @@ def main() -> None:
     head = [
         f"{how}, medians, MB/s (algorithm bandwidth, two ranks, Gloo).",
         "",
-        "| eth0 (default route) | eth1 | taken | 1 MB over eth0 | chosen | ratio | 16 MB over eth0 | chosen | ratio |",
+        "| eth0 (default route) | eth1 | selected | 1 MB over eth0 | over selected | ratio | 16 MB over eth0 | over selected | ratio |",
         "|---|---|---|---|---|---|---|---|---|",
     ]
     text = "\n".join([*head, *(compared(*case, given.tries) for case in CASES)])

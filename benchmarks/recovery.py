@@ -160,11 +160,11 @@ def table(cases: list[Case], command: str) -> str:
     lines = [
         (
             f"`{command}` on {os.cpu_count()} cores ({platform.machine()}), two ranks on CPU, the model of "
-            "`configs/tiny-local.toml` in bf16, a checkpoint each 5 steps. Seconds from the signal to the next completed "
+            "`configs/tiny-local.toml` in bf16, a checkpoint every 5 steps. Seconds from the signal to the next completed "
             "optimiser step; ratios of medians, for the same fault."
         ),
         "",
-        "| case | recovered | time to detection | median | fastest | slowest | against torchrun | against ft_launcher |",
+        "| case | recovered | time to detection | median | fastest | slowest | ratio to torchrun | ratio to ft_launcher |",
         "|---|---|---|---|---|---|---|---|",
     ]
     for case in cases:

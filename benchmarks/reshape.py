@@ -102,7 +102,7 @@ def table(rows: list[Row], tries: int) -> str:
         "checkpoint",
         "ciuic, until loaded",
         "ds_to_universal, before loading",
-        "of it imports",
+        "of which imports",
     )
     written = ("ratio", "written to disk by ciuic", "by ds_to_universal")
     lines = [

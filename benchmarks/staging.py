@@ -1,17 +1,17 @@
 """Sample reads from a slow source against the node's own disk, and the copying itself beside cp and rsync.
 
-    .venv/bin/python -P benchmarks/staging.py [--dir DIR] [--megabytes 400] [--latency-ms 8] [--samples 500]      # half a minute
+    .venv/bin/python -P benchmarks/staging.py [--dir DIR] [--megabytes 400] [--latency-ms 8] [--samples 500] [--no-write]
 
 The source's latency is injected: each of its reads sleeps before it is passed on (no network file system is mounted).
 Files leave the page cache before each part; what the disk below keeps cached is the same for all.
 """
 
 import argparse
-import json
 import random
 import shutil
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -19,6 +19,9 @@ from pathlib import Path
 import numpy as np
 import torch
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
+
+from benchmarks.document import put
 from contract.data import staged
 from contract.data.sampling import Sampler
 from contract.data.sources import FolderSource
@@ -95,8 +98,8 @@ def waits(data: Path, stage: Path, latency_s: float, *, steps: int, step_s: floa
             position = batches.window(position, plan).taken.end
             taken.append(time.perf_counter() - begun)
             time.sleep(step_s)  # the device computes
-        found[name] = {"mean_s": statistics.fmean(taken[1:]), "max_s": max(taken[1:])}
-    return {"samples_a_step": samples, "step_s": step_s, **found}
+        found[name] = statistics.median(taken[1:])
+    return found
 
 
 def copied(data: Path, target: Path, how: str) -> float:
@@ -115,13 +118,19 @@ def copied(data: Path, target: Path, how: str) -> float:
     return time.perf_counter() - begun
 
 
+def row(name: str, source: float, local: float) -> str:
+    return f"| {name} | {source * 1e3:.2f} ms | {local * 1e3:.2f} ms | {source / local:.1f} |"
+
+
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--dir", type=Path)
     parser.add_argument("--megabytes", type=int, default=400)
     parser.add_argument("--latency-ms", type=float, default=8.0)
     parser.add_argument("--samples", type=int, default=500)
+    parser.add_argument("--no-write", action="store_true", help="leave docs/benchmarks.md unchanged")
     given = parser.parse_args()
+    latency_s = given.latency_ms / 1e3
     with tempfile.TemporaryDirectory(dir=given.dir) as folder:
         data, stage = Path(folder) / "data", Path(folder) / "stage"
         make(data, given.megabytes)
@@ -131,12 +140,25 @@ def main() -> None:
         speeds = {tool: size / min(one[tool] for one in rounds) / 1e6 for tool in tools}
         stage.mkdir()
         Stager(source=FolderSource(data), stage=stage, order=staged.shards_of).turn()
-        print(json.dumps({"copy_MB_per_s": speeds, "bytes": size}))
-        print(json.dumps(reads(data, stage, given.latency_ms / 1e3, given.samples)))
+        lines = [f"| | source + {given.latency_ms:g} ms | local disk | ratio |", "|---|---|---|---|"]
+        times = reads(data, stage, latency_s, given.samples)
+        for percentile in ("p50", "p99"):
+            source, local = (times[place][f"{percentile}_s"] for place in ("source", "staged"))
+            lines.append(row(f"{percentile} of {given.samples} reads", source, local))
         for samples in (8, 32):
-            print(
-                json.dumps(waits(data, stage, given.latency_ms / 1e3, steps=20, step_s=0.2, samples=samples))
+            wait = waits(data, stage, latency_s, steps=20, step_s=0.2, samples=samples)
+            lines.append(
+                row(f"median wait per 0.2 s step, {samples} samples", wait["source"], wait["staged"])
             )
+    copies = ", ".join(f"{tool} {speed:,.0f} MB/s" for tool, speed in speeds.items())
+    lines += [
+        "",
+        f"Copying and syncing {size / 1e6:,.0f} MB, best of three: {copies}. Only ciuic verifies checksums.",
+    ]
+    text = "\n".join(lines)
+    print(text)
+    if not given.no_write:
+        put("staging", text)
 
 
 if __name__ == "__main__":

@@ -54,9 +54,8 @@ ROWS = {
 }
 LOG_MB = 32
 NOTE = (
-    "Run directories on a local disk, all runs healthy; medians. Processor time is what counts on a machine that others"
-    " use too. Ticks are spaced out when they would take more than a tenth of a core, at most four"
-    " seconds apart. Memory is the peak of the process."
+    "Run directories on a local disk, all runs healthy; medians. Ticks are spaced out when they would take more than"
+    " a tenth of a core, at most four seconds apart. Memory is the peak of the process."
 )
 
 
@@ -279,7 +278,7 @@ def table(found: list[tuple[str, dict[str, float]]], speed: dict[str, float], ti
     lines = [
         f"`python -P benchmarks/supervisor.py --ticks {ticks}` on {os.cpu_count()} cores ({platform.machine()}). {NOTE}",
         "",
-        "| runs | first tick | tick, wall | slowest | tick, processor | of a core | memory |",
+        "| runs | first tick | tick, wall | slowest | tick, CPU | share of a core | memory |",
         "|---|---|---|---|---|---|---|",
     ]
     lines += [
@@ -293,7 +292,7 @@ def table(found: list[tuple[str, dict[str, float]]], speed: dict[str, float], ti
             "",
             f"Log scanning of {LOG_MB} MB in the same run (`LC_ALL=C grep -i`; patterns in POSIX, without look-arounds):",
             "",
-            "| reader | MB/s | against `grep -E -f` |",
+            "| reader | MB/s | ratio to `grep -E -f` |",
             "|---|---|---|",
             f"| ciuic's catalogue (match, rank, traceback, progress) | {speed['ours']:.1f} | {speed['ours'] / best:.2f} |",
             f"| `grep -E -f` the same patterns (only which lines match) | {best:.2f} | 1.00 |",

@@ -41,3 +41,10 @@ def test_a_page_without_the_marks_is_left_alone(tmp_path: Path) -> None:
     with pytest.raises(SystemExit, match="has no place for the table"):
         put("slurm", "text", "slurm_faults", page)
     assert page.read_text() == before
+
+
+def test_the_tests_that_the_page_names_exist() -> None:
+    commands = re.findall(r"`pytest [^`]*?(tests/\S+\.py)(?: -k (\w+))?`", PAGE.read_text())
+    assert commands
+    for file, keyword in commands:
+        assert re.search(rf"^def test_\w*{keyword}", (ROOT / file).read_text(), re.MULTILINE), (file, keyword)

@@ -1,0 +1,34 @@
+"""Benchmarks that replace or call the product's internals run to their end, at the smallest size."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[1]
+
+
+@pytest.mark.slow
+@pytest.mark.train
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("command", "row"),
+    [
+        ("training.py --tries 1 --steps 8 --dry", "| Hugging Face Trainer |"),
+        ("staging.py --megabytes 50 --samples 20 --no-write", "| p99 of 20 reads |"),
+        (f"hook.py --turns 10 --python {os.path.relpath(sys.executable, ROOT)} --no-write", "| a rank |"),
+        ("measurement.py --tries 1 --no-write", "| profiled step / unprofiled step |"),
+    ],
+)
+def test_a_benchmark_prints_its_table(command, row):
+    done = subprocess.run(
+        [sys.executable, "-P", *f"benchmarks/{command}".split()],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    assert row in done.stdout
