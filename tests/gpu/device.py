@@ -36,11 +36,11 @@ DEVICE = Device(**json.loads(os.environ.get(VARIABLE, "{}")))
 
 
 class Trace:
-    """The events of a run's ranks: `sync`, `nccl`, `gloo` and `hazard`."""
+    """The events of a run's ranks in order of time: `sync`, `nccl`, `gloo` and `hazard`."""
 
     def __init__(self, folder):
-        lines = [line for path in sorted(folder.glob("*.jsonl")) for line in path.read_text().splitlines()]
-        self.events = [json.loads(line) for line in lines]
+        lines = [line for path in folder.glob("*.jsonl") for line in path.read_text().splitlines()]
+        self.events = sorted(map(json.loads, lines), key=lambda event: event["at"])
 
     def select(self, kind, **fields):
         """For example `select("sync", rank=0, step=2, phase="forward")`; `step` counts finished steps."""

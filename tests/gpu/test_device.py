@@ -5,6 +5,9 @@ import textwrap
 
 import pytest
 
+from tests.gpu.device import TRACE, Trace
+from tests.gpu.simulated.trace import record
+
 pytestmark = pytest.mark.train
 MIXED = "same device"
 PROGRAM = """
@@ -117,3 +120,13 @@ def test_live_bytes_threads_and_forks(on_device):
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
 
     on_device(check)
+
+
+def test_the_trace_is_in_order_of_time_whatever_the_pids(tmp_path, monkeypatch):
+    monkeypatch.setenv(TRACE, str(tmp_path))
+    pids = [9999, 10000, 32767, 301, 9999]  # they gain a digit, wrap around and are reused
+    for number, pid in enumerate(pids):
+        with monkeypatch.context() as patch:
+            patch.setattr("os.getpid", lambda pid=pid: pid)
+            record("nccl", number)
+    assert [event["name"] for event in Trace(tmp_path).select("nccl")] == list(range(len(pids)))

@@ -3,6 +3,7 @@
 import json
 import os
 import sys
+import time
 from pathlib import Path
 
 from contract.protocol.progress_record import WorkerPage
@@ -29,7 +30,7 @@ def record(kind, name):
         }
         event = {"kind": kind, "name": name, "site": site(), **who, **_position, **peaks}
         with (Path(folder) / f"{os.getpid()}.jsonl").open("a") as file:
-            file.write(json.dumps(event) + "\n")
+            file.write(json.dumps({"at": time.monotonic_ns(), **event}) + "\n")
 
 
 def site():
