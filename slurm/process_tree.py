@@ -138,11 +138,24 @@ def kill_with_groups(processes: Iterable[Process]) -> list[Process]:
 
 def kill_descendants() -> bool:
     """One pass of a subreaper over everything below it. False if all that is left belongs to another user."""
-    for pid in sorted(_pids(), reverse=True)[:16]:  # at once: a daemon may move on before the table is read
+    # At once: a daemon may move on before the table is read.
+    for pid in newest_first(_pids(), _last_pid())[:16]:
         if (process := read_process(pid)) is not None and process.parent == os.getpid():
             kill_with_groups([process])
     below = descendants(read_table(), [os.getpid()])
     return bool(kill_with_groups(below)) or not any(process.alive for process in below)
+
+
+def newest_first(pids: Iterable[int], last: int) -> list[int]:
+    """Pids wrap around, so those above the last one assigned are the older ones."""
+    return sorted(pids, key=lambda pid: (pid <= last, pid), reverse=True)
+
+
+def _last_pid() -> int:
+    try:
+        return int(Path("/proc/loadavg").read_text().split()[4])
+    except (OSError, IndexError, ValueError):  # some sandboxes lack it
+        return 0
 
 
 def _pids() -> list[int]:

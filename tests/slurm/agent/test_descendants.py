@@ -13,7 +13,7 @@ from contract.states import ControlPhase
 from slurm import processes
 from slurm.agent.identity import Identity
 from slurm.agent.workers.job_processes import JobProcesses
-from slurm.process_tree import read_process
+from slurm.process_tree import newest_first, read_process
 from tests.slurm.conftest import config_of
 from tests.waiting import freeze, wait_for
 
@@ -136,3 +136,12 @@ def test_a_task_of_another_cluster_or_run_is_not_ours(tmp_path, monkeypatch, oth
     me = Identity(node="n1", index=0, job_id="1", restart=0, host="h", local=False)
     task = job | {"SLURMD_NODENAME": "n1", "SLURM_STEP_ID": "0"} | other
     assert JobProcesses(RunDir(path=tmp_path), 1, me)._marked(task, every_step=True) == (not other)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("last", "order"),
+    [(32_500, [32_000, 900, 301, 1]), (301, [301, 1, 32_000, 900]), (0, [32_000, 900, 301, 1])],
+)
+def test_the_newest_processes_are_found_after_pids_wrap_around(last, order):
+    assert newest_first([1, 301, 900, 32_000], last) == order
