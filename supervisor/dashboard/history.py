@@ -19,8 +19,8 @@ from supervisor.core.messages.truncate import one_line
 from supervisor.core.model.goodput import LostTime, failed_starts
 from supervisor.core.model.status import failed_step
 from supervisor.dashboard.labels import Pair
-from supervisor.report.facts import attempt_facts, of_kind
-from supervisor.report.timeline import stretches
+from supervisor.report.facts import attempt_facts, of_kind, suspensions
+from supervisor.report.timeline import stretches, visible
 from supervisor.view.timeline import story
 
 _STRETCHES, _INCIDENTS, _CHANGES, _SENTENCES, _SAVED = 400, 60, 40, 40, 200
@@ -73,11 +73,13 @@ def _life(history: History, events: Sequence[ev.Event], *, reported: bool) -> di
             for phase, start, stop, name in stretches(facts, end, reported=reported)
             if stop > start
         ]
+    length = events[-1].time - history.created_at if events else 0.0
     return {
         "begin": history.created_at or None,
         "end": history.state_at if history.state.final else None,
         "jobs": jobs,
         "work": dict(work[-_STRETCHES:]),
+        "suspended": [list(span) for span in visible(suspensions(history, events), length)],
         "verdicts": {
             _name(attempt, item): [item.failed_at, item.failure.cause]
             for attempt, item in failed_starts(history)[-_STRETCHES:]

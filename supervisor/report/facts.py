@@ -22,6 +22,7 @@ from supervisor.report.outputs import (
     RecoveredFault,
     ReportOutput,
     Series,
+    Suspension,
 )
 from supervisor.view.run_view import RunView
 from supervisor.view.status import alerts, summary
@@ -53,6 +54,7 @@ def report_output(view: RunView, events: Sequence[ev.Event], curves: Curves) -> 
             {"at": at, "step": body.step, "attempt": body.attempt, "generation": body.generation}
             for at, body in of_kind(events, ev.CheckpointSeen)
         ],
+        "suspensions": suspensions(history, events),
         "profiles": [
             {
                 "at": at,
@@ -185,6 +187,19 @@ def _after_fault(at: tuple[int, int], history: History) -> bool:
         (fault.failed_attempt, fault.failed_generation) < at <= (fault.attempt, fault.generation)
         for fault in history.faults
     )
+
+
+def suspensions(history: History, events: Sequence[ev.Event]) -> list[Suspension]:
+    """The times in which Slurm had suspended a job, without those whose end no supervisor saw."""
+    found: list[Suspension] = [
+        {"attempt": body.attempt, "started_at": round(at - body.suspended_s, 3), "ended_at": at}
+        for at, body in of_kind(events, ev.SuspensionEnded)
+        if body.suspended_s
+    ]
+    attempt = history.newest
+    if attempt and attempt.suspended_at is not None and not attempt.ended and not history.state.final:
+        found.append({"attempt": attempt.number, "started_at": attempt.suspended_at, "ended_at": None})
+    return found
 
 
 def _notices(events: Sequence[ev.Event]) -> list[Notice]:

@@ -97,6 +97,12 @@ class Checkpoint(TypedDict):
     generation: int
 
 
+class Suspension(TypedDict):
+    attempt: int
+    started_at: float
+    ended_at: float | None
+
+
 class Profile(TypedDict):
     at: float
     first_step: int
@@ -152,6 +158,7 @@ class ReportOutput(Summary):
     open_fault: Fault | None
     notices: list[Notice]
     checkpoints: list[Checkpoint]
+    suspensions: list[Suspension]
     profiles: list[Profile]
     alerts: Alerts
     journal_problems: list[str]

@@ -14,6 +14,7 @@ Facts = Mapping[str, Any]
 PHASES = ("queue", "start", "train", "stalled", "restart")
 _LANE = HEIGHT / 4
 _LABELS = 6
+_LEAST_SHARE = 1 / 500
 
 
 def timeline(facts: Facts, language: str) -> Markup:
@@ -45,6 +46,16 @@ def timeline(facts: Facts, language: str) -> Markup:
         for phase, start, stop, hint in stretches(attempt, end, reported=facts.get("reports_progress", True))
         if stop > start
     ]
+    suspended = [
+        block(
+            across.at(start),
+            across.at(stop or end),
+            _LANE,
+            "suspended",
+            text("report.phase-suspended", language),
+        )
+        for start, stop in visible(facts.get("suspensions", ()), end - begin)
+    ]
     verdicts = [
         block(
             across.at(item["failed_at"]) - 0.3,
@@ -60,12 +71,13 @@ def timeline(facts: Facts, language: str) -> Markup:
     saved = ticks([across.at(item["at"]) for item in facts["checkpoints"]], _LANE, "saved")
     rows = (
         (text("report.lane-jobs", language), join(*jobs)),
-        (text("report.lane-workers", language), join(*work)),
+        (text("report.lane-workers", language), join(*work, *suspended)),
         (text("report.lane-verdicts", language), join(*verdicts)),
         (text("report.lane-checkpoints", language), saved),
     )
+    phases = (*PHASES, "suspended") if suspended else PHASES
     keys = join(
-        *(el("span", text(f"report.phase-{phase}", language), class_=f"key {phase}") for phase in PHASES)
+        *(el("span", text(f"report.phase-{phase}", language), class_=f"key {phase}") for phase in phases)
     )
     return el("div", lanes(rows, _labels(across), keys), class_="life")
 
@@ -103,6 +115,15 @@ def stretches(
         if item["failed_at"] is not None:
             yield "stalled", noticed, stop, name
             yield "restart", stop, (following["went_at"] if following else None) or over, name
+
+
+def visible(suspensions: Sequence[Facts], length: float) -> list[tuple[float, float | None]]:
+    """(from, to) of the suspensions to draw on a timeline of `length` seconds.
+
+    Gang scheduling causes one a minute. Widened to be seen, they would hide all training.
+    """
+    spans = [(item["started_at"], item["ended_at"]) for item in suspensions]
+    return [(start, stop) for start, stop in spans if stop is None or stop - start >= length * _LEAST_SHARE]
 
 
 def _told(item: Facts, language: str) -> str:

@@ -14,9 +14,11 @@ export function lifeStrip(life, now) {
   const begin = life.begin ?? jobs[0][1][0];
   const end = Math.max(life.end ?? now, begin + 1);
   const at = (time) => Math.round((WIDTH * Math.min(1, Math.max(0, (time - begin) / (end - begin)))) * 10) / 10;
+  const suspended = (life.suspended || []).map(([from, to]) => block(at(from), at(to ?? end), 1, "suspended", `${say("phase-suspended")}, ${moment(from)} – ${to ? moment(to) : "…"}`));
   const lanes = [
     jobs.map(([name, [from, to, job]]) => block(at(from), at(to ?? end), 0, "job", `${say("job")} ${name} (${job}): ${moment(from)} – ${to ? moment(to) : "…"}`)),
     Object.entries(life.work || {}).map(([name, [phase, from, to]]) => block(at(from), at(to ?? end), 1, phase, `${name.split(" ")[0]}: ${say(`phase-${phase}`)}, ${moment(from)} – ${to ? moment(to) : "…"}`)),
+    suspended,
     Object.entries(life.verdicts || {}).map(([name, [time, why]]) => block(at(time) - 1, at(time) + 1, 2, "verdict", `${name}: ${cause(why)}, ${moment(time)}`)),
     [svg("path", { class: "saved", d: (life.saved || []).map((time) => `M${at(time)} ${LANE * 3.2}v${LANE * 0.6}`).join("") })],
   ];
@@ -26,7 +28,7 @@ export function lifeStrip(life, now) {
     name.style.bottom = `${100 - (number + 0.5) * 25}%`;
     return name;
   });
-  const keys = PHASES.map((phase) => el("span", { class: `key ${phase}` }, say(`phase-${phase}`)));
+  const keys = [...PHASES, ...(suspended.length ? ["suspended"] : [])].map((phase) => el("span", { class: `key ${phase}` }, say(`phase-${phase}`)));
   return [el("div", { class: "life" }, el("figure", {}, el("figcaption", {}, keys),
     el("div", { class: "frame" }, el("div", { class: "left" }, names), el("div", { class: "plot" }, drawing), el("div", { class: "below" }, times(begin, end)))))];
 }

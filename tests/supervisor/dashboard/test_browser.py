@@ -11,6 +11,8 @@ from contract.journaling.journal import JournalReader
 from contract.journaling.replay import apply, fold
 from contract.protocol.metrics import merged
 from supervisor.demo.webhook_server import Robot
+from supervisor.report.build import report_facts
+from supervisor.report.page import page as report_page
 from supervisor.view.snapshot import RunSeen
 from tests.matrix import cases
 from tests.ports import free_port
@@ -19,6 +21,8 @@ from tests.supervisor.dashboard.scenes import PATIENCE, history_of, look_at, pag
 from tests.supervisor.place import Place, bodies, events, wait_for_state, wait_for_step, workers
 from tests.supervisor.report.long_run import long_run
 from tests.supervisor.report.test_report import HARMFUL
+from tests.supervisor.view.stored import append, stored_run
+from tests.supervisor.view.stored import events as stored_events
 from tests.waiting import wait_for
 
 
@@ -176,6 +180,39 @@ def test_of_a_run_in_trouble_the_trouble_stands_first(root, view) -> None:
         assert "Training" not in text_of(view, ".fleet tbody")
         view.goto(f"http://127.0.0.1:{port}/?lang=zh#/r-1")
         view.locator(".verdict .word", has_text="✖ 卡住").wait_for()
+
+
+@pytest.mark.parametrize("resumed", [True, False])
+def test_a_suspension_is_drawn_over_the_training(root, view, resumed) -> None:
+    run = stored_run(root)
+    for seconds in (0.001, 0.0, 10.0):  # too short to draw, its end not seen, drawn
+        append(run, "job-suspended", attempt=1, since_s=0.0)
+        if resumed or seconds < 10:
+            append(run, "suspension-ended", after=seconds, attempt=1, suspended_s=seconds)
+    facts = report_facts(run, time.time(), time.monotonic())
+    start = stored_events(run)[-2 if resumed else -1]["time"]
+    assert len(facts["suspensions"]) == 2
+    assert facts["suspensions"][-1] == pytest.approx(
+        {"attempt": 1, "started_at": start, "ended_at": start + 10 if resumed else None}, abs=0.01
+    )
+
+    def check_timeline(name):
+        bar = view.locator(".life rect.suspended")
+        bar.wait_for(state="attached")
+        bar.hover()  # fails if another bar covers it
+        assert name in bar.text_content()
+        assert view.locator(".life .key.suspended").inner_text() == name
+        assert (
+            bar.bounding_box()["width"] > view.locator(".life .plot").last.bounding_box()["width"] / 2
+        ) != resumed
+
+    seen = look_at(run.run_id, history=fold(JournalReader(run.journal).new()))
+    with page_of(root, lambda: [seen]) as (_, port):
+        view.goto(f"http://127.0.0.1:{port}/?lang=zh#/{run.run_id}")
+        check_timeline("被 Slurm 暂停")
+        view.goto("about:blank")
+    view.set_content(report_page(facts, "en"))
+    check_timeline("suspended by Slurm")
 
 
 def many(root, count: int):

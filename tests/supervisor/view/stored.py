@@ -30,9 +30,9 @@ def write_journal(run: RunDir, found: list[dict]) -> None:
     run.journal.write_text("".join(json.dumps(event) + "\n" for event in found))
 
 
-def append(run: RunDir, kind: str, **fields) -> None:
+def append(run: RunDir, kind: str, *, after: float = 1, **fields) -> None:
     found = events(run)
-    head = {"v": 1, "seq": len(found) + 1, "time": found[-1]["time"] + 1, "epoch": 1, "kind": kind}
+    head = {"v": 1, "seq": len(found) + 1, "time": found[-1]["time"] + after, "epoch": 1, "kind": kind}
     write_journal(run, [*found, head | fields])
 
 
