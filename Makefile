@@ -32,8 +32,9 @@ $(DEV): pyproject.toml constraints.txt tools/setup.sh
 	@PYTHON="$(PYTHON)" VENV="$(VENV)" bash tools/setup.sh
 	@touch $(STAMP) $@
 
-# Another build of torch is installed into an existing environment too.
-ifdef TORCH_INDEX
+# Set up an existing environment again for another build of torch, or to restore a deleted sample corpus.
+RESTORE := $(if $(wildcard data/stdlib/index.json),,$(filter install setup,$(MAKECMDGOALS)))
+ifneq ($(TORCH_INDEX)$(RESTORE),)
 .PHONY: $(STAMP) $(DEV)
 endif
 
