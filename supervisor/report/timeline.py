@@ -34,27 +34,12 @@ def timeline(facts: Facts, language: str) -> Markup:
         )
         for attempt in attempts
     ]
-    work = [
+    work = [*_work(facts, begin, end)]
+    bars = [
         block(
-            across.at(start),
-            across.at(stop),
-            _LANE,
-            phase,
-            f"{hint}: {text(f'report.phase-{phase}', language)}",
+            across.at(start), across.at(stop), _LANE, phase, prefix + text(f"report.phase-{phase}", language)
         )
-        for attempt in attempts
-        for phase, start, stop, hint in stretches(attempt, end, reported=facts.get("reports_progress", True))
-        if stop > start
-    ]
-    suspended = [
-        block(
-            across.at(start),
-            across.at(stop or end),
-            _LANE,
-            "suspended",
-            text("report.phase-suspended", language),
-        )
-        for start, stop in visible(facts.get("suspensions", ()), end - begin)
+        for phase, start, stop, prefix in work
     ]
     verdicts = [
         block(
@@ -71,11 +56,11 @@ def timeline(facts: Facts, language: str) -> Markup:
     saved = ticks([across.at(item["at"]) for item in facts["checkpoints"]], _LANE, "saved")
     rows = (
         (text("report.lane-jobs", language), join(*jobs)),
-        (text("report.lane-workers", language), join(*work, *suspended)),
+        (text("report.lane-workers", language), join(*bars)),
         (text("report.lane-verdicts", language), join(*verdicts)),
         (text("report.lane-checkpoints", language), saved),
     )
-    phases = (*PHASES, "suspended") if suspended else PHASES
+    phases = dict.fromkeys([*PHASES, *(phase for phase, *_ in work)])
     keys = join(
         *(el("span", text(f"report.phase-{phase}", language), class_=f"key {phase}") for phase in phases)
     )
@@ -87,6 +72,16 @@ def _span(facts: Facts) -> tuple[float, float]:
     ends = [attempt["ended_at"] for attempt in facts["attempts"] if attempt["ended_at"]]
     last = max([facts["state_at"] or 0.0, *ends]) if final else facts["made_at"]
     return facts["created_at"] or facts["attempts"][0]["intended_at"], last
+
+
+def _work(facts: Facts, begin: float, end: float) -> Iterator[tuple[str, float, float, str]]:
+    """(phase, from, to, prefix of the tooltip) in drawing order: suspensions cover the other phases."""
+    for attempt in facts["attempts"]:
+        for phase, start, stop, name in stretches(attempt, end, reported=facts.get("reports_progress", True)):
+            if stop > start:
+                yield phase, start, stop, f"{name}: "
+    for start, resumed in visible(facts.get("suspensions", ()), end - begin):
+        yield "suspended", start, resumed or end, ""
 
 
 def stretches(
