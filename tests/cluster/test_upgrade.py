@@ -1,7 +1,9 @@
-"""Jobs that release 0.1.0 queued, started and supervised are adopted and recovered by this version."""
+"""Jobs that a release queued, started and supervised are adopted and recovered by this version."""
 
+import json
 import signal
 import subprocess
+from itertools import product
 
 import pytest
 import tomli_w
@@ -11,11 +13,11 @@ from contract.states import JobState
 from tests.cluster.conftest import bodies, history, hit, job_id, losses, newest
 from tests.cluster.site.cluster import INSIDE
 from tests.compat.installation import Released
+from tests.compat.public_names import RELEASES
+from tests.compat.stored_runs import restore
 from tests.matrix import cases
 from tests.standin import expected_losses
 from tests.waiting import wait_for
-
-pytestmark = pytest.mark.skipif(INSIDE, reason="release 0.1.0 does not work under conda's Python")
 
 STEPS = 400
 
@@ -36,9 +38,13 @@ def recovers(field, run, number):
     return verdict.verdict
 
 
-@pytest.mark.parametrize("upgrade", cases(["in place", "beside"], default=["in place"]))
-def test_a_running_and_a_queued_job_are_adopted(field, tmp_path, upgrade):
-    released = Released(tmp_path)
+@pytest.mark.parametrize(
+    ("release", "upgrade"), cases(product(RELEASES, ["in place", "beside"]), default=[("0.1.0", "in place")])
+)
+def test_a_running_and_a_queued_job_are_adopted(field, tmp_path, release, upgrade):
+    if INSIDE and release == "0.1.0":
+        pytest.skip("release 0.1.0 does not work under conda's Python")
+    released = Released(tmp_path, release)
     running, queued = submit(field, released), submit(field, released, sbatch={"begin": "now+1hour"})
     with subprocess.Popen([released.python, "-P", "-m", "ciuic", "supervise"], env=field.environment) as old:
         try:
@@ -66,3 +72,24 @@ def test_a_running_and_a_queued_job_are_adopted(field, tmp_path, upgrade):
         wait_for(lambda run=run: not history(run).outbox)
         assert history(run).alerts_failed == 0
     field.ciuic("replay", running.journal)
+
+
+@pytest.mark.train
+def test_a_stored_sbatch_run_continues_from_its_protected_checkpoint(field, tmp_path, monkeypatch):
+    run, project = restore("trainer", field.root.path, tmp_path, field.robot.url)
+    (project / "out/checkpoint-26/optimizer.pt").unlink()
+    for secret in ("HF_TOKEN", "WANDB_API_KEY"):
+        monkeypatch.setenv(secret, f"value-of-{secret}")
+    field.runs.append(run)
+    before = newest(run)
+    field.supervise()
+    field.ciuic("resume", run.run_id)
+    assert field.until_event(run, ev.GenerationResumed, 200, after=before).body.step == 26
+    assert field.until_end(run) == "completed", field.story(run)
+
+    weights, expected = (
+        json.loads((project / name).read_text()) for name in ("result.json", "undisturbed.json")
+    )
+    assert weights == pytest.approx(expected, rel=1e-4)  # from another CPU
+    assert (project / "site").read_text("utf-8") == "一号集群\n", "a variable of the submitting shell"
+    assert (project / f"stored-trainer-{job_id(run)}.out").exists(), "the script's #SBATCH options"

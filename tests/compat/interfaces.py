@@ -1,7 +1,7 @@
-"""Lists what programs rely on besides names and parameters: `python -P tests/compat/interfaces.py FILE`.
+"""Lists what programs rely on besides names and parameters: `python -P tests/compat/interfaces.py RELEASE FILE`.
 
-`tests/data/released/interfaces-0.1.0.txt` is its output with commit 7a8e1b5 installed, so it uses that commit's
-import paths. A later version may add lines and must keep every line.
+`tests/data/released/interfaces-RELEASE.txt` is its output with that release installed, so it uses the import paths
+of the oldest one. A later version may add lines and must keep every line.
 """
 
 import enum
@@ -17,6 +17,7 @@ from http.client import HTTPConnection
 from operator import attrgetter
 from pathlib import Path
 from string import Formatter
+from typing import get_args
 
 sys.path.append(str(Path(__file__).parents[2]))
 
@@ -32,7 +33,7 @@ from typer.main import get_command
 import ciuic
 from contract.config import RunConfig
 from contract.layout import Root
-from tests.compat.public_names import released
+from tests.compat.public_names import STANDALONE, released
 from tests.ports import free_port
 from tests.supervisor.view.stored import stored_run
 
@@ -48,9 +49,15 @@ def flags(command, path="ciuic"):
         yield from flags(child, f"{path} {name}")
 
 
+def is_section(kind):
+    return inspect.isclass(kind) and issubclass(kind, BaseModel)
+
+
 def settings(model, prefix=""):
     for name, field in model.model_fields.items():
-        if inspect.isclass(field.annotation) and issubclass(field.annotation, BaseModel):
+        for item in filter(is_section, get_args(field.annotation)):  # a list of tables
+            yield from settings(item, f"{prefix}{name}[].")
+        if is_section(field.annotation):
             yield from settings(field.annotation, f"{prefix}{name}.")
         else:
             plain = isinstance(field.default, str | int | float)
@@ -87,9 +94,9 @@ def described(name, value):
                 yield f"default {name}({item.name}={item.default!r})"
 
 
-def values():
-    for package in ("contract", "slurm", "supervisor"):
-        for path, names in released(package).items():
+def values(release):
+    for package in ("contract", "slurm", "supervisor", *STANDALONE):
+        for path, names in released(release, package).items():
             module = importlib.import_module(path)
             for name, *_ in names:
                 yield from described(f"{path}.{name}", attrgetter(name)(module))
@@ -115,9 +122,9 @@ def get(port, route):
         return response.status, response.headers.get_content_type(), response.read().decode()
 
 
-def served(folder):
+def served(release, folder):
     root, now = Root(path=folder), time.time()
-    run = stored_run(root)
+    run = stored_run(root, release)
     history, shown = read(run, now, now, slurm=None).history, Onlooker(run).look(now, now)
     runs = [RunSeen(run=run.run_id, history=history, shown=shown)]
     exporter = Exporter(lambda: runs, "0")
@@ -138,11 +145,12 @@ def served(folder):
 
 
 if __name__ == "__main__":
+    release, output = sys.argv[1:]
     with tempfile.TemporaryDirectory() as scratch:
         lines = {
             *flags(get_command(ciuic.application())),
             *settings(RunConfig),
-            *values(),
-            *served(Path(scratch)),
+            *values(release),
+            *served(release, Path(scratch)),
         }
-    Path(sys.argv[1]).write_text("\n".join(sorted(lines)) + "\n")
+    Path(output).write_text("\n".join(sorted(lines)) + "\n")

@@ -1,13 +1,13 @@
-"""The stored archive holds the released commit."""
+"""The stored archives and schemas are those of the released commits."""
 
-import lzma
 import subprocess
 import tarfile
 from io import BytesIO
 
 import pytest
 
-from tests.compat.installation import CHECKOUT, SOURCE
+from tests.compat.installation import source
+from tests.compat.public_names import CHECKOUT, RELEASED, RELEASES
 
 
 def contents(archive):
@@ -15,12 +15,21 @@ def contents(archive):
         return {item.name: tar.extractfile(item).read() for item in tar if item.isfile()}
 
 
-def test_the_archive_equals_the_commit():
-    stored = contents(lzma.decompress(SOURCE.read_bytes()))
+@pytest.mark.parametrize(("release", "commit"), RELEASES.items())
+def test_the_archive_equals_the_commit(release, commit):
+    stored = contents(source(release))
     paths = {name.split("/")[0] for name in stored} - {"tests"} | {"tests/standin.py"}
     done = subprocess.run(
-        ["git", "-C", CHECKOUT, "archive", "7a8e1b5", *paths], capture_output=True, check=False
+        ["git", "-C", CHECKOUT, "archive", commit, *paths], capture_output=True, check=False
     )
     if done.returncode:
-        pytest.skip("commit 7a8e1b5 is not in this clone")
+        pytest.skip(f"commit {commit} is not in this clone")
     assert stored == contents(done.stdout)
+
+
+def test_the_frozen_schemas_equal_those_in_the_archive():
+    archive = contents(source("04f725d"))
+    folder = RELEASED / "schemas-04f725d"
+    assert {f"supervisor/schemas/{path.name}": path.read_bytes() for path in folder.iterdir()} == {
+        name: content for name, content in archive.items() if name.startswith("supervisor/schemas/")
+    }

@@ -1,70 +1,45 @@
-"""Every public name of release 0.1.0 imports from its released path and accepts its released arguments."""
+"""Every public name of a release imports from its released path and accepts its released arguments."""
 
 import importlib
 import subprocess
 import sys
-from operator import attrgetter
-from pathlib import Path
 
 import pytest
 
 from contract.compat.aliases import FALLBACKS, MODULES
-from tests.compat.public_names import PACKAGES, RELEASED, parameters, released
+from tests.compat.public_names import (
+    CHECKOUT,
+    PACKAGES,
+    RELEASED,
+    RELEASES,
+    STANDALONE,
+    accepts,
+    broken,
+    released,
+)
 from tests.matrix import cases
 
-ROOT = Path(__file__).parents[2]
+EVERY = ["ciuic", "ciuic_bootstrap", *STANDALONE, *PACKAGES]
+CHECK = """
+from tests.compat.public_names import RELEASES, broken, released
+found = [f"{{release}}: {{item}}" for release in RELEASES for item in broken(released(release, {package!r}))]
+assert not found, "\\n".join(found)
+"""
 
 
-def accepts(now, before):
-    """Whether every call that was valid is valid still."""
-    old, new = ({item.strip("*="): item.endswith("=") for item in items} for items in (before, now))
-    was, positional = ([item.strip("=") for item in items if item[0] != "*"] for items in (before, now))
-    return (
-        positional[: len(was)] == was
-        and old.keys() <= new.keys()
-        and all(optional or old.get(name) is False for name, optional in new.items())
-    )
-
-
-def broken(package):
-    for path, names in released(package).items():
-        try:
-            if "." in path:
-                exec("from {} import {}".format(*path.rsplit(".", 1)), {})
-            module = importlib.import_module(path)
-        except ImportError as error:
-            yield f"{path}: {error}"
-            continue
-        if module is not importlib.import_module(MODULES.get(path, path)):
-            yield f"{path}: imported twice"
-        exec(f"from {path} import *", starred := {})
-        for name, *before in names:
-            if name.split(".")[0] not in starred:
-                yield f"{path}.{name}: missing from import *"
-            try:
-                now = parameters(attrgetter(name)(module))
-            except AttributeError:
-                yield f"{path}.{name}: missing"
-            else:
-                if before and not accepts(now, before):
-                    yield f"{path}.{name}: {before} became {now}"
-
-
-EVERY = ["ciuic", *PACKAGES]
+def test_every_released_package_is_checked():
+    assert {module.split(".")[0] for release in RELEASES for module in released(release)} == set(EVERY)
 
 
 @pytest.mark.parametrize("package", cases(EVERY, default=[name for name in EVERY if name != "trainer"]))
 def test_released_names_and_parameters(package):
-    assert released(package)
     # In a new process, so that the released paths are the first to be imported.
-    script = (
-        f"from tests.compat.test_released_names import broken; exit('\\n'.join(broken({package!r})) or 0)"
-    )
+    script = f"import sys; sys.path.append({str(CHECKOUT)!r})" + CHECK.format(package=package)
+    options = []
+    if package in STANDALONE:  # as in a user's environment: no installed package, and no table of aliases
+        options, script = ["-I", "-S"], f"{script}assert 'contract' not in sys.modules"
     done = subprocess.run(
-        [sys.executable, "-c", f"import sys; sys.path.append({str(ROOT)!r}); {script}"],
-        capture_output=True,
-        text=True,
-        check=False,
+        [sys.executable, *options, "-c", script], capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stderr
 
@@ -75,21 +50,20 @@ import sys
 sys.meta_path[:] = [one for one in sys.meta_path if not getattr(one, "__module__", "").startswith("contract.")]
 for name in [name for name in sys.modules if name.split(".")[0] in {EVERY!r}]:
     del sys.modules[name]
-from tests.compat.test_released_names import broken
-assert not (found := list(broken("trainer"))), found
 """
 
 
 def test_released_names_and_parameters_of_the_trainer(warm, tmp_path):
-    assert released("trainer")
-    warm.python(AFRESH, tmp_path / "log")
+    warm.python(AFRESH + CHECK.format(package="trainer"), tmp_path / "log")
 
 
-def test_released_flags_settings_values_metrics_and_routes(tmp_path):
-    subprocess.run([sys.executable, "-P", ROOT / "tests/compat/interfaces.py", tmp_path / "now"], check=True)
+@pytest.mark.parametrize("release", RELEASES)
+def test_released_flags_settings_values_metrics_and_routes(tmp_path, release):
+    lister = CHECKOUT / "tests/compat/interfaces.py"
+    subprocess.run([sys.executable, "-P", lister, release, tmp_path / "now"], check=True)
     now = set((tmp_path / "now").read_text().splitlines())
     assert [
-        line for line in (RELEASED / "interfaces-0.1.0.txt").read_text().splitlines() if line not in now
+        line for line in (RELEASED / f"interfaces-{release}.txt").read_text().splitlines() if line not in now
     ] == []
 
 
@@ -99,9 +73,15 @@ def test_incompatible_parameters_are_detected(now):
     assert not accepts(now, ["a", "b="])
 
 
+def test_a_missing_name_and_a_first_required_parameter_are_detected():
+    frozen = {"shlex": [["quote", "()"], ["join", "split_command"], ["shlex.gone"]], "json.gone": []}
+    found = [item.partition(":")[0] for item in broken(frozen)]
+    assert found == ["shlex.quote", "shlex.shlex.gone", "json.gone"]
+
+
 def test_an_alias_hides_no_current_module():
     def exists(module):
-        path = ROOT.joinpath(*module.split("."))
+        path = CHECKOUT.joinpath(*module.split("."))
         return path.with_suffix(".py").exists() or (path / "__init__.py").exists()
 
     assert [old for old in MODULES if exists(old)] == []

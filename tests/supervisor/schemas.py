@@ -1,12 +1,12 @@
-"""Validates `--json` output against the generated schema and against the one of release 0.1.0."""
+"""Validates `--json` output against the generated schema and against those of the releases."""
 
 import json
 from importlib.resources import files
-from pathlib import Path
 
 import jsonschema
 
-RELEASED = Path(__file__).parents[1] / "data" / "released" / "schemas"
+from tests.compat.public_names import RELEASED
+
 # Release 0.1.0 printed 0 where these are unknown: the paths of the values that may now be null.
 CORRECTED = {
     ("failures",),
@@ -25,13 +25,14 @@ def allowing_added_keys(schema: dict) -> dict:
 
 
 def check(name: str, printed: str | dict) -> dict:
-    """The value, which fits supervisor/schemas/NAME.json and, apart from added keys, the released schema."""
+    """The value, which fits supervisor/schemas/NAME.json and, apart from added keys, the released schemas."""
     value = json.loads(printed) if isinstance(printed, str) else printed
     schema = json.loads(files("supervisor").joinpath("schemas", f"{name}.json").read_text())
     jsonschema.Draft202012Validator(schema).validate(value)
-    if (released := RELEASED / f"{name}.json").exists():
+    for released in RELEASED.glob(f"schemas-*/{name}.json"):
+        corrected = CORRECTED if released.parent.name == "schemas-0.1.0" else ()
         schema = json.loads(released.read_text(), object_hook=allowing_added_keys)
         for error in jsonschema.Draft202012Validator(schema).iter_errors(value):
-            if error.instance is not None or tuple(error.absolute_path) not in CORRECTED:
+            if error.instance is not None or tuple(error.absolute_path) not in corrected:
                 raise error
     return value

@@ -5,7 +5,6 @@ and its supervisor was killed for the upgrade. Each release adds its own (CONTRI
 """
 
 import json
-import shutil
 import time
 from pathlib import Path
 
@@ -14,7 +13,7 @@ import pytest
 from contract.checkpoints.manifest import directories, examine
 from contract.config import read_resolved
 from contract.journaling.encoding import decode
-from contract.layout import RunDir
+from contract.layout import Root, RunDir
 from contract.protocol.control import read_control, read_go
 from contract.protocol.exits import read_exits
 from contract.protocol.heartbeat import read_beat
@@ -22,6 +21,7 @@ from contract.protocol.metrics import merged
 from contract.states import Phase
 from supervisor.view.effective_state import as_seen
 from supervisor.view.load import read
+from tests.supervisor.view.stored import stored_run
 
 WRITTEN = Path(__file__).parents[1] / "data" / "written-before"
 NO_LONGER_THERE = {"0.1.0.dev1": ("node.transparent_hugepages", "monitor.log_level")}
@@ -31,8 +31,7 @@ NO_LONGER_THERE = {"0.1.0.dev1": ("node.transparent_hugepages", "monitor.log_lev
 def written(request, tmp_path) -> tuple[str, RunDir]:
     place = WRITTEN / request.param
     first = json.loads((place / "journal.jsonl").read_bytes().splitlines()[0])
-    shutil.copytree(place, tmp_path / first["run"])
-    return request.param, RunDir(path=tmp_path / first["run"])
+    return request.param, stored_run(Root(path=tmp_path), request.param, first["run"])
 
 
 def test_its_journal_tells_the_same_story(written) -> None:
@@ -43,6 +42,7 @@ def test_its_journal_tells_the_same_story(written) -> None:
     seen = read(run, now, now, slurm=None)
     history = seen.history
     assert not history.damaged
+    assert not history.lost
     assert (history.run, len(history.attempts)) == (run.run_id, 1)
     assert [generation.number for generation in history.attempts[0].generations] == [1, 2]
     assert history.newest_checkpoint is not None

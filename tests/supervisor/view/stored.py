@@ -15,6 +15,8 @@ def stored_run(root: Root, version: str = "0.1.0", name: str = "stored") -> RunD
     """A run that recovered from one crash. Its journal and its agent stopped ten minutes ago."""
     run, end = root.run(name), time.time() - 600
     shutil.copytree(STORED / version, run.path)
+    if (location := run.path / "location.json").exists():  # otherwise this is a run that was moved
+        location.write_text(json.dumps(json.loads(location.read_text()) | {"path": str(run.path)}))
     found = events(run)
     found[0]["run"] = name
     write_journal(run, [event | {"time": event["time"] - found[-1]["time"] + end} for event in found])
