@@ -20,7 +20,7 @@ from supervisor.demo.scenario import write_recipe
 from supervisor.demo.starter import DemoError
 from supervisor.service import unit
 from tests.cli import run_ciuic
-from tests.compat.public_names import PACKAGES
+from tests.compat.public_names import PACKAGES, STANDALONE
 from tests.install.environment import CHECKOUT, run
 from tests.matrix import cases
 from tests.supervisor.view.stored import finish, stored_run
@@ -171,7 +171,18 @@ def test_child_processes_are_started_through_module_command():
     }
 
 
-def test_the_progress_module_needs_only_the_standard_library_of_python_3_9():
-    body = ast.parse((CHECKOUT / "ciuic_progress.py").read_text(), feature_version=(3, 9)).body
-    imports = [ast.unparse(node) for node in body if isinstance(node, ast.Import | ast.ImportFrom)]
-    assert {re.split("[ .]", line)[1] for line in imports} <= sys.stdlib_module_names
+def imported(nodes):
+    for node in nodes:
+        if isinstance(node, ast.Import):
+            yield from (item.name.split(".")[0] for item in node.names)
+        elif isinstance(node, ast.ImportFrom) and not node.level:
+            yield node.module.split(".")[0]
+
+
+def test_code_in_users_environments_needs_only_the_standard_library_of_python_3_9():
+    """A function may import a framework that the program uses itself."""
+    allowed = (sys.stdlib_module_names - {"tomllib"}) | set(STANDALONE)
+    for path in [CHECKOUT / "ciuic_progress.py", *(CHECKOUT / "ciuic_hook").rglob("*.py")]:
+        module = ast.parse(path.read_text(), feature_version=(3, 9))
+        assert not set(imported(module.body)) - allowed, path
+        assert not set(imported(ast.walk(module))) - allowed - {"torch", "transformers"}, path
