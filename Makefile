@@ -76,7 +76,7 @@ test: $(DEV) ## test every feature end to end
 	@echo "left out: the tests marked slow (wider matrices, Slurm's own timeouts, downloads); make test-full runs them"
 
 test-quick: $(DEV) ## run the tests of pure logic, within 90 seconds
-	@$(PYTEST) -n 2 -m "quick" tests/contract tests/docs tests/slurm tests/supervisor tests/trainer/batch/test_controller.py tests/test_chinese.py
+	@$(PYTEST) -n 2 -m "quick" tests/contract tests/docs tests/slurm tests/supervisor tests/trainer/batch/test_controller.py tests/test_chinese.py tests/compat/test_new_names.py
 
 test-full: $(DEV) ## run all tests, including the slow ones and test-site
 	@$(PYTEST) -n 2
