@@ -1,4 +1,4 @@
-"""Import paths and names of release 0.1.0, and where they are now."""
+"""Released import paths and names, and where they are now."""
 
 # Released module -> current module. Both names import the same object.
 MODULES = {

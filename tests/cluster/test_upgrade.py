@@ -78,8 +78,11 @@ def test_a_running_and_a_queued_job_are_adopted(field, tmp_path, release, upgrad
 def test_a_stored_sbatch_run_continues_from_its_protected_checkpoint(field, tmp_path, monkeypatch):
     run, project = restore("trainer", field.root.path, tmp_path, field.robot.url)
     (project / "out/checkpoint-26/optimizer.pt").unlink()
-    for secret in ("HF_TOKEN", "WANDB_API_KEY"):
-        monkeypatch.setenv(secret, f"value-of-{secret}")
+    secrets = {"HF_TOKEN": "value-from-the-shell", "WANDB_API_KEY": "value-from-the-script"}
+    with (project / "train.py").open("a") as program:
+        program.write(f"import os\nassert {secrets}.items() <= os.environ.items(), 'a secret is missing'\n")
+    for name, value in secrets.items():
+        monkeypatch.setenv(name, value)
     field.runs.append(run)
     before = newest(run)
     field.supervise()
@@ -93,3 +96,5 @@ def test_a_stored_sbatch_run_continues_from_its_protected_checkpoint(field, tmp_
     assert weights == pytest.approx(expected, rel=1e-4)  # from another CPU
     assert (project / "site").read_text("utf-8") == "一号集群\n", "a variable of the submitting shell"
     assert (project / f"stored-trainer-{job_id(run)}.out").exists(), "the script's #SBATCH options"
+    signatures = {json.loads(path.read_text())["signature"] for path in run.saves.glob("*-started.json")}
+    assert len(signatures) == 1, "it tells a script's trainings apart, also across an upgrade"

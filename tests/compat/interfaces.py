@@ -17,7 +17,7 @@ from http.client import HTTPConnection
 from operator import attrgetter
 from pathlib import Path
 from string import Formatter
-from typing import get_args
+from typing import Literal, get_args, get_origin
 
 sys.path.append(str(Path(__file__).parents[2]))
 
@@ -53,6 +53,12 @@ def is_section(kind):
     return inspect.isclass(kind) and issubclass(kind, BaseModel)
 
 
+def choices(kind):
+    if get_origin(kind) is Literal:
+        return get_args(kind)
+    return [choice for inner in get_args(kind) for choice in choices(inner)]
+
+
 def settings(model, prefix=""):
     for name, field in model.model_fields.items():
         for item in filter(is_section, get_args(field.annotation)):  # a list of tables
@@ -62,6 +68,9 @@ def settings(model, prefix=""):
         else:
             plain = isinstance(field.default, str | int | float)
             yield f"setting {prefix}{field.alias or name}" + f" = {field.default!r}" * plain
+            yield from (
+                f"choice {prefix}{field.alias or name} {item!r}" for item in choices(field.annotation)
+            )
 
 
 def fields_of(template):
@@ -74,6 +83,9 @@ def fields_of(template):
 def described(name, value):
     if isinstance(value, enum.Enum):
         yield f"member {name} = {value.value!r}"
+    elif name.startswith(STANDALONE) and isinstance(value, str | int) and name.split(".")[-1].isupper():
+        if not name.endswith((".FOLDER", ".FEATURE")):  # the others are shared with agents or stored
+            yield f"constant {name} = {value!r}"
     elif inspect.isclass(value) and issubclass(value, Exception):
         yield from (f"error {name} is {base.__name__}" for base in value.__mro__[1:-3])
     elif isinstance(value, Mapping) and not name.split(".")[-1].islower():

@@ -62,9 +62,10 @@ def test_released_flags_settings_values_metrics_and_routes(tmp_path, release):
     lister = CHECKOUT / "tests/compat/interfaces.py"
     subprocess.run([sys.executable, "-P", lister, release, tmp_path / "now"], check=True)
     now = set((tmp_path / "now").read_text().splitlines())
-    assert [
+    gone = [
         line for line in (RELEASED / f"interfaces-{release}.txt").read_text().splitlines() if line not in now
-    ] == []
+    ]
+    assert not gone, "\n".join([f"{release} offered these; restore them beside what replaces them:", *gone])
 
 
 @pytest.mark.parametrize("now", [["a"], ["a", "b"], ["b=", "a"], ["a", "*b="], ["a", "b=", "*c"]])
@@ -85,7 +86,8 @@ def test_an_alias_hides_no_current_module():
         return path.with_suffix(".py").exists() or (path / "__init__.py").exists()
 
     assert [old for old in MODULES if exists(old)] == []
-    assert [new for new in [*MODULES.values(), *FALLBACKS, *FALLBACKS.values()] if not exists(new)] == []
+    missing = [new for new in [*MODULES.values(), *FALLBACKS, *FALLBACKS.values()] if not exists(new)]
+    assert not missing, "these have moved: point every alias of them at the new module"
 
 
 def test_a_patch_through_a_released_path_reaches_the_running_code(monkeypatch):

@@ -10,6 +10,7 @@ from contract.journaling.encoding import decode
 from supervisor.demo.webhook_server import Robot
 from tests.cli import run_ciuic
 from tests.compat.stored_runs import restore
+from tests.matrix import cases
 from tests.supervisor.place import Place, wait_for_state
 from tests.supervisor.schemas import check
 
@@ -43,8 +44,12 @@ def test_no_record_is_skipped_and_the_commands_report_the_run(place, tmp_path, n
     assert replayed.returncode == 0, replayed.stdout + replayed.stderr
 
 
-def test_a_checkpoint_that_a_pattern_found_is_restored_from_its_protected_copy(place, tmp_path):
+@pytest.mark.parametrize("store", cases(["run", "beside", "inside"], default=["run", "beside"]))
+def test_a_checkpoint_that_a_pattern_found_is_restored_from_its_protected_copy(place, tmp_path, store):
     run, project = restore("pattern", place.root.path, tmp_path, place.robot.url)
+    if store != "run":  # where it is kept if the output is on another file system
+        parent = project.parent if store == "beside" else project
+        (run.path / "protected").rename(parent / f".ciuic-{run.run_id}")
     (project / "step-30.json").unlink()
     place.supervise()
     assert place.ciuic("resume", run.run_id).returncode == 0

@@ -179,10 +179,17 @@ def imported(nodes):
             yield node.module.split(".")[0]
 
 
+def outside_functions(node):
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, ast.FunctionDef):
+            yield child
+            yield from outside_functions(child)
+
+
 def test_code_in_users_environments_needs_only_the_standard_library_of_python_3_9():
     """A function may import a framework that the program uses itself."""
     allowed = (sys.stdlib_module_names - {"tomllib"}) | set(STANDALONE)
     for path in [CHECKOUT / "ciuic_progress.py", *(CHECKOUT / "ciuic_hook").rglob("*.py")]:
         module = ast.parse(path.read_text(), feature_version=(3, 9))
-        assert not set(imported(module.body)) - allowed, path
+        assert not set(imported(outside_functions(module))) - allowed, path
         assert not set(imported(ast.walk(module))) - allowed - {"torch", "transformers"}, path
