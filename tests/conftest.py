@@ -106,6 +106,18 @@ def gpu_bench(tmp_path, gpu_warm, corpus):
 
 
 @pytest.fixture
+def place(tmp_path):
+    """A root for real runs, with a mock webhook bot."""
+    from supervisor.demo.webhook_server import Robot
+    from tests.supervisor.place import Place
+
+    with Robot() as robot:
+        made = Place(tmp_path, robot)
+        yield made
+        made.close()
+
+
+@pytest.fixture
 def processes():
     """Where a test starts its processes, so that none outlives it."""
     with Processes() as made:

@@ -7,20 +7,11 @@ import pytest
 from ciuic_hook.resume.entries import EntryReader
 from contract.config import read_resolved
 from contract.journaling.encoding import decode
-from supervisor.demo.webhook_server import Robot
 from tests.cli import run_ciuic
 from tests.compat.stored_runs import restore
 from tests.matrix import cases
-from tests.supervisor.place import Place, wait_for_state
+from tests.supervisor.place import wait_for_state
 from tests.supervisor.schemas import check
-
-
-@pytest.fixture
-def place(tmp_path):
-    with Robot() as robot:
-        made = Place(tmp_path, robot)
-        yield made
-        made.close()
 
 
 @pytest.mark.parametrize(("name", "step"), [("trainer", 26), ("pattern", 30), ("finetune", 28)])

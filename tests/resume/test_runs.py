@@ -12,8 +12,7 @@ from contract.config import load
 from contract.journaling import events as ev
 from contract.messages import code_of
 from slurm.submission.create import create_run, first_attempt
-from supervisor.demo.webhook_server import Robot
-from tests.supervisor.place import Place, bodies, history, wait_for_state
+from tests.supervisor.place import bodies, history, wait_for_state
 from tests.waiting import wait_for
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "resume_plain.py"
@@ -32,14 +31,6 @@ backoff_s = 0.1
 base_url = "{url}"
 """
 ARGUMENTS = 'resume_args=["--resume", "{checkpoint}"]'
-
-
-@pytest.fixture
-def place(tmp_path):
-    with Robot() as robot:
-        made = Place(tmp_path, robot)
-        yield made
-        made.close()
 
 
 @pytest.fixture
