@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import _thread
 import json
+import math
 import mmap
 import os
 import signal
@@ -90,6 +91,7 @@ SIGTERM_DELAY_VARIABLE = "CIUIC_SIGTERM_DELAY_S"  # set in a job that Slurm may 
 # Indices of 8-byte slots.
 _MAGIC, _PID, _RANK, _COUNTER, _STEP, _MICRO, _PHASE, _TOKENS, _LOSS, _MARKED, _WAITED = range(11)
 _SPENT = 11  # one slot for each phase: nanoseconds spent in it so far
+_HAS_LOSS = 23  # tells a loss that is NaN from none; the last slot before the regions
 # Regions of text, each: 8 bytes of sequence number, 8 bytes of length, then UTF-8 (JSON where it says so).
 _SAVING = (192, 320)  # worker → agent: {"error":…}, what kept the newest save from being written
 _EXCEPTION = (512, 1536)  # worker → agent: {"type":…, "text":…}
@@ -100,7 +102,7 @@ _REPORTED = (*((phase.word, _SPENT + phase) for phase in Phase if phase.in_step)
 
 @dataclass(frozen=True)
 class PageReading:
-    """One look at a page. `counter` moves with every mark; `loss` is NaN until one was reported.
+    """One look at a page. `counter` moves with every mark; `loss` is NaN until one was reported (`has_loss`).
 
     `spent`: seconds of the worker's life so far, by the word of the phase, for the phases of a step; `wait` is the part
     that it stood in agreements waiting for other ranks, which the phases do not count.
@@ -118,6 +120,7 @@ class PageReading:
     exception: dict[str, str] | None
     spent: Mapping[str, float] = field(default_factory=dict)
     save_error: str = ""
+    has_loss: bool = False
 
 
 class WorkerPage:
@@ -201,6 +204,7 @@ class WorkerPage:
         """Loss of the newest step and tokens consumed so far."""
         self._floats[_LOSS] = loss
         self._ints[_TOKENS] = tokens
+        self._ints[_HAS_LOSS] = 1
 
     def exception(self, type_name: str, text: str) -> None:
         """Why the worker is about to end; read by the agent after the exit."""
@@ -233,7 +237,7 @@ class WorkerPage:
     def read(self) -> PageReading:
         """One look, cheap enough to poll."""
         ints = self._ints
-        counter = ints[_COUNTER]
+        counter, has_loss = ints[_COUNTER], bool(ints[_HAS_LOSS])
         found = self._read(_EXCEPTION)
         saving = self._read(_SAVING) or {}
         return PageReading(
@@ -248,6 +252,7 @@ class WorkerPage:
             exception=None if found is None else {str(key): str(value) for key, value in found.items()},
             spent={word: ints[slot] / 1e9 for word, slot in _REPORTED},
             save_error=str(saving.get("error", "")),
+            has_loss=has_loss,
         )
 
     def _sequence(self, region: tuple[int, int]) -> int:
@@ -274,6 +279,11 @@ class WorkerPage:
         except ValueError:
             return None
         return value if isinstance(value, dict) else None
+
+
+def _step_on(page: WorkerPage) -> int:
+    """For the hook, which needs it in every backward pass and nothing else of `read`."""
+    return int(page._ints[_STEP])  # noqa: SLF001
 
 
 _WORD = "".join(chr(code) for code in range(33, 127) if chr(code) not in "\"',")
@@ -446,6 +456,8 @@ class _TrainerEvents:
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **_: Any) -> None:
         del args, control
         loss = (logs or {}).get("loss")
+        if loss == 0 and not math.isfinite(float(logs.get("grad_norm") or 0)):
+            loss = math.nan  # Trainer's filter has replaced it
         if loss is not None:
             self._page.report(loss=float(loss), tokens=int(state.num_input_tokens_seen or 0))
 

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 _waiting: dict[str, list[Callable[[ModuleType], object]]] = {}
+_noted: set[str] = set()
 
 
 def after_import(module_name: str, callback: Callable[[ModuleType], object]) -> None:
@@ -33,7 +34,10 @@ def _call(name: str, callback: Callable[[ModuleType], object]) -> None:
     try:
         callback(sys.modules[name])
     except Exception as error:
-        note(f"part of the support for {name} is off: {type(error).__name__}: {error}")
+        text = f"part of the support for {name} is off: {type(error).__name__}: {error}"
+        if text not in _noted:  # several adapters may miss the same name
+            _noted.add(text)
+            note(text)
 
 
 class _Finder:

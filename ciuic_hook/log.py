@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+import sys
 
 TYPE_CHECKING = False  # `typing` is slow to import
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from typing import Any
+    from typing import Any, NoReturn
 
 _failed: set[str] = set()
 
@@ -18,6 +19,17 @@ def note(text: str) -> None:
         os.write(2, f"ciuic: {' '.join(text.splitlines())}\n".encode(errors="replace"))
     except OSError:
         pass
+
+
+def _exit_now(code: int, why: str) -> NoReturn:
+    """End the process at once: the program's `finally` blocks might save."""
+    for stream in (sys.stdout, sys.stderr):
+        try:  # noqa: SIM105
+            stream.flush()
+        except Exception:  # noqa: PERF203, S110
+            pass
+    note(why)
+    os._exit(code)
 
 
 def attempt(feature: str, function: Callable[..., Any], *arguments: Any) -> Any:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import glob
 import json
 import os
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from enum import Enum
+from typing import Any
 
 DIRECTORY_VARIABLE = "CIUIC_RANKS"
 
@@ -41,6 +42,7 @@ class RankRecord:
     saves: bool = False  # whether it answers SIGUSR1 with a checkpoint and exit code 75
     exit_code: int | None = None  # set by the process as it exits, or by a parent that has the hook
     confirmed: bool = False  # it has joined a process group or trains; until then the record may be removed
+    numerics: dict[str, Any] = field(default_factory=dict, hash=False)  # the report of its NaN watch
 
 
 def record_path(directory: str, node: str, pid: int) -> str:

@@ -29,6 +29,12 @@ _ADAPTERS = {
     "deepspeed.runtime.engine": ("deepspeed", "instrument"),
     "deepspeed.runtime.pipe.engine": ("deepspeed", "instrument_pipeline"),
 }
+_NUMERICS = {
+    "torch": "instrument",
+    "safetensors.torch": "instrument_saver",
+    "torch.distributed.checkpoint.state_dict_saver": "instrument_saver",
+    "deepspeed.runtime.engine": "instrument_deepspeed",
+}
 
 _pid = 0  # of the process in which the hook started; a forked child has another
 _spawned = False
@@ -43,6 +49,8 @@ def start() -> None:
     attempt("resuming", lambda: _load("resume").install())
     if not os.path.isdir(lineage.directory()) or not lineage.node():
         return
+    for name, function in _NUMERICS.items():
+        after_import(name, _Adapter("_numerics", function))
     if lineage.has_private_pids():
         note("ranks in a container with its own process ids are not reported")
         return

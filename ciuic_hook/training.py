@@ -6,6 +6,8 @@ import sys
 from typing import Any
 
 from ciuic_hook import startup
+from ciuic_hook._runtime.numerics import watch
+from ciuic_hook._runtime.readback import Readback, capturing, readable
 from ciuic_hook.adapters import activity
 from ciuic_hook.rank import Rank
 from ciuic_hook.record import Source
@@ -20,7 +22,7 @@ class Training:
     def __init__(self, rank: Rank, framework: str) -> None:
         self.rank, self.framework = rank, framework
         self._begun = False
-        self._copy: tuple[Any, Any, float] | None = None
+        self._losses = Readback()
 
     @classmethod
     def open(cls, framework: str) -> Training | None:
@@ -33,6 +35,7 @@ class Training:
         if rank is None:
             return None
         activity.start()
+        watch.run(watch.begin_training)
         cls.holder = cls(rank, framework)
         return cls.holder
 
@@ -61,23 +64,13 @@ class Training:
 
     def report_tensor(self, loss: Any, factor: float = 1.0) -> None:
         """Never waits for a device: a CUDA loss is copied asynchronously, and reported by a later call."""
-        torch = sys.modules["torch"]
-        if type(loss) is not torch.Tensor or loss.numel() != 1 or not self._marks:
-            return
-        if loss.device.type == "cpu":
-            self.report(loss.detach().item() * factor)
-        elif loss.device.type == "cuda" and not torch.cuda.is_current_stream_capturing():
-            if self._copy is not None:
-                value, copied, scale = self._copy
-                if not copied.query():
-                    return
-                self.report(value.item() * scale)
-            value, copied = loss.detach().to("cpu", non_blocking=True), torch.cuda.Event()
-            copied.record(torch.cuda.current_stream(loss.device))
-            self._copy = (value, copied, factor)
+        tensor = readable(loss)
+        if tensor is not None and tensor.numel() == 1 and self._marks and not capturing():
+            self._losses.poll()
+            self._losses.add(tensor.reshape(()), lambda value: self.report(value * factor))
 
     def close(self) -> None:
         failed = isinstance(sys.exc_info()[1], Exception)
         self.enter(Phase.UNKNOWN if failed else Phase.EXIT)
         if Training.holder is self:
-            Training.holder = None
+            Training.holder, watch.paused = None, bool

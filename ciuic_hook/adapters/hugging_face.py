@@ -5,11 +5,13 @@ The hook listens beside the callbacks instead of being one, so the program sees 
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Callable
 from typing import Any
 
 from ciuic_hook import saving
+from ciuic_hook._runtime.numerics import watch
 from ciuic_hook.log import attempt, note
 from ciuic_hook.patching import wrap
 from ciuic_hook.training import Training
@@ -48,6 +50,7 @@ class _Listener:
 
     def listen_for_save(self, trainer: Any) -> None:
         self.trainer = trainer
+        watch.paused = lambda: trainer.hp_search_backend is not None
         rank, dist = self.training.rank, sys.modules["torch"].distributed
         if any(type(item).__module__ == "ciuic_progress" for item in self.handler.callbacks):
             return  # `Progress` saves, or was told not to
@@ -64,7 +67,9 @@ class _Listener:
         if event in _BETWEEN_STEPS or event == "on_train_begin":
             self.training.mark(state.global_step, Phase.UNKNOWN)
         if logs and isinstance(logs.get("loss"), (int, float)):
-            self.training.report(float(logs["loss"]), int(getattr(state, "num_input_tokens_seen", 0) or 0))
+            # Trainer's filter replaces NaN by the mean of the steps before, or by 0.
+            loss = math.nan if watch.run(watch.had_bad_loss) else float(logs["loss"])
+            self.training.report(loss, int(getattr(state, "num_input_tokens_seen", 0) or 0))
 
     def after(self, event: str, control: Any) -> None:
         if event in _PHASES:
@@ -118,6 +123,8 @@ def _call_event(original: Callable[..., Any], handler: Any, /, *given: Any, **kw
     if listener is None or listener.handler is not handler or len(given) != 4:
         return original(handler, *given, **kwargs)
     event, args, state, _ = given
+    if event == "on_train_end":
+        watch.run(watch.finish)
     attempt(_FEATURE, listener.before, event, state, kwargs.get("logs"))
     control = original(handler, *given, **kwargs)
     if event == "on_step_end":

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ciuic_hook import saving
+from ciuic_hook._runtime.numerics import watch
 from ciuic_hook.log import attempt
 from ciuic_hook.patching import wrap
 from ciuic_hook.training import Training
@@ -49,6 +50,7 @@ class _Listener:
         if training is None:
             return None
         listener = cls.active = cls(training, trainer)
+        watch.paused = lambda: any(type(item).__name__ == "_LRCallback" for item in trainer.callbacks)
         # Before Lightning looks: it sets its handler, which requeues the Slurm job, only if there is none.
         listener.request = attempt(saving.FEATURE, saving.SaveRequest.listen, training.rank)
         return listener
@@ -67,6 +69,8 @@ class _Listener:
             self.training.report_tensor(output.get("loss") if isinstance(output, Mapping) else output, factor)
             self.training.mark(trainer.global_step, Phase.UNKNOWN)
         elif event in _PHASES and (phase := _PHASES[event][0]) is not None:
+            if phase is Phase.EXIT:
+                watch.run(watch.finish)
             self.training.enter(phase)
 
     def after(self, event: str) -> None:

@@ -23,6 +23,7 @@ def install() -> None:
         after_import(name, _adapt)
     for name in ("transformers", "lightning", "pytorch_lightning"):
         after_import(name, _expect_training)
+    after_import("torch", _configure_watch)
 
 
 def _adapt(module: ModuleType) -> None:
@@ -33,6 +34,18 @@ def _adapt(module: ModuleType) -> None:
     job = current_job()
     if job is not None:
         import_module(f"{__name__}.{_ADAPTERS[module.__name__]}").install(job, module)
+
+
+def _configure_watch(_module: ModuleType) -> None:
+    from ciuic_hook._runtime.numerics import watch
+    from ciuic_hook.resume.entries import Kind, newest
+    from ciuic_hook.resume.job import current_job
+
+    job = current_job()
+    if job is not None:
+        settings, restart = job.settings, newest(job.entries(), Kind.RESTART)
+        chooses = not (settings.automatic or settings.pattern or job.at == (1, 1))
+        watch.stops, watch.resumed = settings.stop_on_nan, chooses or bool(restart and restart.path)
 
 
 def _expect_training(_module: ModuleType) -> None:

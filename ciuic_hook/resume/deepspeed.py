@@ -8,6 +8,7 @@ import re
 from types import ModuleType
 from typing import Any
 
+from ciuic_hook._runtime.numerics import watch
 from ciuic_hook.log import attempt
 from ciuic_hook.resume.entries import ENGINE, Entry, Kind, newest
 from ciuic_hook.resume.job import Job, stop
@@ -67,6 +68,7 @@ class _Checkpoints:
                 self._job.report(self._entry(Kind.STARTED, step=engine.global_steps))
 
     def before_save(self, engine: Any, save_dir: Any, tag: Any) -> tuple[str, str]:
+        watch.run(watch.saving)
         folder = os.path.abspath(save_dir)
         path = os.path.join(folder, f"global_step{engine.global_steps}" if tag is None else str(tag))
         if engine.global_rank == 0:  # the others wait in the barrier that begins the save

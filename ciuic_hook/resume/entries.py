@@ -11,7 +11,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields, replace
 from enum import Enum
 from typing import Any
 
@@ -40,6 +40,7 @@ class Kind(str, Enum):
     ENDED = "ended"  # `files` matched the pattern `path` when the job ended
     FOREIGN = "foreign"  # `path` was written between two jobs of the run
     BEHIND = "behind"  # the program started before the checkpoint `path`, which is kept at `kept`
+    DOUBTED = "doubted"  # the checkpoint whose entry is `save` may hold NaN
 
 
 @dataclass(frozen=True)
@@ -76,11 +77,12 @@ class Entry:
 
 @dataclass(frozen=True)
 class Settings:
-    """What the hook needs of [checkpoint]."""
+    """What the hook needs of the configuration."""
 
     protect: bool = True
     automatic: bool = True  # false: the program chooses its checkpoint
     pattern: bool = False  # whether `foreign_glob` is set
+    stop_on_nan: bool = False  # whether weights that are not finite end a rank
 
 
 def mailbox(directory: str, node: str) -> str:
@@ -144,6 +146,17 @@ def newest(entries: Iterable[Entry], kind: Kind, training: str | None = None) ->
     return next(reversed(of_kind(entries, kind, training)), None)
 
 
+def _doubt(save: Entry) -> Entry:
+    """The entry that keeps a checkpoint from being trusted. It sorts before the checkpoint's own."""
+    return replace(save, kind=Kind.DOUBTED, save=save.name, files={})
+
+
+def _trusted(entries: list[Entry], training: str | None = None) -> list[Entry]:
+    """The checkpoints with no sign of NaN, the oldest first."""
+    doubted = {item.save for item in of_kind(entries, Kind.DOUBTED)}
+    return [item for item in of_kind(entries, Kind.SAVED, training) if item.name not in doubted]
+
+
 def unfinished(entries: list[Entry]) -> list[Entry]:
     """The saves that were interrupted.
 
@@ -167,4 +180,7 @@ def outdated(entries: list[Entry]) -> list[Entry]:
     for training in {item.training for item in entries}:
         needed.update(item.name for item in of_kind(saves, Kind.SAVED, training)[-_KEPT_SAVES:])
         needed.update(item.name for item in of_kind(begun, Kind.SAVING, training)[-_KEPT_SAVES:])
-    return [item for item in entries if item.kind in {Kind.SAVING, Kind.SAVED} and item.name not in needed]
+        needed.update(item.name for item in _trusted(entries, training)[-1:])
+    old = [item for item in entries if item.kind in {Kind.SAVING, Kind.SAVED} and item.name not in needed]
+    names = {item.name for item in old}
+    return old + [item for item in of_kind(entries, Kind.DOUBTED) if item.save in names]

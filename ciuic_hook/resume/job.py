@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import sys
@@ -11,10 +10,11 @@ from datetime import timedelta
 from functools import cache
 from typing import Any, NoReturn
 
-from ciuic_hook.log import note
+from ciuic_hook._runtime.numerics import watch
+from ciuic_hook.log import _exit_now, note
 from ciuic_hook.record import DIRECTORY_VARIABLE
 from ciuic_hook.resume import entries
-from ciuic_hook.resume.entries import Entry, EntryReader, Kind, Settings
+from ciuic_hook.resume.entries import Entry, EntryReader, Kind, Settings, _doubt, _trusted
 from ciuic_hook.resume.protection import Protection
 from ciuic_progress import ExitCode
 
@@ -45,6 +45,10 @@ class Job:
 
     def saved(self, save: Entry) -> None:
         """Protect a complete checkpoint in place of the one before, and report it."""
+        but = [save.name]
+        if watch.broken:  # the last finite one stays protected too
+            but += [item.name for item in _trusted(self.entries(), save.training)[-1:]]
+            self.report(_doubt(save))
         if self.settings.protect and save.files:
             try:
                 self.protection.keep(save, link=True)
@@ -56,7 +60,7 @@ class Job:
                 folders = [item.folder for item in self.entries() if item.training == save.training]
                 # First, so that what the newest entry names always exists.
                 self.report(replace(save, kept=self.protection.kept_path(save)))
-                self.protection.release(save.training, [save.folder, *folders], but=[save.name])
+                self.protection.release(save.training, [save.folder, *folders], but)
                 return
         self.report(save)
 
@@ -78,11 +82,8 @@ class Job:
 def stop(refusal: Entry) -> NoReturn:
     """End the process at once: the program's `finally` blocks might save."""
     why = "is damaged or gone" if refusal.kind is Kind.LOST else "was not loaded"
-    note(f"stopping before anything is overwritten: the run's newest checkpoint {refusal.path} {why}")
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(Exception):
-            stream.flush()
-    os._exit(ExitCode.REFUSED)
+    text = f"stopping before anything is overwritten: the run's newest checkpoint {refusal.path} {why}"
+    _exit_now(ExitCode.REFUSED, text)
 
 
 @cache

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import Any
 
+from ciuic_hook._runtime.numerics import watch
 from ciuic_hook.log import note
 from ciuic_hook.resume.entries import Entry, Kind, entry_from, newest, of_kind, unfinished
 from ciuic_hook.resume.job import Job, Ranks, stop
@@ -72,6 +73,7 @@ class Training:
 
     def before_save(self, path: str, key: str = "") -> None:
         """With `key`, the other ranks wait until the files that they will overwrite are unlinked."""
+        watch.run(watch.saving)
         self._saves += 1
         if self._ranks.first:
             try:
@@ -112,7 +114,7 @@ class Training:
 
     def _release(self) -> None:
         """The agent cleans up when the run completes, but cannot see into a container's own mounts."""
-        if not hasattr(sys, "last_value") and not os.path.isdir(os.environ["CIUIC_RUN_DIR"]):
+        if not (hasattr(sys, "last_value") or watch.broken or os.path.isdir(os.environ["CIUIC_RUN_DIR"])):
             self._job.protection.release(self._start.training, self._folders)
 
     def _decide(self, start: Entry, requested: Callable[[], str | None]) -> tuple[Entry, Entry | None]:

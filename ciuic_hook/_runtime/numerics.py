@@ -1,0 +1,268 @@
+"""Watches loss, gradient norm and weights, and ends a rank whose weights are not finite before it saves them.
+
+Only the weights decide. They are checked before every save, around an update with a non-finite loss or norm, and
+otherwise as often as `_SHARE` of the time allows. Results from a GPU arrive later; only a save waits for them.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from ciuic_hook import startup
+from ciuic_hook._runtime.readback import Readback, capturing, readable
+from ciuic_hook._runtime.weights import Weights, step_counter
+from ciuic_hook.log import _exit_now, attempt
+from ciuic_hook.record import Source
+from ciuic_progress import ExitCode, _step_on
+
+LOSS, NORM, WEIGHTS = "loss", "norm", "weights"
+_FEATURE = "watching for NaN"
+_SHARE = 0.001
+_GPU_BYTES_PER_S = 5e11  # the host cannot measure its kernels without waiting
+_AUXILIARY = 0.1  # a later optimizer with less than this share of the weights fits a probe or the like
+_SKIPPED_S = 5.0  # a loss scaler skips the update that would end a step
+_PUBLISH_S = 1.0
+_SAVE_WAIT_S, _EXIT_WAIT_S = 600.0, 10.0
+
+
+class Watch:
+    """One per process. Call its methods through `run`.
+
+    `stops`: non-finite weights end the process. `resumed`: the program may have loaded a checkpoint.
+    `paused`: true while the program lets a training diverge on purpose.
+    """
+
+    def __init__(self) -> None:
+        self.stops = self.resumed = False
+        self.paused: Callable[[], bool] = bool
+        self.broken = False
+        self._lock = threading.Lock()
+        self._owners: WeakKeyDictionary[Any, Weights] = WeakKeyDictionary()
+        self._reads = Readback()
+        self._thread = 0  # the one that trains
+        self._updates = 0
+        self._earlier: int | None = None  # updates before this process began; None if unknown
+        self._changed = False  # since the last check for a save
+        self._in_step = False  # a backward pass has run since the last update
+        self._checks_wanted = 0
+        self._check_at = self._publish_at = 0.0
+        self._bad: tuple[str, int, float] | None = None  # of the current step: what, step, when
+        self._bad_since: int | None = None  # the first such step since the weights were last finite
+        self._bad_loss = self._bad_weights = False
+        self._report: dict[str, Any] = {}
+
+    def run(self, method: Callable[..., Any], *arguments: Any) -> Any:
+        """An error turns the watch off, and the agent then goes by the program's output."""
+        return attempt(_FEATURE, self._run, method, arguments)
+
+    def _run(self, method: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
+        if self.paused() or capturing() or not self._lock.acquire(blocking=False):
+            return None
+        try:
+            self._reads.poll()
+            return method(*arguments)
+        except Exception:
+            self._report = {}
+            self._publish(now=True)
+            raise
+        finally:
+            self._lock.release()
+
+    # -- what the adapters report
+
+    def add(self, owner: Any) -> Weights:
+        """An optimizer or a DeepSpeed engine."""
+        weights = self._owners.get(owner)
+        if weights is None:
+            weights = self._owners[owner] = Weights()
+            self._checks_wanted = max(1, self._checks_wanted)
+        return weights
+
+    def ignore(self, optimizer: Any) -> None:
+        self.add(optimizer).ignored = True
+
+    def begin_training(self) -> None:
+        """Optimizers that have trained before are no measure for those that follow."""
+        for owner in [owner for owner, weights in self._owners.items() if weights.updates]:
+            del self._owners[owner]
+
+    def backward(self, loss: Any) -> None:
+        tensor = readable(loss)
+        if tensor is not None and tensor.numel() == 1:
+            self._thread, self._changed, self._in_step = threading.get_ident(), True, True
+            step = self._completed()
+            self._reads.add(tensor.reshape(()), partial(self._take_value, LOSS, step + 1))
+            self._check_if_due(step)
+            if self._bad is not None and time.monotonic() - self._bad[2] > _SKIPPED_S:
+                self._reads.add(None, self._end_step)
+
+    def norm(self, value: Any) -> None:
+        take = partial(self._take_value, NORM, self._completed() + 1)
+        if isinstance(value, float):
+            self._reads.add(None, lambda _: take(value))
+        elif (tensor := readable(value)) is not None and tensor.numel() == 1:
+            self._reads.add(tensor.reshape(()), take)
+
+    def updated(self, owner: Any) -> None:
+        weights, step = self.add(owner), self._completed() + 1
+        weights.updates += 1
+        if not weights.ignored:
+            self._thread, self._changed = threading.get_ident(), True
+            step = step if self._counts_steps() else max(self._updates, weights.updates)
+            self._updates = max(self._updates, weights.updates)
+            self._check_if_due(step)
+            if self._in_step or self._bad is not None:  # one step may have several optimizers
+                self._in_step = False
+                self._reads.add(None, self._end_step)
+
+    def saving(self) -> None:
+        """A thread that saves in the background has a copy of earlier weights."""
+        if threading.get_ident() == self._thread:
+            self._settle(_SAVE_WAIT_S)
+            if self.stops and self._report and not self._report.get("guards_saves"):
+                self._report["guards_saves"] = True
+                self._publish(now=True)
+
+    def finish(self) -> None:
+        if self._thread:
+            self._settle(_EXIT_WAIT_S)
+            if self._bad is not None:
+                self._end_step()
+
+    def had_bad_loss(self) -> bool:
+        """Whether a loss was not finite since the last call."""
+        found, self._bad_loss = self._bad_loss, False
+        return found
+
+    # -- checks
+
+    def _counts_steps(self) -> bool:
+        rank = startup.current()
+        return rank is not None and rank.record.source in (Source.FRAMEWORK, Source.PROGRAM)
+
+    def _completed(self) -> int:
+        rank = startup.current()
+        return _step_on(rank.page) if rank and self._counts_steps() else self._updates
+
+    def _settle(self, seconds: float) -> None:
+        if self._changed or time.monotonic() >= self._check_at:
+            self._changed = False
+            self._check(self._completed())
+        self._reads.wait(seconds)
+
+    def _check_if_due(self, step: int) -> None:
+        if self._checks_wanted or time.monotonic() >= self._check_at:
+            self._checks_wanted = max(0, self._checks_wanted - 1)
+            self._check(step)
+
+    def _check(self, step: int) -> None:
+        """`step`: the last one whose update the weights hold."""
+        began, on_gpu, found = time.monotonic(), 0, False
+        for owner, weights in list(self._owners.items()):
+            first = weights.size is None
+            if first:
+                self._first_check(owner, weights)
+            for keys, extremes, size in () if weights.ignored else weights.extremes(owner):
+                untrained = not weights.updates if first else None
+                self._reads.add(extremes, partial(self._take_extremes, weights, keys, untrained))
+                on_gpu, found = on_gpu + size, True
+        self._check_at = began + (time.monotonic() - began + on_gpu / _GPU_BYTES_PER_S) / _SHARE
+        if found:
+            self._reads.add(None, lambda _: self._end_check(step, began))
+
+    def _first_check(self, owner: Any, weights: Weights) -> None:
+        weights.size = sum(tensor.numel() for _, tensor in weights.tensors(owner))
+        trained = [item.size or 0 for item in self._owners.values() if item.updates and not item.ignored]
+        weights.ignored |= weights.size < _AUXILIARY * max(trained, default=0) and self._updates > 1
+        if self._earlier is None and not any(trained):
+            counter, done = step_counter(owner), weights.updates
+            if hasattr(counter, "tolist"):
+                self._reads.add(counter.reshape(()), lambda count: self._take_counter(count - done))
+            else:
+                self._take_counter(counter - done if isinstance(counter, int) else 0)
+
+    # -- results, in the order in which they were asked for
+
+    def _take_counter(self, earlier: float) -> None:
+        if earlier > 0 or not self.resumed:
+            self._earlier = max(0, int(earlier))
+
+    def _take_value(self, what: str, step: int, value: float) -> None:
+        if math.isfinite(value) and (what == LOSS or value >= 0):  # DeepSpeed turns such a norm into -1
+            return
+        if self._bad is None or what != self._bad[0] == NORM:
+            self._bad = (what, step, time.monotonic())
+        self._bad_loss |= what == LOSS
+        self._bad_since = step if self._bad_since is None else self._bad_since
+        self._checks_wanted = 2  # before and after the update
+
+    def _take_extremes(self, weights: Weights, keys: list[int], untrained: bool | None, found: Any) -> None:
+        """`untrained` is None after the first check."""
+        if untrained is not None:
+            weights.tolerate(keys, found, nan=untrained and self._bad is None)
+        self._bad_weights |= not weights.finite(keys, found)
+
+    def _end_check(self, step: int, began: float) -> None:
+        bad, self._bad_weights = self._bad_weights, False
+        if not bad or not (self.broken or self._confirm()):
+            first = not self._report
+            self._report["finite_at"], self._bad_since = began, None
+            if self.broken:  # the program has repaired them
+                self.broken = self._report["ongoing"] = False
+            self._publish(now=first)
+            return
+        if not self.broken:
+            self.broken, since = True, step if self._bad_since is None else min(step, self._bad_since)
+            self._report.update(
+                what=WEIGHTS, step=self._numbered(since), count=1, ongoing=True, fatal=self.stops
+            )
+            self._publish(now=True)
+        rank = startup.current()
+        if self.stops and (rank is not None or not startup._pid):  # noqa: SLF001 - never a rank's helper
+            step = self._report["step"]
+            text = "the weights are not finite" + (f" since step {step}" if step else "")
+            if rank is not None:
+                rank.page.exception("NumericsError", text)
+            _exit_now(ExitCode.NUMERICS, f"stopping before they are saved: {text}")
+
+    def _confirm(self) -> bool:
+        """Waits for the device. The earlier check may have read memory that another stream was reusing."""
+        return not all(
+            weights.finite(keys, extremes.tolist())
+            for owner, weights in list(self._owners.items())
+            if weights.size and not weights.ignored
+            for keys, extremes, _ in weights.extremes(owner)
+        )
+
+    def _end_step(self, _: object = None) -> None:
+        bad, self._bad, report = self._bad, None, self._report
+        if self.broken or (bad is None and not report.get("ongoing")):
+            return
+        lasts = bad is not None and report.get("ongoing") and bad[0] in (report["what"], NORM)
+        if lasts:
+            report["count"] += 1
+        elif bad is None:
+            report["ongoing"] = False
+        else:
+            report.update(what=bad[0], step=self._numbered(bad[1]), count=1, ongoing=True)
+        self._publish(now=not lasts)
+
+    def _numbered(self, step: int) -> int:
+        """The step as the program counts it; 0 if that is unknown."""
+        earlier = 0 if self._counts_steps() else self._earlier
+        return 0 if earlier is None else max(1, earlier + step)
+
+    def _publish(self, *, now: bool) -> None:
+        rank = startup.current()
+        if rank is not None and (now or time.monotonic() >= self._publish_at):
+            self._publish_at = time.monotonic() + _PUBLISH_S
+            rank.update(numerics=dict(self._report))
+
+
+watch = Watch()

@@ -1,0 +1,207 @@
+"""What the hook concludes from the numbers of a plain loop."""
+
+import textwrap
+
+import pytest
+
+from ciuic_progress import ExitCode
+from tests.gpu import device
+
+LOOP = """
+import torch
+from ciuic_hook._runtime.numerics import watch
+
+watch.stops = True
+model = torch.nn.Linear(64, 64, device="{device}")
+inputs = torch.ones(2, 64, device="{device}")
+optimizer = torch.optim.AdamW(model.parameters())
+
+
+def train(steps, factor=1.0):
+    for _ in range(steps):
+        optimizer.zero_grad()
+        (model(inputs).square().mean() * factor).backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+"""
+slow = pytest.mark.slow
+
+
+def run(job, text, on="cpu", **variables):
+    done = job.python(LOOP.format(device=on) + textwrap.dedent(text), **variables)
+    assert " is off" not in done.stderr
+    return done, job.records()[0].numerics
+
+
+@pytest.mark.parametrize(
+    "save",
+    [
+        "torch.save(model.state_dict(), 'saved')",
+        pytest.param(
+            "from safetensors.torch import save_file; save_file(model.state_dict(), 'saved')", marks=slow
+        ),
+        pytest.param(
+            "import torch.distributed.checkpoint as dcp; dcp.save(model.state_dict(), checkpoint_id='saved')",
+            marks=slow,
+        ),
+    ],
+)
+def test_a_weight_that_no_loss_shows_is_found_before_it_is_saved(job, save):
+    program = f"""
+        train(5)
+        model.bias.data[3] = torch.inf
+        try:
+            {save}
+        finally:
+            open('saved', 'w')
+    """
+    done, report = run(job, program)
+    assert done.returncode == ExitCode.NUMERICS
+    assert (report["what"], report["step"]) == ("weights", 5)
+    assert not (job.folder / "saved").exists()
+
+
+HEALTHY = {
+    "a mask of infinity, and NaN that is never used": """
+        extra = [torch.nn.Parameter(torch.full((4,), value)) for value in (-torch.inf, torch.nan)]
+        optimizer = torch.optim.AdamW([*model.parameters(), *extra])
+        train(5)
+    """,
+    "weights whose squares overflow": """
+        optimizer = torch.optim.SGD([*model.parameters(), torch.nn.Parameter(torch.full((9,), 6e4).half())])
+        train(5)
+    """,
+    "a probe that diverges": """
+        train(5)
+        probe = torch.nn.Linear(2, 1)
+        other = torch.optim.SGD(probe.parameters(), lr=1e30)
+        for _ in range(5):
+            probe(torch.ones(2)).square().sum().backward()
+            other.step()
+        assert not probe.weight.isfinite().all()
+        train(5)
+    """,
+    "an overflow that the scaler skips": """
+        scaler = torch.amp.GradScaler("cpu")
+        for step in range(6):
+            optimizer.zero_grad()
+            scaler.scale(model(inputs).square().mean() * (torch.inf if step == 2 else 1)).backward()
+            scaler.unscale_(optimizer)
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            scaler.step(optimizer)
+            scaler.update()
+    """,
+    "a batch that the program skips": """
+        train(3)
+        (model(inputs).sum() * torch.nan).backward()
+        train(3)
+    """,
+    "a compiled step": """
+        torch.compile(train, backend="aot_eager")(3)
+        train(2)
+    """,
+    "pickled functions, and a child process": """
+        import multiprocessing, pickle
+        train(2)
+        for function in (torch.save, torch.nn.utils.clip_grad_norm_, torch.autograd.backward):
+            assert pickle.loads(pickle.dumps(function)) is function
+        child = multiprocessing.get_context("fork").Process(target=torch.save, args=(inputs, "child"))
+        child.start()
+        child.join()
+        assert child.exitcode == 0
+    """,
+}
+
+
+@slow
+@pytest.mark.parametrize("case", HEALTHY)
+def test_a_healthy_program_is_left_alone(job, case):
+    done, report = run(job, textwrap.dedent(HEALTHY[case]) + "torch.save(model.state_dict(), 'saved')")
+    assert done.returncode == 0, done.stderr
+    assert report["guards_saves"]
+    assert not report.get("ongoing")
+
+
+@slow
+def test_a_norm_that_is_not_finite_is_reported_although_the_loss_is(job):
+    program = """
+        train(3)
+        handle = model.bias.register_hook(lambda gradient: gradient * torch.inf)
+        model(inputs).sum().backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.zero_grad()
+        optimizer.step()
+    """
+    done, report = run(job, program)
+    assert (done.returncode, report["what"], report["step"]) == (0, "norm", 4)
+
+
+@slow
+def test_a_failing_check_turns_the_watch_off_and_training_goes_on(job):
+    program = "torch.aminmax = None\ntrain(3, torch.nan)\ntorch.save(model.state_dict(), 'saved')"
+    done = job.python(LOOP.format(device="cpu") + program)
+    assert (done.returncode, done.stderr.count("watching for NaN")) == (0, 1)
+    assert not job.records()[0].numerics
+
+
+@slow
+def test_nan_on_a_gpu_is_found_without_waiting_for_the_device_in_a_healthy_step(job):
+    program = """
+        from tests.gpu.simulated import trace
+        train(20)
+        trace.record("end", "of the healthy steps")
+        train(20, torch.nan)
+        print("went on")
+    """
+    done, report = run(job, program, "cuda", **device.ENVIRONMENT, **{device.TRACE: str(job.folder)})
+    assert (done.returncode, done.stdout, report["step"]) == (ExitCode.NUMERICS, "", 21)
+    trace = device.Trace(job.folder)
+    healthy = trace.events[: trace.events.index(trace.select("end")[0])]
+    assert len(healthy) == 20  # torch's own, in `clip_grad_norm_`
+    assert not any("_runtime" in event["site"] for event in healthy)
+    assert not trace.select("hazard")
+
+
+@slow
+def test_a_shard_of_fsdp_is_checked(job):
+    program = """
+        from torch.distributed.fsdp import fully_shard
+        torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+        optimizer = torch.optim.AdamW(fully_shard(model).parameters())
+        train(3)
+        train(3, torch.nan)
+    """
+    done, report = run(job, program)
+    assert (done.returncode, report["what"], report["step"]) == (ExitCode.NUMERICS, "weights", 4)
+
+
+@slow
+def test_lightning_may_diverge_while_it_looks_for_a_learning_rate(job, programs_python):
+    program = """
+        import lightning.pytorch as pl
+
+        class Module(pl.LightningModule):
+            lr = 0.001
+
+            def training_step(self, batch):
+                losses.append(self.model(batch).square().mean())
+                return losses[-1]
+
+            def configure_optimizers(self):
+                return torch.optim.SGD(self.parameters(), lr=self.lr)
+
+        module, losses, data = Module(), [], torch.utils.data.DataLoader(torch.ones(200, 64))
+        module.model = model
+        trainer = pl.Trainer(accelerator="cpu", max_steps=30, logger=False)
+        pl.tuner.Tuner(trainer).lr_find(
+            module, data, max_lr=1e30, num_training=20, early_stop_threshold=None, update_attr=False
+        )
+        assert losses[-1].isnan()
+        trainer.fit(module, data)
+        assert losses[-1].isfinite()
+    """
+    done = job.run(
+        programs_python, job.write("main.py", LOOP.format(device="cpu") + textwrap.dedent(program))
+    )
+    assert done.returncode == 0, done.stderr
+    assert "what" not in job.records()[0].numerics
