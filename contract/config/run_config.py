@@ -181,6 +181,12 @@ def _only_our_trainer_tells(config: RunConfig) -> list[str]:
     return [located(key, Message("config.builtin_only")) for key in wanted]
 
 
+def _nan_alerts_have_a_command(config: RunConfig) -> list[str]:
+    if config.numerics.on_nan != "alert" or config.job.command:
+        return []
+    return [located("numerics.on_nan", Message("numerics.alert_needs_command"))]
+
+
 def _scale_exists(config: RunConfig) -> list[str]:
     if config.numerics.on_nan != "lower-scale" or config.precision.dtype == "fp16":
         return []
@@ -202,6 +208,7 @@ BETWEEN: tuple[tuple[frozenset[str], Callable[[RunConfig], list[str]]], ...] = (
     (frozenset({"checkpoint", "job", "backup", "metadata"}), _foreign_checkpoints_are_foreign),
     (frozenset({"checkpoint", "job"}), _resume_settings_have_a_command),
     (frozenset({"numerics", "precision"}), _scale_exists),
+    (frozenset({"numerics", "job"}), _nan_alerts_have_a_command),
     (frozenset({"profile", "job"}), _profiled_ranks_exist),
     (frozenset({"profile", "trackers", "job"}), _only_our_trainer_tells),
 )

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from contract.messages import restore_codes, with_codes
+from contract.protocol._non_finite import NonFinite
 from contract.protocol.gpu_health import FaultKind, GpuFault
 from contract.states import AgentPhase, Phase, Source
 
@@ -101,6 +102,7 @@ class Beat:
     world_size: int = 0  # as this node's ranks report it; 0: unknown
     output_idle_s: float | None = None  # since a custom script wrote any output; None: none was started here
     signal: str = ""  # "USR1" or "TERM": how Slurm has asked this agent to end
+    non_finite: NonFinite | None = None  # in this generation of a custom script
 
 
 def encode(beat: Beat) -> bytes:
@@ -114,6 +116,8 @@ def encode(beat: Beat) -> bytes:
         del value["output_idle_s"]
     if not beat.signal:
         del value["signal"]
+    if beat.non_finite is None:
+        del value["non_finite"]
     for worker in value["workers"]:
         _compact(worker)
     body = json.dumps({"version": 1, **value, **_codes(beat)}, ensure_ascii=False).encode(errors="replace")
@@ -238,6 +242,7 @@ def _beat(value: dict[str, Any]) -> Beat:
         world_size=value.get("world_size", 0),
         output_idle_s=value.get("output_idle_s"),
         signal=value.get("signal", ""),
+        non_finite=NonFinite.of(value["non_finite"]) if "non_finite" in value else None,
     )
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from contract.messages import Message
 from contract.messages.compose import clip
+from contract.protocol._non_finite import NonFinite
 from contract.protocol.gpu_health import GpuFault
 from contract.protocol.heartbeat import Beat, BeatFile, WorkerBeat
 from contract.states import AgentPhase
@@ -24,6 +25,7 @@ class Report:
     launched: bool = False
     world_size: int = 0
     output_idle_s: float | None = None
+    non_finite: NonFinite | None = None
 
 
 @dataclass(kw_only=True)
@@ -91,6 +93,7 @@ class Reporter:
             launched=report.launched,
             world_size=report.world_size,
             output_idle_s=report.output_idle_s,
+            non_finite=report.non_finite,
         )
         self.write(report.workers, usual, now)
 

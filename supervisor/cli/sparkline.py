@@ -21,6 +21,7 @@ class Trend:
     last: int
     loss: tuple[float, ...]
     tokens_per_s: tuple[float, ...]
+    loss_nan: bool = False  # the newest loss is NaN or infinite
 
 
 def read_trend(run: RunDir) -> Trend | None:
@@ -33,11 +34,13 @@ def read_trend(run: RunDir) -> Trend | None:
             file.seek(max(0, file.seek(0, 2) - _TAIL))
             rows = [row for line in file.read().split(b"\n") if (row := row_of(line)) is not None]
         if rows:
+            newest = [row for row in rows if "loss" in row][-1:]
             return Trend(
                 first=rows[0]["step"],
                 last=rows[-1]["step"],
                 loss=_numbers(rows, "loss"),
                 tokens_per_s=_numbers(rows, "tokens_per_s"),
+                loss_nan=bool(newest) and not _numbers(newest, "loss"),
             )
     return None
 

@@ -202,15 +202,15 @@ def _trend(trend: Trend | None, lang: str) -> list[Part]:
         return []
     over = text("view.over_steps", lang, first=trend.first, last=trend.last)
     found = (
-        (text("view.loss", lang), trend.loss, ".4f"),
-        (text("view.tokens_per_s", lang), trend.tokens_per_s, ",.0f"),
+        (text("view.loss", lang), trend.loss, ".4f", trend.loss_nan),
+        (text("view.tokens_per_s", lang), trend.tokens_per_s, ",.0f", False),
     )
     return [
         Text(f"{title}{_colon(lang)}")
         + Text(sparkline(values), style="cyan")
-        + Text(f" {values[-1]:{shape}}  {over}")
-        for title, values, shape in found
-        if values
+        + Text(f" {'NaN' if nan else format(values[-1], shape)}  {over}")
+        for title, values, shape, nan in found
+        if values or nan
     ]
 
 

@@ -82,6 +82,7 @@ def header(view: RunView, digest: Sequence[str] | None = None) -> dict[str, Any]
         "effective": view.ettr,
         "pace": _pace(curve),
         "loss": _number(curve.numbers.loss) if curve and curve.numbers else None,
+        "loss_nan": bool(curve and curve.numbers and curve.numbers.not_finite),
         "job": [history.newest.number, history.newest.job_id] if history.newest else None,
         "start": history.at[1] or None,
         "alerts": list(view.alert_counts) if view.alert_counts else None,

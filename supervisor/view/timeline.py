@@ -61,6 +61,7 @@ def story(events: Iterable[ev.Event], language: str = "en") -> list[str]:
                 sentence = join([sentence, Message("event.checkpoint_unusable", step=passed[event.seq])])
             saved, kind = (saved if type(body) is kind else []), type(body)
             if isinstance(body, ev.CheckpointSeen | ev.SaveFailed):
+                saved = [] if saved and body.step < saved[-1] else saved
                 saved.append(body.step)
                 if len(saved) > 1:
                     told.pop()

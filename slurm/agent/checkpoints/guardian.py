@@ -7,12 +7,24 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from ciuic_hook.resume.entries import ENGINE, PATTERN, Entry, Kind, newest, of_kind, unfinished
+from ciuic_hook.resume.entries import (
+    ENGINE,
+    PATTERN,
+    Entry,
+    Kind,
+    _doubt,
+    _trusted,
+    newest,
+    of_kind,
+    unfinished,
+)
 from ciuic_hook.resume.protection import Protection, damaged, stamp
 from contract.checkpoints.pattern import CheckpointPattern, Match
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.messages import Message
+from contract.protocol._non_finite import alerts_only
+from slurm.agent.checkpoints._trust import Finiteness, Trust
 from slurm.agent.checkpoints.ledger import Ledger
 from slurm.agent.checkpoints.pointers import repoint
 from slurm.agent.checkpoints.scanner import Candidate, Scanner, is_complete
@@ -24,9 +36,15 @@ class Guardian:
     """Every method may take as long as a copy does."""
 
     def __init__(
-        self, run: RunDir, at: tuple[int, int], config: RunConfig, tell: Callable[[str], None]
+        self,
+        run: RunDir,
+        at: tuple[int, int],
+        config: RunConfig,
+        tell: Callable[[str], None],
+        finiteness: Callable[[], Finiteness] = Finiteness,
     ) -> None:
         self._run, self._at, self._tell = run, at, tell
+        self._finiteness, self._avoids_nan = finiteness, not alerts_only(config)
         self._settings = settings = config.checkpoint
         self._ledger = Ledger(run)
         self._protection = Protection(str(run.path))
@@ -38,6 +56,8 @@ class Guardian:
         self._tried = ""  # the newest save whose protection was tried
         self._failing = False
         self._restart: Entry | None = None  # the save that this generation was given
+        self._trust = Trust()
+        self._finite: Entry | None = None  # the newest protected match that is known to be finite
 
     @property
     def has_checkpoints(self) -> bool:
@@ -60,13 +80,17 @@ class Guardian:
         if behind is not None and (known is None or behind.attempt == at[0]):  # the user has not been told
             self._add(Kind.BEHIND, path=behind.path, step=behind.step, kept=behind.kept)
             return False
-        saves = of_kind(entries, Kind.SAVED)
+        saves = _trusted(entries) if self._avoids_nan else of_kind(entries, Kind.SAVED)
+        doubted = [item for item in of_kind(entries, Kind.SAVED) if item not in saves]
         save = self._newest_usable(saves or of_kind(entries, Kind.INHERITED))
-        if saves and save is not saves[-1] and self._settings.protect:
+        if saves and (save is None if doubted else save is not saves[-1]) and self._settings.protect:
             self._add(Kind.LOST, path=saves[-1].path, step=saves[-1].step)
             return False
+        if doubted:
+            self._withdraw(doubted, entries, save)
         self._set_aside_incomplete(entries, save)
         self._restart = save = save if saves else None
+        self._begin_trust(save)
         if save is not None:
             self._tried = ""
             self._protect(save, link=save.training != PATTERN or _has_own_name(save))
@@ -99,10 +123,13 @@ class Guardian:
             self._add(Kind.ENDED, path=pattern.text, files={path: stamp(path) or [] for path in paths})
 
     def clean_up(self) -> None:
-        """The run is complete."""
+        """The run is complete. If it ended in NaN, the last finite checkpoint stays."""
         entries = self._ledger.read()
         for training in {item.training for item in entries if item.training}:
-            self._protection.release(training, {item.folder for item in entries if item.folder})
+            saves, trusted = of_kind(entries, Kind.SAVED, training), _trusted(entries, training)
+            in_doubt = self._finiteness().doubtful or saves[-1:] != trusted[-1:]
+            kept = [item.name for item in trusted if in_doubt and self._protection.find(item)]
+            self._protection.release(training, {item.folder for item in entries if item.folder}, kept[-1:])
 
     # -- checkpoints that the pattern finds
 
@@ -173,6 +200,8 @@ class Guardian:
             if not self._record(candidate, entries, protect=candidate is complete[-1], copy=not ended):
                 return
             entries = self._ledger.read()
+        self._review()
+        self._protect_finite(ended=ended)
 
     def _record(self, candidate: Candidate, entries: list[Entry], *, protect: bool, copy: bool) -> bool:
         """False if the program has started over. Without `copy`, that is left to the next start."""
@@ -188,11 +217,14 @@ class Guardian:
             changed = any(save.files.get(name, value) != value for name, value in previous.files.items())
             reused = not first and (lower or (save.path == previous.path and changed))
             save = replace(save, rewritten=previous.rewritten or reused)
-        # The first is copied: only a second name shows that the program does not write in place.
-        link = _has_own_name(save) and any(item.path != save.path for item in saves)
+        link = _may_link(save, saves)
         if protect and (link or copy) and self._protect(save, link=link, release=False) is None:
             return True  # overwritten meanwhile; the next scan finds its successor
+        self._trust.add(save, candidate.since, self._finiteness())
+        self._review()  # first, so that it never counts as trusted in between
         self._ledger.add(save)
+        if protect:
+            self._protect_finite(ended=not copy)
         self._release_before(save)
         return True
 
@@ -200,6 +232,52 @@ class Guardian:
         path = candidate.match.checkpoint
         facts = {"folder": str(path.parent), "path": str(path), "step": candidate.match.step}
         return self._entry(Kind.SAVED, training=PATTERN, framework=PATTERN, files=candidate.files, **facts)
+
+    # -- NaN
+
+    def _begin_trust(self, save: Entry | None) -> None:
+        """While an earlier match is still protected, nothing has shown that `save` is finite."""
+        trusted = _trusted(self._ledger.read(), PATTERN)
+        earlier = [item for item in trusted if save and item.name < save.name and self._protection.find(item)]
+        self._finite = earlier[-1] if earlier else save if save in trusted else None
+        self._trust = Trust(self._finite, save if earlier else None)
+
+    def _review(self) -> None:
+        """Record which matches may hold NaN."""
+        doubted, cleared = self._trust.review(self._finiteness())
+        for save in cleared:
+            self._ledger._remove(_doubt(save))  # noqa: SLF001
+        for save in doubted:
+            self._ledger.add(_doubt(save))
+        if doubted and self._finite is not None:
+            self._ledger.add(self._finite)  # later entries may have displaced it
+
+    def _protect_finite(self, *, ended: bool) -> None:
+        """Move the protection on to the newest match that is known to be finite."""
+        finite = self._trust.finite
+        if finite is None or finite is self._finite:
+            return
+        saves = of_kind(self._ledger.read(), Kind.SAVED, PATTERN)
+        if not ended or self._finiteness().doubtful:
+            self._protect(finite, link=_may_link(finite, saves), release=False)
+        if self._protection.find(finite):
+            self._finite = finite
+            self._ledger.add(finite)
+            self._release_before(saves[-1] if saves else finite)
+
+    def _withdraw(self, doubted: list[Entry], entries: list[Entry], save: Entry | None) -> None:
+        """Hide what may hold NaN from a program that looks for its newest checkpoint by itself."""
+        paths = [Path(item.folder, Path(name).parts[0]) for item in doubted for name in item.files]
+        if self._scanner is not None and not _hook_resumes(entries):  # only the newest have entries
+            later = (
+                item.match for item in Scanner(self._scanner.pattern).scan(0.0) if not _is_old(item, save)
+            )
+            paths += [item.checkpoint for item in later if self._is_own(item.path, entries)]
+        self._set_aside(paths, save, "numerics.set_aside")
+        others = [item.name for item in entries if item not in doubted]
+        for item in doubted:
+            self._ledger._remove(item)  # noqa: SLF001
+            self._protection.release(item.training, [item.folder], others)
 
     # -- protection
 
@@ -234,6 +312,7 @@ class Guardian:
         given = [item.save for item in of_kind(entries, Kind.RESTART) if item.save and item.step is None]
         declared = self._settings.resume == "self" or self._settings.resume_args
         kept = [save.name, *given[-1:], *([] if declared else given[:1])]
+        kept += [item.name for item in (self._finite, *_trusted(entries, save.training)[-1:]) if item]
         self._protection.release(
             save.training, {save.folder, *(item.folder for item in entries if item.folder)}, kept
         )
@@ -271,14 +350,17 @@ class Guardian:
 
     def _set_aside_incomplete(self, entries: list[Entry], save: Entry | None) -> None:
         """A program that takes the highest name, or what `latest` names, must find a complete checkpoint."""
-        whole = {Path(save.folder, name) for name in save.files} if save else set()
         paths = [Path(item.path) for item in unfinished(entries)]
         if self._scanner is not None and not _hook_resumes(entries):
             paths += [item.checkpoint for item in self._incomplete(self._scanner, entries, save)]
+        self._set_aside(paths, save, "resume.set_aside")
+
+    def _set_aside(self, paths: list[Path], save: Entry | None, code: str) -> None:
+        whole = {Path(save.folder, name) for name in save.files} if save else set()
         for path in dict.fromkeys(paths):
             if path.exists() and not any(file.is_relative_to(path) for file in whole):
                 place = self._protection.set_aside(str(path.parent), [str(path)])
-                self._tell(Message("resume.set_aside", path=str(path), place=place))
+                self._tell(Message(code, path=str(path), place=place))
                 if save is None or save.training == PATTERN:  # DeepSpeed's `latest` has been restored
                     repoint(path, save, self._protection)
 
@@ -312,6 +394,11 @@ class Guardian:
 def _has_own_name(save: Entry) -> bool:
     """Whether the program's next save will go to other files."""
     return save.step is not None and not save.rewritten
+
+
+def _may_link(save: Entry, saves: list[Entry]) -> bool:
+    """The first is copied: only a second name shows that the program does not write in place."""
+    return _has_own_name(save) and any(item.path != save.path for item in saves)
 
 
 def _hook_resumes(entries: list[Entry]) -> bool:

@@ -11,6 +11,7 @@ from ciuic_hook.resume.entries import Entry, EntryReader, Kind, Settings
 from contract import files
 from contract.config import RunConfig
 from contract.layout import RunDir
+from contract.protocol._non_finite import alerts_only
 from slurm.agent.workers.progress_records import make_page_directory, page_directory
 
 
@@ -28,7 +29,10 @@ class Ledger:
         self._directory.mkdir(exist_ok=True)
         files.replace_file(self._path(entry), json.dumps(asdict(entry)).encode())
         for item in entries.outdated(self.read()) if entry.kind in {Kind.SAVING, Kind.SAVED} else ():
-            self._path(item).unlink(missing_ok=True)
+            self._remove(item)
+
+    def _remove(self, entry: Entry) -> None:
+        self._path(entry).unlink(missing_ok=True)
 
     def _path(self, entry: Entry) -> Path:
         return Path(entries.entry_path(str(self._directory), entry.name))
@@ -51,12 +55,17 @@ class Mailbox:
         if not path.exists():
             make_page_directory(self._run, self._attempt, generation)
             path.parent.mkdir(exist_ok=True)
-            settings = Settings(
-                checkpoint.protect, checkpoint.resume == "auto", bool(checkpoint.foreign_glob)
-            )
+            automatic, pattern = checkpoint.resume == "auto", bool(checkpoint.foreign_glob)
+            settings = Settings(checkpoint.protect, automatic, pattern, not alerts_only(self._config))
             entries.write_json(str(path), asdict(settings))
-        for entry in self._ledger.read():
-            if entry.name not in self._exchanged:
+        found = self._ledger.read()
+        withdrawn = {
+            item.save for item in found if item.kind is Kind.DOUBTED and not alerts_only(self._config)
+        }
+        for name in withdrawn & self._exchanged:
+            Path(entries.entry_path(self._directory, name)).unlink(missing_ok=True)
+        for entry in found:
+            if entry.name not in self._exchanged and entry.name not in withdrawn:
                 entries.write_entry(self._directory, entry)
                 self._exchanged.add(entry.name)
 

@@ -25,13 +25,25 @@ class CurveWriter:
         self._written: tuple[int, int, float] | None = None  # step, tokens and time of the last row
         self._row: dict[str, float | None] = {}
 
-    def note(self, step: int | None, loss: float | None, tokens: int | None, now: float) -> None:
-        """Take the newest values; `now` is monotonic. Unknown: a step of None or 0, a loss of None or NaN, 0 tokens."""
+    def note(
+        self,
+        step: int | None,
+        loss: float | None,
+        tokens: int | None,
+        now: float,
+        *,
+        non_finite: bool = False,
+    ) -> None:
+        """Take the newest values; `now` is monotonic. Unknown: a step of None or 0, a loss of None or NaN, 0 tokens.
+
+        `non_finite`: the loss is known to be NaN or infinite.
+        """
         if not step or not self._ours:
             return
         if step != self._step:
             self._step, self._tokens, self._stepped_at = step, tokens or 0, now
         # A program repeats its last loss until it logs the next one.
+        loss = math.inf if non_finite else loss
         fresh = loss is not None and not math.isnan(loss) and loss != self._loss
         written = self._written
         if (
@@ -45,7 +57,7 @@ class CurveWriter:
         else:
             self._row = self._new_row(step)
             self._written = (step, self._tokens, self._stepped_at)
-        if fresh and loss is not None:
+        if (fresh or non_finite) and loss is not None:
             self._loss = loss
             self._row["loss"] = loss if math.isfinite(loss) else None
         self._append()

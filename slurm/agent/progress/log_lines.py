@@ -15,6 +15,8 @@ _TRAINER_STEP = re.compile(
     r"""['"](?:global_step/max_steps|global_step|step|iteration)['"]: ['"]?(\d{1,12})(?:/(\d{1,12}))?['",}]"""
 )
 _TRAINER_END = re.compile(r"""[{ ]['"]train_runtime['"]: """)
+# Added to the `loss` group of a user's pattern, which is usually written for digits.
+_LOSS_GROUP, _OR_NOT_FINITE = "(?P<loss>", r"(?i:\s*(?<![a-z])[-+]?(?:nan|inf(?:inity)?)(?![a-z]))|"
 _MEGATRON_STEP = re.compile(r"\biteration {1,12}(\d{1,12})/ {0,12}(\d{1,12}) \|")
 _MEGATRON_LOSS = re.compile(rf"\| (?:lm[ _-])?loss: ({NUMBER})")
 
@@ -33,7 +35,9 @@ class LogProgress:
 
     def __init__(self, pattern: str = "") -> None:
         """`pattern`: `monitor.log_pattern`, which replaces the known formats."""
-        self._pattern = re.compile(pattern) if pattern else None
+        self._pattern = (
+            re.compile(pattern.replace(_LOSS_GROUP, _LOSS_GROUP + _OR_NOT_FINITE)) if pattern else None
+        )
         self._bar = TrainingBar()
         self._numbered = False  # the lines have step numbers, which are more exact than a bar
 

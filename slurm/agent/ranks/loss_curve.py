@@ -4,6 +4,7 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
+from contract.protocol._non_finite import LOSS, WEIGHTS, NonFinite
 from contract.protocol.heartbeat import Beat
 from contract.states import Source
 from slurm.agent.progress.curve import CurveWriter
@@ -23,7 +24,13 @@ class LossCurve:
         self._writes = node == self._first
         self._alone_since: float | None = None
 
-    def note(self, workers: Iterable[Watched], peers: Mapping[str, Beat], now: float) -> None:
+    def note(
+        self,
+        workers: Iterable[Watched],
+        peers: Mapping[str, Beat],
+        now: float,
+        found: NonFinite | None = None,
+    ) -> None:
         worker = min((one for one in workers if one.position.step), key=lambda one: one.rank, default=None)
         if worker is None:
             return
@@ -34,9 +41,9 @@ class LossCurve:
             self._alone_since = now if self._alone_since is None else self._alone_since
             self._writes = now - self._alone_since > _FIRST_NODE_S
         if self._writes:
-            self._write(worker, now)
+            self._write(worker, now, found if found and found.ongoing else None)
 
-    def _write(self, worker: Watched, now: float) -> None:
+    def _write(self, worker: Watched, now: float, found: NonFinite | None) -> None:
         position = worker.position
         if self._writer is None:
             # A program that reports for itself may keep this file too. It has opened it by its next step.
@@ -47,4 +54,9 @@ class LossCurve:
                 self._writes = self._is_last = False
                 return
             self._writer = CurveWriter(self._path)
-        self._writer.note(position.step, position.loss, worker.reading.tokens, now)
+        step, non_finite = position.step, position.non_finite
+        if found is not None and found.what == WEIGHTS:  # the program is ended before it reports that step
+            step, non_finite = step + (found.step > step), True
+        elif found is not None and found.what == LOSS and position.source is not Source.LOG:
+            non_finite = True  # Trainer reports a loss only now and then
+        self._writer.note(step, position.loss, worker.reading.tokens, now, non_finite=non_finite)

@@ -7,7 +7,9 @@ from dataclasses import replace
 
 from contract.states import Source
 from slurm.agent.containment import contained
-from slurm.agent.progress.log_lines import LogProgress
+from slurm.agent.progress._numbers import Numbers, numbers_in
+from slurm.agent.progress.log_lines import LogMark, LogProgress
+from slurm.agent.ranks._numerics import NumericsTracker
 from slurm.agent.workers.worker import Logged, Watched
 
 EXACT = frozenset({Source.PROGRAM, Source.FRAMEWORK})
@@ -18,8 +20,11 @@ _LONGEST = 8192
 class OutputProgress:
     """Reads all output of one generation on this node. `written_at`: when the last byte came."""
 
-    def __init__(self, pattern: str, now: float) -> None:
+    def __init__(self, pattern: str, now: float, numerics: NumericsTracker | None = None) -> None:
         self.written_at = self._now = now
+        self._numerics = numerics or NumericsTracker()
+        self._step = 0  # as the ranks report it
+        self._last_text = ""
         self._progress = LogProgress(pattern)
         self._logged: Logged | None = None
         self._tails: dict[
@@ -30,7 +35,7 @@ class OutputProgress:
     def feed(self, stream: int, data: bytes) -> None:
         """Take raw output. A progress bar ends no line, so an unfinished one after a carriage return counts."""
         self.written_at = self._now
-        if not self._needed:
+        if not self._needed and self._numerics.watched:
             return
         tail, redrawn = self._tails.get(stream, (b"", False))
         *pieces, tail = _BREAK.split(tail + data)
@@ -46,11 +51,14 @@ class OutputProgress:
 
     def assign(self, workers: Iterable[Watched], now: float) -> None:
         """Give the newest mark to the lowest rank, unless some rank knows better."""
-        self._now = now
         ordered = sorted(workers, key=lambda worker: worker.rank)
-        self._needed = not any(worker.source in EXACT and worker.reading.step for worker in ordered)
-        if not self._needed:
-            self._logged = None
+        exact = next((worker for worker in ordered if worker.source in EXACT and worker.reading.step), None)
+        self._needed = exact is None
+        if exact is not None:
+            self._logged, self._step, page = None, exact.reading.step, exact.reading
+            if exact.source is Source.PROGRAM and (page.has_loss or math.isfinite(page.loss)):
+                self._numerics.take(page.step, page.loss, None, self._now, source="program")
+        self._now = now
         for index, worker in enumerate(ordered):
             worker.logged = self._logged if index == 0 and worker.source not in EXACT else None
 
@@ -59,6 +67,7 @@ class OutputProgress:
         mark, readable = None, False
         with contained("progress in the output"):
             mark, readable = self._progress.read(text) if self._needed else None, True
+            mark = self._read_numbers(text, mark)
         if not readable and self._logged:  # it may have been a step, so the silence is no hang
             self._logged = replace(self._logged, at=self._now)
         if mark is None:
@@ -66,7 +75,23 @@ class OutputProgress:
         before = self._logged or Logged(step=0, loss=math.nan, at=self._now)
         step = before.step if mark.step is None else mark.step
         loss = before.loss if mark.loss is None else mark.loss
-        moved = step != before.step or (mark.loss is not None and mark.loss != before.loss)
-        self._logged = Logged(
-            step=step, loss=loss, at=self._now if moved else before.at, finished=mark.finished
-        )
+        non_finite = before.non_finite if mark.loss is None else not math.isfinite(loss)
+        moved = step != before.step or str(loss) != str(before.loss)  # NaN differs from itself
+        at = self._now if moved else before.at
+        self._logged = Logged(step=step, loss=loss, at=at, finished=mark.finished, non_finite=non_finite)
+
+    def _read_numbers(self, text: str, mark: LogMark | None) -> LogMark | None:
+        """Pass loss and gradient norm on. Returns the mark, with NaN where Trainer's filter has put 0."""
+        found = numbers_in(text[:_LONGEST]) or Numbers()
+        if mark is not None and mark.loss == 0 and not math.isfinite(found.norm or 0):
+            mark = replace(mark, loss=math.nan)
+        known = mark.loss if mark else None
+        if (known, found.loss, found.norm) == (None, None, None) or (
+            mark is None and text == self._last_text
+        ):
+            return mark
+        self._last_text = text  # an unfinished line is read again at each turn
+        step = (mark and mark.step) or found.step or (self._logged.step if self._logged else self._step)
+        loss, source = (found.loss, "guess") if known is None else (known, "log")
+        self._numerics.take(step, loss, found.norm, self._now, source=source)
+        return mark

@@ -10,11 +10,13 @@ from ciuic_hook.record import RankRecord, read_records
 from contract.config import RunConfig
 from contract.masking import mask_lines
 from contract.messages import Message
+from contract.protocol._non_finite import alerts_only
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import Beat
 from contract.states import ExitCode, Source
 from slurm.agent.containment import contained
 from slurm.agent.heartbeat import Report
+from slurm.agent.ranks._numerics import NumericsTracker
 from slurm.agent.ranks.causes import UNSAVED, WELL, Settled, settle, wrapped_code
 from slurm.agent.ranks.command_exit import CommandExit, peer_codes
 from slurm.agent.ranks.discovery import (
@@ -74,7 +76,8 @@ class ScriptWatch:
         recorder = None if once else launch.pages / f"{launch.node}-0"
         self.tracker = RankTracker(self._transcript, launch.pages, launch.node, recorder)
         self._command_exit = CommandExit(self._transcript, self.tracker, batch, launch, once=once)
-        self._output = OutputProgress(config.monitor.log_pattern, now)
+        self.numerics, self._stops_on_nan = NumericsTracker(), not alerts_only(config)
+        self._output = OutputProgress(config.monitor.log_pattern, now, self.numerics)
         self._crew, self._launch, self._batch, self._started_at = crew, launch, batch, now
         self._environments: dict[int, Mapping[str, str]] = {}  # by local rank, like the next two
         self._records: dict[int, RankRecord] = {}
@@ -154,6 +157,7 @@ class ScriptWatch:
             launched=self.launched,
             world_size=max((rank.world_size for rank in self.tracker.ranks.values()), default=0),
             output_idle_s=round(now - written_at, 3) if self.commands else None,
+            non_finite=self.numerics.finding,
         )
 
     # -- one turn ----------------------------------------------------------------------------------------------
@@ -182,6 +186,8 @@ class ScriptWatch:
         elif self.outcome is None:
             self._take_rank_exits(now)
             self._take_command_exit(now)
+        finished = not self.launched and any(item.code == ExitCode.FINISHED for item in self.exits)
+        self._fail_on_nan(now, finished=finished)
         return news or before != [worker.pid for worker in self.workers]
 
     def finish(self, code: int, now: float) -> None:
@@ -220,6 +226,8 @@ class ScriptWatch:
 
     def _find_ranks(self, now: float) -> None:
         records = read_records(str(self._launch.pages), self._launch.node)
+        with contained("NaN reports"):
+            self.numerics.take_records(records)
         inherited = {str(worker.page_path): worker for worker in self.commands}
         for record in sorted(records, key=lambda record: record.started):
             if record.page in inherited and not self.launched:
@@ -302,6 +310,16 @@ class ScriptWatch:
 
     # -- exits -------------------------------------------------------------------------------------------------
 
+    def _fail_on_nan(self, now: float, *, finished: bool) -> bool:
+        """In place of the hook, where that does not see the weights. The supervisor ends the processes."""
+        text = self.numerics.failure(finished=finished) if self._stops_on_nan else ""
+        if not text or self.failed or self.killed or self.saving or self.outcome is not None:
+            return False
+        found = self._command_exit.record(ExitCode.NUMERICS, now)
+        self.exits.append(replace(found, exception_type="NumericsError", exception_text=text))
+        self.failed = True
+        return True
+
     def _take_worker_exits(self) -> None:
         for worker in self.commands:
             if worker.exit is None or worker.local_rank in self._taken:
@@ -364,6 +382,8 @@ class ScriptWatch:
                 self.finish(ExitCode.SAVED, now)
             return
         verdict = self._command_exit.judge(self.commands, self.peers, now)
+        if verdict.code == ExitCode.FINISHED and self._fail_on_nan(now, finished=True):
+            return
         if verdict.code in WELL:
             if self.tracker.running:
                 self._crew.tell(Message("ranks.left_behind", count=len(self.tracker.running)))

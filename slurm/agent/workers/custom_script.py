@@ -163,8 +163,11 @@ class CustomScript(Workload):
         watch, known = self._watch, len(self._watch.exits)
         self.changed |= watch.poll(now, peers)
         self._save.poll(now)
+        others = (beat.non_finite for beat in watch.peers.values())
+        self._keeper.finiteness = (self._prepared, watch.numerics.finiteness(others))
         with contained("loss curve"):
-            self._curve.note(self.watched, watch.peers, now)
+            found = watch.numerics.finding
+            self._curve.note(watch.workers if found else self.watched, watch.peers, now, found)
         if watch.must_end:
             self.end()
             self.over()

@@ -12,6 +12,7 @@ from contract.layout import RunDir
 from contract.messages import Message
 from contract.protocol.control import read_control, read_go
 from contract.protocol.heartbeat import read_beat
+from slurm.agent.checkpoints._trust import Finiteness
 from slurm.agent.checkpoints.guardian import Guardian
 from slurm.agent.checkpoints.ledger import Ledger, Mailbox
 from slurm.agent.identity import Identity
@@ -63,6 +64,7 @@ class CheckpointKeeper:
         self._thread: threading.Thread | None = None
         self._stop, self._wake = threading.Event(), threading.Event()
         self._completed = False
+        self.finiteness = (0, Finiteness())  # the newest generation that has started, and its state
 
     @property
     def ready(self) -> bool:
@@ -135,7 +137,7 @@ class CheckpointKeeper:
             self._notes.put(Message("resume.keeper_failed", error=self._error))
 
     def _work(self) -> None:
-        guardian = Guardian(self._run, self._last_start(), self._config, self._notes.put)
+        guardian = Guardian(self._run, self._last_start(), self._config, self._notes.put, self._known)
         handled, leads, pause = self._prepared, True, 0.0
         while self._sleep(pause):
             generation, began = self._idle_in, time.thread_time()
@@ -160,6 +162,10 @@ class CheckpointKeeper:
                 guardian.clean_up()
         except OSError as error:
             self._report(error)
+
+    def _known(self) -> Finiteness:
+        generation, known = self.finiteness
+        return known if generation == self._prepared else Finiteness()
 
     def _sleep(self, seconds: float) -> bool:
         """Until the next scan or restart; false when the agent leaves."""

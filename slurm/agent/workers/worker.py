@@ -40,15 +40,17 @@ class Logged:
     loss: float
     at: float
     finished: bool = False
+    non_finite: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
 class Position:
-    """Step and loss from the best source that has them."""
+    """Step and loss from the best source that has them. `loss` is also NaN while it is unknown."""
 
     source: Source
     step: int
     loss: float
+    non_finite: bool = False
 
 
 class Output(Protocol):
@@ -102,10 +104,11 @@ class Watched:
     def position(self) -> Position:
         logged = self.logged
         if logged is None or not logged.step:
-            return Position(source=self.source, step=self.reading.step, loss=self.reading.loss)
-        return Position(
-            source=self.source if logged.finished else Source.LOG, step=logged.step, loss=logged.loss
-        )
+            page = self.reading
+            non_finite = page.has_loss and not math.isfinite(page.loss)
+            return Position(source=self.source, step=page.step, loss=page.loss, non_finite=non_finite)
+        source = self.source if logged.finished else Source.LOG
+        return Position(source=source, step=logged.step, loss=logged.loss, non_finite=logged.non_finite)
 
     def blink(self, now: float) -> None:
         """We have not looked for a while: what stood still in that time may have moved just as well."""

@@ -17,6 +17,7 @@ from contract.copies.target import Kind, wanted
 from contract.files import lock_is_held
 from contract.layout import AttemptDir, RunDir
 from contract.masking import mask_lines, masker, strip_escapes
+from contract.protocol._non_finite import alerts_only
 from contract.protocol.control import Control, read_claim, read_control, read_go
 from contract.protocol.exits import WorkerExit, read_exits
 from contract.protocol.heartbeat import Beat, read_beat
@@ -119,7 +120,7 @@ class Observer:
         if exits and self._exits_since is None:
             self._exits_since = now
         if config.job.command:
-            self._try(self._saves.refresh, None)
+            self._try(lambda: self._saves.refresh(doubted=alerts_only(config)), None)
         resume_step, recorded = self._resumed(config, resumes, at, members, nodes)
         job_lines, job_output = self._job_lines(place) if queue.state.ended else ((), ())
         tier, fallback = self._resumes.source(at)
@@ -144,7 +145,7 @@ class Observer:
             flush_idle_s=min(self._flush.idle_s(control, nodes, now), now - self._since),
             flush_results=self._try(lambda: read_flush_results(self._run, *at), {}),
             checkpoint=self._try(lambda: self._checkpoint(config, resumes, at, nodes, exits), None),
-            resume=self._try(lambda: self._resume_facts(config, at), None),
+            resume=self._try(lambda: self._resume_facts(config, at, nodes, exited=bool(exits)), None),
             requests=tuple(self._try(lambda: read_requests(self._run), [])),
             used=self._try(lambda: highest_used(self._run), 0),
             usual=dict(self._learned()),
@@ -180,8 +181,13 @@ class Observer:
             return given, True
         return first, not first
 
-    def _resume_facts(self, config: RunConfig, at: tuple[int, int]) -> ResumeFacts | None:
-        facts, settings = self._saves.facts(at), config.checkpoint
+    def _resume_facts(
+        self, config: RunConfig, at: tuple[int, int], nodes: tuple[NodeSeen, ...], *, exited: bool
+    ) -> ResumeFacts | None:
+        finite = exited or any(
+            seen.beat and seen.beat.non_finite and seen.beat.non_finite.doubtful for seen in nodes
+        )
+        facts, settings = self._saves.facts(at, finite=finite), config.checkpoint
         if facts is None or not settings.foreign_glob:
             return facts
         base = Path(config.job.workdir or self._run.path)

@@ -2,8 +2,8 @@
 
 import os
 
-from ciuic_hook.resume.entries import PATTERN, Entry, EntryReader, Kind, newest, of_kind
-from ciuic_hook.resume.protection import Protection
+from ciuic_hook.resume.entries import PATTERN, Entry, EntryReader, Kind, _trusted, newest, of_kind
+from ciuic_hook.resume.protection import Protection, damaged
 from contract.checkpoints.pattern import CheckpointPattern
 from contract.layout import RunDir
 from supervisor.core.model.observation import CheckpointLook, CheckpointNote, ResumeFacts
@@ -20,8 +20,11 @@ class SavesReader:
         self._given: tuple[str, CheckpointNote | None] = ("", None)
         self.entries: list[Entry] = []
 
-    def refresh(self) -> None:
-        self.entries = self._reader.read()
+    def refresh(self, *, doubted: bool = False) -> None:
+        """`doubted`: checkpoints that may hold NaN count too."""
+        found = self._reader.read()
+        hidden = set() if doubted else {item.save for item in of_kind(found, Kind.DOUBTED)}
+        self.entries = [item for item in found if item.name not in hidden]
 
     def checkpoint(self) -> CheckpointLook | None:
         """The newest complete one."""
@@ -58,13 +61,21 @@ class SavesReader:
         save = newest(self.entries, Kind.SAVED)
         return self._protection.kept_path(save) if save else ""
 
+    def _last_finite(self) -> CheckpointNote | None:
+        for save in reversed(_trusted(self.entries)):
+            kept = self._protection.kept_path(save)
+            if kept or not damaged(save):
+                step = None if save.rewritten and save.training == PATTERN else save.step
+                return CheckpointNote(path=save.path, step=step, kept=kept)
+        return None
+
     def repeats_finished(self, at: tuple[int, int]) -> bool:
         """Whether the generation has so far only gone through trainings that had finished before."""
         starts = [item for item in of_kind(self.entries, Kind.STARTED) if item.at == at]
         return bool(starts) and all(item.repeat for item in starts)
 
-    def facts(self, at: tuple[int, int]) -> ResumeFacts | None:
-        """None for a run whose agents record nothing."""
+    def facts(self, at: tuple[int, int], *, finite: bool = False) -> ResumeFacts | None:
+        """None for a run whose agents record nothing. `finite`: look for the last finite checkpoint."""
         if not self.entries:
             return None
         start, save = newest(self.entries, Kind.STARTED), newest(self.entries, Kind.SAVED)
@@ -79,6 +90,7 @@ class SavesReader:
             lost=_note(newest(own, Kind.LOST)),
             foreign=_note(newest(own, Kind.FOREIGN)),
             unprotected=_note(newest(own, Kind.UNPROTECTED)),
+            finite=self._last_finite() if finite else None,
         )
 
     def _given_in(self, restart: Entry | None) -> CheckpointNote | None:

@@ -11,7 +11,8 @@ from contract.language import LANGUAGES
 from contract.masking import sanitize
 from contract.messages import Message, localize
 from contract.messages.compose import bilingual
-from contract.states import Cause
+from contract.states import Cause, VerdictKind
+from supervisor.core.detect._non_finite import KEY
 from supervisor.core.messages.failures import sentence
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.legacy import translate
@@ -66,6 +67,11 @@ def advice(failure: Judged, language: str = "en") -> str:
     """The catalogue's likely fix for what was recognised, else the one for its class."""
     if failure.limits.get("mismatch"):
         return localize(Message("stall.fix_mismatch"), language)
+    if KEY in failure.limits:
+        warning = "numerics.fix_doubtful" if failure.limits.get("doubtful") else "numerics.fix_warning"
+        return localize(
+            Message(warning if failure.verdict == VerdictKind.DIVERGING else "numerics.fix_failure"), language
+        )
     if failure.cause == Cause.HANG and (setting := failure.limits.get("setting")):
         return localize(Message("stall.fix_limit", setting=setting), language)
     entry = known_entry(failure.entry)

@@ -6,6 +6,7 @@ from contract.config import RunConfig
 from contract.journaling.events import Judged
 from contract.messages import Message, join
 from contract.states import Cause, VerdictKind
+from supervisor.core.detect._non_finite import finding_in
 from supervisor.core.messages.legacy import sample_window
 from supervisor.core.model.context import Look, progress
 from supervisor.core.model.metrics_window import Numbers
@@ -14,7 +15,13 @@ from supervisor.core.model.verdict import Verdict
 SPIKE_STEPS = 5  # a spike that comes down by itself sooner is told by nobody
 _AT_MINIMUM_STEPS = 8
 _DROPPED = 16  # of 64
-_RULES: dict[str, str] = {"roll-back": "rollback", "stop": "stop", "skip": "tell", "lower-scale": "tell"}
+_RULES: dict[str, str] = {
+    "roll-back": "rollback",
+    "stop": "stop",
+    "skip": "tell",
+    "lower-scale": "tell",
+    "alert": "tell",
+}
 
 
 def judge_numbers(look: Look) -> Verdict | None:
@@ -27,6 +34,10 @@ def judge_numbers(look: Look) -> Verdict | None:
     if curve is None or curve.numbers is None or (curve.attempt, curve.generation) != at:
         return None
     for cause, describe in _CLASSES:
+        # The agents' own report says more, and comes with the heartbeat of that step.
+        awaited = curve.sampled and look.observation.step <= curve.numbers.last_good
+        if cause is Cause.NAN and (awaited or finding_in(look.observation) is not None):
+            continue
         rule = rule_for(cause, look.config)
         what = describe(curve.numbers, look.config)
         if what and rule != "ignore":

@@ -7,6 +7,7 @@ from contract.messages.compose import aside
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import WorkerBeat
 from contract.states import Cause, ExitCode, JobState, Phase, Source, VerdictKind
+from supervisor.core.detect._non_finite import explained
 from supervisor.core.detect.causes import End, explain, explain_roughly, from_outside
 from supervisor.core.detect.interruptions import job_terminated, why_saved
 from supervisor.core.detect.slurm_output import explain_job
@@ -264,7 +265,7 @@ def _crashed(look: Look, failed: list[End]) -> Verdict:
     nodes = tuple(item.node for item in culprits)
     if why.accused or why.missed_master:
         nodes = tuple(node for rank in suspects if (node := look.node_of(rank)))
-    return Verdict(
+    verdict = Verdict(
         kind=VerdictKind.REFUSED if end.code == ExitCode.REFUSED else VerdictKind.CRASHED,
         reason=reason,
         cause=why.cause,
@@ -283,6 +284,7 @@ def _crashed(look: Look, failed: list[End]) -> Verdict:
             **({"step_known": end.step_known or step > 0} if look.config.job.command else {}),
         },
     )
+    return explained(verdict, end) if look.config.job.command else verdict
 
 
 def _crash_reason(end: End, what: str, cause: str, *, evident: bool) -> str:

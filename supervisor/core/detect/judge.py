@@ -9,6 +9,7 @@ from contract.journaling.history import History
 from contract.messages import Message, join
 from contract.messages.compose import aside, because
 from contract.states import Cause, JobState, VerdictKind
+from supervisor.core.detect._non_finite import judge_non_finite, qualified
 from supervisor.core.detect.divergence import judge_numbers
 from supervisor.core.detect.exits import WELL, ends, judge_ends
 from supervisor.core.detect.gpus import judge_gpus
@@ -52,7 +53,7 @@ def judge(observation: Observation, history: History, config: RunConfig, now: fl
     for rule in RULES:
         verdict = rule(look)
         if verdict is not None:
-            return confirmed(look, with_logs(verdict, observation))
+            return confirmed(look, with_logs(qualified(verdict, observation), observation))
     return _healthy(look)
 
 
@@ -287,6 +288,7 @@ RULES: tuple[Callable[[Look], Verdict | None], ...] = (
     judge_stopped,
     judge_start,
     judge_quiet,
+    judge_non_finite,  # also in a program that shows no steps
     _starting,
     judge_numbers,  # all train: are the numbers right,
     judge_slow,  # and as fast as they were?

@@ -274,7 +274,7 @@ def _numbers(rows: Sequence[Row], sigma: float, least_scale: float) -> Numbers:
     broken = _in_a_row(back, lambda row: row.broken and not row.dropped)
     bad = broken or spike
     return Numbers(
-        loss=_median([row.loss for row in newest]),
+        loss=math.nan if broken else _median([row.loss for row in newest]),
         loss_usual=loss_usual,
         loss_limit=loss_limit,
         norm=_median([row.norm for row in newest]),

@@ -105,6 +105,7 @@ class ResumeFacts:
     lost: CheckpointNote | None = None
     foreign: CheckpointNote | None = None  # written while the run had no job
     unprotected: CheckpointNote | None = None
+    finite: CheckpointNote | None = None  # the last one without NaN; looked up only after NaN or an exit
 
 
 @dataclass(frozen=True, kw_only=True)

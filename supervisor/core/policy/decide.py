@@ -23,6 +23,7 @@ from supervisor.core.model.observation import Observation
 from supervisor.core.model.snapshots import degraded
 from supervisor.core.model.verdict import Verdict
 from supervisor.core.policy import replication, resuming, stalls
+from supervisor.core.policy._non_finite import warn_of_non_finite
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.commands.live_settings import set_as_asked
 from supervisor.core.policy.commands.profiles import profile_as_asked
@@ -84,7 +85,7 @@ def _over(case: Case) -> tuple[Action, ...] | None:
     """The run is completed, or was cancelled by a person outside: nothing more is done but to say so."""
     if case.verdict.kind is VerdictKind.COMPLETED and case.failure is None:
         told = case.tell(failures.completed(case.history, case.verdict.step, case.now))
-        return (*told, *case.state(RunState.COMPLETED, case.verdict.reason))
+        return (*warn_of_non_finite(case), *told, *case.state(RunState.COMPLETED, case.verdict.reason))
     newest = case.newest
     if newest is None or newest.ended is not None or not case.job_over or case.pausing:
         return None
@@ -239,10 +240,10 @@ def _news(case: Case) -> tuple[Action, ...]:
     for notice in case.history.notices.values():
         if notice.over is None:
             told += case.tell(warnings.noticed(case.history, notice))
-        elif notice.key in case.history.open_keys:
+        elif notice.key in case.history.open_keys and not notice.seen.limits.get("passed"):
             told += case.tell(warnings.notice_over(case.history, notice))
     told += stalls.respond(case) + _saves(case) + _flood(case, newest.number) + resuming.warn(case)
-    told += _snapshots_off(case)
+    told += _snapshots_off(case) + warn_of_non_finite(case)
     # The alert of a failed launch names the node itself, and a local run has no other node to offer.
     if case.failure is None or not (case.local or case.failure.cause in {Cause.LAUNCH, Cause.CONFIG}):
         for _, body in case.history.left_out:

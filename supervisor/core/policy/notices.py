@@ -5,6 +5,7 @@ from contract.journaling.events import Body, NoticeOver
 from contract.journaling.history import History, Notice
 from contract.messages import Message
 from contract.states import Cause, VerdictKind
+from supervisor.core.detect._non_finite import KEY, has_passed
 from supervisor.core.detect.divergence import is_over
 from supervisor.core.detect.silence import silence_over
 from supervisor.core.detect.straggler import fast_again, same_plan
@@ -26,6 +27,7 @@ def over(history: History, observation: Observation, config: RunConfig) -> tuple
     return (
         *stalls.ended(history, observation, config),
         *_silence_over(history, observation, config),
+        *_finite_again(history, observation),
         *_over_by_metrics(history, observation, config),
     )
 
@@ -35,6 +37,14 @@ def _silence_over(history: History, observation: Observation, config: RunConfig)
     if notice is None or notice.over is not None or not silence_over(history, observation, config, notice.at):
         return ()
     return (NoticeOver(cause=Cause.SILENCE, reason=Message("signals.silence_over"), step=-1),)
+
+
+def _finite_again(history: History, observation: Observation) -> tuple[Body, ...]:
+    notice = history.notices.get(Cause.NAN)
+    if notice is None or notice.over is not None or KEY not in notice.seen.limits:
+        return ()
+    over = NoticeOver(cause=Cause.NAN, reason=Message("numerics.finite_again"), step=-1)
+    return (over,) if has_passed(history, observation) else ()
 
 
 def _resized(history: History, observation: Observation, notice: Notice) -> bool:
@@ -49,7 +59,7 @@ def _over_by_metrics(history: History, observation: Observation, config: RunConf
         return ()
     found: list[Body] = []
     for cause, notice in history.notices.items():
-        if notice.over is not None or cause == Cause.SILENCE:
+        if notice.over is not None or cause == Cause.SILENCE or KEY in notice.seen.limits:
             continue
         if cause == Cause.SLOW:
             pace = curve.pace

@@ -1,9 +1,10 @@
 """Submitting attempts and answering failures, the cheapest way first."""
 
 from contract.journaling.events import Judged
-from contract.messages import Message
+from contract.messages import Message, join
 from contract.states import JobState, RunState, VerdictKind
 from supervisor.core.alerting import failures, warnings
+from supervisor.core.detect._non_finite import KEY, last_finite
 from supervisor.core.detect.evidence import order_for
 from supervisor.core.model.actions import Action, Prepare, Submit, Wait
 from supervisor.core.model.context import some
@@ -162,8 +163,12 @@ def _when_due(case: Case, failure: Judged, action: Submit | Prepare) -> tuple[Ac
 
 def _give_up(case: Case, failure: Judged, stop: Stop) -> tuple[Action, ...]:
     saved = "" if case.config.job.command else newest_checkpoint(case.observation)
+    reason = stop.en
+    if KEY in failure.limits:
+        saved = last_finite(case.observation)
+        reason = join([reason, saved])
     alert = failures.stopped(case.history, case.config, failure, stop, saved)
-    return resuming.await_records(case) or (*case.tell(alert), *case.state(RunState.FAILED, stop.en))
+    return resuming.await_records(case) or (*case.tell(alert), *case.state(RunState.FAILED, reason))
 
 
 def _told(case: Case, failure: Judged, way: str, reduced: str = "") -> tuple[Action, ...]:

@@ -5,11 +5,13 @@ from contract.journaling.events import Judged
 from contract.journaling.history import History
 from contract.messages import Message
 from contract.states import Cause, VerdictKind
+from supervisor.core.detect._non_finite import KEY
 from supervisor.core.detect.divergence import jumped_window, rule_for, window_of
 from supervisor.core.messages.labels import label
 from supervisor.core.model.actions import SetBounds
 from supervisor.core.model.reduced import shape_failed
 from supervisor.core.model.verdict import Stop
+from supervisor.core.policy._non_finite import stop_for_non_finite
 from supervisor.core.policy.budget import stop_reason
 from supervisor.core.policy.case import Case
 
@@ -25,6 +27,8 @@ def stop_or_go(history: History, failure: Judged, config: RunConfig) -> Stop | N
     if shape_failed(history, failure):
         return None  # it says nothing about the full size; the loss of the node has counted against a budget
     policy = config.supervisor
+    if KEY in failure.limits:
+        return stop_for_non_finite(history, failure, config) or stop_reason(history, failure, policy)
     if failure.verdict == VerdictKind.DIVERGED:
         rule = rule_for(Cause(failure.cause), config)
         if rule == "stop":

@@ -97,7 +97,7 @@ export class Run {
     const found = [
       [el("b", {}, whole(head.step), head.target ? el("small", {}, ` / ${whole(head.target)}`) : null), say("step")],
       [this.moved, say("progress")],
-      [number(head.loss), say("median-loss")],
+      [head.loss_nan ? "NaN" : number(head.loss), say("median-loss")],
       [number(head.speed), say("tokens-per-s")],
       [pace, say("step-time")],
       [length(head.left_s), say("left")],

@@ -418,6 +418,18 @@ def test_a_logged_curve_is_shown_across_a_restart(root, printed):
 
 
 @pytest.mark.usefixtures("frozen")
+def test_nan_is_not_shown_as_the_last_good_loss(root, printed):
+    launch(run := stored_run(root), Source.LOG)
+    with run.metrics_of(1, 2).open("a") as rows:
+        rows.write('{"step": 41, "steps": 1, "loss": null}\n{"step": 42, "steps": 1}\n')
+    assert " NaN " in printed(status)
+    [seen] = unmanaged.Refresher(root).refreshed([snapshot(run)])
+    head = RunPicture(run, lambda: None).paint(seen)["head"]
+    assert (head["loss"], head["loss_nan"]) == (None, True)
+    assert [str(value) for key, value in exported([seen]).items() if key[0] == "ciuic_run_loss"] == ["nan"]
+
+
+@pytest.mark.usefixtures("frozen")
 def test_status_names_signals_and_the_way_to_resume(root, printed):
     launch(stored_run(root), Source.ACTIVITY)
     facts = check("status", printed(status, as_json=True))

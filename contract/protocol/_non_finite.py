@@ -1,0 +1,44 @@
+"""What a node reports about NaN and infinity in a custom script."""
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from contract.config import RunConfig
+
+NORM, LOSS, WEIGHTS = "norm", "loss", "weights"
+# The last words of a rank that the hook ends, or of a command that the agent gives up.
+FAILURE = re.compile(r"the (weights are|loss is) not finite(?: since step (\d+))?$")
+
+
+@dataclass(frozen=True, kw_only=True)
+class NonFinite:
+    """The newest series of steps with such a value, from `step` (0: unknown) on. It stays after the series has ended.
+
+    `rank` is None for what the output shows. `checked`: the hook checks the weights. `doubtful`: a checkpoint that is
+    written now may hold NaN. `fatal`: the hook is ending the rank.
+    """
+
+    what: str
+    step: int = 0
+    count: int = 1
+    ongoing: bool = True
+    rank: int | None = None
+    checked: bool = False
+    doubtful: bool = False
+    fatal: bool = False
+
+    @classmethod
+    def of(cls, value: Mapping[str, Any]) -> "NonFinite":
+        return cls(**{item.name: value[item.name] for item in fields(cls) if item.name in value})
+
+    @property
+    def severity(self) -> tuple[bool, bool, bool, bool]:
+        return self.ongoing, self.what == WEIGHTS, self.what == LOSS, self.rank is not None
+
+
+def alerts_only(config: "RunConfig") -> bool:
+    """Whether NaN must neither end the program nor decide where it resumes."""
+    return config.numerics.on_nan == "alert" or config.supervisor.observe_only or not config.metadata.watched

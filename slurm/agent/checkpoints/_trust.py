@@ -1,0 +1,55 @@
+"""Which of the checkpoints that `foreign_glob` finds are known to be finite. Pure."""
+
+from dataclasses import dataclass
+
+from ciuic_hook.resume.entries import Entry
+
+_REMEMBERED = 16  # more than the run directory has entries for
+
+
+@dataclass(frozen=True, kw_only=True)
+class Finiteness:
+    """What is known of the program's weights.
+
+    They were finite at `finite_at` (monotonic; None: the program gives no sign), and before `finite_step`.
+    `guarded`: the hook checks them before each save. `doubtful`: they are not finite now, or may not be.
+    """
+
+    finite_at: float | None = None
+    finite_step: int = 0
+    guarded: bool = False
+    doubtful: bool = False
+
+    def covers(self, save: Entry, seen_at: float) -> bool:
+        """Whether this checkpoint is finite. A number in its name that is far from the step counts something else."""
+        by_step = (
+            save.step is not None and not save.rewritten and save.step < self.finite_step <= 2 * save.step
+        )
+        return self.guarded or by_step or (self.finite_at is not None and seen_at < self.finite_at)
+
+
+class Trust:
+    """A checkpoint is usable unless NaN follows it. The one before stays protected until that is ruled out.
+
+    `finite`: the newest one that is known to be finite. `loaded`: a later one, from which the program starts.
+    """
+
+    def __init__(self, finite: Entry | None = None, loaded: Entry | None = None) -> None:
+        self.finite = finite
+        self._open: list[tuple[Entry, float]] = [(loaded, 0.0)] if loaded else []
+        self._doubted: set[str] = set()
+
+    def add(self, save: Entry, seen_at: float, known: Finiteness) -> None:
+        if known.finite_at is None and not known.doubtful:  # it may never give a sign
+            self.finite, self._open = save, []
+        self._open = [*self._open[-_REMEMBERED:], (save, seen_at)]
+
+    def review(self, known: Finiteness) -> tuple[list[Entry], list[Entry]]:
+        """The checkpoints that are now in doubt, and those that no longer are."""
+        covered = [save for save, seen_at in self._open if known.covers(save, seen_at)]
+        self._open = [(save, seen_at) for save, seen_at in self._open if save not in covered]
+        self.finite = covered[-1] if covered else self.finite
+        cleared = [save for save in covered if save.name in self._doubted]
+        doubted = [save for save, _ in self._open if known.doubtful and save.name not in self._doubted]
+        self._doubted = {save.name for save, _ in self._open if known.doubtful or save.name in self._doubted}
+        return doubted, cleared

@@ -1,0 +1,105 @@
+"""Whether a custom script's numbers are finite, from the hook's reports or else from its losses. Pure."""
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from ciuic_hook.record import RankRecord
+from contract.protocol._non_finite import LOSS, NORM, WEIGHTS, NonFinite
+from slurm.agent.checkpoints._trust import Finiteness
+
+_LASTING_STEPS = 100  # no series of masked batches or overflows is this long
+
+
+class NumericsTracker:
+    """One generation on one node. `watched`: the hook checks the weights, so losses are grounds for warnings only."""
+
+    def __init__(self) -> None:
+        self.watched = False
+        self._hooked: NonFinite | None = None
+        self._checks = Finiteness()
+        self._seen: NonFinite | None = None  # in the losses
+        self._finite_at: float | None = None
+        self._finite_step = 0
+        self._has_source = False  # a known format or the program itself gives the loss
+        self._reports = 0  # they stand in for steps where those are unknown
+        self._loss: tuple[float, int] | None = None  # the last finite one, and where it first appeared
+        self._previous = (0, 0.0)  # step and time of the report before
+        self._gap = 0  # the most steps for which one loss has been shown
+        self._bad_from = 0
+
+    def take_records(self, records: Sequence[RankRecord]) -> None:
+        reports = [(record.rank, record.numerics) for record in records if record.numerics]
+        self.watched = bool(reports) if records else self.watched
+        if not reports:
+            return
+        found = [
+            NonFinite.of({**report, "rank": rank, "checked": True})
+            for rank, report in reports
+            if "what" in report
+        ]
+        earlier = [replace(self._hooked, ongoing=False)] if self._hooked else []
+        worst = max([*found, *earlier], key=lambda item: item.severity, default=None)
+        self._hooked = worst and replace(worst, doubtful=worst.ongoing and worst.what == WEIGHTS)
+        self._seen = self._seen and replace(self._seen, checked=True, doubtful=False)
+        self._checks = Finiteness(
+            finite_at=max(report.get("finite_at", 0.0) for _, report in reports),
+            guarded=any(report.get("guards_saves") for _, report in reports),
+        )
+
+    def take(self, step: int, loss: float | None, norm: float | None, now: float, *, source: str) -> None:
+        """One report, made after `now`. `step` 0: unknown. `source`: log, program, or guess for an unknown format.
+
+        Only a known log format is believed from its first line on: elsewhere NaN may stand for "no value".
+        """
+        if loss is not None and source != "guess":
+            self._has_source = True
+        elif self._has_source and source == "guess":
+            loss = None
+        self._reports += 1
+        place = step or self._reports
+        if loss is not None and not math.isfinite(loss):
+            self._take_bad(LOSS, step, place, believed=source == "log" or self._loss is not None)
+        elif norm is not None and not math.isfinite(norm):
+            self._take_bad(NORM, step, place, believed=loss is not None)
+        elif loss is not None or (self._seen is not None and self._seen.what == NORM):
+            self._seen = self._seen and replace(self._seen, ongoing=False, doubtful=False)
+            if loss is not None:
+                self._take_finite(loss, step, place, now)
+
+    def _take_bad(self, what: str, step: int, place: int, *, believed: bool) -> None:
+        seen = self._seen
+        if seen is None or not seen.ongoing or (seen.what, what) == (NORM, LOSS) or place < self._bad_from:
+            seen, self._bad_from = NonFinite(what=what, step=step), place
+        doubtful = (believed or seen.doubtful) and not self.watched
+        self._seen = replace(seen, count=place - self._bad_from + 1, checked=self.watched, doubtful=doubtful)
+
+    def _take_finite(self, loss: float, step: int, place: int, now: float) -> None:
+        """A bar or a progress record repeats a loss until there is a new one, so only a change is evidence."""
+        before, (previous, then) = self._loss, self._previous
+        if before is None or loss != before[0]:
+            self._gap = max(self._gap, place - before[1]) if before else 0
+            self._loss, self._finite_at, self._finite_step = (loss, place), now, step
+        elif not self._gap and step > previous:  # a constant loss
+            self._finite_at, self._finite_step = then, previous
+        if step != previous:
+            self._previous = (step, now)
+
+    @property
+    def finding(self) -> NonFinite | None:
+        return max(filter(None, (self._hooked, self._seen)), key=lambda item: item.severity, default=None)
+
+    def finiteness(self, peers: Iterable[NonFinite | None]) -> Finiteness:
+        """`peers`: the other nodes' findings. Megatron logs on its last rank."""
+        known = Finiteness(finite_at=self._finite_at, finite_step=self._finite_step)
+        doubtful = any(item and item.doubtful for item in (self._hooked, self._seen, *peers))
+        return replace(self._checks if self.watched else known, doubtful=doubtful)
+
+    def failure(self, *, finished: bool) -> str:
+        """Why weights that cannot be checked are taken for lost, or "". A single report never suffices."""
+        seen = self._seen
+        if seen is None or not seen.doubtful or seen.what != LOSS:
+            return ""
+        if seen.count <= (max(1, self._gap) if finished else max(_LASTING_STEPS, 2 * self._gap)):
+            return ""
+        return "the loss is not finite" + (f" since step {seen.step}" if seen.step else "")

@@ -1,0 +1,102 @@
+"""Verdicts on NaN and infinity in a custom script."""
+
+from dataclasses import replace
+
+from contract.journaling.history import History, Notice
+from contract.messages import Message, join
+from contract.protocol._non_finite import FAILURE, LOSS, WEIGHTS, NonFinite
+from contract.states import Cause, ExitCode, VerdictKind
+from supervisor.core.detect.causes import End
+from supervisor.core.model.context import Look, is_training
+from supervisor.core.model.observation import Observation
+from supervisor.core.model.verdict import Verdict
+
+KEY = "non_finite"  # in a verdict's limits: what is not finite
+SINCE = "since"  # and from which step on; 0: unknown
+_LASTING_STEPS = 10
+
+
+def finding_in(observation: Observation) -> NonFinite | None:
+    """The most serious report of this generation."""
+    found = (beat.non_finite for _, beat in observation.agents if beat.generation == observation.generation)
+    return max(filter(None, found), key=lambda item: item.severity, default=None)
+
+
+def notice_in(history: History, observation: Observation) -> Notice | None:
+    """This generation's newest warning."""
+    notice = history.notices.get(Cause.NAN)
+    at = (observation.attempt, observation.generation)
+    return notice if notice is not None and (notice.seen.attempt, notice.seen.generation) == at else None
+
+
+def judge_non_finite(look: Look) -> Verdict | None:
+    """A warning. Masked batches and fp16 overflows come and go, so after the first only a series gets one."""
+    found, notice = finding_in(look.observation), notice_in(look.history, look.observation)
+    if found is None or found.fatal:
+        return None
+    lasts = found.what == WEIGHTS or found.count >= _LASTING_STEPS
+    if notice is not None and not (found.ongoing and (lasts or notice.over is None)):
+        return None
+    return Verdict(
+        kind=VerdictKind.DIVERGING,
+        reason=describe(found, look.observation),
+        cause=Cause.NAN,
+        step=found.step or look.observation.step,
+        limits={KEY: found.what, SINCE: found.step, "doubtful": found.doubtful, "passed": not found.ongoing},
+    )
+
+
+def has_passed(history: History, observation: Observation) -> bool:
+    found = finding_in(observation)
+    return not found.ongoing if found else is_training(observation, history)
+
+
+def qualified(verdict: Verdict, observation: Observation) -> Verdict:
+    """A completion that says so if its last numbers were not finite."""
+    found = finding_in(observation) if verdict.kind is VerdictKind.COMPLETED else None
+    if found is None or not found.ongoing:
+        return verdict
+    return replace(verdict, reason=join([verdict.reason, describe(found, observation)]))
+
+
+def explained(verdict: Verdict, end: End) -> Verdict:
+    """The verdict on a crash, made exact if the hook or the agent ended the program for its numbers."""
+    texts = (end.exception_text, *reversed(end.lines)) if end.code == ExitCode.NUMERICS else ()
+    found = next(filter(None, map(FAILURE.search, texts)), None)
+    if found is None:
+        return verdict
+    what, step = WEIGHTS if found[1].startswith(WEIGHTS) else LOSS, int(found[2] or 0)
+    reason = _not_finite(what, step, None if end.stand_in else end.rank, ongoing=True)
+    return replace(
+        verdict,
+        reason=reason if what == WEIGHTS else join([reason, Message("numerics.presumed")]),
+        step=step or verdict.step,
+        suspects=(),  # NaN reaches all ranks at once
+        nodes=(),
+        signature="",
+        lines=(),
+        limits={**verdict.limits, KEY: what, SINCE: step, "step_known": bool(step) or verdict.step > 0},
+    )
+
+
+def describe(found: NonFinite, observation: Observation) -> str:
+    parts = [_not_finite(found.what, found.step, found.rank, ongoing=found.ongoing)]
+    if found.what != WEIGHTS and (found.checked or found.ongoing):
+        parts.append(Message("numerics.weights_finite" if found.checked else "numerics.weights_unknown"))
+    return join([*parts, last_finite(observation) if found.doubtful else ""])
+
+
+def last_finite(observation: Observation) -> str:
+    note = observation.resume.finite if observation.resume else None
+    if note is None:
+        return Message("numerics.no_checkpoint")
+    name = note.path if note.step is None else Message("resume.with_step", path=note.path, step=note.step)
+    return Message("numerics.kept" if note.kept else "numerics.last_finite", checkpoint=name, kept=note.kept)
+
+
+def _not_finite(what: str, step: int, rank: int | None, *, ongoing: bool) -> str:
+    subject = Message(f"numerics.{what}")
+    if rank is not None:
+        subject = Message("numerics.on_rank", what=subject, rank=rank)
+    code = "became" if ongoing or what == WEIGHTS else "was"
+    return Message(f"numerics.{code}_at" if step else f"numerics.{code}", what=subject, step=step)

@@ -1,0 +1,218 @@
+"""Programs that meet NaN, under real agents and a real supervisor."""
+
+import json
+import math
+import os
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from contract.config import load
+from contract.journaling import events as ev
+from slurm.submission.create import create_run, first_attempt
+from tests.supervisor.place import bodies, history
+from tests.waiting import wait_for
+
+PROGRAMS = Path(__file__).parents[1] / "programs"
+RECIPE = """
+job = {{command = {command}, workdir = "project", launch = "{mode}"}}
+supervisor = {{tick_s = 0.1, backoff_s = 0.1}}
+alerts.wecom.base_url = "{url}"
+monitor.beat_s = 0.1
+{settings}
+"""
+TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc_per_node=2")
+NUMBERED = 'checkpoint = {foreign_glob = "step-*.json", resume = "self"}'
+IN_PLACE = 'checkpoint = {foreign_glob = "last.*", resume = "self"}'
+SELF = 'checkpoint.resume = "self"'
+ALERT = 'numerics.on_nan = "alert"'
+SHOWN = r"loss: (\S+ )?NaN"
+slow = pytest.mark.slow
+
+
+class Run:
+    def __init__(self, place, folder, command, settings):
+        self.place, self.project = place, folder / "project"
+        self.project.mkdir()
+        text = RECIPE.format(
+            command=json.dumps(list(map(str, command))),
+            mode="node" if TORCHRUN[1] in command else "rank",
+            settings="\n".join(settings),
+            url=place.robot.url,
+        )
+        (folder / "recipe.toml").write_text(text)
+        self.run = create_run(config := load(folder / "recipe.toml"), place.root.path)
+        assert not first_attempt(self.run, config).problem
+        place.supervise()
+
+    def ends(self, state):
+        wait_for(lambda: history(self.run).state.final, seconds=200, what="the end of the run")
+        print(*self.alerts, sep="\n\n")  # shown if the test fails
+        assert history(self.run).state == state
+        return history(self.run)
+
+    @property
+    def starts(self):
+        return [int(word) for word in (self.project / "starts").read_text().split()]
+
+    @property
+    def alerts(self):
+        return [item.text["en"] for item in bodies(self.run, ev.AlertQueued)]
+
+    def kept(self, name):
+        return list(self.run.path.glob(f"protected/kept/*/*/{name}"))
+
+    def show(self, command, *options):
+        return " ".join(self.place.ciuic(command, self.run.run_id, *options).stdout.split())
+
+    def after_clean_up(self, name, count):
+        wait_for(lambda: len(self.kept(name)) == count, what="the clean-up")
+        return self.kept(name)
+
+
+@pytest.fixture
+def logging(place, tmp_path):
+    def start(arguments, *settings):
+        return Run(place, tmp_path, [sys.executable, PROGRAMS / "nan_log.py", *arguments.split()], settings)
+
+    return start
+
+
+@pytest.fixture
+def training(place, tmp_path):
+    def start(arguments, *settings):
+        words, python = arguments.split(), sys.executable
+        variable = "CIUIC_PROGRAMS_PYTHON" if "lightning" in words else "CIUIC_OLD_PYTHON" * ("old" in words)
+        if variable:
+            python = os.environ.get(variable) or pytest.skip(f"{variable} is not set")
+        launcher = TORCHRUN if "ranks" in words else ()
+        return Run(place, tmp_path, [python, *launcher, PROGRAMS / "nan_torch.py", *words], settings)
+
+    return start
+
+
+def is_finite(path):
+    import torch
+
+    return all(bool(value.isfinite().all()) for value in torch.load(path)[1].values())
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("arguments", "settings", "name"),
+    [
+        ("trainer", "", "checkpoint-10"),
+        pytest.param("trainer ranks", "", "checkpoint-10", marks=slow),
+        pytest.param("trainer old", "", "checkpoint-10", marks=slow),
+        pytest.param("lightning", "", "*step=10.ckpt", marks=slow),
+        pytest.param("engine zero2 ranks", SELF, "last", marks=slow),
+        pytest.param("engine zero3 ranks", SELF, "last", marks=slow),
+        pytest.param("loop", IN_PLACE, "last.pt", marks=slow),
+        pytest.param("loop sgd", IN_PLACE, "last.pt", marks=slow),
+    ],
+)
+def test_nan_that_recurs_fails_the_run_and_names_its_step_and_the_kept_checkpoint(
+    training, arguments, settings, name
+):
+    run = training(arguments, settings)
+    reason = run.ends("failed").reason
+    assert run.starts == [0, 10]
+    (kept,) = run.kept(name)
+    for text in (run.alerts[-1], reason):
+        assert "came back at step 13" in text
+        assert f"is kept at {kept.parent}" in text
+    assert not any(item.nodes for item in bodies(run.run, ev.Judged))
+    assert not any("Training continues" in text for text in run.alerts)
+    assert not list(run.project.rglob("*15*"))
+
+
+@slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("arguments", "settings"), [("trainer zero2 ranks once", ""), ("loop silent once", IN_PLACE)]
+)
+def test_nan_that_does_not_recur_costs_one_restart(training, arguments, settings):
+    run = training(arguments, settings)
+    run.ends("completed")
+    assert run.starts == [0, 10]
+    assert any("weights of rank" in text for text in run.alerts)
+    run.after_clean_up("*", 0)
+
+
+@slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("arguments", "settings"), [("trainer masked", ""), ("loop masked", IN_PLACE)])
+def test_a_masked_batch_is_only_a_warning(training, arguments, settings):
+    run = training(arguments, settings)
+    run.ends("completed")
+    assert run.starts == [0]
+    (warning,) = [text for text in run.alerts if "step 13" in text]
+    assert "the weights are finite" in warning
+    run.after_clean_up("*", 0)
+
+
+@slow
+@pytest.mark.timeout(900)
+def test_with_alerts_only_the_run_goes_on_and_keeps_its_last_finite_checkpoint(training):
+    run = training("trainer", ALERT)
+    assert "NaN or Inf at step 13" in run.ends("completed").reason
+    assert run.starts == [0]
+    assert [path.name for path in run.after_clean_up("checkpoint-*", 1)] == ["checkpoint-10"]
+    assert any(str(run.kept("checkpoint-10")[0]) in text for text in run.alerts)
+    assert re.search(SHOWN, run.show("status"))
+
+
+@slow
+@pytest.mark.timeout(900)
+def test_stop_ends_the_run_at_the_first_nan(training):
+    run = training("loop", IN_PLACE, 'numerics.on_nan = "stop"')
+    assert "step 13" in run.ends("failed").reason
+    assert run.starts == [0]
+    assert is_finite(run.project / "last.pt")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "settings"),
+    [
+        ("--format bar", [NUMBERED]),
+        pytest.param("--format trainer", [NUMBERED], marks=slow),
+        pytest.param("--steps 4000", [NUMBERED], marks=slow),
+        pytest.param(
+            "--name last.json",
+            [IN_PLACE, r"monitor.log_pattern = 'iter (?P<step>\d+): loss (?P<loss>[\d.]+)'"],
+            marks=slow,
+        ),
+    ],
+)
+def test_a_program_that_only_logs_nan_goes_back_behind_its_rotated_checkpoints(logging, arguments, settings):
+    run = logging(arguments, *settings)
+    assert "came back at step 18" in run.ends("failed").reason
+    assert run.starts == [0, 15]
+    (kept,) = run.kept("step-15.json") or [path for path in run.kept("last.json") if "15" in path.read_text()]
+    assert json.loads(kept.read_text()) == {"step": 15, "weight": 1.0}
+    assert str(kept) in run.alerts[-1]
+    assert str(kept) in run.show("checkpoints")
+    assert re.search(SHOWN, run.show("status")) or "4000" in arguments  # an unknown format gives no curve
+    assert "4000" not in arguments or any("Do not use later checkpoints" in text for text in run.alerts)
+
+
+@slow
+def test_a_resumed_run_does_not_see_the_checkpoints_after_the_nan(logging):
+    run = logging("--once", NUMBERED, 'numerics.on_nan = "stop"')
+    run.ends("failed")
+    assert run.place.ciuic("resume", run.run.run_id).returncode == 0
+    wait_for(lambda: len(run.starts) == 2, what="the second start")
+    run.ends("completed")
+    assert run.starts == [0, 15]
+    assert math.isfinite(json.loads((run.project / "step-40.json").read_text())["weight"])
+
+
+@slow
+def test_a_logged_loss_that_recovers_is_only_a_warning(logging):
+    run = logging("--masked --nan 18 19 20 21", NUMBERED)
+    run.ends("completed")
+    assert run.starts == [0]
+    assert any("step 18" in text for text in run.alerts)
+    run.after_clean_up("*", 0)
