@@ -1,12 +1,13 @@
 """Watches loss, gradient norm and weights, and ends a rank whose weights are not finite before it saves them.
 
-Only the weights decide. They are checked before every save, around an update with a non-finite loss or norm, and
+Only the weights decide, and a program gets a few steps to repair them. They are checked before every save, around an update with a non-finite loss or norm, and
 otherwise as often as `_SHARE` of the time allows. Results from a GPU arrive later; only a save waits for them.
 """
 
 from __future__ import annotations
 
 import math
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -16,7 +17,7 @@ from weakref import WeakKeyDictionary
 
 from ciuic_hook import startup
 from ciuic_hook._runtime.readback import Readback, capturing, readable
-from ciuic_hook._runtime.weights import Weights, step_counter
+from ciuic_hook._runtime.weights import Weights, is_sharded, step_counter
 from ciuic_hook.log import _exit_now, attempt
 from ciuic_hook.record import Source
 from ciuic_progress import ExitCode, _step_on
@@ -27,6 +28,8 @@ _SHARE = 0.001
 _GPU_BYTES_PER_S = 5e11  # the host cannot measure its kernels without waiting
 _AUXILIARY = 0.1  # a later optimizer with less than this share of the weights fits a probe or the like
 _SKIPPED_S = 5.0  # a loss scaler skips the update that would end a step
+_GRACE_STEPS, _GRACE_S = 3, 60.0  # for a program that notices NaN itself, and reloads or gives up a trial
+_FILES = 16
 _PUBLISH_S = 1.0
 _SAVE_WAIT_S, _EXIT_WAIT_S = 600.0, 10.0
 
@@ -55,6 +58,7 @@ class Watch:
         self._bad: tuple[str, int, float] | None = None  # of the current step: what, step, when
         self._bad_since: int | None = None  # the first such step since the weights were last finite
         self._bad_loss = self._bad_weights = False
+        self._grace = (0, 0.0)  # the step and the time at which it ends
         self._report: dict[str, Any] = {}
 
     def run(self, method: Callable[..., Any], *arguments: Any) -> Any:
@@ -111,11 +115,15 @@ class Watch:
 
     def updated(self, owner: Any) -> None:
         weights, step = self.add(owner), self._completed() + 1
+        if not weights.updates and not any(
+            item.updates and not item.ignored for item in self._owners.values()
+        ):
+            weights.after = self._updates  # it takes over from an optimizer that is gone
         weights.updates += 1
         if not weights.ignored:
             self._thread, self._changed = threading.get_ident(), True
-            step = step if self._counts_steps() else max(self._updates, weights.updates)
-            self._updates = max(self._updates, weights.updates)
+            self._updates = max(self._updates, weights.after + weights.updates)
+            step = step if self._counts_steps() else self._updates
             self._check_if_due(step)
             if self._in_step or self._bad is not None:  # one step may have several optimizers
                 self._in_step = False
@@ -125,9 +133,20 @@ class Watch:
         """A thread that saves in the background has a copy of earlier weights."""
         if threading.get_ident() == self._thread:
             self._settle(_SAVE_WAIT_S)
-            if self.stops and self._report and not self._report.get("guards_saves"):
-                self._report["guards_saves"] = True
-                self._publish(now=True)
+
+    def saved(self, path: str, by_all: bool) -> None:
+        """Report the file as finite if the check before it covered all that it can hold.
+
+        `by_all`: every rank takes part in the save. Size and modification time identify it after a rename too.
+        """
+        whole = by_all or not self._report.get("sharded")
+        if threading.get_ident() != self._thread or not whole:
+            self._checks_wanted = max(1, self._checks_wanted)
+        elif self._report and not self.broken and os.path.isfile(path):
+            status = os.stat(path)
+            earlier = self._report.get("files", [])[1 - _FILES :]
+            self._report["files"] = [*earlier, [status.st_size, status.st_mtime_ns]]
+            self._publish(now=True)
 
     def finish(self) -> None:
         if self._thread:
@@ -151,13 +170,15 @@ class Watch:
         return _step_on(rank.page) if rank and self._counts_steps() else self._updates
 
     def _settle(self, seconds: float) -> None:
-        if self._changed or time.monotonic() >= self._check_at:
+        if self._changed or self.broken or time.monotonic() >= self._check_at:
             self._changed = False
             self._check(self._completed())
         self._reads.wait(seconds)
+        if self.broken:
+            self._stop()
 
     def _check_if_due(self, step: int) -> None:
-        if self._checks_wanted or time.monotonic() >= self._check_at:
+        if self._checks_wanted or (self.broken and self.stops) or time.monotonic() >= self._check_at:
             self._checks_wanted = max(0, self._checks_wanted - 1)
             self._check(step)
 
@@ -178,6 +199,7 @@ class Watch:
 
     def _first_check(self, owner: Any, weights: Weights) -> None:
         weights.size = sum(tensor.numel() for _, tensor in weights.tensors(owner))
+        weights.sharded = is_sharded(owner)
         trained = [item.size or 0 for item in self._owners.values() if item.updates and not item.ignored]
         weights.ignored |= weights.size < _AUXILIARY * max(trained, default=0) and self._updates > 1
         if self._earlier is None and not any(trained):
@@ -211,18 +233,25 @@ class Watch:
     def _end_check(self, step: int, began: float) -> None:
         bad, self._bad_weights = self._bad_weights, False
         if not bad or not (self.broken or self._confirm()):
-            first = not self._report
+            urgent = self.broken or not self._report
             self._report["finite_at"], self._bad_since = began, None
+            self._report["sharded"] = any(item.sharded for item in self._owners.values())
             if self.broken:  # the program has repaired them
-                self.broken = self._report["ongoing"] = False
-            self._publish(now=first)
+                self.broken = self._report["ongoing"] = self._report["fatal"] = False
+                self._bad = None
+            self._publish(now=urgent)
             return
         if not self.broken:
             self.broken, since = True, step if self._bad_since is None else min(step, self._bad_since)
             self._report.update(
                 what=WEIGHTS, step=self._numbered(since), count=1, ongoing=True, fatal=self.stops
             )
+            self._grace = (step + _GRACE_STEPS, began + _GRACE_S)
             self._publish(now=True)
+        elif step >= self._grace[0] or began >= self._grace[1]:
+            self._stop()
+
+    def _stop(self) -> None:
         rank = startup.current()
         if self.stops and (rank is not None or not startup._pid):  # noqa: SLF001 - never a rank's helper
             step = self._report["step"]

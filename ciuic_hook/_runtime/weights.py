@@ -21,6 +21,8 @@ class Weights:
 
     def __init__(self) -> None:
         self.updates = 0
+        self.after = 0  # the updates of earlier owners
+        self.sharded = False
         self.size: int | None = None  # in elements; None before the first check
         self.ignored = False
         self._tolerated: dict[int, int] = {}
@@ -28,11 +30,7 @@ class Weights:
     @staticmethod
     def tensors(owner: Any) -> Iterator[tuple[int, Any]]:
         """The id of each parameter, and this rank's part of it."""
-        if isinstance(owner, sys.modules["torch"].nn.Module):  # ZeRO hides them from its optimizer
-            parameters = (item for item in owner.module.parameters() if item.requires_grad)
-        else:
-            parameters = (item for group in owner.param_groups for item in group["params"])
-        for parameter in parameters:
+        for parameter in _parameters(owner):
             part = getattr(parameter, "ds_tensor", parameter)
             if part is not parameter and part.dim():  # ZeRO 3 leaves its padding uninitialized
                 part = part[: max(0, part.numel() - parameter.padding_size())]
@@ -61,6 +59,18 @@ class Weights:
 
     def finite(self, keys: list[int], extremes: list[float]) -> bool:
         return all(state <= self._tolerated.get(key, _FINITE) for key, state in _states(keys, extremes))
+
+
+def _parameters(owner: Any) -> Iterator[Any]:
+    if isinstance(owner, sys.modules["torch"].nn.Module):  # ZeRO hides them from its optimizer
+        return (item for item in owner.module.parameters() if item.requires_grad)
+    return (item for group in owner.param_groups for item in group["params"])
+
+
+def is_sharded(owner: Any) -> bool:
+    """Whether other ranks hold the rest of these parameters, as with FSDP and ZeRO 3."""
+    marks = ("ds_tensor", "_local_tensor", "_is_flat_param", "_fsdp_flattened")
+    return any(hasattr(parameter, mark) for parameter in _parameters(owner) for mark in marks)
 
 
 def _states(keys: list[int], extremes: list[float]) -> Iterator[tuple[int, int]]:

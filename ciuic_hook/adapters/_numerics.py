@@ -12,6 +12,7 @@ from typing import Any
 from ciuic_hook._runtime.numerics import Watch, watch
 from ciuic_hook.patching import is_compiling, wrap
 
+_TARGETS = ("f", "filename", "checkpoint_id")
 _inside: set[str] = set()  # the wrapped calls that have not returned
 
 
@@ -71,9 +72,20 @@ def _clip(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
 
 
 def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    if not any(isinstance(item, io.BytesIO) for item in args[1:2]):  # as for every tensor that is pickled
-        watch.run(watch.saving)
-    return original(*args, **kwargs)
+    target = args[1] if len(args) > 1 else next((kwargs[name] for name in _TARGETS if name in kwargs), None)
+    if isinstance(target, io.BytesIO):  # as for every tensor that is pickled
+        return original(*args, **kwargs)
+    watch.run(watch.saving)
+    result = original(*args, **kwargs)
+    watch.run(_saved, target)
+    return result
+
+
+def _saved(target: Any) -> None:
+    name = target if isinstance(target, (str, os.PathLike)) else getattr(target, "name", "")
+    path = os.fspath(name) if isinstance(name, (str, os.PathLike)) else ""
+    distributed = os.path.isdir(path)
+    watch.saved(os.path.join(path, ".metadata") if distributed else path, distributed)
 
 
 def _construct_engine(original: Callable[..., None], engine: Any, /, *args: Any, **kwargs: Any) -> None:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from contract.config import RunConfig
 
+_LASTING_STEPS = 10
 NORM, LOSS, WEIGHTS = "norm", "loss", "weights"
 # The last words of a rank that the hook ends, or of a command that the agent gives up.
 FAILURE = re.compile(r"the (weights are|loss is) not finite(?: since step (\d+))?$")
@@ -33,6 +34,10 @@ class NonFinite:
     @classmethod
     def of(cls, value: Mapping[str, Any]) -> "NonFinite":
         return cls(**{item.name: value[item.name] for item in fields(cls) if item.name in value})
+
+    @property
+    def lasts(self) -> bool:
+        return self.ongoing and (self.what == WEIGHTS or self.count >= _LASTING_STEPS)
 
     @property
     def severity(self) -> tuple[bool, bool, bool, bool]:

@@ -4,6 +4,7 @@ import textwrap
 
 import pytest
 
+from ciuic_hook.resume.protection import stamp
 from ciuic_progress import ExitCode
 from tests.gpu import device
 
@@ -96,6 +97,21 @@ HEALTHY = {
         (model(inputs).sum() * torch.nan).backward()
         train(3)
     """,
+    "a program that reloads by itself": """
+        import copy
+        train(3)
+        states = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+        train(2, torch.nan)
+        model.load_state_dict(states[0])
+        optimizer.load_state_dict(states[1])
+        train(5)
+    """,
+    "a sweep that gives up a trial": """
+        train(1, torch.nan)
+        model = torch.nn.Linear(64, 64)
+        optimizer = torch.optim.AdamW(model.parameters())
+        train(5)
+    """,
     "a compiled step": """
         torch.compile(train, backend="aot_eager")(3)
         train(2)
@@ -118,7 +134,7 @@ HEALTHY = {
 def test_a_healthy_program_is_left_alone(job, case):
     done, report = run(job, textwrap.dedent(HEALTHY[case]) + "torch.save(model.state_dict(), 'saved')")
     assert done.returncode == 0, done.stderr
-    assert report["guards_saves"]
+    assert report["files"][-1] == stamp(str(job.folder / "saved"))
     assert not report.get("ongoing")
 
 
@@ -169,9 +185,12 @@ def test_a_shard_of_fsdp_is_checked(job):
         torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
         optimizer = torch.optim.AdamW(fully_shard(model).parameters())
         train(3)
+        torch.save({name: value.full_tensor() for name, value in model.state_dict().items()}, "gathered")
         train(3, torch.nan)
     """
     done, report = run(job, program)
+    assert report["sharded"]
+    assert "files" not in report  # another rank's shard may have been NaN
     assert (done.returncode, report["what"], report["step"]) == (ExitCode.NUMERICS, "weights", 4)
 
 
@@ -205,3 +224,17 @@ def test_lightning_may_diverge_while_it_looks_for_a_learning_rate(job, programs_
     )
     assert done.returncode == 0, done.stderr
     assert "what" not in job.records()[0].numerics
+
+
+@slow
+def test_a_file_from_another_thread_is_not_vouched_for_and_steps_go_on_with_a_new_optimizer(job):
+    program = """
+        from concurrent.futures import ThreadPoolExecutor
+        train(10)
+        ThreadPoolExecutor().submit(torch.save, model.state_dict(), "saved").result()
+        optimizer = torch.optim.AdamW(model.parameters())
+        train(4)
+        train(9, torch.nan)
+    """
+    _, report = run(job, program)
+    assert (report["step"], report.get("files")) == (15, None)

@@ -3,10 +3,12 @@
 import itertools
 import math
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from ciuic_hook.resume.entries import Entry, Kind
+from contract.journaling.events import Noticed
 from contract.messages import code_of
 from contract.protocol._non_finite import NonFinite
 from slurm.agent.checkpoints._trust import Finiteness, Trust
@@ -15,11 +17,14 @@ from slurm.agent.progress.log_lines import LogProgress
 from slurm.agent.ranks._numerics import NumericsTracker
 from slurm.agent.ranks.output_progress import OutputProgress
 from supervisor.core.detect._non_finite import KEY, SINCE
+from supervisor.core.model.actions import Tell
+from supervisor.core.model.observation import ResumeFacts
 from supervisor.core.policy._non_finite import stop_for_non_finite
 from supervisor.view.timeline import story
 from tests.resume.test_keeper import impatient, kept, save, weights  # noqa: F401
-from tests.resume.test_policy import config, saved, went
+from tests.resume.test_policy import config, running, saved, went
 from tests.supervisor.core.make import events, failure, history
+from tests.supervisor.core.policy.test_decide import act
 
 
 @pytest.mark.parametrize(
@@ -34,6 +39,7 @@ from tests.supervisor.core.make import events, failure, history
         ("\x1b[32mstep: 7 \x1b[32mloss:     nan \x1b[0m", "7 nan None"),
         ("{'loss': '0', 'grad_norm': 'nan'}", "None 0.0 nan"),
         ("step 7: train loss 1.5, val loss nan", "7 1.5 None"),
+        ("step 7 kl loss nan, total loss 0.5", "7 0.5 None"),
         ("best loss: inf", None),
         ("eval_loss = nan", None),
         ("aux_loss: nan", None),
@@ -84,6 +90,52 @@ def test_an_unknown_format_that_never_showed_a_number_may_mean_no_value():
     assert not tracked([math.nan] * 200, source="guess").failure(finished=True)
 
 
+@pytest.mark.parametrize(
+    ("text", "lost"),
+    [
+        ("step 1 loss nan\nstep 2 loss nan\n", True),
+        ("epoch 1 loss 2\nepoch 2 loss nan\nepoch 3 loss nan\n", True),
+        ("epoch 1 loss 2\nlr=1 loss=nan\nlr=10 loss=nan\n", False),
+    ],
+)
+def test_a_summary_at_the_end_is_no_training(text, lost):
+    OutputProgress("", 0.0, tracker := NumericsTracker()).feed(0, text.encode())
+    assert bool(tracker.failure(finished=True)) == lost
+
+
+@pytest.mark.parametrize(("norm", "covered"), [(None, False), (1.0, True)])
+def test_a_finite_norm_confirms_the_checkpoint_of_its_own_step(norm, covered):
+    (tracker := NumericsTracker()).take(10, 2.0, norm, 1.0, source="log")
+    entry = Entry(kind=Kind.SAVED, attempt=1, generation=1, step=10)
+    assert tracker.finiteness([]).covers(entry, 2.0) == covered
+
+
+@pytest.mark.parametrize(("sharded", "expected"), [(False, 9.0), (True, 1.0)])
+def test_one_shard_does_not_vouch_for_another(sharded, expected):
+    reports = [{"finite_at": at, "sharded": sharded} for at in (9.0, 1.0)]
+    (tracker := NumericsTracker()).take_records([Mock(numerics=item, exit_code=None) for item in reports])
+    assert tracker.finiteness([]).finite_at == expected
+
+
+def alerts_for(found, *bodies):
+    observation = running(facts=ResumeFacts())
+    nodes = tuple(replace(item, beat=replace(item.beat, non_finite=found)) for item in observation.nodes)
+    actions = act(history(*bodies), replace(observation, nodes=nodes), config=config())
+    return " ".join(item.alert.text["en"] for item in actions if isinstance(item, Tell))
+
+
+def test_a_harmless_warning_does_not_hide_a_series_that_follows_it():
+    limits = {KEY: "norm", SINCE: 9, "advice": "numerics.fix_warning"}
+    first = Noticed(**{**vars(failure(cause="nan", limits=limits)), "verdict": "diverging"})
+    series = NonFinite(what="loss", step=46, checked=True)
+    assert "step 46" not in alerts_for(series, first)
+    assert "trained nothing" in alerts_for(replace(series, count=10), first)
+
+
+def test_a_crash_right_after_nan_does_not_go_back_silently():
+    assert "step 46" in alerts_for(NonFinite(what="loss", step=46, doubtful=True), failure())
+
+
 def test_another_node_casts_doubt_too():
     assert tracked([3, 2]).finiteness([None, NonFinite(what="loss", doubtful=True)]).doubtful
 
@@ -131,6 +183,18 @@ def test_nan_before_the_first_finite_checkpoint_starts_over(make_starts):
     assert starts.restart().arguments == ()
     assert not list(starts.work.iterdir())
     assert [path.read_bytes() for path in starts.run.path.glob("protected/incomplete/*/*/*")] == [weights(10)]
+
+
+def test_without_a_confirmed_checkpoint_the_oldest_stays(make_starts):
+    starts = make_starts(foreign_glob="last.pt", resume="self")
+    starts.restart()
+    show(starts, finite_at=0.0)
+    save(starts, "last.pt", weights(10))
+    show(starts, finite_at=0.0, doubtful=True)
+    for step in (20, 30):
+        save(starts, "last.pt", weights(step))
+    starts.keeper.end(completed=True)
+    assert kept(starts) == [weights(10)]
 
 
 def test_a_confirmed_checkpoint_releases_the_one_before(make_starts):

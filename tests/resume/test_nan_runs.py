@@ -122,7 +122,7 @@ def test_nan_that_recurs_fails_the_run_and_names_its_step_and_the_kept_checkpoin
     (kept,) = run.kept(name)
     for text in (run.alerts[-1], reason):
         assert "came back at step 13" in text
-        assert f"is kept at {kept.parent}" in text
+        assert str(kept.parent) in text.partition("the last finite checkpoint")[2]
     assert not any(item.nodes for item in bodies(run.run, ev.Judged))
     assert not any("Training continues" in text for text in run.alerts)
     assert not list(run.project.rglob("*15*"))
@@ -160,7 +160,8 @@ def test_with_alerts_only_the_run_goes_on_and_keeps_its_last_finite_checkpoint(t
     assert "NaN or Inf at step 13" in run.ends("completed").reason
     assert run.starts == [0]
     assert [path.name for path in run.after_clean_up("checkpoint-*", 1)] == ["checkpoint-10"]
-    assert any(str(run.kept("checkpoint-10")[0]) in text for text in run.alerts)
+    for text in (run.alerts[-1], run.show("checkpoints")):
+        assert f"the last finite checkpoint is {run.kept('checkpoint-10')[0]} " in text
     assert re.search(SHOWN, run.show("status"))
 
 
@@ -216,3 +217,12 @@ def test_a_logged_loss_that_recovers_is_only_a_warning(logging):
     assert run.starts == [0]
     assert any("step 18" in text for text in run.alerts)
     run.after_clean_up("*", 0)
+
+
+@slow
+@pytest.mark.timeout(900)
+def test_a_program_that_cannot_resume_is_told_why_it_was_ended(training):
+    run = training("loop", 'checkpoint.without_resume = "stop"')
+    run.ends("failed")
+    assert "stopped: NaN" in run.alerts[-1]
+    assert "numerics.on_nan=alert" in run.alerts[-1]

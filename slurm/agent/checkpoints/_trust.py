@@ -12,12 +12,12 @@ class Finiteness:
     """What is known of the program's weights.
 
     They were finite at `finite_at` (monotonic; None: the program gives no sign), and before `finite_step`.
-    `guarded`: the hook checks them before each save. `doubtful`: they are not finite now, or may not be.
+    `files`: size and time of those that were written right after a check. `doubtful`: they are not finite now, or may not be.
     """
 
     finite_at: float | None = None
     finite_step: int = 0
-    guarded: bool = False
+    files: frozenset[tuple[int, ...]] = frozenset()
     doubtful: bool = False
 
     def covers(self, save: Entry, seen_at: float) -> bool:
@@ -25,7 +25,8 @@ class Finiteness:
         by_step = (
             save.step is not None and not save.rewritten and save.step < self.finite_step <= 2 * save.step
         )
-        return self.guarded or by_step or (self.finite_at is not None and seen_at < self.finite_at)
+        checked = not self.files.isdisjoint(map(tuple, save.files.values()))
+        return checked or by_step or (self.finite_at is not None and seen_at < self.finite_at)
 
 
 class Trust:

@@ -58,6 +58,7 @@ class Guardian:
         self._restart: Entry | None = None  # the save that this generation was given
         self._trust = Trust()
         self._finite: Entry | None = None  # the newest protected match that is known to be finite
+        self._first_doubted: Entry | None = None  # the best there is, while there is no such match
 
     @property
     def has_checkpoints(self) -> bool:
@@ -128,7 +129,8 @@ class Guardian:
         for training in {item.training for item in entries if item.training}:
             saves, trusted = of_kind(entries, Kind.SAVED, training), _trusted(entries, training)
             in_doubt = self._finiteness().doubtful or saves[-1:] != trusted[-1:]
-            kept = [item.name for item in trusted if in_doubt and self._protection.find(item)]
+            usable = [*filter(None, [self._first_doubted]), *trusted] if in_doubt else []
+            kept = [item.name for item in usable if self._protection.find(item)]
             self._protection.release(training, {item.folder for item in entries if item.folder}, kept[-1:])
 
     # -- checkpoints that the pattern finds
@@ -240,7 +242,7 @@ class Guardian:
         trusted = _trusted(self._ledger.read(), PATTERN)
         earlier = [item for item in trusted if save and item.name < save.name and self._protection.find(item)]
         self._finite = earlier[-1] if earlier else save if save in trusted else None
-        self._trust = Trust(self._finite, save if earlier else None)
+        self._trust, self._first_doubted = Trust(self._finite, save if earlier else None), None
 
     def _review(self) -> None:
         """Record which matches may hold NaN."""
@@ -251,6 +253,8 @@ class Guardian:
             self._ledger.add(_doubt(save))
         if doubted and self._finite is not None:
             self._ledger.add(self._finite)  # later entries may have displaced it
+        if self._first_doubted is None:
+            self._first_doubted = next(filter(self._protection.find, doubted), None)
 
     def _protect_finite(self, *, ended: bool) -> None:
         """Move the protection on to the newest match that is known to be finite."""
@@ -312,7 +316,11 @@ class Guardian:
         given = [item.save for item in of_kind(entries, Kind.RESTART) if item.save and item.step is None]
         declared = self._settings.resume == "self" or self._settings.resume_args
         kept = [save.name, *given[-1:], *([] if declared else given[:1])]
-        kept += [item.name for item in (self._finite, *_trusted(entries, save.training)[-1:]) if item]
+        kept += [
+            item.name
+            for item in (self._finite or self._first_doubted, *_trusted(entries, save.training)[-1:])
+            if item
+        ]
         self._protection.release(
             save.training, {save.folder, *(item.folder for item in entries if item.folder)}, kept
         )

@@ -22,6 +22,7 @@ class NumericsTracker:
         self._finite_at: float | None = None
         self._finite_step = 0
         self._has_source = False  # a known format or the program itself gives the loss
+        self._guessed = False  # the newest loss may belong to a summary, not to a training
         self._reports = 0  # they stand in for steps where those are unknown
         self._loss: tuple[float, int] | None = None  # the last finite one, and where it first appeared
         self._previous = (0, 0.0)  # step and time of the report before
@@ -42,30 +43,36 @@ class NumericsTracker:
         worst = max([*found, *earlier], key=lambda item: item.severity, default=None)
         self._hooked = worst and replace(worst, doubtful=worst.ongoing and worst.what == WEIGHTS)
         self._seen = self._seen and replace(self._seen, checked=True, doubtful=False)
-        self._checks = Finiteness(
-            finite_at=max(report.get("finite_at", 0.0) for _, report in reports),
-            guarded=any(report.get("guards_saves") for _, report in reports),
-        )
+        times = [report.get("finite_at", 0.0) for _, report in reports]
+        shards = [
+            item.numerics["finite_at"]
+            for item in records
+            if item.numerics.get("sharded") and item.exit_code != 0
+        ]
+        files = frozenset(tuple(file) for _, report in reports for file in report.get("files", ()))
+        self._checks = Finiteness(finite_at=min(shards, default=max(times)), files=files)
 
     def take(self, step: int, loss: float | None, norm: float | None, now: float, *, source: str) -> None:
-        """One report, made after `now`. `step` 0: unknown. `source`: log, program, or guess for an unknown format.
+        """One report, made after `now`. `step` 0: unknown.
 
-        Only a known log format is believed from its first line on: elsewhere NaN may stand for "no value".
+        `source`: log, program, or in an unknown format counted (the line has a step or an epoch) or guess. Only log
+        and counted are believed from the start: elsewhere NaN may stand for "no value".
         """
-        if loss is not None and source != "guess":
+        if loss is not None and source in {"log", "program"}:
             self._has_source = True
-        elif self._has_source and source == "guess":
+        elif self._has_source:
             loss = None
+        self._guessed = self._guessed if loss is None else source == "guess"
         self._reports += 1
         place = step or self._reports
         if loss is not None and not math.isfinite(loss):
-            self._take_bad(LOSS, step, place, believed=source == "log" or self._loss is not None)
+            self._take_bad(LOSS, step, place, believed=source in {"log", "counted"} or self._loss is not None)
         elif norm is not None and not math.isfinite(norm):
             self._take_bad(NORM, step, place, believed=loss is not None)
         elif loss is not None or (self._seen is not None and self._seen.what == NORM):
             self._seen = self._seen and replace(self._seen, ongoing=False, doubtful=False)
             if loss is not None:
-                self._take_finite(loss, step, place, now)
+                self._take_finite(loss, step, place, now, updated=norm is not None)
 
     def _take_bad(self, what: str, step: int, place: int, *, believed: bool) -> None:
         seen = self._seen
@@ -74,12 +81,15 @@ class NumericsTracker:
         doubtful = (believed or seen.doubtful) and not self.watched
         self._seen = replace(seen, count=place - self._bad_from + 1, checked=self.watched, doubtful=doubtful)
 
-    def _take_finite(self, loss: float, step: int, place: int, now: float) -> None:
-        """A bar or a progress record repeats a loss until there is a new one, so only a change is evidence."""
+    def _take_finite(self, loss: float, step: int, place: int, now: float, *, updated: bool) -> None:
+        """A bar or a progress record repeats a loss until there is a new one, so only a change is evidence.
+
+        `updated`: a finite gradient norm shows that the step's own update was finite too.
+        """
         before, (previous, then) = self._loss, self._previous
         if before is None or loss != before[0]:
             self._gap = max(self._gap, place - before[1]) if before else 0
-            self._loss, self._finite_at, self._finite_step = (loss, place), now, step
+            self._loss, self._finite_at, self._finite_step = (loss, place), now, step and step + updated
         elif not self._gap and step > previous:  # a constant loss
             self._finite_at, self._finite_step = then, previous
         if step != previous:
@@ -100,6 +110,8 @@ class NumericsTracker:
         seen = self._seen
         if seen is None or not seen.doubtful or seen.what != LOSS:
             return ""
-        if seen.count <= (max(1, self._gap) if finished else max(_LASTING_STEPS, 2 * self._gap)):
+        if seen.count <= (
+            max(1, self._gap) if finished and not self._guessed else max(_LASTING_STEPS, 2 * self._gap)
+        ):
             return ""
         return "the loss is not finite" + (f" since step {seen.step}" if seen.step else "")

@@ -92,6 +92,8 @@ class OutputProgress:
             return mark
         self._last_text = text  # an unfinished line is read again at each turn
         step = (mark and mark.step) or found.step or (self._logged.step if self._logged else self._step)
-        loss, source = (found.loss, "guess") if known is None else (known, "log")
+        loss, source = (
+            (found.loss, "counted" if found.counted else "guess") if known is None else (known, "log")
+        )
         self._numerics.take(step, loss, found.norm, self._now, source=source)
         return mark

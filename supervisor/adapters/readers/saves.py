@@ -64,9 +64,11 @@ class SavesReader:
     def _last_finite(self) -> CheckpointNote | None:
         for save in reversed(_trusted(self.entries)):
             kept = self._protection.kept_path(save)
-            if kept or not damaged(save):
-                step = None if save.rewritten and save.training == PATTERN else save.step
+            step = None if save.rewritten and save.training == PATTERN else save.step
+            if not damaged(save):
                 return CheckpointNote(path=save.path, step=step, kept=kept)
+            if kept:  # the original is gone, or holds NaN by now
+                return CheckpointNote(path=kept, step=step)
         return None
 
     def repeats_finished(self, at: tuple[int, int]) -> bool:

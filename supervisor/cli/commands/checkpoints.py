@@ -50,13 +50,20 @@ def checkpoints(
 
 def _of_its_own_program(run: Any, lang: str) -> str:
     """A custom script's newest checkpoint and its protected copy, in sentences; "" when there is none."""
+    from ciuic_hook.resume.entries import Kind
     from contract.config import read_resolved
     from supervisor.adapters.readers.custom_script import ForeignProgram
     from supervisor.adapters.readers.saves import SavesReader
+    from supervisor.core.detect._non_finite import last_finite
 
     config, saves = read_resolved(run.config), SavesReader(run)
-    saves.refresh()
+    saves.refresh(doubted=True)
     newest = saves.checkpoint()
+    if newest is not None and any(
+        item.kind is Kind.DOUBTED and item.save == newest.stamp for item in saves.entries
+    ):
+        finite = last_finite(saves.facts((0, 0), finite=True))
+        return text("numerics.newest_doubted", lang, path=newest.path, finite=finite)
     if not saves.entries and config.checkpoint.foreign_glob:
         program = ForeignProgram(run.path)
         newest = program.checkpoint(config.checkpoint, (0, 0), written=True, workdir=config.job.workdir)

@@ -11,7 +11,7 @@ from contract.language import LANGUAGES
 from contract.masking import sanitize
 from contract.messages import Message, localize
 from contract.messages.compose import bilingual
-from contract.states import Cause, VerdictKind
+from contract.states import Cause
 from supervisor.core.detect._non_finite import KEY
 from supervisor.core.messages.failures import sentence
 from supervisor.core.messages.labels import label
@@ -68,10 +68,7 @@ def advice(failure: Judged, language: str = "en") -> str:
     if failure.limits.get("mismatch"):
         return localize(Message("stall.fix_mismatch"), language)
     if KEY in failure.limits:
-        warning = "numerics.fix_doubtful" if failure.limits.get("doubtful") else "numerics.fix_warning"
-        return localize(
-            Message(warning if failure.verdict == VerdictKind.DIVERGING else "numerics.fix_failure"), language
-        )
+        return localize(Message(failure.limits.get("advice", "numerics.fix_failure")), language)
     if failure.cause == Cause.HANG and (setting := failure.limits.get("setting")):
         return localize(Message("stall.fix_limit", setting=setting), language)
     entry = known_entry(failure.entry)

@@ -161,7 +161,7 @@ def recovered(history: History, found: Recovered) -> AlertQueued:
     )
 
 
-def completed(history: History, step: int, now: float) -> AlertQueued:
+def completed(history: History, step: int, now: float, caveat: str = "") -> AlertQueued:
     """The target is reached."""
     faults, seconds = len(history.faults), max(0.0, now - history.created_at)
     code = "alert.completed" if step > 0 or steps_recorded(history) else "alert.completed_unreported"
@@ -172,7 +172,7 @@ def completed(history: History, step: int, now: float) -> AlertQueued:
         severity="info",
         answers=_awaited(history),
         title=Message("alert.completed_title"),
-        lines=[Message(code, step=step, time=duration(seconds), count=faults)],
+        lines=[Message(code, step=step, time=duration(seconds), count=faults), caveat],
     )
 
 

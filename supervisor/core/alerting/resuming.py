@@ -7,8 +7,10 @@ from contract.config import RunConfig
 from contract.journaling.events import AlertQueued, Judged
 from contract.journaling.history import History
 from contract.messages import Message
-from supervisor.core.alerting.alert import build_alert, description
+from supervisor.core.alerting.alert import advice, build_alert, description
 from supervisor.core.alerting.failures import location
+from supervisor.core.detect._non_finite import KEY
+from supervisor.core.messages.labels import label
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model.observation import CheckpointNote
 
@@ -82,6 +84,9 @@ def not_restarted(history: History, config: RunConfig, failure: Judged, why: str
         description(failure),
         location(history, config, failure),
     ]
+    if KEY in failure.limits:  # it was ciuic that ended the program
+        lines = [lines[3], Message("alert.fix", fix=advice(failure)), *lines[:3], lines[4]]
+        return stopped(history, Message("alert.stopped_title", cause=label("cause", failure.cause)), lines)
     return stopped(history, Message("resume.not_restarted_title"), lines)
 
 

@@ -8,12 +8,11 @@ from contract.protocol._non_finite import FAILURE, LOSS, WEIGHTS, NonFinite
 from contract.states import Cause, ExitCode, VerdictKind
 from supervisor.core.detect.causes import End
 from supervisor.core.model.context import Look, is_training
-from supervisor.core.model.observation import Observation
+from supervisor.core.model.observation import Observation, ResumeFacts
 from supervisor.core.model.verdict import Verdict
 
 KEY = "non_finite"  # in a verdict's limits: what is not finite
 SINCE = "since"  # and from which step on; 0: unknown
-_LASTING_STEPS = 10
 
 
 def finding_in(observation: Observation) -> NonFinite | None:
@@ -34,16 +33,22 @@ def judge_non_finite(look: Look) -> Verdict | None:
     found, notice = finding_in(look.observation), notice_in(look.history, look.observation)
     if found is None or found.fatal:
         return None
-    lasts = found.what == WEIGHTS or found.count >= _LASTING_STEPS
-    if notice is not None and not (found.ongoing and (lasts or notice.over is None)):
+    if notice is not None and not (found.lasts or (found.ongoing and notice.over is None)):
         return None
     return Verdict(
         kind=VerdictKind.DIVERGING,
         reason=describe(found, look.observation),
         cause=Cause.NAN,
         step=found.step or look.observation.step,
-        limits={KEY: found.what, SINCE: found.step, "doubtful": found.doubtful, "passed": not found.ongoing},
+        limits={KEY: found.what, SINCE: found.step, "advice": advice_for(found), "passed": not found.ongoing},
     )
+
+
+def advice_for(found: NonFinite) -> str:
+    """Its message code."""
+    if found.doubtful:
+        return "numerics.fix_doubtful"
+    return "numerics.fix_lasting" if found.lasts else "numerics.fix_warning"
 
 
 def has_passed(history: History, observation: Observation) -> bool:
@@ -56,7 +61,8 @@ def qualified(verdict: Verdict, observation: Observation) -> Verdict:
     found = finding_in(observation) if verdict.kind is VerdictKind.COMPLETED else None
     if found is None or not found.ongoing:
         return verdict
-    return replace(verdict, reason=join([verdict.reason, describe(found, observation)]))
+    reason = join([verdict.reason, describe(found, observation)])
+    return replace(verdict, reason=reason, limits={**verdict.limits, KEY: found.what})
 
 
 def explained(verdict: Verdict, end: End) -> Verdict:
@@ -83,11 +89,11 @@ def describe(found: NonFinite, observation: Observation) -> str:
     parts = [_not_finite(found.what, found.step, found.rank, ongoing=found.ongoing)]
     if found.what != WEIGHTS and (found.checked or found.ongoing):
         parts.append(Message("numerics.weights_finite" if found.checked else "numerics.weights_unknown"))
-    return join([*parts, last_finite(observation) if found.doubtful else ""])
+    return join([*parts, last_finite(observation.resume) if found.doubtful else ""])
 
 
-def last_finite(observation: Observation) -> str:
-    note = observation.resume.finite if observation.resume else None
+def last_finite(facts: ResumeFacts | None) -> str:
+    note = facts.finite if facts else None
     if note is None:
         return Message("numerics.no_checkpoint")
     name = note.path if note.step is None else Message("resume.with_step", path=note.path, step=note.step)
@@ -98,5 +104,5 @@ def _not_finite(what: str, step: int, rank: int | None, *, ongoing: bool) -> str
     subject = Message(f"numerics.{what}")
     if rank is not None:
         subject = Message("numerics.on_rank", what=subject, rank=rank)
-    code = "became" if ongoing or what == WEIGHTS else "was"
+    code = "became" if ongoing else "was"
     return Message(f"numerics.{code}_at" if step else f"numerics.{code}", what=subject, step=step)

@@ -2,11 +2,11 @@
 
 from contract.config import RunConfig
 from contract.journaling.events import Judged
-from contract.journaling.history import History
+from contract.journaling.history import History, Notice
 from contract.messages import Message
 from contract.states import Cause, VerdictKind
 from supervisor.core.alerting.alert import build_alert
-from supervisor.core.detect._non_finite import KEY, SINCE, describe, finding_in, notice_in
+from supervisor.core.detect._non_finite import KEY, SINCE, advice_for, describe, finding_in, notice_in
 from supervisor.core.messages.labels import label
 from supervisor.core.model.actions import Action
 from supervisor.core.model.verdict import Stop
@@ -41,24 +41,35 @@ def stop_for_non_finite(history: History, failure: Judged, config: RunConfig) ->
     return None
 
 
+def gets_all_clear(case: Case, notice: Notice) -> bool:
+    """Not for NaN that was over when it was reported, or that a restart has merely gone back behind."""
+    seen = notice.seen
+    return KEY not in seen.limits or (
+        not seen.limits.get("passed") and (seen.attempt, seen.generation) == case.history.at
+    )
+
+
 def warn_of_non_finite(case: Case) -> tuple[Action, ...]:
-    """What the generation's warning has not said: that it became serious, or anything if the run ended first."""
+    """What the generation's warning has not said: that it became serious, or anything if the generation ended first."""
     found, notice = finding_in(case.observation), notice_in(case.history, case.observation)
-    if found is None or found.fatal or case.failure is not None:
+    if found is None or found.fatal or (case.failure is not None and KEY in case.failure.limits):
         return ()
+    code = advice_for(found)
     if notice is None:
-        due = case.verdict.kind is VerdictKind.COMPLETED
+        due = found.doubtful or case.verdict.kind is VerdictKind.COMPLETED
     else:
-        said = (notice.seen.limits.get(KEY), notice.seen.limits.get("doubtful"))
-        due = found.doubtful and notice.over is None and said != (found.what, True)
+        due = (
+            (found.doubtful or found.lasts)
+            and notice.over is None
+            and notice.seen.limits.get("advice") != code
+        )
     if not due:
         return ()
-    place = "a{:04d}-g{:04d}".format(*case.history.at)
-    advice = Message("numerics.fix_doubtful" if found.doubtful else "numerics.fix_warning")
+    place, advice = "a{:04d}-g{:04d}".format(*case.history.at), Message(code)
     return case.tell(
         build_alert(
             case.history,
-            key=f"non-finite:{place}",
+            key=f"{code}:{place}",
             place="",
             severity="warning",
             title=label("cause", Cause.NAN),

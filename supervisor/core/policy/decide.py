@@ -17,13 +17,14 @@ from contract.snapshots.report import Mode
 from contract.states import Cause, JobState, RunState, VerdictKind
 from supervisor.core.alerting import failures, warnings
 from supervisor.core.alerting.digest import digests
+from supervisor.core.detect._non_finite import KEY
 from supervisor.core.detect.evidence import order_for
 from supervisor.core.model.actions import Action, Answer, Go, Prepare, Submit, Tell, Wait
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.snapshots import degraded
 from supervisor.core.model.verdict import Verdict
 from supervisor.core.policy import replication, resuming, stalls
-from supervisor.core.policy._non_finite import warn_of_non_finite
+from supervisor.core.policy._non_finite import gets_all_clear, warn_of_non_finite
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.commands.live_settings import set_as_asked
 from supervisor.core.policy.commands.profiles import profile_as_asked
@@ -76,7 +77,7 @@ def _plan(case: Case) -> tuple[Action, ...]:
     answers = (*refuse_impossible(case), *dump_as_asked(case), *set_as_asked(case), *profile_as_asked(case))
     stopping = stop_as_asked(case)
     if stopping is not None:
-        return (*answers, *stopping)
+        return (*answers, *warn_of_non_finite(case), *stopping)
     course = resuming.stop_for_checkpoint(case) or _go_on(case)
     return (*answers, *_news(case), *replication.tell(case), *course)
 
@@ -84,7 +85,8 @@ def _plan(case: Case) -> tuple[Action, ...]:
 def _over(case: Case) -> tuple[Action, ...] | None:
     """The run is completed, or was cancelled by a person outside: nothing more is done but to say so."""
     if case.verdict.kind is VerdictKind.COMPLETED and case.failure is None:
-        told = case.tell(failures.completed(case.history, case.verdict.step, case.now))
+        caveat = case.verdict.reason if KEY in case.verdict.limits else ""
+        told = case.tell(failures.completed(case.history, case.verdict.step, case.now, caveat))
         return (*warn_of_non_finite(case), *told, *case.state(RunState.COMPLETED, case.verdict.reason))
     newest = case.newest
     if newest is None or newest.ended is not None or not case.job_over or case.pausing:
@@ -240,7 +242,7 @@ def _news(case: Case) -> tuple[Action, ...]:
     for notice in case.history.notices.values():
         if notice.over is None:
             told += case.tell(warnings.noticed(case.history, notice))
-        elif notice.key in case.history.open_keys and not notice.seen.limits.get("passed"):
+        elif notice.key in case.history.open_keys and gets_all_clear(case, notice):
             told += case.tell(warnings.notice_over(case.history, notice))
     told += stalls.respond(case) + _saves(case) + _flood(case, newest.number) + resuming.warn(case)
     told += _snapshots_off(case) + warn_of_non_finite(case)

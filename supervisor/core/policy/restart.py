@@ -165,7 +165,7 @@ def _give_up(case: Case, failure: Judged, stop: Stop) -> tuple[Action, ...]:
     saved = "" if case.config.job.command else newest_checkpoint(case.observation)
     reason = stop.en
     if KEY in failure.limits:
-        saved = last_finite(case.observation)
+        saved = last_finite(case.observation.resume)
         reason = join([reason, saved])
     alert = failures.stopped(case.history, case.config, failure, stop, saved)
     return resuming.await_records(case) or (*case.tell(alert), *case.state(RunState.FAILED, reason))
