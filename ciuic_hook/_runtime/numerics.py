@@ -27,7 +27,7 @@ _FEATURE = "watching for NaN"
 _SHARE = 0.001
 _GPU_BYTES_PER_S = 5e11  # the host cannot measure its kernels without waiting
 _AUXILIARY = 0.1  # a later optimizer with less than this share of the weights fits a probe or the like
-_SKIPPED_S = 5.0  # a loss scaler skips the update that would end a step
+_SKIPPED_S = 5.0  # a program may skip the update that would end a step
 _GRACE_STEPS, _GRACE_S = 3, 60.0  # for a program that notices NaN itself, and reloads or gives up a trial
 _FILES = 16
 _PUBLISH_S = 1.0
@@ -58,6 +58,8 @@ class Watch:
         self._bad: tuple[str, int, float] | None = None  # of the current step: what, step, when
         self._bad_since: int | None = None  # the first such step since the weights were last finite
         self._bad_loss = self._bad_weights = False
+        self._spoiled: Weights | None = None  # those that were last found not finite
+        self._moved_on = False  # others have been updated since
         self._grace = (0, 0.0)  # the step and the time at which it ends
         self._report: dict[str, Any] = {}
 
@@ -122,12 +124,18 @@ class Watch:
         weights.updates += 1
         if not weights.ignored:
             self._thread, self._changed = threading.get_ident(), True
+            self._moved_on |= weights is not self._spoiled
             self._updates = max(self._updates, weights.after + weights.updates)
             step = step if self._counts_steps() else self._updates
             self._check_if_due(step)
-            if self._in_step or self._bad is not None:  # one step may have several optimizers
-                self._in_step = False
-                self._reads.add(None, self._end_step)
+            self._in_step |= self._bad is not None
+            self.step_over()
+
+    def step_over(self) -> None:
+        """One step may have several optimizers, and a loss scaler that skips them."""
+        if self._in_step:
+            self._in_step = False
+            self._reads.add(None, self._end_step)
 
     def saving(self) -> None:
         """A thread that saves in the background has a copy of earlier weights."""
@@ -228,15 +236,20 @@ class Watch:
         """`untrained` is None after the first check."""
         if untrained is not None:
             weights.tolerate(keys, found, nan=untrained and self._bad is None)
-        self._bad_weights |= not weights.finite(keys, found)
+        if not weights.finite(keys, found):
+            self._bad_weights, self._spoiled, self._moved_on = True, weights, False
 
     def _end_check(self, step: int, began: float) -> None:
         bad, self._bad_weights = self._bad_weights, False
+        abandoned = self.broken and self._spoiled not in list(self._owners.values())
+        if abandoned and not self._moved_on:
+            return  # the training has ended in NaN
         if not bad or not (self.broken or self._confirm()):
             urgent = self.broken or not self._report
             self._report["finite_at"], self._bad_since = began, None
             self._report["sharded"] = any(item.sharded for item in self._owners.values())
-            if self.broken:  # the program has repaired them
+            if self.broken:  # the program has repaired them, or trains another model
+                self._report.update(abandoned=abandoned, replaced_at=began)
                 self.broken = self._report["ongoing"] = self._report["fatal"] = False
                 self._bad = None
             self._publish(now=urgent)
@@ -244,7 +257,12 @@ class Watch:
         if not self.broken:
             self.broken, since = True, step if self._bad_since is None else min(step, self._bad_since)
             self._report.update(
-                what=WEIGHTS, step=self._numbered(since), count=1, ongoing=True, fatal=self.stops
+                what=WEIGHTS,
+                step=self._numbered(since),
+                count=1,
+                ongoing=True,
+                fatal=self.stops,
+                abandoned=False,
             )
             self._grace = (step + _GRACE_STEPS, began + _GRACE_S)
             self._publish(now=True)
@@ -279,7 +297,7 @@ class Watch:
         elif bad is None:
             report["ongoing"] = False
         else:
-            report.update(what=bad[0], step=self._numbered(bad[1]), count=1, ongoing=True)
+            report.update(what=bad[0], step=self._numbered(bad[1]), count=1, ongoing=True, abandoned=False)
         self._publish(now=not lasts)
 
     def _numbered(self, step: int) -> int:

@@ -25,6 +25,7 @@ def instrument(torch: Any) -> None:
     torch.nn.utils.clip_grad.clip_grad_norm_ = torch.nn.utils.clip_grad_norm_
     wrap(torch, "save", _save)
     torch.serialization.save = torch.save
+    wrap(getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler, "update", _update_scale)
     atexit.register(_at_exit)
     os.register_at_fork(after_in_child=_after_fork)
 
@@ -69,6 +70,11 @@ def _clip(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     norm = original(*args, **kwargs)
     watch.run(watch.norm, norm)
     return norm
+
+
+def _update_scale(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    watch.run(watch.step_over)
+    return original(*args, **kwargs)
 
 
 def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -19,7 +19,8 @@ class NonFinite:
     """The newest series of steps with such a value, from `step` (0: unknown) on. It stays after the series has ended.
 
     `rank` is None for what the output shows. `checked`: the hook checks the weights. `doubtful`: a checkpoint that is
-    written now may hold NaN. `fatal`: the hook is ending the rank.
+    written now may hold NaN. `fatal`: the hook is ending the rank. `abandoned`: the series ended because
+    another training began.
     """
 
     what: str
@@ -30,6 +31,7 @@ class NonFinite:
     checked: bool = False
     doubtful: bool = False
     fatal: bool = False
+    abandoned: bool = False
 
     @classmethod
     def of(cls, value: Mapping[str, Any]) -> "NonFinite":

@@ -136,6 +136,7 @@ def test_a_healthy_program_is_left_alone(job, case):
     assert done.returncode == 0, done.stderr
     assert report["files"][-1] == stamp(str(job.folder / "saved"))
     assert not report.get("ongoing")
+    assert bool(report.get("abandoned")) == ("sweep" in case)
 
 
 @slow
@@ -238,3 +239,29 @@ def test_a_file_from_another_thread_is_not_vouched_for_and_steps_go_on_with_a_ne
     """
     _, report = run(job, program)
     assert (report["step"], report.get("files")) == (15, None)
+
+
+@slow
+def test_a_training_that_ends_in_nan_fails_although_its_optimizer_is_gone(job):
+    program = """
+        train(5)
+        train(1, torch.nan)
+        optimizer = torch.optim.AdamW(torch.nn.Linear(64, 64).parameters())
+    """
+    done, report = run(job, program)
+    assert (done.returncode, report["step"]) == (ExitCode.NUMERICS, 6)
+
+
+@slow
+def test_steps_that_a_scaler_skips_are_counted(job):
+    program = """
+        train(2)
+        scaler = torch.amp.GradScaler("cpu")
+        for _ in range(12):
+            scaler.scale(model(inputs).sum() * torch.inf).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        torch.save(model.state_dict(), "saved")
+    """
+    done, report = run(job, program)
+    assert (done.returncode, report["what"], report["count"]) == (0, "loss", 12)

@@ -117,6 +117,15 @@ def test_one_shard_does_not_vouch_for_another(sharded, expected):
     assert tracker.finiteness([]).finite_at == expected
 
 
+def test_the_next_training_does_not_vouch_for_one_that_ended_in_nan():
+    tracker, trust = tracked([3, 2, math.nan, math.nan]), Trust()
+    last = Entry(kind=Kind.SAVED, attempt=1, generation=1, step=4)
+    for step in (1, 2):
+        tracker.take(step, 1 / step, None, 4.0 + step, source="log")
+    trust.add(last, 5.1, known := tracker.finiteness([]))
+    assert (trust.review(known), trust.finite, tracker.finding.abandoned) == (([last], []), None, True)
+
+
 def alerts_for(found, *bodies):
     observation = running(facts=ResumeFacts())
     nodes = tuple(replace(item, beat=replace(item.beat, non_finite=found)) for item in observation.nodes)

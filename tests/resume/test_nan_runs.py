@@ -196,7 +196,7 @@ def test_a_program_that_only_logs_nan_goes_back_behind_its_rotated_checkpoints(l
     assert str(kept) in run.alerts[-1]
     assert str(kept) in run.show("checkpoints")
     assert re.search(SHOWN, run.show("status")) or "4000" in arguments  # an unknown format gives no curve
-    assert "4000" not in arguments or any("Do not use later checkpoints" in text for text in run.alerts)
+    assert "4000" not in arguments or any("later checkpoints" in text for text in run.alerts)
 
 
 @slow

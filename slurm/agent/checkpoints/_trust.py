@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 from ciuic_hook.resume.entries import Entry
 
+_LATE_S = 2.0  # a checkpoint is seen at most this long after it was written
 _REMEMBERED = 16  # more than the run directory has entries for
 
 
@@ -19,14 +20,27 @@ class Finiteness:
     finite_step: int = 0
     files: frozenset[tuple[int, ...]] = frozenset()
     doubtful: bool = False
+    abandoned_at: float | None = (
+        None  # weights with NaN were replaced then, so later evidence is not about them
+    )
 
     def covers(self, save: Entry, seen_at: float) -> bool:
         """Whether this checkpoint is finite. A number in its name that is far from the step counts something else."""
         by_step = (
             save.step is not None and not save.rewritten and save.step < self.finite_step <= 2 * save.step
         )
-        checked = not self.files.isdisjoint(map(tuple, save.files.values()))
-        return checked or by_step or (self.finite_at is not None and seen_at < self.finite_at)
+        return self._checked(save) or by_step or (self.finite_at is not None and seen_at < self.finite_at)
+
+    def gives_up(self, save: Entry, seen_at: float) -> bool:
+        """Whether nothing can show any more that this checkpoint is finite."""
+        return (
+            self.abandoned_at is not None
+            and seen_at < self.abandoned_at + _LATE_S
+            and not self._checked(save)
+        )
+
+    def _checked(self, save: Entry) -> bool:
+        return not self.files.isdisjoint(map(tuple, save.files.values()))
 
 
 class Trust:
@@ -47,10 +61,13 @@ class Trust:
 
     def review(self, known: Finiteness) -> tuple[list[Entry], list[Entry]]:
         """The checkpoints that are now in doubt, and those that no longer are."""
+        lost = [save for save, seen_at in self._open if known.gives_up(save, seen_at)]
+        self._open = [(save, seen_at) for save, seen_at in self._open if save not in lost]
+        lost = [save for save in lost if save.name not in self._doubted]
         covered = [save for save, seen_at in self._open if known.covers(save, seen_at)]
         self._open = [(save, seen_at) for save, seen_at in self._open if save not in covered]
         self.finite = covered[-1] if covered else self.finite
         cleared = [save for save in covered if save.name in self._doubted]
         doubted = [save for save, _ in self._open if known.doubtful and save.name not in self._doubted]
         self._doubted = {save.name for save, _ in self._open if known.doubtful or save.name in self._doubted}
-        return doubted, cleared
+        return lost + doubted, cleared

@@ -28,6 +28,7 @@ class NumericsTracker:
         self._previous = (0, 0.0)  # step and time of the report before
         self._gap = 0  # the most steps for which one loss has been shown
         self._bad_from = 0
+        self._abandoned_at: float | None = None
 
     def take_records(self, records: Sequence[RankRecord]) -> None:
         reports = [(record.rank, record.numerics) for record in records if record.numerics]
@@ -50,7 +51,12 @@ class NumericsTracker:
             if item.numerics.get("sharded") and item.exit_code != 0
         ]
         files = frozenset(tuple(file) for _, report in reports for file in report.get("files", ()))
-        self._checks = Finiteness(finite_at=min(shards, default=max(times)), files=files)
+        replaced = max(
+            (report["replaced_at"] for _, report in reports if "replaced_at" in report), default=None
+        )
+        self._checks = Finiteness(
+            finite_at=min(shards, default=max(times)), files=files, abandoned_at=replaced
+        )
 
     def take(self, step: int, loss: float | None, norm: float | None, now: float, *, source: str) -> None:
         """One report, made after `now`. `step` 0: unknown.
@@ -64,7 +70,10 @@ class NumericsTracker:
             loss = None
         self._guessed = self._guessed if loss is None else source == "guess"
         self._reports += 1
-        place = step or self._reports
+        place, seen = step or self._reports, self._seen
+        finite = loss is not None and math.isfinite(loss)
+        if finite and seen is not None and seen.doubtful and 0 < step < seen.step:  # the count starts over
+            self._seen, self._abandoned_at = replace(seen, ongoing=False, doubtful=False, abandoned=True), now
         if loss is not None and not math.isfinite(loss):
             self._take_bad(LOSS, step, place, believed=source in {"log", "counted"} or self._loss is not None)
         elif norm is not None and not math.isfinite(norm):
@@ -101,7 +110,9 @@ class NumericsTracker:
 
     def finiteness(self, peers: Iterable[NonFinite | None]) -> Finiteness:
         """`peers`: the other nodes' findings. Megatron logs on its last rank."""
-        known = Finiteness(finite_at=self._finite_at, finite_step=self._finite_step)
+        known = Finiteness(
+            finite_at=self._finite_at, finite_step=self._finite_step, abandoned_at=self._abandoned_at
+        )
         doubtful = any(item and item.doubtful for item in (self._hooked, self._seen, *peers))
         return replace(self._checks if self.watched else known, doubtful=doubtful)
 

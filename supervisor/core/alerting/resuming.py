@@ -75,8 +75,10 @@ def secrets_missing(history: History, attempt: int, names: Sequence[str]) -> Ale
     )
 
 
-def not_restarted(history: History, config: RunConfig, failure: Judged, why: str) -> AlertQueued:
-    """After a failure or the time limit."""
+def not_restarted(
+    history: History, config: RunConfig, failure: Judged, why: str, finite: str = ""
+) -> AlertQueued:
+    """After a failure or the time limit. `finite` names the last finite checkpoint."""
     lines = [
         Message("resume.stopped_instead", why=why),
         settings_advice(history),
@@ -85,7 +87,7 @@ def not_restarted(history: History, config: RunConfig, failure: Judged, why: str
         location(history, config, failure),
     ]
     if KEY in failure.limits:  # it was ciuic that ended the program
-        lines = [lines[3], Message("alert.fix", fix=advice(failure)), *lines[:3], lines[4]]
+        lines = [lines[3], finite, Message("alert.fix", fix=advice(failure)), *lines[:3], lines[4]]
         return stopped(history, Message("alert.stopped_title", cause=label("cause", failure.cause)), lines)
     return stopped(history, Message("resume.not_restarted_title"), lines)
 

@@ -46,7 +46,7 @@ def judge_non_finite(look: Look) -> Verdict | None:
 
 def advice_for(found: NonFinite) -> str:
     """Its message code."""
-    if found.doubtful:
+    if found.doubtful or found.abandoned:
         return "numerics.fix_doubtful"
     return "numerics.fix_lasting" if found.lasts else "numerics.fix_warning"
 
@@ -59,7 +59,7 @@ def has_passed(history: History, observation: Observation) -> bool:
 def qualified(verdict: Verdict, observation: Observation) -> Verdict:
     """A completion that says so if its last numbers were not finite."""
     found = finding_in(observation) if verdict.kind is VerdictKind.COMPLETED else None
-    if found is None or not found.ongoing:
+    if found is None or not (found.ongoing or found.abandoned):
         return verdict
     reason = join([verdict.reason, describe(found, observation)])
     return replace(verdict, reason=reason, limits={**verdict.limits, KEY: found.what})
@@ -86,8 +86,10 @@ def explained(verdict: Verdict, end: End) -> Verdict:
 
 
 def describe(found: NonFinite, observation: Observation) -> str:
-    parts = [_not_finite(found.what, found.step, found.rank, ongoing=found.ongoing)]
-    if found.what != WEIGHTS and (found.checked or found.ongoing):
+    parts = [_not_finite(found.what, found.step, found.rank, ongoing=found.ongoing or found.abandoned)]
+    if found.abandoned:
+        parts.append(Message("numerics.abandoned"))
+    elif found.what != WEIGHTS and (found.checked or found.ongoing):
         parts.append(Message("numerics.weights_finite" if found.checked else "numerics.weights_unknown"))
     return join([*parts, last_finite(observation.resume) if found.doubtful else ""])
 

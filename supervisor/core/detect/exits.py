@@ -43,7 +43,9 @@ _SLURM_ENDS = frozenset({Cause.PREEMPTED, Cause.TIME_LIMIT, Cause.CANCELLED})  #
 def ends(look: Look) -> tuple[End, ...]:
     """How each worker of this generation ended: records, and beats where they are sooner. Ordered ends are left out."""
     seen = {_identity(look, node.node, worker): (node, worker) for node, worker in look.observation.workers}
-    recorded = {_identity(look, item.node, item): item for item in look.observation.exits}
+    # A script's next line may start the same rank again. How that one ends does not undo a failure.
+    records = sorted(look.observation.exits, key=lambda item: not item.ordered and item.code not in WELL)
+    recorded = {_identity(look, item.node, item): item for item in records}
     found = [_of_record(item, seen.get(key)) for key, item in recorded.items() if not item.ordered]
     for key, (node, worker) in seen.items():
         if key not in recorded and worker.exit_code is not None:

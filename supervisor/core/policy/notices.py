@@ -5,7 +5,7 @@ from contract.journaling.events import Body, NoticeOver
 from contract.journaling.history import History, Notice
 from contract.messages import Message
 from contract.states import Cause, VerdictKind
-from supervisor.core.detect._non_finite import KEY, has_passed
+from supervisor.core.detect._non_finite import KEY, finding_in, has_passed
 from supervisor.core.detect.divergence import is_over
 from supervisor.core.detect.silence import silence_over
 from supervisor.core.detect.straggler import fast_again, same_plan
@@ -43,7 +43,9 @@ def _finite_again(history: History, observation: Observation) -> tuple[Body, ...
     notice = history.notices.get(Cause.NAN)
     if notice is None or notice.over is not None or KEY not in notice.seen.limits:
         return ()
-    over = NoticeOver(cause=Cause.NAN, reason=Message("numerics.finite_again"), step=-1)
+    found = finding_in(observation)
+    reason = Message("numerics.abandoned" if found and found.abandoned else "numerics.finite_again")
+    over = NoticeOver(cause=Cause.NAN, reason=reason, step=-1)
     return (over,) if has_passed(history, observation) else ()
 
 

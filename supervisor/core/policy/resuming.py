@@ -8,6 +8,7 @@ from contract.messages import Message
 from contract.protocol.heartbeat import MISSING_SECRETS
 from contract.states import RunState, Source
 from supervisor.core.alerting import resuming as alerts
+from supervisor.core.detect._non_finite import last_finite
 from supervisor.core.model.actions import Action, Wait
 from supervisor.core.model.context import is_training
 from supervisor.core.model.observation import CheckpointNote, Observation, ResumeFacts
@@ -99,7 +100,9 @@ def stop_without_method(case: Case, failure: Judged) -> tuple[Action, ...]:
     if method not in {NONE, ""} or (not method and facts.expected):
         return ()
     reason = Message("resume.not_restarted", why=why or _undeclared(config), failure=failure.reason)
-    alert = alerts.not_restarted(case.history, config, failure, why or _undeclared(config))
+    alert = alerts.not_restarted(
+        case.history, config, failure, why or _undeclared(config), last_finite(facts)
+    )
     return await_records(case) or (*case.tell(alert), *case.state(RunState.FAILED, reason))
 
 

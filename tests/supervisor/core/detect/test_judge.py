@@ -137,6 +137,11 @@ def test_an_ordered_end_explains_nothing() -> None:
     assert look(seen(exits=(exit_of(1, -9, ordered=True),))).kind is VerdictKind.HEALTHY
 
 
+@pytest.mark.parametrize("later", [exit_of(1, -9, ordered=True), exit_of(1, 0)])
+def test_the_end_of_a_later_process_of_the_same_rank_does_not_hide_a_failure(later) -> None:
+    assert look(seen(exits=(exit_of(1, 65), later), exits_seen_s=60.0)).kind is VerdictKind.CRASHED
+
+
 def test_an_end_on_a_node_that_is_no_member_explains_nothing() -> None:
     assert look(seen(exits=(exit_of(1, -9, node="n7"),))).kind is VerdictKind.HEALTHY
 
