@@ -22,15 +22,18 @@ stored last, so a reader that sees a new counter also sees the values that belon
 from __future__ import annotations
 
 import _thread
+import contextlib
 import json
 import math
 import mmap
 import os
 import signal
 import sys
+import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from enum import IntEnum
+from enum import IntEnum, IntFlag
+from functools import partialmethod
 from pathlib import Path
 from time import monotonic_ns, sleep
 from types import FrameType
@@ -83,6 +86,17 @@ class ExitCode(IntEnum):
     CONFIG = 78
 
 
+class _Capability(IntFlag):
+    """What a rank says that it can do. Policy goes by these, not by the kind of program."""
+
+    FULL_PROGRESS = 2  # reports every phase of every step, in lockstep with the other ranks
+    RESUME_RECORD = 4  # chooses its resume point by itself, and records it in the run directory
+    SAVE_ON_REQUEST = 8
+    SNAPSHOTS = 16
+    LIVE_SETTINGS = 32
+    PROFILES = 64
+
+
 SIZE = 4096
 MAGIC = 0x0001_4347_4150_4943  # "CIPAGC" and layout version 1
 VARIABLE = "CIUIC_PAGE"
@@ -91,7 +105,8 @@ SIGTERM_DELAY_VARIABLE = "CIUIC_SIGTERM_DELAY_S"  # set in a job that Slurm may 
 # Indices of 8-byte slots.
 _MAGIC, _PID, _RANK, _COUNTER, _STEP, _MICRO, _PHASE, _TOKENS, _LOSS, _MARKED, _WAITED = range(11)
 _SPENT = 11  # one slot for each phase: nanoseconds spent in it so far
-_HAS_LOSS = 23  # tells a loss that is NaN from none; the last slot before the regions
+_FLAGS = 23  # _HAS_LOSS and the capabilities; the last slot before the regions
+_HAS_LOSS = 1  # tells a loss that is NaN from none
 # Regions of text, each: 8 bytes of sequence number, 8 bytes of length, then UTF-8 (JSON where it says so).
 _SAVING = (192, 320)  # worker → agent: {"error":…}, what kept the newest save from being written
 _EXCEPTION = (512, 1536)  # worker → agent: {"type":…, "text":…}
@@ -121,6 +136,7 @@ class PageReading:
     spent: Mapping[str, float] = field(default_factory=dict)
     save_error: str = ""
     has_loss: bool = False
+    capabilities: int = 0
 
 
 class WorkerPage:
@@ -204,7 +220,7 @@ class WorkerPage:
         """Loss of the newest step and tokens consumed so far."""
         self._floats[_LOSS] = loss
         self._ints[_TOKENS] = tokens
-        self._ints[_HAS_LOSS] = 1
+        self._ints[_FLAGS] |= _HAS_LOSS
 
     def exception(self, type_name: str, text: str) -> None:
         """Why the worker is about to end; read by the agent after the exit."""
@@ -237,7 +253,7 @@ class WorkerPage:
     def read(self) -> PageReading:
         """One look, cheap enough to poll."""
         ints = self._ints
-        counter, has_loss = ints[_COUNTER], bool(ints[_HAS_LOSS])
+        counter, flags = ints[_COUNTER], ints[_FLAGS]
         found = self._read(_EXCEPTION)
         saving = self._read(_SAVING) or {}
         return PageReading(
@@ -252,7 +268,8 @@ class WorkerPage:
             exception=None if found is None else {str(key): str(value) for key, value in found.items()},
             spent={word: ints[slot] / 1e9 for word, slot in _REPORTED},
             save_error=str(saving.get("error", "")),
-            has_loss=has_loss,
+            has_loss=bool(flags & _HAS_LOSS),
+            capabilities=flags & ~_HAS_LOSS,
         )
 
     def _sequence(self, region: tuple[int, int]) -> int:
@@ -284,6 +301,12 @@ class WorkerPage:
 def _step_on(page: WorkerPage) -> int:
     """For the hook, which needs it in every backward pass and nothing else of `read`."""
     return int(page._ints[_STEP])  # noqa: SLF001
+
+
+def _offer(page: WorkerPage, capabilities: int, offered: bool = True) -> None:
+    """Add these to what the rank can do, or withdraw them."""
+    ints = page._ints  # noqa: SLF001
+    ints[_FLAGS] = ints[_FLAGS] | int(capabilities) if offered else ints[_FLAGS] & ~int(capabilities)
 
 
 _WORD = "".join(chr(code) for code in range(33, 127) if chr(code) not in "\"',")
@@ -403,122 +426,131 @@ class StopFlag:
         self.requested = True
 
 
+def _default_store() -> Any:
+    """The key-value store of torch's default process group; None if this rank is alone."""
+    dist = sys.modules.get("torch.distributed")
+    several = dist and dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+    return dist.distributed_c10d._get_default_store() if dist and several else None  # noqa: SLF001
+
+
+class _StopVote:
+    """Agrees on the step at which all ranks stop. It uses the store, so it adds no connection and no collective."""
+
+    def __init__(self, prefix: str) -> None:
+        self._prefix = prefix
+        self._joined = self._heard = False
+        self._relay: threading.Thread | None = None
+
+    def heard(self, requested: bool) -> bool:
+        """Whether any rank is known to have a request. Does not wait for the store."""
+        self._heard |= requested
+        if not (self._heard or (self._relay and self._relay.is_alive())) and (store := _default_store()):
+            self._relay = threading.Thread(target=self._listen, args=(store,), name="ciuic", daemon=True)
+            self._relay.start()
+        return self._heard
+
+    def _listen(self, store: Any) -> None:
+        with contextlib.suppress(RuntimeError):  # the store's host has exited
+            self._heard = store.add(f"{self._prefix}/count", 0) > 0 or self._heard
+
+    def reached(self, step: int) -> bool:
+        """Call it after every step from a request on. True on all ranks at one step, once all have called it.
+
+        The first rank to arrive at a step fixes the answer, so that it holds however far the ranks are apart.
+        """
+        if (store := _default_store()) is None:
+            return True
+        count, latest = f"{self._prefix}/count", f"{self._prefix}/latest"
+        if not self._joined:
+            self._joined, seen = True, "0"
+            store.compare_set(latest, "", seen)
+            while int(seen) < step:  # an atomic maximum
+                seen = store.compare_set(latest, seen, str(step)).decode()
+            store.add(count, 1)
+        size = sys.modules["torch.distributed"].get_world_size()
+        ready = store.add(count, 0) == size and int(store.get(latest)) <= step
+        answer: bytes = store.compare_set(f"{self._prefix}/{step}", "", "yes" if ready else "no")
+        return answer == b"yes"
+
+
+_TRAINER_PHASES = {
+    "on_train_begin": Phase.DATA,
+    "on_epoch_begin": Phase.DATA,
+    "on_step_begin": Phase.FORWARD,
+    "on_substep_end": Phase.FORWARD,
+    "on_pre_optimizer_step": Phase.OPTIMIZER,
+    "on_prediction_step": Phase.EVALUATE,
+    "on_train_end": Phase.EXIT,
+}
+# The program's callbacks may evaluate or upload in these, and the Trainer may go on to evaluate or save.
+_BETWEEN_STEPS = frozenset({"on_step_end", "on_epoch_end", "on_log", "on_evaluate", "on_save"})
+
+
 class _TrainerEvents:
+    """Turns the events of transformers' Trainer into reports and a last save, for `Progress` and the start-up hook."""
+
+    def __init__(self, page: Any) -> None:
+        self._page = page
+        self.leaving = False  # the next save is the last
+
+    def before(self, event: str, state: Any, logs: Any, had_bad_loss: Callable[[], bool] = bool) -> None:
+        if event in _BETWEEN_STEPS or event in {"on_train_begin", "on_train_end"}:
+            self._page.mark(step=state.global_step, phase=Phase.UNKNOWN)
+        if logs and hasattr(logs.get("loss"), "__float__"):
+            loss = float(logs["loss"])
+            # Trainer's filter replaces NaN by the mean of the steps before, or by 0.
+            if had_bad_loss() or (loss == 0 and not math.isfinite(float(logs.get("grad_norm") or 0))):
+                loss = math.nan
+            self._page.report(loss=loss, tokens=int(getattr(state, "num_input_tokens_seen", 0) or 0))
+
+    def after(self, event: str, control: Any) -> None:
+        if event in _TRAINER_PHASES:
+            self._page.enter(_TRAINER_PHASES[event])
+        elif event in _BETWEEN_STEPS:
+            rest = Phase.UNKNOWN if control.should_training_stop else Phase.DATA  # it may load the best model
+            saves = Phase.SAVE if control.should_save else rest
+            self._page.enter(Phase.EVALUATE if control.should_evaluate else saves)
+
+    def save_if_due(self, args: Any, state: Any, control: Any, stop_due: Callable[[int], bool]) -> None:
+        """At the end of a step."""
+        if control.should_training_stop:
+            return
+        if self.leaving:  # save_strategy="best" has overruled the last request after an evaluation
+            control.should_evaluate = False
+        elif not stop_due(state.global_step):
+            return
+        self.leaving = control.should_save = True
+        if getattr(args, "save_only_model", False):
+            args.save_only_model = False  # training is to continue from this checkpoint
+
+
+class _Callback:
     """Reports steps, phases, loss and tokens. On a stop request all ranks save at the same step and exit with 75."""
+
+    _trainings = 0
 
     def __init__(self, *, save_on_order: bool = True) -> None:
         self._page = page_from_environment()
-        self._stop = StopFlag.listen() if save_on_order else StopFlag()
-        self._agreement: _Agreement | None = None
-        self._leaving = False
+        self._events = _TrainerEvents(self._page)
+        self._stop = StopFlag.listen() if save_on_order else None
+        self._vote = _StopVote("ciuic/callback/0")
 
-    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        del args, control
-        self._agreement = _Agreement()
-        self._page.mark(step=state.global_step, phase=Phase.DATA)
-
-    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        del args, control
-        self._page.mark(step=state.global_step, phase=Phase.FORWARD)
-
-    def on_substep_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        del args, state, control
-        self._page.enter(Phase.FORWARD)
-
-    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """What comes next has its own limit: a save or an evaluation takes longer than a step."""
-        del args
-        assert self._agreement is not None
-        if self._agreement.reached(self._stop.requested):
-            self._leaving = control.should_save = True
-        following = (
-            Phase.SAVE if control.should_save else Phase.EVALUATE if control.should_evaluate else Phase.DATA
-        )
-        self._page.mark(step=state.global_step, phase=following)
-
-    def on_prediction_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        del args, state, control
-        self._page.enter(Phase.EVALUATE)
-
-    def on_evaluate(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        del args, state
-        self._page.enter(Phase.SAVE if control.should_save else Phase.DATA)
-
-    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """The checkpoint is whole once every rank is here."""
-        del args, state, control
-        if self._leaving:
-            assert self._agreement is not None
-            self._agreement.meet()
+    def _handle(self, event: str, args: Any, state: Any, control: Any, logs: Any = None, **_: Any) -> None:
+        if self._stop is not None and event in {"on_train_begin", "on_train_end"}:
+            _Callback._trainings += 1
+            self._vote = _StopVote(f"ciuic/callback/{_Callback._trainings}")
+            _offer(self._page, _Capability.SAVE_ON_REQUEST, event == "on_train_begin")
+        self._events.before(event, state, logs)
+        if event == "on_step_end":
+            self._events.save_if_due(args, state, control, self._stop_due)
+        elif event == "on_save" and self._events.leaving:
+            if _default_store() is not None:
+                sys.modules["torch.distributed"].barrier()  # the checkpoint is whole once every rank is here
             raise SystemExit(ExitCode.SAVED)
-        self._page.enter(Phase.DATA)
+        self._events.after(event, control)
 
-    def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **_: Any) -> None:
-        del args, control
-        loss = (logs or {}).get("loss")
-        if loss == 0 and not math.isfinite(float(logs.get("grad_norm") or 0)):
-            loss = math.nan  # Trainer's filter has replaced it
-        if loss is not None:
-            self._page.report(loss=float(loss), tokens=int(state.num_input_tokens_seen or 0))
-
-    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        del args, control
-        assert self._agreement is not None
-        self._agreement.close()
-        self._page.mark(step=state.global_step, phase=Phase.EXIT)
-
-
-class _Agreement:
-    """All ranks act on the same step, whichever heard it first. What one asks at a step is answered at the next one.
-
-    On a process group and a thread of its own on the CPU: neither device nor training waits for it.
-    """
-
-    def __init__(self) -> None:
-        from concurrent.futures import ThreadPoolExecutor
-
-        import torch.distributed as dist
-
-        several = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
-        self._group = dist.new_group(backend="gloo") if several else None
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="ciuic-agreement")
-        self._asked: Any = None
-
-    def reached(self, wanted: bool) -> bool:
-        """Whether some rank wanted it at the step before; alone, whether we want it."""
-        if self._group is None:
-            return wanted
-        found = self._asked is not None and bool(self._asked.result())
-        self._asked = self._thread.submit(self._any, wanted)
-        return found
-
-    def _any(self, wanted: bool) -> bool:
-        """Each round doubles the number of ranks heard from. Gloo's all_reduce would go round all of them in turn."""
-        import torch
-        import torch.distributed as dist
-
-        rank, size, distance = dist.get_rank(), dist.get_world_size(), 1
-        while distance < size:
-            vote, heard = torch.tensor([int(wanted)]), torch.tensor([0])
-            sending = dist.isend(vote, (rank + distance) % size, group=self._group)
-            dist.recv(heard, (rank - distance) % size, group=self._group)
-            sending.wait()
-            wanted, distance = wanted or bool(heard.item()), distance * 2
-        return wanted
-
-    def close(self) -> None:
-        """Wait for what was asked last, so that no rank leaves another one asking."""
-        if self._asked is not None:
-            self._asked.result()
-            self._asked = None
-
-    def meet(self) -> None:
-        """Return when every rank is here."""
-        import torch.distributed as dist
-
-        self.close()
-        if self._group is not None:
-            dist.barrier(group=self._group)
+    def _stop_due(self, step: int) -> bool:
+        return self._stop is not None and self._vote.heard(self._stop.requested) and self._vote.reached(step)
 
 
 def __getattr__(name: str) -> type:
@@ -527,6 +559,8 @@ def __getattr__(name: str) -> type:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from transformers import TrainerCallback
 
-    callback = type(name, (_TrainerEvents, TrainerCallback), {"__doc__": _TrainerEvents.__doc__})
+    handle = _Callback._handle  # noqa: SLF001
+    methods = {event: partialmethod(handle, event) for event in (*_TRAINER_PHASES, *_BETWEEN_STEPS)}
+    callback = type(name, (_Callback, TrainerCallback), {"__doc__": _Callback.__doc__, **methods})
     globals()[name] = callback
     return callback

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from operator import attrgetter
 from typing import Any
+
+from ciuic_hook.log import note
 
 
 def _find_is_compiling() -> Callable[[], bool]:
@@ -31,3 +34,13 @@ def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
         return around(original, *args, **kwargs)
 
     setattr(owner, name, wrapper)
+
+
+def _wrap_all(root: Any, arounds: Mapping[str, Callable[..., Any]]) -> None:
+    """By dotted name below `root`. One that this version of the library lacks does not affect the others."""
+    for path, around in arounds.items():
+        owner, _, name = path.rpartition(".")
+        try:
+            wrap(attrgetter(owner)(root) if owner else root, name, around)
+        except AttributeError as error:
+            note(f"part of the support for {root.__name__} is off: AttributeError: {error}")

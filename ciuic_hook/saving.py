@@ -1,17 +1,18 @@
 """The request to save (SIGUSR1): all ranks act on it at the same step, then exit with 75.
 
-Until the signal arrives, ranks do not communicate. Afterwards they use the key-value store of the default process
-group, so there is no new connection, and no collective that could be out of order with the program's.
+The agent signals every rank, so they do not communicate until the signal arrives.
 """
 
 from __future__ import annotations
 
 import signal
-import sys
 import threading
 import time
 from typing import Any, NoReturn
 
+from ciuic_hook._progress import Capability, StopVote
+from ciuic_hook._runtime.agreement import Votes
+from ciuic_hook._runtime.session import Session
 from ciuic_hook.log import attempt, note
 from ciuic_hook.rank import Rank
 from ciuic_progress import DelayedSigterm, ExitCode, StopFlag
@@ -20,18 +21,18 @@ FEATURE = "saving on request"
 _LAUNCHER_PAUSE_S = 1.0  # lets the agent hold the launcher, which would kill the ranks that exit later
 
 
-class SaveRequest:
-    """Listens during one training."""
+class SaveRequest(Session):
+    """The session of one training by Trainer or Lightning."""
 
     _flag: StopFlag | None = None  # outlives a training: a late signal must neither kill nor get lost
     _handler: object = None
     _trainings = 0
 
     def __init__(self, rank: Rank) -> None:
+        super().__init__(rank.page, Capability.SAVE_ON_REQUEST)
         SaveRequest._trainings += 1
         self._rank = rank
-        self._prefix = f"ciuic/save/{SaveRequest._trainings}"
-        self._joined = False
+        self._vote = StopVote(f"ciuic/save/{SaveRequest._trainings}").reached
         self._next_check = 0.0
         self._delays_sigterm = isinstance(signal.getsignal(signal.SIGTERM), DelayedSigterm)
 
@@ -60,6 +61,10 @@ class SaveRequest:
 
     def due(self, step: int) -> bool:
         """Whether to save now. Every rank calls this after every optimizer step, and gets the same answer."""
+        agreed = self.before_update(Votes(stop=self._stop_agreed(step)))
+        return self.after_step(agreed, 0.0, last=False).leave
+
+    def _stop_agreed(self, step: int) -> bool:
         if not self._rank.record.saves:
             return False
         if (now := time.monotonic()) >= self._next_check:  # `getsignal` is slow
@@ -75,26 +80,6 @@ class SaveRequest:
             self.close()
         return bool(agreed)
 
-    def _vote(self, step: int) -> bool:
-        """Yes once every rank has joined at this step or an earlier one, because then all ask at this one.
-
-        The first rank to arrive fixes the answer, so that it holds however far the ranks are apart.
-        """
-        dist = sys.modules["torch"].distributed
-        if not (dist.is_available() and dist.is_initialized()) or dist.get_world_size() == 1:
-            return True
-        store = dist.distributed_c10d._get_default_store()  # noqa: SLF001
-        count, latest = f"{self._prefix}/count", f"{self._prefix}/latest"
-        if not self._joined:
-            self._joined, seen = True, "0"
-            store.compare_set(latest, "", seen)
-            while int(seen) < step:  # an atomic maximum
-                seen = store.compare_set(latest, seen, str(step)).decode()
-            store.add(count, 1)
-        ready = store.add(count, 0) == dist.get_world_size() and int(store.get(latest)) <= step
-        answer: bytes = store.compare_set(f"{self._prefix}/{step}", "", "yes" if ready else "no")
-        return answer == b"yes"
-
     def leave(self, barrier: Any) -> NoReturn:
         """Exit once every rank has written its part."""
         barrier()
@@ -104,7 +89,10 @@ class SaveRequest:
         raise SystemExit(int(ExitCode.SAVED))
 
     def close(self) -> None:
-        self._rank.update(saves=False)
+        """A rank that is leaving keeps its capability, which tells the agent that it has announced its exit."""
+        if self._rank.record.exit_code is None:
+            super().close()
+            self._rank.update(saves=False)
 
 
 def _leave_to_program(rank: Rank) -> None:

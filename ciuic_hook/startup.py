@@ -17,50 +17,49 @@ if TYPE_CHECKING:
 
     from ciuic_hook.rank import Rank
 
-# The program's module -> our module and its function that instruments it.
-_ADAPTERS = {
-    "torch.distributed.distributed_c10d": ("distributed", "watch_process_group"),
-    "torch.multiprocessing.spawn": ("distributed", "watch_spawn"),
-    "torch": ("activity", "instrument"),
-    "torch.utils.file_baton": ("build_locks", "instrument"),
-    "transformers.trainer": ("hugging_face", "instrument"),
-    "lightning.pytorch.trainer.trainer": ("lightning", "instrument"),
-    "pytorch_lightning.trainer.trainer": ("lightning", "instrument"),
-    "deepspeed.runtime.engine": ("deepspeed", "instrument"),
-    "deepspeed.runtime.pipe.engine": ("deepspeed", "instrument_pipeline"),
+# The program's module -> our function that instruments it.
+_FRAMEWORKS = {
+    "torch": "adapters._torch.instrument",
+    "safetensors.torch": "adapters._torch.instrument_saver",
+    "torch.distributed.checkpoint.state_dict_saver": "adapters._torch.instrument_saver",
+    "transformers.trainer": "adapters.hugging_face.instrument",
+    "lightning.pytorch.trainer.trainer": "adapters.lightning.instrument",
+    "pytorch_lightning.trainer.trainer": "adapters.lightning.instrument",
+    "deepspeed.runtime.engine": "adapters.deepspeed.instrument",
+    "deepspeed.runtime.pipe.engine": "adapters.deepspeed.instrument_pipeline",
+    **dict.fromkeys(("transformers", "lightning", "pytorch_lightning"), "resume.listing._expect_training"),
 }
-_NUMERICS = {
-    "torch": "instrument",
-    "safetensors.torch": "instrument_saver",
-    "torch.distributed.checkpoint.state_dict_saver": "instrument_saver",
-    "deepspeed.runtime.engine": "instrument_deepspeed",
+# The same, for what needs pids that the agent can see.
+_PROCESSES = {
+    "torch.distributed.distributed_c10d": "adapters.distributed.watch_process_group",
+    "torch.multiprocessing.spawn": "adapters.distributed.watch_spawn",
+    "torch.utils.file_baton": "adapters.build_locks.instrument",
 }
 
 _pid = 0  # of the process in which the hook started; a forked child has another
 _spawned = False
+_unreported = False  # the agent cannot see this process, which still resumes and watches for NaN
 _environment: dict[str, str] = {}
 
 
 def start() -> None:
     """Called by `sitecustomize`."""
-    global _pid, _spawned
+    global _pid, _spawned, _unreported  # noqa: PLW0603
     if _pid or not lineage.directory() or lineage.is_ciuic():
         return
-    attempt("resuming", lambda: _load("resume").install())
-    if not os.path.isdir(lineage.directory()) or not lineage.node():
-        return
-    for name, function in _NUMERICS.items():
-        after_import(name, _Adapter("_numerics", function))
-    if lineage.has_private_pids():
+    _unreported = not os.path.isdir(lineage.directory()) or not lineage.node()
+    if not _unreported and lineage.has_private_pids():
         note("ranks in a container with its own process ids are not reported")
+        _unreported = True
+    _await_frameworks()
+    if _unreported:
         return
     _pid, _spawned = os.getpid(), lineage.is_multiprocessing_child()
     _environment.update(os.environ)
     _watch_children()
     _watch_exceptions()
     atexit.register(_clear_uncaught)
-    for name, (module, function) in _ADAPTERS.items():
-        after_import(name, _Adapter(module, function))
+    _await_frameworks(_PROCESSES)
     if "CIUIC_SIGTERM_DELAY_S" in os.environ:
         attempt("saving on preemption", lambda: after_import("signal", _load("preemption").instrument))
     if not _spawned and not lineage.is_launcher(_pid):
@@ -74,12 +73,18 @@ def _load(module: str) -> Any:
     return __import__(f"ciuic_hook.{module}", fromlist=["_"])
 
 
+def _await_frameworks(adapters: dict[str, str] = _FRAMEWORKS) -> None:
+    for name, path in adapters.items():
+        module, _, function = path.rpartition(".")
+        after_import(name, _Adapter(module, function))
+
+
 class _Adapter:
     def __init__(self, module: str, function: str) -> None:
         self._module, self._function = module, function
 
     def __call__(self, target: ModuleType) -> None:
-        getattr(_load(f"adapters.{self._module}"), self._function)(target)
+        getattr(_load(self._module), self._function)(target)
 
 
 def is_child() -> bool:
@@ -94,6 +99,8 @@ def changed(variable: str) -> bool:
 
 def register(**known: Any) -> Rank | None:
     """See `ciuic_hook.rank.register`; None also if that fails."""
+    if _unreported:
+        return None
     rank: Rank | None = attempt("rank reporting", lambda: _load("rank").register(**known))
     return rank
 

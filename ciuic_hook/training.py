@@ -6,9 +6,9 @@ import sys
 from typing import Any
 
 from ciuic_hook import startup
+from ciuic_hook._runtime import activity
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.readback import Readback, capturing, readable
-from ciuic_hook.adapters import activity
 from ciuic_hook.rank import Rank
 from ciuic_hook.record import Source
 from ciuic_progress import Phase

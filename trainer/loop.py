@@ -4,9 +4,11 @@ import logging
 import time
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
+from ciuic_hook._progress import Capability
+from ciuic_hook._runtime.session import Session
 from contract.config import RunConfig
 from contract.data.sampling import Taken
 from contract.protocol.progress_record import WorkerPage
@@ -36,6 +38,13 @@ from trainer.runtime.progress import Progress
 from trainer.step import Instruments, Outcome, Wishes, refuse_broken_weights, take_step
 
 log = logging.getLogger(__name__)
+_CAPABILITIES = (
+    Capability.FULL_PROGRESS
+    | Capability.RESUME_RECORD
+    | Capability.SAVE_ON_REQUEST
+    | Capability.LIVE_SETTINGS
+    | Capability.PROFILES
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,6 +71,11 @@ class Training:
     hot: HotSettings
     profiler: Profiler
     snapshots: Snapshots | None = None
+
+    @cached_property
+    def _session(self) -> Session:
+        """The ranks' votes travel with the step's own all-reduce."""
+        return Session(self.page, _CAPABILITIES, self.snapshots)
 
     def train(self, progress: Progress) -> ExitCode:
         """Train from `progress` to the run's target, or until all ranks agree to save and leave."""
@@ -105,16 +119,16 @@ class Training:
                 seconds=seconds,
                 val_loss=val_loss,
             )
-            last = agreed.stop or self.finished(progress)
+            decision = self._session.after_step(agreed, seconds, last=self.finished(progress))
+            last = decision.leave or self.finished(progress)
             saving = last or agreed.save or agreed.due or self.cadence.due_at(progress.step)
-            # Not after the last step: a generation that resumed there would end without a checkpoint.
-            if self.snapshots and self.snapshots.due(agreed, seconds) and not last:
+            if decision.snapshot:
                 self.snapshot(progress, loss=outcome.loss, saving=saving)
             if saving:
                 self.save(progress, agreed, loss=outcome.loss, last=last)
             if agreed.news:
                 self.hot.take_over(progress.step)
-            if agreed.stop and not self.finished(progress):
+            if decision.leave:
                 return ExitCode.SAVED
             self.profiler.between(progress.step, meet=lambda: self.ranks.sums(0))
         return ExitCode.FINISHED
@@ -144,7 +158,7 @@ class Training:
                         routers=self.routers,
                         indexers=self.indexers,
                         ahead_weight=self.config.model.mtp_loss_weight,
-                        before_update=self.snapshots.before_update if self.snapshots else None,
+                        before_update=self._session.before_update,
                     ),
                     step=progress.step,
                     wishes=replace(

@@ -1,1 +1,1 @@
-"""What runs in a rank, whatever its framework."""
+"""The rank runtime: recovery code that every rank shares. The built-in trainer and `adapters` connect loops to it."""

@@ -16,11 +16,12 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from ciuic_hook import startup
+from ciuic_hook._progress import step_on
 from ciuic_hook._runtime.readback import Readback, capturing, readable
 from ciuic_hook._runtime.weights import Weights, is_sharded, step_counter
 from ciuic_hook.log import _exit_now, attempt
 from ciuic_hook.record import Source
-from ciuic_progress import ExitCode, _step_on
+from ciuic_progress import ExitCode
 
 LOSS, NORM, WEIGHTS = "loss", "norm", "weights"
 _FEATURE = "watching for NaN"
@@ -175,7 +176,7 @@ class Watch:
 
     def _completed(self) -> int:
         rank = startup.current()
-        return _step_on(rank.page) if rank and self._counts_steps() else self._updates
+        return step_on(rank.page) if rank and self._counts_steps() else self._updates
 
     def _settle(self, seconds: float) -> None:
         if self._changed or self.broken or time.monotonic() >= self._check_at:

@@ -36,7 +36,7 @@ def _join(rank: int | None, world_size: int | None) -> None:
     if startup.changed("LOCAL_RANK") and os.environ.get("LOCAL_RANK", "").isdecimal():
         known["local_rank"] = int(os.environ["LOCAL_RANK"])
     if startup.register(confirmed=True, **known):
-        from ciuic_hook.adapters import activity
+        from ciuic_hook._runtime import activity
 
         attempt("activity reporting", activity.start)
 

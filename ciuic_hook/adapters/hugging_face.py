@@ -1,135 +1,292 @@
-"""Progress and saving on request for the Trainer of transformers and its subclasses.
+"""Progress, saving on request and resuming for the Trainer of transformers and its subclasses.
 
 The hook listens beside the callbacks instead of being one, so the program sees and saves nothing of it.
 """
 
 from __future__ import annotations
 
-import math
+import contextlib
+import functools
+import inspect
+import json
+import os
 import sys
-from collections.abc import Callable
+import warnings
+from collections import Counter
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from ciuic_hook import saving
+from ciuic_hook._progress import TrainerEvents, default_store
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook.log import attempt, note
-from ciuic_hook.patching import wrap
+from ciuic_hook.patching import _wrap_all, wrap
+from ciuic_hook.resume import listing
+from ciuic_hook.resume.entries import Kind
+from ciuic_hook.resume.job import Job, _in_framework, current_job
+from ciuic_hook.resume.training import Training as Resumable
 from ciuic_hook.training import Training
-from ciuic_progress import Phase
 
+_ARGUMENT = "resume_from_checkpoint"
+_STATE = "trainer_state.json"
 _FEATURE = "Trainer progress"
-_PHASES = {
-    "on_epoch_begin": Phase.DATA,
-    "on_step_begin": Phase.FORWARD,
-    "on_substep_end": Phase.FORWARD,
-    "on_pre_optimizer_step": Phase.OPTIMIZER,
-    "on_prediction_step": Phase.EVALUATE,
-}
-# The program's callbacks may evaluate or upload in these, and the Trainer may go on to evaluate or save.
-_BETWEEN_STEPS = frozenset({"on_step_end", "on_epoch_end", "on_log", "on_evaluate", "on_save"})
+_RESUMING = "resuming Trainer"
+_calls: dict[int, _Call] = {}  # by the id of the trainer
+
+
+@functools.cache
+def instrument(module: Any) -> None:
+    base = module.Trainer
+
+    def construct(original: Callable[..., None], trainer: Any, /, *args: Any, **kwargs: Any) -> None:
+        attempt(_RESUMING, _wrap_train, type(trainer), base)
+        original(trainer, *args, **kwargs)
+
+    _wrap_all(module, {"Trainer.__init__": construct, "CallbackHandler.call_event": _call_event})
+    _wrap_train(base, base)
+
+
+def _wrap_train(subclass: type[Any], base: type) -> None:
+    """A subclass may use the argument before it calls `super().train`, or never call that."""
+    for owner in subclass.__mro__:
+        train = vars(owner).get("train")
+        unwrapped = inspect.isfunction(train) and not hasattr(train, "ciuic_resumes")
+        if unwrapped and _ARGUMENT in inspect.signature(train).parameters:  # type: ignore[arg-type]
+            wrap(owner, "train", functools.partial(_train, owner is base))
+            vars(owner)["train"].ciuic_resumes = True
+
+
+def _train(innermost: bool, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    try:
+        bound = inspect.signature(original).bind(trainer, *args, **kwargs)
+    except TypeError:  # the function says so itself
+        bound = None
+    if bound is None:
+        return original(trainer, *args, **kwargs)
+    with contextlib.ExitStack() as scope:
+        if bound.arguments.get("trial") is None and (call := _call_for(trainer, bound, scope)):
+            call.entered = innermost
+            if call.replaces:
+                bound.arguments[_ARGUMENT] = call.checkpoint
+        if innermost and (listener := attempt(_FEATURE, lambda: _Listener.open(trainer.callback_handler))):
+            scope.callback(attempt, "closing a training", listener.close)
+            attempt(saving.FEATURE, listener.listen_for_save, trainer)
+        return original(*bound.args, **bound.kwargs)
+
+
+def _call_for(trainer: Any, bound: inspect.BoundArguments, scope: contextlib.ExitStack) -> _Call | None:
+    """The training that an outer `train` has begun, or a new one that lasts as long as `scope`."""
+    call: _Call | None = _calls.get(id(trainer))
+    job = attempt("resuming", current_job)
+    if job is None or (call is not None and not call.entered):
+        return call
+    begun: _Call | None = attempt(_RESUMING, _Call, job, trainer, bound.arguments.get(_ARGUMENT))
+    if begun is None:
+        attempt("checking the resume", job.stop_if_saved, "trainer")
+    else:
+        scope.enter_context(begun.running())
+    return begun
+
+
+def _call_event(original: Callable[..., Any], handler: Any, /, *given: Any, **kwargs: Any) -> Any:
+    if len(given) != 4:
+        return original(handler, *given, **kwargs)
+    event, args, state, _ = given
+    listener = _Listener.active
+    if listener is None and event == "on_train_begin":  # a subclass with a loop of its own
+        listener = attempt(_FEATURE, _Listener.open, handler)
+    listener = listener if listener and listener.handler is handler else None
+    if listener is not None:
+        attempt(_FEATURE, listener.before, event, state, kwargs.get("logs"))
+    control = original(handler, *given, **kwargs)
+    for call in _calls.values() if event == "on_train_begin" else ():
+        attempt(_RESUMING, call.began, handler, state, control)
+    if listener is not None:
+        listener.after(event, args, state, control)
+    return control
 
 
 class _Listener:
-    """Follows the events of one call of `train`."""
+    """Follows the events of one training."""
 
     active: _Listener | None = None
 
-    def __init__(self, training: Training, handler: Any) -> None:
-        self.training, self.handler = training, handler
-        self.trainer: Any = None
-        self.request: saving.SaveRequest | None = None
-        self.leaving = False
+    def __init__(self, progress: Training, handler: Any) -> None:
+        self.progress, self.handler = progress, handler
+        self._request: saving.SaveRequest | None = None
+        self._trainer: Any = None
+        self._events = TrainerEvents(progress)
 
     @classmethod
     def open(cls, handler: Any) -> _Listener | None:
-        training = Training.open("transformers")
-        if training is None:
+        if (progress := Training.open("transformers")) is None:
             return None
-        cls.active = cls(training, handler)
+        cls.active = cls(progress, handler)
         return cls.active
 
     def listen_for_save(self, trainer: Any) -> None:
-        self.trainer = trainer
+        self._trainer = trainer
         watch.paused = lambda: trainer.hp_search_backend is not None
-        rank, dist = self.training.rank, sys.modules["torch"].distributed
         if any(type(item).__module__ == "ciuic_progress" for item in self.handler.callbacks):
             return  # `Progress` saves, or was told not to
         if trainer.hp_search_backend is not None:
             note("no checkpoint on pause or before the time limit during a hyperparameter search")
-        elif trainer.args.world_size > 1 and not (dist.is_available() and dist.is_initialized()):
+        elif trainer.args.world_size > 1 and default_store() is None:
             note("no checkpoint on pause or before the time limit: the ranks have no torch process group")
         else:
-            self.request = saving.SaveRequest.listen(rank)
+            self._request = saving.SaveRequest.listen(self.progress.rank)
 
     def before(self, event: str, state: Any, logs: Any) -> None:
         if event == "on_train_begin":
-            self.training.begin(state.global_step)
-        if event in _BETWEEN_STEPS or event == "on_train_begin":
-            self.training.mark(state.global_step, Phase.UNKNOWN)
-        if logs and isinstance(logs.get("loss"), (int, float)):
-            # Trainer's filter replaces NaN by the mean of the steps before, or by 0.
-            loss = math.nan if watch.run(watch.had_bad_loss) else float(logs["loss"])
-            self.training.report(loss, int(getattr(state, "num_input_tokens_seen", 0) or 0))
-
-    def after(self, event: str, control: Any) -> None:
-        if event in _PHASES:
-            self.training.enter(_PHASES[event])
-        elif event in _BETWEEN_STEPS:
-            rest = Phase.UNKNOWN if control.should_training_stop else Phase.DATA  # it may load the best model
-            saves = Phase.SAVE if control.should_save else rest
-            self.training.enter(Phase.EVALUATE if control.should_evaluate else saves)
+            self.progress.begin(state.global_step)
         elif event == "on_train_end":
-            self.close()
+            watch.run(watch.finish)
+        self._events.before(event, state, logs, lambda: bool(watch.run(watch.had_bad_loss)))
 
-    def ask_for_save(self, args: Any, state: Any, control: Any) -> None:
-        if self.request is None or control.should_training_stop:
-            return
-        if self.leaving:  # save_strategy="best" has overruled the last request after an evaluation
-            control.should_evaluate = False
-        elif not self.request.due(state.global_step):
-            return
-        self.leaving = control.should_save = True
-        if getattr(args, "save_only_model", False):
-            args.save_only_model = False  # training is to continue from this checkpoint
+    def after(self, event: str, args: Any, state: Any, control: Any) -> None:
+        if self._request and event == "on_step_end":
+            attempt(saving.FEATURE, self._events.save_if_due, args, state, control, self._request.due)
+        elif self._request and event == "on_save" and self._events.leaving:
+            self._request.leave(self._trainer.accelerator.wait_for_everyone)
+        attempt(_FEATURE, self._events.after, event, control)
+        if event == "on_train_end":
+            attempt("closing a training", self.close)
 
     def close(self) -> None:
         if _Listener.active is self:
             _Listener.active = None
-            self.training.close()
-            if self.request is not None and not self.leaving:
-                self.request.close()
+            self.progress.close()
+            if self._request is not None:
+                self._request.close()
 
 
-def instrument(module: Any) -> None:
-    wrap(module.Trainer, "train", _train)
-    wrap(module.CallbackHandler, "call_event", _call_event)
+class _Call:
+    """One training, from the outermost `train` on. `entered`: it has reached Trainer's own."""
+
+    def __init__(self, job: Job, trainer: Any, argument: object) -> None:
+        args = trainer.args
+        self._job, self._trainer = job, trainer
+        self._folder = os.path.abspath(args.output_dir)
+        listing.restore(self._folder)
+        self._counts: Counter[int] = Counter()
+        self._patched: dict[str, object] = {}
+        self._obstacle = _obstacle(trainer)
+        self._training = training = Resumable(job, *_place(trainer))
+        start = job.entry(
+            Kind.STARTED,
+            framework="trainer",
+            folder=self._folder,
+            signature=_signature(trainer),
+            reason=self._obstacle,
+        )
+        training.choose(start, lambda: _requested(argument, self._folder))
+        self.entered = False
+        self._own = training.save is not None and job.settings.automatic
+        self.checkpoint = training.save.path if training.save and self._own else training.requested
+        self.replaces = self._own or (bool(argument) and job.at != (1, 1))
+        if self._own and getattr(args, "resume_only_model", False):  # ms-swift's; meant for the named one
+            args.resume_only_model = False
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        trainer, outer = self._trainer, _calls.get(id(self._trainer))
+        _calls[id(trainer)] = self
+        save = getattr(trainer, "_save_checkpoint", None)
+        if outer is None and save is not None:
+            self._patch("_save_checkpoint", _saving(trainer, save))
+        try:
+            with _in_framework(self._job):
+                yield
+            attempt(_RESUMING, lambda: self._training.finished(trainer.state.global_step))
+        finally:
+            for name, before in self._patched.items():
+                vars(trainer).pop(name, None)
+                vars(trainer).update({} if before is None else {name: before})
+            if outer is None:
+                del _calls[id(trainer)]
+            else:
+                _calls[id(trainer)] = outer
+
+    def before_save(self) -> None:
+        step = self._trainer.state.global_step
+        self._counts[step] += 1
+        self._training.before_save(self._path(step), f"{step}/{self._counts[step]}")
+
+    def after_save(self) -> None:
+        step = self._trainer.state.global_step
+        if not self._training.is_last(f"{step}/{self._counts[step]}") or self._obstacle:
+            return
+        if os.path.exists(os.path.join(self._path(step), _STATE)):
+            self._training.saved(self._path(step), step, shared=not self._trainer.args.save_on_each_node)
+        elif len(self._counts) == 1:
+            self._training.cannot_resume("no_trainer_state")
+
+    def _patch(self, name: str, method: object) -> None:
+        """On the instance, so that it surrounds a subclass's method too."""
+        self._patched.setdefault(name, vars(self._trainer).get(name))
+        vars(self._trainer)[name] = method
+
+    def _path(self, step: int) -> str:
+        return os.path.join(os.path.abspath(self._trainer.args.output_dir), f"checkpoint-{step}")
+
+    def began(self, handler: Any, state: Any, control: Any) -> None:
+        if handler is not self._trainer.callback_handler:
+            return
+        scheduler = handler.lr_scheduler
+        step, last = state.global_step, self._training.last_step
+        self._training.began(step)
+        stopped_early = last is not None and step >= last
+        if self._own and (step >= state.max_steps or stopped_early):  # Trainer would do one more step
+            control.should_training_stop = True
+            self._patch("get_batch_samples", lambda *_args, **_kwargs: ([], None))
+        if not self._own or not getattr(self._trainer.args, "save_only_model", False):
+            return
+        note("save_only_model: the optimizer starts afresh; weights, step and learning rate continue")
+        if scheduler is not None and not inspect.signature(scheduler.step).parameters.get("metrics"):
+            scheduler = getattr(scheduler, "scheduler", scheduler)  # Accelerate's wrapper steps once per rank
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # about a scheduler step before the optimizer's
+                for _ in range(step - max(0, getattr(scheduler, "last_epoch", step))):
+                    scheduler.step()
 
 
-def _train(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    listener = attempt(_FEATURE, lambda: _Listener.open(trainer.callback_handler))
-    if listener is None:
-        return original(trainer, *args, **kwargs)
-    attempt(saving.FEATURE, listener.listen_for_save, trainer)
-    try:
-        return original(trainer, *args, **kwargs)
-    finally:
-        attempt("closing a training", listener.close)
+def _saving(trainer: Any, save: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(save)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        call = _calls[id(trainer)]
+        attempt("preparing Trainer's saves", call.before_save)
+        result = save(*args, **kwargs)
+        attempt("recording Trainer's saves", call.after_save)
+        return result
+
+    return wrapper
 
 
-def _call_event(original: Callable[..., Any], handler: Any, /, *given: Any, **kwargs: Any) -> Any:
-    listener = _Listener.active
-    if listener is None and given[:1] == ("on_train_begin",):  # a subclass with a loop of its own
-        listener = attempt(_FEATURE, _Listener.open, handler)
-    if listener is None or listener.handler is not handler or len(given) != 4:
-        return original(handler, *given, **kwargs)
-    event, args, state, _ = given
-    if event == "on_train_end":
-        watch.run(watch.finish)
-    attempt(_FEATURE, listener.before, event, state, kwargs.get("logs"))
-    control = original(handler, *given, **kwargs)
-    if event == "on_step_end":
-        attempt(saving.FEATURE, listener.ask_for_save, args, state, control)
-    elif event == "on_save" and listener.leaving and listener.request is not None:
-        listener.request.leave(listener.trainer.accelerator.wait_for_everyone)
-    attempt(_FEATURE, listener.after, event, control)
-    return control
+def _place(trainer: Any) -> tuple[int, int]:
+    """Rank and world size. DeepSpeed joins the launcher's ranks even where Accelerate sees a single process."""
+    if trainer.args.world_size == 1 and getattr(trainer, "is_deepspeed_enabled", False):
+        return int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+    return trainer.args.process_index, trainer.args.world_size
+
+
+def _obstacle(trainer: Any) -> str:
+    """Trainer cannot load a sharded model from a checkpoint without optimizer state."""
+    sharded = getattr(trainer, "is_deepspeed_enabled", False) or getattr(trainer, "is_fsdp_enabled", False)
+    return "save_only_model" if sharded and getattr(trainer.args, "save_only_model", False) else ""
+
+
+def _signature(trainer: Any) -> str:
+    """What tells a script's trainings apart, besides their folders."""
+    names = ("max_steps", "num_train_epochs", "learning_rate", "per_device_train_batch_size", "seed")
+    settings = [getattr(trainer.args, name, None) for name in names]
+    with contextlib.suppress(Exception):  # it may have no length
+        settings.append(len(trainer.train_dataset))
+    classes = [type(trainer).__name__, type(trainer.model).__name__]
+    return json.dumps([os.path.basename(sys.argv[0]), *classes, *settings], default=str)
+
+
+def _requested(argument: object, folder: str) -> str | None:
+    if argument is True:
+        found = sys.modules["transformers.trainer_utils"].get_last_checkpoint(folder)
+        return str(found or os.path.join(folder, "checkpoint"))
+    return str(argument) if argument else None

@@ -1,23 +1,34 @@
-"""Progress and saving on request for Lightning, under both of its package names.
+"""Progress, saving on request and resuming for Lightning, under both of its package names.
 
 The hook listens beside the callbacks instead of being one, so the program sees and saves nothing of it.
 """
 
 from __future__ import annotations
 
+import contextlib
+import inspect
+import json
 import os
 import sys
 from collections.abc import Callable, Mapping
+from functools import cache
 from typing import Any
 
 from ciuic_hook import saving
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook.log import attempt
-from ciuic_hook.patching import wrap
+from ciuic_hook.patching import _wrap_all
+from ciuic_hook.resume.entries import Kind
+from ciuic_hook.resume.job import Job, _in_framework, current_job
+from ciuic_hook.resume.protection import detach
+from ciuic_hook.resume.training import Training as Resumable
 from ciuic_hook.training import Training
 from ciuic_progress import Phase
 
 _FEATURE = "Lightning progress"
+_RESUMING = "resuming Lightning"
+_TEMPORARY = (".lr_find", ".scale_batch_size")  # the Tuner's snapshots
+_trainings: dict[int, Resumable] = {}  # by the id of the trainer
 # The phase while the callbacks of an event run, and afterwards. They may evaluate or upload where it is unknown.
 _PHASES = {
     "on_train_epoch_start": (Phase.UNKNOWN, Phase.DATA),
@@ -38,44 +49,41 @@ class _Listener:
 
     active: _Listener | None = None
 
-    def __init__(self, training: Training, trainer: Any) -> None:
-        self.training, self.trainer = training, trainer
+    def __init__(self, progress: Training, trainer: Any) -> None:
+        self.progress, self.trainer, self.step = progress, trainer, 0
         self.request: saving.SaveRequest | None = None
-        self.step = 0
-        self.leaving = False
 
     @classmethod
     def open(cls, trainer: Any) -> _Listener | None:
-        training = Training.open("lightning") if trainer.state.fn == "fit" else None
-        if training is None:
+        if (progress := Training.open("lightning")) is None:
             return None
-        listener = cls.active = cls(training, trainer)
+        listener = cls.active = cls(progress, trainer)
         watch.paused = lambda: any(type(item).__name__ == "_LRCallback" for item in trainer.callbacks)
         # Before Lightning looks: it sets its handler, which requeues the Slurm job, only if there is none.
-        listener.request = attempt(saving.FEATURE, saving.SaveRequest.listen, training.rank)
+        listener.request = attempt(saving.FEATURE, saving.SaveRequest.listen, progress.rank)
         return listener
 
     def before(self, event: str, arguments: tuple[Any, ...]) -> None:
         trainer = self.trainer
         if event == "on_train_start":
             self.step = trainer.global_step
-            self.training.begin(self.step)
+            self.progress.begin(self.step)
             if self.request is not None:
                 self.request.delay_sigterm_again()
         elif event == "on_train_batch_end":
             output = arguments[0]
             # Lightning has divided an automatically optimized loss by the number of accumulated batches.
             factor = trainer.accumulate_grad_batches if trainer.lightning_module.automatic_optimization else 1
-            self.training.report_tensor(output.get("loss") if isinstance(output, Mapping) else output, factor)
-            self.training.mark(trainer.global_step, Phase.UNKNOWN)
+            self.progress.report_tensor(output.get("loss") if isinstance(output, Mapping) else output, factor)
+            self.progress.mark(trainer.global_step, Phase.UNKNOWN)
         elif event in _PHASES and (phase := _PHASES[event][0]) is not None:
             if phase is Phase.EXIT:
                 watch.run(watch.finish)
-            self.training.enter(phase)
+            self.progress.enter(phase)
 
     def after(self, event: str) -> None:
         if event in _PHASES and (phase := _PHASES[event][1]) is not None:
-            self.training.enter(phase)
+            self.progress.enter(phase)
 
     def checkpoint_due(self) -> str:
         """Where to save now; empty if not. Never in the middle of accumulated batches, or after the last step."""
@@ -91,7 +99,6 @@ class _Listener:
 
     def save_and_leave(self, path: str) -> None:
         assert self.request is not None
-        self.leaving = True
         strategy = self.trainer.strategy
         self.trainer.save_checkpoint(strategy.broadcast(path))
         strategy.checkpoint_io.teardown()  # waits for an asynchronous plugin
@@ -99,29 +106,39 @@ class _Listener:
 
     def close(self) -> None:
         _Listener.active = None
-        self.training.close()
-        if self.request is not None and not self.leaving:
+        self.progress.close()
+        if self.request is not None:
             self.request.close()
+        # Lightning's teardown resets every signal, including that for stack dumps.
+        attempt("stack dumps", self.progress.rank.offer_stacks)
 
 
+@cache
 def instrument(module: Any) -> None:
-    """`module` defines the Trainer."""
-    trainer = module.Trainer
+    """`module` defines the Trainer. Unlike `fit`, `_run` runs in the ranks that a strategy spawns."""
+    _wrap_all(module.Trainer, {"_run": _run, "save_checkpoint": _save_checkpoint})
     calls = sys.modules.get(f"{module.__package__}.call")
-    wrap(calls if hasattr(calls, "_call_callback_hooks") else trainer, "_call_callback_hooks", _call_hooks)
-    wrap(trainer, "_run", _run)  # unlike `fit`, it runs in the ranks that a strategy spawns
-    wrap(trainer, "save_checkpoint", _save_checkpoint)
+    caller = calls if hasattr(calls, "_call_callback_hooks") else module.Trainer
+    _wrap_all(caller, {"_call_callback_hooks": _call_hooks})
+    connectors = vars(sys.modules[f"{module.__package__}.connectors.checkpoint_connector"])
+    connector = connectors.get("_CheckpointConnector") or connectors["CheckpointConnector"]
+    _wrap_all(connector, {"_restore_modules_and_callbacks": _restore})
 
 
 def _run(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    listener = attempt(_FEATURE, _Listener.open, trainer)
-    try:
+    if trainer.state.fn != "fit":
         return original(trainer, *args, **kwargs)
+    listener, job = attempt(_FEATURE, _Listener.open, trainer), attempt("resuming", current_job)
+    try:
+        with _in_framework(job) if job else contextlib.nullcontext():
+            result = original(trainer, *args, **kwargs)
     finally:
+        training = _trainings.pop(id(trainer), None)
         if listener is not None:
             attempt("closing a training", listener.close)
-            # Lightning's teardown resets every signal, including that for stack dumps.
-            attempt("stack dumps", listener.training.rank.offer_stacks)
+    if training is not None:
+        attempt(_RESUMING, training.finished, trainer.global_step)
+    return result
 
 
 def _call_hooks(original: Callable[..., Any], trainer: Any, event: str, /, *args: Any, **kwargs: Any) -> Any:
@@ -136,11 +153,82 @@ def _call_hooks(original: Callable[..., Any], trainer: Any, event: str, /, *args
     return result
 
 
-def _save_checkpoint(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    listener = _Listener.active
-    if listener is None:
-        return original(*args, **kwargs)
-    attempt(_FEATURE, listener.training.enter, Phase.SAVE)
-    result = original(*args, **kwargs)
-    attempt(_FEATURE, listener.training.enter, Phase.UNKNOWN)
+def _restore(original: Callable[..., None], connector: Any, /, *args: Any, **kwargs: Any) -> None:
+    """Unlike `fit`, this runs when the ranks are connected and the checkpoint folder is known."""
+    bound, training = inspect.signature(original).bind(connector, *args, **kwargs), None
+    if connector.trainer.state.fn == "fit" and (job := attempt("resuming", current_job)) is not None:
+        training = attempt(_RESUMING, _choose, job, connector.trainer, bound)
+        if training is None:
+            attempt("checking the resume", job.stop_if_saved, "lightning")
+    original(*bound.args, **bound.kwargs)
+    if training is not None:
+        attempt(_RESUMING, _began, training, connector)
+
+
+def _choose(job: Job, trainer: Any, bound: inspect.BoundArguments) -> Resumable:
+    callbacks, named = trainer.checkpoint_callbacks, bound.arguments.get("checkpoint_path")
+    folder = next((item.dirpath for item in callbacks if getattr(item, "dirpath", None)), None)
+    weights_only = callbacks and all(getattr(item, "save_weights_only", False) for item in callbacks)
+    model = type(trainer.lightning_module).__name__
+    start = job.entry(
+        Kind.STARTED,
+        framework="lightning",
+        folder=_absolute(folder or trainer.default_root_dir),
+        signature=json.dumps([os.path.basename(sys.argv[0]), model, trainer.max_steps, trainer.max_epochs]),
+        reason="save_weights_only" if weights_only else "",
+    )
+    training = Resumable(job, trainer.global_rank, trainer.world_size)
+    training.choose(start, lambda: str(named) if named else None)
+    if training.save is not None and job.settings.automatic:
+        bound.arguments["checkpoint_path"] = training.save.path
+        # The run's own file may hold any hyperparameters. A program that asks for safe loading keeps it.
+        if "weights_only" in bound.signature.parameters and bound.arguments.get("weights_only") is None:
+            bound.arguments["weights_only"] = False
+    elif named and training.requested != str(named):
+        bound.arguments["checkpoint_path"] = training.requested
+    _trainings[id(trainer)] = training
+    return training
+
+
+def _began(training: Resumable, connector: Any) -> None:
+    loaded = connector._loaded_checkpoint or {}  # noqa: SLF001 - the loops are restored later
+    training.began(int(loaded.get("global_step", connector.trainer.global_step)))
+
+
+def _save_checkpoint(
+    original: Callable[..., Any], trainer: Any, /, filepath: Any, *args: Any, **kwargs: Any
+) -> Any:
+    listener, training, path = _Listener.active, _trainings.get(id(trainer)), _absolute(filepath)
+    if (args[0] if args else kwargs.get("weights_only")) or os.path.basename(path).startswith(_TEMPORARY):
+        training = None
+    if listener is not None:
+        attempt(_FEATURE, listener.progress.enter, Phase.SAVE)
+    if training is not None:
+        attempt("preparing Lightning's saves", training.before_save, path, _key(trainer, path))
+    elif trainer.is_global_zero and os.path.isfile(path):
+        attempt("preparing Lightning's saves", detach, path)
+    result = original(trainer, filepath, *args, **kwargs)  # ends with a barrier
+    if training is not None and trainer.is_global_zero:
+        attempt("recording Lightning's saves", _saved, training, trainer, path)
+    if listener is not None:
+        attempt(_FEATURE, listener.progress.enter, Phase.UNKNOWN)
     return result
+
+
+def _key(trainer: Any, path: str) -> str:
+    """Only sharded strategies write from several ranks."""
+    sharded = any(word in type(trainer.strategy).__name__ for word in ("DeepSpeed", "FSDP", "ModelParallel"))
+    return f"{trainer.global_step}/{os.path.basename(path)}" if sharded else ""
+
+
+def _saved(training: Resumable, trainer: Any, path: str) -> None:
+    step = trainer.global_step
+    writer = getattr(trainer.strategy.checkpoint_io, "_executor", None)
+    if writer is not None:  # AsyncCheckpointIO: its single thread takes tasks in order
+        writer.submit(attempt, "recording Lightning's saves", training.saved, path, step)
+    elif "://" in path or os.path.exists(path):
+        training.saved(path, step)
+
+
+def _absolute(path: object) -> str:
+    return str(path) if "://" in str(path) else os.path.abspath(str(path))

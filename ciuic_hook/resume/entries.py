@@ -10,10 +10,12 @@ import json
 import os
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, field, fields, replace
 from enum import Enum
 from typing import Any
+
+from ciuic_hook._runtime.choice import Candidate, Rules, Tier, choose, resolve
 
 PATTERN = "pattern"  # the training and framework of checkpoints that `foreign_glob` finds
 ENGINE = "deepspeed"  # the same for a script that drives the DeepSpeed engine itself
@@ -155,6 +157,21 @@ def _trusted(entries: list[Entry], training: str | None = None) -> list[Entry]:
     """The checkpoints with no sign of NaN, the oldest first."""
     doubted = {item.save for item in of_kind(entries, Kind.DOUBTED)}
     return [item for item in of_kind(entries, Kind.SAVED, training) if item.name not in doubted]
+
+
+def _resume_point(
+    entries: list[Entry], saves: list[Entry], rules: Rules, usable: Callable[[Entry, Tier], bool]
+) -> tuple[Entry | None, Entry | None]:
+    """Of `saves`: the one to resume from, and the newest that `rules` allow, which may be lost."""
+    doubted = {item.save for item in of_kind(entries, Kind.DOUBTED)}
+    listed = [
+        Candidate(save.name, tier, position, save.at, finite=save.name not in doubted)
+        for position, save in enumerate(saves)
+        for tier in (Tier.DISK, Tier.PROTECTED)
+    ]
+    found = resolve(listed, rules, lambda it: saves[it.step] if usable(saves[it.step], it.tier) else None)
+    wanted = choose(listed, rules)
+    return found, saves[wanted.step] if wanted else None
 
 
 def unfinished(entries: list[Entry]) -> list[Entry]:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
-import sys
+from collections.abc import Callable, Iterator
 from dataclasses import replace
-from datetime import timedelta
 from functools import cache
+from importlib import import_module
 from typing import Any, NoReturn
 
+from ciuic_hook._runtime.agreement import Ranks as Ranks  # noqa: PLC0414 - a released name
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook.log import _exit_now, note
 from ciuic_hook.record import DIRECTORY_VARIABLE
@@ -79,6 +81,15 @@ class Job:
         return found
 
 
+@contextlib.contextmanager
+def _in_framework(job: Job) -> Iterator[None]:
+    job.depth += 1
+    try:
+        yield
+    finally:
+        job.depth -= 1
+
+
 def stop(refusal: Entry) -> NoReturn:
     """End the process at once: the program's `finally` blocks might save."""
     why = "is damaged or gone" if refusal.kind is Kind.LOST else "was not loaded"
@@ -86,9 +97,24 @@ def stop(refusal: Entry) -> NoReturn:
     _exit_now(ExitCode.REFUSED, text)
 
 
-@cache
+_given: list[Job] = []  # through a released `install`
+
+
 def current_job() -> Job | None:
     """None if no agent on this node takes reports."""
+    return _given[-1] if _given else _from_environment()
+
+
+def _installer(adapter: str) -> Callable[[Job, Any], None]:
+    def install(job: Job, module: Any) -> None:
+        _given.append(job)
+        import_module(f"ciuic_hook.adapters.{adapter}").instrument(module)
+
+    return install
+
+
+@cache
+def _from_environment() -> Job | None:
     node = os.environ.get("CIUIC_NODE") or os.environ.get("SLURMD_NODENAME", "")
     mailbox = entries.mailbox(os.path.dirname(os.environ.get(DIRECTORY_VARIABLE, "")), node)
     try:
@@ -96,35 +122,3 @@ def current_job() -> Job | None:
             return Job(mailbox, Settings(**json.load(file)))
     except FileNotFoundError:
         return None
-
-
-class Ranks:
-    """The ranks of one training. They talk through torch's key-value store, so no collective is added."""
-
-    def __init__(self, rank: int, size: int, prefix: str) -> None:
-        self.first = rank == 0
-        self._size = size
-        self._prefix = f"ciuic/{prefix}/"
-        distributed = sys.modules.get("torch.distributed")
-        self._store: Any = None
-        if size > 1 and distributed and distributed.is_available() and distributed.is_initialized():
-            self._store = distributed.distributed_c10d._get_default_store()  # noqa: SLF001
-
-    @property
-    def decides(self) -> bool:
-        """Whether this rank cannot wait for another's decision."""
-        return self.first or self._store is None
-
-    def publish(self, key: str, value: object) -> None:
-        if self._store is not None:
-            self._store.set(self._prefix + key, json.dumps(value))
-
-    def receive(self, key: str, seconds: float) -> Any:
-        self._store.wait([self._prefix + key], timedelta(seconds=seconds))
-        return json.loads(self._store.get(self._prefix + key))
-
-    def arrives_last(self, key: str) -> bool:
-        """True on exactly one rank, once all have called it. Never waits."""
-        if self._store is None:
-            return self.first
-        return bool(self._store.add(self._prefix + key, 1) == self._size)

@@ -10,6 +10,9 @@ import os
 from collections.abc import Collection
 from typing import Any
 
+from ciuic_hook.resume.entries import Kind, of_kind
+from ciuic_hook.resume.job import current_job
+
 _folders: set[str] = set()
 
 
@@ -34,6 +37,15 @@ def excuse(folders: Collection[str]) -> None:
         return _SeeminglyEmpty(names) if ours else names
 
     os.listdir = listdir
+
+
+def _expect_training(_module: object) -> None:
+    """The program has imported a framework that can be resumed."""
+    if (job := current_job()) is not None:
+        job.report(job.entry(Kind.IMPORTED, serial=0))
+        starts = [item for item in of_kind(job.entries(), Kind.STARTED) if item.framework == "trainer"]
+        begun = {item.training for item in starts if (item.at, item.launch) == (job.at, job.launch)}
+        excuse({item.folder for item in starts if item.training not in begun})
 
 
 def restore(folder: str) -> None:

@@ -9,10 +9,12 @@ from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import Any
 
+from ciuic_hook._runtime.agreement import Ranks
+from ciuic_hook._runtime.choice import Rules, Tier
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook.log import note
-from ciuic_hook.resume.entries import Entry, Kind, entry_from, newest, of_kind, unfinished
-from ciuic_hook.resume.job import Job, Ranks, stop
+from ciuic_hook.resume.entries import Entry, Kind, _resume_point, entry_from, newest, of_kind, unfinished
+from ciuic_hook.resume.job import Job, stop
 from ciuic_hook.resume.matching import recognize
 from ciuic_hook.resume.protection import damaged, detach, stamps
 
@@ -130,7 +132,10 @@ class Training:
             return replace(start, training=start.name.removesuffix("-started"), path=requested() or ""), None
         end = newest(entries, Kind.FINISHED, training)
         start = replace(start, training=training, repeat=end is not None, step=end.step if end else None)
-        save = self._usable(of_kind(entries, Kind.SAVED, training), finished=start.repeat)
+        rules = Rules(finite_only=job.settings.stop_on_nan, newest_only=job.settings.protect and not end)
+        save, wanted = _resume_point(entries, of_kind(entries, Kind.SAVED, training), rules, self._usable)
+        if save is None and wanted is not None and rules.newest_only:
+            save = job.refusal(Kind.LOST, wanted)
         partial = [item for item in unfinished(entries) if item.training == training]
         for item in partial if self._ranks.first else ():
             if os.path.exists(item.path):
@@ -142,18 +147,10 @@ class Training:
             path = of_kind(entries, Kind.STARTED, training)[0].path
         return replace(start, path=path), save
 
-    def _usable(self, saves: list[Entry], *, finished: bool) -> Entry | None:
-        """The newest checkpoint that is whole, or a refusal if that is not the newest of all."""
-        job = self._job
-        for save in reversed(saves):
-            present = "://" in save.path or os.path.exists(save.path)
-            restored = (
-                job.settings.protect
-                and save.files
-                and job.protection.restore(save, link=True, set_aside=self._ranks.first)
-            )
-            if restored or (present and not damaged(save, exact=False)):
-                return save
-            if job.settings.protect and not finished:
-                return job.refusal(Kind.LOST, save)
-        return None
+    def _usable(self, save: Entry, tier: Tier) -> bool:
+        job, present = self._job, "://" in save.path or os.path.exists(save.path)
+        if tier is Tier.DISK:
+            return present and not damaged(save)
+        protected = job.settings.protect and bool(save.files)
+        restored = protected and job.protection.restore(save, link=True, set_aside=self._ranks.first)
+        return restored or (present and not damaged(save, exact=False))

@@ -11,6 +11,8 @@ from typing import Any
 
 import xxhash
 
+from ciuic_hook._runtime.choice import Rules
+from ciuic_hook._runtime.choice import in_lineage as in_lineage  # noqa: PLC0414
 from contract import files
 from contract.checkpoints.blocks import Blocks, decode_blocks
 from contract.layout import RunDir, checkpoint_name, parse_checkpoint_name
@@ -283,14 +285,6 @@ def read_resumes(run: RunDir) -> dict[tuple[int, int], int]:
     return found
 
 
-def in_lineage(step: int, writer: tuple[int, int], resumes: Mapping[tuple[int, int], int]) -> bool:
-    """Whether what `writer` (attempt, generation) wrote at `step` counts.
-
-    It counts up to the resume step of every later generation; beyond, it is a zombie's or was rolled back.
-    """
-    return all(step <= resumed for later, resumed in resumes.items() if later > writer)
-
-
 @dataclass(frozen=True, kw_only=True)
 class Bounds:
     """Steps from which a resume may be chosen; both inclusive, `max_step` -1 means no bound."""
@@ -316,12 +310,10 @@ def candidates(
     Those that do not count are handed to `skipped` with the reason; read lazily, so that a deep check
     costs only what is asked for.
     """
-    resumes = {key: step for key, step in read_resumes(run).items() if key < before}
+    rules = Rules(before, bounds.min_step, bounds.max_step, read_resumes(run))
     for directory in directories(run):
         step, attempt, generation = parse_checkpoint_name(directory.name) or (0, 0, 0)
-        if not bounds.allow(step) or (attempt, generation) >= before:
-            continue
-        if not in_lineage(step, (attempt, generation), resumes):
+        if not rules.allow(step, (attempt, generation)):
             continue
         checkpoint = examine(directory, deep=deep, verify=verify)
         if checkpoint.valid:

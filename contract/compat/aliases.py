@@ -257,7 +257,7 @@ MODULES = {
     "supervisor.words": "supervisor.compat.view_labels",
     "trainer.ahead": "trainer.modeling.mtp",
     "trainer.attention": "trainer.modeling.attention",
-    "trainer.background": "trainer.runtime.background",
+    "trainer.background": "ciuic_hook._runtime.background",
     "trainer.cadence": "trainer.checkpointing.interval",
     "trainer.checkpoint": "trainer.checkpointing.manager",
     "trainer.chinese": "trainer.compat.commands",
@@ -302,6 +302,11 @@ MODULES = {
     "trainer.trackers.curves": "trainer.trackers.event_files",
     "trainer.waiting": "trainer.compat.waiting",
     "trainer.worker": "trainer.runtime.worker",
+    "contract.snapshots.interval": "ciuic_hook._runtime.snapshots.pace",
+    "trainer.checkpointing.memory.image": "ciuic_hook._runtime.snapshots.image",
+    "trainer.checkpointing.memory.pace": "ciuic_hook._runtime.snapshots.pace",
+    "trainer.checkpointing.memory.transfer": "ciuic_hook._runtime.snapshots.transfer",
+    "trainer.runtime.background": "ciuic_hook._runtime.background",
 }
 # `from supervisor.page import door` looks for `door` under the package's current name.
 MODULES |= {

@@ -103,21 +103,19 @@ class Beat:
     output_idle_s: float | None = None  # since a custom script wrote any output; None: none was started here
     signal: str = ""  # "USR1" or "TERM": how Slurm has asked this agent to end
     non_finite: NonFinite | None = None  # in this generation of a custom script
+    capabilities: tuple[str, ...] = ()  # that all of `workers` have reported
 
 
 def encode(beat: Beat) -> bytes:
     """SIZE bytes. Health and notes are left out when they do not fit, then the workers' details: progress and GPU faults fit."""
     value = asdict(beat)
-    if not beat.gpu_faults:
-        del value["gpu_faults"]
+    for key in ("gpu_faults", "signal", "non_finite", "capabilities"):
+        if not value[key]:
+            del value[key]
     if not beat.launched:
         del value["launched"], value["world_size"]
     if beat.output_idle_s is None:
         del value["output_idle_s"]
-    if not beat.signal:
-        del value["signal"]
-    if beat.non_finite is None:
-        del value["non_finite"]
     for worker in value["workers"]:
         _compact(worker)
     body = json.dumps({"version": 1, **value, **_codes(beat)}, ensure_ascii=False).encode(errors="replace")
@@ -243,6 +241,7 @@ def _beat(value: dict[str, Any]) -> Beat:
         output_idle_s=value.get("output_idle_s"),
         signal=value.get("signal", ""),
         non_finite=NonFinite.of(value["non_finite"]) if "non_finite" in value else None,
+        capabilities=tuple(value.get("capabilities", ())),
     )
 
 

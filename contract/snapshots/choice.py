@@ -1,11 +1,12 @@
-"""Which snapshot to resume from or to write to disk, given what each node holds. Pure."""
+"""Which snapshots are complete and where their files are, given what each node holds. Pure."""
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Self
 
-from contract.checkpoints.manifest import Bounds, in_lineage
+from ciuic_hook._runtime.choice import Candidate, Rules, resolve
+from contract.checkpoints.manifest import Bounds
 from contract.layout import by_number
 from contract.messages import Message, join
 from contract.messages.compose import aside
@@ -55,11 +56,10 @@ class Criteria:
         """Apart from `newer_than`."""
         manifest = part.manifest
         writer = (manifest.attempt, manifest.generation)
-        earlier = {key: step for key, step in self.resumes.items() if key < self.before}
+        rules = Rules(self.before, self.bounds.min_step, self.bounds.max_step, self.resumes)
         return (
-            self.since <= writer < self.before
-            and self.bounds.allow(manifest.step)
-            and in_lineage(manifest.step, writer, earlier)
+            self.since <= writer
+            and rules.allow(manifest.step, writer)
             and set(self.skip_windows) <= set(manifest.skip_windows)
         )
 
@@ -71,6 +71,11 @@ class _Candidate:
     parts: Mapping[int, Part]
     holders: Mapping[str, tuple[str, ...]]
     missing: tuple[int, ...]  # ranks
+
+    @property
+    def listed(self) -> Candidate:
+        manifest = self.parts[min(self.parts)].manifest
+        return Candidate(self.name, Tier.MEMORY, self.step, (manifest.attempt, manifest.generation))
 
 
 def any_complete(inventories: Mapping[str, Inventory], criteria: Criteria) -> bool:
@@ -92,11 +97,14 @@ def choose(
     """
     candidates = _candidates(inventories, criteria, members)
     newer = [candidate for candidate in candidates if candidate.step > criteria.newer_than]
-    problems = []
-    for candidate in newer:
-        problems.append(_damage(candidate, inventories))
-        if not candidate.missing:
-            return Search(found=_locate(candidate, members), problem=join(problems))
+    listed, problems = {candidate.listed: candidate for candidate in newer}, []
+
+    def load(chosen: Candidate) -> Located | None:
+        problems.append(_damage(listed[chosen], inventories))
+        return None if listed[chosen].missing else _locate(listed[chosen], members)
+
+    if found := resolve(listed, Rules(), load):
+        return Search(found=found, problem=join(problems))
     if any(problems) or not all(candidate.missing for candidate in candidates):
         return Search(problem=join(problems))
     if newer:

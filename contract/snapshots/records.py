@@ -5,29 +5,16 @@ A snapshot is a checkpoint whose files are in the memory of nodes: it has the sa
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from enum import StrEnum
 from typing import Any, Self
 
+from ciuic_hook._runtime.choice import Tier as Tier  # noqa: PLC0414
+from ciuic_hook._runtime.snapshots.client import SOCKET_VARIABLE as SOCKET_VARIABLE  # noqa: PLC0414
 from contract.checkpoints.manifest import Manifest
 
-SOCKET_VARIABLE = "CIUIC_SNAPSHOT_SOCKET"
-"""Where a worker finds its node's snapshot server; unset if there is none."""
 DISK_ONLY_VARIABLE = "CIUIC_DISK_ONLY"
 """Set to 1 if this generation must not resume from a snapshot."""
 FLUSHED = "flushed"
 """True in a manifest's `facts` if the agents wrote the checkpoint from a snapshot."""
-
-
-class Tier(StrEnum):
-    """Where a generation resumed from, cheapest first: `tier` in its resume record, "" for a fresh start.
-
-    The record's `fallback` says why a cheaper tier could not be used.
-    """
-
-    MEMORY = "memory"  # every rank's state was on its own node
-    PEER = "peer"  # a node has been replaced or left out, or a replica stood in for a damaged file
-    DISK = "disk"
-    COPY = "copy"  # the mirror or the backup
 
 
 @dataclass(frozen=True, kw_only=True)

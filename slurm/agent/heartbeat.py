@@ -26,6 +26,7 @@ class Report:
     world_size: int = 0
     output_idle_s: float | None = None
     non_finite: NonFinite | None = None
+    capabilities: tuple[str, ...] = ()
 
 
 @dataclass(kw_only=True)
@@ -94,6 +95,7 @@ class Reporter:
             world_size=report.world_size,
             output_idle_s=report.output_idle_s,
             non_finite=report.non_finite,
+            capabilities=report.capabilities,
         )
         self.write(report.workers, usual, now)
 

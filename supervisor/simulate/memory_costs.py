@@ -4,8 +4,8 @@ import math
 from dataclasses import dataclass
 from typing import Literal
 
+from ciuic_hook._runtime.snapshots.pace import snapshot_interval
 from contract.config.sections.checkpoint import Checkpoint
-from contract.snapshots.interval import snapshot_interval
 from supervisor.simulate.output import SnapshotInput
 from supervisor.simulate.presets import Preset
 from supervisor.simulate.scenario import Memory, Scenario

@@ -18,6 +18,7 @@ from supervisor.adapters.journal import journal_trouble
 from supervisor.adapters.queues import job_id_of, look_of, recorded_end
 from supervisor.adapters.readers.rundir import Observer
 from supervisor.core.detect.judge import judge
+from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.context import silent_limit_s, with_recorded_resume
 from supervisor.core.model.observation import JobLook, Observation
 from supervisor.core.model.status import step_of
@@ -106,7 +107,10 @@ def observe(
     observation = aged_by_files(run, observation, config, now)
     recorded = history.generation(observation.attempt, observation.generation)
     judged = observation = with_recorded_resume(observation, history, config)
-    if config.job.command and not (recorded and recorded.resume_step is not None) and _stepped(observation):
+    known = can(observation, config, Capability.RESUME_RECORD) or (
+        recorded and recorded.resume_step is not None
+    )
+    if not known and _stepped(observation):
         judged = replace(observation, resume_step=0)  # unrecorded, and certainly before the current step
     verdict = Verdict(kind=VerdictKind.UNKNOWN, reason=lost) if lost else judge(judged, history, config, now)
     unseen = bool(observation.nodes) and not any(seen.moved for seen in observation.nodes)

@@ -225,6 +225,7 @@ class StatusOutput(RunRow):
     commands: list[Command]
     custom_script: bool
     signals: list[Source]
+    capabilities: list[str]
     resume: str | None
     without_resume: str | None
 

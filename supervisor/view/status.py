@@ -5,6 +5,8 @@ from collections.abc import Sequence
 from contract.copies.report import Report
 from contract.copies.target import Kind
 from contract.journaling.history import AttemptHistory, GenerationHistory
+from contract.protocol._capabilities import words_of
+from supervisor.core.model._capabilities import capabilities
 from supervisor.core.model.actions import Action
 from supervisor.core.model.goodput import reached_step
 from supervisor.core.model.signals import knows_step, signal_of
@@ -98,6 +100,7 @@ def status_output(view: RunView) -> StatusOutput:
         ],
         "custom_script": bool(view.config and view.config.job.command),
         "signals": list(view.signals),
+        "capabilities": list(words_of([capabilities(view.observation, view.config)] if view.config else [])),
         "resume": view.resume,
         "without_resume": view.config.checkpoint.without_resume
         if view.config and view.resume == "none"

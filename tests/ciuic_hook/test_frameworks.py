@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from ciuic_hook.record import Source
-from ciuic_progress import Phase
+from ciuic_progress import Phase, _Capability
 from tests.ports import free_port
 
 pytestmark = pytest.mark.slow
@@ -55,6 +55,7 @@ def test_trainer_ranks_save_a_complete_checkpoint_at_the_same_step(job, options)
         (Source.FRAMEWORK, "transformers", True)
     }
     assert math.isfinite(job.page(records[0]).loss)
+    assert job.page(records[0]).capabilities == _Capability.SAVE_ON_REQUEST
     step = request_save(job, records)
     saved = {path.name: path.read_bytes() for path in (job.folder / f"out/checkpoint-{step}").iterdir()}
     assert saved.keys() >= {"optimizer.pt", "rng_state_0.pth", "rng_state_1.pth", "trainer_state.json"}
@@ -81,6 +82,18 @@ def test_the_progress_callback_reports_and_saves_alone(job):
     assert [path.name for path in (job.folder / "out").glob("checkpoint-*")] == [f"checkpoint-{step}"]
 
 
+def test_the_progress_callback_stops_all_ranks_when_one_is_signalled(job):
+    start(job, sys.executable, "transformers", {"save_strategy": "no", "progress": True}, *TORCHRUN)
+    records = training(job, 2)
+    assert [job.page(record).capabilities for record in records] == [_Capability.SAVE_ON_REQUEST] * 2
+    os.kill(records[1].pid, signal.SIGUSR1)
+    job.started[-1].wait()
+    (saved,) = (job.folder / "out").glob("checkpoint-*")
+    assert {f"checkpoint-{job.page(record).step}" for record in records} == {saved.name}
+    assert len(list(saved.glob("rng_state_*.pth"))) == 2
+    assert 75 in [record.exit_code for record in job.records()]
+
+
 def test_a_handler_of_the_program_stays(job):
     process = start(job, sys.executable, "transformers", {"save_strategy": "no", "own_handler": True})
     assert not training(job, 1)[0].saves
@@ -95,6 +108,7 @@ def test_trainer_reaches_the_same_weights_as_without_the_hook(job):
     assert on == off != ""
     (record,) = job.records()
     assert (job.page(record).step, job.page(record).phase, record.saves) == (5, Phase.EXIT, False)
+    assert job.page(record).capabilities == 0
 
 
 def test_an_exception_in_training_is_not_placed_after_it(job):

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from ciuic_hook.saving import SaveRequest
+from ciuic_progress import _StopVote
 
 
 class Store(dict):
@@ -33,17 +33,14 @@ def test_all_ranks_stop_at_one_step_whenever_they_hear_and_however_far_apart_the
             get_world_size=lambda size=size: size,
             distributed_c10d=SimpleNamespace(_get_default_store=lambda store=store: store),
         )
-        monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(distributed=distributed))
-        requests = []
-        for _ in range(size):  # each is the first training of its process
-            monkeypatch.setattr(SaveRequest, "_trainings", 0)
-            requests.append(SaveRequest(None))
+        monkeypatch.setitem(sys.modules, "torch.distributed", distributed)
+        requests = [_StopVote("first") for _ in range(size)]
         hears, steps, running = [chance.randint(1, 9) for _ in requests], [0] * size, set(range(size))
         while ready := [rank for rank in sorted(running) if steps[rank] < min(steps) + skew]:
             rank = chance.choice(ready)
             steps[rank] += 1
             assert steps[rank] < 1000
-            if steps[rank] >= hears[rank] and requests[rank]._vote(steps[rank]):
+            if steps[rank] >= hears[rank] and requests[rank].reached(steps[rank]):
                 running.remove(rank)
         assert (running, len(set(steps))) == (set(), 1)
         assert skew > 1 or steps[0] <= max(hears) + 1

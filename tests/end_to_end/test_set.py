@@ -1,6 +1,7 @@
 """`ciuic set` on two real ranks: the same step on both, over a crash, and what it refuses."""
 
 import json
+import sys
 from pathlib import Path
 
 import pytest
@@ -53,6 +54,18 @@ def profiled(scene: Scene, run: RunDir) -> None:
     assert found["path"] in scene.ciuic("explain", run.run_id).stdout
     told = check("report", scene.ciuic("report", run.run_id, "--json").stdout)
     assert [item["path"] for item in told["profiles"]] == [found["path"]]
+
+
+@pytest.mark.slow
+def test_our_trainer_started_as_a_command_gets_what_it_reports(scene: Scene) -> None:
+    command = json.dumps([sys.executable, "-P", "-m", "trainer"])
+    run = scene.submit(*SETTINGS, f"job.command={command}", 'checkpoint.without_resume="stop"')
+    scene.supervise()
+    wait_for(lambda: run.metrics_of(1, 1).exists() and len(rows(run, 1)) >= 2, 120, "two steps")
+    profiled(scene, run)
+    status = check("status", scene.ciuic("status", run.run_id, "--json").stdout)
+    reported = ["full_progress", "resume_record", "save_on_request", "live_settings", "profiles"]
+    assert (status["capabilities"], status["resume"]) == (reported, "self")
 
 
 def test_all_ranks_take_it_over_at_one_step_and_a_restart_keeps_it(scene: Scene) -> None:

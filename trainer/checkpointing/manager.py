@@ -16,6 +16,7 @@ from typing import Any, Protocol
 
 import torch
 
+from ciuic_hook._runtime.background import Background
 from contract import config as configuration
 from contract import files
 from contract.checkpoints.manifest import Manifest, Shard, remove
@@ -35,7 +36,6 @@ from trainer.modeling.build import fingerprint
 from trainer.optim.param_groups import Group, Layout, follow_config
 from trainer.reshape.partitions import form
 from trainer.reshape.reshard import Before, carry_into
-from trainer.runtime.background import Background
 from trainer.runtime.distributed import Ranks
 from trainer.runtime.errors import RefusedError, SaveError
 from trainer.runtime.patience import write_timeout_s

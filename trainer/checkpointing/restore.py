@@ -1,13 +1,16 @@
-"""Restores missing or corrupt checkpoints from their replicas (mirror, backup)."""
+"""Finds the newest intact state, and restores it from a replica (mirror, backup) if it is missing or corrupt."""
 
 import logging
 import os
+import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
-from contract.checkpoints.manifest import Checkpoint, ManifestError, Shard, in_lineage, read_resumes
+from ciuic_hook._runtime.choice import Candidate, Rules, Tier, resolve
+from contract.checkpoints import manifest
+from contract.checkpoints.manifest import Checkpoint, ManifestError, Shard, read_resumes
 from contract.config import RunConfig
 from contract.copies.fetch import fetch, stage_shard
 from contract.copies.rate_limit import Pace
@@ -15,11 +18,13 @@ from contract.copies.report import read_report
 from contract.copies.store import Store, StoreError, Trouble
 from contract.copies.target import Kind, open_store, settings_of, wanted
 from contract.layout import parse_checkpoint_name
-from trainer.checkpointing.verification import damaged_shards, share_of
+from contract.snapshots.records import Located
+from trainer.checkpointing.verification import damaged_shards, first_flaw, share_of
 from trainer.runtime.team import Member, Solo
 from trainer.runtime.worker import Worker
 
 log = logging.getLogger(__name__)
+_Found = Checkpoint | Located | None
 
 
 class Recall:
@@ -33,90 +38,91 @@ class Recall:
         self._config, self._run = config, worker.run
         self.team = team or Solo()
         self.restored_from = self.why_not = ""
+        self._stores: dict[Kind, Store] = {}
+        self._damaged_step = -1  # of the newest checkpoint here that was complete and is damaged
 
     def moved(self) -> int:
         """KiB that are through on this rank: compared here, or fetched."""
         return self.team.moved() >> 10
 
     def newer_than(self, here: Checkpoint | None, worker: Worker, *, damaged: bool) -> Checkpoint | None:
-        """A newer valid checkpoint than `here`, brought back; None when there is none.
+        """A newer valid checkpoint than `here`, brought back; None when there is none."""
+        self._damaged_step = sys.maxsize if damaged else -1
+        found = self._resolve(worker, _listed([here.path.name] if here else [], Tier.DISK), lambda _: here)
+        return found if isinstance(found, Checkpoint) and found is not here else None
 
-        The places are asked only when something is amiss: nothing valid here though something was expected,
-        something damaged here, or a report of a newer copy. So a place that does not answer delays no usual start.
-        """
-        for kind in wanted(self._config):
-            if not self._worth_asking(kind, here, worker, damaged=damaged):
-                continue
-            try:
-                store = open_store(self._config, kind, self._run.run_id, os.environ)
-                found = self._first(kind, store, here, worker)
-            except (StoreError, OSError) as error:
-                self._pass_over(f"{kind}: {error}")
-                continue
-            if found is not None:
-                return found
-        return None
+    def _resolve(
+        self, worker: Worker, local: Iterable[Candidate], load: Callable[[Candidate], _Found]
+    ) -> _Found:
+        """What `load` gives for the best of `local`, or a copy that is better."""
+        bounds, waiting = worker.bounds, list(wanted(self._config))
+        at = (worker.attempt, worker.generation)
+        rules = Rules(at, bounds.min_step, bounds.max_step, read_resumes(self._run))
 
-    def _worth_asking(self, kind: Kind, here: Checkpoint | None, worker: Worker, *, damaged: bool) -> bool:
-        if damaged or (here is None and worker.bounds.min_step > 0):
+        def more(best: Candidate | None) -> list[Candidate]:
+            for kind in [kind for kind in waiting if self._worth_asking(kind, best, rules)]:
+                waiting.remove(kind)
+                if found := self._list(kind):
+                    return found
+            return []
+
+        def fetch_or_load(chosen: Candidate) -> _Found:
+            return self._fetch(chosen) if chosen.tier is Tier.COPY else load(chosen)
+
+        return resolve(local, rules, fetch_or_load, more)
+
+    def _worth_asking(self, kind: Kind, best: Candidate | None, rules: Rules) -> bool:
+        """Only when something is amiss, so that a place that does not answer delays no usual start."""
+        step = best.step if best else -1
+        if self._damaged_step > step or (best is None and rules.min_step > 0):
             return True
         try:
             report = read_report(self._run, kind)
         except (OSError, ValueError) as error:
             self._pass_over(f"{kind}: {error}")
-            return here is None
-        if report is None or report.newest is None:
-            return False
-        step, attempt, generation = report.newest
-        if not worker.bounds.allow(step) or (here is not None and step <= here.step):
-            return False
-        return in_lineage(step, (attempt, generation), read_resumes(self._run))
+            return best is None
+        newest = report.newest if report else None
+        return newest is not None and newest[0] > step and rules.allow(newest[0], newest[1:])
 
-    def _first(self, kind: Kind, store: Store, here: Checkpoint | None, worker: Worker) -> Checkpoint | None:
-        rate = settings_of(self._config, kind).bandwidth_mb_s * 1e6
-        pace = Pace(rate, clock=time.monotonic, wait=time.sleep)
-        stage = partial(self._stage, kind, store, pace)
-        for name in self._names(store, here, worker):
-            started = time.perf_counter()
-            try:
-                found = fetch(self._run, name, store, moved=self.team.member.moved, pace=pace, stage=stage)
-            except ManifestError as error:
-                self._pass_over(f"{kind}: {name}: {error}")
-                continue
-            except StoreError as error:
-                if error.trouble not in {Trouble.CORRUPT, Trouble.MISSING}:
-                    raise  # the place does not answer: it would not for an older one either
-                self._pass_over(f"{kind}: {error}")
-                continue
-            log.warning(
-                "%s restored from %s in %.1f s: %d files fetched, %d already intact",
-                name,
-                store.where,
-                time.perf_counter() - started,
-                found.fetched,
-                found.kept,
-            )
-            if found.checkpoint.valid:
-                self.restored_from = store.where
-                return found.checkpoint
-            self._pass_over(f"{name}: {found.checkpoint.reason}")
-        return None
+    def _list(self, kind: Kind) -> list[Candidate]:
+        try:
+            store = self._stores[kind] = open_store(self._config, kind, self._run.run_id, os.environ)
+            return _listed(store.names(), Tier.COPY, kind)
+        except (StoreError, OSError) as error:
+            self._pass_over(f"{kind}: {error}")
+            return []
 
-    def _names(self, store: Store, here: Checkpoint | None, worker: Worker) -> Iterator[str]:
-        """Copies that this generation may resume from, newest first, as `manifest.candidates` chooses here."""
-        before = (worker.attempt, worker.generation)
-        resumes = {key: step for key, step in read_resumes(self._run).items() if key < before}
-        named = sorted(
-            ((parse_checkpoint_name(name) or (0, 0, 0), name) for name in store.names()), reverse=True
+    def _fetch(self, copy: Candidate) -> Checkpoint | None:
+        kind, name, started = Kind(copy.place), copy.name, time.perf_counter()
+        if (store := self._stores.get(kind)) is None:
+            return None
+        pace = Pace(
+            settings_of(self._config, kind).bandwidth_mb_s * 1e6, clock=time.monotonic, wait=time.sleep
         )
-        for (step, attempt, generation), name in named:
-            writer = (attempt, generation)
-            if not worker.bounds.allow(step) or (attempt and writer >= before):
-                continue
-            if here is not None and (step, *writer) <= (here.step, here.attempt, here.generation):
-                continue
-            if in_lineage(step, writer, resumes):
-                yield name
+        stage = partial(self._stage, kind, store, pace)
+        try:
+            found = fetch(self._run, name, store, moved=self.team.member.moved, pace=pace, stage=stage)
+        except ManifestError as error:
+            self._pass_over(f"{kind}: {name}: {error}")
+            return None
+        except (StoreError, OSError) as error:
+            if not isinstance(error, StoreError) or error.trouble not in {Trouble.CORRUPT, Trouble.MISSING}:
+                del self._stores[kind]  # the place does not answer: it would not for an older one either
+            self._pass_over(f"{kind}: {error}")
+            return None
+        log.warning(
+            "%s restored from %s in %.1f s: %d files fetched, %d already intact",
+            name,
+            store.where,
+            time.perf_counter() - started,
+            found.fetched,
+            found.kept,
+        )
+        if not found.checkpoint.valid:
+            self._pass_over(f"{name}: {found.checkpoint.reason}")
+            return None
+        self.restored_from = store.where
+        return found.checkpoint
 
     def _stage(
         self, kind: Kind, store: Store, pace: Pace, directory: Path, shards: Sequence[Shard]
@@ -139,8 +145,34 @@ class Recall:
         return wrong
 
     def _pass_over(self, why: str) -> None:
-        log.warning("no copy was brought back from the %s", why)
-        self.why_not += f"; {why}"
+        if why not in self.why_not:
+            log.warning("no copy was brought back from the %s", why)
+            self.why_not += f"; {why}"
+
+
+def _newest_state(worker: Worker, recall: Recall, snapshot: Located | None) -> _Found:
+    """Only the state that is chosen is read. Logs why others are passed over."""
+
+    def load(chosen: Candidate) -> _Found:
+        if chosen.tier is not Tier.DISK:
+            return snapshot
+        path = worker.run.checkpoints / chosen.name
+        found = manifest.examine(path, deep=True, verify=partial(first_flaw, recall.team))
+        if found.valid:
+            return found
+        log.warning("checkpoint %s skipped: %s", chosen.name, found.reason)
+        if (path / manifest.NAME).exists():  # else a save that did not finish: nobody has a copy
+            recall._damaged_step = max(recall._damaged_step, chosen.step)  # noqa: SLF001
+        return None
+
+    local = _listed((path.name for path in manifest.directories(worker.run)), Tier.DISK)
+    local += _listed([snapshot.name], snapshot.tier) if snapshot else []
+    return recall._resolve(worker, local, load)  # noqa: SLF001
+
+
+def _listed(names: Iterable[str], tier: Tier, place: str = "") -> list[Candidate]:
+    parsed = ((name, parse_checkpoint_name(name)) for name in names)
+    return [Candidate(name, tier, found[0], found[1:], place) for name, found in parsed if found]
 
 
 def _stage_share(

@@ -3,7 +3,6 @@
 import logging
 import re
 from dataclasses import asdict, dataclass, replace
-from functools import partial
 
 from contract import files
 from contract.checkpoints import manifest
@@ -14,8 +13,7 @@ from contract.protocol.progress_record import WorkerPage
 from contract.snapshots.records import Located, Tier
 from trainer.checkpointing.memory.reader import find_snapshot
 from trainer.checkpointing.provenance import CONFIG_NAME, changes, code_version
-from trainer.checkpointing.restore import Recall
-from trainer.checkpointing.verification import first_flaw
+from trainer.checkpointing.restore import Recall, _newest_state
 from trainer.runtime.distributed import Ranks
 from trainer.runtime.errors import RefusedError
 from trainer.runtime.progress import Progress
@@ -109,26 +107,21 @@ def _decide(worker: Worker, recall: Recall) -> ResumePoint:
 
 
 def _choose(worker: Worker, recall: Recall, snapshot: Located | None) -> tuple[ResumePoint, str]:
-    """The newest intact state, from the cheapest tier that has it. No checkpoint is read unless it could be newer."""
-    saved_step = _newest_published(worker) if snapshot else 0
-    if snapshot is None or snapshot.manifest.step < saved_step:
-        found = newest_usable(worker, recall)
-        saved_step = found.step if found else 0
-        if snapshot is None or snapshot.manifest.step < saved_step:
-            if found is None or found.manifest is None:
-                return ResumePoint(generation=worker.generation, checkpoint="", progress=Progress()), ""
-            tier = Tier.COPY if recall.restored_from else Tier.DISK
-            return _point(worker, found.path.name, found.manifest), tier
-    point = _point(worker, snapshot.name, snapshot.manifest)
-    return replace(point, snapshot=snapshot, saved_step=saved_step), snapshot.tier
+    found = _newest_state(worker, recall, snapshot)
+    if isinstance(found, Located):
+        point = _point(worker, found.name, found.manifest)
+        return replace(point, snapshot=found, saved_step=_saved_step(worker, found.manifest.step)), found.tier
+    if found is None or found.manifest is None:
+        return ResumePoint(generation=worker.generation, checkpoint="", progress=Progress()), ""
+    return _point(worker, found.path.name, found.manifest), Tier.COPY if recall.restored_from else Tier.DISK
 
 
-def _newest_published(worker: Worker) -> int:
+def _saved_step(worker: Worker, at_most: int) -> int:
     """The step of the newest checkpoint, judged by its manifest alone; 0 without one."""
     found = manifest.candidates(
         worker.run,
         before=(worker.attempt, worker.generation),
-        bounds=worker.bounds,
+        bounds=replace(worker.bounds, max_step=at_most),
         deep=False,
         skipped=lambda _: None,
         verify=lambda *_: "",
@@ -137,27 +130,9 @@ def _newest_published(worker: Worker) -> int:
 
 
 def newest_usable(worker: Worker, recall: Recall) -> Checkpoint | None:
-    """The newest valid checkpoint of the lineage within the bounds; tells why others are passed over.
-
-    A newer one that is damaged or missing here, and has a copy, is brought back.
-    """
-    damaged: list[Checkpoint] = []
-
-    def skipped(checkpoint: Checkpoint) -> None:
-        log.warning("checkpoint %s skipped: %s", checkpoint.path.name, checkpoint.reason)
-        if (checkpoint.path / manifest.NAME).exists():  # else a save that did not finish: nobody has a copy
-            damaged.append(checkpoint)
-
-    found = manifest.candidates(
-        worker.run,
-        before=(worker.attempt, worker.generation),
-        bounds=worker.bounds,
-        deep=True,
-        skipped=skipped,
-        verify=partial(first_flaw, recall.team),
-    )
-    here = next(found, None)
-    return recall.newer_than(here, worker, damaged=bool(damaged)) or here
+    """The newest valid checkpoint of the lineage within the bounds, brought back from a copy if need be."""
+    found = _newest_state(worker, recall, None)
+    return found if isinstance(found, Checkpoint) else None
 
 
 def _point(worker: Worker, name: str, what: Manifest) -> ResumePoint:

@@ -3,7 +3,6 @@
 The memory is taken once and used again by every save: one copy of what this rank writes, never two.
 """
 
-import contextlib
 import copy
 import logging
 import mmap
@@ -12,65 +11,9 @@ from typing import Any
 
 import torch
 
-from trainer.runtime.background import Background
+from ciuic_hook._runtime.snapshots.arena import ALIGNMENT, Arena, Identity, identity
 
 log = logging.getLogger(__name__)
-
-ALIGNMENT = 64  # bytes; what vector instructions like
-_Identity = tuple[int, torch.Size, tuple[int, ...], torch.dtype]
-
-
-class Arena:
-    """Memory for the tensors of one file. On CUDA it is locked (pinned), so that the copy runs at the bus's speed."""
-
-    def __init__(self, size: int, device: torch.device, descriptor: int = -1) -> None:
-        """`descriptor`: a memory file to map instead of private memory."""
-        self.size = size
-        self._device = device
-        private, shared = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, mmap.MAP_SHARED | mmap.MAP_POPULATE
-        self._memory = mmap.mmap(descriptor, size, flags=private if descriptor < 0 else shared)
-        if descriptor < 0:
-            with contextlib.suppress(OSError):  # huge pages make the first copy several times faster
-                self._memory.madvise(mmap.MADV_HUGEPAGE)
-        self._pinned = device.type == "cuda" and self._registered()
-
-    def tensor(self, offset: int, like: torch.Tensor) -> torch.Tensor:
-        """A contiguous tensor like this one, with a storage of its own: torch.save writes storages whole."""
-        count = like.numel() * like.element_size()
-        raw = torch.frombuffer(self._memory, dtype=torch.uint8, offset=offset, count=count)
-        return raw.view(like.dtype).view(like.shape)
-
-    def write(self, offset: int, data: bytes) -> None:
-        self._memory[offset : offset + len(data)] = data
-
-    def release(self) -> None:
-        if self._pinned:
-            self._call(lambda runtime: runtime.cudaHostUnregister(self._address()))
-            self._pinned = False
-
-    def _registered(self) -> bool:
-        error = self._call(lambda runtime: runtime.cudaHostRegister(self._address(), self.size, 0))
-        if int(error) != 0:
-            log.warning("%d MB of memory could not be pinned (%s): saves are slower", self.size >> 20, error)
-        return int(error) == 0
-
-    def _call(self, call: Callable[[Any], Any]) -> Any:
-        """The result of a call of the CUDA runtime that may fail, made in a thread of its own.
-
-        The runtime keeps the last error for each thread, and torch raises it after that thread's next kernel launch.
-        torch offers no call that clears it.
-        """
-
-        def on_device() -> Any:
-            torch.cuda.set_device(self._device)  # else the thread would open a context on GPU 0
-            return call(torch.cuda.cudart())
-
-        job = Background(on_device, "pinning")
-        job.wait()
-        return job.result()
-
-    def _address(self) -> int:
-        return int(torch.frombuffer(self._memory, dtype=torch.uint8).data_ptr())
 
 
 class HostCopies:
@@ -82,7 +25,7 @@ class HostCopies:
 
     def take(self, name: str, state: Any, moved: Callable[[], None]) -> Any:
         """The same state with every tensor, and every object that could change, copied. Complete when it returns."""
-        offsets: dict[_Identity, int] = {}
+        offsets: dict[Identity, int] = {}
         total = 0
         for tensor in _tensors(state):
             if identity(tensor) not in offsets:
@@ -90,7 +33,7 @@ class HostCopies:
                 size = tensor.numel() * tensor.element_size()
                 total += -(-size // ALIGNMENT) * ALIGNMENT
         arena = self._arena(name, total)
-        copies: dict[_Identity, torch.Tensor] = {}
+        copies: dict[Identity, torch.Tensor] = {}
 
         def copied(tensor: torch.Tensor) -> torch.Tensor:
             key = identity(tensor)
@@ -118,10 +61,6 @@ class HostCopies:
 def tensor_bytes(state: Any) -> int:
     """Bytes of the tensors in a state: about the size of its file."""
     return sum(tensor.numel() * tensor.element_size() for tensor in _tensors(state))
-
-
-def identity(tensor: torch.Tensor) -> _Identity:
-    return (tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype)
 
 
 def _plain(value: Any) -> bool:

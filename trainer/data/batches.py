@@ -5,11 +5,11 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
+from ciuic_hook._runtime.background import Background
 from contract.data.sampling import Sampler, Taken
 from trainer.batch.plan import Plan
 from trainer.data.corpora import Reader
 from trainer.data.packed import Packed, token_counts
-from trainer.runtime.background import Background
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
+from ciuic_hook._runtime.background import Background
 from contract.protocol.progress_record import WorkerPage
 from contract.states import Phase
-from trainer.runtime.background import Background
 from trainer.runtime.channel import Channel
 
 T = TypeVar("T")

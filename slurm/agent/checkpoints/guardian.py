@@ -7,12 +7,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from ciuic_hook._runtime.choice import Rules, Tier
 from ciuic_hook.resume.entries import (
     ENGINE,
     PATTERN,
     Entry,
     Kind,
     _doubt,
+    _resume_point,
     _trusted,
     newest,
     of_kind,
@@ -81,16 +83,20 @@ class Guardian:
         if behind is not None and (known is None or behind.attempt == at[0]):  # the user has not been told
             self._add(Kind.BEHIND, path=behind.path, step=behind.step, kept=behind.kept)
             return False
-        saves = _trusted(entries) if self._avoids_nan else of_kind(entries, Kind.SAVED)
-        doubted = [item for item in of_kind(entries, Kind.SAVED) if item not in saves]
-        save = self._newest_usable(saves or of_kind(entries, Kind.INHERITED))
-        if saves and (save is None if doubted else save is not saves[-1]) and self._settings.protect:
-            self._add(Kind.LOST, path=saves[-1].path, step=saves[-1].step)
+        saves = of_kind(entries, Kind.SAVED)
+        trusted = _trusted(entries) if self._avoids_nan else saves
+        doubted, protect = [item for item in saves if item not in trusted], self._settings.protect
+        rules = Rules(finite_only=self._avoids_nan, newest_only=protect and not doubted)
+        save, wanted = _resume_point(entries, saves, rules, self._usable)
+        if wanted is None:
+            save, _ = _resume_point(entries, of_kind(entries, Kind.INHERITED), Rules(), self._usable)
+        elif save is None and protect:
+            self._add(Kind.LOST, path=wanted.path, step=wanted.step)
             return False
         if doubted:
             self._withdraw(doubted, entries, save)
         self._set_aside_incomplete(entries, save)
-        self._restart = save = save if saves else None
+        self._restart = save = save if wanted else None
         self._begin_trust(save)
         if save is not None:
             self._tried = ""
@@ -333,12 +339,9 @@ class Guardian:
 
     # -- before a restart
 
-    def _newest_usable(self, saves: list[Entry]) -> Entry | None:
-        return next((save for save in reversed(saves) if self._repair(save)), None)
-
-    def _repair(self, save: Entry) -> bool:
-        if not damaged(save):
-            return True
+    def _usable(self, save: Entry, tier: Tier) -> bool:
+        if tier is Tier.DISK:
+            return not damaged(save)
         visible = save.training == PATTERN or Path(save.folder).parent.is_dir()
         if self._settings.protect and visible and self._restore(save):
             self._tell(Message("resume.restored", path=save.path))

@@ -4,6 +4,7 @@ import contextlib
 import signal
 from collections.abc import Collection, Iterable
 
+from contract.protocol._capabilities import Capability
 from contract.states import ExitCode, Source
 from slurm.agent.ranks.causes import UNSAVED
 from slurm.agent.ranks.open_files import WriteWatch
@@ -88,12 +89,13 @@ class SaveRequest:
             self._give_up(now, savers, broken=plan.broken)
 
     def _before_exits(self, due: Collection[int], now: float) -> None:
-        """Keep the launcher from seeing an exit. The hook's own saves need its store, and announce their exits."""
+        """Keep the launcher from seeing an exit. Ranks that vote on the step need its store."""
         watch = self._watch
         self._hold_launchers(every=watch.some_rank_exits)
         if not watch.signalled:
-            records = [rank.record for pid, rank in watch.tracker.ranks.items() if pid in due]
-            if not watch.some_rank_exits and not any(record and record.saves for record in records):
+            ranks = [rank for pid, rank in watch.tracker.ranks.items() if pid in due]
+            votes = any(rank.worker.page.read().capabilities & Capability.SAVE_ON_REQUEST for rank in ranks)
+            if not watch.some_rank_exits and not votes:
                 before = set(self.held)
                 self._hold_launchers(every=True)
                 self._in_advance = [watch.survey.table[pid] for pid in self.held - before]

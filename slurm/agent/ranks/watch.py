@@ -34,7 +34,7 @@ from slurm.agent.script.job import BatchJob
 from slurm.agent.workers.group import Crew
 from slurm.agent.workers.job_processes import JobProcesses
 from slurm.agent.workers.launch import Launch
-from slurm.agent.workers.worker import Watched, Worker
+from slurm.agent.workers.worker import Watched, Worker, _capabilities
 from slurm.agent.workers.workload import Outlook
 from slurm.process_tree import read_process
 
@@ -158,6 +158,7 @@ class ScriptWatch:
             world_size=max((rank.world_size for rank in self.tracker.ranks.values()), default=0),
             output_idle_s=round(now - written_at, 3) if self.commands else None,
             non_finite=self.numerics.finding,
+            capabilities=_capabilities(self.workers),
         )
 
     # -- one turn ----------------------------------------------------------------------------------------------

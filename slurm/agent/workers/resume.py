@@ -6,10 +6,12 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from ciuic_hook.resume.entries import Kind, newest
+from ciuic_hook._runtime.choice import Rules
+from ciuic_hook.resume.entries import Kind, _resume_point, newest, of_kind
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.messages import Message
+from contract.protocol._non_finite import alerts_only
 from contract.protocol.control import read_control, read_go
 from contract.protocol.heartbeat import read_beat
 from slurm.agent.checkpoints._trust import Finiteness
@@ -39,7 +41,8 @@ def prepare_resume(run: RunDir, config: RunConfig, attempt: int, generation: int
     """The same on every node: the first one has recorded its choice before it reported ready."""
     entries = Ledger(run).read()
     chosen = newest((item for item in entries if item.at == (attempt, generation)), Kind.RESTART)
-    chosen = chosen or newest((item for item in entries if item.at < (attempt, generation)), Kind.SAVED)
+    rules = Rules((attempt, generation), finite_only=not alerts_only(config))
+    chosen = chosen or _resume_point(entries, of_kind(entries, Kind.SAVED), rules, lambda *_: True)[0]
     if chosen is None or not chosen.path:
         return Resume()
     arguments = tuple(word.replace("{checkpoint}", chosen.path) for word in config.checkpoint.resume_args)

@@ -3,11 +3,12 @@
 import math
 import signal
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
+from contract.protocol._capabilities import words_of
 from contract.protocol.exits import KERNEL_OOM, WorkerExit
 from contract.protocol.heartbeat import WorkerBeat
 from contract.protocol.progress_record import PageReading, WorkerPage
@@ -239,6 +240,14 @@ def new_worker(path: Path, output: WorkerOutput, *, rank: int, local_rank: int, 
         output=output,
         reading=page.read(),
         moved_at=now,
+    )
+
+
+def _capabilities(workers: Iterable[Watched]) -> tuple[str, ...]:
+    """A launcher, or a wrapper whose program has ended, may have a page on which a rank reported."""
+    return words_of(
+        0 if worker.stand_in or worker.source is Source.PROCESS else worker.reading.capabilities
+        for worker in workers
     )
 
 

@@ -11,7 +11,7 @@ from slurm.agent.workers.code_recorder import CodeRecorder
 from slurm.agent.workers.group import Crew
 from slurm.agent.workers.job_processes import JobProcesses
 from slurm.agent.workers.launch import Launch, start_workers
-from slurm.agent.workers.worker import Watched
+from slurm.agent.workers.worker import Watched, _capabilities
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,7 +92,7 @@ class Workload:
         return False
 
     def report(self, now: float) -> Report:
-        return Report(workers=self._crew.beats(now))
+        return Report(workers=self._crew.beats(now), capabilities=_capabilities(self._crew.workers.values()))
 
     def usual(self) -> dict[str, float]:
         """Phase → longest wait of any worker here."""

@@ -33,6 +33,7 @@ class Restart:
 
     snapshot: int | None = None
     reduced: str = ""
+    takes_snapshots: bool = True
 
 
 _PLAIN = Restart()
@@ -60,7 +61,7 @@ def failed(
     if (snapshot := restart.snapshot) is not None:
         code = "recovery.from_flush" if way == "attempt" else "recovery.from_snapshot"
         origin, saved = Message(code, step=snapshot, otherwise=origin), snapshot
-    elif config.checkpoint.memory and not config.job.command:
+    elif restart.takes_snapshots:
         origin = join([origin, snapshots.source("", distrust(history))])
     cost = (
         "alert.cost"

@@ -12,6 +12,7 @@ from supervisor.core.detect.causes import End, explain, explain_roughly, from_ou
 from supervisor.core.detect.interruptions import job_terminated, why_saved
 from supervisor.core.detect.slurm_output import explain_job
 from supervisor.core.messages.labels import label
+from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.context import Look, progress, some
 from supervisor.core.model.observation import NodeSeen, Observation
 from supervisor.core.model.signals import knows_step
@@ -255,7 +256,8 @@ def _crashed(look: Look, failed: list[End]) -> Verdict:
     firsts = [_first_on_node(items) for items in by_node.values()]
     culprits = _culprits(look, firsts)
     end, why = culprits[0], explain(culprits[0])
-    step = end.step if end.step_known or not look.config.job.command else max(0, look.observation.step)
+    exact = can(look.observation, look.config, Capability.FULL_PROGRESS)
+    step = end.step if end.step_known or exact else max(0, look.observation.step)
     evident = why.cause in {Cause.SIGNAL, Cause.TRACEBACK, Cause.UNEXPLAINED}  # `what` says it already
     reason = _crash_reason(end, why.what, label("cause", why.cause), evident=evident)
     if others := [item for item in culprits[1:] if not item.stand_in]:
@@ -283,10 +285,10 @@ def _crashed(look: Look, failed: list[End]) -> Verdict:
             "exit_code": end.code,
             "phase": "" if end.phase == Phase.UNKNOWN.word else end.phase,
             "what": why.what,
-            **({"step_known": end.step_known or step > 0} if look.config.job.command else {}),
+            **({} if exact else {"step_known": end.step_known or step > 0}),
         },
     )
-    return explained(verdict, end) if look.config.job.command else verdict
+    return verdict if exact else explained(verdict, end)
 
 
 def _crash_reason(end: End, what: str, cause: str, *, evident: bool) -> str:

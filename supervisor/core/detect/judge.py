@@ -32,6 +32,7 @@ from supervisor.core.detect.straggler import judge_slow
 from supervisor.core.detect.timeouts import limit_for
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.truncate import one_line
+from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.context import Look, is_training, some
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.signals import has_signal, witnesses
@@ -203,10 +204,11 @@ def _starting(look: Look) -> Verdict | None:
     observation = look.observation
     workers = observation.workers
     watched = witnesses(worker for _, worker in workers)
-    signals = not look.config.job.command or any(map(has_signal, watched))
+    exact = can(observation, look.config, Capability.FULL_PROGRESS)
+    signals = exact or any(map(has_signal, watched))
     all_there = look.launched or 0 < look.expected <= len(workers)
     done = sum(map(look.first_step_done, watched))
-    begun = is_training(observation, look.history) if look.config.job.command else done == len(workers)
+    begun = done == len(workers) if exact else is_training(observation, look.history)
     if all_there and begun:
         return None if signals else _running(look)
     if not workers:

@@ -7,6 +7,7 @@ from supervisor.core.detect.exits import TERMINATED, WELL
 from supervisor.core.detect.interruptions import why_saved
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.truncate import one_line
+from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.context import Look, progress, some
 from supervisor.core.model.observation import NodeSeen
 from supervisor.core.model.signals import common_step
@@ -48,7 +49,7 @@ def _reached(look: Look, lost: tuple[str, ...]) -> tuple[int, str]:
     """The step at which nodes were lost. Their last heartbeat may be several steps older than their last snapshot."""
     observation = look.observation
     survivors = common_step(worker for seen, worker in observation.workers if seen.node not in lost)
-    if look.config.job.command or survivors <= observation.step:  # a script's ranks need not move together
+    if not can(observation, look.config, Capability.FULL_PROGRESS) or survivors <= observation.step:
         return observation.step, look.reached
     return survivors, progress(survivors)
 

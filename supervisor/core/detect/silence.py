@@ -4,6 +4,7 @@ from contract.config import RunConfig
 from contract.journaling.history import History
 from contract.messages import Message
 from contract.states import Cause, VerdictKind
+from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.context import Look, output_idle_s
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.signals import has_signal
@@ -13,7 +14,7 @@ from supervisor.core.model.verdict import Verdict
 def judge_quiet(look: Look) -> Verdict | None:
     """SILENT: neither output nor a checkpoint within `monitor.silence_s`."""
     observation, limit = look.observation, look.config.monitor.silence_s
-    if not look.config.job.command or look.ending or not look.live_workers:
+    if can(look.observation, look.config, Capability.FULL_PROGRESS) or look.ending or not look.live_workers:
         return None
     quiet_s = _quiet_s(observation)
     if quiet_s is None:

@@ -13,6 +13,7 @@ from supervisor.core.detect.suspects import (
     position_facts,
     rank_numbers,
 )
+from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.context import Look
 from supervisor.core.model.signals import has_signal, is_frozen, is_stopped
 from supervisor.core.model.verdict import Verdict
@@ -20,7 +21,7 @@ from supervisor.core.model.verdict import Verdict
 
 def judge_stopped(look: Look) -> Verdict | None:
     """A stopped process of a custom script is a hang in any phase, with or without a progress signal."""
-    if not look.config.job.command or look.ending:
+    if can(look.observation, look.config, Capability.FULL_PROGRESS) or look.ending:
         return None
     live = look.live_workers
     stopped = [pair for pair in live if is_stopped(pair[1]) and look.is_fresh(pair[0])]

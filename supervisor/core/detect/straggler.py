@@ -10,6 +10,7 @@ from contract.protocol.heartbeat import WorkerBeat
 from contract.shapes.split import shares
 from contract.states import Cause, Source, VerdictKind
 from supervisor.core.messages.labels import label
+from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.context import Look, some
 from supervisor.core.model.metrics_window import Pace
 from supervisor.core.model.observation import NodeSeen
@@ -102,7 +103,8 @@ def _at_equal_share(worker: WorkerBeat, share: float) -> WorkerBeat:
 
 def _stragglers(look: Look, lost_s: float, relative: Mapping[int, float]) -> list[_Straggler]:
     """Ranks whose own work takes longer than that of the others, the slowest first."""
-    divided = look.config.job.command or look.config.deepspeed.zero_stage >= _COLLECTIVES_FROM
+    every_phase = can(look.observation, look.config, Capability.FULL_PROGRESS)
+    divided = not every_phase or look.config.deepspeed.zero_stage >= _COLLECTIVES_FROM
     own = _OWN[:-1] if divided else _OWN
     told = [
         (seen, _at_equal_share(worker, relative[worker.rank]) if worker.rank in relative else worker)

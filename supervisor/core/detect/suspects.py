@@ -4,6 +4,7 @@ from contract.messages import Message
 from contract.protocol.heartbeat import WorkerBeat
 from contract.states import Phase
 from supervisor.core.messages.labels import label
+from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.context import Look, progress, some
 from supervisor.core.model.observation import NodeSeen
 from supervisor.core.model.signals import knows_step
@@ -33,7 +34,7 @@ def phase_and_step(worker: WorkerBeat) -> list[str]:
 
 
 def position_facts(look: Look, worker: WorkerBeat) -> dict[str, object]:
-    if not look.config.job.command:
+    if can(look.observation, look.config, Capability.FULL_PROGRESS):
         return {"phase": worker.phase.word}
     return {
         "phase": "" if worker.phase is Phase.UNKNOWN else worker.phase.word,

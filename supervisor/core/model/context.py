@@ -8,6 +8,7 @@ from contract.journaling.history import AttemptHistory, GenerationHistory, Histo
 from contract.messages import Message
 from contract.protocol.heartbeat import WorkerBeat
 from contract.states import ControlPhase, JobState, Phase, Source
+from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.goodput import steps_recorded
 from supervisor.core.model.observation import NodeSeen, Observation
 from supervisor.core.model.signals import (
@@ -134,10 +135,15 @@ class Look:
     def member_nodes(self) -> tuple[NodeSeen, ...]:
         return tuple(seen for seen in self.observation.nodes if seen.node in self.member_set)
 
+    @cached_property
+    def _full_progress(self) -> bool:
+        """Whether every rank reports every phase, in lockstep with the others."""
+        return can(self.observation, self.config, Capability.FULL_PROGRESS)
+
     @property
     def measurable(self) -> bool:
         """Whether the program reports its progress itself. A custom script may never do so."""
-        return not self.config.job.command or any(
+        return self._full_progress or any(
             worker.source is Source.PROGRAM and worker.phase is not Phase.UNKNOWN
             for _, worker in self.observation.workers
         )
@@ -146,7 +152,7 @@ class Look:
     def step_known(self) -> bool:
         """False for a custom script whose workers do not count steps."""
         workers = self.observation.workers
-        return not (self.config.job.command and workers) or any(knows_step(item) for _, item in workers)
+        return self._full_progress or not workers or any(knows_step(item) for _, item in workers)
 
     @property
     def reached(self) -> str:
@@ -174,7 +180,7 @@ class Look:
     def _steps_timed(self) -> bool:
         """Whether all agents have timed steps of a custom script, whose first step we may not have seen."""
         beats = [seen.beat for seen, _ in self.observation.workers]
-        return bool(self.config.job.command) and all(beat is not None and beat.usual for beat in beats)
+        return not self._full_progress and all(beat is not None and beat.usual for beat in beats)
 
     def node_of(self, rank: int) -> str:
         """The node of a rank; "" if that is not known."""
@@ -195,7 +201,11 @@ class Look:
 def with_recorded_resume(observation: Observation, history: History, config: RunConfig) -> Observation:
     """A custom script stores no resume step, and a new observer would take its current step for one."""
     recorded = history.generation(observation.attempt, observation.generation)
-    if config.job.command and recorded and recorded.resume_step is not None:
+    if (
+        recorded
+        and recorded.resume_step is not None
+        and not can(observation, config, Capability.RESUME_RECORD)
+    ):
         return replace(observation, resume_step=recorded.resume_step)
     return observation
 

@@ -211,6 +211,15 @@ class Observation:
         return tuple(sorted(found, key=lambda pair: pair[1].rank))
 
     @cached_property
+    def _reported_capabilities(self) -> set[tuple[str, ...]]:
+        """The distinct reports of the nodes that run this generation's workers."""
+        return {
+            beat.capabilities
+            for _, beat in self.agents
+            if beat.generation == self.generation and beat.workers
+        }
+
+    @cached_property
     def snapshots(self) -> Mapping[str, SnapshotReport]:
         """Node → its last report, for the agents that have a snapshot server."""
         return {seen.node: report for seen, beat in self.agents if (report := snapshot_report(beat))}

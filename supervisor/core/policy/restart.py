@@ -6,6 +6,7 @@ from contract.states import JobState, RunState, VerdictKind
 from supervisor.core.alerting import failures, warnings
 from supervisor.core.detect._non_finite import KEY, last_finite
 from supervisor.core.detect.evidence import order_for
+from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.actions import Action, Prepare, Submit, Wait
 from supervisor.core.model.context import some
 from supervisor.core.model.observation import Neighbour
@@ -162,7 +163,8 @@ def _when_due(case: Case, failure: Judged, action: Submit | Prepare) -> tuple[Ac
 
 
 def _give_up(case: Case, failure: Judged, stop: Stop) -> tuple[Action, ...]:
-    saved = "" if case.config.job.command else newest_checkpoint(case.observation)
+    recorded = can(case.observation, case.config, Capability.RESUME_RECORD)
+    saved = newest_checkpoint(case.observation) if recorded else ""
     reason = stop.en
     if KEY in failure.limits:
         saved = last_finite(case.observation.resume)
@@ -185,7 +187,9 @@ def _told(case: Case, failure: Judged, way: str, reduced: str = "") -> tuple[Act
         case.next_attempt,
         avoided,
         restart=failures.Restart(
-            snapshot=None if case.job_state is JobState.ENDING else snapshot, reduced=reduced
+            snapshot=None if case.job_state is JobState.ENDING else snapshot,
+            reduced=reduced,
+            takes_snapshots=can(observation, config, Capability.SNAPSHOTS),
         ),
     )
     return case.tell(alert)

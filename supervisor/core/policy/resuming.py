@@ -9,6 +9,7 @@ from contract.protocol.heartbeat import MISSING_SECRETS
 from contract.states import RunState, Source
 from supervisor.core.alerting import resuming as alerts
 from supervisor.core.detect._non_finite import last_finite
+from supervisor.core.model._capabilities import Capability, can, presumed
 from supervisor.core.model.actions import Action, Wait
 from supervisor.core.model.context import is_training
 from supervisor.core.model.observation import CheckpointNote, Observation, ResumeFacts
@@ -93,7 +94,8 @@ def stop_without_method(case: Case, failure: Judged) -> tuple[Action, ...]:
     """Instead of a restart that would begin at step 0."""
     config, generation = case.config, case.generation
     started = generation is not None and generation.went_at is not None
-    if not config.job.command or config.checkpoint.without_resume != "stop" or not started:
+    resumes = can(case.observation, config, Capability.RESUME_RECORD)
+    if resumes or config.checkpoint.without_resume != "stop" or not started:
         return ()
     method, why = _method(case.observation, case.history, config)
     facts = case.observation.resume or ResumeFacts()
@@ -115,9 +117,10 @@ def await_records(case: Case) -> tuple[Action, ...]:
 
 def _method(observation: Observation, history: History, config: RunConfig) -> tuple[str, str]:
     settings, facts, saved = config.checkpoint, observation.resume or ResumeFacts(), observation.checkpoint
-    if not config.job.command:
+    if Capability.RESUME_RECORD in presumed(config):  # there is nothing to declare
         return "", ""
-    if settings.resume == "self" or (saved is not None and not saved.training):  # it writes our manifests
+    writes_manifests = saved is not None and not saved.training
+    if settings.resume == "self" or writes_manifests or can(observation, config, Capability.RESUME_RECORD):
         return "self", ""
     if facts.framework not in {"", ENGINE} and not facts.obstacle and config.monitor.hook:
         return "hook", ""

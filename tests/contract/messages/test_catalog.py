@@ -23,7 +23,7 @@ def entries():
 
 @pytest.fixture(scope="module")
 def nodes():
-    tops = ("contract", "slurm", "supervisor", "trainer", "tools")
+    tops = ("ciuic_hook", "contract", "slurm", "supervisor", "trainer", "tools")
     paths = [*ROOT.glob("*.py"), *(path for top in tops for path in (ROOT / top).rglob("*.py"))]
     trees = {str(path.relative_to(ROOT)): ast.parse(path.read_bytes()) for path in paths}
     return [(path, node) for path, tree in trees.items() for node in ast.walk(tree)]
@@ -40,7 +40,9 @@ def literals(node):
 
 
 def called(node):
-    return getattr(node.func, "id", "") if isinstance(node, ast.Call) and node.args else ""
+    if not (isinstance(node, ast.Call) and node.args):
+        return ""
+    return "Message" if getattr(node.func, "attr", "") == "_reason" else getattr(node.func, "id", "")
 
 
 def test_both_languages_show_the_same_arguments(entries):

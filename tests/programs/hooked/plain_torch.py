@@ -57,7 +57,7 @@ for _ in range(2):
     train(function, step)
     train(module, step)
 torch._dynamo.config.error_on_recompile = True
-from ciuic_hook.adapters import activity
+from ciuic_hook._runtime import activity
 
 activity._probe.arm()  # what the hook's thread does in a pause
 start = page.read().counter

@@ -42,7 +42,7 @@ PUBLISH, PRUNE, REMOVE = (
     "trainer.checkpointing.manager:prune",
     "contract.checkpoints.manifest:remove",
 )
-THREAD = "trainer.runtime.background:Background._run"
+THREAD = "ciuic_hook._runtime.background:Background._run"
 # Of each save rank 0 has four files and rank 1 two: calls 5 to 8, or 3 and 4, are the second save's.
 POINTS = [
     (0, BYTES, 3, True), (1, BYTES, 3, False),  # the very first save

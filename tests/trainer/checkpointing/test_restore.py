@@ -48,6 +48,21 @@ def _resumed(run, generation: int) -> int:
     return json.loads(run.run.attempt(1).resume(generation).read_text())["step"]
 
 
+def test_the_newest_copy_is_taken_although_a_nearer_place_has_an_older_one(bench, proxy, tmp_path) -> None:
+    run = _mirrored(bench, proxy.endpoint, "two-places")
+    (tmp_path / "backup").mkdir()
+    _change(run, "backup", directory=str(tmp_path / "backup"))
+    backup = open_store(configuration.read_resolved(run.run.config), Kind.BACKUP, run.run.run_id, {})
+    older = next(candidates(run.run, before=(9, 9), bounds=Bounds(max_step=3), deep=True, skipped=print))
+    pace = Pace(0.0, clock=float, wait=float)
+    Sender(store=backup, pace=pace, guard=lambda: None, moved=lambda _: None).send(older)
+    shutil.rmtree(older.path)
+    (run.run.checkpoint(6, 1, 1) / "rank-00001.pt").write_bytes(b"")
+    generation = run.start(CIUIC_MIN_STEP="1")
+    assert generation.codes() == [0, 0], generation.text()
+    assert _resumed(run, 2) == 6
+
+
 def test_lost_or_damaged_checkpoints_come_back(bench, proxy, tmp_path) -> None:
     run = _mirrored(bench, proxy.endpoint, "recalled")
     newest = run.run.checkpoint(6, 1, 1)

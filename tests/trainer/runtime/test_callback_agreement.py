@@ -1,29 +1,34 @@
 """The Trainer callback's agreement to stop, on real ranks."""
 
+import re
+
 import pytest
 
 pytestmark = pytest.mark.train
 
 PROGRAM = """
-import os, torch.distributed as dist
-from ciuic_progress import _Agreement
+import itertools, os, torch.distributed as dist
+from ciuic_progress import _StopVote
 
 rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 dist.init_process_group("gloo", f"file://{os.environ['CIUIC_RUN_DIR']}/store", rank=rank, world_size=size)
-received, recv = [], dist.recv
-dist.recv = lambda *args, **options: received.append(recv(*args, **options))
-dist.all_reduce = None  # a ring
-agreement = _Agreement()
-# Each rank in turn asks, at every other step.
-answers = [agreement.reached(step == 2 * rank) for step in range(2 * size)]
-agreement.meet()
-os.write(1, f"answers {answers == [False, True] * size}, rounds {len(received) / (2 * size)}\\n".encode())
+for asks in range(size):
+    vote = _StopVote(f"training {asks}")
+    for step in itertools.count(1):
+        dist.barrier()
+        if vote.heard(rank == asks and step >= 5) and vote.reached(step):
+            break
+    os.write(1, f"rank {asks} asked, stopped at {step}.\\n".encode())
+dist.barrier()
 os._exit(0)
 """
 
 
-@pytest.mark.parametrize(("size", "rounds"), [(2, 1), (5, 3), (8, 3)])
-def test_any_rank_is_heard_by_all_at_the_next_step_in_logarithmic_rounds(bench, size, rounds):
+@pytest.mark.parametrize("size", [2, 5])
+def test_a_request_to_any_one_rank_stops_all_at_one_step(bench, size):
     run = bench(world_size=size, batch={"global_batch_size": 2 * size})
     text = run.train(CIUIC_TEST_BEFORE=PROGRAM).text()
-    assert text.count(f"answers True, rounds {rounds}.0") == size, text
+    for rank in range(size):
+        steps = re.findall(rf"rank {rank} asked, stopped at (\d+)\.", text)
+        assert (len(steps), len(set(steps))) == (size, 1), text
+        assert int(steps[0]) >= 5

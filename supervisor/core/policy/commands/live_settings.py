@@ -6,6 +6,7 @@ from contract.protocol.control import OrderKind
 from contract.protocol.live_settings import checked, told
 from contract.protocol.requests import Request, RequestKind
 from supervisor.core.messages.events import user
+from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.actions import Action, Answer, PassOn
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.commands.profiles import order as profile
@@ -37,7 +38,7 @@ def _set(case: Case, request: Request) -> tuple[Action, ...]:
     said = [Message(code, values=told(values))] if values else []
     said += [Message("request.checkpoint_next")] if "checkpoint" in once else []
     said += [Message("request.profile_next")] if "profile" in once else []
-    if case.config.job.command:
+    if not can(case.observation, case.config, Capability.LIVE_SETTINGS):
         said.append(Message("request.custom_script"))
     events = (HotSet(values=values, by=request.by),) if values else ()
     answer = Answer(request=request, outcome=join(said), ok=True, events=events)

@@ -12,6 +12,7 @@ from supervisor.core.detect.straggler import open_notice
 from supervisor.core.messages.events import summary, user
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.ranks import some_ranks
+from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.actions import Action, Answer, PassOn
 from supervisor.core.policy.case import Case
 
@@ -59,7 +60,7 @@ def _profile(case: Case, request: Request) -> tuple[Action, ...]:
 
 def refused(case: Case, args: Mapping[str, object]) -> str:
     """Why no profile can be made now as asked, "" when it can."""
-    if case.config.job.command:
+    if not can(case.observation, case.config, Capability.PROFILES):
         return Message("request.profile_unsupported")
     if not _trains(case):
         return Message("request.nothing_to_profile")
@@ -124,7 +125,8 @@ def _again(case: Case) -> tuple[Action, ...]:
 def _slow(case: Case) -> tuple[Action, ...]:
     """A short profile when the run is found to be slow: of who is suspected, and of one beside it to compare with."""
     notice, wanted = open_notice(case.history.notices), case.config.profile
-    if notice is None or case.history.slow_profiles >= wanted.on_slow or case.config.job.command:
+    able = can(case.observation, case.config, Capability.PROFILES)
+    if notice is None or case.history.slow_profiles >= wanted.on_slow or not able:
         return ()
     identity = f"{SLOW}{notice.number}"
     if identity in case.history.profiles_asked or not _trains(case):

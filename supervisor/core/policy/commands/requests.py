@@ -11,6 +11,7 @@ from supervisor.core.alerting import failures
 from supervisor.core.detect.exits import DEAF
 from supervisor.core.messages.events import user
 from supervisor.core.messages.labels import label
+from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.actions import Action, Answer, Reconfigure, SaveAndLeave, SetState, Submit, Wait
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.snapshots import distrust
@@ -183,7 +184,8 @@ def _stopped(
     case: Case, state: RunState, reason: str, request: Request | None, closing: tuple[Action, ...] = ()
 ) -> tuple[Action, ...]:
     """State, then the end of the attempt, then the answer: killed in between, the next tick goes on from there."""
-    kept = [newest_checkpoint(case.observation, custom_script=bool(case.config.job.command))]
+    recorded = can(case.observation, case.config, Capability.RESUME_RECORD)
+    kept = [newest_checkpoint(case.observation, custom_script=not recorded)]
     unsaved = [item for item in case.observation.exits if item.code == DEAF and state is RunState.PAUSED]
     if any(item.stand_in for item in unsaved):  # one record for all ranks of a node
         kept.append(Message("request.program_did_not_save"))

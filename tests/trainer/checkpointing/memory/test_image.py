@@ -7,7 +7,7 @@ from collections import OrderedDict
 import pytest
 import torch
 
-from trainer.checkpointing.memory.image import Image
+from ciuic_hook._runtime.snapshots.image import Image
 from trainer.runtime.safe_load import safe_load
 
 CPU = torch.device("cpu")

@@ -4,10 +4,10 @@ import itertools
 
 import pytest
 
+from ciuic_hook._runtime.snapshots.pace import Pace
 from contract.checkpoints.interval import Failures
 from contract.config.sections.checkpoint import Checkpoint
 from trainer.checkpointing.interval import Cadence
-from trainer.checkpointing.memory.pace import Pace
 
 
 def snapshots(pace, costs, *, step_s, steps):

@@ -14,7 +14,7 @@ slow = pytest.mark.slow
 PRELUDE = """
 import gc, os, signal, threading, torch
 from trainer.checkpointing.memory.snapshots import Snapshots
-from trainer.checkpointing.memory.transfer import Transfer
+from ciuic_hook._runtime.snapshots.transfer import Transfer
 from trainer.loop import Training
 rank = int(os.environ["RANK"])
 os.environ[{variable!r}] = {sockets!r}[rank]

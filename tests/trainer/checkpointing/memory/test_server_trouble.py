@@ -54,7 +54,7 @@ def test_waiting_for_a_frozen_server_is_bounded_and_is_no_hang(taken, monkeypatc
     marks.clear()
     two_s_later = time.monotonic() + 2
     clock = SimpleNamespace(monotonic=lambda: two_s_later, perf_counter=time.perf_counter)
-    monkeypatch.setattr("trainer.checkpointing.memory.snapshots.time", clock)
+    monkeypatch.setattr("ciuic_hook._runtime.snapshots.writer.time", clock)
     assert snapshots.before_update(Wishes()).no_snapshot  # it is not asked again so soon
 
 

@@ -5,6 +5,8 @@ zip directory follow and are rewritten each time. As with `torch.serialization.s
 have no CRC: the snapshot server computes checksums in the background.
 """
 
+from __future__ import annotations
+
 import io
 import os
 import pickle
@@ -15,9 +17,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
-import torch
-
-from trainer.checkpointing.snapshot import ALIGNMENT, Arena, identity
+from ciuic_hook._runtime.snapshots.arena import ALIGNMENT, Arena, Device, Tensor, identity
 
 _ZIP64 = 0xFFFF_FFFF  # in a 32-bit field: the value is in the extra field
 _ZIP_VERSION = 45
@@ -34,17 +34,21 @@ class _Pickler(pickle.Pickler):
     """Pickles as `torch.save` does, with a record of its own for each tensor, and collects the tensors."""
 
     def __init__(self, file: io.BytesIO) -> None:
+        import torch
+
         super().__init__(file, protocol=torch.serialization.DEFAULT_PROTOCOL)
-        self.tensors: list[torch.Tensor] = []
+        self._torch = torch
+        self.tensors: list[Tensor] = []
         self._storages: dict[object, _Storage] = {}
 
     def persistent_id(self, value: Any) -> Any:
         if type(value) is _Storage:
-            return ("storage", torch.UntypedStorage, str(value.number), "cpu", value.size)
+            return ("storage", self._torch.UntypedStorage, str(value.number), "cpu", value.size)
         return None
 
     def reducer_override(self, value: Any) -> Any:
-        if not isinstance(value, torch.Tensor | torch.TypedStorage | torch.UntypedStorage):
+        torch = self._torch
+        if not isinstance(value, (torch.Tensor, torch.TypedStorage, torch.UntypedStorage)):
             return NotImplemented
         if not isinstance(value, torch.Tensor) or type(value) not in (torch.Tensor, torch.nn.Parameter):
             raise TypeError(f"a snapshot cannot hold a {type(value).__name__}")
@@ -93,7 +97,7 @@ def _directory_end(entries: int, size: int, at: int) -> bytes:
 class Records:
     """Where the records of tensors with these shapes and types lie in a file."""
 
-    def __init__(self, tensors: list[torch.Tensor]) -> None:
+    def __init__(self, tensors: list[Tensor]) -> None:
         self._kinds = _kinds(tensors)
         self.headers: list[tuple[int, bytes]] = []
         self.offsets: list[int] = []
@@ -112,7 +116,7 @@ class Records:
             self.size = offset + tensor.nbytes
         self._entries = b"".join(entries)
 
-    def fit(self, tensors: list[torch.Tensor]) -> bool:
+    def fit(self, tensors: list[Tensor]) -> bool:
         return self._kinds == _kinds(tensors)
 
     def tail(self, pickled: bytes) -> bytes:
@@ -124,31 +128,29 @@ class Records:
         return record + directory + end
 
 
-def _kinds(tensors: list[torch.Tensor]) -> list[tuple[torch.Size, torch.dtype]]:
+def _kinds(tensors: list[Tensor]) -> list[tuple[object, object]]:
     return [(tensor.shape, tensor.dtype) for tensor in tensors]
 
 
 class _Mapping:
     """One memory file, with a tensor for each record."""
 
-    def __init__(
-        self, descriptor: int, records: Records, like: list[torch.Tensor], device: torch.device
-    ) -> None:
+    def __init__(self, descriptor: int, records: Records, like: list[Tensor], device: Device) -> None:
         self.arena = Arena(records.size, device, descriptor)
         self.tensors = [
             self.arena.tensor(offset, tensor) if tensor.numel() else None
-            for offset, tensor in zip(records.offsets, like, strict=True)
+            for offset, tensor in zip(records.offsets, like)
         ]
 
 
 class Image:
     """One file of a rank's snapshots. It alternates between two memory files and keeps both mapped."""
 
-    def __init__(self, device: torch.device) -> None:
+    def __init__(self, device: Device) -> None:
         self._device = device
         self._records: Records | None = None
         self._mappings: dict[int, _Mapping] = {}  # by inode, the last used last
-        self._tensors: list[torch.Tensor] = []
+        self._tensors: list[Tensor] = []
         self._tail = b""
         self.fresh = False  # the last `fill` had to map memory, which later ones need not
 
@@ -171,7 +173,7 @@ class Image:
         """Whether `fill` is quick."""
         return self._records is None or os.fstat(descriptor).st_ino in self._mappings
 
-    def fill(self, descriptor: int) -> list[tuple[torch.Tensor, torch.Tensor]]:
+    def fill(self, descriptor: int) -> list[tuple[Tensor, Tensor]]:
         """Write what was described. Returns the copies that complete the file, as (target, source)."""
         start = self._records.size if self._records else 0
         os.ftruncate(descriptor, start + len(self._tail))
@@ -187,7 +189,7 @@ class Image:
         mapping = self._mappings[inode] = self._mappings.pop(inode)
         for at, header in self._records.headers:  # each time: damage to one would pass the next checksum
             mapping.arena.write(at, header)
-        pairs = zip(mapping.tensors, sources, strict=True)
+        pairs = zip(mapping.tensors, sources)
         return [(target, source) for target, source in pairs if target is not None]
 
     def release(self, *, keep: int = 0) -> None:

@@ -1,11 +1,21 @@
 """When this rank is willing to take a snapshot, from what its snapshots cost. Pure."""
 
+from __future__ import annotations
+
+import math
 import statistics
 from collections import deque
 
-from contract.snapshots.interval import FREE_S, SHARE, snapshot_interval
-
+SHARE = 0.01  # of the training time
+FREE_S = 0.02  # a snapshot that costs less is taken at every step
 _SAMPLES = 5
+
+
+def snapshot_interval(cost_s: float, step_s: float) -> int:
+    """Steps between two snapshots that block training for `cost_s` each, where a step takes `step_s`."""
+    if cost_s < FREE_S:
+        return 1
+    return max(1, math.ceil(cost_s / (SHARE * max(step_s, 1e-3))))
 
 
 class Pace:

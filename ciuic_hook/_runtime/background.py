@@ -4,6 +4,8 @@ A thread, not a process: the copy stays where it is, hashing, torch's serialisat
 and the writer cannot outlive or die without the rank.
 """
 
+from __future__ import annotations
+
 import threading
 from collections.abc import Callable
 from typing import Generic, TypeVar

@@ -1,20 +1,21 @@
 """Copies a state's tensors into host memory: from a GPU on a stream of its own, beside the next step's passes."""
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterable
 from typing import Any
 
-import torch
+from ciuic_hook._runtime.background import Background
+from ciuic_hook._runtime.snapshots.arena import Device, Tensor
 
-from trainer.runtime.background import Background
-
-Copy = tuple[torch.Tensor, torch.Tensor]  # target, source
+Copy = tuple[Tensor, Tensor]  # target, source
 _PIECE = 1 << 28  # bytes between two signs of progress
 
 
 class Transfer:
     """One set of copies at a time. Until `wait` returns, the sources must not change."""
 
-    def __init__(self, device: torch.device, moved: Callable[[], None]) -> None:
+    def __init__(self, device: Device, moved: Callable[[], None]) -> None:
         self._device = device
         self._moved = moved
         self._stream: Any = None
@@ -23,13 +24,15 @@ class Transfer:
     def start(
         self,
         copies: list[Copy],
-        early: Iterable[torch.Tensor],
+        early: Iterable[Tensor],
         then: Callable[[], None],
     ) -> None:
         """Copy each source to its target, and call `then` when all have arrived: in another thread with a GPU.
 
         Sources among `early` are copied before the next pass, and not kept.
         """
+        import torch
+
         if self._device.type != "cuda":
             self._copy(copies)
             then()

@@ -1,0 +1,127 @@
+"""Liveness of any torch program: optimizer steps, batches and forward calls move the progress counter.
+
+A permanent forward hook would slow down every module call and enter compiled graphs. So a thread sets one only
+when the counter stands still, and it removes itself at the first call. Once anything is compiled it is never set.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+from ciuic_hook import startup
+from ciuic_hook.log import attempt
+from ciuic_hook.patching import is_compiling, wrap
+from ciuic_hook.record import Source
+
+_FEATURE = "activity reporting"
+_INTERVAL_S = 1.0
+STEPPED = threading.Event()  # set by this process's first optimizer step
+
+
+def _tick() -> None:
+    rank = startup.current()
+    if rank is not None and not rank.reports_itself():
+        rank.page.tick()
+        if rank.record.source is Source.PROCESS:
+            rank.update(source=Source.ACTIVITY)
+
+
+def tick() -> None:
+    attempt(_FEATURE, _tick)
+
+
+def optimizer_created() -> None:
+    # A spawned data loader worker runs the top level of the script again.
+    if not startup.is_child() and startup.register():
+        attempt(_FEATURE, start)
+
+
+def optimizer_stepped() -> None:
+    attempt(_FEATURE, _stepped)
+
+
+def _stepped() -> None:
+    if not STEPPED.is_set():
+        STEPPED.set()
+    rank = startup.current()
+    if (rank is None or not rank.record.confirmed) and startup.register(confirmed=True):
+        start()
+    _tick()
+
+
+class _ForwardProbe:
+    """The forward hook that fires once."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._handle: Any = None
+        self._allowed = True
+        self.thread: threading.Thread | None = None
+
+    def arm(self) -> None:
+        with self._lock:
+            compiled = getattr(sys.modules.get("torch._dynamo.convert_frame"), "FRAME_COUNTER", 0)
+            if self._allowed and not compiled and self._handle is None:
+                modules = sys.modules["torch.nn.modules.module"]
+                self._handle = modules.register_module_forward_pre_hook(_before_forward)
+
+    def disarm(self) -> None:
+        with self._lock:
+            if self._handle is not None:
+                self._handle.remove()
+                self._handle = None
+
+    def forbid(self, *_: object) -> None:
+        self._allowed = False
+        self.disarm()
+
+    def after_fork(self) -> None:
+        self._lock, self.thread = threading.RLock(), None
+        self.disarm()
+
+
+_probe = _ForwardProbe()
+os.register_at_fork(after_in_child=_probe.after_fork)
+
+
+def _before_forward(*_: object) -> None:
+    if not is_compiling():
+        _probe.disarm()
+        tick()
+
+
+def watch_compiler(dynamo: Any) -> None:
+    def call_compiled(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        _probe.forbid()
+        tick()
+        return original(*args, **kwargs)
+
+    if not hasattr(dynamo, "on_compile_start"):  # before torch 2.3
+        _probe.forbid()
+        return
+    dynamo.on_compile_start(_probe.forbid)
+    wrap(dynamo.OptimizedModule, "__call__", call_compiled)
+
+
+def start() -> None:
+    """Begin to watch for forward calls in this rank."""
+    if _probe.thread is None:
+        _probe.thread = threading.Thread(target=attempt, args=(_FEATURE, _watch), name="ciuic", daemon=True)
+        _probe.thread.start()
+
+
+def _watch() -> None:
+    rank = startup.current()
+    assert rank is not None
+    counter = rank.page.counter
+    while True:
+        time.sleep(_INTERVAL_S)
+        rank.check_stack_signal()
+        if rank.page.counter == counter and not rank.reports_itself():
+            _probe.arm()
+        counter = rank.page.counter

@@ -1,0 +1,1 @@
+"""The rank's side of in-memory checkpoints."""

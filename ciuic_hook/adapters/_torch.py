@@ -1,0 +1,143 @@
+"""Any torch program: activity, the NaN watch, and the guard against overwriting a checkpoint."""
+
+from __future__ import annotations
+
+import atexit
+import io
+import os
+import sys
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
+
+from ciuic_hook._runtime import activity
+from ciuic_hook._runtime.numerics import Watch, watch
+from ciuic_hook.imports import after_import
+from ciuic_hook.log import attempt
+from ciuic_hook.patching import _wrap_all, is_compiling, wrap
+from ciuic_hook.resume.entries import Kind, newest
+from ciuic_hook.resume.job import current_job
+from ciuic_hook.resume.overwriting import _FEATURE as _GUARDING
+from ciuic_hook.resume.overwriting import _Guard
+
+_TARGETS = ("f", "filename", "checkpoint_id")
+inside: set[str] = set()  # the wrapped calls that have not returned
+
+
+@cache
+def instrument(torch: Any) -> None:
+    guard: _Guard | None = attempt(_GUARDING, _join_job)
+    scaler = "amp.GradScaler" if hasattr(torch.amp, "GradScaler") else "cuda.amp.GradScaler"
+    arounds: dict[str, Callable[..., Any]] = {
+        "optim.Optimizer.__init__": _construct_optimizer,
+        "utils.data.dataloader._BaseDataLoaderIter.__next__": _next_batch,
+        "autograd.backward": _backward,
+        "nn.utils.clip_grad_norm_": _clip,
+        f"{scaler}.update": _update_scale,
+        "save": partial(_save, guard),
+    }
+    _wrap_all(torch, {**arounds, "load": partial(_load, guard)} if guard and guard.protects else arounds)
+    # Also under the names by which they are pickled.
+    torch.nn.utils.clip_grad.clip_grad_norm_ = torch.nn.utils.clip_grad_norm_
+    torch.serialization.save, torch.serialization.load = torch.save, torch.load
+    atexit.register(_at_exit)
+    os.register_at_fork(after_in_child=_after_fork)
+    after_import("torch._dynamo", activity.watch_compiler)
+    sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(_after_optimizer_step)
+
+
+def _join_job() -> _Guard | None:
+    if (job := current_job()) is None:
+        return None
+    settings, restart = job.settings, newest(job.entries(), Kind.RESTART)
+    chooses = not (settings.automatic or settings.pattern or job.at == (1, 1))
+    watch.stops, watch.resumed = settings.stop_on_nan, chooses or bool(restart and restart.path)
+    return _Guard(job)
+
+
+def instrument_saver(module: Any) -> None:
+    """safetensors, and torch's distributed checkpoints."""
+    for name in ("save_file", "save", "async_save"):
+        if hasattr(module, name):
+            wrap(module, name, partial(_save, None))
+
+
+def _construct_optimizer(original: Callable[..., None], optimizer: Any, /, *args: Any, **kwargs: Any) -> None:
+    original(optimizer, *args, **kwargs)
+    watch.run(watch.add, optimizer)
+    activity.optimizer_created()
+
+
+def _next_batch(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    result = original(*args, **kwargs)
+    activity.tick()
+    return result
+
+
+def _after_optimizer_step(optimizer: Any, *_: object) -> None:
+    if not is_compiling():
+        # ZeRO steps its optimizer once for each part of the weights.
+        watch.run(watch.ignore if "engine" in inside else watch.updated, optimizer)
+        activity.optimizer_stepped()
+
+
+def _backward(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+    if "backward" in inside:  # activation checkpointing
+        return original(*args, **kwargs)
+    inside.add("backward")
+    try:
+        original(*args, **kwargs)
+    finally:
+        inside.discard("backward")
+    loss = args[0] if args else kwargs.get("tensors")
+    watch.run(watch.backward, loss[0] if isinstance(loss, (list, tuple)) and len(loss) == 1 else loss)
+    return None
+
+
+def _clip(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    norm = original(*args, **kwargs)
+    watch.run(watch.norm, norm)
+    return norm
+
+
+def _update_scale(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    watch.run(watch.step_over)
+    return original(*args, **kwargs)
+
+
+def _save(guard: _Guard | None, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    target = args[1] if len(args) > 1 else next((kwargs[name] for name in _TARGETS if name in kwargs), None)
+    if isinstance(target, io.BytesIO):  # as for every tensor that is pickled
+        return original(*args, **kwargs)
+    watch.run(watch.saving)
+    if guard is not None:
+        attempt(_GUARDING, guard.saving, target)
+    result = original(*args, **kwargs)
+    if guard is not None:
+        attempt(_GUARDING, guard.saved, target)
+    watch.run(_saved, target)
+    return result
+
+
+def _load(guard: _Guard, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    attempt(_GUARDING, guard.loading, args[0] if args else kwargs.get("f"))
+    return original(*args, **kwargs)
+
+
+def _saved(target: Any) -> None:
+    name = target if isinstance(target, (str, os.PathLike)) else getattr(target, "name", "")
+    path = os.fspath(name) if isinstance(name, (str, os.PathLike)) else ""
+    distributed = os.path.isdir(path)
+    watch.saved(os.path.join(path, ".metadata") if distributed else path, distributed)
+
+
+def _at_exit() -> None:
+    if not hasattr(sys, "last_value"):  # an exception says more, and may have left the device unusable
+        watch.run(watch.finish)
+
+
+def _after_fork() -> None:
+    """A child cannot use its parent's device, and trains only with optimizers that it steps itself."""
+    stops, resumed = watch.stops, watch.resumed
+    Watch.__init__(watch)
+    watch.stops, watch.resumed = stops, resumed
