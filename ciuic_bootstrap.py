@@ -66,7 +66,8 @@ def _is_ours(package: str, path: str | None) -> bool:
 
 def pin() -> None:
     """Resolve ciuic's names to this installation. `sys.path` and the environment stay as they are."""
-    for package in sys.modules.keys() & _PACKAGES:  # a sitecustomize may have imported the project's
+    # A sitecustomize may have imported the project's, or a running job's copy of an older hook.
+    for package in sys.modules.keys() & {*_PACKAGES, "ciuic_hook"}:
         if not _is_ours(package, getattr(sys.modules[package], "__file__", None)):
             for name in [name for name in sys.modules if name.partition(".")[0] == package]:
                 del sys.modules[name]
@@ -88,6 +89,10 @@ def initialize(package: ModuleSpec) -> None:
     sys.meta_path.insert(0, _Project())
     # An editable install of 0.1.0 does not list these.
     sys.meta_path.append(_Installation("ciuic_hook", "ciuic_progress"))
+    # A job that outlives an upgrade has its copy of the hook first on the path, without the newer modules.
+    hook, ours = import_module("ciuic_hook").__path__, os.path.join(_HOME, "ciuic_hook")
+    if ours not in hook:
+        hook.append(ours)
 
 
 if __name__ == "__main__":

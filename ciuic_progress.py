@@ -550,7 +550,15 @@ class _Callback:
         self._events.after(event, control)
 
     def _stop_due(self, step: int) -> bool:
-        return self._stop is not None and self._vote.heard(self._stop.requested) and self._vote.reached(step)
+        try:
+            return (
+                self._stop is not None and self._vote.heard(self._stop.requested) and self._vote.reached(step)
+            )
+        except Exception as error:  # training goes on
+            sys.stderr.write(f"ciuic: saving on request is off: {type(error).__name__}: {error}\n")
+            self._stop = None
+            _offer(self._page, _Capability.SAVE_ON_REQUEST, offered=False)
+            return False
 
 
 def __getattr__(name: str) -> type:

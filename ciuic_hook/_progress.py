@@ -1,4 +1,4 @@
-"""What the hook shares with `ciuic_progress`, from this release's file: a project may have an older copy."""
+"""What the hook shares with `ciuic_progress`, from this release's file: a project or a job may have an older copy."""
 # ruff: noqa: SLF001
 
 import os
@@ -8,11 +8,11 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 import ciuic_progress
-from ciuic_hook.lineage import FOLDER
 
 
 def _load() -> ModuleType:
-    spec = util.spec_from_file_location(f"{__name__}_copy", os.path.join(FOLDER, "ciuic_progress.py"))
+    folder = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+    spec = util.spec_from_file_location(f"{__name__}_copy", os.path.join(folder, "ciuic_progress.py"))
     if spec is None or spec.loader is None or spec.origin == ciuic_progress.__file__:
         return ciuic_progress
     module = sys.modules[spec.name] = util.module_from_spec(spec)
@@ -25,5 +25,6 @@ if TYPE_CHECKING:
 else:
     own = _load()
 
-Capability, StopVote, TrainerEvents = own._Capability, own._StopVote, own._TrainerEvents
+Capability = own._Capability
+StopVote, TrainerEvents = own._StopVote, own._TrainerEvents
 default_store, offer, step_on = own._default_store, own._offer, own._step_on

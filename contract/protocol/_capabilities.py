@@ -3,9 +3,9 @@
 from collections.abc import Iterable
 from functools import cache
 
-from ciuic_progress import _Capability
+from ciuic_hook._progress import Capability
 
-Capability = _Capability
+__all__ = ["Capability", "flags_of", "words_of"]
 
 
 def words_of(flags: Iterable[int]) -> tuple[str, ...]:

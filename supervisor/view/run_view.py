@@ -14,6 +14,7 @@ from supervisor.core.detect.stall import stall_evidence
 from supervisor.core.messages.legacy import failures_of, translate
 from supervisor.core.messages.snapshots import degradation
 from supervisor.core.messages.truncate import one_line
+from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.actions import Action
 from supervisor.core.model.goodput import (
     LostTime,
@@ -72,7 +73,8 @@ class RunView:
         if not (self.config and isinstance(reason, Message) and reason.code == "join.clauses"):
             return reason
         # A pause or cancellation names the checkpoint of that moment, which may be gone by now.
-        saved = newest_checkpoint(self.observation, custom_script=bool(self.config.job.command))
+        recorded = can(self.observation, self.config, Capability.RESUME_RECORD)
+        saved = newest_checkpoint(self.observation, custom_script=not recorded)
         return join(
             saved if code_of(part) == "request.newest_checkpoint" else part for part in reason.args["parts"]
         )
@@ -135,7 +137,7 @@ class RunView:
     @cached_property
     def reports_progress(self) -> bool:
         """False for a custom script that is past its start and has never reported a step."""
-        custom = self.config is not None and bool(self.config.job.command)
+        custom = self.config is not None and not can(self.observation, self.config, Capability.FULL_PROGRESS)
         starting = self.state in {RunState.PENDING, RunState.STARTING}
         return (
             not custom or starting or self.observation.resume_step is not None or steps_recorded(self.history)

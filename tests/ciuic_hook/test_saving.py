@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from ciuic_progress import _StopVote
+from ciuic_progress import NullPage, StopFlag, _Callback, _StopVote
 
 
 class Store(dict):
@@ -44,3 +44,24 @@ def test_all_ranks_stop_at_one_step_whenever_they_hear_and_however_far_apart_the
                 running.remove(rank)
         assert (running, len(set(steps))) == (set(), 1)
         assert skew > 1 or steps[0] <= max(hears) + 1
+
+
+def test_training_with_the_callback_goes_on_when_the_store_fails(monkeypatch, capsys):
+    def lost():
+        raise RuntimeError("connection reset")
+
+    flag = StopFlag()
+    flag.requested = True
+    monkeypatch.setattr(StopFlag, "listen", lambda: flag)
+    monkeypatch.setattr("ciuic_progress.page_from_environment", NullPage)
+    monkeypatch.setattr("ciuic_progress._default_store", lost)
+    callback = _Callback()
+    control = SimpleNamespace(should_training_stop=False, should_save=False, should_evaluate=False)
+    for step, event in enumerate(["on_train_begin", "on_step_end", "on_step_end"]):
+        callback._handle(event, None, SimpleNamespace(global_step=step), control)
+    assert (control.should_save, callback._page.read().step, callback._page.read().capabilities) == (
+        False,
+        2,
+        0,
+    )
+    assert capsys.readouterr().err == "ciuic: saving on request is off: RuntimeError: connection reset\n"

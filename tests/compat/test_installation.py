@@ -1,6 +1,9 @@
 """The stored archives and schemas are those of the released commits."""
 
+import os
+import shutil
 import subprocess
+import sys
 import tarfile
 from io import BytesIO
 
@@ -33,3 +36,20 @@ def test_the_frozen_schemas_equal_those_in_the_archive():
     assert {f"supervisor/schemas/{path.name}": path.read_bytes() for path in folder.iterdir()} == {
         name: content for name, content in archive.items() if name.startswith("supervisor/schemas/")
     }
+
+
+@pytest.mark.parametrize("hook", ["1", "0"])
+def test_ciuic_works_in_a_job_whose_copy_of_the_hook_is_a_released_one(tmp_path, hook):
+    for name, content in contents(source("04f725d")).items():
+        if name.startswith(("ciuic_hook/", "ciuic_progress")):
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).write_bytes(content)
+    shutil.copy(tmp_path / "ciuic_hook/chain.py", tmp_path / "sitecustomize.py")
+    job = {"PYTHONPATH": str(tmp_path), "CIUIC_RANKS": str(tmp_path), "CIUIC_NODE": "n", "CIUIC_HOOK": hook}
+    program = (
+        "import contract.checkpoints.manifest, contract.protocol._capabilities, contract.snapshots.client"
+    )
+    for arguments in (["-c", program], ["-m", "ciuic", "status", "--root", tmp_path]):
+        command = [sys.executable, "-P", *arguments]
+        done = subprocess.run(command, env=os.environ | job, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr
