@@ -31,11 +31,13 @@ class OutputProgress:
             int, tuple[bytes, bool]
         ] = {}  # by stream: the unfinished line, and whether it is redrawn
         self._needed = True
+        self._final = False
 
     def feed(self, stream: int, data: bytes) -> None:
         """Take raw output. A progress bar ends no line, so an unfinished one after a carriage return counts."""
         self.written_at = self._now
         if not self._needed and self._numerics.watched:
+            self._tails.pop(stream, None)  # or its old step would be read once the ranks have exited
             return
         tail, redrawn = self._tails.get(stream, (b"", False))
         *pieces, tail = _BREAK.split(tail + data)
@@ -49,6 +51,10 @@ class OutputProgress:
         """The ranks have exited, so the silence that follows is no hang."""
         self._logged = self._logged and replace(self._logged, finished=True)
 
+    def forget(self) -> None:
+        """The program has ended, and its ranks have told their last step themselves."""
+        self._final = True
+
     def assign(self, workers: Iterable[Watched], now: float) -> None:
         """Give the newest mark to the lowest rank, unless some rank knows better."""
         ordered = sorted(workers, key=lambda worker: worker.rank)
@@ -58,7 +64,7 @@ class OutputProgress:
             self._logged, self._step, page = None, exact.reading.step, exact.reading
             if exact.source is Source.PROGRAM and (page.has_loss or math.isfinite(page.loss)):
                 self._numerics.take(page.step, page.loss, None, self._now, source="program")
-        self._now = now
+        self._now, self._logged = now, None if self._final else self._logged
         for index, worker in enumerate(ordered):
             worker.logged = self._logged if index == 0 and worker.source not in EXACT else None
 

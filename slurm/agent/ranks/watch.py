@@ -26,7 +26,7 @@ from slurm.agent.ranks.discovery import (
     numbered_twice,
     started_twice,
 )
-from slurm.agent.ranks.output_progress import OutputProgress
+from slurm.agent.ranks.output_progress import EXACT, OutputProgress
 from slurm.agent.ranks.survey import Survey
 from slurm.agent.ranks.tracker import Rank, RankTracker, source_of
 from slurm.agent.ranks.transcript import Transcript
@@ -195,6 +195,8 @@ class ScriptWatch:
         """The command has ended well, or is to be ended after a save request."""
         self.outcome = code
         step, source = self._furthest
+        if source in EXACT:  # a bar is drawn only now and then, so its last step may be an earlier one
+            self._output.forget()
         self.exits.append(
             replace(self._command_exit.record(code, now), step=step, source=source, last_lines=())
         )

@@ -2,6 +2,7 @@
 
 import os
 import signal
+from unittest.mock import Mock
 
 import pytest
 
@@ -113,6 +114,28 @@ def test_a_bar_counts_before_its_line_ends(tmp_path):
     progress.assign([worker], 1.0)
     worker.page.close()
     assert (worker.position.source, worker.position.step) == (Source.LOG, 2)
+
+
+@pytest.mark.parametrize("late", [b"\n", b"\r 40%|##  | 4/10 [00:03<00:08,  1.00it/s]"])
+def test_a_bar_does_not_replace_the_last_step_that_the_ranks_reported(tmp_path, late):
+    def watched(source, step):
+        worker = new_worker(tmp_path / source.value, None, rank=0, local_rank=0, now=0.0)
+        worker.page.mark(step=step, phase=Phase.DATA)
+        worker.source, worker.reading = source, worker.page.read()
+        worker.page.close()
+        return worker
+
+    rank, command = watched(Source.FRAMEWORK, 9), watched(Source.PROCESS, 0)
+    progress = OutputProgress("", 0.0, Mock(watched=True))
+    progress.feed(0, b"\r 30%|#   | 3/10 [00:01<00:09,  1.00it/s]")
+    progress.assign([rank], 1.0)
+    progress.feed(0, b"\r 40%|#   | 4/10 [00:02<00:09,  1.00it/s]")
+    progress.assign([command], 2.0)
+    progress.feed(0, late)
+    if late.strip():
+        progress.forget()
+    progress.assign([command], 3.0)
+    assert command.position.step == 0
 
 
 def test_32_stopped_ranks_fit_a_heartbeat():
