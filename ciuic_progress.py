@@ -14,6 +14,7 @@ reports are discarded.
             raise SystemExit(ExitCode.SAVED)
 
 With Hugging Face transformers, `Trainer(..., callbacks=[ciuic_progress.Progress()])` does all of this.
+A hand-written torch loop also gets snapshots and resumes by itself with `keep`.
 
 The progress record is 4 KiB of shared memory. A report is a few 8-byte stores and no system call. The counter is
 stored last, so a reader that sees a new counter also sees the values that belong to it.
@@ -30,10 +31,11 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum, IntFlag
 from functools import partialmethod
+from importlib import import_module
 from pathlib import Path
 from time import monotonic_ns, sleep
 from types import FrameType
@@ -559,6 +561,74 @@ class _Callback:
             self._stop = None
             _offer(self._page, _Capability.SAVE_ON_REQUEST, offered=False)
             return False
+
+
+class KeptState:
+    """What `keep` returns. `step`: the number of steps that are complete."""
+
+    def __init__(self, loop: Any, loader: Any) -> None:
+        self.step: int = loop.step if loop else 0
+        self._loop, self._loader = loop, loader
+        self._page = NullPage() if loop else page_from_environment()
+        self._batches: Iterator[Any] | None = None
+
+    def steps(self, total: int) -> Iterator[int]:
+        """The remaining steps of `range(total)`. Between two of them the state is saved, if that is due."""
+        for step in self._loop.steps(total) if self._loop else range(self.step, total):
+            self._page.mark(step=step, phase=Phase.UNKNOWN)
+            yield step
+            self.step = step + 1
+        self._page.mark(step=self.step, phase=Phase.EXIT)
+
+    def batch(self) -> Any:
+        """The next batch of the object that was kept as `loader`, epoch after epoch."""
+        if self._loader is None:
+            raise ValueError("batch() needs keep(loader=...)")
+        self._batches = self._batches or self._epochs()
+        return next(self._batches)
+
+    def report(self, loss: Any) -> None:
+        """Show this step's loss. Under the hook, a tensor on a GPU is read without waiting for it."""
+        if self._loop:
+            self._loop.report(loss)
+        else:
+            self._page.report(loss=float(loss.detach() if hasattr(loss, "detach") else loss), tokens=0)
+
+    def _epochs(self) -> Iterator[Any]:
+        epoch = empty = 0
+        while empty < 2:  # a restored epoch may have no batch left
+            if hasattr(getattr(self._loader, "sampler", None), "set_epoch"):
+                self._loader.sampler.set_epoch(epoch)
+            epoch, empty = epoch + 1, empty + 1
+            for batch in self._loader:
+                empty = 0
+                yield batch
+        raise ValueError("the loader has no batches")
+
+
+def keep(*, folder: str | os.PathLike[str] = "", save_steps: int = 500, **objects: Any) -> KeptState:
+    """Restore these objects after a restart, and keep their state from now on. Every rank calls it.
+
+    Each is a DataLoader, a DeepSpeed engine, a dict, a `torch.Generator`, or has `state_dict` and `load_state_dict`.
+    Checkpoints go to `folder`, by default `ciuic-checkpoints/RUN`: every `save_steps` steps (0: never), at the end
+    and on request. Without the start-up hook nothing is saved or restored.
+    """
+    for name, item in objects.items():
+        if not (
+            isinstance(item, dict)
+            or any(hasattr(item, mark) for mark in ("load_state_dict", "set_state", "dataset"))
+        ):
+            raise TypeError(
+                f"keep() cannot restore {name}, a {type(item).__name__}; put plain values into a dict"
+            )
+    loop = None
+    if "ciuic_hook.startup" in sys.modules:
+        loop = import_module("ciuic_hook.adapters._loop").open_loop(objects, os.fspath(folder), save_steps)
+    if loop is None and "CIUIC_RUN_DIR" in os.environ:
+        sys.stderr.write(
+            "ciuic: keep() saves and restores nothing here, because the start-up hook is not active\n"
+        )
+    return KeptState(loop, objects.get("loader"))
 
 
 def __getattr__(name: str) -> type:

@@ -26,11 +26,10 @@ AnyVotes = TypeVar("AnyVotes", bound=Any)
 
 
 class Ranks:
-    """The ranks of one training. They talk through torch's key-value store, so no collective is added."""
+    """The ranks of one training. They talk through torch's key-value store."""
 
     def __init__(self, rank: int, size: int, prefix: str) -> None:
-        self.first = rank == 0
-        self._size = size
+        self.rank, self.size, self.first = rank, size, rank == 0
         self._prefix = f"ciuic/{prefix}/"
         self._store: Any = default_store() if size > 1 else None
 
@@ -51,4 +50,30 @@ class Ranks:
         """True on exactly one rank, once all have called it. Never waits."""
         if self._store is None:
             return self.first
-        return bool(self._store.add(self._prefix + key, 1) == self._size)
+        return bool(self._store.add(self._prefix + key, 1) == self.size)
+
+    def all_arrived(self, key: str) -> bool:
+        """Whether all ranks have called `arrives_last`. The first to ask fixes the answer for all."""
+        if self._store is None:
+            return self.size == 1
+        key = self._prefix + key
+        answer = "yes" if self._store.add(key, 0) == self.size else "no"
+        return bool(self._store.compare_set(f"{key}/all", "", answer) == b"yes")
+
+    def all_true(self, key: str, value: bool, seconds: float) -> bool:
+        """Waits for all ranks, unless one says no."""
+        if not value or self.arrives_last(key):
+            self.publish(f"{key}/all", value)
+            return value
+        return bool(self.receive(f"{key}/all", seconds))
+
+    def highest(self, values: list[int], device: Any) -> list[int]:
+        """The maximum of each value over all ranks. Unlike the rest, this is a collective."""
+        if self.size == 1:
+            return values
+        import torch
+
+        backends = str(torch.distributed.get_backend()).lower()
+        tensor = torch.tensor(values, device="cpu" if "gloo" in backends else device)
+        torch.distributed.all_reduce(tensor, torch.distributed.ReduceOp.MAX)
+        return list(tensor.tolist())

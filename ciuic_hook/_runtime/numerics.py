@@ -143,6 +143,12 @@ class Watch:
         if threading.get_ident() == self._thread:
             self._settle(_SAVE_WAIT_S)
 
+    def is_broken(self) -> bool:
+        """For a snapshot: checks the weights now, and leaves a program its chance to repair them."""
+        self._check(self._completed())
+        self._reads.wait(_SAVE_WAIT_S)
+        return self.broken
+
     def saved(self, path: str, by_all: bool) -> None:
         """Report the file as finite if the check before it covered all that it can hold.
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from ciuic_hook._runtime import activity
 from ciuic_hook._runtime.numerics import Watch, watch
+from ciuic_hook._runtime.snapshots import capture
 from ciuic_hook.imports import after_import
 from ciuic_hook.log import attempt
 from ciuic_hook.patching import _wrap_all, is_compiling, wrap
@@ -34,7 +35,7 @@ def instrument(torch: Any) -> None:
         "autograd.backward": _backward,
         "nn.utils.clip_grad_norm_": _clip,
         f"{scaler}.update": _update_scale,
-        "save": partial(_save, guard),
+        "save": partial(_save, guard, "save"),
     }
     _wrap_all(torch, {**arounds, "load": partial(_load, guard)} if guard and guard.protects else arounds)
     # Also under the names by which they are pickled.
@@ -59,7 +60,7 @@ def instrument_saver(module: Any) -> None:
     """safetensors, and torch's distributed checkpoints."""
     for name in ("save_file", "save", "async_save"):
         if hasattr(module, name):
-            wrap(module, name, partial(_save, None))
+            wrap(module, name, partial(_save, None, name))
 
 
 def _construct_optimizer(original: Callable[..., None], optimizer: Any, /, *args: Any, **kwargs: Any) -> None:
@@ -105,10 +106,14 @@ def _update_scale(original: Callable[..., Any], /, *args: Any, **kwargs: Any) ->
     return original(*args, **kwargs)
 
 
-def _save(guard: _Guard | None, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def _save(
+    guard: _Guard | None, function: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
     target = args[1] if len(args) > 1 else next((kwargs[name] for name in _TARGETS if name in kwargs), None)
     if isinstance(target, io.BytesIO):  # as for every tensor that is pickled
         return original(*args, **kwargs)
+    if capture.capturing():
+        return None if capture.intercept(function, target, args, kwargs) else original(*args, **kwargs)
     watch.run(watch.saving)
     if guard is not None:
         attempt(_GUARDING, guard.saving, target)

@@ -10,6 +10,7 @@ from functools import cache, partial
 from typing import Any
 
 from ciuic_hook._runtime.numerics import watch
+from ciuic_hook._runtime.snapshots.capture import capturing
 from ciuic_hook.adapters._torch import inside
 from ciuic_hook.log import attempt
 from ciuic_hook.patching import _wrap_all
@@ -216,6 +217,8 @@ def _train_batch(original: Callable[..., Any], engine: Any, /, *args: Any, **kwa
 def _save(
     original: Callable[..., Any], engine: Any, /, save_dir: Any, tag: Any = None, *args: Any, **kwargs: Any
 ) -> Any:
+    if capturing():
+        return original(engine, save_dir, tag, *args, **kwargs)
     attempt(_FEATURE, _follower.enter, Phase.SAVE)
     place = _record(_Checkpoints.before_save, engine, save_dir, tag)
     result = original(engine, save_dir, tag, *args, **kwargs)  # ends with a barrier

@@ -19,9 +19,12 @@ from typing import Any
 from ciuic_hook import saving
 from ciuic_hook._progress import TrainerEvents, default_store
 from ciuic_hook._runtime.numerics import watch
+from ciuic_hook.adapters._state.trainer import TrainerProgram
 from ciuic_hook.log import attempt, note
 from ciuic_hook.patching import _wrap_all, wrap
 from ciuic_hook.resume import listing
+from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
+from ciuic_hook.resume._snapshots import Snapshots
 from ciuic_hook.resume.entries import Kind
 from ciuic_hook.resume.job import Job, _in_framework, current_job
 from ciuic_hook.resume.training import Training as Resumable
@@ -181,8 +184,17 @@ class _Call:
         )
         training.choose(start, lambda: _requested(argument, self._folder))
         self.entered = False
-        self._own = training.save is not None and job.settings.automatic
-        self.checkpoint = training.save.path if training.save and self._own else training.requested
+        self._program = TrainerProgram(
+            trainer, training.save.path if training.save else "", _place(trainer)[0]
+        )
+        self._snapshots: Snapshots | None = attempt(_SNAPSHOTS, training._open_snapshots, self._program)  # noqa: SLF001
+        in_memory = self._snapshots.path if self._snapshots else ""
+        self._private = self._snapshots.private if self._snapshots else {}
+        self._step = -1  # of the last call between two steps
+        self._own = bool(in_memory or training.save) and job.settings.automatic
+        self.checkpoint = in_memory or (
+            training.save.path if training.save and self._own else training.requested
+        )
         self.replaces = self._own or (bool(argument) and job.at != (1, 1))
         if self._own and getattr(args, "resume_only_model", False):  # ms-swift's; meant for the named one
             args.resume_only_model = False
@@ -194,11 +206,16 @@ class _Call:
         save = getattr(trainer, "_save_checkpoint", None)
         if outer is None and save is not None:
             self._patch("_save_checkpoint", _saving(trainer, save))
+        between = getattr(trainer, "_maybe_log_save_evaluate", None)
+        if outer is None and between is not None and self._snapshots is not None:
+            self._patch("_maybe_log_save_evaluate", functools.partial(self._between_steps, between))
         try:
-            with _in_framework(self._job):
+            with _in_framework(self._job), _own_globals() if self._own else contextlib.nullcontext():
                 yield
             attempt(_RESUMING, lambda: self._training.finished(trainer.state.global_step))
         finally:
+            if self._snapshots is not None:
+                attempt("closing snapshots", self._snapshots.close)
             for name, before in self._patched.items():
                 vars(trainer).pop(name, None)
                 vars(trainer).update({} if before is None else {name: before})
@@ -207,6 +224,34 @@ class _Call:
             else:
                 _calls[id(trainer)] = outer
 
+    def _between_steps(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Trainer calls this after each step and each epoch. A snapshot follows the evaluation and the save."""
+        self._program.loss = loss = args[0] if args else kwargs.get("tr_loss")
+        if "loss" in self._private:
+            attempt(_SNAPSHOTS, self._continue_sum, loss)
+        result = original(*args, **kwargs)
+        if self._snapshots is not None and attempt(_SNAPSHOTS, self._can_resume_here):
+            self._snapshots.between_steps(self._step)
+        return result
+
+    def _continue_sum(self, loss: Any) -> None:
+        """The next logged loss is then the mean over the same steps as without the restart."""
+        private, self._private = self._private, {}
+        loss.add_(private["loss"].to(loss.device))
+        self._trainer._globalstep_last_logged = private["logged"]  # noqa: SLF001
+        self._trainer.current_flos += private["flos"]
+
+    def _can_resume_here(self) -> bool:
+        """A resume from an epoch's last step would skip what follows the epoch, so that snapshot waits for it."""
+        state, control = self._trainer.state, self._trainer.control
+        ended, self._step = self._step == state.global_step, state.global_step
+        if control.should_training_stop or not self.entered:
+            return False
+        whole = (state.epoch or 0) % 1 == 0
+        if ended and not whole:
+            self._program.inexact = "its epochs do not have the length that Trainer assumes"
+        return ended or not (whole or control.should_epoch_stop)
+
     def before_save(self) -> None:
         step = self._trainer.state.global_step
         self._counts[step] += 1
@@ -214,6 +259,7 @@ class _Call:
 
     def after_save(self) -> None:
         step = self._trainer.state.global_step
+        self._program.saved(self._path(step))
         if not self._training.is_last(f"{step}/{self._counts[step]}") or self._obstacle:
             return
         if os.path.exists(os.path.join(self._path(step), _STATE)):
@@ -227,7 +273,7 @@ class _Call:
         vars(self._trainer)[name] = method
 
     def _path(self, step: int) -> str:
-        return os.path.join(os.path.abspath(self._trainer.args.output_dir), f"checkpoint-{step}")
+        return self._program.path(step)
 
     def began(self, handler: Any, state: Any, control: Any) -> None:
         if handler is not self._trainer.callback_handler:
@@ -235,11 +281,16 @@ class _Call:
         scheduler = handler.lr_scheduler
         step, last = state.global_step, self._training.last_step
         self._training.began(step)
+        if self._snapshots is None or self._snapshots.step != step:
+            self._private = {}
+        elif hasattr(self._trainer, "_tr_loss"):  # before transformers 5 it is a local variable
+            self._continue_sum(self._trainer._tr_loss)  # noqa: SLF001
         stopped_early = last is not None and step >= last
         if self._own and (step >= state.max_steps or stopped_early):  # Trainer would do one more step
             control.should_training_stop = True
             self._patch("get_batch_samples", lambda *_args, **_kwargs: ([], None))
-        if not self._own or not getattr(self._trainer.args, "save_only_model", False):
+        in_memory = self._snapshots is not None and self._snapshots.step == step
+        if in_memory or not self._own or not getattr(self._trainer.args, "save_only_model", False):
             return
         note("save_only_model: the optimizer starts afresh; weights, step and learning rate continue")
         if scheduler is not None and not inspect.signature(scheduler.step).parameters.get("metrics"):
@@ -270,9 +321,31 @@ def _place(trainer: Any) -> tuple[int, int]:
 
 
 def _obstacle(trainer: Any) -> str:
-    """Trainer cannot load a sharded model from a checkpoint without optimizer state."""
+    """Trainer cannot load a sharded model from a checkpoint without optimizer state, nor any with an old torch."""
+    try:
+        vars(sys.modules["transformers.trainer"]).get("check_torch_load_is_safe", bool)()
+    except ValueError:
+        config = getattr(getattr(trainer.args, "hf_deepspeed_config", None), "config", {})
+        if "scheduler" not in config and not getattr(
+            trainer.args, "save_only_model", False
+        ):  # else it loads neither
+            return "old_torch"
     sharded = getattr(trainer, "is_deepspeed_enabled", False) or getattr(trainer, "is_fsdp_enabled", False)
     return "save_only_model" if sharded and getattr(trainer.args, "save_only_model", False) else ""
+
+
+@contextlib.contextmanager
+def _own_globals() -> Iterator[None]:
+    """Before 4.47, transformers cannot read the NumPy arrays in its own `rng_state.pth` with torch 2.6 or later."""
+    serialization, numpy = sys.modules["torch"].serialization, sys.modules["numpy"]
+    if hasattr(sys.modules["transformers.trainer"], "safe_globals") or not hasattr(
+        serialization, "safe_globals"
+    ):
+        yield
+        return
+    array = numpy.zeros(1, "uint32")
+    with serialization.safe_globals([array.__reduce__()[0], numpy.ndarray, numpy.dtype, type(array.dtype)]):
+        yield
 
 
 def _signature(trainer: Any) -> str:

@@ -16,8 +16,11 @@ from typing import Any
 
 from ciuic_hook import saving
 from ciuic_hook._runtime.numerics import watch
+from ciuic_hook.adapters._state.lightning import LightningProgram, checkpoint_path
 from ciuic_hook.log import attempt
 from ciuic_hook.patching import _wrap_all
+from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
+from ciuic_hook.resume._snapshots import Snapshots
 from ciuic_hook.resume.entries import Kind
 from ciuic_hook.resume.job import Job, _in_framework, current_job
 from ciuic_hook.resume.protection import detach
@@ -91,11 +94,7 @@ class _Listener:
         previous, self.step = self.step, trainer.global_step
         if self.request is None or self.step == previous or 0 <= trainer.max_steps <= self.step:
             return ""
-        if not self.request.due(self.step):
-            return ""
-        folder = getattr(trainer.checkpoint_callback, "dirpath", None)
-        folder = folder or os.path.join(trainer.default_root_dir, "checkpoints")
-        return os.path.join(folder, f"ciuic-step={self.step}.ckpt")
+        return checkpoint_path(trainer, self.step) if self.request.due(self.step) else ""
 
     def save_and_leave(self, path: str) -> None:
         assert self.request is not None
@@ -113,6 +112,63 @@ class _Listener:
         attempt("stack dumps", self.progress.rank.offer_stacks)
 
 
+class _Memory:
+    """The snapshots of one call of `fit`."""
+
+    def __init__(self, trainer: Any, program: LightningProgram, snapshots: Snapshots) -> None:
+        self.program, self.snapshots = program, snapshots
+        self.validated = False  # after the current batch
+        self._trainer, self._step, self._resumes = trainer, snapshots.step, bool(snapshots.path)
+        program.restore(snapshots.private)
+
+    @classmethod
+    def open(cls, trainer: Any, training: Resumable) -> _Memory | None:
+        program = LightningProgram(trainer)
+        if (snapshots := training._open_snapshots(program)) is None:  # noqa: SLF001
+            program.position.close()
+            return None
+        memory = _memories[id(trainer)] = cls(trainer, program, snapshots)
+        return memory
+
+    def begin_epoch(self) -> None:
+        """Lightning does not announce an epoch that it resumes, although programs prepare for each there."""
+        trainer, (resumes, self._resumes) = self._trainer, (self._resumes, False)
+        if resumes and getattr(trainer.fit_loop, "restarted_mid_epoch", False):
+            calls = sys.modules[type(trainer.fit_loop).__module__].call
+            calls._call_callback_hooks(trainer, "on_train_epoch_start")  # noqa: SLF001
+            calls._call_lightning_module_hook(trainer, "on_train_epoch_start")  # noqa: SLF001
+
+    def can_resume_here(self, loop: Any) -> bool:
+        """Not between accumulated batches, and not where a resume would repeat or skip a validation or an epoch's end."""
+        trainer = self._trainer
+        previous, self._step = self._step, trainer.global_step
+        validated, self.validated = self.validated, False
+        ends = trainer.should_stop or loop.done or trainer.is_last_batch
+        return self._step > max(0, previous) and not (validated or ends)
+
+    def close(self) -> None:
+        self.program.position.close()
+        self.snapshots.close()
+
+
+_memories: dict[int, _Memory] = {}  # by the id of the trainer
+
+
+def _begin_epoch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
+    if (memory := _memories.get(id(loop.trainer))) is not None:
+        memory.begin_epoch()
+        attempt("restoring the data position", memory.program.before_epoch)
+    return original(loop, *args, **kwargs)
+
+
+def _end_batch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
+    result = original(loop, *args, **kwargs)
+    memory = _memories.get(id(loop.trainer))
+    if memory is not None and attempt(_SNAPSHOTS, memory.can_resume_here, loop):
+        memory.snapshots.between_steps(loop.trainer.global_step)
+    return result
+
+
 @cache
 def instrument(module: Any) -> None:
     """`module` defines the Trainer. Unlike `fit`, `_run` runs in the ranks that a strategy spawns."""
@@ -123,6 +179,9 @@ def instrument(module: Any) -> None:
     connectors = vars(sys.modules[f"{module.__package__}.connectors.checkpoint_connector"])
     connector = connectors.get("_CheckpointConnector") or connectors["CheckpointConnector"]
     _wrap_all(connector, {"_restore_modules_and_callbacks": _restore})
+    loops = sys.modules.get(module.__package__.replace(".trainer", ".loops.training_epoch_loop"))
+    if loops is not None:
+        _wrap_all(loops._TrainingEpochLoop, {"on_run_start": _begin_epoch, "on_advance_end": _end_batch})  # noqa: SLF001
 
 
 def _run(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -134,6 +193,8 @@ def _run(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: An
             result = original(trainer, *args, **kwargs)
     finally:
         training = _trainings.pop(id(trainer), None)
+        if (memory := _memories.pop(id(trainer), None)) is not None:
+            attempt("closing snapshots", memory.close)
         if listener is not None:
             attempt("closing a training", listener.close)
     if training is not None:
@@ -143,6 +204,8 @@ def _run(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: An
 
 def _call_hooks(original: Callable[..., Any], trainer: Any, event: str, /, *args: Any, **kwargs: Any) -> Any:
     listener = _Listener.active
+    if event == "on_validation_end" and id(trainer) in _memories:
+        _memories[id(trainer)].validated = True
     if listener is None or listener.trainer is not trainer:
         return original(trainer, event, *args, **kwargs)
     attempt(_FEATURE, listener.before, event, args)
@@ -179,8 +242,10 @@ def _choose(job: Job, trainer: Any, bound: inspect.BoundArguments) -> Resumable:
     )
     training = Resumable(job, trainer.global_rank, trainer.world_size)
     training.choose(start, lambda: str(named) if named else None)
-    if training.save is not None and job.settings.automatic:
-        bound.arguments["checkpoint_path"] = training.save.path
+    memory = attempt(_SNAPSHOTS, _Memory.open, trainer, training)
+    own = (memory and memory.snapshots.path) or (training.save and training.save.path)
+    if own and job.settings.automatic:
+        bound.arguments["checkpoint_path"] = own
         # The run's own file may hold any hyperparameters. A program that asks for safe loading keeps it.
         if "weights_only" in bound.signature.parameters and bound.arguments.get("weights_only") is None:
             bound.arguments["weights_only"] = False

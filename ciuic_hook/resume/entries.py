@@ -43,6 +43,7 @@ class Kind(str, Enum):
     FOREIGN = "foreign"  # `path` was written between two jobs of the run
     BEHIND = "behind"  # the program started before the checkpoint `path`, which is kept at `kept`
     DOUBTED = "doubted"  # the checkpoint whose entry is `save` may hold NaN
+    LOADING = "loading"  # the generation is about to load the snapshot `save`
 
 
 @dataclass(frozen=True)
@@ -66,6 +67,7 @@ class Entry:
     repeat: bool = False  # STARTED: the training had finished before
     rewritten: bool = False  # SAVED: the program has reused a name, so its numbers do not order its saves
     launch: str = ""  # STARTED: tells apart the restarts that torchrun makes by itself
+    source: dict[str, Any] = field(default_factory=dict)  # STARTED: its `tier`, and why no newer snapshot
 
     @property
     def name(self) -> str:
@@ -85,6 +87,8 @@ class Settings:
     automatic: bool = True  # false: the program chooses its checkpoint
     pattern: bool = False  # whether `foreign_glob` is set
     stop_on_nan: bool = False  # whether weights that are not finite end a rank
+    snapshot_socket: str = ""  # of this node's snapshot server, if it has one
+    snapshot_interval: int = 0  # in steps; 0 adapts it
 
 
 def mailbox(directory: str, node: str) -> str:

@@ -7,12 +7,14 @@ import os
 import sys
 from collections.abc import Callable
 from dataclasses import asdict, replace
+from functools import partial
 from typing import Any
 
 from ciuic_hook._runtime.agreement import Ranks
 from ciuic_hook._runtime.choice import Rules, Tier
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook.log import note
+from ciuic_hook.resume._snapshots import Program, Snapshots
 from ciuic_hook.resume.entries import Entry, Kind, _resume_point, entry_from, newest, of_kind, unfinished
 from ciuic_hook.resume.job import Job, stop
 from ciuic_hook.resume.matching import recognize
@@ -20,6 +22,7 @@ from ciuic_hook.resume.protection import damaged, detach, stamps
 
 _DECISION_S = 7200.0  # rank 0 may still be preparing data
 _DETACH_S = 60.0
+_SAVING, _SAVED, _FLUSHED, _FINISHED = _SERIALS = range(4)  # the order of entries after each save
 
 
 class Training:
@@ -34,6 +37,7 @@ class Training:
         self._saves = 0
         self.save: Entry | None = None
         self.requested: str | None = None
+        self._snapshots: Snapshots | None = None
 
     def choose(self, start: Entry, requested: Callable[[], str | None]) -> None:
         """Decide where to resume. `requested` gives the checkpoint that the program itself names."""
@@ -57,6 +61,14 @@ class Training:
         if self._ranks.first:
             self._job.report(replace(self._start, step=None))
 
+    def _open_snapshots(self, program: Program) -> Snapshots | None:
+        """After `choose`, on every rank. Its `path` is the snapshot to load in place of `save`, if there is one."""
+        if self._job.settings.snapshot_socket and not self._start.reason:
+            serial = partial(self._serial, _FLUSHED)
+            self._snapshots = Snapshots(self._job, self._ranks, self._start, program, serial)
+            self._snapshots.restore(self.save, _DECISION_S)
+        return self._snapshots
+
     @property
     def last_step(self) -> int | None:
         """Where this training ended in an earlier start."""
@@ -69,8 +81,12 @@ class Training:
         save, job = self.save, self._job
         if save is not None and job.settings.protect and step < (save.step or 0) and not self._start.repeat:
             stop(job.refusal(Kind.BEHIND, save))
-        job.report(replace(self._start, serial=self._start.serial + 1, step=step))
-        if save is not None and job.settings.automatic:
+        snapshots = self._snapshots
+        source = snapshots.source(step, on_disk=save is not None) if snapshots else {}
+        job.report(replace(self._start, serial=self._start.serial + 1, step=step, source=source))
+        if snapshots and snapshots.step == step:
+            note(f"resuming from a snapshot in memory (step {step})")
+        elif save is not None and job.settings.automatic:
             note(f"resuming from {save.path} (step {step})")
 
     def before_save(self, path: str, key: str = "") -> None:
@@ -79,7 +95,7 @@ class Training:
         self._saves += 1
         if self._ranks.first:
             try:
-                self._job.report(self._entry(Kind.SAVING, path, 0))
+                self._job.report(self._entry(Kind.SAVING, path, _SAVING))
                 detach(path)
             finally:
                 if key:
@@ -93,25 +109,32 @@ class Training:
 
     def saved(self, path: str, step: int, *, shared: bool = True) -> None:
         """Report a complete checkpoint. Without `shared`, its files differ by node and are not protected."""
-        save = self._entry(Kind.SAVED, path, 1)
+        save = self._entry(Kind.SAVED, path, _SAVED)
         self._job.saved(replace(save, step=step, files=stamps(save.folder, [path]) if shared else {}))
 
     def cannot_resume(self, reason: str) -> None:
         start = self._start
-        self._job.report(replace(start, serial=start.serial + 2 * self._saves + 1, step=None, reason=reason))
+        self._job.report(replace(start, serial=self._serial(_SAVED), step=None, reason=reason))
 
     def finished(self, step: int) -> None:
         if self._ranks.first:
-            self._job.report(replace(self._entry(Kind.FINISHED, self._start.folder, 2), step=step))
+            self._job.report(replace(self._entry(Kind.FINISHED, self._start.folder, _FINISHED), step=step))
             atexit.register(self._release)
 
-    def _entry(self, kind: Kind, path: str, offset: int) -> Entry:
+    def _serial(self, offset: int) -> int:
         """Serials count from rank 0's clock, so they are in order whichever host reports."""
+        return self._start.serial + len(_SERIALS) * self._saves + offset
+
+    def _entry(self, kind: Kind, path: str, offset: int) -> Entry:
         start, folder = self._start, os.path.dirname(path)
         self._folders.add(folder)
-        serial = start.serial + 2 * self._saves + offset
         return self._job.entry(
-            kind, serial=serial, training=start.training, framework=start.framework, folder=folder, path=path
+            kind,
+            serial=self._serial(offset),
+            training=start.training,
+            framework=start.framework,
+            folder=folder,
+            path=path,
         )
 
     def _release(self) -> None:
@@ -136,8 +159,8 @@ class Training:
         save, wanted = _resume_point(entries, of_kind(entries, Kind.SAVED, training), rules, self._usable)
         if save is None and wanted is not None and rules.newest_only:
             save = job.refusal(Kind.LOST, wanted)
-        partial = [item for item in unfinished(entries) if item.training == training]
-        for item in partial if self._ranks.first else ():
+        begun = [item for item in unfinished(entries) if item.training == training]
+        for item in begun if self._ranks.first else ():
             if os.path.exists(item.path):
                 note(
                     f"moved the incomplete {item.path} to {job.protection.set_aside(item.folder, [item.path])}"

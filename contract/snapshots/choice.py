@@ -51,6 +51,7 @@ class Criteria:
     skip_windows: Collection[tuple[int, int]] = ()
     resumes: Mapping[tuple[int, int], int] = field(default_factory=dict)
     newer_than: int = -1
+    training: str = ""  # of a custom script
 
     def allow(self, part: Part) -> bool:
         """Apart from `newer_than`."""
@@ -127,7 +128,8 @@ def _candidates(
     copies: dict[tuple[str, str], list[str]] = defaultdict(list)
     for node, inventory in inventories.items():
         for part in inventory.parts:
-            snapshots[part.name][part.rank] = part
+            if part.manifest.facts.get("training", "") == criteria.training:
+                snapshots[part.name][part.rank] = part
         for key in inventory.held - inventory.damaged:
             copies[key].append(node)
     found = []
@@ -151,6 +153,8 @@ def _candidates(
 def _best_first(nodes: Iterable[str], part: Part, members: Sequence[str], size: int) -> tuple[str, ...]:
     """The node that will read the file, then the one that wrote it, then other members."""
     reader = members[part.rank * len(members) // size] if members else ""
+    if "training" in part.manifest.facts and part.node in members:
+        reader = part.node
     return tuple(
         sorted(nodes, key=lambda node: (node != reader, node != part.node, node not in members, node))
     )
@@ -158,11 +162,20 @@ def _best_first(nodes: Iterable[str], part: Part, members: Sequence[str], size: 
 
 def _locate(candidate: _Candidate, members: Sequence[str]) -> Located:
     parts = [part for _, part in sorted(candidate.parts.items())]
-    in_place = list(dict.fromkeys(part.node for part in parts)) == list(members) and all(
+    in_place = _same_nodes(parts, members) and all(
         candidate.holders[file][0] == part.node for part in parts for file in part.files
     )
     tier = Tier.MEMORY if in_place else Tier.PEER
-    return Located(name=candidate.name, manifest=parts[0].manifest, holders=candidate.holders, tier=tier)
+    ranks = {file: part.rank for part in parts for file in part.files}
+    return Located(
+        name=candidate.name, manifest=parts[0].manifest, holders=candidate.holders, tier=tier, ranks=ranks
+    )
+
+
+def _same_nodes(parts: Sequence[Part], members: Sequence[str]) -> bool:
+    """A script may place its ranks in any order, and on fewer nodes than it has."""
+    nodes = list(dict.fromkeys(part.node for part in parts))
+    return set(nodes) <= set(members) if "training" in parts[0].manifest.facts else nodes == list(members)
 
 
 def _damage(candidate: _Candidate, inventories: Mapping[str, Inventory]) -> str:

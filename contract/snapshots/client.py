@@ -26,9 +26,7 @@ class SnapshotClient(Client):
 
     def find(self, *, bounds: Bounds, skip_windows: Sequence[tuple[int, int]], newer_than: int) -> Search:
         """Rank 0: the newest complete, intact snapshot of the lineage with a step above `newer_than`, on any node."""
-        reply, _ = self._ask(
-            "find", bounds=vars(bounds), skip_windows=list(skip_windows), newer_than=newer_than
-        )
+        reply = self.find_newest(bounds=vars(bounds), skip_windows=list(skip_windows), newer_than=newer_than)
         if "name" not in reply:
             return Search(problem=reply["problem"])
         found = Located(
@@ -41,5 +39,4 @@ class SnapshotClient(Client):
 
     def open(self, snapshot: Located, file: str) -> int:
         """A descriptor of a verified copy of the file, fetched once per node if need be. It is never written again."""
-        holders = snapshot.holders.get(file, ())
-        return self._ask("open", name=snapshot.name, file=file, holders=holders)[1][0]
+        return self.open_file(snapshot.name, file, snapshot.holders.get(file, ()))

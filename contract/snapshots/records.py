@@ -4,7 +4,7 @@ A snapshot is a checkpoint whose files are in the memory of nodes: it has the sa
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Self
 
 from ciuic_hook._runtime.choice import Tier as Tier  # noqa: PLC0414
@@ -25,6 +25,9 @@ class Located:
     manifest: Manifest  # without shards
     holders: Mapping[str, tuple[str, ...]]
     tier: Tier
+    ranks: Mapping[str, int] = field(
+        default_factory=dict, compare=False
+    )  # file name → the rank that wrote it
 
 
 @dataclass(frozen=True, kw_only=True)

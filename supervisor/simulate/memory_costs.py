@@ -1,6 +1,5 @@
 """What snapshots cost, derived from the bytes per node and the bandwidths of a scenario."""
 
-import math
 from dataclasses import dataclass
 from typing import Literal
 
@@ -11,6 +10,7 @@ from supervisor.simulate.presets import Preset
 from supervisor.simulate.scenario import Memory, Scenario
 
 _OVERLAP = 0.9  # share of a step that lies before the optimizer step, and so can hide the copy
+_CPU_S_PER_GB = 0.85  # to checksum and replicate, as measured on loopback
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,7 +45,9 @@ def memory_costs(scenario: Scenario) -> MemoryCosts | None:
         wait_s = max(0.0, cycle_s - steps * scenario.step_s)
         stall_s, sealed_s = stall_s + wait_s, sealed_s - wait_s
     else:
-        steps = max(snapshot_interval(stall_s, scenario.step_s), math.ceil(cycle_s / scenario.step_s))
+        cpu_s, sending_s = (_CPU_S_PER_GB * memory.node_gb, transfer_s) if replicated else (checksum_s, 0.0)
+        rest_s = max(cycle_s, cpu_s / wanted.memory_cpu_cores, sending_s / wanted.memory_network_share)
+        steps = snapshot_interval(stall_s, scenario.step_s, rest_s)
     local_s = memory.restore_s + checksum_s + copy_s
     save_s = scenario.checkpoint_cost + scenario.checkpoint_lag
     return MemoryCosts(

@@ -15,3 +15,5 @@ def make_starts(tmp_path):
     for starts in made:
         starts.keeper.end()
         starts.remove_shared_memory()
+        if starts.servers is not None:
+            starts.servers.close()

@@ -10,25 +10,30 @@ from pathlib import Path
 from ciuic_hook.resume.entries import Entry, Kind, of_kind
 from contract.checkpoints.manifest import read_resumes
 from contract.config import RunConfig
+from contract.files import read_json
 from contract.layout import RunDir
+from contract.messages import restore_codes
 from contract.protocol.control import Control, Go, create_go, write_control
+from contract.snapshots.records import SOCKET_VARIABLE
 from contract.states import ControlPhase
 from slurm.agent.checkpoints.ledger import Ledger
 from slurm.agent.identity import Identity
 from slurm.agent.workers.progress_module import install_hook, with_hook
 from slurm.agent.workers.progress_records import make_page_directory, page_directory
 from slurm.agent.workers.resume import CheckpointKeeper, Resume, prepare_resume
+from tests.snapshots import Servers
 from tests.waiting import wait_for
 
 
 class Starts:
-    def __init__(self, folder: Path, **checkpoint) -> None:
+    def __init__(self, folder: Path, *, snapshots: bool = False, **checkpoint) -> None:
         self.run = RunDir(path=folder / "runs" / f"resume-{secrets.token_hex(4)}-5384")
         self.work = folder / "project"
-        self.work.mkdir(exist_ok=True)
+        self.work.mkdir(parents=True, exist_ok=True)
         self.attempt = 0
         self.notes: list[str] = []
-        self._settings = checkpoint
+        self._settings, self._snapshots = checkpoint, snapshots
+        self.servers: Servers | None = None
         self.new_attempt()
 
     def new_attempt(self, **changes) -> None:
@@ -43,7 +48,11 @@ class Starts:
             {"run": {"steps": 1}, "job": job, "checkpoint": self._settings}
         )
         me = Identity(node="0", index=0, job_id="1", restart=0, host="here", local=True)
-        self.keeper = CheckpointKeeper(self.run, self.attempt, self.config, me, self.notes.append)
+        if self.servers is not None:
+            self.servers.close()
+        self.servers = Servers(self.run, attempt=self.attempt) if self._snapshots else None
+        socket = self.servers.environment("0")[SOCKET_VARIABLE] if self.servers else ""
+        self.keeper = CheckpointKeeper(self.run, self.attempt, self.config, me, self.notes.append, socket)
 
     def entries(self, kind: Kind) -> list[Entry]:
         return of_kind(Ledger(self.run).read(), kind)
@@ -51,6 +60,11 @@ class Starts:
     @property
     def resumed(self) -> int | None:
         return read_resumes(self.run).get((self.attempt, self.generation))
+
+    @property
+    def record(self) -> dict:
+        """Of the newest start: its step, tier and fallback."""
+        return restore_codes(read_json(self.run.attempt(self.attempt).resume(self.generation)))
 
     def until(self, condition, *, running: bool = True, seconds: float = 30):
         def polled():
@@ -65,6 +79,8 @@ class Starts:
             attempt=self.attempt, generation=self.generation, phase=ControlPhase.PREPARE, members=("0",)
         )
         write_control(self.run, control)
+        if self.servers is not None:
+            self.servers.generation(self.generation)
 
     def restart(self) -> Resume:
         self.prepare()
@@ -78,7 +94,9 @@ class Starts:
         pages = make_page_directory(self.run, self.attempt, self.generation)
         install_hook(pages.parent / "python")
         environment = {
-            **with_hook(pages.parent / "python", {**os.environ, "PYTHONPATH": ""}),
+            **with_hook(
+                pages.parent / "python", {**os.environ, "PYTHONPATH": variables.pop("PYTHONPATH", "")}
+            ),
             **resume.environment,
             "CIUIC_RANKS": str(pages),
             "CIUIC_RUN_DIR": str(self.run.path),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import select
 import socket
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
 
 from ciuic_hook._runtime.snapshots.wire import Channel, Fields, SnapshotError, same_user
@@ -17,17 +17,38 @@ _POLL_S = 0.25
 _Self = TypeVar("_Self", bound="Client")
 
 
+class Reason(str):  # noqa: SLOT000
+    """Why there is no snapshot, by its code in ciuic's message catalog, which a user's environment lacks."""
+
+    code: str
+    args: Mapping[str, str]
+
+
+def _reason(code: str, /, **facts: object) -> str:
+    reason = Reason(" ".join([code, *map(str, facts.values())]))
+    reason.code, reason.args = code, {name: str(value) for name, value in facts.items()}
+    return reason
+
+
+def coded(text: str) -> Fields:
+    """What the agent needs to put a `Reason` into words."""
+    return {"code": text.code, "args": text.args} if isinstance(text, Reason) else {}
+
+
 class Client:
     """One rank's connection. Any thread may call it; every method raises SnapshotError and nothing else."""
 
     _channel_type: type[Channel] = Channel
+    _reason: Callable[..., str] = staticmethod(_reason)
     moved_bytes: int
     """Grows while a long request advances; another thread may read it."""
     waiting: Callable[[], None]
     """Called several times a second, in the caller's thread, while a request takes long. No request takes for ever."""
+    load: Fields
+    """What the server spent on the last sealed part: `cpu_s` of its `cores`, and the `rest_s` that its caps ask for."""
 
     def __init__(self, address: str, rank: int, generation: int) -> None:
-        self.moved_bytes = 0
+        self.moved_bytes, self.load = 0, {}
         self.waiting = lambda: None
         self._address = address
         self._caller = {"rank": rank, "generation": generation}
@@ -47,11 +68,6 @@ class Client:
         """The reason for `switch_off` after an error in the rank."""
         return cls._reason("snapshot_trainer.failed", error=f"{type(error).__name__}: {error}"[:200])
 
-    @staticmethod
-    def _reason(code: str, /, **facts: object) -> str:
-        """What went wrong, by its code in ciuic's message catalog, which a user's environment lacks."""
-        return " ".join([code, *map(str, facts.values())])
-
     def begin(self, name: str, sizes: Mapping[str, int], *, keep: str) -> dict[str, int]:
         """Descriptors of memory files for this rank's part of a snapshot, each at least that large and allocated.
 
@@ -69,12 +85,27 @@ class Client:
 
     def sealed(self, wait_s: float) -> bool:
         """Whether, within this time, the last committed part has its checksums and its replication has ended."""
-        name = self._committed
-        return not name or bool(self._ask("sealed", name=name, wait_s=wait_s)[0]["sealed"])
+        if not (name := self._committed):
+            return True
+        reply, _ = self._ask("sealed", name=name, wait_s=wait_s)
+        self.load = reply.get("load", {})
+        return bool(reply["sealed"])
+
+    def wake(self) -> None:
+        """Have the agent start the server, without waiting for it."""
+        self._dial().close()
+
+    def find_newest(self, **criteria: object) -> Fields:
+        """Rank 0: the newest complete, intact snapshot on any node, if the reply has a `name`."""
+        return self._ask("find", **{"bounds": {}, "skip_windows": [], **criteria})[0]
+
+    def open_file(self, name: str, file: str, holders: Sequence[str]) -> int:
+        """A descriptor of a verified copy of the file, fetched once per node if need be. It is never written again."""
+        return self._ask("open", name=name, file=file, holders=holders)[1][0]
 
     def switch_off(self, reason: str) -> None:
         """No more snapshots in this generation: free the node's memory and report the reason, unless one is known."""
-        self._ask("switch_off", reason=reason)
+        self._ask("switch_off", reason=reason, **coded(reason))
 
     def close(self) -> None:
         with self._lock:

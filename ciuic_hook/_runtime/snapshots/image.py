@@ -1,6 +1,6 @@
-"""A `torch.save` file in shared memory that is refilled in place, at the cost of one copy of each tensor.
+"""A `torch.save` or safetensors file in shared memory that is refilled in place, at the cost of one copy of each tensor.
 
-The file is an uncompressed zip archive. The tensors' records come first and stay where they are; the pickle and the
+The former is an uncompressed zip archive. The tensors' records come first and stay where they are; the pickle and the
 zip directory follow and are rewritten each time. As with `torch.serialization.set_crc32_options(False)`, tensor records
 have no CRC: the snapshot server computes checksums in the background.
 """
@@ -8,11 +8,13 @@ have no CRC: the snapshot server computes checksums in the background.
 from __future__ import annotations
 
 import io
+import json
 import os
 import pickle
 import struct
 import sys
 import zlib
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache
 from typing import Any
@@ -22,6 +24,25 @@ from ciuic_hook._runtime.snapshots.arena import ALIGNMENT, Arena, Device, Tensor
 _ZIP64 = 0xFFFF_FFFF  # in a 32-bit field: the value is in the extra field
 _ZIP_VERSION = 45
 _HEAD = (("version", b"3\n"), ("byteorder", sys.byteorder.encode()))
+_SAFETENSORS_TYPES = {
+    **{
+        f"torch.{kind}{bits}": f"{kind[0].upper()}{bits}"
+        for kind in ("float", "int", "uint")
+        for bits in (8, 16, 32, 64)
+    },
+    "torch.bfloat16": "BF16",
+    "torch.bool": "BOOL",
+    "torch.float8_e4m3fn": "F8_E4M3",
+    "torch.float8_e5m2": "F8_E5M2",
+}
+
+
+@dataclass(frozen=True)
+class Safetensors:
+    """What `safetensors.torch.save_file` takes."""
+
+    tensors: Mapping[str, Tensor]
+    metadata: Mapping[str, str] | None = None
 
 
 @dataclass(frozen=True)
@@ -128,6 +149,29 @@ class Records:
         return record + directory + end
 
 
+class _FlatRecords(Records):
+    """The same for a safetensors file: a header in JSON, and the tensors without a gap."""
+
+    def __init__(self, content: Safetensors) -> None:
+        self.names, self._kinds = (
+            (list(content.tensors), content.metadata),
+            _kinds([*content.tensors.values()]),
+        )
+        index: dict[str, Any] = {"__metadata__": content.metadata} if content.metadata else {}
+        end = 0
+        for name, tensor in sorted(
+            content.tensors.items(), key=lambda item: -item[1].element_size()
+        ):  # aligned
+            start, end = end, end + tensor.nbytes
+            kind = _SAFETENSORS_TYPES[str(tensor.dtype)]
+            index[name] = {"dtype": kind, "shape": list(tensor.shape), "data_offsets": [start, end]}
+        text = json.dumps(index, separators=(",", ":")).encode()
+        text += b" " * (-(len(text) + 8) % ALIGNMENT)
+        self.headers = [(0, len(text).to_bytes(8, "little") + text)]
+        self.offsets = [8 + len(text) + index[name]["data_offsets"][0] for name in content.tensors]
+        self.size = 8 + len(text) + end
+
+
 def _kinds(tensors: list[Tensor]) -> list[tuple[object, object]]:
     return [(tensor.shape, tensor.dtype) for tensor in tensors]
 
@@ -159,6 +203,13 @@ class Image:
         if isinstance(state, bytes):
             self._tail = state
             return len(state)
+        if isinstance(state, Safetensors):
+            self._tensors, known = [tensor.detach() for tensor in state.tensors.values()], self._records
+            alike = isinstance(known, _FlatRecords) and known.names == (list(state.tensors), state.metadata)
+            if not (known and alike and known.fit(self._tensors)):
+                self.release()
+                known = self._records = _FlatRecords(state)
+            return known.size
         file = io.BytesIO()
         pickler = _Pickler(file)
         pickler.dump(state)

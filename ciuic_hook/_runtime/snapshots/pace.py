@@ -7,15 +7,13 @@ import statistics
 from collections import deque
 
 SHARE = 0.01  # of the training time
-FREE_S = 0.02  # a snapshot that costs less is taken at every step
+FREE_S = 0.0  # a released name: no snapshot counts as free
 _SAMPLES = 5
 
 
-def snapshot_interval(cost_s: float, step_s: float) -> int:
-    """Steps between two snapshots that block training for `cost_s` each, where a step takes `step_s`."""
-    if cost_s < FREE_S:
-        return 1
-    return max(1, math.ceil(cost_s / (SHARE * max(step_s, 1e-3))))
+def snapshot_interval(cost_s: float, step_s: float, rest_s: float = 0.0) -> int:
+    """Steps of `step_s` between two snapshots that cost the training `cost_s` each, and are `rest_s` apart at least."""
+    return max(1, math.ceil(max(cost_s / SHARE, rest_s) / max(step_s, 1e-3)))
 
 
 class Pace:
@@ -24,40 +22,55 @@ class Pace:
     def __init__(self, fixed: int) -> None:
         self._fixed = fixed
         self._costs: deque[float] = deque(maxlen=_SAMPLES)
+        self._shared: deque[float] = deque(maxlen=_SAMPLES)
+        self._rests: deque[float] = deque(maxlen=_SAMPLES)
         self._steps: deque[float] = deque(maxlen=_SAMPLES)
         self._since = 0
 
     @property
     def cost_s(self) -> float:
-        """How long a snapshot blocks training; 0 until that is known.
+        """How long a snapshot blocks training; 0 until that is known."""
+        return _typical(self._costs)
 
-        One that was cheap proves that the others were disturbed by something else.
-        """
-        least = min(self._costs, default=0.0)
-        return least if least < FREE_S else statistics.median(self._costs)
+    @property
+    def step_s(self) -> float:
+        return _typical(self._steps)
 
     @property
     def interval(self) -> int:
-        step_s = statistics.median(self._steps) if self._steps else 0.0
-        return self._fixed or snapshot_interval(self.cost_s, step_s)
+        whole_s = self.cost_s + _typical(self._shared)
+        return self._fixed or snapshot_interval(whole_s, self.step_s, _typical(self._rests))
+
+    @property
+    def remaining(self) -> int:
+        """Steps after the running one until a snapshot is due."""
+        return max(0, self.interval - self._since - 1)
 
     @property
     def due(self) -> bool:
         """Whether one is due after the step that is running."""
-        return self._since + 1 >= self.interval
+        return not self.remaining
 
     @property
     def spare_s(self) -> float:
         """How long training may wait for the previous snapshot's replication, within the same budget."""
-        trained_s = (self._since + 1) * statistics.median(self._steps) if self._steps else 0.0
-        return max(0.0, max(FREE_S, SHARE * trained_s) - self.cost_s)
+        return max(0.0, SHARE * (self._since + 1) * self.step_s - self.cost_s - _typical(self._shared))
 
-    def stepped(self, seconds: float) -> None:
+    def served(self, shared_s: float, rest_s: float) -> None:
+        """The server's work on a snapshot: the time that it took from training, and the distance that its caps ask for."""
+        self._shared.append(shared_s)
+        self._rests.append(rest_s)
+
+    def stepped(self, seconds: float, count: int = 1) -> None:
         self._steps.append(seconds)
-        self._since += 1
+        self._since += count
 
     def taken(self) -> None:
         self._since = 0
 
     def measured(self, cost_s: float) -> None:
         self._costs.append(cost_s)
+
+
+def _typical(samples: deque[float]) -> float:
+    return statistics.median_low(samples) if samples else 0.0

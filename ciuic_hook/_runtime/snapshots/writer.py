@@ -6,6 +6,7 @@ ranks have agreed, with a step's other votes, that the newer one is complete and
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import threading
@@ -53,16 +54,25 @@ class SnapshotWriter:
     _client_type: type[Client] = Client
 
     def __init__(
-        self, rank: int, device: Device, page: WorkerPage, *, interval: int | None, resumed: str = ""
+        self,
+        rank: int,
+        device: Device,
+        page: WorkerPage,
+        *,
+        interval: int | None,
+        resumed: str = "",
+        environment: Mapping[str, str] = os.environ,
     ) -> None:
         """`interval`: in steps; 0 adapts it, and None takes no snapshots.
 
         `resumed`: the snapshot that this generation has loaded, which must stay until the next.
         """
-        self.enabled = interval is not None and SOCKET_VARIABLE in os.environ
+        self.enabled = interval is not None and SOCKET_VARIABLE in environment
+        self.reason = ""  # why it has given up
+        self._environment = environment
         self._rank, self._device, self._page = rank, device, page
         self._fixed = bool(interval)
-        self._pace = Pace(interval or 0)
+        self.pace = Pace(interval or 0)
         self._transfer = Transfer(device, self._moved)
         self._images: dict[str, Image] = {}
         self._client: Client | None = None
@@ -70,6 +80,9 @@ class SnapshotWriter:
         self._missed = False  # this rank's part of the newest one is missing
         self._waited = False  # for the newest one's replication
         self._blocked_s: float | None = None  # by the newest one so far, if that is typical
+        self._measures = (
+            False  # whether the server's work on the newest one is typical, and yet to be learned
+        )
         self._retry_at = 0.0 if self.enabled else float("inf")
         self._retry_s = _FIRST_RETRY_S
         self._logged_interval = 0
@@ -86,7 +99,7 @@ class SnapshotWriter:
 
     def due(self, agreed: Any, step_s: float) -> bool:
         """Call after each step. The answer is the same on all ranks."""
-        self._pace.stepped(step_s)
+        self.pace.stepped(step_s)
         if not agreed.no_snapshot and not agreed.snapshot_missed:
             self._complete = self._newest
         return not agreed.no_snapshot
@@ -97,7 +110,7 @@ class SnapshotWriter:
         `started`: when the adapter began to block training, on `time.perf_counter`.
         """
         self._newest, self._missed, self._waited = name, True, False
-        self._pace.taken()
+        self.pace.taken()
         if collect is None:
             return
         try:
@@ -106,11 +119,12 @@ class SnapshotWriter:
             self._suspend(error.args[0], time.perf_counter() - started)
         except Exception as error:  # an optimization must not end the training
             log.exception("snapshot %s failed", name)
-            self._give_up(self._client_type.failure(error))
+            self.give_up(self._client_type.failure(error))
         else:
             self._missed = False
             typical = not any(image.fresh for image in self._images.values())
             self._blocked_s = time.perf_counter() - started if typical else None
+            self._measures = typical
 
     def _write(self, name: str, state: State) -> None:
         assert self._client is not None
@@ -144,35 +158,70 @@ class SnapshotWriter:
         if threading.current_thread() is threading.main_thread():
             self._page.enter(Phase.OPTIMIZER)
 
+    def finish_copy(self) -> None:
+        """For an adapter that votes only now and then: call it before the state changes."""
+        started = time.perf_counter()
+        try:
+            self._finish()
+        except SnapshotError as error:
+            self._suspend(error.args[0], time.perf_counter() - started)
+
     def _finish(self) -> None:
         started = time.perf_counter()
         self._transfer.wait()
         if self._blocked_s is not None:
-            self._pace.measured(self._blocked_s + time.perf_counter() - started)
+            self.pace.measured(self._blocked_s + time.perf_counter() - started)
             self._blocked_s, self._retry_s = None, _FIRST_RETRY_S
-            self._log_interval()
 
     def _ready(self, *, hurried: bool) -> bool:
         if self._client is None and time.monotonic() >= self._retry_at:
-            self._client = self._client_type.connect(os.environ, self._rank)
+            self._client = self._client_type.connect(self._environment, self._rank)
             self._retry_at = float("inf")
         if self._client is None or hurried:
             return False
         self._client.waiting = self._moved
-        due, wait_s = self._pace.due, 0.0
+        due, wait_s = self.pace.due, 0.0
         if due and not self._waited:
             self._waited = True
-            wait_s = _FIXED_WAIT_S if self._fixed else self._pace.spare_s
-        return self._client.sealed(wait_s) and due  # asked at every step: the server may want its memory back
+            wait_s = _FIXED_WAIT_S if self._fixed else self.pace.spare_s
+        if not self._client.sealed(wait_s):  # also asked if none is due: the server may want its memory back
+            return False
+        if self._measures and (load := self._client.load):
+            # Beside a GPU the server takes a share of all cores; otherwise every rank waits for the one that it delays.
+            cores = load["cores"] if self._device.type == "cuda" else 1
+            self.pace.served(load["cpu_s"] / cores, load["rest_s"])
+            self._measures = False
+            self._log_interval()
+        return self.pace.due
 
-    def _give_up(self, reason: str) -> None:
+    def report(self, reason: str) -> None:
+        """Have the node show why there are no snapshots."""
         try:
-            assert self._client is not None
-            self._client.switch_off(reason)
+            self._client = self._client or self._client_type.connect(self._environment, self._rank)
+            if self._client is not None:
+                self._client.switch_off(reason)
         except SnapshotError as error:
             log.warning("the snapshot server was not told: %s", error)
-        self._suspend(reason)
-        self._retry_at = float("inf")
+
+    def give_up(self, reason: str) -> None:
+        """No more snapshots in this generation."""
+        self.reason = reason
+        self.report(reason)
+        self.close()
+
+    def close(self) -> None:
+        """The node keeps what is complete."""
+        with contextlib.suppress(SnapshotError):
+            self._transfer.wait()
+        self._release()
+        self.enabled, self._retry_at = False, float("inf")
+
+    def _release(self) -> None:
+        if self._client is not None:
+            self._client.close()
+        while self._images:
+            self._images.popitem()[1].release()
+        self._client, self._missed, self._blocked_s = None, True, None
 
     def _suspend(self, reason: str, lost_s: float = 0.0) -> None:
         """Free the memory, and try again later: the agent replaces a server that is dead or silent.
@@ -181,17 +230,13 @@ class SnapshotWriter:
         """
         if self._retry_s == _FIRST_RETRY_S:
             log.warning("no snapshots for now: %s", reason)
-        if self._client is not None:
-            self._client.close()
-        while self._images:
-            self._images.popitem()[1].release()
-        self._client, self._missed, self._blocked_s = None, True, None
+        self._release()
         self._retry_at = time.monotonic() + max(self._retry_s, _PAUSE_FACTOR * lost_s)
         self._retry_s = min(2 * self._retry_s, _LAST_RETRY_S)
 
     def _log_interval(self) -> None:
-        interval, logged = self._pace.interval, self._logged_interval
+        interval, logged = self.pace.interval, self._logged_interval
         if self._rank == 0 and not logged / 2 < interval < logged * 2:
             self._logged_interval = interval
-            cost_ms = self._pace.cost_s * 1e3
+            cost_ms = self.pace.cost_s * 1e3
             log.info("snapshot interval in steps: %d; each blocks training for %.0f ms", interval, cost_ms)

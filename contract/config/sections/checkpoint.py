@@ -36,10 +36,15 @@ class Checkpoint(Section):
     """Action when a save fails: alert and continue, or exit with the error. A failure of the final save, or of the
     save before the job ends, always exits."""
     memory: bool = True
-    """Keep snapshots of the built-in trainer's state in the nodes' memory, and restart from them."""
+    """Keep snapshots of the training state in the nodes' memory, and restart from them. This covers the built-in
+    trainer, Trainer, Lightning and loops that use `ciuic_progress.keep`."""
     memory_interval_steps: int = Field(default=0, ge=0)
-    """Steps between snapshots. 0 takes one every step if that costs under 20 ms, and otherwise as often as 1 % of the
-    training time allows. With a fixed interval, training waits for the replication of the previous snapshot."""
+    """Steps between snapshots. 0 takes them as often as 1 % of the training time and the next two limits allow. With
+    a fixed interval, training waits for the replication of the previous snapshot."""
+    memory_cpu_cores: float = Field(default=1.0, gt=0)
+    """CPU cores that a node's checksums and replication may use on average, at the automatic interval."""
+    memory_network_share: float = Field(default=0.25, gt=0, le=1)
+    """Share of the time in which a node may be sending replicas, at the automatic interval."""
     memory_replicate: bool = True
     """Replicate each node's snapshots to another node, so that they survive its loss. This doubles their memory."""
     memory_limit_gb: float = Field(default=0.0, ge=0)

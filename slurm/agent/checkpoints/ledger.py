@@ -11,6 +11,7 @@ from ciuic_hook.resume.entries import Entry, EntryReader, Kind, Settings
 from contract import files
 from contract.config import RunConfig
 from contract.layout import RunDir
+from contract.messages import Message, restore_codes, with_codes
 from contract.protocol._non_finite import alerts_only
 from slurm.agent.workers.progress_records import make_page_directory, page_directory
 
@@ -41,8 +42,10 @@ class Ledger:
 class Mailbox:
     """The copy in shared memory, which a container sees without a bind mount."""
 
-    def __init__(self, run: RunDir, attempt: int, config: RunConfig, node: str) -> None:
-        self._run, self._attempt, self._config = run, attempt, config
+    def __init__(
+        self, run: RunDir, attempt: int, config: RunConfig, node: str, snapshot_socket: str = ""
+    ) -> None:
+        self._run, self._attempt, self._config, self._socket = run, attempt, config, snapshot_socket
         self._directory = entries.mailbox(str(page_directory(run, attempt, 1).parent), node)
         self._ledger = Ledger(run)
         self._reader = EntryReader(self._directory)
@@ -56,7 +59,14 @@ class Mailbox:
             make_page_directory(self._run, self._attempt, generation)
             path.parent.mkdir(exist_ok=True)
             automatic, pattern = checkpoint.resume == "auto", bool(checkpoint.foreign_glob)
-            settings = Settings(checkpoint.protect, automatic, pattern, not alerts_only(self._config))
+            settings = Settings(
+                checkpoint.protect,
+                automatic,
+                pattern,
+                not alerts_only(self._config),
+                self._socket,
+                checkpoint.memory_interval_steps,
+            )
             entries.write_json(str(path), asdict(settings))
         found = self._ledger.read()
         withdrawn = {
@@ -92,4 +102,9 @@ class Mailbox:
         """A generation resumes where its first unfinished training does."""
         if entry.kind is Kind.STARTED and entry.step is not None and not entry.repeat:
             path = self._run.attempt(entry.attempt).resume(entry.generation)
-            files.create_json(path, {"version": 1, "step": entry.step, "path": entry.path})
+            source = restore_codes(entry.source)
+            fallback = (
+                Message(source["code"], **source["args"]) if "code" in source else source.get("problem", "")
+            )
+            known = with_codes({"tier": source.get("tier", ""), "fallback": fallback}) if source else {}
+            files.create_json(path, {"version": 1, "step": entry.step, "path": entry.path, **known})

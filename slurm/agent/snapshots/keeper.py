@@ -2,6 +2,7 @@
 
 import os
 import secrets
+import select
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
 
@@ -14,11 +15,11 @@ from contract.snapshots.records import SOCKET_VARIABLE
 from contract.snapshots.report import SNAPSHOTS, Mode, SnapshotReport
 from contract.snapshots.wire import Fields
 from slurm.agent.containment import contained
-from slurm.agent.decide import Action, Leave, Situation, Wait
+from slurm.agent.decide import Action, Leave, Situation, Stage, Wait
 from slurm.agent.heartbeat import Reporter
 from slurm.agent.identity import Identity
 from slurm.agent.snapshots.plan import Plan, Settings
-from slurm.agent.snapshots.process import ServerProcess
+from slurm.agent.snapshots.process import ServerProcess, _listen
 from slurm.agent.snapshots.rules import flush_due, must_go, plan_of
 from slurm.agent.startup.common_network import towards
 from slurm.agent.startup.network import Link
@@ -34,7 +35,10 @@ _MAX_TURN_S = 1.0  # a longer gap is the agent's own
 
 def settings_of(run: RunDir, attempt: int, config: RunConfig, me: Identity) -> Settings | None:
     """None if the job takes no snapshots."""
-    if config.job.command or not config.checkpoint.memory:
+    script = bool(config.job.command)
+    if not config.checkpoint.memory or (
+        script and not (config.monitor.hook and config.checkpoint.resume == "auto")
+    ):
         return None
     nodes = config.job.nodes + config.job.spare_nodes
     return Settings(
@@ -43,11 +47,14 @@ def settings_of(run: RunDir, attempt: int, config: RunConfig, me: Identity) -> S
         node=me.node,
         nodes=nodes,
         replicate=config.checkpoint.memory_replicate,
-        background=config.checkpoint.background,
+        background=config.checkpoint.background and not script,
         limit_bytes=int(config.checkpoint.memory_limit_gb * 1e9),
         requested_bytes=0 if me.local else requested_bytes(os.environ),
         sharers=nodes if me.local else 1,
         ranks_per_node=config.job.ranks_per_node,
+        cpu_cores=config.checkpoint.memory_cpu_cores,
+        network_share=config.checkpoint.memory_network_share,
+        on_demand=script,
     )
 
 
@@ -86,11 +93,14 @@ class Snapshots:
         self._asked: set[str] = set()
         self._pending: dict[str, str] = {}  # ticket → the order's id, if it has one
         self._flushing = False
+        self._verified = 1  # the newest generation for which the server was told to verify
+        self._waiting = _listen(self._address) if settings and settings.on_demand else None
 
     def holds(self, situation: Situation, action: Action, link: Link, now: float) -> bool:
         """Called every turn, before the action. True if that must wait for a flush."""
         with contained("snapshot server"):
-            self._look(now)
+            if self._waiting is None or self._is_wanted(situation):
+                self._look(now)
             self._inform(situation, link)
             for order in situation.orders.orders if situation.orders else ():
                 if order.kind == OrderKind.FLUSH:
@@ -108,6 +118,16 @@ class Snapshots:
         self._finish(list(self._pending))
         if server is not None:
             server.end()
+        if self._waiting is not None:
+            self._waiting.close()
+            self._waiting = None
+
+    def _is_wanted(self, situation: Situation) -> bool:
+        """A rank has connected, or another node has a server, which may send replicas."""
+        assert self._waiting is not None
+        pending = select.poll()
+        pending.register(self._waiting, select.POLLIN)
+        return bool(pending.poll(0)) or any(SNAPSHOTS in beat.health for beat in situation.peers.values())
 
     def _look(self, now: float) -> None:
         turn_s, self._turned_at = min(_MAX_TURN_S, now - self._turned_at), now
@@ -128,9 +148,9 @@ class Snapshots:
             self._finish(list(self._pending))
 
     def _start(self, settings: Settings, now: float) -> None:
-        self._silent_s = 0.0
+        waiting, self._waiting, self._silent_s = self._waiting, None, 0.0
         try:
-            self._server = ServerProcess(settings, self._address)
+            self._server = ServerProcess(settings, self._address, waiting)
         except OSError as error:
             self._lost(str(error), now)
 
@@ -170,6 +190,10 @@ class Snapshots:
         if self._server is not None and plan != self._plan:
             self._plan = plan
             self._server.send({"plan": asdict(plan)})
+        if self._server is not None and situation.stage is Stage.STARTED and self._verified < plan.generation:
+            self._verified = plan.generation
+            if not plan.flush_since:
+                self._server.send({"verify": plan.generation})
 
     def _ask(self, ticket: str, order: str) -> None:
         if ticket in self._asked:

@@ -25,6 +25,9 @@ class Settings:
     requested_bytes: int = 0
     sharers: int = 1
     ranks_per_node: int = 1
+    cpu_cores: float = 1.0
+    network_share: float = 0.25
+    on_demand: bool = False  # start only once a rank of the job asks for a server
 
     @property
     def run(self) -> RunDir:

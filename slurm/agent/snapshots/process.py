@@ -16,18 +16,18 @@ from slurm.agent.snapshots.plan import Settings
 class ServerProcess:
     """Workers can connect to `address`, an abstract Unix socket, as soon as this exists."""
 
-    def __init__(self, settings: Settings, address: str) -> None:
+    def __init__(self, settings: Settings, address: str, waiting: socket.socket | None = None) -> None:
+        """`waiting`: the socket at `address`, if it listens already."""
         self._commands, theirs = socket.socketpair()
         self._commands.setblocking(False)
         self._unsent = b""
-        with contextlib.ExitStack() as cleanup, theirs, socket.socket(socket.AF_UNIX) as listener:
+        with contextlib.ExitStack() as cleanup, theirs:
             cleanup.enter_context(self._commands)
-            listener.bind("\0" + address)
-            listener.listen(1024)
-            keep = (listener.fileno(), theirs.fileno())
-            arguments = (os.getpid(), *keep, json.dumps(asdict(settings)))
-            command = module_command("slurm.agent.snapshots.server", *arguments)
-            self.child = Child(command, keep=keep, errors=True)
+            with waiting or _listen(address) as listener:
+                keep = (listener.fileno(), theirs.fileno())
+                arguments = (os.getpid(), *keep, json.dumps(asdict(settings)))
+                command = module_command("slurm.agent.snapshots.server", *arguments)
+                self.child = Child(command, keep=keep, errors=True)
             cleanup.pop_all()
 
     def send(self, command: Fields) -> None:
@@ -51,3 +51,10 @@ class ServerProcess:
         if self._unsent:
             with contextlib.suppress(OSError):  # it is busy, or its end will be seen
                 self._unsent = self._unsent[self._commands.send(self._unsent) :]
+
+
+def _listen(address: str) -> socket.socket:
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind("\0" + address)
+        listener.listen(1024)
+        return listener.dup()

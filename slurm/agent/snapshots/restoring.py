@@ -12,7 +12,7 @@ from slurm.agent.snapshots.buffers import Buffer
 from slurm.agent.snapshots.peers import Peers
 from slurm.agent.snapshots.serving import Reply
 from slurm.agent.snapshots.state import NoRoomError, State
-from slurm.agent.snapshots.store import Copy
+from slurm.agent.snapshots.store import Copy, position
 from slurm.agent.snapshots.survey import Survey
 
 _FAN_OUT = 2  # nodes that fetch the same file from one node; the others get it from them
@@ -61,6 +61,8 @@ class Restoring:
         settings, members, generation = self._state.settings, self._state.plan.members, request["generation"]
         criteria = Criteria(
             before=(settings.attempt, generation),
+            since=(settings.attempt, self._state.plan.flush_since),
+            training=request.get("training", ""),
             bounds=Bounds(**request["bounds"]),
             skip_windows=[(start, end) for start, end in request["skip_windows"]],
             resumes=read_resumes(settings.run),
@@ -78,7 +80,19 @@ class Restoring:
 
     def _verify(self, request: Fields, _: Channel | None) -> Reply:
         name, generation = request["name"], request["generation"]
-        return Reply({"passed": {f: True for f in request["files"] if self._verified(name, f, generation)}})
+        passed = {}
+        for file in request["files"]:
+            with self._file_lock(name, file):
+                passed |= {file: True} if self._verified(name, file, generation) else {}
+        return Reply({"passed": passed})
+
+    def _verify_ahead(self, generation: int) -> None:
+        """While the workers start: check this node's newest parts, which they will probably ask for."""
+        parts = [part for part in self._state.inventory().parts if part.node == self._state.settings.node]
+        newest = max((part.name for part in parts), key=position, default="")
+        if newest and position(newest)[1] < generation:
+            files = [file for part in parts if part.name == newest for file in part.files]
+            self._verify({"name": newest, "generation": generation, "files": files}, None)
 
     def _verified(self, name: str, file: str, generation: int) -> Copy | None:
         copy = self._state.store.lend(name, file)

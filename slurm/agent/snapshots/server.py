@@ -42,7 +42,7 @@ class Server:
         self._replication = Replication(state, peers)
         self._writing = Writing(state, self._replication)
         self._flush = Flush(state, peers)
-        restoring = Restoring(state, peers)
+        self._restoring = restoring = Restoring(state, peers)
         self._flushed: list[str] = []
         self._new_plan = threading.Event()
         self._handlers: dict[str, Callable[[Fields], Reply]] = {
@@ -68,6 +68,8 @@ class Server:
                 self._writing.abandon()
             self._state.follow(plan)
             self._new_plan.set()
+        if "verify" in command:
+            spawn(self._restoring._verify_ahead, command["verify"])  # noqa: SLF001
         if "flush" in command:
             spawn(self._run_flush, command["flush"], command["order"])
 
@@ -95,7 +97,8 @@ class Server:
         return self._handlers[request["op"]](request)
 
     def _switch_off(self, request: Fields) -> Reply:
-        self._state.switch_off(request["reason"] or Message("snapshot_server.switched_off"))
+        reason = Message(request["code"], **request["args"]) if "code" in request else request["reason"]
+        self._state.switch_off(reason or Message("snapshot_server.switched_off"))
         self._writing.abandon()
         return Reply()
 

@@ -23,6 +23,7 @@ from slurm.agent.snapshots.store import Copy, Store, check_files, position
 
 _PLAN_WAIT_S = 5.0  # a worker may be faster than the agent's message about its generation
 _FROZEN_WAIT_S = 30.0
+_AWAITS_CHECKPOINT = "snapshot_program.awaits_checkpoint"  # the only reason that ends within a generation
 _GROWTH = 1.05  # of a part, before it must be admitted again
 
 
@@ -99,6 +100,8 @@ class State:
     def admit(self, parts: Mapping[int, int], *, replica: bool) -> None:
         """Make sure that parts of these ranks and sizes fit. Own parts displace replicas."""
         with self._changed:
+            if code_of(self.off) == _AWAITS_CHECKPOINT:
+                self.off = ""
             if not replica and code_of(self.off) == "snapshot_server.no_room":
                 self._own.update(parts)  # ranks differ in size, so each one corrects the estimate
                 self.off = self._shortage() or self.off
@@ -148,7 +151,8 @@ class State:
 
     def switch_off(self, reason: str) -> None:
         with self._changed:
-            self.off = self.off or reason
+            passing = code_of(self.off) == _AWAITS_CHECKPOINT
+            self.off = reason if passing else self.off or reason
             if not self._frozen:
                 self.store.clear(self.off)
 

@@ -13,7 +13,7 @@ from contract.snapshots.records import Part
 from contract.snapshots.wire import SnapshotError
 from slurm.agent.snapshots.buffers import Buffer
 
-_FILE = re.compile(r"\w[\w.+-]{0,199}", re.ASCII)
+_FILE = re.compile(r"\w[\w.+%-]{0,229}", re.ASCII)
 
 
 @dataclass(kw_only=True, eq=False)
@@ -88,7 +88,9 @@ class Store:
     ) -> dict[str, Copy]:
         """Buffers for a rank's part, not yet allocated. Every snapshot but `name` and `keep` is given up."""
         with self._lock:
-            if name == keep or (replica and position(name) < self._newest):
+            # A script's next training counts its steps from 0, and has nothing to keep.
+            late = position(name) < self._newest and (bool(keep) or not self._current(name))
+            if name == keep or (replica and late):
                 raise SnapshotError(Message("snapshot_server.outdated", name=name))
             if position(name) != self._newest:
                 self._newest = position(name)

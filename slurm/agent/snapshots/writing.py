@@ -1,7 +1,9 @@
 """A rank's way through a snapshot: begin, commit, checksums, replication."""
 
 import contextlib
+import os
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
@@ -22,6 +24,7 @@ class _Begun:
     name: str
     keep: str
     copies: dict[str, Copy]
+    cpu_s: float = field(default_factory=time.process_time)
 
 
 @dataclass(kw_only=True)
@@ -29,6 +32,7 @@ class _Committed:
     name: str
     sealed: threading.Event = field(default_factory=threading.Event)
     error: str = ""
+    load: Fields = field(default_factory=dict)
 
 
 class Writing:
@@ -54,7 +58,8 @@ class Writing:
         name, rank, manifest = request["name"], request["rank"], decode_manifest(request["manifest"])
         begun = self._begun.pop(rank, None)
         self._state.check_on()
-        if begun is None or begun.name != name:
+        training = manifest.facts.get("training", "")  # a script may run several at once
+        if begun is None or begun.name != name or not all(file.startswith(training) for file in begun.copies):
             raise SnapshotError(Message("snapshot_server.unknown", name=name))
         described = checkpoint_name(manifest.step, manifest.attempt, manifest.generation)
         if described != name or not 0 <= rank < manifest.world_size:
@@ -78,7 +83,7 @@ class Writing:
         self._state.check_on()
         if committed.error:
             raise SnapshotError(committed.error)
-        return Reply({"sealed": sealed})
+        return Reply({"sealed": sealed, "load": committed.load})
 
     def abandon(self) -> None:
         """Forget the parts that have been begun and will never be committed."""
@@ -87,12 +92,20 @@ class Writing:
     def _seal(self, part: Part, begun: _Begun, committed: _Committed) -> None:
         try:
             self._hash(part, begun)
+            began = time.monotonic()
             self._replication.send(part, begun.copies, begun.keep)
+            committed.load = self._load(time.process_time() - begun.cpu_s, time.monotonic() - began)
         except Exception as error:  # the rank reports it
             committed.error = Message("snapshot_server.request_failed", error=error)
         finally:
             release(begun.copies.values())
             committed.sealed.set()
+
+    def _load(self, cpu_s: float, sending_s: float) -> Fields:
+        """`cpu_s` includes the parts of other ranks, and the replicas that arrived meanwhile."""
+        settings = self._state.settings
+        rest_s = max(cpu_s / settings.cpu_cores, sending_s / settings.network_share)
+        return {"cpu_s": cpu_s, "cores": len(os.sched_getaffinity(0)), "rest_s": rest_s}
 
     def _hash(self, part: Part, begun: _Begun) -> None:
         try:

@@ -12,6 +12,7 @@ from contract.messages import Message
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import Beat
 from contract.secrets import reveal
+from contract.snapshots.records import SOCKET_VARIABLE
 from contract.states import ExitCode
 from slurm.agent.containment import contained
 from slurm.agent.heartbeat import Report
@@ -45,7 +46,9 @@ class CustomScript(Workload):
         self._run, self._attempt, self._config, self._me = run, attempt, config, me
         on_slurm = config.job.launch_mode == "once" and not me.local
         self._batch = BatchJob(run, attempt, config, me, crew.tell) if on_slurm else None
-        self._keeper = CheckpointKeeper(run, attempt, config, me, crew.tell)
+        self._keeper = CheckpointKeeper(
+            run, attempt, config, me, crew.tell, crew.environment.get(SOCKET_VARIABLE, "")
+        )
         self._hook: Path | None = None
         self._prepared = 0
         self._watch: ScriptWatch | None = None

@@ -53,10 +53,18 @@ class CheckpointKeeper:
     """Relays the hook's reports. On a generation's first node, a thread also scans, copies and restores."""
 
     def __init__(
-        self, run: RunDir, attempt: int, config: RunConfig, me: Identity, tell: Callable[[str], None]
+        self,
+        run: RunDir,
+        attempt: int,
+        config: RunConfig,
+        me: Identity,
+        tell: Callable[[str], None],
+        snapshot_socket: str = "",
     ) -> None:
         self._run, self._attempt, self._config, self._me, self._tell = run, attempt, config, me, tell
-        self._mailbox = Mailbox(run, attempt, config, me.node) if config.job.command else None
+        self._mailbox = (
+            Mailbox(run, attempt, config, me.node, snapshot_socket) if config.job.command else None
+        )
         self._notes: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._generation = 0
         self._idle_in = 0  # the newest generation before which this node's processes were gone

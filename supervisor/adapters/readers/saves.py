@@ -6,6 +6,7 @@ from ciuic_hook.resume.entries import PATTERN, Entry, EntryReader, Kind, _truste
 from ciuic_hook.resume.protection import Protection, damaged
 from contract.checkpoints.pattern import CheckpointPattern
 from contract.layout import RunDir
+from contract.snapshots.records import FLUSHED
 from supervisor.core.model.observation import CheckpointLook, CheckpointNote, ResumeFacts
 
 _OLDER = 4
@@ -45,6 +46,7 @@ class SavesReader:
             older=tuple(older[:_OLDER]),
             training=save.training,
             stamp=save.name,
+            flushed=save.reason == FLUSHED,
             resaved=len(earlier) == 1
             and any(item.at == save.at for item in of_kind(self.entries, Kind.RESAVED)),
         )

@@ -40,6 +40,11 @@ class Degraded:
         return _memory_needed(self.reason) is not None
 
     @property
+    def _is_inherent(self) -> bool:
+        """The program cannot have snapshots, which is no fault."""
+        return code_of(self.reason).startswith("snapshot_program.")
+
+    @property
     def restarting(self) -> bool:
         """The server has ended, and its agent replaces it within seconds."""
         return code_of(self.reason) == _RESTARTING

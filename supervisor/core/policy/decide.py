@@ -259,7 +259,8 @@ def _snapshots_off(case: Case) -> tuple[Action, ...]:
     history, observation = case.history, case.observation
     found = {item.mode: item for item in degraded(history, observation)}
     if off := found.get(Mode.OFF):
-        return () if off.restarting else case.tell(warnings.snapshots_off(history, off))
+        quiet = off.restarting or off._is_inherent  # noqa: SLF001
+        return () if quiet else case.tell(warnings.snapshots_off(history, off))
     local = found.get(Mode.LOCAL)
     told = case.tell(warnings.snapshots_local(history, local)) if local and local.lacks_memory else ()
     if warnings.SNAPSHOTS_OFF not in history.open_keys or not observation.members:

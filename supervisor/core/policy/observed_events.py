@@ -196,6 +196,7 @@ def _custom_checkpoint(history: History, observation: Observation, found: Checkp
             step_known=found.step_known,
             training=found.training,
             stamp=found.stamp,
+            flushed=found.flushed and step == found.step,
         )
         for step in (*_saved_between(history, observation), found.step)
     )

@@ -23,6 +23,7 @@ _OBSTACLES = {
     "save_only_model": Message("resume.save_only_model"),
     "save_weights_only": Message("resume.save_weights_only"),
     "no_trainer_state": Message("resume.no_trainer_state"),
+    "old_torch": Message("resume.old_torch"),
     "asynchronous": Message("resume.asynchronous"),
 }
 

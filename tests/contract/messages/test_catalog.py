@@ -42,7 +42,8 @@ def literals(node):
 def called(node):
     if not (isinstance(node, ast.Call) and node.args):
         return ""
-    return "Message" if getattr(node.func, "attr", "") == "_reason" else getattr(node.func, "id", "")
+    name = getattr(node.func, "id", "")
+    return "Message" if "_reason" in {name, getattr(node.func, "attr", "")} else name
 
 
 def test_both_languages_show_the_same_arguments(entries):

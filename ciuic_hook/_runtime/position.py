@@ -1,0 +1,232 @@
+"""Random number generators, and a data loader's place in its epoch: what a checkpoint of the model leaves out."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import random
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any
+
+from ciuic_hook._runtime.snapshots.capture import replaced
+
+
+def random_state() -> dict[str, Any]:
+    torch, numpy = sys.modules["torch"], sys.modules.get("numpy")
+    state = {"python": random.getstate(), "torch": torch.get_rng_state()}
+    if numpy is not None:
+        state["numpy"] = numpy.random.get_state()
+    if torch.cuda.is_initialized():
+        state["cuda"] = torch.cuda.get_rng_state()
+    return state
+
+
+def set_random_state(state: dict[str, Any]) -> None:
+    torch = sys.modules["torch"]
+    random.setstate(state["python"])
+    torch.set_rng_state(state["torch"])
+    if "numpy" in state:
+        sys.modules["numpy"].random.set_state(state["numpy"])
+    if "cuda" in state:
+        torch.cuda.set_rng_state(state["cuda"])
+
+
+def is_stateful(loader: Any) -> bool:
+    """Whether it saves its own position, as torchdata's does."""
+    return hasattr(loader, "load_state_dict") and getattr(loader, "use_stateful_dataloader", True)
+
+
+class Position:
+    """Follows the passes over one loader. After `restore`, the next pass continues the one that was saved.
+
+    The sampler draws its order again with the random numbers of that time. A plain DataLoader then skips indices;
+    any other loader has to read the batches that it skips.
+    """
+
+    def __init__(self, owns: Callable[[Any], bool]) -> None:
+        self._owns = owns
+        self._pass: dict[str, Any] = {}
+        self._restored: dict[str, Any] = {}  # until its first batch is taken
+        self._epochs: tuple[Any, Any] = (
+            None,
+            None,
+        )  # of the last pass: as the program set it, and as it was used
+        self._shifts = False  # the program counts its epochs from 0 again
+        _positions.append(self)
+
+    def state(self, unused: int = 0) -> dict[str, Any]:
+        """`unused`: batches that were fetched ahead."""
+        found = self._restored or self._pass
+        return {**found, "count": found["count"] - unused} if found else {}
+
+    def restore(self, state: dict[str, Any]) -> None:
+        self._restored = state
+
+    def close(self) -> None:
+        if self in _positions:
+            _positions.remove(self)
+
+    def _iterate(self, original: Callable[[], Iterator[Any]], loader: Any) -> Iterator[Any]:
+        given, restored = getattr(_sampler(loader), "epoch", None), self._restored
+        if restored:
+            self._pass, self._shifts = dict(restored), given != restored["epoch"]
+        else:
+            before, used = self._epochs
+            behind = self._shifts and isinstance(given, int) and given <= used
+            self._pass = {
+                "count": 0,
+                "epoch": used + (given != before) if behind else given,
+                "iter": _order(loader),
+            }
+        self._epochs = (given, self._pass["epoch"])
+        plain = sys.modules["torch"].utils.data.DataLoader
+        indexed = type(loader).__iter__ is plain.__iter__ and hasattr(loader.dataset, "__getitem__")
+        indexed = indexed and not isinstance(loader.dataset, sys.modules["torch"].utils.data.IterableDataset)
+        skipping, members = None, {}
+        if restored and indexed:
+            name = "sampler" if loader.batch_sampler is None else "batch_sampler"
+            members[name] = skipping = _Skipping(getattr(loader, name), restored["count"])
+            vars(loader)["_iterator"] = None  # of persistent workers
+        with _as_then(loader, self._pass["epoch"], restored.get("iter")), replaced(loader, **members):
+            inner = original()
+        return _Batches(
+            inner, self._pass, functools.partial(self._first, inner, loader, self._pass, skipping)
+        )
+
+    def _first(
+        self, inner: Iterator[Any], loader: Any, this: dict[str, Any], skipping: _Skipping | None
+    ) -> Any:
+        self._restored = {}
+        if this["count"]:
+            with _as_then(loader, this["epoch"], this["next"]):
+                if skipping is not None:
+                    skipping.skip()
+                else:
+                    deque(islice(inner, this["count"]), 0)
+        else:
+            this["next"] = _order(loader)
+        with _as_then(loader, this["epoch"], None):
+            return next(inner)
+
+
+_positions: list[Position] = []
+_entered: set[int] = set()  # a loader's `__iter__` may call that of its base class
+
+
+@functools.cache
+def follow(loader_class: type[Any]) -> None:
+    """Let a `Position` see the passes over loaders of this class."""
+    owner = next(item for item in loader_class.__mro__ if "__iter__" in vars(item))
+    original = vars(owner)["__iter__"]
+    if hasattr(original, "ciuic_follows"):
+        return
+
+    @functools.wraps(original)
+    def iterate(loader: Any) -> Any:
+        position = next((item for item in _positions if item._owns(loader)), None)  # noqa: SLF001
+        if position is None or id(loader) in _entered:
+            return original(loader)
+        _entered.add(id(loader))
+        try:
+            return position._iterate(functools.partial(original, loader), loader)  # noqa: SLF001
+        finally:
+            _entered.discard(id(loader))
+
+    vars(iterate)["ciuic_follows"] = True
+    owner.__iter__ = iterate
+
+
+class _Batches:
+    """Counts the batches of a pass."""
+
+    def __init__(self, inner: Iterator[Any], this: dict[str, Any], first: Callable[[], Any]) -> None:
+        self._inner, self._pass = inner, this
+        self._next: Callable[[], Any] = first
+
+    def __iter__(self) -> _Batches:
+        return self
+
+    def __next__(self) -> Any:
+        take, self._next = self._next, self._inner.__next__
+        batch = take()
+        self._pass["count"] += 1
+        return batch
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("_inner"), name)
+
+
+class _Skipping:
+    """A sampler whose first pass begins later."""
+
+    def __init__(self, sampler: Any, count: int) -> None:
+        self._sampler, self._count = sampler, count
+        self._rest: Iterator[Any] | None = None
+
+    def skip(self) -> None:
+        if self._count:
+            self._rest = iter(self._sampler)
+            deque(islice(self._rest, self._count), 0)
+            self._count = 0
+
+    def __iter__(self) -> Iterator[Any]:
+        self.skip()
+        rest, self._rest = self._rest, None
+        yield from self._sampler if rest is None else rest
+
+    def __len__(self) -> int:
+        return len(self._sampler)
+
+
+def _sampler(loader: Any) -> Any:
+    found = (getattr(loader, "sampler", None), getattr(loader, "batch_sampler", None))
+    candidates = (*found, getattr(found[1], "sampler", None), getattr(loader, "dataset", None))
+    return next(
+        (
+            item
+            for item in candidates
+            if isinstance(getattr(item, "epoch", None), int) and "epoch" in vars(item)
+        ),
+        None,
+    )
+
+
+def _generators(loader: Any) -> list[Any]:
+    batches = getattr(loader, "batch_sampler", None)
+    owners = (loader, getattr(loader, "sampler", None), getattr(batches, "sampler", None))
+    found = [getattr(item, "generator", None) for item in owners] + [
+        getattr(loader, "synchronized_generator", None)
+    ]
+    return [item for item in found if hasattr(item, "set_state")]
+
+
+def _order(loader: Any) -> dict[str, Any]:
+    """What decides the order of a pass. Accelerate's loaders count their passes in `iteration`."""
+    generators = [item.get_state() for item in _generators(loader)]
+    return {
+        "random": random_state(),
+        "generators": generators,
+        "iteration": getattr(loader, "iteration", None),
+    }
+
+
+@contextlib.contextmanager
+def _as_then(loader: Any, epoch: int | None, order: dict[str, Any] | None) -> Iterator[None]:
+    """The loader's own generators keep what they draw here; the program's do not."""
+    sampler, now = _sampler(loader), order and random_state()
+    if order:
+        set_random_state(order["random"])
+        for generator, state in zip(_generators(loader), order["generators"]):
+            generator.set_state(state)
+        if order["iteration"] is not None:
+            loader.iteration = order["iteration"]
+    differs = sampler is not None and sampler.epoch != epoch and not hasattr(loader, "iteration")
+    try:
+        with replaced(sampler, epoch=epoch) if differs else contextlib.nullcontext():
+            yield
+    finally:
+        if now:
+            set_random_state(now)

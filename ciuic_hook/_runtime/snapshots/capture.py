@@ -1,0 +1,91 @@
+"""Runs a framework's own save without a disk, and lets its own load read a snapshot."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import shutil
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from ciuic_hook._runtime.snapshots.image import Safetensors
+
+Files = dict[str, Any]  # by relative path: bytes, `Safetensors`, or what `torch.save` takes
+_local = threading.local()
+
+
+def capture(folder: str, save: Callable[[str], object]) -> Files:
+    """What `save(folder)` writes. Tensors are only referred to; other files pass through the folder."""
+    files: Files = {}
+    _local.active, level = (folder + os.sep, files), logging.root.manager.disable
+    os.makedirs(folder, exist_ok=True)
+    logging.disable(max(level, logging.INFO))  # it would announce a checkpoint
+    try:
+        save(folder)
+        for parent, _, names in os.walk(folder):
+            for path in (os.path.join(parent, name) for name in names):
+                with open(path, "rb") as file:
+                    files[os.path.relpath(path, folder)] = file.read()
+    finally:
+        logging.disable(level)
+        _local.active = None
+        shutil.rmtree(folder, ignore_errors=True)
+    return files
+
+
+def capturing() -> bool:
+    return getattr(_local, "active", None) is not None
+
+
+def intercept(function: str, target: object, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bool:
+    """During `capture`: take a call of `torch.save` or `save_file`. False if it must write its file itself."""
+    folder, files = _local.active
+    path = os.path.normpath(target) if isinstance(target, (str, os.PathLike)) else ""
+    content = args[0] if args else kwargs.get("obj", kwargs.get("tensors"))
+    if not (path.startswith(folder) and isinstance(content, Mapping)):
+        return False
+    if function == "save_file":
+        content = Safetensors(dict(content), args[2] if len(args) > 2 else kwargs.get("metadata"))
+    files[path.removeprefix(folder)] = content
+    return True
+
+
+@contextlib.contextmanager
+def replaced(owner: Any, **members: Any) -> Iterator[None]:
+    """Attributes of one object, for the time of a save."""
+    own = vars(owner)
+    before = {name: own[name] for name in members if name in own}
+    own.update(members)
+    try:
+        yield
+    finally:
+        for name in members:
+            del own[name]
+        own.update(before)
+
+
+class View:
+    """A snapshot as a checkpoint at `path`: links to this process's descriptors of its files."""
+
+    def __init__(self, folder: str, name: str) -> None:
+        self.path = os.path.join(folder, name)
+        self._folder = folder
+        self._descriptors: list[int] = []
+        shutil.rmtree(folder, ignore_errors=True)
+
+    def add(self, path: str, descriptor: int | None) -> None:
+        """Takes over the descriptor. None: an empty file, which the framework lists but does not read."""
+        self._descriptors += [] if descriptor is None else [descriptor]
+        link = os.path.normpath(os.path.join(self.path, path))
+        os.makedirs(os.path.dirname(link), exist_ok=True)
+        if descriptor is None:
+            os.close(os.open(link, os.O_CREAT, 0o600))
+        else:
+            os.symlink(f"/proc/self/fd/{descriptor}", link)
+
+    def close(self) -> None:
+        shutil.rmtree(self._folder, ignore_errors=True)
+        while self._descriptors:
+            os.close(self._descriptors.pop())

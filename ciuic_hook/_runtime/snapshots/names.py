@@ -1,0 +1,38 @@
+"""The names of a program's files in its snapshots. Pure.
+
+They are the same at every step, so that the server reuses its buffers, and differ between trainings.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import quote, unquote
+
+PRIVATE = "ciuic-rank-"  # begins the files that only a resume from memory reads
+_TAG = re.compile(r"^global_step\d+(?=/)")  # DeepSpeed's folder
+_ANY_TAG = "global_step/"
+
+
+def stored_name(training: str, path: str) -> str:
+    """`path` is relative to the checkpoint, and "" for a checkpoint that is one file."""
+    return f"{training}+{quote(_TAG.sub('global_step', path), safe='')}".replace("~", "%7E")
+
+
+def tag_of(paths: Mapping[str, object]) -> str:
+    return next((found[0] for path in paths if (found := _TAG.match(path))), "")
+
+
+def original_path(name: str, facts: Mapping[str, Any]) -> str:
+    """The inverse of `stored_name`, given the `facts` of the snapshot's manifest.
+
+    Raises:
+        ValueError: the path would leave the checkpoint.
+    """
+    path = unquote(name.partition("+")[2])
+    if facts["tag"] and path.startswith(_ANY_TAG):
+        path = f"{facts['tag']}/{path.removeprefix(_ANY_TAG)}"
+    if path.startswith("/") or ".." in path.split("/"):
+        raise ValueError(f"{path} is outside the checkpoint")
+    return path

@@ -1,0 +1,132 @@
+"""Progress, checkpoints, snapshots and resuming for a loop that uses `ciuic_progress.keep`."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sys
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from ciuic_hook import saving
+from ciuic_hook._progress import default_store
+from ciuic_hook._runtime.numerics import watch
+from ciuic_hook._runtime.position import set_random_state
+from ciuic_hook.adapters._state.loop import LoopProgram
+from ciuic_hook.log import attempt
+from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
+from ciuic_hook.resume._snapshots import Snapshots
+from ciuic_hook.resume.entries import Kind, of_kind
+from ciuic_hook.resume.job import Job, _in_framework, current_job
+from ciuic_hook.resume.training import Training as Resumable
+from ciuic_hook.training import Training
+from ciuic_progress import Phase
+
+_FEATURE = "the loop's progress"
+_KEPT = 2
+
+
+class Loop:
+    """Loads on creation. A checkpoint that cannot be written or loaded raises, as the program's own would."""
+
+    def __init__(self, job: Job, objects: Mapping[str, Any], folder: str, save_steps: int) -> None:
+        dist = sys.modules["torch"].distributed
+        self._dist = dist if default_store() is not None else None
+        rank, size = (dist.get_rank(), dist.get_world_size()) if self._dist else (0, 1)
+        name = os.path.basename(os.environ["CIUIC_RUN_DIR"]) + (
+            f"-{job.trainings + 1}" if job.trainings else ""
+        )
+        folder = os.path.abspath(folder or os.path.join("ciuic-checkpoints", name))
+        self._job, self._first, self._save_steps = job, rank == 0, save_steps
+        self._program = LoopProgram(objects, folder, rank)
+        self._training = training = Resumable(job, rank, size)
+        signature = json.dumps([os.path.basename(sys.argv[0]), *sorted(objects)])
+        training.choose(
+            job.entry(Kind.STARTED, framework="loop", folder=folder, signature=signature), lambda: None
+        )
+        self._snapshots: Snapshots | None = attempt(_SNAPSHOTS, training._open_snapshots, self._program)  # noqa: SLF001
+        self._progress: Training | None = None
+        self.step, self._random = 0, {}
+        path = ""
+        if self._snapshots is not None and self._snapshots.path:
+            path, self.step = self._snapshots.path, self._snapshots.step
+        elif training.save is not None:
+            path, self.step = training.save.path, training.save.step or 0
+        if path:
+            with _in_framework(job):
+                self._random = self._program.load(path)
+        training.began(self.step)
+
+    def steps(self, total: int) -> Iterator[int]:
+        if self.step >= total:
+            return
+        progress = self._progress = attempt(_FEATURE, Training.open, "loop")
+        request = attempt(saving.FEATURE, saving.SaveRequest.listen, progress.rank) if progress else None
+        if progress is not None:
+            progress.begin(self.step)
+        if self._random:
+            set_random_state(self._random)
+            self._random = {}
+        try:
+            while self.step < total:
+                self._mark(Phase.UNKNOWN)  # the loop's body may also evaluate
+                yield self.step
+                self.step += 1
+                leaves = (
+                    self.step < total
+                    and request is not None
+                    and attempt(saving.FEATURE, request.due, self.step)
+                )
+                if leaves or self.step == total or (self._save_steps and self.step % self._save_steps == 0):
+                    self._mark(Phase.SAVE)
+                    self._save()
+                if leaves and request is not None:
+                    request.leave(self._barrier)
+                if self._snapshots is not None and self.step < total:
+                    self._mark(Phase.UNKNOWN)
+                    self._snapshots.between_steps(self.step)
+        finally:
+            self._mark(Phase.UNKNOWN)
+            for item in filter(None, (progress, request)):
+                attempt("closing a training", item.close)
+        watch.run(watch.finish)
+
+    def report(self, loss: Any) -> None:
+        if self._progress is not None:
+            attempt(
+                _FEATURE,
+                self._progress.report_tensor if hasattr(loss, "device") else self._progress.report,
+                loss,
+            )
+
+    def _mark(self, phase: Phase) -> None:
+        if self._progress is not None:
+            self._progress.mark(self.step, phase)
+
+    def _barrier(self) -> None:
+        if self._dist is not None:
+            self._dist.barrier()
+
+    def _save(self) -> None:
+        path, training = self._program.path(self.step), self._training
+        training.before_save(path, str(self.step))
+        with _in_framework(self._job):
+            self._program.save(path)
+        self._barrier()
+        if self._first:
+            training.saved(path, self.step)
+            saves = of_kind(self._job.entries(), Kind.SAVED)
+            own = [
+                item.path
+                for item in saves
+                if item.framework == "loop" and item.folder == os.path.dirname(path)
+            ]
+            for old in set(own[:-_KEPT]) - set(own[-_KEPT:]):
+                shutil.rmtree(old, ignore_errors=True)
+
+
+def open_loop(objects: Mapping[str, Any], folder: str, save_steps: int) -> Loop | None:
+    """None if no agent takes this process's reports."""
+    job = attempt("resuming", current_job)
+    return None if job is None else Loop(job, objects, folder, save_steps)

@@ -1,0 +1,76 @@
+"""What the adapters share: DeepSpeed's engine, and a look at code that runs with a save."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import re
+from collections.abc import Iterator
+from types import CodeType
+from typing import Any
+
+from ciuic_hook._runtime.snapshots.capture import replaced
+
+_LIBRARIES = {"transformers", "trl", "lightning", "pytorch_lightning", "ciuic_progress"}
+
+
+def _nothing(*_: object) -> None:
+    pass
+
+
+@contextlib.contextmanager
+def trimmed(engine: Any, *, first: bool) -> Iterator[None]:
+    """DeepSpeed's save without its clones of the tensors and its check of the tag; later also without its scripts."""
+    skipped = ["_checkpoint_tag_validation", *([] if first else ["_copy_recovery_script"])]
+    with (
+        replaced(engine, **dict.fromkeys(skipped, _nothing)),
+        replaced(engine.checkpoint_engine, preserves_storage_sharing=lambda: False),
+    ):
+        yield
+
+
+def engine_obstacle(engine: Any) -> str:
+    """The feature of this DeepSpeed engine that keeps its state out of a snapshot, if any."""
+    zero = engine.config.get("zero_optimization", {})
+    if any((zero.get(name) or {}).get("device") == "nvme" for name in ("offload_optimizer", "offload_param")):
+        return "NVMe offload"
+    if zero.get("elastic_checkpoint"):
+        return "elastic_checkpoint"
+    if engine.mp_world_size > 1 or getattr(engine, "sequence_parallel_size", 1) > 1:
+        return "tensor or sequence parallelism"
+    kind = type(engine.checkpoint_engine).__name__
+    return "" if kind == "TorchCheckpointEngine" else kind
+
+
+def is_distributed_tensor(model: Any) -> bool:
+    return any(hasattr(parameter, "_local_tensor") for parameter in model.parameters())
+
+
+def mentions(owner: object, method: str, pattern: str) -> str:
+    """The name of the program's own version of this method, if it or what it calls has a word that matches."""
+    for cls in type(owner).__mro__:
+        function = inspect.unwrap(vars(cls)[method]) if callable(vars(cls).get(method)) else None
+        if inspect.isfunction(function) and function.__module__.partition(".")[0] not in _LIBRARIES:
+            words = _words(function, type(owner), set()) - {method}
+            if any(re.search(pattern, word, re.IGNORECASE) for word in words):
+                return f"{cls.__name__}.{method}"
+    return ""
+
+
+def _words(function: Any, cls: type, seen: set[object]) -> set[str]:
+    """Names and texts in a function, and in the methods and functions of its module that it names."""
+    seen.add(function)
+    words = _words_of(function.__code__) - {function.__doc__}
+    for word in list(words):
+        called = inspect.getattr_static(cls, word, None) or function.__globals__.get(word)
+        called = (
+            getattr(called, "__func__", called) if isinstance(called, (staticmethod, classmethod)) else called
+        )
+        if inspect.isfunction(called) and called not in seen and called.__module__ == function.__module__:
+            words |= _words(called, cls, seen)
+    return words
+
+
+def _words_of(code: CodeType) -> set[str]:
+    inner = (_words_of(item) for item in code.co_consts if isinstance(item, CodeType))
+    return {*code.co_names, *(item for item in code.co_consts if isinstance(item, str))}.union(*inner)

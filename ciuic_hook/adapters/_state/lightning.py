@@ -1,0 +1,109 @@
+"""The state of a Lightning training: its own checkpoint, and each rank's random numbers and place in the epoch."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Collection, Iterable
+from functools import cached_property
+from typing import Any
+
+from ciuic_hook._runtime.position import Position, follow, is_stateful, random_state, set_random_state
+from ciuic_hook._runtime.snapshots.arena import Tensor
+from ciuic_hook._runtime.snapshots.capture import Files
+from ciuic_hook._runtime.snapshots.client import _reason
+from ciuic_hook.adapters._state.common import mentions
+from ciuic_hook.resume._snapshots import Program
+
+_STRATEGIES = {"SingleDeviceStrategy", "DDPStrategy"}
+_WRITES = r"^(save|save_(?!hyper)\w+|dump|write\w*|open|upload\w*|export\w*|log_artifact|push_to_hub)$"
+
+
+def checkpoint_path(trainer: Any, step: int) -> str:
+    """For a checkpoint that the program has not asked for."""
+    folder = getattr(trainer.checkpoint_callback, "dirpath", None)
+    return os.path.join(
+        folder or os.path.join(trainer.default_root_dir, "checkpoints"), f"ciuic-step={step}.ckpt"
+    )
+
+
+class LightningProgram(Program):
+    """One call of `fit`."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer, self.device = trainer, trainer.strategy.root_device
+        self.position = Position(self._is_train_loader)
+        self._restored: dict[str, Any] = {}
+        follow(sys.modules["torch"].utils.data.DataLoader)
+
+    def path(self, step: int) -> str:
+        return os.path.abspath(checkpoint_path(self._trainer, step))
+
+    def obstacle(self, paths: Collection[str]) -> str:  # noqa: ARG002
+        if self._unsupported:
+            return _reason("snapshot_program.unsupported", what=self._unsupported)
+        if self._writer:
+            return _reason("snapshot_program.side_effects", what=self._writer)
+        loaders = self._loaders
+        if len(loaders) > 1:
+            return _reason("snapshot_program.inexact", what="several training loaders")
+        if loaders and not (is_stateful(loaders[0]) or self.position.state()):
+            return _reason("snapshot_program.inexact", what=type(loaders[0]).__name__)
+        return ""
+
+    def collect(self, folder: str, *, slow: bool) -> Files:  # noqa: ARG002
+        checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(False)  # noqa: SLF001
+        return {"": checkpoint} if self._trainer.is_global_zero else {}
+
+    def private(self) -> dict[str, Any]:
+        (loader,), fetcher = self._loaders, self._trainer.fit_loop._data_fetcher  # noqa: SLF001
+        if is_stateful(loader):  # Lightning saves that of rank 0 alone
+            return {"random": random_state(), "loader": loader.state_dict()}
+        return {
+            "random": random_state(),
+            "position": self.position.state(len(getattr(fetcher, "batches", ()))),
+        }
+
+    def early(self, files: Files) -> tuple[Collection[str], Iterable[Tensor]]:
+        return (), files[""]["state_dict"].values() if files else ()
+
+    def restore(self, private: dict[str, Any]) -> None:
+        self._restored = private
+        self.position.restore(private.get("position", {}))
+
+    def before_epoch(self) -> None:
+        """Once after `restore`, when nothing else comes before the next batch."""
+        restored, self._restored = self._restored, {}
+        if "loader" in restored:
+            self._loaders[0].load_state_dict(restored["loader"])
+            iter(self._trainer.fit_loop._data_fetcher)  # noqa: SLF001
+        if restored:
+            set_random_state(restored["random"])
+
+    @property
+    def _loaders(self) -> list[Any]:
+        combined = getattr(self._trainer.fit_loop, "_combined_loader", None)
+        return [] if combined is None else list(combined.flattened)
+
+    def _is_train_loader(self, loader: Any) -> bool:
+        loaders = self._loaders
+        return len(loaders) == 1 and loaders[0] is loader and not is_stateful(loader)
+
+    @cached_property
+    def _unsupported(self) -> str:
+        strategy = self._trainer.strategy
+        kinds = [item.__name__ for item in type(strategy).__mro__ if "lightning" in item.__module__]
+        if kinds[0] not in _STRATEGIES:
+            return kinds[0]
+        if not hasattr(self._trainer.fit_loop, "_combined_loader"):
+            return "Lightning 1"
+        if (writer := type(strategy.checkpoint_io).__name__) != "TorchCheckpointIO":
+            return writer
+        if "://" in checkpoint_path(self._trainer, 0):
+            return "checkpoints in a remote file system"
+        return "" if self.device.type in {"cpu", "cuda"} else self.device.type
+
+    @cached_property
+    def _writer(self) -> str:
+        owners = (self._trainer.lightning_module, *self._trainer.callbacks)
+        return next(filter(None, (mentions(owner, "on_save_checkpoint", _WRITES) for owner in owners)), "")

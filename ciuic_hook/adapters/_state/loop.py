@@ -1,0 +1,132 @@
+"""The state of a hand-written loop: the objects that it has given to `ciuic_progress.keep`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Collection, Iterable, Mapping, MutableMapping
+from functools import cached_property, partial
+from itertools import chain
+from operator import is_
+from typing import Any
+
+from ciuic_hook._runtime.position import Position, follow, is_stateful, random_state
+from ciuic_hook._runtime.snapshots.arena import Tensor
+from ciuic_hook._runtime.snapshots.capture import Files, capture, capturing
+from ciuic_hook._runtime.snapshots.client import _reason
+from ciuic_hook.adapters._state.common import engine_obstacle, is_distributed_tensor, trimmed
+from ciuic_hook.resume._snapshots import Program
+
+_SHARED = "shared.pt"
+
+
+class LoopProgram(Program):
+    """A checkpoint is a folder with one file for each rank, and one for what DDP keeps equal on all."""
+
+    def __init__(self, objects: Mapping[str, Any], folder: str, rank: int) -> None:
+        torch = sys.modules["torch"]
+        self._folder, self._own = folder, f"rank-{rank}.pt"
+        self._first = rank == 0
+        self._engines = {name: item for name, item in objects.items() if hasattr(item, "checkpoint_engine")}
+        self._objects = {name: item for name, item in objects.items() if name not in self._engines}
+        for name, item in self._objects.items():
+            if isinstance(item, torch.utils.data.DataLoader) and not is_stateful(item):
+                follow(type(item))
+                self._objects[name] = Position(partial(is_, item))
+        self._modules = [item for item in objects.values() if isinstance(item, torch.nn.Module)]
+        parameters = chain.from_iterable(module.parameters() for module in self._modules)
+        self.device = next((item.device for item in parameters if item.is_cuda), torch.device("cpu"))
+        self._shared = _replicated(self._objects)
+
+    def path(self, step: int) -> str:
+        return os.path.join(self._folder, f"step-{step}")
+
+    def obstacle(self, paths: Collection[str]) -> str:  # noqa: ARG002
+        return self._unsupported and _reason("snapshot_program.unsupported", what=self._unsupported)
+
+    @cached_property
+    def _unsupported(self) -> str:
+        sharded = any(
+            is_distributed_tensor(item) or hasattr(item, "_fsdp_wrapped_module") for item in self._modules
+        )
+        return (
+            "FSDP or tensor parallelism"
+            if sharded
+            else next(filter(None, map(engine_obstacle, self._engines.values())), "")
+        )
+
+    def collect(self, folder: str, *, slow: bool) -> Files:  # noqa: ARG002
+        return capture(folder, self.save)
+
+    def early(self, files: Files) -> tuple[Collection[str], Iterable[Tensor]]:  # noqa: ARG002
+        tensors = (chain(module.parameters(), module.buffers()) for module in self._modules)
+        return (), chain.from_iterable(tensors)
+
+    def save(self, path: str) -> None:
+        """Every rank calls it."""
+        torch = sys.modules["torch"]
+        os.makedirs(path, exist_ok=True)
+        for name, engine in self._engines.items():
+            with trimmed(engine, first=False) if capturing() else contextlib.nullcontext():
+                engine.save_checkpoint(path, name, save_latest=False)
+        states = {
+            name: _state_of(item)
+            for name, item in self._objects.items()
+            if self._first or name not in self._shared
+        }
+        if self._first:
+            torch.save({name: states.pop(name) for name in self._shared}, os.path.join(path, _SHARED))
+        torch.save({"objects": states, "random": random_state()}, os.path.join(path, self._own))
+
+    def load(self, path: str) -> dict[str, Any]:
+        """Returns the state of the random number generators."""
+        load = partial(
+            sys.modules["torch"].load, map_location="cpu", weights_only=False
+        )  # the run's own files
+        own = load(os.path.join(path, self._own))
+        states = {**load(os.path.join(path, _SHARED)), **own["objects"]}
+        if states.keys() != self._objects.keys():
+            raise ValueError(f"keep() was given {sorted(self._objects)}, but {path} holds {sorted(states)}")
+        for name, engine in self._engines.items():
+            engine.load_checkpoint(path, name)
+        for name, item in self._objects.items():
+            _restore(item, states[name])
+        return dict(own["random"])
+
+
+def _replicated(objects: Mapping[str, Any]) -> list[str]:
+    """Modules under DDP, and torch's own optimizers of their parameters."""
+    torch = sys.modules["torch"]
+    names = [
+        name for name, item in objects.items() if isinstance(item, torch.nn.parallel.DistributedDataParallel)
+    ]
+    names = [name for name in names if objects[name].process_group is torch.distributed.group.WORLD]
+    equal = {id(parameter) for name in names for parameter in objects[name].parameters()}
+    for name, item in objects.items():
+        plain = isinstance(item, torch.optim.Optimizer) and type(item).__module__.startswith("torch.optim")
+        if plain and all(
+            id(parameter) in equal for group in item.param_groups for parameter in group["params"]
+        ):
+            names.append(name)
+    return names
+
+
+def _state_of(item: Any) -> Any:
+    if isinstance(item, Position):
+        return item.state()
+    if hasattr(item, "state_dict"):
+        return item.state_dict()
+    return dict(item) if isinstance(item, MutableMapping) else item.get_state()
+
+
+def _restore(item: Any, state: Any) -> None:
+    if isinstance(item, Position):
+        item.restore(state)
+    elif hasattr(item, "load_state_dict"):
+        item.load_state_dict(state)
+    elif isinstance(item, MutableMapping):
+        item.clear()
+        item.update(state)
+    else:
+        item.set_state(state)

@@ -1,0 +1,133 @@
+"""Where a flush puts a snapshot: among the run's checkpoints, or where a custom script keeps its own."""
+
+import shutil
+import time
+from collections.abc import Iterable
+from dataclasses import replace
+from pathlib import Path
+
+from ciuic_hook._runtime.snapshots.names import PRIVATE, original_path
+from ciuic_hook.resume.entries import Entry, Kind, newest
+from ciuic_hook.resume.protection import Protection, stamps
+from contract import files
+from contract.checkpoints import manifest
+from contract.checkpoints.blocks import decode_blocks
+from contract.checkpoints.manifest import Bounds, Manifest, Shard
+from contract.layout import RunDir, checkpoint_name
+from contract.messages import Message
+from contract.snapshots.records import FLUSHED, Part
+from contract.snapshots.wire import Fields, SnapshotError
+from slurm.agent.checkpoints.ledger import Ledger
+from slurm.agent.snapshots.buffers import Moved
+
+TEMPORARY = ".flush-"
+_QUIET_S = 2.0
+
+
+class RunCheckpoint:
+    """The built-in trainer's. Files are written to `directory`, and count once they are published."""
+
+    def __init__(self, run: RunDir, found: Manifest) -> None:
+        self._run, self._manifest = run, found
+        self.name = checkpoint_name(found.step, found.attempt, found.generation)
+        self.directory = run.checkpoints / self.name
+
+    def saved_step(self, before: tuple[int, int]) -> int:
+        """Of the newest checkpoint on disk; -1 without one."""
+        on_disk = manifest.candidates(
+            self._run, before=before, bounds=Bounds(), deep=False, skipped=lambda _: None
+        )
+        return next((checkpoint.step for checkpoint in on_disk), -1)
+
+    def path_of(self, file: str) -> Path | None:
+        """None for a file that is left out."""
+        return self.directory / file
+
+    def prepare(self, moved: Moved) -> None:
+        """The trainer may have begun to save the same step. Wait for as long as that advances."""
+        seen, directory = -1, self.directory
+        while directory.exists() and not (directory / manifest.NAME).exists():
+            size = sum(path.stat().st_size for path in directory.glob("[!.]*"))
+            if size == seen:
+                break
+            moved(1)
+            seen = size
+            time.sleep(_QUIET_S)
+        self._run.checkpoints.mkdir(exist_ok=True)
+        directory.mkdir(exist_ok=True)
+
+    def publish(self, written: Fields) -> None:
+        shards = tuple(
+            Shard(**{**written[file], "blocks": decode_blocks(written[file]["blocks"])})
+            for file in sorted(written)
+        )
+        for leftover in self.directory.glob(f"{TEMPORARY}*"):
+            leftover.unlink(missing_ok=True)
+        files.sync_directory(self._run.checkpoints)
+        facts = {**self._manifest.facts, FLUSHED: True}
+        manifest.publish(self.directory, replace(self._manifest, shards=shards, facts=facts))
+
+    def clean_up(self) -> None:
+        if not (self.directory / manifest.NAME).exists():
+            shutil.rmtree(self.directory, ignore_errors=True)
+
+
+class ProgramCheckpoint(RunCheckpoint):
+    """A custom script's. It is written under a hidden name, and renamed when it is complete."""
+
+    def __init__(self, run: RunDir, found: Manifest) -> None:
+        super().__init__(run, found)
+        self._path = Path(found.facts["path"])
+        self.directory = self._path.with_name(f".ciuic-flush-{run.run_id}-{self.name}")
+        self.name = str(self._path)
+
+    def saved_step(self, before: tuple[int, int]) -> int:  # noqa: ARG002
+        save = newest(Ledger(self._run).read(), Kind.SAVED, self._manifest.facts["training"])
+        return -1 if save is None or save.step is None else save.step
+
+    def path_of(self, file: str) -> Path | None:
+        path = original_path(file, self._manifest.facts)
+        if path.startswith(PRIVATE):
+            return None
+        self._check_visible()
+        target = self.directory / "checkpoint" / path
+        target.parent.mkdir(parents=True, exist_ok=True)
+        return target
+
+    def prepare(self, moved: Moved) -> None:  # noqa: ARG002
+        self._check_visible()
+        self.directory.mkdir(parents=True, exist_ok=True)
+
+    def publish(self, written: Fields) -> None:  # noqa: ARG002
+        found, folder = self._manifest, self._path.parent
+        at, facts = (found.attempt, found.generation), found.facts
+        for leftover in self.directory.rglob(f"{TEMPORARY}*"):
+            leftover.unlink(missing_ok=True)
+        if self._path.exists():
+            Protection(str(self._run.path), at).set_aside(str(folder), [str(self._path)])
+        (self.directory / "checkpoint").rename(self._path)
+        files.sync_directory(folder)
+        known = {name: facts[name] for name in ("serial", "training", "framework", "path")}
+        save = Entry(Kind.SAVED, *at, folder=str(folder), step=found.step, reason=FLUSHED, **known)
+        Ledger(self._run).add(replace(save, files=stamps(save.folder, [save.path])))
+
+    def clean_up(self) -> None:
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+    def _check_visible(self) -> None:
+        """In a container, or on a node's own disk, the same path may be another directory."""
+        folder, inode = Path(self._manifest.facts["anchor"]), self._manifest.facts["inode"]
+        if not folder.is_dir() or folder.stat().st_ino != inode:
+            raise SnapshotError(Message("snapshot_program.invisible", path=folder))
+
+
+def destination_of(run: RunDir, found: Manifest) -> RunCheckpoint:
+    return (ProgramCheckpoint if "training" in found.facts else RunCheckpoint)(run, found)
+
+
+def last_taken(parts: Iterable[Part]) -> Manifest | None:
+    """It tells which of a script's trainings was running."""
+    manifests = (part.manifest for part in parts)
+    return max(
+        manifests, key=lambda item: (item.attempt, item.generation, item.facts.get("serial", 0)), default=None
+    )

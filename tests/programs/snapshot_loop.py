@@ -1,0 +1,71 @@
+"""A hand-written loop with `ciuic_progress.keep`. DIE, PAUSE: the step of rank 0's death, or of a request to save."""
+
+import itertools
+import os
+import signal
+import sys
+from pathlib import Path
+
+import torch
+
+import ciuic_progress
+
+WANTED = set(sys.argv[1:])
+rank = int(os.environ.get("RANK", "0"))
+device = "cuda" if "cuda" in WANTED else "cpu"
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return (torch.randn(8) for _ in range(32))
+
+
+def epochs():
+    for epoch in itertools.count():
+        if sampler is not None:
+            sampler.set_epoch(epoch)
+        yield from loader
+
+
+torch.manual_seed(0)
+data, sampler = torch.randn(32, 8), None
+model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Dropout(0.2), torch.nn.Linear(16, 1)).to(device)
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+if "RANK" in os.environ:
+    torch.distributed.init_process_group("gloo")
+    torch.manual_seed(rank)
+    model, sampler = (
+        torch.nn.parallel.DistributedDataParallel(model),
+        torch.utils.data.DistributedSampler(data),
+    )
+if "stream" in WANTED:
+    loader = torch.utils.data.DataLoader(Stream(), batch_size=4)
+else:
+    own = {"generator": torch.Generator().manual_seed(1)} if "generator" in WANTED else {}
+    workers = 2 if "workers" in WANTED else 0
+    loader = torch.utils.data.DataLoader(
+        data, 4, shuffle=not sampler, sampler=sampler, num_workers=workers, **own
+    )
+if "accelerate" in WANTED:
+    import accelerate
+
+    model, optimizer, loader = accelerate.Accelerator(cpu=True).prepare(model, optimizer, loader)
+totals, batches = {"loss": 0.0}, epochs()
+
+state = ciuic_progress.keep(
+    model=model, optimizer=optimizer, loader=loader, totals=totals, folder="out", save_steps=10
+)
+for step in state.steps(24):
+    if os.environ.get("PAUSE") == str(step):
+        os.kill(os.getpid(), signal.SIGUSR1)
+    loss = model((next(batches) if "own" in WANTED else state.batch()).to(device)).square().mean()
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.step()
+    if rank == 0 and os.environ.get("DIE") == str(step):
+        os.kill(os.getpid(), signal.SIGKILL)
+    totals["loss"] += loss.item()
+    state.report(loss)
+    if rank == 0:
+        with Path("events").open("a") as file:
+            print(f"loss {step} {totals['loss']!r}", file=file)

@@ -1,0 +1,133 @@
+"""A Trainer script that knows nothing of snapshots. Arguments choose its variants; DIE: the step of rank 0's death."""
+
+import json
+import os
+import signal
+import sys
+from pathlib import Path
+
+import torch
+import transformers
+from transformers import Trainer, TrainerCallback, TrainingArguments
+
+WANTED = set(sys.argv[1:])
+FIRST = os.environ.get("RANK", "0") == "0"
+
+
+class Events(TrainerCallback):
+    def on_step_begin(self, _args, state, _control, **_):
+        if FIRST and os.environ.get("DIE") == str(state.global_step):
+            if "cuda" in WANTED:  # its copy is finished before the next update
+                return
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def on_step_end(self, _args, state, _control, **_):
+        if "cuda" in WANTED and os.environ.get("DIE") == str(state.global_step - 1):
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def on_save(self, _args, state, _control, **_):
+        self.record(f"save {state.global_step}")
+
+    def on_evaluate(self, _args, state, _control, **_):
+        self.record(f"evaluate {state.global_step}")
+
+    def on_log(self, _args, state, _control, logs, **_):
+        if "loss" in logs:
+            self.record(f"loss {state.global_step} {logs['loss']!r}")
+
+    def record(self, text):
+        if FIRST:
+            with Path("events").open("a") as file:
+                print(text, file=file)
+
+
+class Extra(TrainerCallback):
+    def on_save(self, args, state, _control, **_):
+        name = "README.md" if "harmless" in WANTED else "average.pt"
+        torch.save(
+            {"step": state.global_step}, Path(args.output_dir, f"checkpoint-{state.global_step}", name)
+        )
+
+
+class Counting(Trainer):
+    """Its own state is part of the model's files, and changes at every step."""
+
+    count = 0
+
+    def training_step(self, *args, **kwargs):
+        self.count += 1
+        return super().training_step(*args, **kwargs)
+
+    def _save(self, output_dir=None, state_dict=None):
+        super()._save(output_dir, state_dict)
+        Path(output_dir, "count.json").write_text(json.dumps(self.count))
+
+    def _load_from_checkpoint(self, path, model=None):
+        super()._load_from_checkpoint(path, model)
+        self.count = json.loads(Path(path, "count.json").read_text())
+        if "unloadable" in WANTED and Path(path, "count.json").is_symlink():
+            raise RuntimeError("not from here")
+
+
+def build():
+    sizes = {"vocab_size": 64, "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2}
+    sizes |= {
+        "intermediate_size": 64,
+        "num_key_value_heads": 2,
+        "attention_dropout": 0.1,
+        "tie_word_embeddings": True,
+    }
+    if "moe" in WANTED:
+        model = transformers.MixtralForCausalLM(transformers.MixtralConfig(num_local_experts=4, **sizes))
+    else:
+        model = transformers.LlamaForCausalLM(transformers.LlamaConfig(**sizes))
+    if "lora" in WANTED:
+        import peft
+
+        model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM", lora_dropout=0.1))
+    return model
+
+
+def deepspeed():
+    stage = next((int(word[-1]) for word in WANTED if word.startswith("zero")), None)
+    if stage is None:
+        return {}
+    batch = dict.fromkeys(
+        ("train_batch_size", "train_micro_batch_size_per_gpu", "gradient_accumulation_steps"), "auto"
+    )
+    buckets = {"reduce_bucket_size": 10_000, "allgather_bucket_size": 10_000}
+    return {
+        "deepspeed": {
+            **batch,
+            "zero_optimization": {"stage": stage, **buckets},
+            "zero_allow_untested_optimizer": True,
+        }
+    }
+
+
+transformers.set_seed(0)
+data = [{"input_ids": row, "labels": row} for row in torch.randint(64, (64, 8))]
+evaluation = "eval_strategy" if hasattr(TrainingArguments, "eval_strategy") else "evaluation_strategy"
+arguments = TrainingArguments(
+    output_dir="out",
+    max_steps=24,
+    per_device_train_batch_size=2,
+    gradient_accumulation_steps=2,
+    learning_rate=1e-2,
+    optim="adamw_torch",
+    save_steps=10,
+    save_total_limit=2,
+    logging_steps=3,
+    ignore_data_skip="no-skip" in WANTED,
+    use_cpu="cuda" not in WANTED and not deepspeed(),
+    ddp_backend="gloo" if "RANK" in os.environ and not deepspeed() else None,
+    report_to=[],
+    disable_tqdm=True,
+    **{evaluation: "epoch"},
+    **deepspeed(),
+)
+callbacks = [Events(), *([Extra()] if WANTED & {"extra", "harmless"} else [])]
+kind = Counting if "counting" in WANTED else Trainer
+trainer = kind(model=build(), args=arguments, train_dataset=data, eval_dataset=data[:4], callbacks=callbacks)
+trainer.train()
+Events().record(f"count {getattr(trainer, 'count', 0)}")

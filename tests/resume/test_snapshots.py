@@ -1,0 +1,268 @@
+"""Programs are killed and resume from a real snapshot server. They must end as an unsupervised run does."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from ciuic_hook.resume.entries import Kind
+from contract.messages import code_of
+from contract.states import ExitCode
+from tests.gpu import device
+from tests.waiting import wait_for
+
+pytestmark = [pytest.mark.train, pytest.mark.timeout(900)]
+slow = pytest.mark.slow
+ROOT = Path(__file__).parents[2]
+TRAINER, LIGHTNING, LOOP = (
+    ROOT / f"tests/programs/snapshot_{name}.py" for name in ("trainer", "lightning", "loop")
+)
+TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc_per_node=2")
+
+
+def python_of(name):
+    return (os.environ.get(name) or pytest.skip(f"{name} is not set")) if name else sys.executable
+
+
+@pytest.fixture
+def starts(make_starts):
+    return make_starts(snapshots=True, memory_interval_steps=1)
+
+
+def events(folder):
+    return (folder / "events").read_text().splitlines()
+
+
+def unsupervised(tmp_path, command, **variables):
+    folder = tmp_path / "unsupervised"
+    folder.mkdir()
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), **variables}
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr[-3000:]
+    return folder
+
+
+def listing(folder):
+    return sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file())
+
+
+def same_tensors(first, second):
+    import torch
+
+    if isinstance(first, torch.Tensor):
+        return torch.equal(first, second)
+    if isinstance(first, dict):
+        return first.keys() == second.keys() and all(same_tensors(first[key], second[key]) for key in first)
+    if isinstance(first, list | tuple):
+        return len(first) == len(second) and all(map(same_tensors, first, second))
+    return not isinstance(first, int | float) or first == second
+
+
+def assert_same_files(ours, theirs):
+    import torch
+
+    assert listing(ours) == listing(theirs)
+    compared = [
+        name for name in listing(ours) if name.endswith((".safetensors", "optimizer.pt", "optim_states.pt"))
+    ]
+    assert compared
+    for name in compared:
+        if (ours / name).read_bytes() != (theirs / name).read_bytes():  # a pickle may share equal strings
+            assert same_tensors(
+                *(torch.load(folder / name, weights_only=False) for folder in (ours, theirs))
+            ), name
+
+
+def kill_and_resume(starts, command, steps, **variables):
+    """The step and tier of each restart."""
+    found = []
+    for step in (*steps, ""):
+        code, _ = starts.execute(*command, DIE=str(step), **variables)
+        assert bool(code) == bool(step)
+        found.append((starts.record["step"], starts.record["tier"]))
+    return found[1:]
+
+
+def reason_of(starts):
+    return wait_for(lambda: starts.servers.report("0").reason, what="a reason")
+
+
+@pytest.mark.parametrize(
+    ("python", "words"),
+    [
+        ("", (TRAINER,)),
+        pytest.param("", (*TORCHRUN, TRAINER), marks=slow),
+        pytest.param("", (TRAINER, "counting"), marks=slow),
+        pytest.param("", (TRAINER, "moe"), marks=slow),
+        *(pytest.param("", (*TORCHRUN, TRAINER, f"zero{stage}"), marks=slow) for stage in (1, 2, 3)),
+        pytest.param("CIUIC_PROGRAMS_PYTHON", (*TORCHRUN, TRAINER, "lora"), marks=slow),
+        *(
+            pytest.param("CIUIC_PROGRAMS_PYTHON", (*TORCHRUN, TRAINER, "lora", f"zero{stage}"), marks=slow)
+            for stage in (2, 3)
+        ),
+        pytest.param("CIUIC_OLD_PYTHON", (TRAINER,), marks=slow),
+    ],
+    ids=lambda value: "-".join(Path(word).stem for word in value[-3:]) if isinstance(value, tuple) else value,
+)
+def test_a_trainer_loses_no_step_and_writes_the_same_files(starts, tmp_path, python, words):
+    """Step 16 ends an epoch, and no loss is logged at 7 or 16."""
+    command = (python_of(python), *words)
+    assert kill_and_resume(starts, command, (7, 16)) == [(7, "memory"), (16, "memory")]
+    expected = unsupervised(tmp_path, command)
+    assert events(starts.work) == events(expected)
+    assert_same_files(starts.work / "out", expected / "out")
+    histories = [
+        json.loads((folder / "out/checkpoint-20/trainer_state.json").read_text())
+        for folder in (starts.work, expected)
+    ]
+    assert len({str([row.get("loss") for row in state["log_history"]]) for state in histories}) == 1
+
+
+@pytest.mark.parametrize(
+    "words", [(TRAINER,), pytest.param((*TORCHRUN, TRAINER, "zero2"), marks=slow)], ids=["plain", "zero2"]
+)
+def test_a_flush_writes_an_ordinary_checkpoint_from_which_the_next_job_resumes(starts, tmp_path, words):
+    from transformers import AutoModelForCausalLM
+
+    command, out = (sys.executable, *words), starts.work / "out"
+    assert starts.execute(*command, DIE="15")[0]
+    starts.servers.flush()
+    assert sorted(path.name for path in out.iterdir()) == ["checkpoint-10", "checkpoint-15"]
+    assert listing(out / "checkpoint-15") == [
+        name.replace("step10", "step15") for name in listing(out / "checkpoint-10")
+    ]
+    assert not AutoModelForCausalLM.from_pretrained(out / "checkpoint-15", output_loading_info=True)[1][
+        "missing_keys"
+    ]
+    starts.new_attempt()
+    assert starts.execute(*command)[0] == 0
+    assert (starts.record["step"], starts.record["tier"]) == (15, "disk")
+    assert_same_files(out, unsupervised(tmp_path, command) / "out")
+
+
+@slow
+def test_a_callback_with_files_of_its_own_never_resumes_from_memory(starts):
+    command = (sys.executable, TRAINER, "extra")
+    assert starts.execute(*command, DIE="7")[0]
+    assert reason_of(starts).startswith("Extra.on_save may add files")
+    assert starts.execute(*command, DIE="15")[0]
+    assert starts.record["step"] == 0
+    wait_for(lambda: "average.pt" in reason_of(starts), what="the file's name")
+    assert starts.execute(*command)[0] == 0
+    assert (starts.record["step"], starts.record["tier"]) == (10, "disk")
+
+
+@slow
+def test_snapshots_begin_once_a_checkpoint_shows_that_a_callback_adds_no_state(starts):
+    assert kill_and_resume(starts, (sys.executable, TRAINER, "harmless"), (13,)) == [(13, "memory")]
+
+
+@slow
+def test_a_trainer_that_restarts_its_epoch_takes_none(starts):
+    assert kill_and_resume(starts, (sys.executable, TRAINER, "no-skip"), (13,)) == [(10, "disk")]
+    assert "ignore_data_skip" in reason_of(starts)
+
+
+@slow
+def test_a_snapshot_that_cannot_be_loaded_is_not_tried_again(starts):
+    command = (sys.executable, TRAINER, "counting", "unloadable")
+    assert starts.execute(*command, DIE="13")[0]
+    assert "not from here" in starts.execute(*command)[1]
+    assert starts.execute(*command)[0] == 0
+    assert (starts.record["step"], code_of(starts.record["fallback"])) == (
+        10,
+        "snapshot_program.failed_to_load",
+    )
+
+
+@slow
+def test_a_damaged_snapshot_gives_way_to_the_one_before(starts):
+    command = (sys.executable, TRAINER)
+    assert starts.execute(*command, DIE="14")[0]
+    training = starts.entries(Kind.SAVED)[-1].training
+    starts.servers.damage("0", f"{training}+trainer_state.json", containing=b'"global_step": 14')
+    assert starts.execute(*command)[0] == 0
+    assert (starts.record["step"], code_of(starts.record["fallback"])) == (13, "snapshot_server.damaged")
+
+
+@slow
+def test_the_second_training_of_a_script_does_not_get_the_snapshot_of_the_first(starts):
+    command = (sys.executable, ROOT / "tests/programs/resume_trainer.py", "twice")
+    assert starts.execute(*command, DIE="second-step-7")[0]
+    code, output = starts.execute(*command)
+    assert (code, starts.record["tier"]) == (0, "memory")
+    assert "first rank 0 begins at 20" in output
+    assert f"second rank 0 begins at {starts.record['step']}" in output
+
+
+@slow
+@pytest.mark.parametrize("words", [(), ("bar", "workers"), ("ddp",)], ids=["one", "workers", "ddp"])
+def test_lightning_continues_exactly_in_the_middle_of_an_epoch(starts, tmp_path, words):
+    command = (python_of("CIUIC_PROGRAMS_PYTHON"), LIGHTNING, *words)
+    assert kill_and_resume(starts, command, (5, 13)) == [(5, "memory"), (13, "memory")]
+    expected = unsupervised(tmp_path, command)
+    assert events(starts.work) == events(expected)
+    assert listing(starts.work / "out") == listing(expected / "out")
+
+
+@slow
+def test_a_flush_of_lightning_is_one_file(starts):
+    command = (python_of("CIUIC_PROGRAMS_PYTHON"), LIGHTNING)
+    assert starts.execute(*command, DIE="5")[0]
+    starts.servers.flush()
+    assert listing(starts.work / "out") == ["ciuic-step=5.ckpt"]
+    starts.new_attempt()
+    assert (starts.execute(*command)[0], starts.record["step"]) == (0, 5)
+
+
+@slow
+def test_a_lightning_hook_that_writes_files_is_called_for_checkpoints_alone(starts):
+    assert starts.execute(python_of("CIUIC_PROGRAMS_PYTHON"), LIGHTNING, "exporting")[0] == 0
+    assert sorted(path.name for path in starts.work.glob("export-*")) == [
+        "export-16.pt",
+        "export-24.pt",
+        "export-8.pt",
+    ]
+    assert "Exporting.on_save_checkpoint" in reason_of(starts)
+
+
+@pytest.mark.parametrize(
+    ("python", "words"),
+    [
+        ("", (*TORCHRUN, LOOP)),
+        pytest.param("", (*TORCHRUN, LOOP, "own"), marks=slow),
+        *(
+            pytest.param("", (LOOP, word), marks=slow)
+            for word in ("own", "generator", "workers", "stream", "accelerate")
+        ),
+        pytest.param("CIUIC_OLD_PYTHON", (LOOP,), marks=slow),
+    ],
+    ids=lambda value: "-".join(Path(word).stem for word in value[-3:]) if isinstance(value, tuple) else value,
+)
+def test_a_loop_with_keep_continues_exactly(starts, tmp_path, python, words):
+    """Step 16 ends an epoch."""
+    command = (python_of(python), *words)
+    assert kill_and_resume(starts, command, (11, 16)) == [(11, "memory"), (16, "memory")]
+    assert events(starts.work) == events(unsupervised(tmp_path, command))
+    assert sorted(path.name for path in (starts.work / "out").iterdir()) == ["step-20", "step-24"]
+
+
+def test_a_loop_saves_on_request_and_resumes_without_snapshots(make_starts, tmp_path):
+    starts, command = make_starts(), (sys.executable, LOOP)
+    assert starts.execute(*command, PAUSE="12")[0] == ExitCode.SAVED
+    starts.new_attempt()
+    assert (starts.execute(*command)[0], starts.resumed) == (0, 13)
+    assert events(starts.work) == events(unsupervised(tmp_path, command))
+
+
+@slow
+@pytest.mark.parametrize("program", [LOOP, TRAINER], ids=["loop", "trainer"])
+def test_on_the_simulated_gpu_the_copy_is_complete_before_the_next_update(starts, tmp_path, program):
+    command = (sys.executable, program, "cuda")
+    variables = {**device.ENVIRONMENT, device.TRACE: str(tmp_path)}
+    assert kill_and_resume(starts, command, (7,), **variables) == [(7, "memory")]
+    assert events(starts.work) == events(unsupervised(tmp_path, command, **variables))
+    assert not device.Trace(tmp_path).select("hazard")
