@@ -91,6 +91,10 @@ class Position:
             members[name] = skipping = _Skipping(getattr(loader, name), restored["count"])
             vars(loader)["_iterator"] = None  # of persistent workers
         with _as_then(loader, self._pass["epoch"], restored.get("iter")), replaced(loader, **members):
+            if (
+                skipping is not None and restored["iter"]["reused"]
+            ):  # that pass drew no seed for its workers first
+                skipping.skip()
             inner = original()
         return _Batches(
             inner, self._pass, functools.partial(self._first, inner, loader, self._pass, skipping)
@@ -116,8 +120,7 @@ _positions: list[Position] = []
 _entered: set[int] = set()  # a loader's `__iter__` may call that of its base class
 
 
-@functools.cache
-def follow(loader_class: type[Any]) -> None:
+def follow(loader_class: Any) -> None:
     """Let a `Position` see the passes over loaders of this class."""
     owner = next(item for item in loader_class.__mro__ if "__iter__" in vars(item))
     original = vars(owner)["__iter__"]
@@ -209,6 +212,7 @@ def _order(loader: Any) -> dict[str, Any]:
     return {
         "random": random_state(),
         "generators": generators,
+        "reused": vars(loader).get("_iterator") is not None,
         "iteration": getattr(loader, "iteration", None),
     }
 

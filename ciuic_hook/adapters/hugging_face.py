@@ -190,6 +190,7 @@ class _Call:
         self._snapshots: Snapshots | None = attempt(_SNAPSHOTS, training._open_snapshots, self._program)  # noqa: SLF001
         in_memory = self._snapshots.path if self._snapshots else ""
         self._private = self._snapshots.private if self._snapshots else {}
+        self._began = False
         self._step = -1  # of the last call between two steps
         self._own = bool(in_memory or training.save) and job.settings.automatic
         self.checkpoint = in_memory or (
@@ -206,6 +207,11 @@ class _Call:
         save = getattr(trainer, "_save_checkpoint", None)
         if outer is None and save is not None:
             self._patch("_save_checkpoint", _saving(trainer, save))
+        if self._own and hasattr(trainer, "_issue_warnings_after_load"):
+            self._patch(
+                "_issue_warnings_after_load",
+                functools.partial(self._load_renamed, trainer._issue_warnings_after_load),
+            )
         between = getattr(trainer, "_maybe_log_save_evaluate", None)
         if outer is None and between is not None and self._snapshots is not None:
             self._patch("_maybe_log_save_evaluate", functools.partial(self._between_steps, between))
@@ -223,6 +229,17 @@ class _Call:
                 del _calls[id(trainer)]
             else:
                 _calls[id(trainer)] = outer
+
+    def _load_renamed(self, original: Callable[..., Any], result: Any) -> Any:
+        """Transformers 5 saves experts under their published names, and Trainer's resume then leaves them out."""
+        model = self._trainer.model
+        converts = "transformers.core_model_loading" in sys.modules and isinstance(
+            model, sys.modules["transformers"].PreTrainedModel
+        )
+        if converts and result.missing_keys and result.unexpected_keys and not self._began:
+            saved = type(model).from_pretrained(self.checkpoint, config=model.config, dtype=model.dtype)
+            result = model.load_state_dict(saved.state_dict(), strict=False)
+        return original(result)
 
     def _between_steps(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Trainer calls this after each step and each epoch. A snapshot follows the evaluation and the save."""
@@ -280,6 +297,7 @@ class _Call:
             return
         scheduler = handler.lr_scheduler
         step, last = state.global_step, self._training.last_step
+        self._began = True
         self._training.began(step)
         if self._snapshots is None or self._snapshots.step != step:
             self._private = {}

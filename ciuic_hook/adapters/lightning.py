@@ -16,7 +16,7 @@ from typing import Any
 
 from ciuic_hook import saving
 from ciuic_hook._runtime.numerics import watch
-from ciuic_hook.adapters._state.lightning import LightningProgram, checkpoint_path
+from ciuic_hook.adapters._state.lightning import PREFIX, LightningProgram, checkpoint_path
 from ciuic_hook.log import attempt
 from ciuic_hook.patching import _wrap_all
 from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
@@ -118,7 +118,7 @@ class _Memory:
     def __init__(self, trainer: Any, program: LightningProgram, snapshots: Snapshots) -> None:
         self.program, self.snapshots = program, snapshots
         self.validated = False  # after the current batch
-        self._trainer, self._step, self._resumes = trainer, snapshots.step, bool(snapshots.path)
+        self._trainer, self._step = trainer, snapshots.step
         program.restore(snapshots.private)
 
     @classmethod
@@ -129,14 +129,6 @@ class _Memory:
             return None
         memory = _memories[id(trainer)] = cls(trainer, program, snapshots)
         return memory
-
-    def begin_epoch(self) -> None:
-        """Lightning does not announce an epoch that it resumes, although programs prepare for each there."""
-        trainer, (resumes, self._resumes) = self._trainer, (self._resumes, False)
-        if resumes and getattr(trainer.fit_loop, "restarted_mid_epoch", False):
-            calls = sys.modules[type(trainer.fit_loop).__module__].call
-            calls._call_callback_hooks(trainer, "on_train_epoch_start")  # noqa: SLF001
-            calls._call_lightning_module_hook(trainer, "on_train_epoch_start")  # noqa: SLF001
 
     def can_resume_here(self, loop: Any) -> bool:
         """Not between accumulated batches, and not where a resume would repeat or skip a validation or an epoch's end."""
@@ -152,11 +144,18 @@ class _Memory:
 
 
 _memories: dict[int, _Memory] = {}  # by the id of the trainer
+_unannounced: set[int] = set()  # trainers that resume from a save of ours
 
 
 def _begin_epoch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
-    if (memory := _memories.get(id(loop.trainer))) is not None:
-        memory.begin_epoch()
+    """Lightning does not announce an epoch that it resumes. A program that never saves within one may rely on that call."""
+    trainer = loop.trainer
+    if id(trainer) in _unannounced and getattr(trainer.fit_loop, "restarted_mid_epoch", False):
+        calls = sys.modules[type(loop).__module__].call
+        calls._call_callback_hooks(trainer, "on_train_epoch_start")  # noqa: SLF001
+        calls._call_lightning_module_hook(trainer, "on_train_epoch_start")  # noqa: SLF001
+    _unannounced.discard(id(trainer))
+    if (memory := _memories.get(id(trainer))) is not None:
         attempt("restoring the data position", memory.program.before_epoch)
     return original(loop, *args, **kwargs)
 
@@ -246,6 +245,8 @@ def _choose(job: Job, trainer: Any, bound: inspect.BoundArguments) -> Resumable:
     own = (memory and memory.snapshots.path) or (training.save and training.save.path)
     if own and job.settings.automatic:
         bound.arguments["checkpoint_path"] = own
+        if os.path.basename(own).startswith(PREFIX):
+            _unannounced.add(id(trainer))
         # The run's own file may hold any hyperparameters. A program that asks for safe loading keeps it.
         if "weights_only" in bound.signature.parameters and bound.arguments.get("weights_only") is None:
             bound.arguments["weights_only"] = False

@@ -107,7 +107,7 @@ class Agent:
             clock=time.monotonic,
             tell=self._tell,
         )
-        self._workload = workload_of(self._crew, run, attempt, config, me)
+        self._workload = workload_of(self._crew, run, attempt, config, me, self._snapshots.script_socket)
         self._cpus = cpus_of(config, self._crew.environment)
 
     def _set_up_checks(self, link: Link) -> None:

@@ -341,3 +341,23 @@ def test_edits_to_the_script_and_its_program_are_reported(project: Project) -> N
     assert change.files == (str(project.path / "train.py"), str(project.path / "job.sbatch"))
     project.until(lambda: "changed files: train.py" in str(bodies(run, ev.AlertQueued)), "the alert")
     project.finish()
+
+
+@slow
+@pytest.mark.timeout(600)
+def test_a_trainer_on_two_nodes_resumes_from_memory(project):
+    (project.path / "train.py").write_bytes(TASK.with_name("unchanged_trainer.py").read_bytes())
+    torchrun = f"{shlex.quote(sys.executable)} -m torch.distributed.run --nnodes 2 --node_rank $SLURM_NODEID"
+    step = f"{torchrun} --master_addr 127.0.0.1 --master_port {free_ports(1)[0]} train.py"
+    sets = ("checkpoint.resume=auto", "checkpoint.memory_interval_steps=1", "monitor.node_silent_s=30")
+    run = project.submit(f"#SBATCH --nodes=2 --ntasks-per-node=1\nsrun bash -c '{step}'\n", sets=sets)
+
+    def second_rank():
+        return [worker for beat in beats(run) for worker in beat.workers if worker.rank == 1 and worker.step > 110]
+
+    project.until(second_rank, "step 110")
+    os.kill(second_rank()[0].pid, signal.SIGKILL)
+    project.until(lambda: any(isinstance(body, ev.Recovered) for body in bodies(run)), "the recovery")
+    (recovery,) = (body for body in bodies(run) if isinstance(body, ev.Recovered))
+    assert history(run).generation(1, 2).tier == "memory"
+    assert recovery.repeated_steps <= 1

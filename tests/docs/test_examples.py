@@ -56,3 +56,11 @@ def test_python_api_examples(capsys):
     for example in blocks("docs/en/python-api.md", "python"):
         exec(example.replace("RUN", RUN), {})
     assert capsys.readouterr().out.splitlines() == ["12", "4", "running", "132", "[True, True, True]"]
+
+
+def test_the_loop_with_keep_runs_without_an_agent(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    names = {}
+    exec(block("docs/en/script-snapshots.md", "keep", "python"), names)
+    assert (names["state"].step, names["loss"].item() < 0.01) == (1000, True)
+    assert not list(tmp_path.iterdir())

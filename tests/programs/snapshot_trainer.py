@@ -92,6 +92,12 @@ def deepspeed():
     stage = next((int(word[-1]) for word in WANTED if word.startswith("zero")), None)
     if stage is None:
         return {}
+    import accelerate
+    import deepspeed
+
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it takes minutes to compile
+    # Without a GPU, Accelerate would take each rank for the only one.
+    accelerate.PartialState._prepare_backend = lambda *_, **__: ("gloo", accelerate.DistributedType.MULTI_CPU)
     batch = dict.fromkeys(
         ("train_batch_size", "train_micro_batch_size_per_gpu", "gradient_accumulation_steps"), "auto"
     )
@@ -105,6 +111,8 @@ def deepspeed():
     }
 
 
+if "cuda" in WANTED:  # the simulated device has them under their public names alone
+    torch.cuda.random.get_rng_state, torch.cuda.random.set_rng_state = torch.cuda.get_rng_state, torch.cuda.set_rng_state
 transformers.set_seed(0)
 data = [{"input_ids": row, "labels": row} for row in torch.randint(64, (64, 8))]
 evaluation = "eval_strategy" if hasattr(TrainingArguments, "eval_strategy") else "evaluation_strategy"
@@ -120,7 +128,7 @@ arguments = TrainingArguments(
     logging_steps=3,
     ignore_data_skip="no-skip" in WANTED,
     use_cpu="cuda" not in WANTED and not deepspeed(),
-    ddp_backend="gloo" if "RANK" in os.environ and not deepspeed() else None,
+    ddp_backend="gloo" if "RANK" in os.environ else None,
     report_to=[],
     disable_tqdm=True,
     **{evaluation: "epoch"},

@@ -144,6 +144,14 @@ def test_a_flush_writes_an_ordinary_checkpoint_from_which_the_next_job_resumes(s
 
 
 @slow
+def test_the_experts_of_a_checkpoint_on_disk_are_loaded(make_starts, tmp_path):
+    starts, command = make_starts(), (sys.executable, TRAINER, "moe")
+    assert starts.execute(*command, DIE="13")[0]
+    assert (starts.execute(*command)[0], starts.resumed) == (0, 10)
+    assert_same_files(starts.work / "out", unsupervised(tmp_path, command) / "out")
+
+
+@slow
 def test_a_callback_with_files_of_its_own_never_resumes_from_memory(starts):
     command = (sys.executable, TRAINER, "extra")
     assert starts.execute(*command, DIE="7")[0]
@@ -262,7 +270,7 @@ def test_a_loop_saves_on_request_and_resumes_without_snapshots(make_starts, tmp_
 @pytest.mark.parametrize("program", [LOOP, TRAINER], ids=["loop", "trainer"])
 def test_on_the_simulated_gpu_the_copy_is_complete_before_the_next_update(starts, tmp_path, program):
     command = (sys.executable, program, "cuda")
-    variables = {**device.ENVIRONMENT, device.TRACE: str(tmp_path)}
+    variables = {**device.ENVIRONMENT, device.TRACE: str(tmp_path), "CUDA_VISIBLE_DEVICES": "0"}
     assert kill_and_resume(starts, command, (7,), **variables) == [(7, "memory")]
     assert events(starts.work) == events(unsupervised(tmp_path, command, **variables))
     assert not device.Trace(tmp_path).select("hazard")

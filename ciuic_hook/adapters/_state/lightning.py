@@ -15,6 +15,7 @@ from ciuic_hook._runtime.snapshots.client import _reason
 from ciuic_hook.adapters._state.common import mentions
 from ciuic_hook.resume._snapshots import Program
 
+PREFIX = "ciuic-step="
 _STRATEGIES = {"SingleDeviceStrategy", "DDPStrategy"}
 _WRITES = r"^(save|save_(?!hyper)\w+|dump|write\w*|open|upload\w*|export\w*|log_artifact|push_to_hub)$"
 
@@ -23,7 +24,7 @@ def checkpoint_path(trainer: Any, step: int) -> str:
     """For a checkpoint that the program has not asked for."""
     folder = getattr(trainer.checkpoint_callback, "dirpath", None)
     return os.path.join(
-        folder or os.path.join(trainer.default_root_dir, "checkpoints"), f"ciuic-step={step}.ckpt"
+        folder or os.path.join(trainer.default_root_dir, "checkpoints"), f"{PREFIX}{step}.ckpt"
     )
 
 

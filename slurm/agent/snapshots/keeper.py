@@ -71,7 +71,10 @@ def requested_bytes(environment: Mapping[str, str]) -> int:
 
 
 class Snapshots:
-    """`variables` tell the workers where the server is. Without a server, flush orders are done at once."""
+    """`variables` tell the trainer where the server is; a script's hook gets `script_socket` through its node's mailbox.
+
+    Without a server, flush orders are done at once.
+    """
 
     def __init__(
         self,
@@ -82,7 +85,8 @@ class Snapshots:
     ) -> None:
         self._settings = settings
         self._address = f"ciuic-snapshots-{secrets.token_hex(16)}"
-        self.variables = {SOCKET_VARIABLE: self._address} if settings else {}
+        self.variables = {SOCKET_VARIABLE: self._address} if settings and not settings.on_demand else {}
+        self.script_socket = self._address if settings and settings.on_demand else ""
         self._reporter, self._tell, self._mask = reporter, tell, mask
         self._server: ServerProcess | None = None
         self._plan: Plan | None = None

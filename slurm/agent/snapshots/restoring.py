@@ -80,7 +80,7 @@ class Restoring:
 
     def _verify(self, request: Fields, _: Channel | None) -> Reply:
         name, generation = request["name"], request["generation"]
-        passed = {}
+        passed: Fields = {}
         for file in request["files"]:
             with self._file_lock(name, file):
                 passed |= {file: True} if self._verified(name, file, generation) else {}

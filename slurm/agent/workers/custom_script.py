@@ -12,7 +12,6 @@ from contract.messages import Message
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import Beat
 from contract.secrets import reveal
-from contract.snapshots.records import SOCKET_VARIABLE
 from contract.states import ExitCode
 from slurm.agent.containment import contained
 from slurm.agent.heartbeat import Report
@@ -40,14 +39,14 @@ class CustomScript(Workload):
     """`job.command` instead of the built-in trainer."""
 
     def __init__(
-        self, crew: Crew, processes: JobProcesses, run: RunDir, attempt: int, config: RunConfig, me: Identity
+        self, crew: Crew, processes: JobProcesses, run: RunDir, attempt: int, config: RunConfig, me: Identity, snapshot_socket: str = ""
     ) -> None:
         super().__init__(crew, processes, CodeRecorder(run, attempt, config.job, crew.tell))
         self._run, self._attempt, self._config, self._me = run, attempt, config, me
         on_slurm = config.job.launch_mode == "once" and not me.local
         self._batch = BatchJob(run, attempt, config, me, crew.tell) if on_slurm else None
         self._keeper = CheckpointKeeper(
-            run, attempt, config, me, crew.tell, crew.environment.get(SOCKET_VARIABLE, "")
+            run, attempt, config, me, crew.tell, snapshot_socket
         )
         self._hook: Path | None = None
         self._prepared = 0
@@ -231,11 +230,11 @@ class CustomScript(Workload):
         remove_hook(self._run, self._attempt)
 
 
-def workload_of(crew: Crew, run: RunDir, attempt: int, config: RunConfig, me: Identity) -> Workload:
+def workload_of(crew: Crew, run: RunDir, attempt: int, config: RunConfig, me: Identity, snapshot_socket: str = "") -> Workload:
     """The custom script if the job has a command, and otherwise the built-in trainer."""
     processes = JobProcesses(run, attempt, me)
     return (
-        CustomScript(crew, processes, run, attempt, config, me)
+        CustomScript(crew, processes, run, attempt, config, me, snapshot_socket)
         if config.job.command
         else Workload(crew, processes, CodeRecorder(run, attempt, config.job, crew.tell))
     )

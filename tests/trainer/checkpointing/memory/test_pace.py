@@ -25,10 +25,10 @@ def snapshots(pace, costs, *, step_s, steps):
 
 @pytest.mark.parametrize("step_s", [0.03, 1.0, 30.0])
 @pytest.mark.parametrize("cost_s", [0.001, 0.019, 0.021, 0.29, 4.0])
-def test_every_step_if_cheap_and_else_as_often_as_one_percent_allows(cost_s, step_s):
+def test_as_often_as_one_percent_allows(cost_s, step_s):
     taken = snapshots(Pace(0), itertools.repeat(cost_s), step_s=step_s, steps=30_000)
     [interval] = {later - earlier for earlier, later in itertools.pairwise(taken)}
-    if cost_s < 0.02 or cost_s < 0.01 * step_s:
+    if cost_s < 0.01 * step_s:
         assert interval == 1
     else:
         assert (
@@ -39,8 +39,16 @@ def test_every_step_if_cheap_and_else_as_often_as_one_percent_allows(cost_s, ste
 
 
 def test_a_busy_moment_does_not_stretch_the_interval():
-    costs = itertools.cycle([0.005, 0.3, 0.04, 0.1])
+    costs = itertools.cycle([0.0004, 0.3, 0.0003, 0.0002])
     assert snapshots(Pace(0), costs, step_s=0.05, steps=50) == list(range(1, 51))
+
+
+@pytest.mark.parametrize(("shared_s", "rest_s", "interval"), [(0, 0, 1), (0.0395, 0, 5), (0, 29.5, 30), (0.0395, 2, 5)])
+def test_the_servers_work_counts_and_its_caps_hold(shared_s, rest_s, interval):
+    pace = Pace(0)
+    pace.served(shared_s, rest_s)
+    assert snapshots(pace, itertools.repeat(0.01), step_s=1.0, steps=100)[-1] > 100 - interval
+    assert pace.interval == interval
 
 
 def test_a_fixed_interval_ignores_the_cost():
