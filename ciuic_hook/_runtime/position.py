@@ -6,6 +6,7 @@ import contextlib
 import functools
 import random
 import sys
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -49,7 +50,8 @@ class Position:
     def __init__(self, owns: Callable[[Any], bool]) -> None:
         self._owns = owns
         self._pass: dict[str, Any] = {}
-        self._restored: dict[str, Any] = {}  # until its first batch is taken
+        self._restored: dict[str, Any] = {}  # until a step has used it, or it has no batch left
+        self._open: list[weakref.ref[_Batches]] = []
         self._epochs: tuple[Any, Any] = (
             None,
             None,
@@ -58,12 +60,17 @@ class Position:
         _positions.append(self)
 
     def state(self, unused: int = 0) -> dict[str, Any]:
-        """`unused`: batches that were fetched ahead."""
-        found = self._restored or self._pass
+        """`unused`: batches that were fetched ahead. A pass that only looked at a batch has been dropped by now."""
+        running = (batches.this for batches in (item() for item in self._open) if batches and not batches.ended)
+        found = self._restored or next(running, self._pass)
         return {**found, "count": found["count"] - unused} if found else {}
 
     def restore(self, state: dict[str, Any]) -> None:
         self._restored = state
+
+    def stepped(self) -> None:
+        if any(batches and batches.begun for batches in (item() for item in self._open)):
+            self._restored = {}
 
     def close(self) -> None:
         if self in _positions:
@@ -96,14 +103,16 @@ class Position:
             ):  # that pass drew no seed for its workers first
                 skipping.skip()
             inner = original()
-        return _Batches(
-            inner, self._pass, functools.partial(self._first, inner, loader, self._pass, skipping)
-        )
+        batches = _Batches(inner, self._pass, functools.partial(self._first, inner, loader, self._pass, skipping), self._end)
+        self._open = [*(item for item in self._open if item() is not None), weakref.ref(batches)]
+        return batches
+
+    def _end(self) -> None:
+        self._restored = {}
 
     def _first(
         self, inner: Iterator[Any], loader: Any, this: dict[str, Any], skipping: _Skipping | None
     ) -> Any:
-        self._restored = {}
         if this["count"]:
             with _as_then(loader, this["epoch"], this["next"]):
                 if skipping is not None:
@@ -145,8 +154,9 @@ def follow(loader_class: Any) -> None:
 class _Batches:
     """Counts the batches of a pass."""
 
-    def __init__(self, inner: Iterator[Any], this: dict[str, Any], first: Callable[[], Any]) -> None:
-        self._inner, self._pass = inner, this
+    def __init__(self, inner: Iterator[Any], this: dict[str, Any], first: Callable[[], Any], end: Callable[[], None]) -> None:
+        self._inner, self.this, self._end = inner, this, end
+        self.begun = self.ended = False
         self._next: Callable[[], Any] = first
 
     def __iter__(self) -> _Batches:
@@ -154,9 +164,21 @@ class _Batches:
 
     def __next__(self) -> Any:
         take, self._next = self._next, self._inner.__next__
-        batch = take()
-        self._pass["count"] += 1
+        self.begun = True
+        try:
+            batch = take()
+        except StopIteration:
+            self.ended = True
+            self._end()
+            raise
+        self.this["count"] += 1
         return batch
+
+    def __len__(self) -> int:
+        return len(self._inner)  # type: ignore[arg-type]
+
+    def __bool__(self) -> bool:
+        return True
 
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("_inner"), name)

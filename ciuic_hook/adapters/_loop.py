@@ -73,6 +73,7 @@ class Loop:
                 self._mark(Phase.UNKNOWN)  # the loop's body may also evaluate
                 yield self.step
                 self.step += 1
+                self._program.stepped()
                 leaves = (
                     self.step < total
                     and request is not None

@@ -207,11 +207,9 @@ class _Call:
         save = getattr(trainer, "_save_checkpoint", None)
         if outer is None and save is not None:
             self._patch("_save_checkpoint", _saving(trainer, save))
-        if self._own and hasattr(trainer, "_issue_warnings_after_load"):
-            self._patch(
-                "_issue_warnings_after_load",
-                functools.partial(self._load_renamed, trainer._issue_warnings_after_load),
-            )
+        loaded = getattr(trainer, "_issue_warnings_after_load", None)
+        if self._own and loaded is not None:
+            self._patch("_issue_warnings_after_load", functools.partial(self._load_renamed, loaded))
         between = getattr(trainer, "_maybe_log_save_evaluate", None)
         if outer is None and between is not None and self._snapshots is not None:
             self._patch("_maybe_log_save_evaluate", functools.partial(self._between_steps, between))
@@ -266,7 +264,7 @@ class _Call:
             return False
         whole = (state.epoch or 0) % 1 == 0
         if ended and not whole:
-            self._program.inexact = "its epochs do not have the length that Trainer assumes"
+            self._program.uneven_epochs = True
         return ended or not (whole or control.should_epoch_stop)
 
     def before_save(self) -> None:

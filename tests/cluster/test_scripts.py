@@ -357,7 +357,7 @@ def test_a_trainer_on_two_nodes_resumes_from_memory(project):
 
     project.until(second_rank, "step 110")
     os.kill(second_rank()[0].pid, signal.SIGKILL)
-    project.until(lambda: any(isinstance(body, ev.Recovered) for body in bodies(run)), "the recovery")
-    (recovery,) = (body for body in bodies(run) if isinstance(body, ev.Recovered))
+    project.until(lambda: bodies(run, ev.Recovered), "the recovery")
+    (recovery,) = bodies(run, ev.Recovered)
     assert history(run).generation(1, 2).tier == "memory"
     assert recovery.repeated_steps <= 1

@@ -93,7 +93,7 @@ def test_after_the_first_node_is_lost_a_trainer_resumes_from_its_peer(scene, tmp
 
 @pytest.mark.slow
 def test_a_job_that_is_replaced_first_writes_its_snapshot_as_a_checkpoint(scene, tmp_path):
-    run = start(scene, tmp_path, EVERY_STEP, "--set=supervisor.in_place_limit=0", command=(sys.executable, SCRIPT))
+    run = start(scene, tmp_path, EVERY_STEP, "--set=supervisor.in_place_limit=0", "--set=job.ranks_per_node=2", command=(sys.executable, SCRIPT))
     os.kill(training(scene, run, 1, past=120)[0][1].pid, signal.SIGKILL)
     (recovery,) = wait_for(lambda: [body for body in bodies(run) if isinstance(body, ev.Recovered)], 200, lambda: scene.story(run))
     resumed = scene.status(run)["resumed"]
@@ -105,7 +105,7 @@ def test_a_job_that_is_replaced_first_writes_its_snapshot_as_a_checkpoint(scene,
 def test_status_says_why_a_program_has_no_snapshots_and_no_alert_is_sent(scene, tmp_path):
     script = tmp_path / "train.py"
     script.write_text(SCRIPT.read_text().replace("use_cpu=True", "use_cpu=True, ignore_data_skip=True"))
-    run = start(scene, tmp_path, command=(sys.executable, script))
+    run = start(scene, tmp_path, "--set=job.ranks_per_node=2", command=(sys.executable, script))
     training(scene, run, 1, past=5)
     (problem,) = wait_for(lambda: (scene.status(run)["snapshots"] or {}).get("problems"), 60)
     assert (problem["mode"], problem["reason_code"]) == ("off", "snapshot_program.inexact")

@@ -55,6 +55,8 @@ totals, batches = {"loss": 0.0}, epochs()
 state = ciuic_progress.keep(
     model=model, optimizer=optimizer, loader=loader, totals=totals, folder="out", save_steps=10
 )
+if "peek" in WANTED:
+    next(iter(loader))
 for step in state.steps(24):
     if os.environ.get("PAUSE") == str(step):
         os.kill(os.getpid(), signal.SIGUSR1)
@@ -66,6 +68,8 @@ for step in state.steps(24):
         os.kill(os.getpid(), signal.SIGKILL)
     totals["loss"] += loss.item()
     state.report(loss)
+    if "peek" in WANTED and step % 5 == 0:
+        next(iter(loader))
     if rank == 0:
         with Path("events").open("a") as file:
             print(f"loss {step} {totals['loss']!r}", file=file)

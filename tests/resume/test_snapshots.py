@@ -244,7 +244,7 @@ def test_a_lightning_hook_that_writes_files_is_called_for_checkpoints_alone(star
         pytest.param("", (*TORCHRUN, LOOP, "own"), marks=slow),
         *(
             pytest.param("", (LOOP, word), marks=slow)
-            for word in ("own", "generator", "workers", "stream", "accelerate")
+            for word in ("own", "generator", "workers", "stream", "accelerate", "peek")
         ),
         pytest.param("CIUIC_OLD_PYTHON", (LOOP,), marks=slow),
     ],

@@ -33,11 +33,11 @@ def engine_obstacle(engine: Any) -> str:
     """The feature of this DeepSpeed engine that keeps its state out of a snapshot, if any."""
     zero = engine.config.get("zero_optimization", {})
     if any((zero.get(name) or {}).get("device") == "nvme" for name in ("offload_optimizer", "offload_param")):
-        return "NVMe offload"
+        return "nvme"
     if zero.get("elastic_checkpoint"):
         return "elastic_checkpoint"
     if engine.mp_world_size > 1 or getattr(engine, "sequence_parallel_size", 1) > 1:
-        return "tensor or sequence parallelism"
+        return "tensor_parallel, sequence_parallel"
     kind = type(engine.checkpoint_engine).__name__
     return "" if kind == "TorchCheckpointEngine" else kind
 

@@ -47,7 +47,7 @@ class LightningProgram(Program):
             return _reason("snapshot_program.side_effects", what=self._writer)
         loaders = self._loaders
         if len(loaders) > 1:
-            return _reason("snapshot_program.inexact", what="several training loaders")
+            return _reason("snapshot_program.inexact", what="CombinedLoader")
         if loaders and not (is_stateful(loaders[0]) or self.position.state()):
             return _reason("snapshot_program.inexact", what=type(loaders[0]).__name__)
         return ""
@@ -96,12 +96,11 @@ class LightningProgram(Program):
         kinds = [item.__name__ for item in type(strategy).__mro__ if "lightning" in item.__module__]
         if kinds[0] not in _STRATEGIES:
             return kinds[0]
-        if not hasattr(self._trainer.fit_loop, "_combined_loader"):
-            return "Lightning 1"
         if (writer := type(strategy.checkpoint_io).__name__) != "TorchCheckpointIO":
             return writer
-        if "://" in checkpoint_path(self._trainer, 0):
-            return "checkpoints in a remote file system"
+        scheme, remote, _ = checkpoint_path(self._trainer, 0).partition("://")
+        if remote:
+            return scheme + remote
         return "" if self.device.type in {"cpu", "cuda"} else self.device.type
 
     @cached_property

@@ -39,6 +39,11 @@ class LoopProgram(Program):
         self.device = next((item.device for item in parameters if item.is_cuda), torch.device("cpu"))
         self._shared = _replicated(self._objects)
 
+    def stepped(self) -> None:
+        for item in self._objects.values():
+            if isinstance(item, Position):
+                item.stepped()
+
     def path(self, step: int) -> str:
         return os.path.join(self._folder, f"step-{step}")
 
@@ -51,7 +56,7 @@ class LoopProgram(Program):
             is_distributed_tensor(item) or hasattr(item, "_fsdp_wrapped_module") for item in self._modules
         )
         return (
-            "FSDP or tensor parallelism"
+            "FSDP, DTensor"
             if sharded
             else next(filter(None, map(engine_obstacle, self._engines.values())), "")
         )

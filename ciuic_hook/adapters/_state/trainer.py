@@ -40,7 +40,7 @@ class TrainerProgram(Program):
         self._first = rank == 0
         self._trainer, self.device, self.slow = trainer, trainer.args.device, True
         self.loss: Any = None
-        self.inexact = "ignore_data_skip" if trainer.args.ignore_data_skip else ""
+        self.uneven_epochs = False
         self._checkpoint, self._checks = checkpoint, 1
         self._constants: Files = {}
         self._weights: dict[str, tuple[dict[str, str], Any]] | None = (
@@ -62,8 +62,10 @@ class TrainerProgram(Program):
         engine = self._engine
         if what := self._unsupported or (engine is not None and engine_obstacle(engine)):
             return _reason("snapshot_program.unsupported", what=what)
-        if self.inexact:
-            return _reason("snapshot_program.inexact", what=self.inexact)
+        if self._trainer.args.ignore_data_skip:
+            return _reason("snapshot_program.inexact", what="ignore_data_skip")
+        if self.uneven_epochs:
+            return _reason("snapshot_program.uneven_epochs")
         if not self._first:
             return ""
         if not self._checkpoint:
@@ -85,7 +87,7 @@ class TrainerProgram(Program):
     def _unsupported(self) -> str:
         trainer = self._trainer
         if getattr(trainer, "is_fsdp_enabled", False) or is_distributed_tensor(trainer.model):
-            return "FSDP or tensor parallelism"
+            return "FSDP, DTensor"
         if trainer.args.save_on_each_node and trainer.args.world_size > 1:
             return "save_on_each_node"
         return "" if self.device.type in {"cpu", "cuda"} else self.device.type

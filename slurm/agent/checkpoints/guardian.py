@@ -26,6 +26,7 @@ from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.messages import Message
 from contract.protocol._non_finite import alerts_only
+from contract.snapshots.records import FLUSHED
 from slurm.agent.checkpoints._trust import Finiteness, Trust
 from slurm.agent.checkpoints.ledger import Ledger
 from slurm.agent.checkpoints.pointers import repoint
@@ -119,7 +120,7 @@ class Guardian:
         self._scan(ended=ended)
         save = newest(self._ledger.read(), Kind.SAVED)
         if save is not None and save.training != PATTERN and not save.kept and not ended:
-            self._protect(save, link=False)  # the hook could not link it
+            self._protect(save, link=save.reason == FLUSHED)  # otherwise the hook could not link it
 
     def leave(self) -> None:
         """The job's processes are gone, so whatever matches later is not theirs."""
