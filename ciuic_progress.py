@@ -614,12 +614,12 @@ def keep(*, folder: str | os.PathLike[str] = "", save_steps: int = 500, **object
     and on request. Without the start-up hook nothing is saved or restored.
     """
     for name, item in objects.items():
-        if not (
-            isinstance(item, dict)
-            or any(hasattr(item, mark) for mark in ("load_state_dict", "set_state", "dataset"))
+        kinds = {kind.__name__ for kind in type(item).__mro__}
+        if kinds.isdisjoint({"dict", "DataLoader"}) and not (
+            hasattr(item, "load_state_dict") or hasattr(item, "set_state")
         ):
             raise TypeError(
-                f"keep() cannot restore {name}, a {type(item).__name__}; put plain values into a dict"
+                f"keep() cannot restore {name} ({type(item).__name__}); put plain values into a dict"
             )
     loop = None
     if "ciuic_hook.startup" in sys.modules:

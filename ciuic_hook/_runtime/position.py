@@ -61,7 +61,9 @@ class Position:
 
     def state(self, unused: int = 0) -> dict[str, Any]:
         """`unused`: batches that were fetched ahead. A pass that only looked at a batch has been dropped by now."""
-        running = (batches.this for batches in (item() for item in self._open) if batches and not batches.ended)
+        running = (
+            batches.this for batches in (item() for item in self._open) if batches and not batches.ended
+        )
         found = self._restored or next(running, self._pass)
         return {**found, "count": found["count"] - unused} if found else {}
 
@@ -103,7 +105,9 @@ class Position:
             ):  # that pass drew no seed for its workers first
                 skipping.skip()
             inner = original()
-        batches = _Batches(inner, self._pass, functools.partial(self._first, inner, loader, self._pass, skipping), self._end)
+        batches = _Batches(
+            inner, self._pass, functools.partial(self._first, inner, loader, self._pass, skipping), self._end
+        )
         self._open = [*(item for item in self._open if item() is not None), weakref.ref(batches)]
         return batches
 
@@ -154,7 +158,9 @@ def follow(loader_class: Any) -> None:
 class _Batches:
     """Counts the batches of a pass."""
 
-    def __init__(self, inner: Iterator[Any], this: dict[str, Any], first: Callable[[], Any], end: Callable[[], None]) -> None:
+    def __init__(
+        self, inner: Iterator[Any], this: dict[str, Any], first: Callable[[], Any], end: Callable[[], None]
+    ) -> None:
         self._inner, self.this, self._end = inner, this, end
         self.begun = self.ended = False
         self._next: Callable[[], Any] = first

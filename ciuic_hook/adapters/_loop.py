@@ -7,6 +7,7 @@ import os
 import shutil
 import sys
 from collections.abc import Iterator, Mapping
+from importlib import import_module
 from typing import Any
 
 from ciuic_hook import saving
@@ -20,6 +21,7 @@ from ciuic_hook.resume._snapshots import Snapshots
 from ciuic_hook.resume.entries import Kind, of_kind
 from ciuic_hook.resume.job import Job, _in_framework, current_job
 from ciuic_hook.resume.training import Training as Resumable
+from ciuic_hook.resume.training import _open_snapshots
 from ciuic_hook.training import Training
 from ciuic_progress import Phase
 
@@ -31,7 +33,7 @@ class Loop:
     """Loads on creation. A checkpoint that cannot be written or loaded raises, as the program's own would."""
 
     def __init__(self, job: Job, objects: Mapping[str, Any], folder: str, save_steps: int) -> None:
-        dist = sys.modules["torch"].distributed
+        dist = import_module("torch").distributed
         self._dist = dist if default_store() is not None else None
         rank, size = (dist.get_rank(), dist.get_world_size()) if self._dist else (0, 1)
         name = os.path.basename(os.environ["CIUIC_RUN_DIR"]) + (
@@ -45,7 +47,7 @@ class Loop:
         training.choose(
             job.entry(Kind.STARTED, framework="loop", folder=folder, signature=signature), lambda: None
         )
-        self._snapshots: Snapshots | None = attempt(_SNAPSHOTS, training._open_snapshots, self._program)  # noqa: SLF001
+        self._snapshots: Snapshots | None = attempt(_SNAPSHOTS, _open_snapshots, training, self._program)
         self._progress: Training | None = None
         self.step, self._random = 0, {}
         path = ""

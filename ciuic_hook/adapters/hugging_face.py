@@ -28,6 +28,7 @@ from ciuic_hook.resume._snapshots import Snapshots
 from ciuic_hook.resume.entries import Kind
 from ciuic_hook.resume.job import Job, _in_framework, current_job
 from ciuic_hook.resume.training import Training as Resumable
+from ciuic_hook.resume.training import _open_snapshots
 from ciuic_hook.training import Training
 
 _ARGUMENT = "resume_from_checkpoint"
@@ -187,7 +188,7 @@ class _Call:
         self._program = TrainerProgram(
             trainer, training.save.path if training.save else "", _place(trainer)[0]
         )
-        self._snapshots: Snapshots | None = attempt(_SNAPSHOTS, training._open_snapshots, self._program)  # noqa: SLF001
+        self._snapshots: Snapshots | None = attempt(_SNAPSHOTS, _open_snapshots, training, self._program)
         in_memory = self._snapshots.path if self._snapshots else ""
         self._private = self._snapshots.private if self._snapshots else {}
         self._began = False

@@ -25,6 +25,7 @@ from ciuic_hook.resume.entries import Kind
 from ciuic_hook.resume.job import Job, _in_framework, current_job
 from ciuic_hook.resume.protection import detach
 from ciuic_hook.resume.training import Training as Resumable
+from ciuic_hook.resume.training import _open_snapshots
 from ciuic_hook.training import Training
 from ciuic_progress import Phase
 
@@ -124,7 +125,7 @@ class _Memory:
     @classmethod
     def open(cls, trainer: Any, training: Resumable) -> _Memory | None:
         program = LightningProgram(trainer)
-        if (snapshots := training._open_snapshots(program)) is None:  # noqa: SLF001
+        if (snapshots := _open_snapshots(training, program)) is None:
             program.position.close()
             return None
         memory = _memories[id(trainer)] = cls(trainer, program, snapshots)

@@ -34,7 +34,7 @@ from ciuic_progress import NullPage, Phase, WorkerPage
 FEATURE = "taking snapshots"
 _VOTE_S = 2.0  # at least so often, as the server may want its memory back
 _REASON_S = 10.0
-_OF_ONE_RANK = re.compile(r"zero_pp_rank_\d|rng_state_\d|ciuic-rank-\d|^rank-\d")
+_OF_ONE_RANK = re.compile(r"zero_pp_rank_\d|rng_state_\d|\brank-\d")
 _AWAITS = "snapshot_program.awaits_checkpoint"
 
 

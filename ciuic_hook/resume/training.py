@@ -61,14 +61,6 @@ class Training:
         if self._ranks.first:
             self._job.report(replace(self._start, step=None))
 
-    def _open_snapshots(self, program: Program) -> Snapshots | None:
-        """After `choose`, on every rank. Its `path` is the snapshot to load in place of `save`, if there is one."""
-        if self._job.settings.snapshot_socket and not self._start.reason:
-            serial = partial(self._serial, _FLUSHED)
-            self._snapshots = Snapshots(self._job, self._ranks, self._start, program, serial)
-            self._snapshots.restore(self.save, _DECISION_S)
-        return self._snapshots
-
     @property
     def last_step(self) -> int | None:
         """Where this training ended in an earlier start."""
@@ -177,3 +169,14 @@ class Training:
         protected = job.settings.protect and bool(save.files)
         restored = protected and job.protection.restore(save, link=True, set_aside=self._ranks.first)
         return restored or (present and not damaged(save, exact=False))
+
+
+def _open_snapshots(training: Training, program: Program) -> Snapshots | None:
+    """After `choose`, on every rank. Its `path` is the snapshot to load in place of `save`, if there is one."""
+    job, start = training._job, training._start  # noqa: SLF001
+    if not job.settings.snapshot_socket or start.reason:
+        return None
+    serial = partial(training._serial, _FLUSHED)  # noqa: SLF001
+    snapshots = training._snapshots = Snapshots(job, training._ranks, start, program, serial)  # noqa: SLF001
+    snapshots.restore(training.save, _DECISION_S)
+    return snapshots

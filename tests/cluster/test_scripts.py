@@ -353,7 +353,9 @@ def test_a_trainer_on_two_nodes_resumes_from_memory(project):
     run = project.submit(f"#SBATCH --nodes=2 --ntasks-per-node=1\nsrun bash -c '{step}'\n", sets=sets)
 
     def second_rank():
-        return [worker for beat in beats(run) for worker in beat.workers if worker.rank == 1 and worker.step > 110]
+        return [
+            worker for beat in beats(run) for worker in beat.workers if worker.rank == 1 and worker.step > 110
+        ]
 
     project.until(second_rank, "step 110")
     os.kill(second_rank()[0].pid, signal.SIGKILL)

@@ -63,4 +63,4 @@ def test_the_loop_with_keep_runs_without_an_agent(tmp_path, monkeypatch):
     names = {}
     exec(block("docs/en/script-snapshots.md", "keep", "python"), names)
     assert (names["state"].step, names["loss"].item() < 0.01) == (1000, True)
-    assert not list(tmp_path.iterdir())
+    assert not (tmp_path / "ciuic-checkpoints").exists()

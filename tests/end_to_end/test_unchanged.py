@@ -65,14 +65,18 @@ def test_a_trainer_under_torchrun_resumes_after_a_kill_and_saves_on_pause(scene,
 def start(scene, folder, *options, command):
     alerts = f"--set=alerts.wecom.base_url={scene.robot.url}"
     words = [*CIUIC, "run", "--executor", "local", alerts, *options, "--", *command]
-    scene.runs.append(subprocess.check_output(words, env=scene.environment, cwd=folder, text=True).split()[-1])
+    scene.runs.append(
+        subprocess.check_output(words, env=scene.environment, cwd=folder, text=True).split()[-1]
+    )
     scene.supervise()
     return Root(path=scene.root).run(scene.runs[-1])
 
 
 def training(scene, run, generation, past):
     def found():
-        ranks = [(beat, worker) for beat in beats(run) if beat.generation == generation for worker in beat.workers]
+        ranks = [
+            (beat, worker) for beat in beats(run) if beat.generation == generation for worker in beat.workers
+        ]
         return ranks if ranks and all(worker.step > past for _, worker in ranks) else None
 
     return wait_for(found, 200, lambda: scene.story(run))
@@ -86,16 +90,31 @@ def test_after_the_first_node_is_lost_a_trainer_resumes_from_its_peer(scene, tmp
     for pid in (agent, *(process.pid for process in descendants(read_table(), [agent]))):
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
-    (recovery,) = wait_for(lambda: [body for body in bodies(run) if isinstance(body, ev.Recovered)], 200, lambda: scene.story(run))
+    (recovery,) = wait_for(
+        lambda: [body for body in bodies(run) if isinstance(body, ev.Recovered)],
+        200,
+        lambda: scene.story(run),
+    )
     assert scene.status(run)["resumed"]["tier"] == "peer"
     assert recovery.repeated_steps <= 2
 
 
 @pytest.mark.slow
 def test_a_job_that_is_replaced_first_writes_its_snapshot_as_a_checkpoint(scene, tmp_path):
-    run = start(scene, tmp_path, EVERY_STEP, "--set=supervisor.in_place_limit=0", "--set=job.ranks_per_node=2", command=(sys.executable, SCRIPT))
+    run = start(
+        scene,
+        tmp_path,
+        EVERY_STEP,
+        "--set=supervisor.in_place_limit=0",
+        "--set=job.ranks_per_node=2",
+        command=(sys.executable, SCRIPT),
+    )
     os.kill(training(scene, run, 1, past=120)[0][1].pid, signal.SIGKILL)
-    (recovery,) = wait_for(lambda: [body for body in bodies(run) if isinstance(body, ev.Recovered)], 200, lambda: scene.story(run))
+    (recovery,) = wait_for(
+        lambda: [body for body in bodies(run) if isinstance(body, ev.Recovered)],
+        200,
+        lambda: scene.story(run),
+    )
     resumed = scene.status(run)["resumed"]
     assert (resumed["attempt"], resumed["tier"], resumed["fallback"]) == (2, "disk", None)
     assert recovery.repeated_steps <= 1
@@ -109,7 +128,9 @@ def test_status_says_why_a_program_has_no_snapshots_and_no_alert_is_sent(scene, 
     training(scene, run, 1, past=5)
     (problem,) = wait_for(lambda: (scene.status(run)["snapshots"] or {}).get("problems"), 60)
     assert (problem["mode"], problem["reason_code"]) == ("off", "snapshot_program.inexact")
-    assert "无法从一轮数据的中途精确续训" in "".join(scene.ciuic("status", run.run_id, "--lang", "zh").stdout.split())
+    assert "无法从一轮数据的中途精确续训" in "".join(
+        scene.ciuic("status", run.run_id, "--lang", "zh").stdout.split()
+    )
     scene.ciuic("pause", run.run_id)
     assert scene.wait_for_end(run) == "paused"
     assert not [body for body in bodies(run) if isinstance(body, ev.AlertQueued) and "snapshots" in body.key]

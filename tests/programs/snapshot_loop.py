@@ -33,11 +33,20 @@ model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Dropout(0.2), torch
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 if "RANK" in os.environ:
     torch.distributed.init_process_group("gloo")
+    sampler = torch.utils.data.DistributedSampler(data)
+    if "fsdp" in WANTED:
+        from torch.distributed.fsdp import fully_shard
+
+        optimizer = torch.optim.AdamW(fully_shard(model).parameters(), lr=0.01)
+    elif "engine" in WANTED:
+        import deepspeed
+
+        deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it takes minutes to compile
+        config = {"train_batch_size": 8, "zero_optimization": {"stage": 2, "reduce_bucket_size": 1000}}
+        model, optimizer = deepspeed.initialize(model=model, optimizer=optimizer, config=config)[0], {}
+    else:
+        model = torch.nn.parallel.DistributedDataParallel(model)
     torch.manual_seed(rank)
-    model, sampler = (
-        torch.nn.parallel.DistributedDataParallel(model),
-        torch.utils.data.DistributedSampler(data),
-    )
 if "stream" in WANTED:
     loader = torch.utils.data.DataLoader(Stream(), batch_size=4)
 else:
@@ -61,9 +70,13 @@ for step in state.steps(24):
     if os.environ.get("PAUSE") == str(step):
         os.kill(os.getpid(), signal.SIGUSR1)
     loss = model((next(batches) if "own" in WANTED else state.batch()).to(device)).square().mean()
-    optimizer.zero_grad()
-    loss.backward()
-    optimizer.step()
+    if "engine" in WANTED:
+        model.backward(loss)
+        model.step()
+    else:
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
     if rank == 0 and os.environ.get("DIE") == str(step):
         os.kill(os.getpid(), signal.SIGKILL)
     totals["loss"] += loss.item()

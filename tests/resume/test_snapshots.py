@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+import ciuic_progress
 from ciuic_hook.resume.entries import Kind
 from contract.messages import code_of
 from contract.states import ExitCode
@@ -104,6 +105,10 @@ def reason_of(starts):
             for stage in (2, 3)
         ),
         pytest.param("CIUIC_OLD_PYTHON", (TRAINER,), marks=slow),
+        *(
+            pytest.param("CIUIC_TRANSFORMERS4_PYTHON", (TRAINER, word), marks=slow)
+            for word in ("plain", "lora")
+        ),
     ],
     ids=lambda value: "-".join(Path(word).stem for word in value[-3:]) if isinstance(value, tuple) else value,
 )
@@ -241,7 +246,7 @@ def test_a_lightning_hook_that_writes_files_is_called_for_checkpoints_alone(star
     ("python", "words"),
     [
         ("", (*TORCHRUN, LOOP)),
-        pytest.param("", (*TORCHRUN, LOOP, "own"), marks=slow),
+        *(pytest.param("", (*TORCHRUN, LOOP, word), marks=slow) for word in ("own", "engine")),
         *(
             pytest.param("", (LOOP, word), marks=slow)
             for word in ("own", "generator", "workers", "stream", "accelerate", "peek")
@@ -256,6 +261,25 @@ def test_a_loop_with_keep_continues_exactly(starts, tmp_path, python, words):
     assert kill_and_resume(starts, command, (11, 16)) == [(11, "memory"), (16, "memory")]
     assert events(starts.work) == events(unsupervised(tmp_path, command))
     assert sorted(path.name for path in (starts.work / "out").iterdir()) == ["step-20", "step-24"]
+
+
+@slow
+def test_a_loop_under_fsdp_has_no_snapshots_and_resumes_from_disk(starts):
+    assert kill_and_resume(starts, (sys.executable, *TORCHRUN, LOOP, "fsdp"), (13,)) == [(10, "disk")]
+    assert "FSDP" in reason_of(starts)
+
+
+@slow
+def test_a_trainer_that_will_refuse_its_own_checkpoints_is_known_at_its_start(starts):
+    program = "import runpy, transformers.utils.import_utils as u; u.is_torch_greater_or_equal = lambda *_, **__: False"
+    early = f"from transformers import Trainer; {program}; runpy.run_path({str(TRAINER)!r})"
+    assert starts.execute(sys.executable, "-c", early, DIE="1")[0]
+    assert starts.entries(Kind.STARTED)[-1].reason == "old_torch"
+
+
+def test_keep_names_what_it_cannot_restore():
+    with pytest.raises(TypeError, match=r"cannot restore epoch \(int\)"):
+        ciuic_progress.keep(epoch=3)
 
 
 def test_a_loop_saves_on_request_and_resumes_without_snapshots(make_starts, tmp_path):

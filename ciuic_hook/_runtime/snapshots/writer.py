@@ -32,6 +32,7 @@ log = logging.getLogger(__name__)
 _POLL_S = 0.2
 _FIXED_WAIT_S = 60.0  # for a replication, where the recipe fixes the interval
 _PAUSE_FACTOR = 4  # so that a silent server has been replaced before it is asked again
+_UNTYPICAL = 3  # snapshots in a row that map memory; with more, the state keeps changing its shape
 _FIRST_RETRY_S, _LAST_RETRY_S = 0.5, 3600.0
 
 
@@ -85,7 +86,7 @@ class SnapshotWriter:
         )
         self._retry_at = 0.0 if self.enabled else float("inf")
         self._retry_s = _FIRST_RETRY_S
-        self._logged_interval = 0
+        self._logged_interval = self._fresh = 0
 
     def before_update(self, wishes: AnyVotes) -> AnyVotes:
         """Finish the copy, as the weights are about to change, and add whether this rank is ready for another."""
@@ -122,7 +123,8 @@ class SnapshotWriter:
             self.give_up(self._client_type.failure(error))
         else:
             self._missed = False
-            typical = not any(image.fresh for image in self._images.values())
+            self._fresh = self._fresh + 1 if any(image.fresh for image in self._images.values()) else 0
+            typical = not 0 < self._fresh <= _UNTYPICAL
             self._blocked_s = time.perf_counter() - started if typical else None
             self._measures = typical
 

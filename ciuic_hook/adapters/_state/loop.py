@@ -5,14 +5,13 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from collections.abc import Collection, Iterable, Mapping, MutableMapping
+from collections.abc import Collection, Mapping, MutableMapping
 from functools import cached_property, partial
 from itertools import chain
 from operator import is_
 from typing import Any
 
 from ciuic_hook._runtime.position import Position, follow, is_stateful, random_state
-from ciuic_hook._runtime.snapshots.arena import Tensor
 from ciuic_hook._runtime.snapshots.capture import Files, capture, capturing
 from ciuic_hook._runtime.snapshots.client import _reason
 from ciuic_hook.adapters._state.common import engine_obstacle, is_distributed_tensor, trimmed
@@ -22,7 +21,7 @@ _SHARED = "shared.pt"
 
 
 class LoopProgram(Program):
-    """A checkpoint is a folder with one file for each rank, and one for what DDP keeps equal on all."""
+    """A checkpoint is a folder with files for each rank, and for what DDP keeps equal on all."""
 
     def __init__(self, objects: Mapping[str, Any], folder: str, rank: int) -> None:
         torch = sys.modules["torch"]
@@ -64,10 +63,6 @@ class LoopProgram(Program):
     def collect(self, folder: str, *, slow: bool) -> Files:  # noqa: ARG002
         return capture(folder, self.save)
 
-    def early(self, files: Files) -> tuple[Collection[str], Iterable[Tensor]]:  # noqa: ARG002
-        tensors = (chain(module.parameters(), module.buffers()) for module in self._modules)
-        return (), chain.from_iterable(tensors)
-
     def save(self, path: str) -> None:
         """Every rank calls it."""
         torch = sys.modules["torch"]
@@ -75,29 +70,39 @@ class LoopProgram(Program):
         for name, engine in self._engines.items():
             with trimmed(engine, first=False) if capturing() else contextlib.nullcontext():
                 engine.save_checkpoint(path, name, save_latest=False)
-        states = {
-            name: _state_of(item)
-            for name, item in self._objects.items()
-            if self._first or name not in self._shared
-        }
-        if self._first:
-            torch.save({name: states.pop(name) for name in self._shared}, os.path.join(path, _SHARED))
-        torch.save({"objects": states, "random": random_state()}, os.path.join(path, self._own))
+        files: dict[str, dict[str, Any]] = {self._own: {"": random_state()}}
+        for name, item in self._objects.items():
+            if self._first or name not in self._shared:
+                files.setdefault(self._file(name), {})[name] = _state_of(item)
+        for file, states in files.items():
+            torch.save(states, os.path.join(path, file))
 
     def load(self, path: str) -> dict[str, Any]:
         """Returns the state of the random number generators."""
-        load = partial(
-            sys.modules["torch"].load, map_location="cpu", weights_only=False
-        )  # the run's own files
-        own = load(os.path.join(path, self._own))
-        states = {**load(os.path.join(path, _SHARED)), **own["objects"]}
-        if states.keys() != self._objects.keys():
-            raise ValueError(f"keep() was given {sorted(self._objects)}, but {path} holds {sorted(states)}")
+        states: dict[str, Any] = {}
+        for file in {
+            self._own,
+            *map(self._file, self._objects),
+        }:  # the run's own, so they may hold any object
+            states.update(
+                sys.modules["torch"].load(os.path.join(path, file), map_location="cpu", weights_only=False)
+            )
+        if missing := sorted(self._objects.keys() - states.keys()):
+            raise ValueError(f"keep() was given {', '.join(missing)}, which {path} does not hold")
         for name, engine in self._engines.items():
             engine.load_checkpoint(path, name)
         for name, item in self._objects.items():
             _restore(item, states[name])
-        return dict(own["random"])
+        return dict(states[""])
+
+    def _file(self, name: str) -> str:
+        """Optimizers have files of their own, which a GPU may copy beside the next step."""
+        file = _SHARED if name in self._shared else self._own
+        return (
+            f"optimizer-{file}"
+            if isinstance(self._objects[name], sys.modules["torch"].optim.Optimizer)
+            else file
+        )
 
 
 def _replicated(objects: Mapping[str, Any]) -> list[str]:
@@ -131,7 +136,10 @@ def _restore(item: Any, state: Any) -> None:
     elif hasattr(item, "load_state_dict"):
         item.load_state_dict(state)
     elif isinstance(item, MutableMapping):
+        devices = {key: value.device for key, value in item.items() if getattr(value, "is_cuda", False)}
         item.clear()
-        item.update(state)
+        item.update(
+            {key: value.to(devices[key]) if key in devices else value for key, value in state.items()}
+        )
     else:
         item.set_state(state)

@@ -66,8 +66,9 @@ class TrainerProgram(Program):
             return _reason("snapshot_program.inexact", what="ignore_data_skip")
         if self.uneven_epochs:
             return _reason("snapshot_program.uneven_epochs")
-        if not self._first:
-            return ""
+        return self._missing_files(paths) if self._first else ""
+
+    def _missing_files(self, paths: Collection[str]) -> str:
         if not self._checkpoint:
             return self._suspect and _reason("snapshot_program.awaits_checkpoint", what=self._suspect)
         if self._checks and (paths or self._suspect):

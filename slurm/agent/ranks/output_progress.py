@@ -51,7 +51,7 @@ class OutputProgress:
         """The ranks have exited, so the silence that follows is no hang."""
         self._logged = self._logged and replace(self._logged, finished=True)
 
-    def forget(self) -> None:
+    def _forget(self) -> None:
         """The program has ended, and its ranks have told their last step themselves."""
         self._final = True
 

@@ -196,7 +196,7 @@ class ScriptWatch:
         self.outcome = code
         step, source = self._furthest
         if source in EXACT:  # a bar is drawn only now and then, so its last step may be an earlier one
-            self._output.forget()
+            self._output._forget()  # noqa: SLF001
         self.exits.append(
             replace(self._command_exit.record(code, now), step=step, source=source, last_lines=())
         )

@@ -107,6 +107,8 @@ class Replication:
         assert channel is not None
         part, files = Part.decode(request["part"]), request["files"]
         sizes = {file: files[file][0] for file in part.files}
+        if "training" in part.manifest.facts and not request["keep"]:
+            self._state.store._count_anew()  # noqa: SLF001
         copies = self._state.reserve(part.name, part.rank, sizes, keep=request["keep"], replica=True)
         try:
             channel.send({})

@@ -88,9 +88,7 @@ class Store:
     ) -> dict[str, Copy]:
         """Buffers for a rank's part, not yet allocated. Every snapshot but `name` and `keep` is given up."""
         with self._lock:
-            # A script's next training counts its steps from 0, and has nothing to keep.
-            late = position(name) < self._newest and (bool(keep) or not self._current(name))
-            if name == keep or (replica and late):
+            if name == keep or (replica and position(name) < self._newest):
                 raise SnapshotError(Message("snapshot_server.outdated", name=name))
             if position(name) != self._newest:
                 self._newest = position(name)
@@ -168,6 +166,11 @@ class Store:
             for name in self._snapshots:
                 self._remove(name, lambda copy: copy.borrowed)
             return self.held_bytes < before
+
+    def _count_anew(self) -> None:
+        """A script's next training begins at step 0, so its replicas are not late."""
+        with self._lock:
+            self._newest = (*self._newest[:2], 0)
 
     def keep_only(self, name: str) -> None:
         with self._lock:

@@ -39,15 +39,20 @@ class CustomScript(Workload):
     """`job.command` instead of the built-in trainer."""
 
     def __init__(
-        self, crew: Crew, processes: JobProcesses, run: RunDir, attempt: int, config: RunConfig, me: Identity, snapshot_socket: str = ""
+        self,
+        crew: Crew,
+        processes: JobProcesses,
+        run: RunDir,
+        attempt: int,
+        config: RunConfig,
+        me: Identity,
+        snapshot_socket: str = "",
     ) -> None:
         super().__init__(crew, processes, CodeRecorder(run, attempt, config.job, crew.tell))
         self._run, self._attempt, self._config, self._me = run, attempt, config, me
         on_slurm = config.job.launch_mode == "once" and not me.local
         self._batch = BatchJob(run, attempt, config, me, crew.tell) if on_slurm else None
-        self._keeper = CheckpointKeeper(
-            run, attempt, config, me, crew.tell, snapshot_socket
-        )
+        self._keeper = CheckpointKeeper(run, attempt, config, me, crew.tell, snapshot_socket)
         self._hook: Path | None = None
         self._prepared = 0
         self._watch: ScriptWatch | None = None
@@ -230,7 +235,9 @@ class CustomScript(Workload):
         remove_hook(self._run, self._attempt)
 
 
-def workload_of(crew: Crew, run: RunDir, attempt: int, config: RunConfig, me: Identity, snapshot_socket: str = "") -> Workload:
+def workload_of(
+    crew: Crew, run: RunDir, attempt: int, config: RunConfig, me: Identity, snapshot_socket: str = ""
+) -> Workload:
     """The custom script if the job has a command, and otherwise the built-in trainer."""
     processes = JobProcesses(run, attempt, me)
     return (

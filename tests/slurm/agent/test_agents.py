@@ -95,6 +95,7 @@ def test_a_spare_takes_the_place_of_a_lost_agent(start):
 def test_another_job_of_the_same_attempt_writes_nothing(start):
     trial = start(config_of("--step-time", "0.05", run={"steps": 5000}))
     trial.at_step(0, 2)
+    wait_for(lambda: list(trial.run.attempts.glob("*/code-g0001.json")))  # written beside the training
     before = sorted(trial.run.path.rglob("*"))
     environment = {
         **os.environ,

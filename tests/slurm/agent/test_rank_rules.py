@@ -133,7 +133,7 @@ def test_a_bar_does_not_replace_the_last_step_that_the_ranks_reported(tmp_path, 
     progress.assign([command], 2.0)
     progress.feed(0, late)
     if late.strip():
-        progress.forget()
+        progress._forget()
     progress.assign([command], 3.0)
     assert command.position.step == 0
 

@@ -22,6 +22,7 @@ MEMORY = {
     "overhead_s": 0.05,
     "restore_s": 1,
 }
+NO_CAPS = {"memory_cpu_cores": 16, "memory_network_share": 1}
 RING = ("n0", "n1", "n2", "n3")
 
 
@@ -35,7 +36,7 @@ def scenario(memory: dict | None = None, checkpoint: dict | None = None, **chang
         "checkpoint_lag": 45,
         "load": 100,
         "memory": MEMORY | (memory or {}),
-        "policy": {"checkpoint": checkpoint or {}},
+        "policy": {"checkpoint": NO_CAPS | (checkpoint or {})},
     }
     return Scenario.model_validate(values | changes)
 
@@ -78,6 +79,12 @@ def test_costs_follow_from_bytes_and_bandwidths() -> None:
 def test_a_copy_that_outlasts_the_passes_stalls_training_and_widens_the_interval() -> None:
     found = costs(memory={"device_gb_s": 0.5})
     assert (found.stall_s, found.interval_steps) == (pytest.approx(1.05), 11)
+
+
+def test_the_caps_on_the_server_widen_the_automatic_interval() -> None:
+    assert costs(checkpoint={"memory_cpu_cores": 1}).interval_steps == 4
+    assert costs(checkpoint={"memory_network_share": 0.25}).interval_steps == 2
+    assert costs(checkpoint={"memory_cpu_cores": 1, "memory_interval_steps": 1}).interval_steps == 1
 
 
 def test_slow_replication_puts_snapshots_off_unless_their_interval_is_fixed() -> None:

@@ -43,7 +43,9 @@ def test_a_busy_moment_does_not_stretch_the_interval():
     assert snapshots(Pace(0), costs, step_s=0.05, steps=50) == list(range(1, 51))
 
 
-@pytest.mark.parametrize(("shared_s", "rest_s", "interval"), [(0, 0, 1), (0.0395, 0, 5), (0, 29.5, 30), (0.0395, 2, 5)])
+@pytest.mark.parametrize(
+    ("shared_s", "rest_s", "interval"), [(0, 0, 1), (0.0395, 0, 5), (0, 29.5, 30), (0.0395, 2, 5)]
+)
 def test_the_servers_work_counts_and_its_caps_hold(shared_s, rest_s, interval):
     pace = Pace(0)
     pace.served(shared_s, rest_s)
