@@ -50,7 +50,8 @@ class Position:
     def __init__(self, owns: Callable[[Any], bool]) -> None:
         self._owns = owns
         self._pass: dict[str, Any] = {}
-        self._restored: dict[str, Any] = {}  # until a step has used it, or it has no batch left
+        self._restored: dict[str, Any] = {}  # until its first batch is taken
+        self.waits = False  # for the training loop: a pass that is read before it is not the one to continue
         self._open: list[weakref.ref[_Batches]] = []
         self._epochs: tuple[Any, Any] = (
             None,
@@ -70,15 +71,21 @@ class Position:
     def restore(self, state: dict[str, Any]) -> None:
         self._restored = state
 
-    def stepped(self) -> None:
-        if any(batches and batches.begun for batches in (item() for item in self._open)):
-            self._restored = {}
-
     def close(self) -> None:
         if self in _positions:
             _positions.remove(self)
 
     def _iterate(self, original: Callable[[], Iterator[Any]], loader: Any) -> Iterator[Any]:
+        return (
+            self._deferred(original, loader)
+            if self.waits and self._restored
+            else self._begin(original, loader)
+        )
+
+    def _deferred(self, original: Callable[[], Iterator[Any]], loader: Any) -> Iterator[Any]:
+        yield from original() if self.waits else self._begin(original, loader)
+
+    def _begin(self, original: Callable[[], Iterator[Any]], loader: Any) -> Iterator[Any]:
         given, restored = getattr(_sampler(loader), "epoch", None), self._restored
         if restored:
             self._pass, self._shifts = dict(restored), given != restored["epoch"]
@@ -106,17 +113,15 @@ class Position:
                 skipping.skip()
             inner = original()
         batches = _Batches(
-            inner, self._pass, functools.partial(self._first, inner, loader, self._pass, skipping), self._end
+            inner, self._pass, functools.partial(self._first, inner, loader, self._pass, skipping)
         )
         self._open = [*(item for item in self._open if item() is not None), weakref.ref(batches)]
         return batches
 
-    def _end(self) -> None:
-        self._restored = {}
-
     def _first(
         self, inner: Iterator[Any], loader: Any, this: dict[str, Any], skipping: _Skipping | None
     ) -> Any:
+        self._restored = {}
         if this["count"]:
             with _as_then(loader, this["epoch"], this["next"]):
                 if skipping is not None:
@@ -158,11 +163,8 @@ def follow(loader_class: Any) -> None:
 class _Batches:
     """Counts the batches of a pass."""
 
-    def __init__(
-        self, inner: Iterator[Any], this: dict[str, Any], first: Callable[[], Any], end: Callable[[], None]
-    ) -> None:
-        self._inner, self.this, self._end = inner, this, end
-        self.begun = self.ended = False
+    def __init__(self, inner: Iterator[Any], this: dict[str, Any], first: Callable[[], Any]) -> None:
+        self._inner, self.this, self.ended = inner, this, False
         self._next: Callable[[], Any] = first
 
     def __iter__(self) -> _Batches:
@@ -170,12 +172,10 @@ class _Batches:
 
     def __next__(self) -> Any:
         take, self._next = self._next, self._inner.__next__
-        self.begun = True
         try:
             batch = take()
         except StopIteration:
             self.ended = True
-            self._end()
             raise
         self.this["count"] += 1
         return batch

@@ -67,6 +67,7 @@ class Loop:
         request = attempt(saving.FEATURE, saving.SaveRequest.listen, progress.rank) if progress else None
         if progress is not None:
             progress.begin(self.step)
+        self._program.begin()
         if self._random:
             set_random_state(self._random)
             self._random = {}
@@ -75,7 +76,6 @@ class Loop:
                 self._mark(Phase.UNKNOWN)  # the loop's body may also evaluate
                 yield self.step
                 self.step += 1
-                self._program.stepped()
                 leaves = (
                     self.step < total
                     and request is not None

@@ -136,7 +136,6 @@ class _Memory:
         trainer = self._trainer
         previous, self._step = self._step, trainer.global_step
         validated, self.validated = self.validated, False
-        self.program.position.stepped()
         ends = trainer.should_stop or loop.done or trainer.is_last_batch
         return self._step > max(0, previous) and not (validated or ends)
 

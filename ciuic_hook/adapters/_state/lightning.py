@@ -70,15 +70,15 @@ class LightningProgram(Program):
 
     def restore(self, private: dict[str, Any]) -> None:
         self._restored = private
-        self.position.restore(private.get("position", {}))
 
     def before_epoch(self) -> None:
         """Once after `restore`, when nothing else comes before the next batch."""
         restored, self._restored = self._restored, {}
         if "loader" in restored:
             self._loaders[0].load_state_dict(restored["loader"])
-            iter(self._trainer.fit_loop._data_fetcher)  # noqa: SLF001
         if restored:
+            self.position.restore(restored.get("position", {}))
+            iter(self._trainer.fit_loop._data_fetcher)  # noqa: SLF001
             set_random_state(restored["random"])
 
     @property

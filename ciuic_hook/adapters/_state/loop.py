@@ -38,10 +38,10 @@ class LoopProgram(Program):
         self.device = next((item.device for item in parameters if item.is_cuda), torch.device("cpu"))
         self._shared = _replicated(self._objects)
 
-    def stepped(self) -> None:
+    def begin(self) -> None:
         for item in self._objects.values():
             if isinstance(item, Position):
-                item.stepped()
+                item.waits = False
 
     def path(self, step: int) -> str:
         return os.path.join(self._folder, f"step-{step}")
@@ -133,6 +133,7 @@ def _state_of(item: Any) -> Any:
 def _restore(item: Any, state: Any) -> None:
     if isinstance(item, Position):
         item.restore(state)
+        item.waits = True
     elif hasattr(item, "load_state_dict"):
         item.load_state_dict(state)
     elif isinstance(item, MutableMapping):
