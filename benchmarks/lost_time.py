@@ -64,8 +64,9 @@ def moments(tries: int, seed: int) -> list[float]:
 
 
 def cases(nvrx: Path | None, when: tuple[float, ...]) -> list[Case]:
+    each_step = (*SETTINGS, "checkpoint.memory_interval_steps=1")
     found = [
-        Case(fault=KILLED, launcher="ciuic", start=partial(runs.supervised, settings=SETTINGS), when=when)
+        Case(fault=KILLED, launcher="ciuic", start=partial(runs.supervised, settings=each_step), when=when)
     ]
     if nvrx is not None:
         name = f"ft_launcher {runs.version(nvrx, 'nvidia-resiliency-ext')}"
@@ -75,7 +76,7 @@ def cases(nvrx: Path | None, when: tuple[float, ...]) -> list[Case]:
     early = tuple(4 * number + moment % 1 for number, moment in enumerate(when, start=1))
     nodes = ("job.nodes=2", "job.ranks_per_node=1", f"job.spare_nodes={len(when)}")
     for fault, shape in ((KILLED, ()), (FROZEN, ()), (LOST, nodes)):
-        start = partial(runs.supervised, settings=(*SETTINGS, "checkpoint.memory_interval_steps=1", *shape))
+        start = partial(runs.supervised, settings=(*each_step, *shape))
         found.append(Case(fault=fault, launcher="ciuic, a snapshot each step", start=start, when=early))
     return found
 
