@@ -190,7 +190,6 @@ class _Call:
         )
         self._snapshots: Snapshots | None = attempt(_SNAPSHOTS, _open_snapshots, training, self._program)
         in_memory = self._snapshots.path if self._snapshots else ""
-        self._private = self._snapshots.private if self._snapshots else {}
         self._began = False
         self._step = -1  # of the last call between two steps
         self._own = bool(in_memory or training.save) and job.settings.automatic
@@ -242,20 +241,11 @@ class _Call:
 
     def _between_steps(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Trainer calls this after each step and each epoch. A snapshot follows the evaluation and the save."""
-        self._program.loss = loss = args[0] if args else kwargs.get("tr_loss")
-        if "loss" in self._private:
-            attempt(_SNAPSHOTS, self._continue_sum, loss)
+        attempt(_SNAPSHOTS, self._program.note_loss, args[0] if args else kwargs.get("tr_loss"))
         result = original(*args, **kwargs)
         if self._snapshots is not None and attempt(_SNAPSHOTS, self._can_resume_here):
             self._snapshots.between_steps(self._step)
         return result
-
-    def _continue_sum(self, loss: Any) -> None:
-        """The next logged loss is then the mean over the same steps as without the restart."""
-        private, self._private = self._private, {}
-        loss.add_(private["loss"].to(loss.device))
-        self._trainer._globalstep_last_logged = private["logged"]  # noqa: SLF001
-        self._trainer.current_flos += private["flos"]
 
     def _can_resume_here(self) -> bool:
         """A resume from an epoch's last step would skip what follows the epoch, so that snapshot waits for it."""
@@ -298,15 +288,13 @@ class _Call:
         step, last = state.global_step, self._training.last_step
         self._began = True
         self._training.began(step)
-        if self._snapshots is None or self._snapshots.step != step:
-            self._private = {}
-        elif hasattr(self._trainer, "_tr_loss"):  # before transformers 5 it is a local variable
-            self._continue_sum(self._trainer._tr_loss)  # noqa: SLF001
+        in_memory = self._snapshots is not None and self._snapshots.step == step
+        if self._snapshots is not None and in_memory:
+            self._program.restore(self._snapshots.private)
         stopped_early = last is not None and step >= last
         if self._own and (step >= state.max_steps or stopped_early):  # Trainer would do one more step
             control.should_training_stop = True
             self._patch("get_batch_samples", lambda *_args, **_kwargs: ([], None))
-        in_memory = self._snapshots is not None and self._snapshots.step == step
         if in_memory or not self._own or not getattr(self._trainer.args, "save_only_model", False):
             return
         note("save_only_model: the optimizer starts afresh; weights, step and learning rate continue")

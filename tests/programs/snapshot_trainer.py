@@ -41,6 +41,17 @@ class Events(TrainerCallback):
                 print(text, file=file)
 
 
+class Stateful(TrainerCallback, getattr(transformers.trainer_callback, "ExportableState", object)):
+    """Keeps a counter, as early stopping does."""
+
+    def on_evaluate(self, *_, **__):
+        if hasattr(transformers.trainer_callback, "ExportableState"):
+            self.seen = getattr(self, "seen", 0) + 1
+
+    def state(self):
+        return {"args": {}, "attributes": {"seen": getattr(self, "seen", 0)}}
+
+
 class Extra(TrainerCallback):
     def on_save(self, args, state, _control, **_):
         name = "README.md" if "harmless" in WANTED else "average.pt"
@@ -137,8 +148,10 @@ arguments = TrainingArguments(
     **{evaluation: "epoch"},
     **deepspeed(),
 )
-callbacks = [Events(), *([Extra()] if WANTED & {"extra", "harmless"} else [])]
+callbacks = [Events(), Stateful(), *([Extra()] if WANTED & {"extra", "harmless"} else [])]
 kind = Counting if "counting" in WANTED else Trainer
 trainer = kind(model=build(), args=arguments, train_dataset=data, eval_dataset=data[:4], callbacks=callbacks)
-trainer.train()
+Events().record(
+    f"mean loss {trainer.train().training_loss:.5f}, evaluations {getattr(callbacks[1], 'seen', 0)}"
+)
 Events().record(f"count {getattr(trainer, 'count', 0)}")

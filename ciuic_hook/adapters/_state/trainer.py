@@ -30,16 +30,18 @@ _ORDINARY = re.compile(
     r"(optimizer|scheduler|scaler)\.pt|rng_state(_\d+)?\.pth|trainer_state\.json|latest|global_step\d+/.*_states\.pt"
     r"|(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)"
 )
+_COUNTERS = ("_globalstep_last_logged", "_total_loss_scalar", "_initial_global_step", "current_flos")
 _CHECKPOINT_FOLDER = r"output_dir|checkpoint[-_]?(dir|folder|path)|checkpoint-|^checkpoint$"
 
 
 class TrainerProgram(Program):
-    """`checkpoint`: the newest on disk, which shows what else the program saves. `loss`: Trainer's running sum."""
+    """`checkpoint`: the newest on disk, which shows what else the program saves."""
 
     def __init__(self, trainer: Any, checkpoint: str, rank: int) -> None:
         self._first = rank == 0
         self._trainer, self.device, self.slow = trainer, trainer.args.device, True
         self.loss: Any = None
+        self._unlogged: Any = None
         self.uneven_epochs = False
         self._checkpoint, self._checks = checkpoint, 1
         self._constants: Files = {}
@@ -128,8 +130,34 @@ class TrainerProgram(Program):
         return {**self._constants, **weights, **files, _STATE: self._state()}
 
     def private(self) -> dict[str, Any]:
-        trainer = self._trainer
-        return {"loss": self.loss, "logged": trainer._globalstep_last_logged, "flos": trainer.current_flos}  # noqa: SLF001
+        own = vars(self._trainer)
+        return {
+            "loss": self.loss,
+            "counters": {name: own[name] for name in _COUNTERS if name in own},
+            "callbacks": {key: item.state().get("attributes", {}) for key, item in self._callbacks().items()},
+        }
+
+    def restore(self, private: dict[str, Any]) -> None:
+        """As training begins. Logged means and early stopping then go on as without the restart."""
+        own = vars(self._trainer)
+        own.update(private["counters"])
+        for key, item in self._callbacks().items():
+            vars(item).update(private["callbacks"].get(key, {}))
+        self._unlogged = private["loss"]
+        if "_tr_loss" in own:  # before transformers 5 it is a local variable
+            self.note_loss(own["_tr_loss"])
+
+    def note_loss(self, loss: Any) -> None:
+        """Trainer's sum of the losses since its last log line."""
+        self.loss, unlogged, self._unlogged = loss, self._unlogged, None
+        if unlogged is not None:
+            loss.add_(unlogged.to(loss.device))
+
+    def _callbacks(self) -> dict[str, Any]:
+        """Those that have a state, by their place among them and their class."""
+        exportable = vars(sys.modules["transformers.trainer_callback"]).get("ExportableState", ())
+        found = (item for item in self._trainer.callback_handler.callbacks if isinstance(item, exportable))
+        return {f"{number} {type(item).__name__}": item for number, item in enumerate(found)}
 
     def _save_model(self, folder: str) -> Files:
         trainer, engine = self._trainer, self._engine
@@ -198,12 +226,7 @@ class TrainerProgram(Program):
         trainer, state = self._trainer, self._trainer.state
         fields = {item.name: getattr(state, item.name) for item in dataclasses.fields(state)}
         if "stateful_callbacks" in fields:
-            exportable = sys.modules["transformers.trainer_callback"].ExportableState
-            callbacks = [
-                item
-                for item in (*trainer.callback_handler.callbacks, trainer.control)
-                if isinstance(item, exportable)
-            ]
+            callbacks = [*self._callbacks().values(), trainer.control]
             fields["stateful_callbacks"] = type(state)(stateful_callbacks=callbacks).stateful_callbacks
         log = fields.pop("log_history")
         if len(log) <= self._logged:

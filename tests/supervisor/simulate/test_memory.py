@@ -146,7 +146,11 @@ def test_a_job_that_is_given_up_flushes_its_snapshot_for_the_next() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "changes"), [("sdc", {"policy": {"supervisor": {"in_place_limit": 0}}}), ("node", {"nodes": 1})]
+    ("kind", "changes"),
+    [
+        ("sdc", {"policy": {"supervisor": {"in_place_limit": 0}, "checkpoint": NO_CAPS}}),
+        ("node", {"nodes": 1}),
+    ],
 )
 def test_wrong_numbers_and_a_lost_single_node_are_not_flushed(kind: str, changes: dict) -> None:
     world = after(kind, **changes)
