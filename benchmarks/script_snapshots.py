@@ -14,7 +14,7 @@ from statistics import mean, median
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.document import put
-from benchmarks.runs import CIUIC
+from benchmarks.runs import CIUIC, stretches
 
 # The script's last lines only time the hook, if there is one. Arguments: hidden size, layers, steps, and the step of its death.
 PROGRAM = """
@@ -105,17 +105,6 @@ def step_s(found: dict) -> float:
     return (ends[-1] - ends[0]) / (len(ends) - 1)
 
 
-def stretches(found: dict) -> list[float]:
-    """Throughput from one snapshot to the next, against the steps of its second half that end in none."""
-    ends, ratios = found["ends"], []
-    for first, last in pairwise(step for step in found["snapshots"] if SETTLED < step < len(ends)):
-        middle = (first + last) // 2
-        if last - first >= 4 and first // 100 == last // 100 and first % 100:  # without a save
-            quiet = (ends[last - 1] - ends[middle]) / (last - 1 - middle)
-            ratios.append(quiet * (last - first) / (ends[last] - ends[first]))
-    return ratios
-
-
 def throughput_row(ranks: int, steps: int, pairs: int) -> str:
     alone, supervised = [], []
     for turn in range(2 * pairs):
@@ -125,7 +114,11 @@ def throughput_row(ranks: int, steps: int, pairs: int) -> str:
     interval = median(
         last - first for found in supervised for first, last in pairwise(found["snapshots"][3:])
     )
-    isolated = mean(ratio for found in supervised for ratio in stretches(found))
+    isolated = mean(
+        ratio
+        for found in supervised
+        for ratio in stretches(found["ends"], [step for step in found["snapshots"] if step > SETTLED])
+    )
     return (
         f"| {ranks} | {median(map(step_s, alone)) * 1e3:.0f} ms | {interval:.0f} "
         f"| {median(ratios):.3f} ({min(ratios):.3f} to {max(ratios):.3f}) | {isolated:.3f} |"

@@ -30,7 +30,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is n
 
 from benchmarks import runs
 from benchmarks.document import put
-from benchmarks.runs import generations, newest_step, rows
+from benchmarks.runs import generations, newest_step, rows, stretches
 
 SETTINGS = (*runs.SETTINGS, *runs.NO_BUDGET, "checkpoint.interval_steps=100000", "job.ranks_per_node=1")
 LARGE = (
@@ -169,9 +169,11 @@ def stall_table(lines: list[str], command: str) -> str:
 # throughput
 
 
-def step_time(settings: tuple[str, ...], root: Path, seconds: float) -> tuple[float, str]:
-    """Seconds for each step over a stretch of a run, and the trainer's last word on its snapshots."""
-    with runs.supervised(root, (*SETTINGS, "job.nodes=2", *settings)) as launched:
+def step_time(settings: tuple[str, ...], root: Path, seconds: float) -> tuple[float, str, list[float]]:
+    """Seconds for each step over a part of a run, the trainer's last word on its snapshots, and its `stretches`."""
+    times = root.with_suffix(".json")
+    probe = f"import trainer.preload; from benchmarks.snapshot_probe import record_steps; record_steps({str(times)!r})"
+    with runs.supervised(root, (*SETTINGS, "job.nodes=2", *settings), {"trainer.preload": probe}) as launched:
         launched.until(lambda: generations(launched.run), "the first step")
         (path,) = generations(launched.run).values()
         first = 5  # the buffers have been allocated, and the interval has settled
@@ -181,7 +183,10 @@ def step_time(settings: tuple[str, ...], root: Path, seconds: float) -> tuple[fl
         ended = launched.until(lambda: newest_step(path) >= last, f"step {last}")
     logs = "".join(log.read_text() for log in launched.run.attempts.glob("*/logs/*"))
     told = re.findall(r"snapshot interval in steps: (\d+); each blocks training for (\d+) ms", logs)
-    return (ended - began) / (last - first), "{} | {} ms".format(*told[-1]) if told else "– | –"
+    events = rows(times)
+    snapshots = [step for kind, step, _ in events if kind == "snapshot" and first < step]
+    ratios = stretches([at for kind, _, at in events if kind == "step"], snapshots)
+    return (ended - began) / (last - first), "{} | {} ms".format(*told[-1]) if told else "– | –", ratios
 
 
 def throughput_row(name: str, folder: Path, seconds: float) -> str:
@@ -193,15 +198,15 @@ def throughput_row(name: str, folder: Path, seconds: float) -> str:
     ]
     on, off = [found[0][0], found[3][0]], [found[1][0], found[2][0]]
     times = " | ".join(", ".join(f"{step * 1e3:.1f}" for step in steps) + " ms" for steps in (off, on))
-    return f"| {name} | {found[3][1]} | {times} | {mean(off) / mean(on):.3f} |"
+    return f"| {name} | {found[3][1]} | {times} | {mean(off) / mean(on):.3f} | {mean(found[0][2] + found[3][2]):.3f} |"
 
 
 def throughput_table(lines: list[str], command: str) -> str:
     head = [
         f"`{command}` on {WHERE}: two nodes with one rank each, two runs each way, default snapshot settings.",
         "",
-        "| model | interval in steps | stall | step, snapshots off | step, snapshots on | throughput, on / off |",
-        "|---|---|---|---|---|---|",
+        "| model | interval in steps | stall | step, snapshots off | step, snapshots on | throughput, on / off | within a run |",
+        "|---|---|---|---|---|---|---|",
     ]
     return "\n".join([*head, *lines])
 
