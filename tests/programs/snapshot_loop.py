@@ -87,4 +87,5 @@ for step in state.steps(24):
         with Path("events").open("a") as file:
             print(f"loss {step} {totals['loss']!r}", file=file)
 if torch.distributed.is_initialized():  # or Gloo sometimes aborts at exit
+    torch.distributed.barrier()
     torch.distributed.destroy_process_group()

@@ -156,4 +156,5 @@ Events().record(
 )
 Events().record(f"count {getattr(trainer, 'count', 0)}")
 if torch.distributed.is_initialized():  # or Gloo sometimes aborts at exit
+    torch.distributed.barrier()
     torch.distributed.destroy_process_group()
