@@ -18,6 +18,8 @@ from pydantic_core import PydanticUndefined
 
 from ciuic import application
 from contract.config import RunConfig
+from contract.config._ineffective import scopes
+from contract.config.sections._scope import ALL, Scope
 from contract.states import Cause
 from supervisor.diagnose.catalogue import Retry, load
 
@@ -52,11 +54,13 @@ def documents() -> dict[str, str]:
 def _settings() -> Iterator[str]:
     yield from ("# Reference", "", _MADE, "", "## Settings of a run (TOML)", "")
     yield "Each table is a section of the recipe. Unknown keys are refused; `ciuic check` prints every problem at once."
+    yield ""
+    yield "“Applies to” names the kinds of program on which a setting has an effect: the built-in trainer, a command (`job.command`, `ciuic run`) or an sbatch script."
     for name, field in RunConfig.model_fields.items():
-        yield from _section(name, field.annotation)
+        yield from _section(name, field.annotation, dict(scopes(name)))
 
 
-def _section(name: str, kind: object) -> Iterator[str]:
+def _section(name: str, kind: object, applies: dict[str, Scope]) -> Iterator[str]:
     assert isinstance(kind, type)
     assert issubclass(kind, BaseModel)
     rows, below = [], []
@@ -64,17 +68,24 @@ def _section(name: str, kind: object) -> Iterator[str]:
         model = _model(field.annotation)
         if model is not None:
             named = typing.get_origin(field.annotation) is dict
-            below.append((f"{name}.{key}" + ".NAME" * named, model))
+            below.append((f"{name}.{key}" + ".NAME" * named, model, applies[key]))
             continue
-        rows.append(f"| `{key}` | {_default(field)} | {_cell(_description(kind, key))} |")
+        rows.append(
+            f"| `{key}` | {_default(field)} | {_scope(applies[key])} | {_cell(_description(kind, key))} |"
+        )
     yield from ("", f"### [{name}]", "")
     about = inspect.cleandoc(kind.__doc__ or "").splitlines()
     if about and kind.__doc__ != BaseModel.__doc__:
         yield from (about[0], "")
     if rows:
-        yield from ("| key | default | meaning |", "|---|---|---|", *rows)
-    for path, model in below:
-        yield from _section(path, model)
+        yield from ("| key | default | applies to | meaning |", "|---|---|---|---|", *rows)
+    for path, model, scope in below:
+        yield from _section(path, model, dict.fromkeys(model.model_fields, scope))
+
+
+def _scope(scope: Scope) -> str:
+    programs = "all" if scope == ALL else ", ".join(scope.programs)
+    return f"{', '.join(f'`{value}`' for value in scope.values)}: {programs}" if scope.values else programs
 
 
 def _description(kind: type[BaseModel], key: str) -> str:

@@ -2,13 +2,14 @@
 
 import json
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from pydantic import ValidationError
 
+from contract.config._ineffective import ineffective_warnings, without_dropped
 from contract.config.deepspeed_json.apply import translate
 from contract.config.epochs import with_epochs
 from contract.config.launchers import automatic_mode, with_launch_mode
@@ -70,11 +71,17 @@ class Setting:
 
 
 def amended(
-    config: RunConfig, overrides: Sequence[str], *, source: str, saved: int | None
+    config: RunConfig,
+    overrides: Sequence[str],
+    *,
+    source: str,
+    saved: int | None,
+    warn: Callable[[str], None] = lambda _: None,
 ) -> tuple[RunConfig, tuple[Setting, ...]]:
     """The run's configuration with `section.key=value` overrides, and what they change; unchanged ones are left out.
 
-    `saved`: the step of the run's newest checkpoint, which a network of other sizes could not go on from.
+    `saved`: the step of the run's newest checkpoint, which a network of other sizes could not go on from. `warn`
+    is told of changes that have no effect.
 
     Raises:
         ConfigError: with every problem: a key that cannot change any more, or a configuration that cannot be used.
@@ -101,6 +108,9 @@ def amended(
         raise ConfigError(
             source, [problem_of(item, value) for item in error.errors(include_url=False)]
         ) from error
+    for text in ineffective_warnings(found, {".".join(item.key.split(".")[:2]) for item in changed}):
+        warn(text)
+    found = without_dropped(found)
     found = found.model_copy(update={"job": _relaunched(config.job, found.job, overrides)})
     found = found.model_copy(update={"monitor": _with_explicit_limits(found.monitor, overrides)})
     found, sentences = with_epochs(found, trained=config if saved is not None else None)

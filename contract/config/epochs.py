@@ -33,8 +33,6 @@ def with_epochs(config: RunConfig, *, trained: RunConfig | None = None) -> tuple
     their number is unknown and the target is in tokens only.
     """
     run, batch = config.run, config.batch
-    if run.epochs and config.job.command:
-        return config, [located("run.epochs", Message("config.epochs_custom_script"))]
     if not run.epochs or run.contradictions() or config.data.contradictions() or config.data.missing():
         return config, []  # the sections report their own problems
     try:

@@ -18,10 +18,7 @@ def start_problems(job: Job) -> list[str]:
     """Settings with which the command would not start."""
     found = _image_problems(job)
     if not job.command:
-        given = {"workdir": job.workdir, "setup": job.setup, "launch": job.launch_mode != "rank"}
-        return found + [
-            located(f"job.{key}", Message("launchers.needs_command")) for key in given if given[key]
-        ]
+        return found
     found += [located("job.command", text) for text in _program_problems(job)]
     if job.workdir and not job.image and not os.path.isdir(job.workdir):  # noqa: PTH112 - never raises
         found.append(located("job.workdir", Message("launchers.no_directory", path=job.workdir)))

@@ -13,6 +13,7 @@ import tomli_w
 from pydantic import BaseModel, ValidationError
 
 from contract.config import hub
+from contract.config._ineffective import ineffective_warnings, without_dropped
 from contract.config.deepspeed_json.apply import translate
 from contract.config.epochs import replace_length, with_epochs
 from contract.config.launchers import with_launch_mode
@@ -80,8 +81,8 @@ def load(
     """The configuration in this file, with `a.b=value` overrides (values in TOML syntax, bare words are strings).
 
     `only` names the sections that the caller is going to read: problems of others are passed over, and a section
-    that is wrong in itself has its defaults then. Empty: all. `warn` is called for each setting of the DeepSpeed JSON
-    that has no effect or is replaced.
+    that is wrong in itself has its defaults then. Empty: all. `warn` is called for settings, also of the DeepSpeed
+    JSON, that have no effect or are replaced.
 
     Raises:
         ConfigError: with every problem found.
@@ -135,7 +136,8 @@ def parse(
     except LimitError as error:
         raise ConfigError(source, [Problem(where="file", what=str(error))]) from error
     config, problems, broken = _validated(_with_whole_warmup(value, bases, only), bases)
-    translation = translate(_anchored(config, bases))
+    unused = [] if only else ineffective_warnings(config)
+    translation = translate(_anchored(config if "job" in broken else without_dropped(config), bases))
     config, found = translation.config, translation.problems
     if not config.job.command:
         model, more = shaped(config.model)
@@ -157,7 +159,7 @@ def parse(
     if problems:
         raise ConfigError(source, problems)
     if warn:
-        for problem in as_problems([*translation.warnings, *_relative_arguments(config.job, bases)]):
+        for problem in as_problems([*unused, *translation.warnings, *_relative_arguments(config.job, bases)]):
             warn(problem)
     return config
 

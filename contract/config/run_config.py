@@ -1,11 +1,13 @@
 """The sections together, and the contradictions that only show between them."""
 
 from collections.abc import Callable, Sequence
+from typing import Annotated
 
 from pydantic import Field, PrivateAttr
 
 from contract.config.conversations import conversation_problems
 from contract.config.launch_problems import start_problems
+from contract.config.sections._scope import ALL, TRAINER
 from contract.config.sections.alerts import Alerts
 from contract.config.sections.base import Section
 from contract.config.sections.batch import Batch
@@ -32,27 +34,27 @@ from contract.messages import Message
 class RunConfig(Section):
     """run.toml."""
 
-    run: Run = Field(default_factory=Run)
-    metadata: Metadata = Field(default_factory=Metadata)
-    job: Job = Field(default_factory=Job)
-    node: Node = Field(default_factory=Node)
-    model: Model = Field(default_factory=Model)
-    data: Data = Field(default_factory=Data)
-    optimizer: Optimizer = Field(default_factory=Optimizer)
-    schedule: Schedule = Field(default_factory=Schedule)
-    batch: Batch = Field(default_factory=Batch)
-    precision: Precision = Field(default_factory=Precision)
-    memory: Memory = Field(default_factory=Memory)
-    numerics: Numerics = Field(default_factory=Numerics)
-    deepspeed: DeepSpeed = Field(default_factory=DeepSpeed)
-    checkpoint: Checkpoint = Field(default_factory=Checkpoint)
-    mirror: Mirror = Field(default_factory=Mirror)
-    backup: Backup = Field(default_factory=Backup)
-    monitor: Monitor = Field(default_factory=Monitor)
-    profile: Profile = Field(default_factory=Profile)
-    trackers: Trackers = Field(default_factory=Trackers)
-    supervisor: Supervisor = Field(default_factory=Supervisor)
-    alerts: Alerts = Field(default_factory=lambda: Alerts.model_validate({}))
+    run: Annotated[Run, ALL] = Field(default_factory=Run)
+    metadata: Annotated[Metadata, ALL] = Field(default_factory=Metadata)
+    job: Annotated[Job, ALL] = Field(default_factory=Job)
+    node: Annotated[Node, ALL] = Field(default_factory=Node)
+    model: Annotated[Model, TRAINER] = Field(default_factory=Model)
+    data: Annotated[Data, TRAINER] = Field(default_factory=Data)
+    optimizer: Annotated[Optimizer, TRAINER] = Field(default_factory=Optimizer)
+    schedule: Annotated[Schedule, TRAINER] = Field(default_factory=Schedule)
+    batch: Annotated[Batch, TRAINER] = Field(default_factory=Batch)
+    precision: Annotated[Precision, TRAINER] = Field(default_factory=Precision)
+    memory: Annotated[Memory, TRAINER] = Field(default_factory=Memory)
+    numerics: Annotated[Numerics, TRAINER] = Field(default_factory=Numerics)
+    deepspeed: Annotated[DeepSpeed, TRAINER] = Field(default_factory=DeepSpeed)
+    checkpoint: Annotated[Checkpoint, TRAINER] = Field(default_factory=Checkpoint)
+    mirror: Annotated[Mirror, ALL] = Field(default_factory=Mirror)
+    backup: Annotated[Backup, ALL] = Field(default_factory=Backup)
+    monitor: Annotated[Monitor, ALL] = Field(default_factory=Monitor)
+    profile: Annotated[Profile, TRAINER] = Field(default_factory=Profile)
+    trackers: Annotated[Trackers, TRAINER.else_dropped()] = Field(default_factory=Trackers)
+    supervisor: Annotated[Supervisor, ALL] = Field(default_factory=Supervisor)
+    alerts: Annotated[Alerts, ALL] = Field(default_factory=lambda: Alerts.model_validate({}))
     _passed_over: tuple[str, ...] = PrivateAttr(default=())
 
     @property
@@ -140,19 +142,9 @@ def _gpus_are_there(config: RunConfig) -> list[str]:
 def _foreign_checkpoints_are_foreign(config: RunConfig) -> list[str]:
     if not config.checkpoint.foreign_glob:
         return []
-    if not config.job.command:
-        return [located("checkpoint.foreign_glob", Message("config.custom_script_only"))]
     if config.backup.directory or config.metadata.bucket[0]:
         return [located("checkpoint.foreign_glob", Message("config.replicas_builtin_only"))]
     return []
-
-
-def _resume_settings_have_a_command(config: RunConfig) -> list[str]:
-    if config.job.command:
-        return []
-    keys = ("resume", "resume_args", "without_resume")
-    given = [key for key in keys if getattr(config.checkpoint, key) != getattr(Checkpoint(), key)]
-    return [located(f"checkpoint.{key}", Message("launchers.needs_command")) for key in given]
 
 
 def _profiled_ranks_exist(config: RunConfig) -> list[str]:
@@ -171,16 +163,6 @@ def _profiled_ranks_exist(config: RunConfig) -> list[str]:
     )
 
 
-def _only_our_trainer_tells(config: RunConfig) -> list[str]:
-    if not config.job.command:
-        return []
-    wanted = [f"trackers.{name}_project" for name in config.trackers.services]
-    wanted += ["trackers.tensorboard"] if config.trackers.tensorboard == "on" else []
-    wanted += ["profile.at_steps"] if config.profile.at_steps else []
-    wanted += ["profile.every_steps"] if config.profile.every_steps else []
-    return [located(key, Message("config.builtin_only")) for key in wanted]
-
-
 def _nan_alerts_have_a_command(config: RunConfig) -> list[str]:
     if config.numerics.on_nan != "alert" or config.job.command:
         return []
@@ -188,7 +170,7 @@ def _nan_alerts_have_a_command(config: RunConfig) -> list[str]:
 
 
 def _scale_exists(config: RunConfig) -> list[str]:
-    if config.numerics.on_nan != "lower-scale" or config.precision.dtype == "fp16":
+    if config.job.command or config.numerics.on_nan != "lower-scale" or config.precision.dtype == "fp16":
         return []
     return [located("numerics.on_nan", Message("config.no_loss_scale", dtype=config.precision.dtype))]
 
@@ -206,9 +188,7 @@ BETWEEN: tuple[tuple[frozenset[str], Callable[[RunConfig], list[str]]], ...] = (
     (frozenset({"batch", "job"}), _gpus_are_there),
     (frozenset({"batch", "run"}), _end_is_in_tokens),
     (frozenset({"checkpoint", "job", "backup", "metadata"}), _foreign_checkpoints_are_foreign),
-    (frozenset({"checkpoint", "job"}), _resume_settings_have_a_command),
-    (frozenset({"numerics", "precision"}), _scale_exists),
+    (frozenset({"numerics", "precision", "job"}), _scale_exists),
     (frozenset({"numerics", "job"}), _nan_alerts_have_a_command),
     (frozenset({"profile", "job"}), _profiled_ranks_exist),
-    (frozenset({"profile", "trackers", "job"}), _only_our_trainer_tells),
 )

@@ -137,7 +137,6 @@ def test_a_program_that_listens_saves_when_paused_and_goes_on_from_there(place, 
 @pytest.mark.parametrize(
     ("text", "word"),
     [
-        ('[checkpoint]\nforeign_glob = "x-*"', Coded("config.custom_script_only")),
         ('[job]\ncommand = ["x"]\n[checkpoint]\nforeign_step = "x"', Coded("config.regex_groups")),
         (
             '[job]\ncommand = ["x"]\n[checkpoint]\nforeign_glob = "x-*"\n[backup]\ndirectory = "/b"',

@@ -1,10 +1,11 @@
 """[checkpoint]: checkpoint interval, background saving and retention."""
 
 import re
-from typing import Literal
+from typing import Annotated, Literal
 
 from pydantic import Field
 
+from contract.config.sections._scope import ALL, CUSTOM
 from contract.config.sections.base import Section
 from contract.errors import located
 from contract.messages import Message
@@ -35,19 +36,19 @@ class Checkpoint(Section):
     on_error: Literal["continue", "stop"] = "continue"
     """Action when a save fails: alert and continue, or exit with the error. A failure of the final save, or of the
     save before the job ends, always exits."""
-    memory: bool = True
+    memory: Annotated[bool, ALL] = True
     """Keep snapshots of the training state in the nodes' memory, and restart from them. This covers the built-in
     trainer, Trainer, Lightning and loops that use `ciuic_progress.keep`."""
-    memory_interval_steps: int = Field(default=0, ge=0)
+    memory_interval_steps: Annotated[int, ALL] = Field(default=0, ge=0)
     """Steps between snapshots. 0 takes them as often as 1 % of the training time and the next two limits allow. With
     a fixed interval, training waits for the replication of the previous snapshot."""
-    memory_cpu_cores: float = Field(default=1.0, gt=0)
+    memory_cpu_cores: Annotated[float, ALL] = Field(default=1.0, gt=0)
     """CPU cores that a node's checksums and replication may use on average, at the automatic interval."""
-    memory_network_share: float = Field(default=0.25, gt=0, le=1)
+    memory_network_share: Annotated[float, ALL] = Field(default=0.25, gt=0, le=1)
     """Share of the time in which a node may be sending replicas, at the automatic interval."""
-    memory_replicate: bool = True
+    memory_replicate: Annotated[bool, ALL] = True
     """Replicate each node's snapshots to another node, so that they survive its loss. This doubles their memory."""
-    memory_limit_gb: float = Field(default=0.0, ge=0)
+    memory_limit_gb: Annotated[float, ALL] = Field(default=0.0, ge=0)
     """Memory limit for snapshots on one node, in GB (10⁹ bytes); 0 uses what the job's memory limit leaves."""
     keep_last: int = Field(default=3, ge=2)
     """Number of complete checkpoints to keep. At least 2, in case the newest turns out to be corrupt."""
@@ -58,23 +59,23 @@ class Checkpoint(Section):
     """Permanently keep the first checkpoint in each interval of this many steps; 0 disables."""
     keep_best: int = Field(default=0, ge=0, le=100)
     """Number of checkpoints with the lowest validation loss to keep."""
-    foreign_glob: str = ""
+    foreign_glob: Annotated[str, CUSTOM.else_dropped()] = ""
     """Glob for the checkpoints of a custom training script ([job] command), such as
     `/shared/out/checkpoint-*/trainer_state.json`; ideally the file written last. Relative to `job.workdir`, or else
     the run directory. The checkpoint is the path up to the last name with a wildcard. Not needed for Trainer, Lightning
     or the DeepSpeed engine."""
-    foreign_step: str = r"(\d+)(?!.*\d)"
+    foreign_step: Annotated[str, CUSTOM] = r"(\d+)(?!.*\d)"
     """Regular expression whose group captures the step in what the wildcards matched; the default takes the last
     number. Without a number, the step is unknown."""
-    resume: Literal["auto", "self"] = "auto"
+    resume: Annotated[Literal["auto", "self"], CUSTOM.else_dropped()] = "auto"
     """How a custom script resumes. auto: through the start-up hook (Trainer, Lightning) or `resume_args`. self: it
     loads its newest checkpoint at every start."""
-    resume_args: list[str] = Field(default_factory=list)
+    resume_args: Annotated[list[str], CUSTOM.else_dropped()] = Field(default_factory=list)
     """Arguments added to the command once the run has a complete checkpoint; `{checkpoint}` stands for its path."""
-    without_resume: Literal["restart", "stop"] = "restart"
+    without_resume: Annotated[Literal["restart", "stop"], CUSTOM.else_dropped()] = "restart"
     """Action after a failure of a custom script with no known way to resume. `ciuic run` and sbatch scripts use
     stop."""
-    protect: bool = True
+    protect: Annotated[bool, CUSTOM] = True
     """Keep a link or copy of a custom script's newest complete checkpoint, put it back before a restart, and stop the
     run if it falls back behind it. false also allows a restart from an older checkpoint or from the beginning."""
 

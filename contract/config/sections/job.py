@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 from pydantic import Field, StringConstraints
 
 from contract import variables
+from contract.config.sections._scope import CUSTOM, NOT_SBATCH, TRAINER
 from contract.config.sections.base import Section
 from contract.errors import located
 from contract.messages import Message
@@ -49,12 +50,12 @@ class Job(Section):
     spare_nodes: Annotated[int, Field(ge=0, le=1000)] = 0
     """Extra nodes in the same allocation that replace a lost node without a new job. The job starts with fewer if
     not all are available."""
-    min_nodes: Annotated[int, Field(ge=0, le=100_000)] = 0
+    min_nodes: Annotated[int, Field(ge=0, le=100_000), TRAINER.else_dropped()] = 0
     """Fewest nodes to continue on, in the same job and with the same global batch, when a node is lost and no spare is
-    left. The next job has all `nodes` again. 0 submits a new job instead. Built-in trainer only."""
+    left. The next job has all `nodes` again. 0 submits a new job instead."""
     gpus_per_node: Annotated[int, Field(ge=0, le=64)] = 0
     """GPUs requested per node; 0 trains on CPU."""
-    gpu_memory_gib: Annotated[float, Field(ge=0)] = 0.0
+    gpu_memory_gib: Annotated[float, Field(ge=0), TRAINER] = 0.0
     """Memory of one GPU, for the estimate of `check` and `submit`; not passed to Slurm. 0 takes it from the GPU type
     in `sbatch` or `partition`, or from this machine's GPUs."""
     ranks_per_node: Annotated[int, Field(ge=1, le=32)] = 1
@@ -75,30 +76,32 @@ class Job(Section):
     exclude: list[Word] = Field(default_factory=list)
     """Nodes to exclude (names, or ranges such as "gpu[01-04]"), in addition to those the supervisor excludes after
     failures."""
-    image: str = ""
+    image: Annotated[str, NOT_SBATCH] = ""
     """Container image to run in, with ciuic in it (`make image`): a .sqsh file or [USER@][REGISTRY#]NAME for pyxis, a
     .sif file for Apptainer; "" runs on the node itself."""
-    container: Literal["pyxis", "apptainer"] = "pyxis"
+    container: Annotated[Literal["pyxis", "apptainer"], NOT_SBATCH] = "pyxis"
     """Container runtime: Slurm's pyxis plugin (enroot), or `apptainer exec` in each task."""
-    image_python: str = "/opt/ciuic/bin/python"
+    image_python: Annotated[str, NOT_SBATCH] = "/opt/ciuic/bin/python"
     """Python in the image that has ciuic; `make image` puts it there."""
-    mounts: list[Mount] = Field(default_factory=list)
+    mounts: Annotated[list[Mount], NOT_SBATCH] = Field(default_factory=list)
     """Additional container mounts, as "/path" or "/path:/path/inside". The run, data and [node] stage directories
     are mounted automatically under their host paths."""
     sbatch: dict[SbatchKey, SbatchValue] = Field(default_factory=dict)
     """Further sbatch options, as `key = "value"` or `flag = true`; the ones that ciuic sets itself are refused."""
-    command: list[str] = Field(default_factory=list)
+    command: Annotated[list[str], CUSTOM] = Field(default_factory=list)
     """Command of each worker; empty runs the built-in trainer. It gets RANK, WORLD_SIZE and MASTER_*. Without
     `workdir` it starts in the run directory, and file arguments are resolved relative to the recipe, then to the
     submission directory."""
-    launch: Literal["auto", "rank", "node", "once"] = "auto"
+    launch: Annotated[Literal["auto", "rank", "node", "once"], CUSTOM.only("node", "once").else_dropped()] = (
+        "auto"
+    )
     """How often `command` is started. rank: once per rank. node: once per node, for a launcher such as torchrun. once:
     on the first node only, for a command that calls srun. auto: by the launcher that the command names."""
     script: str = ""
     """The sbatch script that this run was submitted from. Set by `ciuic submit SCRIPT`."""
-    workdir: str = ""
+    workdir: Annotated[str, CUSTOM.else_dropped()] = ""
     """Directory in which `command` starts, relative to the recipe. If set, no argument is rewritten."""
-    setup: list[str] = Field(default_factory=list)
+    setup: Annotated[list[str], CUSTOM.else_dropped()] = Field(default_factory=list)
     """Lines that bash runs before `command` at each start, such as `module load cuda`. A failing line fails the start."""
     inherit_environment: bool = False
     """Give every attempt the submitter's whole environment. Secrets are not stored: the supervisor must have them."""
@@ -146,9 +149,7 @@ class Job(Section):
 
     def contradictions(self) -> list[str]:
         found = []
-        if self.min_nodes and (self.command or self.script):
-            found.append(located("min_nodes", Message("shapes.builtin_only")))
-        elif self.min_nodes > self.nodes:
+        if self.min_nodes > self.nodes:
             found.append(
                 located("min_nodes", Message("shapes.above_nodes", least=self.min_nodes, nodes=self.nodes))
             )
@@ -188,12 +189,12 @@ class Node(Section):
     """Time limit in seconds for pairwise node tests (all-gather, matrix multiplication) at the start of each
     attempt; 0 disables them. A node that is slow, drops packets or miscalculates leaves the job. Allow 120 with
     eight GPUs, which are tested in turn. Needs Slurm and at least three nodes, spares included."""
-    bind_cpus: bool = True
+    bind_cpus: Annotated[bool, NOT_SBATCH] = True
     """Bind each worker to the job's CPUs on its GPU's NUMA node. No effect without GPUs or topology information."""
-    stage: str = ""
+    stage: Annotated[str, TRAINER] = ""
     """Directory on node-local disk, such as `/nvme` or `$TMPDIR`. The data set is copied there once per node during
     training, and verified parts are read from there. "" disables staging."""
-    stage_gb: Annotated[float, Field(ge=0)] = 0.0
+    stage_gb: Annotated[float, Field(ge=0), TRAINER] = 0.0
     """Size limit for all of this user's staged data, in GB (10⁹ bytes); 0 fills the disk until 5 % is free."""
     metrics_port: Annotated[int, Field(ge=0, le=65_000)] = 0
     """Port of the node agent's Prometheus exporter; 0 disables it. Local "nodes" use consecutive ports."""

@@ -5,6 +5,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, ValidationError, ValidatorFunctionWrapHandler, field_validator, model_validator
 
+from contract.config.sections._scope import CUSTOM, TRAINER
 from contract.config.sections.base import Section
 from contract.errors import located
 from contract.messages import Message
@@ -19,10 +20,10 @@ class Monitor(Section):
 
     beat_s: Annotated[float, Field(ge=0.05, le=60)] = 1.0
     """Heartbeat interval of the node agents, in seconds."""
-    hook: bool = True
+    hook: Annotated[bool, CUSTOM] = True
     """Load the start-up hook into the Python processes of a custom script. It reports ranks and progress, and resumes
     Trainer and Lightning programs."""
-    log_pattern: str = ""
+    log_pattern: Annotated[str, CUSTOM] = ""
     """Regular expression with the groups `step` and, optionally, `loss`, for the output of a custom script that reports
     no progress otherwise. "" recognizes the Trainer, Megatron and tqdm formats."""
     start_s: Seconds = 900.0
@@ -48,7 +49,7 @@ class Monitor(Section):
     hang_grace_s: Annotated[float, Field(ge=0, le=86_400)] | Literal["auto"] = "auto"
     """Seconds that a stalled run may show no sign of work before it is restarted, within the phase's timeout. 0
     restarts it as soon as it is stalled. auto: 120, or 0 if hang_floor_s or hang_factor is set."""
-    silence_s: Seconds = 1800.0
+    silence_s: Annotated[Seconds, CUSTOM] = 1800.0
     """Alert after a custom script without any progress signal has written neither output nor a checkpoint for this
     long. Nothing is killed."""
     log_mb_per_hour: Annotated[float, Field(ge=0)] = 256.0
@@ -60,17 +61,19 @@ class Monitor(Section):
     """Steps count as slow at this multiple of the run's usual step time, if that exceeds its normal variation."""
     slow_s: Annotated[float, Field(ge=10, le=86_400)] = 180.0
     """Seconds of slow training before an alert is sent. Slowness never kills a job."""
-    on_slow: Literal["ignore", "tell", "replace"] = "tell"
+    on_slow: Annotated[Literal["ignore", "tell", "replace"], TRAINER.only("replace")] = "tell"
     """Action on slow steps. tell: send an alert. replace: also swap a straggler for a spare node after
     slow_replace_s and a checkpoint."""
-    slow_replace_s: Seconds = 1800.0
+    slow_replace_s: Annotated[Seconds, TRAINER] = 1800.0
     """Seconds that a node must be slow before on_slow = "replace" swaps it."""
     spike_sigma: Annotated[float, Field(ge=3, le=1000)] = 10.0
     """Spike threshold for loss and gradient norm, in robust standard deviations above the run's median."""
-    on_loss_spike: Literal["ignore", "tell", "rollback", "stop"] = "tell"
+    on_loss_spike: Annotated[
+        Literal["ignore", "tell", "rollback", "stop"], TRAINER.only("rollback", "stop")
+    ] = "tell"
     """Action on a sustained spike of loss or gradient norm. tell: send an alert. rollback: restart from an earlier
     checkpoint and skip the affected data. NaN and infinity follow numerics.on_nan."""
-    on_loss_scale: Literal["ignore", "tell", "rollback", "stop"] = "tell"
+    on_loss_scale: Annotated[Literal["ignore", "tell", "rollback", "stop"], TRAINER] = "tell"
     """Action when the fp16 loss scale reaches its minimum, where gradients start to underflow."""
     unknown_alert_s: Annotated[float, Field(ge=10, le=86_400)] = 300.0
     """Alert after the state has been unknown for this long (Slurm or the file system not responding). Nothing is

@@ -1,9 +1,10 @@
 """[numerics]: handling of NaN, infinity and gradient spikes. A non-finite update is never applied."""
 
-from typing import Literal
+from typing import Annotated, Literal
 
 from pydantic import Field
 
+from contract.config.sections._scope import ALL, TRAINER
 from contract.config.sections.base import Section
 from contract.errors import located
 from contract.messages import Message
@@ -12,14 +13,16 @@ from contract.messages import Message
 class Numerics(Section):
     """Handling of NaN and infinity in loss, gradients or parameters, and of gradient norm spikes."""
 
-    on_nan: Literal["roll-back", "skip", "lower-scale", "stop", "alert"] = "roll-back"
+    on_nan: Annotated[
+        Literal["roll-back", "skip", "lower-scale", "stop", "alert"], TRAINER.only("skip", "lower-scale")
+    ] = "roll-back"
     """Action on a non-finite loss or gradient on any rank. roll-back: restart from the latest earlier checkpoint
     and skip the step's data. skip: drop the update on all ranks. lower-scale (fp16): also halve the loss scale.
     stop: end the run and alert. Non-finite parameters always roll back or stop. A custom script whose weights are not
     finite is restarted from its last finite checkpoint, unless this is stop, or alert, which only sends alerts."""
     skip_limit: int = Field(default=8, ge=1)
     """Consecutive skipped steps after which training exits; on_nan = "roll-back" then rolls back, the others stop."""
-    roll_back_limit: int = Field(default=4, ge=1)
+    roll_back_limit: Annotated[int, ALL] = Field(default=4, ge=1)
     """Rollbacks at the same step after which the run is stopped, since the data is evidently not the cause. For a
     custom script: restarts for NaN without a new checkpoint."""
     spike_factor: float = Field(default=0.0, ge=0)

@@ -5,6 +5,7 @@ from typing import Annotated
 
 from pydantic import Field, StringConstraints
 
+from contract.config.sections._scope import TRAINER
 from contract.config.sections.base import Section
 from contract.errors import located
 from contract.messages import Message
@@ -26,12 +27,12 @@ class Run(Section):
     set"."""
     tokens: Annotated[int, Field(ge=0)] = 0
     """Tokens to train on, the padding of packed conversations included; 0 means "not set"."""
-    epochs: Annotated[float, Field(ge=0, le=1e6)] = 0.0
+    epochs: Annotated[float, Field(ge=0, le=1e6), TRAINER.else_dropped()] = 0.0
     """Passes over the training data, rounded up to whole steps; fractions are allowed, 0 means "not set". `steps` and
     `tokens` are computed from it."""
-    epoch_samples: Annotated[int, Field(ge=0)] = 0
+    epoch_samples: Annotated[int, Field(ge=0), TRAINER] = 0
     """Samples in one epoch, all corpora together. Computed when `epochs` is set; leave it out of a recipe."""
-    seed: Annotated[int, Field(ge=0, lt=2**31)] = 1234
+    seed: Annotated[int, Field(ge=0, lt=2**31), TRAINER] = 1234
     """Seed of initialisation, data order and dropout."""
 
     def contradictions(self) -> list[str]:

@@ -199,6 +199,7 @@ def _tried(run: "RunDir", settings: Sequence[str], saved: int | None) -> tuple[l
     """The settings of a resume as the supervisor needs them, and what they change. Raises ConfigError."""
     from contract.config import read_resolved
     from contract.config.amend import amended, anchored, expanded
+    from contract.errors import warning
     from slurm.cli.recipe_warnings import missing_files
 
     stored = read_resolved(run.config)
@@ -206,7 +207,7 @@ def _tried(run: "RunDir", settings: Sequence[str], saved: int | None) -> tuple[l
     amend = partial(amended, stored, source=run.run_id, saved=saved)
     config, changes = amend(settings)
     whole = anchored(settings, changes, Path.cwd(), workdir=config.job.workdir)
-    config, changes = amend(whole)
+    config, changes = amend(whole, warn=lambda text: typer.echo(localize(warning(text)), err=True))
     for doubt in missing_files(config.job):
         typer.echo(localize(doubt), err=True)
     return whole, changes

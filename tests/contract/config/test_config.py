@@ -213,7 +213,7 @@ def test_a_program_of_ones_own_does_not_become_our_trainer(tmp_path: Path) -> No
 def test_an_unknown_deepspeed_key_is_a_warning_not_a_silent_pass(tmp_path: Path) -> None:
     found = []
     load(_written(tmp_path, GOOD + "[deepspeed.inline]\nzero_optimisation = 1\n"), warn=found.append)
-    assert [warning.where for warning in found] == ["deepspeed.zero_optimisation"]
+    assert [warning.where for warning in found] == ["[deepspeed]", "deepspeed.zero_optimisation"]
 
 
 @pytest.mark.parametrize("path", sorted(Path("configs").glob("*.toml")), ids=lambda path: path.name)
@@ -297,13 +297,6 @@ def test_a_run_with_checkpoints_keeps_its_json_and_the_sizes_of_its_network(tmp_
     ):
         found, _ = amended(config, settings, source="r", saved=saved)
         assert found != config
-
-
-def test_what_only_our_trainer_does_is_refused_for_another_program(tmp_path: Path) -> None:
-    text = GOOD + '[profile]\nat_steps = [3]\nevery_steps = 9\n[trackers]\ntensorboard = "on"\n'
-    found = _problems(tmp_path, text)
-    assert set(found) >= {"profile.at_steps", "profile.every_steps", "trackers.tensorboard"}
-    assert Coded("config.builtin_only") in parts(found["profile.at_steps"])
 
 
 def test_ranks_of_a_profile_are_ranks_of_the_run(tmp_path: Path) -> None:

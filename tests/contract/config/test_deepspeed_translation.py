@@ -97,7 +97,7 @@ def test_a_resume_does_not_translate_again(translate):
 def test_a_custom_script_may_use_what_the_trainer_cannot(translate):
     document = WARMUP | {"tensor_parallel": {"autotp_size": 2}}
     config, warnings = translate(document, 'job.command=["true"]')
-    assert (config.deepspeed.inline, warnings) == (document, [])
+    assert (config.deepspeed.inline, warnings) == (document, ["[data], [deepspeed]"])
 
 
 @pytest.mark.parametrize(

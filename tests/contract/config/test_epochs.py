@@ -77,7 +77,6 @@ def test_a_resume_refuses_a_past_target_and_another_packing(recipe, override, me
 @pytest.mark.parametrize(
     ("overrides", "message"),
     [
-        (['job.command=["true"]'], Coded("config.epochs_custom_script")),
         (["data.evaluate_interval_steps=5"], Coded("dataset.no_validation")),
         (["data.long_records=skip", "batch.sequence_length=4"], Coded("dataset.nothing_fits", n=9)),
         (

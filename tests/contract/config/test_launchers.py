@@ -126,7 +126,6 @@ def test_launchers_are_told_the_shape_of_the_job(tmp_path) -> None:
         ({"command": [""]}, "job.command"),
         ({"command": ["true"], "workdir": "missing"}, "job.workdir"),
         ({"command": ["srun", "a"], "executor": "slurm", "spare_nodes": 1}, "job.spare_nodes"),
-        ({"setup": ["true"]}, "job.setup"),
         ({}, "run.steps"),
     ],
 )
@@ -134,11 +133,6 @@ def test_what_cannot_start_is_refused(tmp_path, job, where) -> None:
     with pytest.raises(ConfigError) as error:
         parse({"job": job}, source="test", bases=[tmp_path])
     assert where in [problem.where for problem in error.value.problems]
-
-
-def test_the_built_in_trainer_takes_no_resume_arguments() -> None:
-    with pytest.raises(ConfigError, match=r"checkpoint\.resume_args: applies only"):
-        parse({"checkpoint": {"resume_args": ["--resume"]}}, source="test", bases=[])
 
 
 def test_a_workdir_is_relative_to_the_recipe_and_keeps_the_arguments(tmp_path, monkeypatch) -> None:

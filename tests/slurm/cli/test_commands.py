@@ -23,6 +23,8 @@ from tests.slurm.conftest import config_of
 from tests.supervisor.schemas import check
 from tests.waiting import wait_for
 
+NOT_THE_TRAINER = {"data": {"path": ""}, "checkpoint": {"interval_steps": 0}}
+
 
 def ciuic(*arguments, cwd):
     environment = {name: value for name, value in os.environ.items() if name != "CIUIC_ROOT"}
@@ -32,7 +34,7 @@ def ciuic(*arguments, cwd):
 @pytest.fixture
 def recipe(tmp_path):
     path = tmp_path / "recipe.toml"
-    path.write_text(dump(config_of("--step-time", "0.01", run={"steps": 5})))
+    path.write_text(dump(config_of("--step-time", "0.01", run={"steps": 5}, **NOT_THE_TRAINER)))
     return path
 
 
@@ -102,7 +104,9 @@ def test_submit_says_that_it_waits_for_slurm_and_for_how_long(tmp_path, monkeypa
     silent = "exec sleep infinity"
     monkeypatch.setenv("PATH", clients(tmp_path / "bin", sbatch=silent, srun="exit 0", squeue="exit 1"))
     recipe = tmp_path / "slurm.toml"
-    recipe.write_text(dump(config_of(job={"executor": "slurm"}, supervisor={"submit_timeout_s": 4})))
+    recipe.write_text(
+        dump(config_of(job={"executor": "slurm"}, supervisor={"submit_timeout_s": 4}, **NOT_THE_TRAINER))
+    )
     done = ciuic("submit", recipe, "--root", "runs", cwd=tmp_path)
     assert done.stderr.splitlines()[0] == "waiting up to 9 s for Slurm"
     assert "timed out after 4 s" in done.stderr

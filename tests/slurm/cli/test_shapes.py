@@ -55,7 +55,7 @@ def test_the_possible_sizes_are_listed(check):
     [
         ("job.min_nodes=9", 78, "9 is more than job.nodes (8)"),
         ("job.min_nodes=-1", 78, "0"),
-        ('job.command=["true"]', 78, "needs the built-in trainer"),
+        ('job.command=["true"]', 0, "no effect on a custom command"),
         ("job.min_nodes=8", 0, "has no effect"),
         ("deepspeed.expert_parallel=64", 0, "cannot continue on fewer nodes: not on 7 nodes"),
     ],

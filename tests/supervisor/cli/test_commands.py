@@ -484,8 +484,14 @@ def test_a_later_attempt_finds_what_the_submitters_shell_found_and_takes_other_a
     place.supervise()
     wait_for_state(run, "failed")
     done = place.ciuic(
-        "resume", run.run_id, "--set", 'job.command=["their-python", "train.sh", "0", "no.py"]'
+        "resume",
+        run.run_id,
+        "--set",
+        'job.command=["their-python", "train.sh", "0", "no.py"]',
+        "--set",
+        "checkpoint.keep_last=5",
     )
+    assert done.stderr.count("warning: checkpoint.keep_last: no effect on a custom command") == 1
     assert "no.py was not found" in done.stderr
     assert f"→ ['their-python', '{tmp_path}/train.sh'" in done.stderr
     assert done.returncode == 0, done.stderr
