@@ -2,6 +2,7 @@
 
 import re
 import signal
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
@@ -20,6 +21,13 @@ _RAISED = re.compile(
 )
 # What differs between ranks that suffer from the same: their numbers, times, process numbers.
 _MOVING = re.compile(r"(?i:\b(rank[ :=]{0,2}))\d+|\b\d+[:.]\d[\d:.]*(?!\w)")
+# The same lines end every error of pydantic, and of CUDA.
+_BOILERPLATE = re.compile(
+    r"For further information visit |For debugging consider |Compile with `TORCH_USE_|Search for `\w+Error"
+    r"|kernel errors might be asynchronously|You may consider adding `ignore_mismatched_sizes"
+)
+_INVALID_FIELD = re.compile(r"(?m)^(\S.*)\n *(\S.*?) [\[(]type=")  # pydantic's
+_CUT_BYTES = 1090  # the page keeps the last 1,100 bytes of an exception
 _OUTSIDE = frozenset({"SIGKILL", "SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"})
 # Exit codes with a fixed meaning: the failure catalogue's entry and the message.
 KNOWN_EXITS = {
@@ -183,7 +191,7 @@ def normalised(text: str) -> str:
 def _explained(entry: Entry, end: End, what: str) -> Explained:
     """A failure of the program: cause, kind of exception, place and last line say whether it is the same again."""
     kind = end.exception_type or (signal_name(end.code) if end.code < 0 else f"exit {end.code}")
-    words = "|".join((entry.cause, kind, normalised(end.exception_text.strip().split("\n")[-1])))
+    words = "|".join((entry.cause, kind, normalised(_gist(end.exception_text))))
     # Coming back at the same place proves that trying again is useless, but not of what the machine may have caused.
     proves = entry.cause not in _OF_THE_NODE or entry.retry is Retry.NO
     signature = words if proves else ""
@@ -191,8 +199,9 @@ def _explained(entry: Entry, end: End, what: str) -> Explained:
 
 
 def _with_own_words(end: End, text: str) -> End:
-    """A program that does not write its exception into the page prints it: take it from what was read."""
-    found = None if end.exception_type else _RAISED.match(text)
+    """An exception that is not in the page, or has lost its beginning there, is taken from what was printed."""
+    whole = end.exception_type and len(end.exception_text.encode(errors="replace")) < _CUT_BYTES
+    found = None if whole else _RAISED.match(text)
     if found is None:
         return end
     return replace(end, exception_type=found[1].rpartition(".")[2], exception_text=text)
@@ -208,8 +217,18 @@ def _own_words(end: End) -> str:
 def _last(end: End, said: str = "") -> str:
     """The last line of the exception, else the decisive line, else the last of the output."""
     if end.exception_type:
-        text = end.exception_text.strip().split("\n")[-1]
+        text = _gist(end.exception_text)
         if end.exception_type not in text:
             text = f"{end.exception_type}: {text}" if text else end.exception_type
         return one_line(text)
-    return one_line(said or next((line for line in reversed(end.lines) if line.strip()), ""))
+    return one_line(said or "".join(_telling(end.lines)[-1:]))
+
+
+def _gist(text: str) -> str:
+    """An exception's invalid fields, else its last line that says something."""
+    fields = [f"{name}: {problem}" for name, problem in _INVALID_FIELD.findall(text)]
+    return "; ".join(fields or _telling(text.split("\n"))[-1:])
+
+
+def _telling(lines: Iterable[str]) -> list[str]:
+    return [line for line in lines if line.strip() and not _BOILERPLATE.search(line)]

@@ -11,7 +11,7 @@ from supervisor.core.detect._non_finite import explained
 from supervisor.core.detect.causes import End, explain, explain_roughly, from_outside
 from supervisor.core.detect.interruptions import job_terminated, why_saved
 from supervisor.core.detect.slurm_output import explain_job
-from supervisor.core.messages.labels import label
+from supervisor.core.messages.labels import _cause_label, label
 from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.context import Look, progress, some
 from supervisor.core.model.observation import NodeSeen, Observation
@@ -259,7 +259,7 @@ def _crashed(look: Look, failed: list[End]) -> Verdict:
     exact = can(look.observation, look.config, Capability.FULL_PROGRESS)
     step = end.step if end.step_known or exact else max(0, look.observation.step)
     evident = why.cause in {Cause.SIGNAL, Cause.TRACEBACK, Cause.UNEXPLAINED}  # `what` says it already
-    reason = _crash_reason(end, why.what, label("cause", why.cause), evident=evident)
+    reason = _crash_reason(end, why.what, _cause_label(why.cause, why.entry), evident=evident)
     if others := [item for item in culprits[1:] if not item.stand_in]:
         numbers, hosts = tuple(str(item.rank) for item in others), tuple(item.node for item in others)
         reason = Message("detect.crashed_together", first=reason, ranks=some(numbers), nodes=some(hosts))

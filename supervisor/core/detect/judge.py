@@ -31,7 +31,7 @@ from supervisor.core.detect.slurm_output import explain_job, node_by_number
 from supervisor.core.detect.stopped import judge_stopped
 from supervisor.core.detect.straggler import judge_slow
 from supervisor.core.detect.timeouts import limit_for
-from supervisor.core.messages.labels import label
+from supervisor.core.messages.labels import _cause_label, label
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.context import Look, is_training, some
@@ -131,7 +131,7 @@ def _ended_unexplained(look: Look, said: str) -> Verdict:
         words = one_line(told.text)
         by_number = node_by_number(observation.job_lines, observation.job.nodes)
         nodes = (told.blame_node,) if told.blame_node else by_number
-        cause = label("cause", told.cause)
+        cause = _cause_label(told.cause, told.entry.name)
         if nodes:
             cause = Message("detect.cause_on", cause=cause, nodes=some(nodes))
         verdict = _ended(
