@@ -3,7 +3,7 @@
 import time
 from collections.abc import Iterator
 
-from contract.messages import Message, text
+from contract.messages import Message, catalog, text
 from contract.messages.compose import bilingual
 from supervisor.diagnose.run import Outcome
 from supervisor.diagnose.verdict import Diagnosis
@@ -40,7 +40,10 @@ def _diagnosis(found: Diagnosis, lang: str, written: float | None) -> Iterator[s
     elif not found.failed:
         yield text("diagnose.no_failure", lang)
     else:
-        cause = Message(f"label.cause_{found.cause}")
+        exact = f"entry_{found.entry.name}"
+        cause = (
+            Message(f"label.{exact}") if exact in catalog("label") else Message(f"label.cause_{found.cause}")
+        )
         yield text("diagnose.cause", lang, cause=cause, cls=found.cause.value, name=found.entry.name)
         yield text("diagnose.where", lang, file=found.file, line=found.line)
         yield from (f"  | {_short(line)}" for line in found.text.splitlines()[:4])

@@ -2,10 +2,11 @@
 
 from collections.abc import Sequence
 
-from contract.messages import Message, code_of, join, localize
+from contract.messages import Message, catalog, code_of, join, localize
 from contract.messages.compose import without
 from contract.slurm_reasons import never_clears, remedy, setting_of, subject_of
 from contract.states import Cause, JobState, RunState, VerdictKind
+from supervisor.core.alerting.alert import _verifiable, advice
 from supervisor.core.messages.labels import label, verdict_label
 from supervisor.core.model.actions import Action, SetState
 from supervisor.core.policy.resuming import would_start_over
@@ -53,7 +54,14 @@ def recommendation(view: RunView, ciuic: str) -> str:
     elif view.trouble == VerdictKind.SILENT:
         return label("fix", Cause.SILENCE)
     else:
-        code = _manual_step(view)
+        return _next_step(view, _manual_step(view), ciuic)
+    return Message(code, ciuic=ciuic, run=view.run)
+
+
+def _next_step(view: RunView, code: str, ciuic: str) -> str:
+    cause = view.history.open_failure
+    if code == "view.fix" and cause and f"entry_{cause.verdict.entry}" in catalog("label"):
+        return Message("view.fix_known", fix=advice(cause.verdict), ciuic=ciuic, run=view.run)
     if code == "limits.resume_with":
         subject = subject_of(view.observation.job.reason)
         return Message(code, ciuic=ciuic, run=view.run, advice=remedy(subject), setting=setting_of(subject))
@@ -65,10 +73,9 @@ def _manual_step(view: RunView) -> str:
     if view.state.final and view.state is not RunState.COMPLETED and _would_start_over(view):
         return "resume.declare"
     if view.state is RunState.FAILED:
-        if advice := _RESUME_ADVICE.get(code_of(view.history.reason)):
-            return advice
-        ours = not (view.config and view.config.job.command)
-        damaged = ours and failure and failure.verdict.cause == Cause.CHECKPOINT
+        if code := _RESUME_ADVICE.get(code_of(view.history.reason)):
+            return code
+        damaged = view.config and failure and _verifiable(view.config, failure.verdict)
         return "view.fix_checkpoint" if damaged else "view.fix"
     if view.state in {RunState.CANCELLED, RunState.PAUSED}:
         return "view.resume"

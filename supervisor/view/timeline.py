@@ -47,6 +47,7 @@ def story(events: Iterable[ev.Event], language: str = "en") -> list[str]:
     events = tuple(events)
     failures = failures_in_chinese(event.body for event in events)
     fates, passed = _fates(event.body for event in events), passed_over(events)
+    own = any(isinstance(event.body, ev.CheckpointSeen) and event.body.stamp for event in events)
     for event in that_count(events, fates.refused):
         history = _replayed(history, event) if isinstance(event.body, _CONTEXT) else history
         tell = fates.told if isinstance(event.body, ev.AlertQueued) else DESCRIPTIONS.get(type(event.body))
@@ -58,7 +59,8 @@ def story(events: Iterable[ev.Event], language: str = "en") -> list[str]:
             sentence = _in_context(body, history, counted=counted) or tell(body)
             sentence = suspensions.merged(body, told) or sentence
             if event.seq in passed:
-                sentence = join([sentence, Message("event.checkpoint_unusable", step=passed[event.seq])])
+                code = "event.own_checkpoint_unusable" if own else "event.checkpoint_unusable"
+                sentence = join([sentence, Message(code, step=passed[event.seq])])
             saved, kind = (saved if type(body) is kind else []), type(body)
             if isinstance(body, ev.CheckpointSeen | ev.SaveFailed):
                 saved = [] if saved and body.step < saved[-1] else saved

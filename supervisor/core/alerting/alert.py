@@ -5,6 +5,7 @@
 
 from collections.abc import Sequence
 
+from contract.config import RunConfig
 from contract.journaling.events import AlertQueued, Judged
 from contract.journaling.history import History
 from contract.language import LANGUAGES
@@ -59,8 +60,10 @@ def description(failure: Judged) -> str:
     return bilingual(failure.reason, sentence(failure, "zh"))
 
 
-# Of these our own settings and commands say more than the catalogue.
-_OUR_ADVICE = frozenset({Cause.NAN, Cause.CHECKPOINT})
+def _verifiable(config: RunConfig, failure: Judged) -> bool:
+    """Whether `ciuic checkpoints --verify` may explain it: only our trainer's checkpoints have checksums."""
+    intact = failure.entry in {"checkpoint-shape", "checkpoint-not-understood"}
+    return failure.cause == Cause.CHECKPOINT and not (intact or config.job.command)
 
 
 def advice(failure: Judged, language: str = "en") -> str:
@@ -72,6 +75,6 @@ def advice(failure: Judged, language: str = "en") -> str:
     if failure.cause == Cause.HANG and (setting := failure.limits.get("setting")):
         return localize(Message("stall.fix_limit", setting=setting), language)
     entry = known_entry(failure.entry)
-    if entry is not None and failure.cause not in _OUR_ADVICE:
+    if entry is not None and failure.cause != Cause.NAN:  # for which our own settings say more
         return localize(bilingual(entry.en, entry.zh), language)
     return localize(label("fix", failure.cause), language)

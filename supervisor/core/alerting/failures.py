@@ -10,12 +10,13 @@ from contract.layout import AttemptDir, RunDir
 from contract.messages import Message, join
 from contract.messages.compose import aside, bilingual, without
 from contract.states import Cause, RunState, VerdictKind
-from supervisor.core.alerting.alert import advice, build_alert, description
+from supervisor.core.alerting.alert import _verifiable, advice, build_alert, description
+from supervisor.core.detect.causes import _telling
 from supervisor.core.detect.divergence import jumped_window
 from supervisor.core.detect.evidence import order_for
 from supervisor.core.messages import failures, snapshots
 from supervisor.core.messages.events import other_waits, summary
-from supervisor.core.messages.labels import label
+from supervisor.core.messages.labels import _cause_label, label
 from supervisor.core.messages.ranks import suspicion
 from supervisor.core.messages.snapshots import _restart_kind
 from supervisor.core.messages.truncate import duration, one_line
@@ -98,7 +99,7 @@ def stopped(history: History, config: RunConfig, failure: Judged, stop: Stop, sa
     title = (
         Message("alert.refused_title")
         if refused
-        else Message("alert.stopped_title", cause=label("cause", failure.cause))
+        else Message("alert.stopped_title", cause=_cause_label(failure.cause, failure.entry))
     )
     return build_alert(
         history,
@@ -111,6 +112,9 @@ def stopped(history: History, config: RunConfig, failure: Judged, stop: Stop, sa
             Message("alert.stopped", reason=bilingual(without(stop.en, {failure.reason}), stop.zh)),
             saved,
             Message("alert.fix", fix=advice(failure)),
+            Message("view.fix_checkpoint", ciuic="ciuic", run=history.run)
+            if _verifiable(config, failure)
+            else "",
             _last_line(failure),
             location(history, config, failure),
         ],
@@ -262,6 +266,8 @@ def _passed_over(history: History, found: Recovered) -> list[str]:
     failure = _failure_of(history, found)
     if failure is None or failure.verdict == VerdictKind.DIVERGED or failure.cause == Cause.NAN:
         return []  # back on purpose: what the newest holds is no better than its numbers
+    if newest.stamp:
+        return [Message("alert.own_checkpoint_unusable", step=newest.step, resumed=resumed)]
     return [Message("alert.checkpoint_unusable", step=newest.step, resumed=resumed, run=history.run)]
 
 
@@ -282,7 +288,7 @@ def _failure_of(history: History, found: Recovered) -> Judged | None:
 
 def _last_line(failure: Judged) -> str:
     """The suspect's last output, unless the reason quotes it; several lines if the cause is unknown."""
-    said = [one_line(line, 400) for line in failure.lines if line.strip()]
+    said = [one_line(line, 400) for line in _telling(failure.lines)]
     output = "\n".join(said[-4:] if failure.cause == Cause.UNEXPLAINED else said[-1:])
     return "" if output in failure.reason else Message("alert.last_line", output=output)
 

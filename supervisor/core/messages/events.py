@@ -11,7 +11,7 @@ from contract.messages import Message, join, localize
 from contract.messages.compose import aside, because, bilingual
 from contract.protocol.live_settings import told
 from contract.states import Cause
-from supervisor.core.messages.labels import label
+from supervisor.core.messages.labels import _cause_label, label
 from supervisor.core.messages.ranks import some_ranks, suspicion
 from supervisor.core.messages.snapshots import _restart_kind, source
 
@@ -88,7 +88,10 @@ def other_waits(queue_s: float, suspended_s: float) -> str:
 
 def _judged(body: ev.Judged) -> str:
     return Message(
-        "event.judged", verdict=label("verdict", body.verdict), cause=_cause(body.cause), reason=body.reason
+        "event.judged",
+        verdict=label("verdict", body.verdict),
+        cause=_cause(body.cause, body.entry),
+        reason=body.reason,
     )
 
 
@@ -99,9 +102,9 @@ def _resolved(body: ev.NoticeOver) -> str:
     return Message(code, cause=label("cause", body.cause), step=body.step, reason=body.reason)
 
 
-def _cause(cause: str) -> str:
+def _cause(cause: str, entry: str = "") -> str:
     """English shows the identifier that rules and metrics use."""
-    return bilingual(cause, localize(label("cause", cause), "zh"))
+    return bilingual(cause, localize(_cause_label(cause, entry), "zh"))
 
 
 def _evidence(body: ev.EvidenceKept) -> str:

@@ -3,7 +3,7 @@
 from contract.journaling.events import Judged
 from contract.messages import Message, join, localize
 from contract.states import Cause, VerdictKind
-from supervisor.core.messages.labels import label
+from supervisor.core.messages.labels import _cause_label
 from supervisor.core.messages.legacy import failures_in_chinese, translate
 from supervisor.core.model.context import some
 
@@ -11,7 +11,7 @@ from supervisor.core.model.context import some
 def title(failure: Judged, language: str = "en") -> str:
     """Who failed and why, in a few words."""
     if failure.verdict != VerdictKind.SAVED:
-        return localize(join([_who(failure), label("cause", failure.cause)], "colon"), language)
+        return localize(join([_who(failure), _cause_label(failure.cause, failure.entry)], "colon"), language)
     unsaved = failure.limits.get("unsaved")
     if failure.cause == Cause.PREEMPTED:
         return localize(

@@ -15,6 +15,11 @@ def label(kind: str, value: str) -> str:
     return value
 
 
+def _cause_label(cause: str, entry: str) -> str:
+    """The failure catalogue's entry in a few words, where they say more than its class."""
+    return label("entry", entry) if f"entry_{entry}" in catalog("label") else label("cause", cause)
+
+
 def verdict_label(kind: VerdictKind, reason: str) -> str:
     """An exit is not acted on until its cause is known, but the run is not shown as healthy meanwhile."""
     pending = code_of(reason) in {"detect.exit_pending", "signals.exit_pending"}

@@ -7,7 +7,7 @@ from contract.journaling.events import Judged
 from contract.journaling.history import History
 from contract.messages import Message
 from contract.states import Cause, VerdictKind
-from supervisor.core.messages.labels import label
+from supervisor.core.messages.labels import _cause_label
 from supervisor.core.model._warm import failed_warm_start
 from supervisor.core.model.reduced import shape_failed
 from supervisor.core.model.snapshots import failed_from_snapshot
@@ -38,7 +38,8 @@ def stop_reason(history: History, failure: Judged, policy: Supervisor) -> Stop |
     if times >= policy.same_failure_limit and proves:
         code = "policy.repeated_at_start" if failed_step(history, failure) is None else "policy.repeated"
         return Stop.of(
-            Message(code, count=times, step=failure.step, cause=label("cause", cause)), failure.reason
+            Message(code, count=times, step=failure.step, cause=_cause_label(cause, failure.entry)),
+            failure.reason,
         )
     return _class_is_spent(history, failure, rule) or _all_is_spent(history, failure, policy)
 
