@@ -30,6 +30,7 @@ _FRAMEWORKS = {
     "deepspeed.runtime.engine": "adapters.deepspeed.instrument",
     "deepspeed.runtime.pipe.engine": "adapters.deepspeed.instrument_pipeline",
     **dict.fromkeys(("transformers", "lightning", "pytorch_lightning"), "resume.listing._expect_training"),
+    **dict.fromkeys(("wandb", "swanlab"), "adapters._trackers.instrument"),
 }
 # The same, for what needs pids that the agent can see.
 _PROCESSES = {
