@@ -139,12 +139,11 @@ def _gpus_are_there(config: RunConfig) -> list[str]:
     return [located("batch.source", Message("config.nvml_needs_gpus"))]
 
 
-def _foreign_checkpoints_are_foreign(config: RunConfig) -> list[str]:
-    if not config.checkpoint.foreign_glob:
+def _earlier_run_has_copies(config: RunConfig) -> list[str]:
+    replicated = config.backup.directory or config.metadata.bucket[0]
+    if replicated or config.checkpoint.from_run in {"", "none"}:
         return []
-    if config.backup.directory or config.metadata.bucket[0]:
-        return [located("checkpoint.foreign_glob", Message("config.replicas_builtin_only"))]
-    return []
+    return [located("checkpoint.from_run", Message("config.from_run_needs_replicas"))]
 
 
 def _profiled_ranks_exist(config: RunConfig) -> list[str]:
@@ -187,7 +186,7 @@ BETWEEN: tuple[tuple[frozenset[str], Callable[[RunConfig], list[str]]], ...] = (
     (frozenset({"batch", "deepspeed"}), _balance_is_measurable),
     (frozenset({"batch", "job"}), _gpus_are_there),
     (frozenset({"batch", "run"}), _end_is_in_tokens),
-    (frozenset({"checkpoint", "job", "backup", "metadata"}), _foreign_checkpoints_are_foreign),
+    (frozenset({"checkpoint", "job", "backup", "metadata"}), _earlier_run_has_copies),
     (frozenset({"numerics", "precision", "job"}), _scale_exists),
     (frozenset({"numerics", "job"}), _nan_alerts_have_a_command),
     (frozenset({"profile", "job"}), _profiled_ranks_exist),

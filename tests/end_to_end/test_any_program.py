@@ -139,8 +139,8 @@ def test_a_program_that_listens_saves_when_paused_and_goes_on_from_there(place, 
     [
         ('[job]\ncommand = ["x"]\n[checkpoint]\nforeign_step = "x"', Coded("config.regex_groups")),
         (
-            '[job]\ncommand = ["x"]\n[checkpoint]\nforeign_glob = "x-*"\n[backup]\ndirectory = "/b"',
-            Coded("config.replicas_builtin_only"),
+            '[job]\ncommand = ["x"]\n[checkpoint]\nfrom_run = "earlier"',
+            Coded("config.from_run_needs_replicas"),
         ),
     ],
 )

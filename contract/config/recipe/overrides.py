@@ -46,7 +46,7 @@ def expand_override(item: str, config: RunConfig) -> tuple[str, list[str]]:
 def _names(key: str) -> list[str]:
     """The parts of a dotted key; a quoted part may contain dots, as in metadata.labels."ciuic.io/watchdog"."""
     if not {'"', "'"} & set(key):
-        return key.split(".")
+        return key.split(".", 2 if key.startswith("metadata.labels.") else -1)  # a shell removes the quotes
     names: list[str] = []
     table: Any = parse_toml(f"{key} = 0")
     while isinstance(table, dict) and table:

@@ -75,6 +75,9 @@ class Checkpoint(Section):
     without_resume: Annotated[Literal["restart", "stop"], CUSTOM.else_dropped()] = "restart"
     """Action after a failure of a custom script with no known way to resume. `ciuic run` and sbatch scripts use
     stop."""
+    from_run: Annotated[str, CUSTOM.else_dropped()] = Field(default="", pattern=r"^[a-z0-9-]*$")
+    """Id of an earlier run of a custom script, whose newest replica this run continues from. If unset, a run stops and
+    asks when it finds replicas of the same command whose run directory is gone; `none` starts over."""
     protect: Annotated[bool, CUSTOM] = True
     """Keep a link or copy of a custom script's newest complete checkpoint, put it back before a restart, and stop the
     run if it falls back behind it. false also allows a restart from an older checkpoint or from the beginning."""
