@@ -76,8 +76,8 @@ def stop_for_checkpoint(case: Case) -> tuple[Action, ...]:
     warm = case.generation is not None and case.generation.warm and case.generation.recovered is None
     behind = (None if warm else facts.behind) or _marked_behind(case, facts)
     if facts.lost is not None:
-        reason = Message("resume.lost", checkpoint=alerts.named(facts.lost))
-        advice: list[str] = [Message("resume.lost_advice", run=case.history.run)]
+        reason = facts.lost.reason or Message("resume.lost", checkpoint=alerts.named(facts.lost))
+        advice: list[str] = [] if facts.lost.reason else [Message("resume.lost_advice", run=case.history.run)]
     elif facts.foreign is not None:
         reason = Message("resume.foreign", path=facts.foreign.path)
         advice = [Message("resume.fix_foreign", ciuic="ciuic", run=case.history.run)]
