@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-_CHECKPOINT = re.compile(r"step-(\d{9,})-a(\d{4,})-g(\d{4,})\Z")
+_CHECKPOINT = re.compile(r"step-(\d{9,})-a(\d{4,})-g(\d{4,})(?:-s\d{20})?\Z")  # -s: a custom script's copy
 _METRICS = re.compile(r"a(\d{4,})-g(\d{4,})\.jsonl\Z")
 RUN_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,62}\Z")
 

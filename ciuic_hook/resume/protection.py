@@ -9,6 +9,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Collection, Iterable, Iterator
+from dataclasses import replace
 
 from ciuic_hook.resume.entries import Entry
 
@@ -104,13 +105,18 @@ class Protection:
         )
         return next((at for at in places if os.path.isdir(at) and not damaged(save, at, exact=False)), "")
 
+    def _intact(self, save: Entry) -> str:
+        """As `find`, but not a link that was written through."""
+        place = self.find(save)
+        return place if place and not damaged(save, place) else ""
+
     def kept_path(self, save: Entry) -> str:
         """The counterpart of `save.path` in the kept instance, "" if there is none."""
         place = self.find(save)
         return place and os.path.normpath(os.path.join(place, os.path.relpath(save.path, save.folder)))
 
-    def keep(self, save: Entry, *, link: bool) -> None:
-        """Keep the checkpoint, as hard links or as a copy.
+    def keep(self, save: Entry, *, link: bool, source: str = "") -> None:
+        """Keep the checkpoint, as hard links or as a copy. `source`: another folder that has its files.
 
         Raises:
             OSError: no place can take it, or it changed meanwhile.
@@ -120,7 +126,8 @@ class Protection:
         error = OSError(f"no writable directory on the file system of {save.folder}")
         for store in self._usable(save.folder):
             try:
-                self._keep_in(os.path.join(store, "kept", save.training), save, link=link)
+                parent = os.path.join(store, "kept", save.training)
+                self._keep_in(parent, replace(save, folder=source or save.folder), link=link)
             except OSError as found:  # noqa: PERF203 - bind mounts share a device, but not links
                 error = found
                 _remove_if_empty(store, save.training)
@@ -139,8 +146,8 @@ class Protection:
     def restore(self, save: Entry, *, link: bool, set_aside: bool = True) -> bool:
         """Put back what is damaged; whether the checkpoint is whole now. Replaced files are set aside."""
         names = damaged(save)
-        place = self.find(save) if names else ""
-        if not place or damaged(save, place):  # a link that was written through is of no use
+        place = self._intact(save) if names else ""
+        if not place:
             return not names
         paths = [os.path.join(save.folder, name) for name in names]
         if set_aside:

@@ -113,7 +113,7 @@ def _manifest(store: Store, name: str) -> tuple[Manifest, bytes]:
     if data is None:
         raise ManifestError(Message("storage.incomplete"))
     found = manifest.decode(data)
-    if checkpoint_name(found.step, found.attempt, found.generation) != name:
+    if found.facts.get("copy_name", checkpoint_name(found.step, found.attempt, found.generation)) != name:
         raise ManifestError(Message("manifest.other_checkpoint"))
     return found, data
 
@@ -123,7 +123,7 @@ def _aside(directory: Path, shard: Shard) -> Path:
     return path.with_name(f".{path.name}.{shard.xxh3}")
 
 
-def _right(path: Path, shard: Shard, moved: Moved) -> bool:
+def _right(path: Path, shard: Shard, moved: Moved = lambda _: None) -> bool:
     try:
         if path.stat().st_size != shard.size:
             return False

@@ -79,6 +79,10 @@ class FolderStore:
                 return []
             return [entry.name for entry in self._path.iterdir() if parse_checkpoint_name(entry.name)]
 
+    def _runs(self) -> list[str]:
+        with _told():
+            return [entry.name for entry in self._root.iterdir()]
+
     def manifest(self, name: str) -> bytes | None:
         with _told():
             self._must_be_there()

@@ -21,6 +21,7 @@ class Report:
     `newest`: what was copied completely last, at `copied_at`. `behind_since`: since when something newer waits, 0.0
     when nothing does; `was_behind_since`: the same of the last time that is over. `trouble`: why the newest try
     failed, None while all is well. `tries`: failed ones in a row, the last at `tried_at`. `sent` of `total` bytes.
+    `stamp`: the entry of a custom script's checkpoint up to which nothing is left to copy.
     """
 
     where: str = ""
@@ -35,6 +36,10 @@ class Report:
     sending: str = ""
     sent: int = 0
     total: int = 0
+    stamp: str = ""
+
+    def _covers(self, mark: Mark, stamp: str) -> bool:
+        return self.stamp == stamp if stamp else self.newest == mark
 
     @property
     def name(self) -> str:
@@ -87,4 +92,5 @@ def _decoded(value: dict[str, Any]) -> Report:
         sending=str(value["sending"]),
         sent=int(value["sent"]),
         total=int(value["total"]),
+        stamp=str(value.get("stamp", "")),
     )

@@ -71,6 +71,13 @@ class S3Store:
             filled = [path.rstrip("/") for path in found if self._first_page(path)]
         return [name for path in filled if parse_checkpoint_name(name := path.rpartition("/")[2])]
 
+    def _runs(self) -> list[str]:
+        with self._told():
+            found = self._library.list_with_delimiter(
+                self._client, self._base[:-1].rpartition("/")[0] or None
+            )
+        return [path.rstrip("/").rpartition("/")[2] for path in found["common_prefixes"]]
+
     def manifest(self, name: str) -> bytes | None:
         return self._bucket.get(f"{self._base}{name}/{NAME}")
 

@@ -84,6 +84,9 @@ class Store(Protocol):
     def names(self) -> list[str]:
         """Names of all checkpoints of which there is anything, complete or not."""
 
+    def _runs(self) -> list[str]:
+        """The ids of all runs that have copies beside this one's."""
+
     def manifest(self, name: str) -> bytes | None:
         """The manifest of a copy, None when it is not there: then the copy does not exist."""
 

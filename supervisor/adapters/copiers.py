@@ -13,7 +13,9 @@ from contract.copies.target import Kind, wanted
 from contract.installation import module_command
 from contract.layout import RunDir
 from contract.messages import Message
+from contract.protocol._non_finite import alerts_only
 from supervisor.adapters.readers.checkpoints import CheckpointReader, ResumeReader
+from supervisor.adapters.readers.saves import SavesReader
 from supervisor.copies.__main__ import BUSY
 from supervisor.copies.copier import died
 from supervisor.core.messages.labels import label
@@ -31,17 +33,20 @@ class LastCopies:
 
     def __init__(self, run: RunDir) -> None:
         self._run = run
-        self._checkpoints = CheckpointReader(run)
+        self._checkpoints, self._saves = CheckpointReader(run), SavesReader(run)
 
     def missing(self) -> bool:
         """By the same look as a supervision's, so that both always agree."""
-        kinds = made(read_resolved(self._run.config))
-        newest = self._checkpoints.look(ResumeReader(self._run).look(0)) if kinds else None
+        config = read_resolved(self._run.config)
+        if not (kinds := made(config)):
+            return False
+        self._saves.refresh(doubted=alerts_only(config))
+        newest = self._checkpoints.look(ResumeReader(self._run).look(0)) or self._saves.checkpoint()
         if newest is None:
             return False
         mark = (newest.step, newest.attempt, newest.generation)
         reports = [read_report(self._run, kind) for kind in kinds]
-        return any(report is None or report.newest != mark for report in reports)
+        return any(report is None or not report._covers(mark, newest.stamp) for report in reports)  # noqa: SLF001
 
 
 class Copiers:

@@ -4,9 +4,12 @@ import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
+from ciuic_hook.resume.entries import Entry, EntryReader, _trusted, of_kind
+from ciuic_hook.resume.entries import Kind as EntryKind
 from contract.checkpoints import manifest
 from contract.checkpoints.manifest import Bounds, Checkpoint, in_lineage, read_resumes
 from contract.config import RunConfig
+from contract.copies._saves import copy_name
 from contract.copies.folder import FolderStore
 from contract.copies.rate_limit import Pace
 from contract.copies.report import Mark, Report, read_report, write_report
@@ -14,6 +17,8 @@ from contract.copies.store import Store, StoreError, Trouble
 from contract.copies.target import Kind, open_store, settings_of
 from contract.layout import RunDir, parse_checkpoint_name
 from contract.messages import Message
+from contract.protocol._non_finite import alerts_only
+from supervisor.copies._saves import described, pinned, retained
 from supervisor.copies.send import Sender, prune
 
 _ANY = (1 << 62, 0)  # later than every generation
@@ -47,28 +52,29 @@ class Copier:
         Raises:
             OSError: not even the report can be written.
         """
-        source = newest(self._run)
+        entries = EntryReader(str(self._run.saves)).read()
+        source = newest(self._run) or next(reversed(_trusted(entries)), None)
+        # What the supervisor takes for the newest. With NaN, there is nothing to copy of it.
+        seen = of_kind(entries, EntryKind.SAVED) if alerts_only(self._config) else _trusted(entries)
+        stamp = seen[-1].name if seen and not isinstance(source, Checkpoint) else ""
         if source is None:
+            if stamp:
+                self._say(stamp=stamp)
             return True
-        now = self._clocks.utc()
-        self._say(
-            behind_since=self._report.behind_since or now,
-            sending=source.path.name,
-            sent=0,
-            total=sum(shard.size for shard in source.manifest.shards) if source.manifest else 0,
-        )
+        self._say(behind_since=self._report.behind_since or self._clocks.utc())
         try:
             store = open_store(self._config, self._kind, self._run.run_id, environment)
             if isinstance(store, FolderStore) and self._report.newest and self._report.where == store.where:
                 store.must_be_known()
             self._say(where=store.where)
-            self._sender(store).send(source)
+            sent = self._send(store, source, entries)
         except StoreError as error:
             return self._failed(error.trouble, str(error))
         except OSError as error:  # of this run directory: a place tells its own troubles
             return self._failed(Trouble.SOURCE, str(error))
         self._say(
-            newest=_mark(source),
+            newest=_mark(sent),
+            stamp=stamp,
             copied_at=self._clocks.utc(),
             was_behind_since=self._report.behind_since,
             behind_since=0.0,
@@ -77,14 +83,25 @@ class Copier:
             tries=0,
             sending="",
         )
-        return self._tidy(store)
+        return self._tidy(store, source)
+
+    def _send(self, store: Store, source: Checkpoint | Entry, entries: list[Entry]) -> Checkpoint:
+        if isinstance(source, Checkpoint):
+            self._say(sending=source.path.name, sent=0, total=source.manifest.size if source.manifest else 0)
+            self._sender(store).send(source)
+            return source
+        self._say(sending=copy_name(source), sent=0, total=sum(size for size, _ in source.files.values()))
+        with pinned(self._run, source, f"for-{self._kind}") as place:
+            found = described(self._run, self._config, entries, source, place)
+            self._sender(store).send(found, copy_name(source))
+        return found
 
     def _sender(self, store: Store) -> Sender:
         rate = self._settings.bandwidth_mb_s * 1e6
         pace = Pace(rate, clock=self._clocks.monotonic, wait=self._clocks.wait)
         return Sender(store=store, pace=pace, guard=self._guard, moved=self._moved)
 
-    def _tidy(self, store: Store) -> bool:
+    def _tidy(self, store: Store, source: Checkpoint | Entry) -> bool:
         """Retention there. What cannot be removed is shown, and tried again with the next copy."""
         resumes = read_resumes(self._run)
 
@@ -92,8 +109,13 @@ class Copier:
             step, attempt, generation = parse_checkpoint_name(name) or (0, 0, 0)
             return in_lineage(step, (attempt, generation), resumes)
 
+        keep = self._settings.keep_last
         try:
-            prune(store, keep=self._settings.keep_last, counts=counts, guard=self._guard)
+            if isinstance(source, Entry):
+                kept = retained(self._run, store, EntryReader(str(self._run.saves)).read(), source, keep)
+                prune(store, keep=len(kept), counts=kept.__contains__, guard=self._guard)
+            else:
+                prune(store, keep=keep, counts=counts, guard=self._guard)
         except StoreError as error:
             self._say(trouble=error.trouble, text=Message("daemon.prune_failed", error=error))
             return False

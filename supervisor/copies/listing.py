@@ -69,7 +69,8 @@ def _row(
     kind: Kind, item: Checkpoint, where: str, resumes: dict[tuple[int, int], int], now: float
 ) -> CheckpointRow:
     what = item.manifest
-    current = in_lineage(item.step, (item.attempt, item.generation), resumes)
+    custom = "-s" in item.path.name  # its steps need not be in order
+    current = custom or in_lineage(item.step, (item.attempt, item.generation), resumes)
     return {
         "where": kind.value,
         "step": item.step,

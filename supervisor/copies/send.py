@@ -24,15 +24,17 @@ class Sender:
     moved: Callable[[int], None]
     sent: int = field(default=0, init=False)  # pieces that were not there yet
 
-    def send(self, source: Checkpoint) -> None:
+    def send(self, source: Checkpoint, name: str = "") -> None:
         """Make the copy exist, complete and compared. What is there and right is not sent again.
+
+        `name`: of the copy, for a source whose manifest is not in its directory.
 
         Raises:
             StoreError: it does not exist; the next try goes on from here.
         """
         assert source.manifest is not None
-        name, shards = source.path.name, source.manifest.shards
-        data = _read_manifest(source)
+        data = source.manifest.encode() if name else _read_manifest(source)
+        name, shards = name or source.path.name, source.manifest.shards
         published = self.store.manifest(name)
         held = self.store.held(name)
         if published == data and not held.flaws(shards):
@@ -41,7 +43,7 @@ class Sender:
             self.guard()
             self.store.retire(name)
         for shard in shards:
-            self._send(source, shard, held)
+            self._send(source, name, shard, held)
         flaw = self.store.held(name).flaws(shards)
         if flaw:
             raise StoreError(
@@ -51,13 +53,13 @@ class Sender:
         self.guard()
         self.store.publish(name, data)
 
-    def _send(self, source: Checkpoint, shard: Shard, held: Held) -> None:
+    def _send(self, source: Checkpoint, name: str, shard: Shard, held: Held) -> None:
         def put(item: tuple[Piece, bytes]) -> bool:
             piece, data = item
             if held.has(piece, data):
                 return False
             self.pace.take(piece.size)
-            self.store.write(source.path.name, piece, data)
+            self.store.write(name, piece, data)
             return True
 
         for (piece, _), new in ahead(self.store.workers, put, _contents(source, shard)):

@@ -144,7 +144,7 @@ def _copy(kind: Kind, report: Report, now: float) -> Replica:
     return {
         "kind": kind.value,
         "where": report.where,
-        "step": report.newest[0] if report.newest else None,
+        "step": report.newest[0] if report.newest and (report.newest[0] or not report.stamp) else None,
         "behind_s": round(max(0.0, now - report.behind_since), 1) if report.behind_since else 0.0,
         "trouble": report.trouble.value if report.trouble else None,
         "reason": report.text or None,

@@ -24,9 +24,10 @@ from ciuic_hook.resume.protection import Protection, damaged, stamp
 from contract.checkpoints.pattern import CheckpointPattern, Match
 from contract.config import RunConfig
 from contract.layout import RunDir
-from contract.messages import Message
+from contract.messages import Message, with_codes
 from contract.protocol._non_finite import alerts_only
 from contract.snapshots.records import FLUSHED
+from slurm.agent.checkpoints._recall import Recall
 from slurm.agent.checkpoints._trust import Finiteness, Trust
 from slurm.agent.checkpoints.ledger import Ledger
 from slurm.agent.checkpoints.pointers import repoint
@@ -46,7 +47,7 @@ class Guardian:
         tell: Callable[[str], None],
         finiteness: Callable[[], Finiteness] = Finiteness,
     ) -> None:
-        self._run, self._at, self._tell = run, at, tell
+        self._run, self._at, self._config, self._tell = run, at, config, tell
         self._finiteness, self._avoids_nan = finiteness, not alerts_only(config)
         self._settings = settings = config.checkpoint
         self._ledger = Ledger(run)
@@ -79,6 +80,8 @@ class Guardian:
         self._scan(ended=True)
         self._at = self._protection.at = at
         self._failing = False
+        recall = Recall(self._run, self._config, self._protection, self._tell)
+        recall.take_over()
         entries = self._ledger.read()
         behind = _fell_behind(entries)
         if behind is not None and (known is None or behind.attempt == at[0]):  # the user has not been told
@@ -89,6 +92,13 @@ class Guardian:
         doubted, protect = [item for item in saves if item not in trusted], self._settings.protect
         rules = Rules(finite_only=self._avoids_nan, newest_only=protect and not doubted)
         save, wanted = _resume_point(entries, saves, rules, self._usable)
+        if wanted is not None:
+            save = recall.replace_lost(wanted, save)
+        if recall.refusal:
+            self._add(
+                Kind.LOST, path=wanted.path if wanted else "", source=with_codes({"why": recall.refusal})
+            )
+            return False
         if wanted is None:
             save, _ = _resume_point(entries, of_kind(entries, Kind.INHERITED), Rules(), self._usable)
         elif save is None and protect:
@@ -97,13 +107,15 @@ class Guardian:
         if doubted:
             self._withdraw(doubted, entries, save)
         self._set_aside_incomplete(entries, save)
+        self._set_aside(recall.remains, save, "resume.set_aside")
         self._restart = save = save if wanted else None
         self._begin_trust(save)
         if save is not None:
             self._tried = ""
             self._protect(save, link=save.training != PATTERN or _has_own_name(save))
         given = {"path": save.path, "save": save.name, "step": save.step} if save else {}
-        self._add(Kind.RESTART, files=self._passed_over(save), **given)
+        source = {"restored_from": recall.restored_from} if recall.restored_from else {}
+        self._add(Kind.RESTART, files=self._passed_over(save), source=source, **given)
         return True
 
     def separate(self) -> None:

@@ -124,6 +124,7 @@ class Observer:
         resume_step, recorded = self._resumed(config, resumes, at, members, nodes)
         job_lines, job_output = self._job_lines(place) if queue.state.ended else ((), ())
         tier, fallback = self._resumes.source(at)
+        fetched = "" if tier in {"memory", "peer"} else self._saves._restored_from(at)  # noqa: SLF001
         return Observation(
             attempt=attempt,
             generation=generation,
@@ -139,7 +140,7 @@ class Observer:
             resume_step=resume_step,
             resume_exact=recorded or at in self._foreign.reported,
             resume_sampled=not recorded,
-            restored_from=self._resumes.restored_from(at),
+            restored_from=self._resumes.restored_from(at) or fetched,
             resume_tier=tier,
             resume_fallback=fallback,
             flush_idle_s=min(self._flush.idle_s(control, nodes, now), now - self._since),

@@ -6,6 +6,7 @@ from ciuic_hook.resume.entries import PATTERN, Entry, EntryReader, Kind, _truste
 from ciuic_hook.resume.protection import Protection, damaged
 from contract.checkpoints.pattern import CheckpointPattern
 from contract.layout import RunDir
+from contract.messages import restore_codes
 from contract.snapshots.records import FLUSHED
 from supervisor.core.model.observation import CheckpointLook, CheckpointNote, ResumeFacts
 
@@ -97,6 +98,11 @@ class SavesReader:
             finite=self._last_finite() if finite else None,
         )
 
+    def _restored_from(self, at: tuple[int, int]) -> str:
+        """The copy that was fetched for this generation, "" if none was."""
+        restart = newest((item for item in self.entries if item.at == at), Kind.RESTART)
+        return str(restart.source.get("restored_from", "")) if restart else ""
+
     def _given_in(self, restart: Entry | None) -> CheckpointNote | None:
         if restart is not None and restart.name != self._given[0]:
             save = next((item for item in self.entries if item.name == restart.save), None)
@@ -110,4 +116,5 @@ class SavesReader:
 def _note(entry: Entry | None) -> CheckpointNote | None:
     if entry is None:
         return None
-    return CheckpointNote(path=entry.path, step=entry.step, kept=entry.kept, reason=entry.reason)
+    reason = restore_codes(entry.source).get("why", entry.reason)
+    return CheckpointNote(path=entry.path, step=entry.step, kept=entry.kept, reason=reason)

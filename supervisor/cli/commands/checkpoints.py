@@ -36,13 +36,15 @@ def checkpoints(
     now = time.time()
     rows = _checkpoint_rows(found, deep=verify, now=now)
     copies, unreadable = copy_rows(found, deep=verify, now=now)
+    own = "" if rows or as_json else _of_its_own_program(found, language(lang))
     rows += copies
     if as_json:
         out(CheckpointsOutput(version=1, run=found.run_id, checkpoints=rows, unreadable=unreadable))
-    elif not rows and (own := _of_its_own_program(found, language(lang))):
-        typer.echo(own)
     else:
-        show_checkpoints(rows, language(lang))
+        if own:
+            typer.echo(own)
+        if rows or not own:
+            show_checkpoints(rows, language(lang))
         show_unreadable(unreadable, language(lang))
     if verify and (unreadable or any(row["complete"] and not row["valid"] for row in rows)):
         raise typer.Exit(1)

@@ -50,7 +50,8 @@ def _is_behind(observation: Observation, kind: Kind) -> bool:
     newest, report = observation.checkpoint, observation.copies.get(kind)
     if newest is None:
         return False
-    return report is None or report.newest != (newest.step, newest.attempt, newest.generation)
+    mark = (newest.step, newest.attempt, newest.generation)
+    return report is None or not report._covers(mark, newest.stamp)  # noqa: SLF001
 
 
 def _is_due(case: Case, kind: Kind) -> bool:
