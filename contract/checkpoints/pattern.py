@@ -46,6 +46,9 @@ class CheckpointPattern:
 
     def _find(self, pattern: str, depth: int, marker: tuple[str, ...] = ()) -> list[Match]:
         paths = sorted(map(Path, glob.iglob(pattern, recursive=True)))  # noqa: PTH207 - it is absolute
+        real = {parent: parent.resolve() for parent in {path.parent for path in paths}}
+        # Of a folder and the links to it, such as those named after later jobs, only one counts.
+        first = {real[parent]: parent for parent in sorted(real, key=_directness, reverse=True)}
         return [
             Match(
                 path=path.joinpath(*marker),
@@ -53,7 +56,7 @@ class CheckpointPattern:
                 step=self._step_in(str(path.joinpath(*marker))),
             )
             for path in paths
-            if not path.is_relative_to(self._kept)
+            if not path.is_relative_to(self._kept) and first[real[path.parent]] == path.parent
         ]
 
     def _step_in(self, path: str) -> int | None:
@@ -67,6 +70,10 @@ class CheckpointPattern:
                 if (found[1] or "").isdecimal() and inside.intersection(range(*found.span(1))):
                     return int(found[1])
         return None
+
+
+def _directness(folder: Path) -> tuple[int, Path]:
+    return sum(item.is_symlink() for item in (folder, *folder.parents)), folder
 
 
 def _shown(digits: re.Match[str], inside: set[int]) -> str:
