@@ -22,9 +22,8 @@ def start_problems(job: Job) -> list[str]:
     found += [located("job.command", text) for text in _program_problems(job)]
     if job.workdir and not job.image and not os.path.isdir(job.workdir):  # noqa: PTH112 - never raises
         found.append(located("job.workdir", Message("launchers.no_directory", path=job.workdir)))
-    if job.launch == "once" and job.executor == "slurm":
-        given = {"spare_nodes": job.spare_nodes, "image": job.image}
-        found += [located(f"job.{key}", Message("launchers.not_with_once")) for key in given if given[key]]
+    if job.launch == "once" and job.executor == "slurm" and job.image:
+        found.append(located("job.image", Message("launchers.not_with_once")))
     return found
 
 

@@ -7,7 +7,9 @@ from pathlib import Path
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.options import echo
+from slurm.cli.site_check import _check_spares
 from slurm.cli.submission import load_settings
+from slurm.limits.demand import demand_of
 from slurm.sbatch.recipe import from_script
 
 
@@ -26,6 +28,7 @@ def load_script(
         "job": {"executor": "slurm", "launch": "once", **recipe.settings.get("job", {})},
     }
     config = load_settings(settings, overrides, source=str(path))
+    _check_spares(config.job, demand_of(config.job, recipe.submission), recipe.text, str(path))
     for text in recipe.warnings:
         echo(text, err=True)
     return config, recipe.store

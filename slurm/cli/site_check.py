@@ -6,6 +6,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from contract.config import ConfigError, Problem, RunConfig
+from contract.config.sections.job import Job
 from contract.errors import located, warning
 from contract.layout import RunDir
 from contract.messages import Message, join
@@ -16,6 +17,7 @@ from slurm.limits.demand import Demand, demand_of
 from slurm.limits.review import objections, possible_spares
 from slurm.limits.rules import Objection
 from slurm.limits.site import SLURM_S, Site, read_site
+from slurm.sbatch._spares import obstacle
 from slurm.sbatch.stored import read_submission
 from slurm.scheduler.timeouts import Patience
 
@@ -35,6 +37,8 @@ def check_site(config: RunConfig, store: Callable[[RunDir], None], *, source: st
         )
     ask = Patience(SLURM_S)
     site, demand = read_site(ask), _demand(config, store)
+    if not config.job.script:
+        _check_spares(config.job, demand, " ".join(config.job.command), source)
     found = objections(site, demand)
     problems = [_problem(item) for item in found]
     if refuse and any(item.certain for item in found):
@@ -44,6 +48,11 @@ def check_site(config: RunConfig, store: Callable[[RunDir], None], *, source: st
         echo(warning(text), err=True)
     if ask.silent:
         echo(warning(Message("limits.unchecked", why=ask.silent)), err=True)
+
+
+def _check_spares(job: Job, demand: Demand, text: str, source: str) -> None:
+    if job.spare_nodes and job.launch_mode == "once" and (why := obstacle(demand.options, text)):
+        raise ConfigError(source, [Problem(where="job.spare_nodes", what=why)])
 
 
 def _problem(objection: Objection) -> Problem:

@@ -88,6 +88,12 @@ def local_cluster(ask: Ask) -> str:
     return parse_config(_output(ask, "scontrol", "show", "config") or "").get("ClusterName", "")
 
 
+def _max_script_size(ask: Ask) -> int:
+    """In bytes; Slurm's default if the site names none or does not answer."""
+    found = re.search(r"(?i)\bmax_script_size=(\d{1,9})", _output(ask, "scontrol", "show", "config") or "")
+    return int(found[1]) if found else 4 << 20
+
+
 def parse_config(text: str) -> dict[str, str]:
     """`Name = value` lines; names of plugins' sections are read like the others."""
     pairs = (line.partition("=") for line in text.splitlines() if "=" in line)

@@ -122,6 +122,11 @@ def values(options: Sequence[Option]) -> dict[str, str]:
     return {option.name: option.value or "" for option in options}
 
 
+def _is_container_option(name: str) -> bool:
+    """Of Slurm, pyxis or the CSCS container engine."""
+    return name.startswith(("container", "no-container")) or name == "environment"
+
+
 def _from_variables(environment: Mapping[str, str]) -> Iterator[Option]:
     for variable, name in _VARIABLES.items():
         value = environment.get(variable)

@@ -12,7 +12,7 @@ from contract.config.recipe.names import run_name
 from contract.errors import plainly, warning
 from contract.layout import RunDir
 from contract.messages import Message
-from slurm.limits.site import local_cluster
+from slurm.limits.site import _max_script_size, local_cluster
 from slurm.sbatch import header, review, stored
 from slurm.sbatch.concealed import conceal_options, conceal_script
 from slurm.sbatch.options import MissingValueError, NotAnOptionError, Option, effective, parse, values
@@ -53,7 +53,7 @@ def from_script(
         ConfigError: sbatch would refuse the script, or it cannot be supervised.
     """
     ask = ask or Patience(_SLURM_S)
-    text, converted = _read(path)
+    text, converted = _read(path, _max_script_size(ask))
     found = list(_for_this_cluster(_options(path, text, options, environment), ask))
     given = values(found)
     if problems := list(review.refusals(given, text, path)):
@@ -88,12 +88,15 @@ def _refuse(path: Path, where: str, what: str) -> NoReturn:
     raise ConfigError(str(path), [Problem(where=where, what=what)])
 
 
-def _read(path: Path) -> tuple[str, bool]:
+def _read(path: Path, limit: int) -> tuple[str, bool]:
     """The text, and whether it had to be converted."""
     try:
-        data = path.read_bytes()
+        with path.open("rb") as file:
+            data = file.read(limit + 1)
     except OSError as error:
         _refuse(path, "file", plainly(error))
+    if len(data) > limit:
+        _refuse(path, "file", Message("sbatch.too_large", limit=limit))
     text = header.decode(data)
     if "\0" in text or not header.interpreter(text):
         _refuse(path, "file", Message("sbatch.no_interpreter"))

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from contract import hostlist
 from contract.config.sections.job import Job
 from slurm.sbatch.header import directive
-from slurm.sbatch.options import Option, values
+from slurm.sbatch.options import Option, _is_container_option, values
 from slurm.sbatch.shell import DETECT_GRACE
 from slurm.sbatch.stored import Submission
 from slurm.sbatch.warning_signal import parse_signal
@@ -43,7 +43,8 @@ class Attempt:
 def script_options(submission: Submission, job: Job, attempt: Attempt) -> list[Option]:
     """The user's options, changed only by `--set` and where supervision needs it."""
     given = values(submission.options)
-    options = _with_settings([item for item in submission.options if item.name not in _OURS], submission, job)
+    own = [item for item in submission.options if not (item.name in _OURS or _is_container_option(item.name))]
+    options = _with_settings(own, submission, job)
     if attempt.continues:
         options = [item for item in options if item.name not in {*_UNTIL_STARTED, "open-mode"}]
         options += [Option("open-mode", "append")]

@@ -13,7 +13,7 @@ from contract.config.sections.job import Job
 from contract.installation import module_command
 from contract.layout import RunDir
 from contract.secrets import concealed_names, reveal
-from slurm.sbatch import header
+from slurm.sbatch import _spares, header
 from slurm.sbatch.concealed import recover_secrets
 from slurm.sbatch.options import Option, values
 from slurm.sbatch.request import Attempt, batch_script, command_options, script_options
@@ -43,13 +43,17 @@ class BatchSubmission:
                 directory=job.workdir or request.chdir,
                 export="ALL",
             )
+        self._variables: dict[str, str] = {}
+        text = read_script(run) if self._stored else " ".join(job.command)
+        if request.spares and not _spares.obstacle(values(self._options), text):
+            self._options, self._variables = _spares.with_spares(self._options, request.spares)
 
     def script(self, fill: Callable[[str], str] = lambda text: text) -> str:
         """The batch script; `fill` replaces the placeholders of secrets."""
         options = [Option(item.name, item.value and fill(item.value)) for item in self._options]
         words = [*self._job.command, read_script(self._run) if self._stored else ""]
         variables = {name: fill(f"{{secret:{name}}}") for name in concealed_names(" ".join(words))}
-        variables = {name: value for name, value in variables.items() if value}
+        variables = self._variables | {name: value for name, value in variables.items() if value}
         if paths := _own_python_path():
             variables["PYTHONPATH"] = paths
         if "PYTHONUSERBASE" in os.environ:

@@ -72,6 +72,7 @@ def srun_options(config: RunConfig, run: RunDir) -> list[str]:
         f"--container-workdir={run.path}",
         "--no-container-mount-home",  # packages in a home directory are not those of the image
         "--no-container-entrypoint",
+        "--no-container-remap-root",  # directories in shared memory are named after the user's id
     ]
 
 

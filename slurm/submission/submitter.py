@@ -24,6 +24,7 @@ from slurm.launched import START_AGENT
 from slurm.limits.demand import demand_of
 from slurm.limits.review import possible_spares
 from slurm.limits.site import SLURM_S, read_site
+from slurm.sbatch.stored import read_submission
 from slurm.scheduler.timeouts import Patience
 from slurm.search_paths import stored_paths
 from slurm.submission.batch import BatchSubmission
@@ -63,13 +64,16 @@ def _submit_to_slurm(request: Request, run: RunDir, attempt: int, job: Job) -> d
     """With the spares that the site's limits allow, and once more without any if sbatch refuses that."""
 
     def submit(spares: int) -> dict[str, Any]:
-        return _submit(replace(request, agents=job.nodes + spares, spares=spares), run, attempt, "slurm")
+        sized = replace(request, agents=job.nodes + spares, spares=spares)
+        if job.launch_mode == "once":
+            return BatchSubmission(run, job, sized, attempt).submit()
+        return _submit(sized, run, attempt, "slurm")
 
     # The container runtime must be the one of the submitting shell. Without an image, the agent restores PATH.
     if job.image and (path := stored_paths(run).get("PATH")):
         request = replace(request, setup=(f'export PATH={shlex.quote(path)}:"$PATH"', *request.setup))
     spares = job.spare_nodes and possible_spares(
-        read_site(Patience(SLURM_S)), demand_of(job), job.spare_nodes
+        read_site(Patience(SLURM_S)), demand_of(job, read_submission(run)), job.spare_nodes
     )
     answer = submit(spares)
     error = answer.get("error", "")
@@ -97,9 +101,8 @@ def main(arguments: list[str]) -> int:
         config = read_resolved(run.config)
     request = build_request(run, config, attempt, exclude)
     answer: dict[str, Any]
-    if config.job.executor == "slurm" and config.job.launch_mode == "once":
-        job = BatchSubmission(run, config.job, request, attempt)
-        answer = {"script": job.script()} if order == "render" else job.submit()
+    if order == "render" and config.job.executor == "slurm" and config.job.launch_mode == "once":
+        answer = {"script": BatchSubmission(run, config.job, request, attempt).script()}
     elif order == "render":
         answer = _render(request)
     elif config.job.executor == "slurm":

@@ -19,9 +19,11 @@ from slurm.agent.identity import Identity
 from slurm.agent.script.steps import AGENTS_STEP
 from slurm.agent.termination import GRACE
 from slurm.sbatch import header
+from slurm.sbatch._spares import MEMBERS
+from slurm.sbatch.options import _is_container_option
 from slurm.sbatch.request import ROLE, STDERR, STDOUT
 from slurm.sbatch.shell import ENDING
-from slurm.sbatch.stored import read_script, script_copy
+from slurm.sbatch.stored import read_script, read_submission, script_copy
 
 _NODES = "CIUIC_JOB_NODES"  # a step's own variables count the step's nodes
 _PEERS_LEAVE_S = 15.0
@@ -38,7 +40,8 @@ def in_allocation(run: RunDir, attempt: int, config: RunConfig, me: Identity) ->
         yield config
         return
     nodes = hostlist.expand(os.environ.pop(_NODES, "") or os.environ["SLURM_JOB_NODELIST"])
-    job: dict[str, object] = {"nodes": len(nodes), "spare_nodes": 0}
+    members = int(os.environ.get(MEMBERS) or len(nodes))
+    job: dict[str, object] = {"nodes": members, "spare_nodes": len(nodes) - members}
     if config.job.script:
         job["gpus_per_node"] = _nvidia_gpus()
     with contextlib.ExitStack() as stack:
@@ -46,7 +49,7 @@ def in_allocation(run: RunDir, attempt: int, config: RunConfig, me: Identity) ->
             for descriptor in (STDOUT, STDERR):
                 os.set_inheritable(descriptor, False)
             if config.job.script:
-                job["command"] = stack.enter_context(_stored_command(run, config))
+                job["command"] = stack.enter_context(_stored_command(run, config, me.node))
             if others := [node for node in nodes if node != me.node]:
                 command = peers_command(others, config.job.gpus_per_node)
                 stack.enter_context(_running([*command, *module_command("slurm.agent", run.path, attempt)]))
@@ -114,18 +117,24 @@ def _grace_step(folder: Path, node: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _stored_command(run: RunDir, config: RunConfig) -> Iterator[list[str]]:
-    """The command with the script as it was submitted. One with secrets is a file without a name, in memory."""
-    text, path = read_script(run), str(script_copy(run))
-    with tempfile.TemporaryFile(dir="/dev/shm") as file:
-        if concealed_names(text):
+def _stored_command(run: RunDir, config: RunConfig, node: str) -> Iterator[list[str]]:
+    """The command with the script as it was submitted. One with secrets is a file without a name, in memory.
+
+    With a container in its header it runs as a step, which sees shared memory but not the agent's descriptors.
+    """
+    text, path, submission = read_script(run), str(script_copy(run)), read_submission(run)
+    options = submission.options if submission else ()
+    container = [reveal(str(item), os.environ) for item in options if _is_container_option(item.name)]
+    with (tempfile.NamedTemporaryFile if container else tempfile.TemporaryFile)(dir="/dev/shm") as file:  # noqa: S108
+        if container or concealed_names(text):
             file.write(header.encode(reveal(text, os.environ)))
             file.flush()
-            path = f"/proc/{os.getpid()}/fd/{file.fileno()}"
+            path = file.name if container else f"/proc/{os.getpid()}/fd/{file.fileno()}"
         command = list(config.job.command)
         if config.job.script in command:
             command[command.index(config.job.script)] = path
-        yield command
+        step = ["srun", f"--nodelist={node}", "--nodes=1", "--ntasks=1", "--overlap", "--whole", *container]
+        yield [*step, *command] if container else command
 
 
 def _nvidia_gpus() -> int:

@@ -8,11 +8,11 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from ciuic_hook.record import DIRECTORY_VARIABLE, Source, read_records
-from contract import files
+from contract import files, hostlist
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.messages import Message
@@ -24,6 +24,7 @@ from slurm.agent.script.failures import StepFailure, StepFailures, reported_fail
 from slurm.agent.script.output import streams
 from slurm.agent.script.steps import StepKiller
 from slurm.sbatch import job_output
+from slurm.sbatch._spares import MEMBERS, without_spares
 from slurm.sbatch.options import values
 from slurm.sbatch.request import HIDDEN, STDERR, STDOUT
 from slurm.sbatch.stored import read_script, read_submission
@@ -51,6 +52,7 @@ class BatchJob:
         self._progress = LogProgress()
         self._lines: list[str] = []
         self._starts = 0
+        self._members: Sequence[str] = ()  # of the newest start, in a job with spares
         self._killed = False
         self._records: Path | None = None
         self._records_read = 0
@@ -69,7 +71,7 @@ class BatchJob:
         """Output that has no line end yet, such as the newest drawing of a progress bar."""
         return "\r".join(dict.fromkeys(filter(None, (stream.unfinished for stream in self._streams or ()))))
 
-    def environment(self, base: Mapping[str, str]) -> dict[str, str]:
+    def environment(self, base: Mapping[str, str], members: Sequence[str] = ()) -> dict[str, str]:
         """The environment for a new start of the command. `base` must have the hook and its variables already."""
         self._starts += 1
         self._killed = False
@@ -77,6 +79,9 @@ class BatchJob:
         self._progress = LogProgress(self._config.monitor.log_pattern)
         self._rank_directory = base.get(DIRECTORY_VARIABLE, "")
         found = _with_hidden(base, os.environ)
+        if found.pop(MEMBERS, None):
+            found |= without_spares(found, members)
+            self._members = found["SLURM_JOB_NODELIST"].split(",")
         if self._starts > 1:
             found["SLURM_OPEN_MODE"] = "a"  # for the files of `srun --output`
         first = found.get("PYTHONPATH", "").partition(":")[0]
@@ -162,6 +167,9 @@ class BatchJob:
         if self._rank_directory:
             # The hook's folder outlasts a warm restart, as the steps do.
             self._records = Path(hook or self._rank_directory, f"{self._me.node}-steps-{self._starts}")
+        if self._members:
+            spares = sorted(set(hostlist.expand(os.environ["SLURM_JOB_NODELIST"])) - set(self._members))
+            files.replace_json(folder / shim._NODES, {"members": self._members, "spares": spares})  # noqa: SLF001
         wrapped = {"srun": [str(self._records or os.devnull), hook]}
         if self._config.job.script and "Command" in self._script:
             wrapped["scontrol"] = ["(null)", self._config.job.script]

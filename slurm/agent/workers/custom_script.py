@@ -21,6 +21,7 @@ from slurm.agent.identity import Identity
 from slurm.agent.ranks.loss_curve import LossCurve
 from slurm.agent.ranks.save_request import SaveRequest
 from slurm.agent.ranks.watch import ScriptWatch
+from slurm.agent.script._requeue import JobIdLinks, restart_variables
 from slurm.agent.script.job import BatchJob, _continue_batch_job
 from slurm.agent.workers import command_environment
 from slurm.agent.workers._warm_restart import WarmRestart, obstacle, order, ranks_of
@@ -57,6 +58,7 @@ class CustomScript(Workload):
         on_slurm = config.job.launch_mode == "once" and not me.local
         self._batch = BatchJob(run, attempt, config, me, crew.tell) if on_slurm else None
         self._keeper = CheckpointKeeper(run, attempt, config, me, crew.tell, snapshot_socket)
+        self._links = JobIdLinks(run, attempt, config, me, crew.tell)
         self._hook: Path | None = None
         self._prepared = 0
         self._watch: ScriptWatch | None = None
@@ -91,6 +93,8 @@ class CustomScript(Workload):
             keep_page_directory(self._run, self._attempt, generation, self._me.node)
             self._install_hook()
             self._keeper.poll(now, generation, running=False)
+        if not self._links.ready(generation):
+            return False
         if self._warm is not None and self._keeper.ready and self._arguments_change(generation):
             self._go_cold(Message("warm.arguments"))
         return self._keeper.ready
@@ -111,10 +115,14 @@ class CustomScript(Workload):
             self._run.metrics_of(self._attempt, generation), launch.go.members, launch.node
         )
         warm, self._warm, self.parked, self._released = self._warm, None, (), False
-        if warm is None and job.launch_mode == "once" and launch.go.members[0] != launch.node:
+        leads = self._me.batch if self._batch else launch.go.members[0] == launch.node
+        if warm is None and job.launch_mode == "once" and not leads:
             return
         self._record_code(launch)
         resume = prepare_resume(self._run, self._config, self._attempt, generation)
+        if not self._me.local:
+            counted = restart_variables(self._run, (self._attempt, generation))
+            resume = replace(resume, environment={**resume.environment, **counted})
         self._keeper.poll(now, generation, running=True)
         if warm is not None:
             self._watch.awaited = warm.offer[0]
@@ -156,7 +164,7 @@ class CustomScript(Workload):
         if job.workdir:
             environment["PWD"] = job.workdir
         if self._batch is not None:
-            environment = self._batch.environment(environment)
+            environment = self._batch.environment(environment, launch.go.members)
         command = with_setup(
             [reveal(line, os.environ) for line in job.setup],
             [reveal(word, os.environ) for word in (*job.command, *resume.arguments)],

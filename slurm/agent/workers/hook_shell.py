@@ -31,7 +31,13 @@ trap '{ case $BASH_COMMAND in
     BASH_XTRACEFD=* | *\ BASH_XTRACEFD=* | set\ -v* | set\ -[a-z]v* | set\ -[a-z][a-z]v* | set\ -*o\ verbose*) trap - DEBUG ;;
 esac; _ciuic_keep_hook "$_"; } 2>/dev/null' DEBUG
 [[ $- != *v* && -z ${BASH_XTRACEFD-} ]] || trap - DEBUG
-eval "_ciuic_chained=\"${CIUIC_BASH_ENV-}\""
+_ciuic_chained=${CIUIC_BASH_ENV-}
+if [[ -r ${CIUIC_IMAGE_VARIABLES-} ]]; then
+    while IFS= read -r _ciuic_line || [[ -n $_ciuic_line ]]; do
+        [[ $_ciuic_line != BASH_ENV=* ]] || _ciuic_chained=${_ciuic_line#*=}
+    done <"$CIUIC_IMAGE_VARIABLES"
+fi
+eval "_ciuic_chained=\"$_ciuic_chained\""
 } 2>/dev/null
 if { [[ -f $_ciuic_chained ]]; } 2>/dev/null; then . "$_ciuic_chained"; fi
 { : "$_ciuic_last"; } 2>/dev/null

@@ -125,7 +125,7 @@ def test_launchers_are_told_the_shape_of_the_job(tmp_path) -> None:
         ({"command": ["A=1", "python"]}, "job.command"),
         ({"command": [""]}, "job.command"),
         ({"command": ["true"], "workdir": "missing"}, "job.workdir"),
-        ({"command": ["srun", "a"], "executor": "slurm", "spare_nodes": 1}, "job.spare_nodes"),
+        ({"command": ["srun", "a"], "executor": "slurm", "image": "/a.sqsh"}, "job.image"),
         ({}, "run.steps"),
     ],
 )

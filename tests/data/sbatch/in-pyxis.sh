@@ -29,4 +29,4 @@ unset LD_LIBRARY_PATH
 
 # command
 export SUBMITIT_EXECUTOR=slurm
-srun --unbuffered --output /shared/runs/dry-run/attempts/0001/submission/%j_%t_log.out --export=ALL --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task=96 --ntasks-per-node=1 --container-image=/shared/images/ciuic.sqsh --container-mounts=/shared/runs:/shared/runs,/shared/data/tokens:/shared/data/tokens,/nvme:/nvme --container-workdir=/shared/runs/dry-run --no-container-mount-home --no-container-entrypoint /opt/ciuic/bin/python -P -u -m submitit.core._submit /shared/runs/dry-run/attempts/0001/submission
+srun --unbuffered --output /shared/runs/dry-run/attempts/0001/submission/%j_%t_log.out --export=ALL --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task=96 --ntasks-per-node=1 --container-image=/shared/images/ciuic.sqsh --container-mounts=/shared/runs:/shared/runs,/shared/data/tokens:/shared/data/tokens,/nvme:/nvme --container-workdir=/shared/runs/dry-run --no-container-mount-home --no-container-entrypoint --no-container-remap-root /opt/ciuic/bin/python -P -u -m submitit.core._submit /shared/runs/dry-run/attempts/0001/submission

@@ -121,8 +121,13 @@ def test_settings_override_the_header() -> None:
         ("-N1\n#SBATCH hetjob\n#SBATCH -N2", "", "heterogeneous"),
         ("-W", "", "wait"),
         ("-M elsewhere", "", "other_cluster"),
-        ("--container-image=nvcr.io#nvidia/pytorch", "", "container"),
-        ("--environment=torch", "", "container"),
+        ("-N2 --container-image=nvcr.io#nvidia/pytorch", "", "container_edit"),
+        ("--environment=torch", "srun python train.py", "container_edit"),
+        ("--container=/bundle", "", "container_edit"),
+        ("--array=1-10%1", "", "array_chain"),
+        ("--array=1-10%1", "train --part $SLURM_ARRAY_TASK_ID", "array_in_turn"),
+        ("--array=1-20%10", "", "array"),
+        pytest.param("-N1", "true\n" * 900_000, "too_large", id="large"),
         ("--test-only", "", "submits_nothing"),
         ("--signal=SOON", "", "bad_signal"),
         ("-J my job", "", "not_an_option"),
@@ -145,6 +150,13 @@ def test_what_cannot_be_supervised_is_refused_by_name(options: str, body: str, c
         ("-N1", 'if [ -z "${SLURM_JOB_ID:-}" ]; then\n  exec sbatch "$0"\nfi', []),
         ("--requeue", "", ["requeue"]),
         ("-N1", "trap 'scontrol requeue $SLURM_JOB_ID' USR1", ["requeue"]),
+        ("--requeue", 'srun train --save "ckpt/$SLURM_JOB_ID"', ["requeue", "job_id_path"]),
+        ("--requeue", "srun train --rdzv_id $SLURM_JOB_ID > logs/run-${SLURM_JOB_ID}.log", ["requeue"]),
+        ("-N1", "srun train \\\n  || scancel $SLURM_JOB_ID", ["cancels_itself"]),
+        ("-N1", 'srun train || { echo failed; scancel "${SLURM_JOBID}"; }', ["cancels_itself"]),
+        ("-N1", "srun train || scancel $SLURM_JOB_ID.0; scancel $other", []),
+        ("-N2", 'ssh "$host" python train.py &', ["ssh"]),
+        ("--environment=torch", "python train.py", ["container_step"]),
         ("-N1", "sbatch evaluate.sh", ["submits_jobs"]),
         ("-N1", "set -e\n#SBATCH -t 5", ["ignored_directives"]),
         ("-o missing/%j.out", "", ["no_output_folder"]),
@@ -153,6 +165,24 @@ def test_what_cannot_be_supervised_is_refused_by_name(options: str, body: str, c
 def test_changes_of_meaning_are_told(options: str, body: str, codes: list[str]) -> None:
     told = [code_of(text.args["what"]) for text in recipe(options, body).warnings]  # type: ignore[attr-defined]
     assert told == [f"sbatch.{code}" for code in codes]
+
+
+def test_the_refusal_of_a_container_shows_the_edit() -> None:
+    with pytest.raises(
+        ConfigError, match=r"srun --container-image=a\.sqsh '--container-mounts=/a b:/c' --no-cont"
+    ):
+        recipe("--container-image a.sqsh --container-mounts='/a b:/c' --no-container-mount-home")
+
+
+def test_the_site_decides_how_large_a_script_may_be() -> None:
+    def site(_command: Sequence[str]) -> Answer:
+        return Answer(code=0, out="SchedulerParameters = bf_window=1,max_script_size=100\n", err="")
+
+    Path("job.sh").write_text("#!/bin/bash\n".ljust(100, "#"))
+    from_script(Path("job.sh"), environment={}, ask=site)
+    Path("job.sh").write_text("#!/bin/bash\n".ljust(101, "#"))
+    with pytest.raises(ConfigError, match="100 bytes"):
+        from_script(Path("job.sh"), environment={}, ask=site)
 
 
 def test_the_stored_script_holds_no_secret(tmp_path: Path) -> None:

@@ -28,9 +28,10 @@ def members_in_place(case: Case, failure: Judged) -> tuple[str, ...]:
     usable = _usable(case, failure)
     if len(usable) < _needed(case) and awaited(case, failure):
         return ()
-    ranking = sorted(usable, key=lambda node: node in case.suspects)
+    host = _batch_host(case)
+    ranking = sorted(usable, key=lambda node: node != host and node in case.suspects)
     chosen = set(ranking[: _size(case, len(usable))])
-    return tuple(node for node in usable if node in chosen)
+    return tuple(node for node in usable if node in chosen) if not host or host in chosen else ()
 
 
 def reduction_in_place(case: Case, failure: Judged) -> Reduction:
@@ -45,6 +46,8 @@ def why_not_in_place(case: Case, failure: Judged) -> str:
     if barred:
         return barred
     needed, fit = _needed(case), _fit(case, failure)
+    if len(fit) >= needed and (host := _batch_host(case)) and host not in fit:
+        return Message("sbatch.batch_host_lost", node=host)
     job = case.observation.job
     against: list[str] = [
         Message("policy.node_failed", node=node) for node in failure.nodes if node_is_gone(failure)
@@ -96,6 +99,7 @@ def awaited(case: Case, failure: Judged) -> tuple[str, ...]:
     late = {seen.node for seen in _unspoilt(case, failure) if seen.silent_s <= limit} - fit
     late |= _unheard(case, failure)
     helps = bool(late) and _size(case, len(fit) + len(late)) > _size(case, len(_usable(case, failure)))
+    helps = helps or _batch_host(case) in late
     return tuple(sorted(late, key=by_number)) if helps else ()
 
 
@@ -145,6 +149,12 @@ def _needed(case: Case) -> int:
     """A script runs on its whole allocation, which may be larger than the least that it has asked for."""
     job, generation = case.config.job, case.generation
     return max(job.nodes, len(generation.members)) if generation and job.launch_mode == "once" else job.nodes
+
+
+def _batch_host(case: Case) -> str:
+    """The node that runs a script on Slurm, which no spare can replace; "" for other jobs."""
+    members = case.generation.members if case.generation else ()
+    return members[0] if members and case.config.job.launch_mode == "once" and not case.local else ""
 
 
 def _size(case: Case, usable: int) -> int:
