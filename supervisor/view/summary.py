@@ -13,7 +13,11 @@ from supervisor.core.policy.resuming import would_start_over
 from supervisor.view.effective_state import kept_true
 from supervisor.view.run_view import RunView
 
-_RESUME_ADVICE = {"resume.behind": "resume.fix_behind", "resume.foreign": "resume.fix_foreign"}
+_RESUME_ADVICE = {
+    "resume.behind": "resume.fix_behind",
+    "resume.foreign": "resume.fix_foreign",
+    "sbatch.job_id_changed": "sbatch.fix_job_id",
+}
 
 
 def situation(view: RunView, lang: str) -> str:

@@ -75,9 +75,12 @@ def stop_for_checkpoint(case: Case) -> tuple[Action, ...]:
     # A warm rank that the hook has stopped gets a cold start first: its arguments may be out of date.
     warm = case.generation is not None and case.generation.warm and case.generation.recovered is None
     behind = (None if warm else facts.behind) or _marked_behind(case, facts)
-    if facts.lost is not None:
+    if facts.lost is not None and facts.lost.reason == "job_id":
+        reason = Message("sbatch.job_id_changed", path=facts.lost.path)
+        advice: list[str] = [Message("sbatch.fix_job_id", ciuic="ciuic", run=case.history.run)]
+    elif facts.lost is not None:
         reason = facts.lost.reason or Message("resume.lost", checkpoint=alerts.named(facts.lost))
-        advice: list[str] = [] if facts.lost.reason else [Message("resume.lost_advice", run=case.history.run)]
+        advice = [] if facts.lost.reason else [Message("resume.lost_advice", run=case.history.run)]
     elif facts.foreign is not None:
         reason = Message("resume.foreign", path=facts.foreign.path)
         advice = [Message("resume.fix_foreign", ciuic="ciuic", run=case.history.run)]
