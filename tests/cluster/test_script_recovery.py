@@ -80,6 +80,21 @@ def test_steps_of_many_shapes_stay_off_the_spare(
 
 
 @slow
+def test_a_step_that_was_killed_before_its_node_left_the_job_blocks_nothing(project: Project) -> None:
+    """A rank fails of its peer's loss before that is known. Slurm then keeps the step, with its GPUs."""
+    run = project.submit(f"#SBATCH -N2 --gres=gpu:2\nsrun {TRAIN} --reports\n", sets=SPARE)
+    before = {start["env"]["SLURMD_NODENAME"]: start["pid"] for start in project.training(2)}
+    project.field.until_agents(run, 3)
+    survivor = before.pop("n1")
+    project.field.cluster.kill_node(*before)
+    os.kill(survivor, signal.SIGKILL)
+    after = project.starts(4)[2:]
+    assert [start["env"]["CUDA_VISIBLE_DEVICES"] for start in after] == ["0,1", "0,1"]
+    project.finish()
+    assert len(history(run).attempts) == 1
+
+
+@slow
 def test_no_spare_replaces_the_batch_host(project: Project) -> None:
     run = project.submit(f"#SBATCH -N2\nsrun {TRAIN}\n", sets=SPARE)
     project.training(2)

@@ -169,7 +169,8 @@ class BatchJob:
             self._records = Path(hook or self._rank_directory, f"{self._me.node}-steps-{self._starts}")
         if self._members:
             spares = sorted(set(hostlist.expand(os.environ["SLURM_JOB_NODELIST"])) - set(self._members))
-            files.replace_json(folder / shim._NODES, {"members": self._members, "spares": spares})  # noqa: SLF001
+            nodes = {"members": self._members, "spares": spares, "overlap": self._killer._blocked}  # noqa: SLF001
+            files.replace_json(folder / shim._NODES, nodes)  # noqa: SLF001
         wrapped = {"srun": [str(self._records or os.devnull), hook]}
         if self._config.job.script and "Command" in self._script:
             wrapped["scontrol"] = ["(null)", self._config.job.script]

@@ -126,6 +126,8 @@ def _on_members(options: _Options, folder: str) -> _Options:
         with open(own, encoding="utf-8") as file:
             own = ",".join(word for line in file for word in line.partition("#")[0].split())
     others = [item for item in options if item[0] not in {"--relative", "--exclude"}]
+    if nodes["overlap"] and not {"--exclusive", "--exact"} & set(given):  # such steps divide the GPUs
+        others.append(("--overlap", None))
     return [*others, ("--exclude", ",".join(filter(None, [own, *unused])))]
 
 

@@ -4,6 +4,7 @@ import signal
 import threading
 import time
 
+from contract import hostlist
 from slurm.scheduler import squeue
 
 AGENTS_STEP = "ciuic-agents"
@@ -30,6 +31,7 @@ class StepKiller:
     def __init__(self, job_id: str, ask: squeue.Ask = squeue.ask) -> None:
         self._job_id, self._ask = job_id, ask
         self._thread: threading.Thread | None = None
+        self._blocked = False  # whether a dead step holds resources on the job's nodes
 
     @property
     def over(self) -> bool:
@@ -49,6 +51,23 @@ class StepKiller:
 
     def _until_none(self) -> None:
         pause, longest = _PAUSE_S
-        while self.signal(int(signal.SIGKILL)) != []:
+        self._blocked = False
+        while (steps := self.signal(int(signal.SIGKILL))) != []:
+            if steps and pause > _PAUSE_S[0] and self._are_stranded(steps):
+                return
             time.sleep(pause)
             pause = min(longest, 1.5 * pause)
+
+    def _are_stranded(self, steps: list[str]) -> bool:
+        """Slurm may never finish a step that had a node which has left the job. The agents end its other tasks."""
+        job = squeue.show_job(self._job_id, self._ask)
+        listed = self._ask(
+            ["squeue", "--all", "--steps", "--noheader", f"--jobs={self._job_id}", "--format=%i|%N"]
+        )
+        if job is None or not job.nodes or listed is None:
+            return False
+        rows = dict(line.strip().partition("|")[::2] for line in listed.out.splitlines())
+        nodes, used = set(job.nodes), [set(hostlist.expand(rows.get(step, ""))) for step in steps]
+        stranded = all(each - nodes for each in used)
+        self._blocked = stranded and any(each & nodes for each in used)
+        return stranded

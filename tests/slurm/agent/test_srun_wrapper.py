@@ -35,7 +35,9 @@ def passed(folder: Path, line: str, *, usage: str = "--container-env") -> str:
 )
 def test_steps_stay_off_spares(tmp_path: Path, line: str, expected: str) -> None:
     assert passed(tmp_path, line) == line
-    (tmp_path / "nodes.json").write_text(json.dumps({"members": ["a", "b", "c"], "spares": ["s"]}))
+    (tmp_path / "nodes.json").write_text(
+        json.dumps({"members": ["a", "b", "c"], "spares": ["s"], "overlap": False})
+    )
     assert passed(tmp_path, line) == expected
 
 

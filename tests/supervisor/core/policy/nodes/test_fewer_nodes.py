@@ -262,3 +262,13 @@ def test_a_rank_with_one_more_sample_is_no_straggler(work, suspects):
     observation = replace(after_loss(curve=curve(2, 5.0, 7.0)), nodes=tuple(nodes))
     verdict = judge(observation, fold(events(*FULL, *THREE)), config(), NOW)
     assert (verdict.kind, verdict.suspects) == (VerdictKind.SLOW, suspects)
+
+
+def test_no_spare_replaces_the_node_that_runs_a_script():
+    script = config(
+        0, job={"spare_nodes": 1, "command": ["a"], "launch": "once"}, checkpoint={"resume": "self"}
+    )
+    assert answer(look("n1", count=5), script, lost("n1"))[do.Prepare].members == ("n0", "n2", "n3", "n4")
+    done = answer(look("n0", count=5), script, lost("n0"))
+    assert do.Prepare not in done
+    assert "n0 runs the script" in done[do.Cancel].reason
