@@ -370,9 +370,9 @@ def test_a_trainer_on_two_nodes_resumes_from_memory(project):
 @slow
 @pytest.mark.timeout(600)
 def test_the_steps_after_a_warm_restart_belong_to_the_new_generation(project):
-    count = 'Path("count").write_text(os.environ.get("SLURM_RESTART_COUNT", ""))'
+    count = 'Path("count-" + os.environ.get("SLURM_RESTART_COUNT", "")).touch()'
     loop = TASK.with_name("warm_loop.py").read_text()
-    (project.path / "train.py").write_text(loop.replace("# AFTER IMPORTS", count))
+    (project.path / "train.py").write_text(loop.replace("# EACH STEP", count))
     script = f"""
 #SBATCH --nodes=2 --ntasks-per-node=1
 echo started >> scripts
@@ -387,7 +387,7 @@ echo done
     project.until(lambda: bodies(run, ev.Recovered), "the recovery")
     assert history(run).generation(1, 2).warm
     assert (project.path / "scripts").read_text() == "started\n"
-    assert (project.path / "count").read_text() == "1"
+    project.until((project.path / "count-1").exists, "the restart count")
     (project.path / "finish").touch()
     project.until(lambda: history(run).generation(1, 2).failure, "the failure of the next step")
     assert history(run).generation(1, 2).failure.limits["exit_code"] in {
