@@ -86,6 +86,7 @@ for step in state.steps(24):
     if rank == 0:
         with Path("events").open("a") as file:
             print(f"loss {step} {totals['loss']!r}", file=file)
-if torch.distributed.is_initialized():  # or Gloo sometimes aborts at exit
+if torch.distributed.is_initialized():
     torch.distributed.barrier()
-    torch.distributed.destroy_process_group()
+    sys.stdout.flush()
+    os._exit(0)  # a Gloo thread that frees its last call while Python shuts down aborts the process

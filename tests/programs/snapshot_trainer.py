@@ -155,6 +155,7 @@ Events().record(
     f"mean loss {trainer.train().training_loss:.5f}, evaluations {getattr(callbacks[1], 'seen', 0)}"
 )
 Events().record(f"count {getattr(trainer, 'count', 0)}")
-if torch.distributed.is_initialized():  # or Gloo sometimes aborts at exit
+if torch.distributed.is_initialized():
     torch.distributed.barrier()
-    torch.distributed.destroy_process_group()
+    sys.stdout.flush()
+    os._exit(0)  # a Gloo thread that frees its last call while Python shuts down aborts the process
