@@ -115,7 +115,7 @@ def _create(path: str) -> bool:
 def _allow_changes(run: Any) -> None:
     """A resumed run has its earlier config, and W&B raises if the program sets another value, such as a new path."""
     if run.resumed:
-        config = type(run.config)
+        config: Any = type(run.config)
         update = config.update
         config.update = lambda self, d, allow_val_change=None: update(self, d, True)  # noqa: ARG005
         config.__setitem__ = config.__setattr__ = lambda self, key, value: update(self, {key: value}, True)

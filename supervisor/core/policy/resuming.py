@@ -76,7 +76,7 @@ def stop_for_checkpoint(case: Case) -> tuple[Action, ...]:
     warm = case.generation is not None and case.generation.warm and case.generation.recovered is None
     behind = (None if warm else facts.behind) or _marked_behind(case, facts)
     if facts.lost is not None and facts.lost.reason == "job_id":
-        reason = Message("sbatch.job_id_changed", path=facts.lost.path)
+        reason: str = Message("sbatch.job_id_changed", path=facts.lost.path)
         advice: list[str] = [Message("sbatch.fix_job_id", ciuic="ciuic", run=case.history.run)]
     elif facts.lost is not None:
         reason = facts.lost.reason or Message("resume.lost", checkpoint=alerts.named(facts.lost))
