@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NoReturn
 from ciuic_hook import lineage
 from ciuic_hook.log import attempt
 from ciuic_hook.record import exit_path, read_record, write_record
+from ciuic_progress import Phase
 
 if TYPE_CHECKING:
     from ciuic_hook.rank import Rank
@@ -83,6 +84,8 @@ def report_exception(rank: Rank, error: BaseException) -> None:
     """Put the exception on the page, unless the program has put its own account there."""
     if rank.page.read().exception is None or not rank.reports_itself():
         rank.page.exception(type(error).__name__, str(error))
+    if rank.record.left and not rank.reports_itself():  # by this exception
+        rank.page.enter(Phase.UNKNOWN)
 
 
 def report_child(path: str, status: int) -> None:

@@ -8,12 +8,17 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import threading
 from typing import Any
 
+from ciuic_hook.adapters import _point_to_point
 from ciuic_hook.log import attempt
 
 _WAKE, _FLIGHT = ".wake", ".flight"
+_SIZES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
+_DUMPS = ("TORCH_FR_DUMP_TEMP_FILE", "TORCH_NCCL_DEBUG_INFO_TEMP_FILE")
+_PIPE = "TORCH_NCCL_DEBUG_INFO_PIPE_FILE"
 _offered_by = 0
 
 
@@ -50,4 +55,19 @@ def recorded() -> bytes:
             "pg_config": merged["pg_config"] | (found.get("pg_config") or {}),
         }
     merged["entries"].sort(key=lambda entry: entry.get("time_created_ns", 0))
-    return json.dumps(merged, separators=(",", ":")).encode() if merged["entries"] else b""
+    merged["point_to_point"] = _point_to_point.recorded()
+    empty = not (merged["entries"] or merged["point_to_point"])
+    return b"" if empty else json.dumps(merged, separators=(",", ":")).encode()
+
+
+def _switch_on(page: str, version: str) -> None:
+    """Before the first process group. torch aborts if it cannot make NCCL's pipe, so only a rank may name its place."""
+    release = tuple(int(number) for number in re.findall(r"\d+", version)[:2])
+    size = next(filter(None, map(os.environ.get, _SIZES)), "256")
+    for name in _SIZES if release < (2, 11) else _SIZES[:1]:  # later ones warn of the old name
+        os.environ.setdefault(name, size)
+    folder = os.path.dirname(page)
+    dump = "TORCH_NCCL_DEBUG_INFO_TEMP_FILE" if release < (2, 8) else "TORCH_FR_DUMP_TEMP_FILE"
+    named = (os.environ.get(name, page) for name in (*_DUMPS, _PIPE))
+    if os.access(folder, os.W_OK) and all(path.startswith(os.path.dirname(folder)) for path in named):
+        os.environ[_PIPE] = os.environ[dump] = page + ".nccl-"

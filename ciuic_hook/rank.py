@@ -11,6 +11,7 @@ import faulthandler
 import os
 import signal
 import sys
+import threading
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -56,15 +57,17 @@ class Rank:
         self._directory, self._node = lineage.directory(), lineage.node()
         self.path = record_path(self._directory, self._node, record.pid)
         self._stacks: int | None = None
+        self._lock = threading.RLock()
 
     def write(self) -> None:
         write_record(self._directory, self._node, self.record)
 
     def update(self, **changes: Any) -> None:
         """Change the record. One that a descendant has removed returns only with a confirmation."""
-        before, self.record = self.record, replace(self.record, **changes)
-        if self.record != before and (self.record.confirmed or os.path.exists(self.path)):
-            self.write()
+        with self._lock:
+            before, self.record = self.record, replace(self.record, **changes)
+            if self.record != before and (self.record.confirmed or os.path.exists(self.path)):
+                self.write()
 
     def reports_itself(self) -> bool:
         """Whether the program marks the page, so that the hook must not."""

@@ -47,6 +47,12 @@ class RankRecord:
     cold: dict[str, Any] = field(
         default_factory=dict, hash=False
     )  # why there is none: a message's code and args
+    total: int = 0  # the step at which its newest training is to end; 0: unknown
+    finished: bool = False  # that training has come to its end, early stopping included
+    left: bool = False  # the program has left the loop by itself, which may be early stopping
+    stepped: bool = False  # it has done an optimizer step
+    waits: str = ""  # "collective" or "backward", while its main thread stands still in one
+    managed: bool = False  # the program restarts this process itself, as Ray does
 
 
 def record_path(directory: str, node: str, pid: int) -> str:

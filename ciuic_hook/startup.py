@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import atexit
 import os
 import sys
@@ -192,8 +193,14 @@ def _watch_exceptions() -> None:
     def excepthook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         attempt("exception reporting", _report, error)
         previous(kind, error, trace)
+        attempt("exception reporting", _end_soon, error)
 
     sys.excepthook = excepthook
+
+
+def _end_soon(error: BaseException) -> None:
+    if current() is not None and (uncaught := _load("_runtime.uncaught")).exception() is error:
+        _thread.start_new_thread(uncaught.end_process, ())
 
 
 def _report(error: BaseException) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from typing import Any
 
@@ -12,6 +13,8 @@ from ciuic_hook._runtime.readback import Readback, capturing, readable
 from ciuic_hook.rank import Rank
 from ciuic_hook.record import Source
 from ciuic_progress import Phase
+
+_STOPS_EARLY = re.compile(r"Prun|Stop(?!Iteration)|TunerExit")  # as Optuna's TrialPruned
 
 
 class Training:
@@ -43,9 +46,10 @@ class Training:
     def _marks(self) -> bool:
         return self._begun and Training.holder is self and not self.rank.reports_itself()
 
-    def begin(self, step: int) -> None:
+    def begin(self, step: int, total: int = 0) -> None:
         """Call once the checkpoint is loaded: the first step that is reported counts as the resume point."""
         self._begun = True
+        self.rank.update(total=total, finished=False, left=False)
         if self._marks:
             self.rank.page.mark(step=step, phase=Phase.DATA)
             self.rank.update(source=Source.FRAMEWORK)
@@ -70,7 +74,10 @@ class Training:
             self._losses.add(tensor.reshape(()), lambda value: self.report(value * factor))
 
     def close(self) -> None:
-        failed = isinstance(sys.exc_info()[1], Exception)
+        error = sys.exc_info()[1]
+        if self._begun and (error is None or _STOPS_EARLY.search(type(error).__name__)):
+            self.rank.update(finished=True)
+        failed = isinstance(error, Exception)
         self.enter(Phase.UNKNOWN if failed else Phase.EXIT)
         if Training.holder is self:
             Training.holder, watch.paused = None, bool

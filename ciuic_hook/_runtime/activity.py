@@ -13,13 +13,22 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from ciuic_hook import startup
+from ciuic_hook import exits, startup
+from ciuic_hook._runtime import uncaught
 from ciuic_hook.log import attempt
 from ciuic_hook.patching import is_compiling, wrap
+from ciuic_hook.rank import Rank
 from ciuic_hook.record import Source
+from ciuic_progress import Phase
 
 _FEATURE = "activity reporting"
 _INTERVAL_S = 1.0
+_COMMUNICATION = (
+    "/distributed_c10d.py",
+    "/_functional_collectives.py",
+    "/nn/parallel/distributed.py",
+    "/_point_to_point.py",
+)
 STEPPED = threading.Event()  # set by this process's first optimizer step
 
 
@@ -49,7 +58,7 @@ def _stepped() -> None:
     if not STEPPED.is_set():
         STEPPED.set()
     rank = startup.current()
-    if (rank is None or not rank.record.confirmed) and startup.register(confirmed=True):
+    if (rank is None or not rank.record.stepped) and startup.register(confirmed=True, stepped=True):
         start()
     _tick()
 
@@ -122,6 +131,27 @@ def _watch() -> None:
     while True:
         time.sleep(_INTERVAL_S)
         rank.check_stack_signal()
-        if rank.page.counter == counter and not rank.reports_itself():
+        still = rank.page.counter == counter
+        if still and not rank.reports_itself():
             _probe.arm()
+        rank.update(waits=_check_main_thread(rank) if still else "")
         counter = rank.page.counter
+
+
+def _check_main_thread(rank: Rank) -> str:
+    """What it waits in, if that involves other ranks. Also acts on a program that has ended and does not exit."""
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001
+    if frame is None:
+        return ""
+    inner = frame.f_code
+    while frame.f_back is not None:
+        frame = frame.f_back
+    if frame.f_code.co_name == "_shutdown":  # Python waits for the other threads
+        if (error := uncaught.exception()) is not None:
+            exits.report_exception(rank, error)
+            uncaught.end_process()
+        elif not rank.reports_itself() and rank.page.read().phase is not Phase.EXIT:
+            rank.page.enter(Phase.EXIT)
+    if inner.co_filename.endswith(_COMMUNICATION) and "group" not in inner.co_name:
+        return "collective"
+    return "backward" if inner.co_name == "_engine_run_backward" else ""

@@ -8,7 +8,7 @@ import shutil
 import sys
 from collections.abc import Iterator, Mapping
 from importlib import import_module
-from typing import Any
+from typing import Any, NoReturn
 
 from ciuic_hook import saving
 from ciuic_hook._progress import default_store
@@ -61,16 +61,15 @@ class Loop:
         training.began(self.step)
 
     def steps(self, total: int) -> Iterator[int]:
-        if self.step >= total:
-            return
         progress = self._progress = attempt(_FEATURE, Training.open, "loop")
         request = attempt(saving.FEATURE, saving.SaveRequest.listen, progress.rank) if progress else None
         if progress is not None:
-            progress.begin(self.step)
+            attempt(_FEATURE, progress.begin, self.step, int(total))
         self._program.begin()
         if self._random:
             set_random_state(self._random)
             self._random = {}
+        exits = _Exits()
         try:
             while self.step < total:
                 self._mark(Phase.UNKNOWN)  # the loop's body may also evaluate
@@ -89,7 +88,12 @@ class Loop:
                 if self._snapshots is not None and self.step < total:
                     self._mark(Phase.UNKNOWN)
                     self._snapshots.between_steps(self.step)
+        except GeneratorExit:  # `break`, or an exception in the loop's body
+            if progress is not None and not exits.called:
+                attempt(_FEATURE, lambda: progress.rank.update(left=True))
+            raise
         finally:
+            exits.close()
             self._mark(Phase.UNKNOWN)
             for item in filter(None, (progress, request)):
                 attempt("closing a training", item.close)
@@ -133,3 +137,19 @@ def open_loop(objects: Mapping[str, Any], folder: str, save_steps: int) -> Loop 
     """None if no agent takes this process's reports."""
     job = attempt("resuming", current_job)
     return None if job is None else Loop(job, objects, folder, save_steps)
+
+
+class _Exits:
+    """Notices `sys.exit` in a loop's body. Unlike `break`, that is no early stopping."""
+
+    def __init__(self) -> None:
+        self.called, self._original = False, sys.exit
+        sys.exit = self._exit
+
+    def _exit(self, code: Any = None) -> NoReturn:
+        self.called = True
+        self._original(code)
+
+    def close(self) -> None:
+        if sys.exit == self._exit:
+            sys.exit = self._original

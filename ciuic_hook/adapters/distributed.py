@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import os
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -19,6 +20,7 @@ def watch_process_group(c10d: Any) -> None:
     def init_process_group(*args: Any, **kwargs: Any) -> Any:
         given = {**dict(zip(("world_size", "rank"), args[3:])), **kwargs}
         attempt("rank reporting", _join, given.get("rank", -1), given.get("world_size", -1))
+        attempt("the flight recorder", _prepare_recorder)
         result = original(*args, **kwargs)
         attempt("rank reporting", lambda: _join(c10d.get_rank(), c10d.get_world_size()))
         attempt("the flight recorder", _offer_recorder, c10d)
@@ -41,13 +43,22 @@ def _join(rank: int | None, world_size: int | None) -> None:
         attempt("activity reporting", activity.start)
 
 
+def _prepare_recorder() -> None:
+    from ciuic_hook.flight_recorder import _switch_on
+
+    if (rank := startup.current()) is not None:
+        _switch_on(rank.record.page, sys.modules["torch"].__version__)
+
+
 def _offer_recorder(c10d: Any) -> None:
     """Mismatched collectives are proved by it. Unlike NCCL, Gloo cannot be asked from outside."""
     from ciuic_hook import flight_recorder, rank
+    from ciuic_hook.adapters import _point_to_point
 
     current = rank.current()
     if current is not None and c10d.get_world_size() > 1:
         flight_recorder.offer(current.record.page)
+        _point_to_point.instrument(c10d)
 
 
 def _set_spawn_index(index: int) -> None:

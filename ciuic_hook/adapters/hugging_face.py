@@ -142,8 +142,9 @@ class _Listener:
 
     def before(self, event: str, state: Any, logs: Any) -> None:
         if event == "on_train_begin":
-            self.progress.begin(state.global_step)
+            self.progress.begin(state.global_step, max(0, int(state.max_steps)))
         elif event == "on_train_end":
+            self.progress.rank.update(finished=True)
             watch.run(watch.finish)
         self._events.before(event, state, logs, lambda: bool(watch.run(watch.had_bad_loss)))
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import json
+import math
 import os
 import sys
 from collections.abc import Callable, Mapping
@@ -71,7 +72,7 @@ class _Listener:
         trainer = self.trainer
         if event == "on_train_start":
             self.step = trainer.global_step
-            self.progress.begin(self.step)
+            self.progress.begin(self.step, _total(trainer))
             if self.request is not None:
                 self.request.delay_sigterm_again()
         elif event == "on_train_batch_end":
@@ -82,6 +83,7 @@ class _Listener:
             self.progress.mark(trainer.global_step, Phase.UNKNOWN)
         elif event in _PHASES and (phase := _PHASES[event][0]) is not None:
             if phase is Phase.EXIT:
+                self.progress.rank.update(finished=True)
                 watch.run(watch.finish)
             self.progress.enter(phase)
 
@@ -111,6 +113,15 @@ class _Listener:
             self.request.close()
         # Lightning's teardown resets every signal, including that for stack dumps.
         attempt("stack dumps", self.progress.rank.offer_stacks)
+
+
+def _total(trainer: Any) -> int:
+    """Unlike `estimated_stepping_batches`, this never sets up the data."""
+    epochs = trainer.max_epochs if (trainer.max_epochs or -1) > 0 else math.inf
+    batches = trainer.num_training_batches / trainer.accumulate_grad_batches
+    steps = epochs * math.ceil(batches) if 0 < batches < math.inf else math.inf
+    total = min(steps, trainer.max_steps if trainer.max_steps > 0 else math.inf)
+    return int(total) if total < math.inf else 0
 
 
 class _Memory:

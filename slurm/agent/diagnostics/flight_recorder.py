@@ -75,7 +75,7 @@ def ask(
 
 
 def last_collectives(dump: Mapping[str, Any]) -> tuple[Collective, ...]:
-    """Each process group's oldest unfinished and newest entries in torch's dump, point-to-point ones left out.
+    """Each process group's oldest unfinished and newest entries in torch's dump, and the hook's sends and receives.
 
     The shape (JSON or unpickled) is that of `torch.distributed.flight_recorder`, format 2.x.
     """
@@ -87,7 +87,19 @@ def last_collectives(dump: Mapping[str, Any]) -> tuple[Collective, ...]:
     groups: dict[str, list[Collective]] = {}
     for item in _marked(calls, threads, _complete_since(recorded)):
         groups.setdefault(item.group, []).append(item)
-    return tuple(item for found in groups.values() for item in _kept(sorted(found, key=lambda one: one.seq)))
+    kept = (item for found in groups.values() for item in _kept(sorted(found, key=lambda one: one.seq)))
+    messages = (
+        Collective(
+            group=f"{group}/{tag}:{ends[0]}→{ends[1]}",
+            ranks=tuple(ends),
+            seq=seq,
+            name=name,
+            sizes="",
+            done=done,
+        )
+        for (name, group, tag, *ends), seq, done in dump.get("point_to_point", ())
+    )
+    return (*kept, *messages)
 
 
 def _kept(calls: Sequence[Collective]) -> Sequence[Collective]:

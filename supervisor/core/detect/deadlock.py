@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from contract.messages import Message, join
 from contract.protocol.evidence import Collective, NodeEvidence, WorkerEvidence
-from supervisor.core.detect.flight_recorder import call_of
+from supervisor.core.detect.flight_recorder import _POINT_TO_POINT, call_of
 from supervisor.core.detect.stacks import groups
 from supervisor.core.messages.ranks import some_ranks
 
@@ -25,7 +25,11 @@ def waiting_ranks(found: Iterable[NodeEvidence]) -> tuple[int, ...]:
             for node in found
             for worker in node.workers
             if any(not call.done for call in worker.collectives)
-            and all(0 < call.at < node.at - _WAITING_S for call in worker.collectives)
+            and all(
+                0 < call.at < node.at - _WAITING_S
+                for call in worker.collectives
+                if call.name not in _POINT_TO_POINT
+            )
         )
     )
 
@@ -54,7 +58,7 @@ def _different_calls(workers: Sequence[WorkerEvidence]) -> Mapping[int, Collecti
     coalesced = set()
     for worker in workers:
         for call in worker.collectives:
-            if not call.done:
+            if not call.done and call.name not in _POINT_TO_POINT:
                 place = (_group(call), call.seq)
                 if worker.rank in places.setdefault(place, {}) or _PART.fullmatch(call.name):
                     coalesced.add(place)
@@ -66,7 +70,7 @@ def _different_calls(workers: Sequence[WorkerEvidence]) -> Mapping[int, Collecti
 
 
 def _circular_wait(workers: Sequence[WorkerEvidence]) -> Mapping[int, Collective]:
-    """Ranks whose main threads are blocked in collectives, each of which lacks another one of these ranks.
+    """Ranks whose main threads are blocked in collectives, sends or receives, each of which lacks another one of these ranks.
 
     An unfinished call alone does not block a rank: it may be asynchronous, or another thread's.
     """
@@ -74,16 +78,16 @@ def _circular_wait(workers: Sequence[WorkerEvidence]) -> Mapping[int, Collective
     blocked = {
         worker.rank: worker
         for worker in workers
-        if worker.rank in in_collective and any(not call.done for call in worker.collectives)
+        if _awaited(worker) or (worker.rank in in_collective and _oldest_unfinished(worker))
     }
     while blocked:
         entered = _entered_by_all(blocked.values())
-        free = [rank for rank, worker in blocked.items() if _may_complete(worker, entered)]
+        free = [rank for rank, worker in blocked.items() if _may_complete(worker, entered, blocked)]
         if not free:
             break
         for rank in free:
             del blocked[rank]
-    return {rank: _oldest_unfinished(worker)[0] for rank, worker in blocked.items()}
+    return {rank: _awaited(worker) or _oldest_unfinished(worker)[0] for rank, worker in blocked.items()}
 
 
 def _entered_by_all(workers: Iterable[WorkerEvidence]) -> Mapping[_Group, int]:
@@ -95,7 +99,20 @@ def _entered_by_all(workers: Iterable[WorkerEvidence]) -> Mapping[_Group, int]:
     return entered
 
 
-def _may_complete(worker: WorkerEvidence, entered: Mapping[_Group, int]) -> bool:
+def _awaited(worker: WorkerEvidence) -> Collective | None:
+    """The send or receive in which the main thread is blocked."""
+    return next((call for call in worker.collectives if call.name in _POINT_TO_POINT and not call.done), None)
+
+
+def _may_complete(
+    worker: WorkerEvidence, entered: Mapping[_Group, int], blocked: Mapping[int, WorkerEvidence]
+) -> bool:
+    if (own := _awaited(worker)) is not None:
+        peer = blocked.get(own.ranks[own.name == "send"])
+        return peer is None or any(
+            (call.group == own.group and call.name != own.name and call.seq >= own.seq)
+            for call in peer.collectives
+        )
     return any(
         call.seq <= entered[_group(call)] or not call.name.startswith(_NEEDS_ALL)
         for call in _oldest_unfinished(worker)

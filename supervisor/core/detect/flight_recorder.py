@@ -8,6 +8,8 @@ from enum import StrEnum
 from contract.messages import Message
 from contract.protocol.evidence import Collective, WorkerEvidence
 
+_POINT_TO_POINT = frozenset({"send", "recv"})
+
 
 class Fault(StrEnum):
     """What is wrong with a collective."""
@@ -106,7 +108,8 @@ def _mismatch(name: str, calls: Mapping[int, Mapping[int, Collective]]) -> Findi
     common = set.intersection(*(set(mine) for mine in calls.values()))
     for seq in sorted(common):
         kinds = {rank: call_of(mine[seq]) for rank, mine in calls.items()}
-        if len(set(kinds.values())) == 1 or all(mine[seq].done for mine in calls.values()):
+        paired = set(kinds.values()) <= _POINT_TO_POINT
+        if paired or len(set(kinds.values())) == 1 or all(mine[seq].done for mine in calls.values()):
             continue
         usual, count = Counter(kinds.values()).most_common(1)[0]
         odd = tuple(sorted(rank for rank, kind in kinds.items() if kind != usual))
