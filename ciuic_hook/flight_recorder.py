@@ -12,7 +12,7 @@ import re
 import threading
 from typing import Any
 
-from ciuic_hook.adapters import _point_to_point
+from ciuic_hook import _point_to_point
 from ciuic_hook.log import attempt
 
 _WAKE, _FLIGHT = ".wake", ".flight"

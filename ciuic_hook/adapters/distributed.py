@@ -52,8 +52,7 @@ def _prepare_recorder() -> None:
 
 def _offer_recorder(c10d: Any) -> None:
     """Mismatched collectives are proved by it. Unlike NCCL, Gloo cannot be asked from outside."""
-    from ciuic_hook import flight_recorder, rank
-    from ciuic_hook.adapters import _point_to_point
+    from ciuic_hook import _point_to_point, flight_recorder, rank
 
     current = rank.current()
     if current is not None and c10d.get_world_size() > 1:
