@@ -64,8 +64,10 @@ def _switch_on(page: str, version: str) -> None:
     """Before the first process group. torch aborts if it cannot make NCCL's pipe, so only a rank may name its place."""
     release = tuple(int(number) for number in re.findall(r"\d+", version)[:2])
     size = next(filter(None, map(os.environ.get, _SIZES)), "256")
-    for name in _SIZES if release < (2, 11) else _SIZES[:1]:  # later ones warn of the old name
+    for name in _SIZES:
         os.environ.setdefault(name, size)
+    if release >= (2, 11):  # these warn of the old name
+        del os.environ[_SIZES[1]]
     folder = os.path.dirname(page)
     dump = "TORCH_NCCL_DEBUG_INFO_TEMP_FILE" if release < (2, 8) else "TORCH_FR_DUMP_TEMP_FILE"
     named = (os.environ.get(name, page) for name in (*_DUMPS, _PIPE))

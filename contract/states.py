@@ -83,6 +83,7 @@ class Cause(StrEnum):
     CANCELLED = "cancelled"
     SIGNAL = "signal"
     HANG = "hang"
+    EARLY_EXIT = "early-exit"
     UNEXPLAINED = "unexplained"
     NONE = "none"
 

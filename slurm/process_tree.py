@@ -5,10 +5,11 @@ import os
 import signal
 import time
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 _EXIT_STATUS = 49  # index of field 52 among the fields that follow the name
+_TICKS = os.sysconf("SC_CLK_TCK")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,6 +25,7 @@ class Process:
     threads: int = 1
     started: int = 0
     status: int = 0  # of a zombie, as from waitpid; 0 also where it may not be read
+    cpu_s: float = field(default=0.0, compare=False)
 
     @property
     def alive(self) -> bool:
@@ -32,7 +34,7 @@ class Process:
 
     @property
     def age_s(self) -> float:
-        return time.clock_gettime(time.CLOCK_BOOTTIME) - self.started / os.sysconf("SC_CLK_TCK")
+        return time.clock_gettime(time.CLOCK_BOOTTIME) - self.started / _TICKS
 
 
 Table = Mapping[int, Process]
@@ -53,6 +55,7 @@ def read_process(pid: int) -> Process | None:
         state=fields[0],
         threads=int(fields[17]),
         started=int(fields[19]),
+        cpu_s=(int(fields[11]) + int(fields[12])) / _TICKS,
         status=int(fields[_EXIT_STATUS]) if len(fields) > _EXIT_STATUS else 0,
     )
 

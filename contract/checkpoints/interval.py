@@ -9,7 +9,7 @@ from contract.snapshots.records import Tier
 from contract.states import Cause
 
 # Ends that save first: they lose nothing that a shorter interval would have kept.
-_SAVED_FIRST = frozenset({Cause.TIME_LIMIT, Cause.PREEMPTED, Cause.CANCELLED})
+_SAVED_FIRST = frozenset({Cause.TIME_LIMIT, Cause.PREEMPTED, Cause.CANCELLED, Cause.EARLY_EXIT})
 
 
 def best_interval(mtbf: float, stall: float) -> float:

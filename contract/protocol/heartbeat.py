@@ -15,6 +15,7 @@ from typing import Any
 
 from contract.messages import restore_codes, with_codes
 from contract.protocol._non_finite import NonFinite
+from contract.protocol._training import Training
 from contract.protocol.gpu_health import FaultKind, GpuFault
 from contract.states import AgentPhase, Phase, Source
 
@@ -106,14 +107,17 @@ class Beat:
     capabilities: tuple[str, ...] = ()  # that all of `workers` have reported
     parked: tuple[int, ...] = ()
     """Ready for a warm restart: the number of ranks here, and their world size. Empty if no process is left."""
+    training: Training | None = None  # of a custom script
 
 
 def encode(beat: Beat) -> bytes:
     """SIZE bytes. Health and notes are left out when they do not fit, then the workers' details: progress and GPU faults fit."""
     value = asdict(beat)
-    for key in ("gpu_faults", "signal", "non_finite", "capabilities", "parked"):
+    for key in ("gpu_faults", "signal", "non_finite", "capabilities", "parked", "training"):
         if not value[key]:
             del value[key]
+    if beat.training is not None:
+        value["training"] = beat.training.compact()
     if not beat.launched:
         del value["launched"], value["world_size"]
     if beat.output_idle_s is None:
@@ -156,6 +160,10 @@ def _shortened(value: dict[str, Any]) -> bytes:
             del worker["spent"], worker["busy"], worker["quiet_s"]  # every reader has defaults for these
             worker.pop("stopped_process", None)
             worker["loss"] = worker["loss"] and float(f"{worker['loss']:.5g}")
+            worker["idle_s"], worker["exit_age_s"] = (
+                round(worker["idle_s"], 1),
+                round(worker["exit_age_s"], 1),
+            )
         body = json.dumps({"version": 1, **value}, separators=(",", ":")).encode()
     if len(body) > SIZE - _HEADER:
         for worker in [worker for worker in value["workers"] if "stopped_s" in worker][1:]:
@@ -245,6 +253,7 @@ def _beat(value: dict[str, Any]) -> Beat:
         non_finite=NonFinite.of(value["non_finite"]) if "non_finite" in value else None,
         capabilities=tuple(value.get("capabilities", ())),
         parked=tuple(value.get("parked", ())),
+        training=Training.of(value["training"]) if "training" in value else None,
     )
 
 

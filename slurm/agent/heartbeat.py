@@ -8,6 +8,7 @@ from pathlib import Path
 from contract.messages import Message
 from contract.messages.compose import clip
 from contract.protocol._non_finite import NonFinite
+from contract.protocol._training import Training
 from contract.protocol.gpu_health import GpuFault
 from contract.protocol.heartbeat import Beat, BeatFile, WorkerBeat
 from contract.states import AgentPhase
@@ -28,6 +29,7 @@ class Report:
     non_finite: NonFinite | None = None
     capabilities: tuple[str, ...] = ()
     parked: tuple[int, ...] = ()
+    training: Training | None = None
 
 
 @dataclass(kw_only=True)
@@ -98,6 +100,7 @@ class Reporter:
             non_finite=report.non_finite,
             capabilities=report.capabilities,
             parked=report.parked,
+            training=report.training,
         )
         self.write(report.workers, usual, now)
 

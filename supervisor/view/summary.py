@@ -56,7 +56,11 @@ def recommendation(view: RunView, ciuic: str) -> str:
     elif stall := view.stall:
         return Message("stall.advice", ciuic=ciuic, run=view.run, setting=stall["setting"])
     elif view.trouble == VerdictKind.SILENT:
-        return label("fix", Cause.SILENCE)
+        return (
+            Message("completion.fix_lingering")
+            if view.verdict.limits.get("lingers")
+            else label("fix", Cause.SILENCE)
+        )
     else:
         return _next_step(view, _manual_step(view), ciuic)
     return Message(code, ciuic=ciuic, run=view.run)

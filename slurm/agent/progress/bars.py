@@ -93,6 +93,10 @@ class TrainingBar:
         return None if self._bar is None else self._earlier + self._bar.done
 
     @property
+    def _total(self) -> int:
+        return 0 if self._bar is None else self._earlier + self._bar.total
+
+    @property
     def full(self) -> bool:
         return self._bar is not None and self._bar.full
 

@@ -1,7 +1,7 @@
 """Step and loss from a program's output: Trainer's and Megatron's lines, tqdm bars, or the user's pattern."""
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 
 from slurm.agent.progress.bars import NUMBER, TrainingBar, read_bar
 
@@ -28,6 +28,8 @@ class LogMark:
     step: int | None = None
     loss: float | None = None
     finished: bool = False
+    total: int = field(default=0, compare=False)  # the step at which the training is to end
+    guessed: bool = field(default=False, compare=False)  # by a bar, which may be left early on purpose
 
 
 class LogProgress:
@@ -60,7 +62,7 @@ class LogProgress:
         bar = read_bar(text) if "%|" in text else None
         if bar is None or (self._numbered and not bar.named) or not self._bar.take(bar):
             return None
-        return LogMark(self._bar.step, bar.loss, finished=bar.full)
+        return self._at_bar(bar.loss)
 
     def _by_megatron(self, text: str) -> LogMark | None:
         step = _MEGATRON_STEP.search(text)
@@ -68,7 +70,12 @@ class LogProgress:
             return None
         self._numbered = True
         loss = _MEGATRON_LOSS.search(text)
-        return LogMark(int(step[1]), float(loss[1]) if loss else None, finished=int(step[1]) >= int(step[2]))
+        return LogMark(
+            int(step[1]),
+            float(loss[1]) if loss else None,
+            finished=int(step[1]) >= int(step[2]),
+            total=int(step[2]),
+        )
 
     def _by_trainer(self, text: str) -> LogMark | None:
         if "{" not in text:
@@ -83,16 +90,21 @@ class LogProgress:
         step = _TRAINER_STEP.search(text)
         if step is not None:
             self._numbered = True
-            return LogMark(int(step[1]), float(loss[1]), finished=step[1] == step[2])
+            return LogMark(int(step[1]), float(loss[1]), finished=step[1] == step[2], total=int(step[2] or 0))
         self._bar.confirm()
-        return LogMark(self._bar.step, float(loss[1]), finished=self._bar.full)
+        return self._at_bar(float(loss[1]))
+
+    def _at_bar(self, loss: float | None) -> LogMark:
+        bar = self._bar
+        return LogMark(bar.step, loss, finished=bar.full, total=bar._total, guessed=True)  # noqa: SLF001
 
 
 def _merged(first: LogMark | None, later: LogMark | None) -> LogMark | None:
     if first is None or later is None:
         return first or later
     step = first.step if later.step is None else later.step
-    return LogMark(step, first.loss if later.loss is None else later.loss, later.finished)
+    loss = first.loss if later.loss is None else later.loss
+    return replace(later if later.total else first, step=step, loss=loss, finished=later.finished)
 
 
 def _by_pattern(pattern: re.Pattern[str], text: str) -> LogMark | None:
@@ -102,7 +114,12 @@ def _by_pattern(pattern: re.Pattern[str], text: str) -> LogMark | None:
     groups = found.groupdict()
     step, loss = _number(groups.get("step")), _number(groups.get("loss"))
     whole = int(step) if step is not None and 0 <= step < _LARGEST_STEP else None
-    return None if whole is None and loss is None else LogMark(whole, loss)
+    total = _number(groups.get("total")) or 0
+    return (
+        None
+        if whole is None and loss is None
+        else LogMark(whole, loss, total=int(total) if 0 < total < _LARGEST_STEP else 0)
+    )
 
 
 def _number(text: str | None) -> float | None:

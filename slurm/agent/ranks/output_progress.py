@@ -10,6 +10,7 @@ from slurm.agent.containment import contained
 from slurm.agent.progress._numbers import Numbers, numbers_in
 from slurm.agent.progress.log_lines import LogMark, LogProgress
 from slurm.agent.ranks._numerics import NumericsTracker
+from slurm.agent.ranks._training import LoggedTraining
 from slurm.agent.workers.worker import Logged, Watched
 
 EXACT = frozenset({Source.PROGRAM, Source.FRAMEWORK})
@@ -32,12 +33,12 @@ class OutputProgress:
         ] = {}  # by stream: the unfinished line, and whether it is redrawn
         self._needed = True
         self._final = False
+        self.training: LoggedTraining | None = LoggedTraining()  # None once the ranks report a total
 
     def feed(self, stream: int, data: bytes) -> None:
         """Take raw output. A progress bar ends no line, so an unfinished one after a carriage return counts."""
         self.written_at = self._now
-        if not self._needed and self._numerics.watched:
-            self._tails.pop(stream, None)  # or its old step would be read once the ranks have exited
+        if not self._needed and self._numerics.watched and self.training is None:
             return
         tail, redrawn = self._tails.get(stream, (b"", False))
         *pieces, tail = _BREAK.split(tail + data)
@@ -59,6 +60,8 @@ class OutputProgress:
         """Give the newest mark to the lowest rank, unless some rank knows better."""
         ordered = sorted(workers, key=lambda worker: worker.rank)
         exact = next((worker for worker in ordered if worker.source in EXACT and worker.reading.step), None)
+        if exact is None and not self._needed:
+            self._tails.clear()  # or their old step would be read once the ranks have exited
         self._needed = exact is None
         if exact is not None:
             self._logged, self._step, page = None, exact.reading.step, exact.reading
@@ -72,8 +75,11 @@ class OutputProgress:
         """Take one line, or one drawing of a bar."""
         mark, readable = None, False
         with contained("progress in the output"):
-            mark, readable = self._progress.read(text) if self._needed else None, True
-            mark = self._read_numbers(text, mark)
+            found = self._progress.read(text) if self._needed or self.training else None
+            if self.training is not None:
+                self.training.take(text, found)
+            mark, readable = found if self._needed else None, True
+            mark = self._read_numbers(text, mark) if self._needed or not self._numerics.watched else None
         if not readable and self._logged:  # it may have been a step, so the silence is no hang
             self._logged = replace(self._logged, at=self._now)
         if mark is None:

@@ -10,6 +10,7 @@ from slurm.agent.workers.activity import Effort
 from slurm.process_tree import Process, Table, current, descendants, read_process
 
 _STOPPED = frozenset("Tt")
+_BUSY_CORES = 0.5
 
 
 class Survey:
@@ -22,11 +23,18 @@ class Survey:
         self._programs: dict[int, Program] | None = None
         self._stopped_at: dict[tuple[int, int], float] = {}
         self._efforts: dict[int, Effort] = {}
+        self._busy_at: dict[int, float] = {}
 
     def refresh(self, now: float, every_s: float) -> None:
         """Read the table if it is older than this."""
         if now - self._read_at >= every_s:
+            before, least_s = self.table, _BUSY_CORES * max(1.0, now - self._read_at)
             self.table, self._read_at, self._programs = self._read(), now, None
+            self._busy_at = {pid: at for pid, at in self._busy_at.items() if pid in before} | {
+                pid: now
+                for pid, process in self.table.items()
+                if process.cpu_s - (before[pid].cpu_s if pid in before else 0.0) >= least_s
+            }
         stopped = [
             (process.pid, process.started)
             for process in self.table.values()
@@ -44,6 +52,11 @@ class Survey:
         """The process and its descendants."""
         own = self.table.get(pid) or read_process(pid)
         return [own, *descendants(self.table, [pid])] if own else []
+
+    def _others_idle_s(self, ranks: Collection[int], now: float) -> float | None:
+        """Seconds since another process has computed, such as a server that the ranks wait for."""
+        busy = (at for pid, at in self._busy_at.items() if pid not in ranks)
+        return min((round(now - at, 1) for at in busy), default=None)
 
     def blink(self) -> None:
         """The agent has not run for a while, and the job may have been suspended with it."""

@@ -11,12 +11,14 @@ from contract.config import RunConfig
 from contract.masking import mask_lines
 from contract.messages import Message
 from contract.protocol._non_finite import alerts_only
+from contract.protocol._training import Training
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import Beat
 from contract.states import ExitCode, Source
 from slurm.agent.containment import contained
 from slurm.agent.heartbeat import Report
 from slurm.agent.ranks._numerics import NumericsTracker
+from slurm.agent.ranks._training import LoggedTraining, RemoteWork, TrainingWatch
 from slurm.agent.ranks.causes import UNSAVED, WELL, Settled, settle, wrapped_code
 from slurm.agent.ranks.command_exit import CommandExit, Judgement, peer_codes
 from slurm.agent.ranks.discovery import (
@@ -75,8 +77,7 @@ class ScriptWatch:
         self.survey = Survey(lambda: processes.table(crew.server, steps=batch is not None))
         self._transcript = Transcript()
         once = config.job.launch_mode == "once"
-        recorder = None if once else launch.pages / f"{launch.node}-0"
-        self.tracker = RankTracker(self._transcript, launch.pages, launch.node, recorder)
+        self.tracker = RankTracker(self._transcript, launch.pages, launch.node, None)
         self._command_exit = CommandExit(self._transcript, self.tracker, batch, launch, once=once)
         self.numerics, self._stops_on_nan = NumericsTracker(), not alerts_only(config)
         self._output = OutputProgress(config.monitor.log_pattern, now, self.numerics)
@@ -86,6 +87,9 @@ class ScriptWatch:
         self._taken: set[int] = set()
         self._searched = self.survey.table
         self._furthest = (0, Source.PROCESS)
+        self._training = TrainingWatch(self._output.training or LoggedTraining())
+        self.remote = RemoteWork(now)
+        self.training = Training(live=True)
 
     def add_command(self, worker: Worker, environment: Mapping[str, str]) -> None:
         worker.source, worker.stand_in = Source.PROCESS, self.launched
@@ -161,6 +165,7 @@ class ScriptWatch:
             output_idle_s=round(now - written_at, 3) if self.commands else None,
             non_finite=self.numerics.finding,
             capabilities=_capabilities(self.workers),
+            training=self.training,
         )
 
     # -- one turn ----------------------------------------------------------------------------------------------
@@ -191,10 +196,13 @@ class ScriptWatch:
             self._take_command_exit(now)
         finished = not self.launched and any(item.code == ExitCode.FINISHED for item in self.exits)
         self._fail_on_nan(now, finished=finished)
+        news |= self.outcome is None and bool(self._follow_training(now))
         return news or before != [worker.pid for worker in self.workers]
 
     def finish(self, code: int, now: float) -> None:
         """The command has ended well, or is to be ended after a save request."""
+        self._read_batch_output()
+        self._follow_training(now, ended=True)
         self.outcome = code
         step, source = self._furthest
         if source in EXACT:  # a bar is drawn only now and then, so its last step may be an earlier one
@@ -228,6 +236,45 @@ class ScriptWatch:
             self._output.read(line)
         log.own_files, self._batch.flooding = self._batch.files, log.limit.flooding
         self._output.read(self._batch.unfinished)
+
+    @contained("the training's progress")
+    def _follow_training(self, now: float, *, ended: bool = False) -> bool:
+        """True if it has just stopped being live. `ended`: the command is over."""
+        if self.launched:
+            ranks = sorted(
+                [*self.tracker.past.values(), *self.tracker.ranks.values()], key=lambda rank: rank.seen_at
+            )
+            pairs = [(rank.worker, rank.record) for rank in ranks if rank.trains or rank.record is None]
+        else:
+            pairs = [(worker, self.record_of(worker)) for worker in self.commands]
+        running = [(one, record) for one, record in pairs if one.alive and not self.is_gone(one)]
+        trains = [record for _, record in running if record and not (record.managed or record.finished)]
+        live = not ended and bool(trains or self.unsettled or any(one.alive for one in self.commands))
+        if (
+            self.training.live and not live
+        ):  # a rank may have written its record and exited since this turn began
+            fresh = {
+                record.pid: record for record in read_records(str(self._launch.pages), self._launch.node)
+            }
+            pairs = [(worker, record and fresh.get(record.pid, record)) for worker, record in pairs]
+            self._records = {rank: fresh.get(record.pid, record) for rank, record in self._records.items()}
+        for worker, record in running:  # from its first optimizer step on, its waits are the usual ones
+            worker.stepped |= record is not None and record.stepped and record.source is Source.ACTIVITY
+        self._training.take(pairs)
+        if self._training.has_total:
+            self._output.training = None
+        self.remote.take(self.survey.table)
+        before, self.training = (
+            self.training,
+            replace(
+                self._training.state(running),
+                live=live,
+                abandoned=len(trains) if ended else 0,
+                remote=not live and bool(self.commands) and not pairs and self.remote.did_the_work(now),
+                others_idle_s=self.survey._others_idle_s({one.process for one, _ in running}, now),  # noqa: SLF001
+            ),
+        )
+        return before.live and not live
 
     def _find_ranks(self, now: float) -> None:
         records = read_records(str(self._launch.pages), self._launch.node)

@@ -10,6 +10,8 @@ from contract.data import staged
 from slurm.agent.workers.environment import NCCL_LOGGING, Placement
 
 _THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS")
+_SIZES = ("TORCH_NCCL_TRACE_BUFFER_SIZE", "TORCH_FR_BUFFER_SIZE")
+_DUMP_PATHS = ("TORCH_NCCL_DEBUG_INFO_PIPE_FILE", "TORCH_FR_DUMP_TEMP_FILE")
 _OF_A_RANK = ("LOCAL_RANK", "LOCAL_WORLD_SIZE", "LOCAL_SIZE")
 
 
@@ -19,7 +21,10 @@ def for_rank(job: Job, worker: Mapping[str, str], place: Placement, members: Seq
     Lightning takes its cluster environment from TORCHELASTIC_RUN_ID if that is set, and otherwise from SLURM_*.
     """
     own = {"TORCHELASTIC_RUN_ID": Path(place.run_dir).name}
-    return {**worker, **_unless_set(job, own | _node_variables(job, worker, place, members))}
+    return {
+        **_with_recorder(job, worker),
+        **_unless_set(job, own | _node_variables(job, worker, place, members)),
+    }
 
 
 def for_node(
@@ -27,7 +32,11 @@ def for_node(
 ) -> dict[str, str]:
     """For a launcher: as for a single rank per node, without a local rank or our limits on threads."""
     limits = [name for name in _THREADS if name not in agent and name not in job.environment]
-    kept = {name: value for name, value in worker.items() if name not in {*_OF_A_RANK, *limits}}
+    kept = {
+        name: value
+        for name, value in _with_recorder(job, worker).items()
+        if name not in {*_OF_A_RANK, *limits}
+    }
     defaults = launcher_variables(job, place.node_rank, place.master, place.port)
     if job.nodes > 1 and launcher_of(job) is None:  # a program that may call torchrun
         defaults = {
@@ -59,7 +68,20 @@ def for_once(
         ours["CIUIC_NODE"] = place.node
         ours |= {} if config.monitor.hook else {"CIUIC_PAGE": place.page}
     ours |= {name: base[name] for name in (staged.VARIABLE,) if name in base}
-    return NCCL_LOGGING | kept | config.job.environment_on(kept) | ours
+    return NCCL_LOGGING | _recorder_sizes(kept | config.job.environment_on(kept)) | ours
+
+
+def _with_recorder(job: Job, worker: Mapping[str, str]) -> dict[str, str]:
+    """Without our paths for NCCL's dumps: the hook names them in each rank, which may see other directories."""
+    ours = {name for name in _DUMP_PATHS if name in worker}
+    kept = {name: value for name, value in worker.items() if name not in ours}
+    return _recorder_sizes(kept | {name: job.environment[name] for name in ours & set(job.environment)})
+
+
+def _recorder_sizes(variables: dict[str, str]) -> dict[str, str]:
+    """Torch reads the size under one name up to 2.7, and under the other since."""
+    size = next(filter(None, map(variables.get, _SIZES)), "256")
+    return dict.fromkeys(_SIZES, size) | variables
 
 
 def _unless_set(job: Job, variables: Mapping[str, str]) -> dict[str, str]:

@@ -38,6 +38,8 @@ from slurm.agent.workers.setup_lines import with_setup
 from slurm.agent.workers.worker import Watched, new_worker
 from slurm.agent.workers.workload import Outlook, Workload
 from slurm.process_tree import read_process
+from slurm.sbatch._commands import starts_work_through_ssh
+from slurm.sbatch.stored import read_script
 
 
 class CustomScript(Workload):
@@ -119,6 +121,10 @@ class CustomScript(Workload):
         if warm is None and job.launch_mode == "once" and not leads:
             return
         self._record_code(launch)
+        with contained("the search for ssh"):
+            self._watch.remote.in_script = bool(job.script) and starts_work_through_ssh(
+                read_script(self._run)
+            )
         resume = prepare_resume(self._run, self._config, self._attempt, generation)
         if not self._me.local:
             counted = restart_variables(self._run, (self._attempt, generation))
@@ -301,7 +307,9 @@ class CustomScript(Workload):
 
     def wind_up(self, code: int) -> None:
         super().wind_up(code)
-        self._keeper.end(completed=code == ExitCode.FINISHED)
+        training = self._watch.training if self._watch else None
+        doubtful = training is not None and not training.finished and (training.total or training.abandoned)
+        self._keeper.end(completed=code == ExitCode.FINISHED and not doubtful)
 
     def clear(self) -> None:
         if self._watch is not None:

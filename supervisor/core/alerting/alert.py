@@ -18,6 +18,7 @@ from supervisor.core.messages.failures import sentence
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.legacy import translate
 from supervisor.core.messages.truncate import cut, one_line, truncation_note
+from supervisor.core.model._capabilities import Capability, presumed
 from supervisor.diagnose.live import known_entry
 
 LINE_BYTES = 800  # so that the last line, where the evidence is, still fits
@@ -63,13 +64,16 @@ def description(failure: Judged) -> str:
 def _verifiable(config: RunConfig, failure: Judged) -> bool:
     """Whether `ciuic checkpoints --verify` may explain it: only our trainer's checkpoints have checksums."""
     intact = failure.entry in {"checkpoint-shape", "checkpoint-not-understood"}
-    return failure.cause == Cause.CHECKPOINT and not (intact or config.job.command)
+    return failure.cause == Cause.CHECKPOINT and not intact and Capability.RESUME_RECORD in presumed(config)
 
 
 def advice(failure: Judged, language: str = "en") -> str:
     """The catalogue's likely fix for what was recognised, else the one for its class."""
     if failure.limits.get("mismatch"):
         return localize(Message("stall.fix_mismatch"), language)
+    for key, code in (("exited", "completion.fix_rank_exited"), ("lingers", "completion.fix_lingering")):
+        if failure.limits.get(key):
+            return localize(Message(code), language)
     if KEY in failure.limits:
         return localize(Message(failure.limits.get("advice", "numerics.fix_failure")), language)
     if failure.cause == Cause.HANG and (setting := failure.limits.get("setting")):

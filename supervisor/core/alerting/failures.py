@@ -26,7 +26,7 @@ from supervisor.core.model.snapshots import distrust
 from supervisor.core.model.status import failed_step
 from supervisor.core.model.verdict import Stop, Suspect
 
-_PLANNED = frozenset({Cause.TIME_LIMIT, Cause.PREEMPTED})
+_PLANNED = frozenset({Cause.TIME_LIMIT, Cause.PREEMPTED, Cause.EARLY_EXIT})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -168,18 +168,22 @@ def recovered(history: History, found: Recovered) -> AlertQueued:
     )
 
 
-def completed(history: History, step: int, now: float, caveat: str = "") -> AlertQueued:
-    """The target is reached."""
+def completed(
+    history: History, step: int, now: float, caveat: str = "", *, doubtful: bool = False
+) -> AlertQueued:
+    """The target is reached, or if `doubtful`, the program has exited with 0 and may not have finished."""
     faults, seconds = len(history.faults), max(0.0, now - history.created_at)
     code = "alert.completed" if step > 0 or steps_recorded(history) else "alert.completed_unreported"
     return build_alert(
         history,
         key="completed",
         place=f"s{step}",
-        severity="info",
+        severity="warning" if doubtful else "info",
         answers=_awaited(history),
-        title=Message("alert.completed_title"),
-        lines=[Message(code, step=step, time=duration(seconds), count=faults), caveat],
+        title=Message("completion.doubtful_title" if doubtful else "alert.completed_title"),
+        lines=[caveat]
+        if doubtful
+        else [Message(code, step=step, time=duration(seconds), count=faults), caveat],
     )
 
 

@@ -28,7 +28,9 @@ def noticed(history: History, notice: Notice) -> AlertQueued:
         key=notice.key,
         place=f"s{seen.step}",
         severity="warning",
-        title=label("cause", seen.cause),
+        title=Message("completion.lingering_title")
+        if seen.limits.get("lingers")
+        else label("cause", seen.cause),
         lines=[
             description(seen),
             "" if seen.verdict == VerdictKind.SILENT else Message("alert.training_continues"),

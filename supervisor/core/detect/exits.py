@@ -7,6 +7,7 @@ from contract.messages.compose import aside
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import WorkerBeat
 from contract.states import Cause, ExitCode, JobState, Phase, Source, VerdictKind
+from supervisor.core.detect._completion import checked
 from supervisor.core.detect._non_finite import explained
 from supervisor.core.detect.causes import End, explain, explain_roughly, from_outside
 from supervisor.core.detect.interruptions import job_terminated, why_saved
@@ -71,7 +72,8 @@ def judge_ends(look: Look) -> Verdict | None:
         if _in_grace_time(look, failed) or _told_to_end(look, failed) or _killed_with_the_job(look, failed):
             return None
         return None if _unsettled(look, failed) else _crashed(look, failed)
-    return _command_ended(look, found) if look.launched else _workers_ended(look, found)
+    verdict = _command_ended(look, found) if look.launched else _workers_ended(look, found)
+    return verdict and checked(look, verdict)
 
 
 def _workers_ended(look: Look, found: tuple[End, ...]) -> Verdict | None:

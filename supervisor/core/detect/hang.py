@@ -3,9 +3,11 @@
 from dataclasses import dataclass, replace
 
 from contract.messages import Message, join
+from contract.protocol._training import Training
 from contract.protocol.heartbeat import WorkerBeat
 from contract.states import Cause, Phase, Source, VerdictKind
 from supervisor.core.detect.stall import (
+    _MARGIN,
     Deadline,
     deadline,
     stall_evidence,
@@ -30,14 +32,17 @@ from supervisor.core.detect.timeouts import (
     longer_if_busy,
     patient_limit,
     standstill,
+    usual_of,
 )
 from supervisor.core.messages.labels import label
+from supervisor.core.model._training import training_of
 from supervisor.core.model.context import Look, is_training, output_idle_s, position
 from supervisor.core.model.observation import NodeSeen
 from supervisor.core.model.signals import has_signal, is_stopped, knows_step, witnesses
 from supervisor.core.model.verdict import Verdict
 
 _STOPPED = frozenset({"T", "t"})
+_LONGER = 4.0  # a program that works may take so much longer than it ever has
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,6 +52,8 @@ class Standstill:
     `worker` is the rank whose idle time counts. `still_s` leaves out the time in which a save moved data.
     `timeout` makes it a hang if there is no grace period. `stall` makes it a stall, which is learned under the
     phase `learned_as`; None where none is reported. `inferred`: the timeout is patient, and needs no grace period.
+    `learned`: the limit from which the grace period runs all the same, since the hook sees whether the program works.
+    `waiting`: all ranks wait for each other.
     """
 
     suspects: list[Placed]
@@ -58,6 +65,8 @@ class Standstill:
     stall: Limit | None
     learned_as: Phase
     inferred: bool = False
+    learned: Limit | None = None
+    waiting: bool = False
 
 
 def judge_hang(look: Look) -> Verdict | None:
@@ -66,7 +75,9 @@ def judge_hang(look: Look) -> Verdict | None:
     if found is None:
         return None
     first = found.stall or found.timeout
-    if found.still_s <= first.seconds and found.idle_s <= found.timeout.ceiling_s:
+    stall = look.history.open_stall  # only progress ends it: our own dump moves bytes
+    lasts = found.stall is not None and stall is not None and found.idle_s >= stall.seen.limits["stalled_s"]
+    if found.still_s <= first.seconds and found.idle_s <= found.timeout.ceiling_s and not lasts:
         return None
     if any(_may_explain(seen, found.worker, look.config.monitor.beat_s) for seen in _present(look)):
         return None  # the rules for nodes decide as soon as its silence is long enough, or its beat is back
@@ -79,9 +90,16 @@ def judge_hang(look: Look) -> Verdict | None:
 def _judge_stall(look: Look, found: Standstill, limit: Limit) -> Verdict | None:
     """Reporting a stall ends nothing, so unlike a hang it needs only one observation."""
     watched_s = look.observation.watched_s
-    end = Deadline(limit=found.timeout) if found.inferred else deadline(look, found.worker, limit)
-    overdue = found.still_s > end.limit.seconds or found.idle_s > end.limit.ceiling_s
-    if overdue and watched_s > (end.limit if found.inferred else limit).seconds:
+    patient = found.inferred and found.learned is None
+    if found.learned is not None:
+        end = deadline(
+            look, replace(found.worker, idle_s=found.idle_s), found.learned, _other_signs(look, found)
+        )
+    else:
+        end = Deadline(limit=found.timeout) if patient else deadline(look, found.worker, limit)
+    still_s = found.still_s if found.learned is None else found.idle_s
+    overdue = still_s > end.limit.seconds or found.idle_s > end.limit.ceiling_s
+    if overdue and watched_s > (end.limit if patient else limit).seconds:
         return _hung(look, found, end.limit)
     evidence = stall_evidence(look.history)
     if evidence and evidence.mismatch and watched_s > limit.seconds:
@@ -140,13 +158,22 @@ def _inferred(look: Look, live: tuple[Placed, ...]) -> Standstill:
     phases_known = all(map(knows_phase, workers))
     if not phases_known:
         limit = longer_if_busy(limit, workers)
-    idle_s = min(item.idle_s for item in workers)
-    signs = [item.quiet_s for item in workers] + [None if phases_known else output_idle_s(look.observation)]
+    idle_s, training = min(item.idle_s for item in workers), training_of(look.observation) or Training()
+    logs = not (phases_known or training.in_collective)
+    signs = [item.quiet_s for item in workers] + [output_idle_s(look.observation) if logs else None]
     behind = _behind(live) if phases_known else list(live)
     suspects = _suspects(
         behind, all_are=len(behind) == len(live), waits_spin=look.config.job.gpus_per_node > 0
     )
     stall, phase = _inferred_stall(look, workers, limit)
+    learned = _learned(look, workers, training, limit, stall, phase)
+    if learned is not None:
+        stall, limit = learned, replace(limit, ceiling_s=learned.ceiling_s)
+    elif stall is not None and stall.seconds >= limit.seconds:
+        stall = None
+    waiting = training.in_collective and training.waiting >= len(workers) and look.config.monitor.grace_s > 0
+    if waiting and (early := _early(look, stall or limit)).seconds < limit.seconds:
+        stall = early
     return Standstill(
         suspects=suspects[:MOST_SUSPECTS],
         worker=min((item for _, item in suspects), key=lambda item: item.idle_s),
@@ -154,10 +181,70 @@ def _inferred(look: Look, live: tuple[Placed, ...]) -> Standstill:
         idle_s=idle_s,
         still_s=min(seconds for seconds in (idle_s, *signs) if seconds is not None),
         timeout=limit,
-        stall=stall if stall and stall.seconds < limit.seconds else None,
+        stall=stall,
         learned_as=phase,
         inferred=True,
+        learned=learned,
+        waiting=waiting,
     )
+
+
+def _learned(
+    look: Look,
+    workers: list[WorkerBeat],
+    training: Training,
+    timeout: Limit,
+    stall: Limit | None,
+    phase: Phase,
+) -> Limit | None:
+    """The stall limit of a program in which the hook sees optimizer steps, unless the user has set its timeout."""
+    monitor, usual = look.config.monitor, usual_without_stalls(look)
+    unset = all(
+        map(
+            monitor.is_default,
+            ("step_s", "save_s", "evaluate_s") if phase is Phase.UNKNOWN else [timeout.setting],
+        )
+    )
+    # A restart that loses the whole training needs more than silence.
+    loses_all = look.history.resume_method == "none" and not training.in_collective
+    if (
+        stall is None
+        or not training.stepping
+        or not unset
+        or loses_all
+        or not all(map(look.first_step_done, workers))
+    ):
+        return None
+    longest = max((*look.observation.usual.values(), *look.history.longest_stalls.values(), 0.0))
+    ceiling_s = max(timeout.ceiling_s, _LONGER * longest)
+    if phase is Phase.UNKNOWN and usual:
+        known = max(usual_of(Phase.FORWARD, usual) or 0.0, usual.get(phase.word, 0.0))
+        first = replace(
+            timeout, seconds=max(monitor.hang_floor_s, monitor.hang_factor * known), usual_s=known, busy=False
+        )
+        stall = with_learned_stalls(look, replace(first, ceiling_s=ceiling_s), phase)
+    elif stall.usual_s is None:
+        return None
+    seconds = min(
+        ceiling_s, max(stall.seconds, _MARGIN * (usual_of(phase, look.history.longest_stalls) or 0.0))
+    )
+    return replace(stall, seconds=seconds, ceiling_s=ceiling_s, ceiling_setting=timeout.ceiling_setting)
+
+
+def _early(look: Look, limit: Limit) -> Limit:
+    """Ranks that all wait are examined at once, since a deadlock can be proved. Each false alarm doubles the time."""
+    harmless = sum(bool(item.over and item.seen.limits.get("waiting")) for item in look.history.stalls)
+    return replace(
+        limit, seconds=min(limit.seconds, look.config.monitor.hang_floor_s * 2 ** min(harmless, 16))
+    )
+
+
+def _other_signs(look: Look, found: Standstill) -> float | None:
+    """Seconds since another process of the job has computed, or since output if that is the only sign of a phase."""
+    training = training_of(look.observation) or Training()
+    logs = found.learned_as is Phase.UNKNOWN and not training.in_collective
+    signs = (training.others_idle_s, output_idle_s(look.observation) if logs else None)
+    return min((seconds for seconds in signs if seconds is not None), default=None)
 
 
 def _inferred_stall(look: Look, workers: list[WorkerBeat], timeout: Limit) -> tuple[Limit | None, Phase]:
@@ -272,6 +359,7 @@ def _stalled(look: Look, found: Standstill, limit: Limit, end: Deadline) -> Verd
             "starting": not look.first_step_done(found.worker),
             "learned_as": found.learned_as.word,
             "usual": dict(look.observation.usual),
+            **({"waiting": True} if found.waiting else {}),
         },
     )
 

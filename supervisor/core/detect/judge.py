@@ -9,6 +9,7 @@ from contract.journaling.history import History
 from contract.messages import Message, join
 from contract.messages.compose import aside, because
 from contract.states import Cause, JobState, VerdictKind
+from supervisor.core.detect._completion import with_exited_rank, with_total
 from supervisor.core.detect._non_finite import judge_non_finite, qualified
 from supervisor.core.detect._warm import judge_warm_start
 from supervisor.core.detect.divergence import judge_numbers
@@ -26,7 +27,7 @@ from supervisor.core.detect.nodes import (
     judge_start,
     judge_taken,
 )
-from supervisor.core.detect.silence import judge_quiet
+from supervisor.core.detect.silence import _is_exiting, judge_quiet
 from supervisor.core.detect.slurm_output import explain_job, node_by_number
 from supervisor.core.detect.stopped import judge_stopped
 from supervisor.core.detect.straggler import judge_slow
@@ -55,7 +56,8 @@ def judge(observation: Observation, history: History, config: RunConfig, now: fl
     for rule in RULES:
         verdict = rule(look)
         if verdict is not None:
-            return confirmed(look, with_logs(qualified(verdict, observation), observation))
+            verdict = with_exited_rank(look, with_logs(qualified(verdict, observation), observation))
+            return confirmed(look, with_total(look, verdict))
     return _healthy(look)
 
 
@@ -263,6 +265,8 @@ def _healthy(look: Look) -> Verdict:
         reason = Message("signals.active", count=max(1, count))
     elif not count:
         reason = Message("signals.command_trains", step=step)
+    if not can(look.observation, look.config, Capability.FULL_PROGRESS) and _is_exiting(look):
+        reason = Message("completion.exiting")
     ended = [item for item in ends(look) if item.code not in WELL]
     if ended and ended[0].stand_in:
         reason = Message("signals.exit_pending", node=ended[0].node)

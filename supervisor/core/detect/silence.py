@@ -3,8 +3,10 @@
 from contract.config import RunConfig
 from contract.journaling.history import History
 from contract.messages import Message
-from contract.states import Cause, VerdictKind
+from contract.states import Cause, Phase, VerdictKind
+from supervisor.core.detect.stall import _inactive_s
 from supervisor.core.model._capabilities import Capability, can
+from supervisor.core.model._training import training_of
 from supervisor.core.model.context import Look, output_idle_s
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.signals import has_signal
@@ -16,6 +18,8 @@ def judge_quiet(look: Look) -> Verdict | None:
     observation, limit = look.observation, look.config.monitor.silence_s
     if can(look.observation, look.config, Capability.FULL_PROGRESS) or look.ending or not look.live_workers:
         return None
+    if lingering := _lingering(look):
+        return lingering
     quiet_s = _quiet_s(observation)
     if quiet_s is None:
         return None
@@ -32,8 +36,41 @@ def judge_quiet(look: Look) -> Verdict | None:
     )
 
 
+def _is_exiting(look: Look) -> bool:
+    """Whether the program's training is over while it still runs."""
+    training, live = training_of(look.observation), [worker for _, worker in look.live_workers]
+    if training is None or not live:
+        return False
+    ended = training.finished and not any(has_signal(item) and item.phase is not Phase.EXIT for item in live)
+    return ended or all(worker.phase is Phase.EXIT for worker in live)
+
+
+def _lingering(look: Look) -> Verdict | None:
+    """SILENT: after its training, the program neither exits nor works. An evaluation or an upload may follow it."""
+    training, monitor = training_of(look.observation), look.config.monitor
+    if training is None or not _is_exiting(look):
+        return None
+    signs = [output_idle_s(look.observation), training.others_idle_s]
+    signs += [_inactive_s(worker) for _, worker in look.live_workers]
+    idle_s = min(seconds for seconds in signs if seconds is not None)
+    if idle_s <= min(
+        monitor.silence_s, max(monitor.hang_floor_s, (monitor.grace_s or monitor.silence_s) / 2)
+    ):
+        return None
+    return Verdict(
+        kind=VerdictKind.SILENT,
+        reason=Message("completion.lingering", seconds=idle_s),
+        cause=Cause.SILENCE,
+        step=training.step or -1,
+        limits={"lingers": True, "quiet_s": idle_s},
+    )
+
+
 def silence_over(history: History, observation: Observation, config: RunConfig, since: float) -> bool:
     """Whether there was a sign of progress after the warning at `since`."""
+    notice = history.notices.get(Cause.SILENCE)
+    if notice is not None and notice.seen.limits.get("lingers"):
+        return not _is_exiting(Look(observation=observation, history=history, config=config, now=since))
     quiet_s = _quiet_s(observation)
     signals = any(has_signal(worker) for _, worker in observation.workers)
     wrote = quiet_s is not None and quiet_s <= config.monitor.silence_s

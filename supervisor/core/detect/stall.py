@@ -9,6 +9,7 @@ from contract.protocol.heartbeat import WorkerBeat
 from contract.states import Cause, Phase
 from supervisor.core.detect.timeouts import Limit, ceiling_of, is_busy, usual_of
 from supervisor.core.model.context import Look
+from supervisor.core.model.signals import knows_step
 
 GRACE = "hang_grace_s"
 _MARGIN = 2.0  # a stall that ended by itself may recur this much longer without being reported
@@ -60,21 +61,29 @@ def stalled_before(history: History, step: int) -> bool:
     )
 
 
+def _hung_last(history: History) -> bool:
+    """Without steps, the stall after a restart for an unproved hang may be the same wait."""
+    last = history.failures[-1].verdict if history.failures else None
+    return last is not None and last.cause == Cause.HANG and last.limits.get("setting") == f"monitor.{GRACE}"
+
+
 def stall_evidence(history: History) -> EvidenceKept | None:
     """The stacks of the stall that lasts, once they are collected."""
     stall = history.open_stall
     return history.dumps.get(stall.dump_order) if stall else None
 
 
-def deadline(look: Look, worker: WorkerBeat, limit: Limit) -> Deadline:
+def deadline(look: Look, worker: WorkerBeat, limit: Limit, others_s: float | None = None) -> Deadline:
     """The grace period runs from the stall's start or the last sign of work on any rank, up to the ceiling.
 
-    A wait in NCCL spins, so ranks that the flight recorder shows waiting are not taken to work.
+    A wait in NCCL spins, so ranks that the flight recorder shows waiting are not taken to work. `others_s`: seconds
+    since a sign of work from outside the ranks.
     """
     monitor, evidence = look.config.monitor, stall_evidence(look.history)
     waiting = frozenset(evidence.waiting if evidence else ())
     others = [item for _, item in look.live_workers if item.rank not in waiting or _moved_since(item, worker)]
     inactive_s = min(map(_inactive_s, others), default=worker.idle_s)
+    inactive_s = inactive_s if others_s is None else min(inactive_s, others_s)
     # A rank that saves or evaluates alone may have counted the step in which the others wait for it.
     phases = {item.phase for item in others if _inactive_s(item) < monitor.grace_s} & _SLOW_PHASES
     ceiling = max(
@@ -82,7 +91,8 @@ def deadline(look: Look, worker: WorkerBeat, limit: Limit) -> Deadline:
     )
     seconds = max(limit.seconds, worker.idle_s - inactive_s) + monitor.grace_s
     working = inactive_s < min(_RECENT_S, worker.idle_s / 2)
-    if working or seconds >= ceiling.seconds or stalled_before(look.history, worker.step):
+    again = stalled_before(look.history, worker.step) if knows_step(worker) else _hung_last(look.history)
+    if working or seconds >= ceiling.seconds or again:
         seconds, setting = ceiling.seconds, ceiling.setting
     else:
         setting = GRACE

@@ -12,6 +12,8 @@ def title(failure: Judged, language: str = "en") -> str:
     """Who failed and why, in a few words."""
     if failure.verdict != VerdictKind.SAVED:
         return localize(join([_who(failure), _cause_label(failure.cause, failure.entry)], "colon"), language)
+    if failure.cause == Cause.EARLY_EXIT:
+        return localize(Message("completion.saved_title"), language)
     unsaved = failure.limits.get("unsaved")
     if failure.cause == Cause.PREEMPTED:
         return localize(

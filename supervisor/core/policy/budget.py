@@ -15,7 +15,7 @@ from supervisor.core.model.status import failed_step
 from supervisor.core.model.verdict import Stop
 
 INFRASTRUCTURE = frozenset(
-    {Cause.TIME_LIMIT, Cause.PREEMPTED, Cause.NODE_FAILURE, Cause.CANCELLED, Cause.SLOW}
+    {Cause.TIME_LIMIT, Cause.PREEMPTED, Cause.NODE_FAILURE, Cause.CANCELLED, Cause.SLOW, Cause.EARLY_EXIT}
 )
 # A full disk stops the run wherever it is: the place is chance.
 _ANYWHERE = frozenset({Cause.DISK_FULL})
@@ -30,6 +30,8 @@ def stop_reason(history: History, failure: Judged, policy: Supervisor) -> Stop |
     proves = not failed_from_snapshot(history, history.generation(failure.attempt, failure.generation))
     if failure.verdict == VerdictKind.REFUSED and proves:
         return Stop.of(Message("policy.refused"), failure.reason)
+    if cause is Cause.EARLY_EXIT and failure.verdict != VerdictKind.SAVED and rule.retry != "always":
+        return Stop.of(Message("completion.stopped"), failure.reason)
     if rule.retry == "never":
         return Stop.of(Message("policy.never_retry", cause=cause), failure.reason)
     if cause is Cause.CONFIG and rule.retry == "catalogue":

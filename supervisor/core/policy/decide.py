@@ -17,6 +17,7 @@ from contract.snapshots.report import Mode
 from contract.states import Cause, JobState, RunState, VerdictKind
 from supervisor.core.alerting import failures, warnings
 from supervisor.core.alerting.digest import digests
+from supervisor.core.detect._completion import CAVEAT
 from supervisor.core.detect._non_finite import KEY
 from supervisor.core.detect.evidence import order_for
 from supervisor.core.model.actions import Action, Answer, Go, Prepare, Submit, Tell, Wait
@@ -86,8 +87,11 @@ def _plan(case: Case) -> tuple[Action, ...]:
 def _over(case: Case) -> tuple[Action, ...] | None:
     """The run is completed, or was cancelled by a person outside: nothing more is done but to say so."""
     if case.verdict.kind is VerdictKind.COMPLETED and case.failure is None:
-        caveat = case.verdict.reason if KEY in case.verdict.limits else ""
-        told = case.tell(failures.completed(case.history, case.verdict.step, case.now, caveat))
+        caveat = case.verdict.reason if {KEY, CAVEAT} & set(case.verdict.limits) else ""
+        alert = failures.completed(
+            case.history, case.verdict.step, case.now, caveat, doubtful=CAVEAT in case.verdict.limits
+        )
+        told = case.tell(alert)
         return (*warn_of_non_finite(case), *told, *case.state(RunState.COMPLETED, case.verdict.reason))
     newest = case.newest
     if newest is None or newest.ended is not None or not case.job_over or case.pausing:

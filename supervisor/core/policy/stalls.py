@@ -50,7 +50,10 @@ def ended(history: History, observation: Observation, config: RunConfig) -> tupl
 def _longest_s(stall: Notice, observation: Observation) -> float:
     """The most that the stall can have lasted. The journal's times also count a suspension or a supervisor's absence."""
     limits = stall.seen.limits
-    measured = usual_of(Phase[limits["learned_as"].upper()], observation.usual)
+    phase = Phase[limits["learned_as"].upper()]
+    measured = usual_of(phase, observation.usual)
+    if phase is Phase.UNKNOWN and max(observation.usual.values(), default=0.0) >= limits["stalled_s"]:
+        measured = max(observation.usual.values())
     return float(
         max(
             limits["stalled_s"], limits["stalled_s"] + observation.watched_s if measured is None else measured

@@ -1,0 +1,37 @@
+"""How far a custom script's training has come on one node, which decides what its exit with 0 means."""
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, fields
+from typing import Any
+
+
+@dataclass(frozen=True, kw_only=True)
+class Training:
+    """Of one generation. It outlasts the ranks."""
+
+    step: int = 0
+    total: int = 0  # the step at which it is to end; 0: unknown
+    finished: bool = False  # it has reached its end, or has stopped early by its own criterion
+    certain: bool = False  # an end before `total` cannot be early stopping
+    exact: bool = False  # a rank has reported `total`; otherwise it is from the output
+    relative: bool = False  # `step` may count from this start, and not from the beginning
+    live: bool = False  # a command or a training rank runs
+    ranks: int = 0  # seen here so far
+    world_size: int = 0  # as ranks that train report it
+    remote: bool = False  # the command has ended, and had started its work through ssh
+    abandoned: int = 0  # ranks that still trained when the command ended
+    exited: tuple[int, ...] = ()  # ranks that have exited with 0 in mid-training
+    stepping: bool = False  # the hook has seen optimizer steps in every rank that runs
+    waiting: int = 0  # ranks that stand still in a collective or a backward pass
+    in_collective: bool = False  # one of them is in a collective
+    others_idle_s: float | None = None  # since a process that is no rank has computed
+
+    def compact(self) -> dict[str, Any]:
+        default = asdict(Training())
+        return {key: value for key, value in asdict(self).items() if value != default[key]}
+
+    @classmethod
+    def of(cls, value: Mapping[str, Any]) -> "Training":
+        """From JSON, also that of a later release."""
+        known = {item.name: value[item.name] for item in fields(cls) if item.name in value}
+        return cls(**{**known, "exited": tuple(value.get("exited", ()))})

@@ -1,0 +1,34 @@
+"""The state of a custom script's training, merged from the heartbeats of its nodes."""
+
+from dataclasses import replace
+
+from contract.protocol._training import Training
+from supervisor.core.model.observation import Observation
+
+
+def training_of(observation: Observation) -> Training | None:
+    """None for the built-in trainer, and under agents of an earlier release."""
+    beats = (beat for _, beat in observation.agents if beat.generation == observation.generation)
+    nodes = [beat.training for beat in beats if beat.training is not None]
+    if not nodes:
+        return None
+    # Ranks of one training end together, and the heartbeat of another node may be a moment older.
+    ended = {item.total for item in nodes if item.finished and item.total}
+    best = max(nodes, key=lambda item: (item.exact, bool(item.total), item.total not in ended, item.step))
+    running = [item for item in nodes if item.live and item.ranks]
+    return replace(
+        best,
+        finished=best.finished or best.total in ended,
+        live=any(item.live for item in nodes),
+        ranks=sum(item.ranks for item in nodes),
+        world_size=max(item.world_size for item in nodes),
+        remote=any(item.remote for item in nodes),
+        abandoned=sum(item.abandoned for item in nodes),
+        exited=tuple(sorted({rank for item in nodes for rank in item.exited})),
+        stepping=bool(running) and all(item.stepping for item in running),
+        waiting=sum(item.waiting for item in nodes),
+        in_collective=any(item.in_collective for item in nodes),
+        others_idle_s=min(
+            (item.others_idle_s for item in nodes if item.others_idle_s is not None), default=None
+        ),
+    )

@@ -1,0 +1,159 @@
+"""Programs that exit with 0 too soon, do not exit, or deadlock, under real agents and a real supervisor."""
+
+import os
+import sys
+
+import pytest
+
+from contract.journaling import events as ev
+from tests.resume.test_nan_runs import NUMBERED, PROGRAMS, TORCHRUN, Run
+from tests.supervisor.place import bodies, history
+from tests.waiting import wait_for
+
+slow = pytest.mark.slow
+QUICK = "monitor.hang_floor_s = 2.0\nmonitor.hang_grace_s = 5.0"
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.fixture
+def start(place, tmp_path):
+    def run(program, arguments, *settings):
+        words, python = arguments.split(), sys.executable
+        if "old" in words:
+            python = os.environ.get("CIUIC_OLD_PYTHON") or pytest.skip("CIUIC_OLD_PYTHON is not set")
+        command = [python, *(TORCHRUN if "ranks" in words else ()), PROGRAMS / f"ending_{program}.py", *words]
+        return Run(place, tmp_path, command, [*([] if "trainer" in words else [NUMBERED]), *settings])
+
+    return run
+
+
+def failures(run):
+    return bodies(run.run, ev.Judged)
+
+
+@pytest.mark.parametrize(
+    "arguments", ["timed", pytest.param("silent", marks=slow), pytest.param("timed bar", marks=slow)]
+)
+def test_a_timed_exit_is_continued_until_the_total(start, arguments):
+    run = start("log", arguments)
+    run.ends("completed")
+    assert run.starts == [0, 10, 20]
+    assert [(item.cause, item.step) for item in failures(run)] == [("early-exit", 10), ("early-exit", 20)]
+    assert "at step 10 of 30" in run.alerts[0]
+
+
+@pytest.mark.parametrize(
+    ("program", "arguments", "starts", "said"),
+    [
+        ("log", "timed unsaved", [0], "at step 10 of 30, without a new checkpoint"),
+        pytest.param("log", "skips", [0, 10], "at step 10 of 30", marks=slow),
+        pytest.param("log", "skips bar", [0, 10], "had reached step 15", marks=slow),
+    ],
+)
+def test_an_exit_that_cannot_be_continued_says_where_it_ended(start, program, arguments, starts, said):
+    run = start(program, arguments)
+    assert said in run.ends("failed").reason
+    assert said in run.alerts[-1]
+    assert run.starts == starts
+
+
+@slow
+@pytest.mark.parametrize(
+    ("program", "arguments", "said"),
+    [
+        ("log", "early", ""),
+        ("torch", "trainer stops", "stopped early"),
+        ("log", "silent bar", "step 10 of 30"),
+    ],
+)
+def test_early_stopping_is_success_and_a_bar_left_without_a_word_is_pointed_out(
+    start, program, arguments, said
+):
+    run = start(program, arguments)
+    assert said in run.ends("completed").reason
+    assert ("perhaps unfinished" in run.alerts[-1]) == ("bar" in arguments)
+    assert run.starts == [0]
+
+
+@slow
+def test_a_trainer_that_exits_in_mid_training_is_continued(start):
+    run = start("torch", "trainer exits")
+    run.ends("completed")
+    assert run.starts[0] == 0 < run.starts[1]
+    assert failures(run)[0].reason == "the program exited with 0 at step 14 of 30"
+
+
+@slow
+def test_a_command_that_does_not_wait_for_its_training_has_failed(place, tmp_path):
+    script = '"$@" & while [ ! -e step-10.json ]; do sleep 0.1; done'
+    command = ["sh", "-c", script, "sh", sys.executable, *TORCHRUN, PROGRAMS / "ending_torch.py", "locks"]
+    assert "still training (2)" in Run(place, tmp_path, command, [NUMBERED]).ends("failed").reason
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    ["raises", pytest.param("raises trainer", marks=slow), pytest.param("raises ranks old", marks=slow)],
+)
+def test_an_exception_is_a_crash_although_a_thread_lives_on(start, arguments):
+    run = start("torch", arguments)
+    run.ends("completed")
+    (failure,) = failures(run)
+    assert (failure.verdict, "ValueError: bad batch" in failure.reason) == ("crashed", True)
+
+
+@slow
+@pytest.mark.parametrize(
+    ("program", "arguments"),
+    [("log", "leaves ranks"), ("torch", "exits ranks"), ("torch", "exits ranks trainer")],
+)
+def test_a_rank_that_exits_while_the_others_wait_is_named(start, program, arguments):
+    run = start(program, arguments)
+    run.ends("completed")
+    (failure,) = failures(run)
+    assert failure.suspects == (1,)
+    assert "rank 1 exited with 0" in run.alerts[0]
+
+
+@slow
+@pytest.mark.parametrize(
+    ("program", "arguments"), [("log", "lingers"), ("torch", "lingers"), ("torch", "lingers trainer")]
+)
+def test_a_hang_at_exit_is_shown_and_alerted(start, program, arguments):
+    run = start(program, arguments, QUICK)
+    wait_for(lambda: any("Hang after training" in text for text in run.alerts), seconds=120, what="the alert")
+    assert "neither exited nor worked" in run.show("status")
+    (run.project / "go").touch()
+    run.ends("completed")
+    assert not failures(run)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "receives",
+        *(pytest.param(text, marks=slow) for text in ("groups", "receives old", "receives trainer")),
+    ],
+)
+def test_a_provable_deadlock_restarts_without_a_grace_period(start, arguments):
+    run = start("torch", f"ranks {arguments}", "monitor.hang_floor_s = 2.0")
+    run.ends("completed")
+    (failure,) = failures(run)
+    assert (failure.verdict, failure.limits["mismatch"]) == ("hung", True)
+
+
+@slow
+@pytest.mark.parametrize("arguments", ["locks", "locks ranks", "locks ranks trainer"])
+def test_an_idle_deadlock_restarts_after_the_grace_period_and_never_looks_healthy(start, arguments):
+    run = start("torch", arguments, QUICK)
+    run.ends("completed")
+    (failure,) = failures(run)
+    assert failure.limits["setting"] == "monitor.hang_grace_s"
+    assert history(run.run).stalls[-1].over is None
+
+
+@slow
+@pytest.mark.parametrize("arguments", ["rollout", "rollout trainer"])
+def test_long_work_between_short_steps_is_not_killed_and_is_learned(start, arguments):
+    run = start("torch", arguments, QUICK)
+    assert [item.over is not None for item in run.ends("completed").stalls] == [True]
+    assert not failures(run)
