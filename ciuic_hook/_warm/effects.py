@@ -101,6 +101,9 @@ class Effects:
             ):
                 if watched.__wrapped__ in functions:
                     functions.add(watched)
+            accessor = getattr(sys.modules.get("pathlib"), "_NormalAccessor", None)
+            if hasattr(accessor, name):  # up to Python 3.10, pathlib keeps the function that it has imported
+                self._replace(accessor, name, watched)
         for name in ("pipe", "pipe2", "openpty"):
             self._replace(os, name, _Watched(getattr(os, name), lambda *_: self.effect("subprocess.Popen")))
         self._intercept(type(os.environ), "__getitem__", self._variable_read)

@@ -28,7 +28,7 @@ def start(place, tmp_path):
 
 
 def failures(run):
-    return bodies(run.run, ev.Judged)
+    return [item for item in bodies(run.run, ev.Judged) if not isinstance(item, ev.Noticed)]
 
 
 @pytest.mark.parametrize(

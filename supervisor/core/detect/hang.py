@@ -171,7 +171,7 @@ def _inferred(look: Look, live: tuple[Placed, ...]) -> Standstill:
         stall, limit = learned, replace(limit, ceiling_s=learned.ceiling_s)
     elif stall is not None and stall.seconds >= limit.seconds:
         stall = None
-    waiting = training.in_collective and training.waiting >= len(workers) and look.config.monitor.grace_s > 0
+    waiting = training.in_collective and training.waiting >= len(workers)
     if waiting and (early := _early(look, stall or limit)).seconds < limit.seconds:
         stall = early
     return Standstill(

@@ -1,6 +1,7 @@
 """What is done about a stall: its stacks are collected once, a long one is alerted, and its end is learned."""
 
 from contract.config import RunConfig
+from contract.config.sections.monitor import Monitor
 from contract.journaling.events import AlertQueued, NoticeOver
 from contract.journaling.history import History, Notice
 from contract.messages import Message
@@ -69,7 +70,7 @@ def respond(case: Case) -> tuple[Action, ...]:
     if stall is None or case.verdict.kind is not VerdictKind.STALLED:
         return actions
     limits = case.verdict.limits
-    if limits["stalled_s"] > limits["limit_s"] + _ALERT_SHARE * case.config.monitor.grace_s:
+    if limits["stalled_s"] > limits["limit_s"] + _ALERT_SHARE * (case.config.monitor.grace_s or Monitor().grace_s):
         actions += case.tell(_alert(case, stall))
     return (*actions, *_dump(case, stall))
 
