@@ -9,6 +9,7 @@ import contextlib
 import json
 import os
 import re
+import sys
 import threading
 from typing import Any
 
@@ -44,6 +45,7 @@ def _serve(wake: int, path: str) -> None:
 
 def recorded() -> bytes:
     """NCCL's and Gloo's flight recorders, which are separate, as one JSON dump; b"" if both are empty."""
+    import torch.distributed as dist
     from torch._C import _distributed_c10d as c10d
 
     merged: dict[str, Any] = {"entries": [], "pg_config": {}}
@@ -55,6 +57,9 @@ def recorded() -> bytes:
             "pg_config": merged["pg_config"] | (found.get("pg_config") or {}),
         }
     merged["entries"].sort(key=lambda entry: entry.get("time_created_ns", 0))
+    world = sys.modules["torch.distributed.distributed_c10d"]._world  # noqa: SLF001
+    for group, name in dict(world.pg_names).items():  # Gloo records no members
+        merged["pg_config"].setdefault(name, {"ranks": str(dist.get_process_group_ranks(group))})
     merged["point_to_point"] = _point_to_point.recorded()
     empty = not (merged["entries"] or merged["point_to_point"])
     return b"" if empty else json.dumps(merged, separators=(",", ":")).encode()

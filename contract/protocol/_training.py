@@ -24,6 +24,7 @@ class Training:
     stepping: bool = False  # the hook has seen optimizer steps in every rank that runs
     waiting: int = 0  # ranks that stand still in a collective or a backward pass
     in_collective: bool = False  # one of them is in a collective
+    awaited: tuple[int, ...] = ()  # a few of the ranks that do not wait
     others_idle_s: float | None = None  # since a process that is no rank has computed
 
     def compact(self) -> dict[str, Any]:
@@ -34,4 +35,4 @@ class Training:
     def of(cls, value: Mapping[str, Any]) -> "Training":
         """From JSON, also that of a later release."""
         known = {item.name: value[item.name] for item in fields(cls) if item.name in value}
-        return cls(**{**known, "exited": tuple(value.get("exited", ()))})
+        return cls(**{**known, **{key: tuple(value.get(key, ())) for key in ("exited", "awaited")}})

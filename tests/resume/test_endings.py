@@ -148,6 +148,7 @@ def test_an_idle_deadlock_restarts_after_the_grace_period_and_never_looks_health
     run.ends("completed")
     (failure,) = failures(run)
     assert failure.limits["setting"] == "monitor.hang_grace_s"
+    assert failure.suspects == (int("ranks" in arguments),)
     assert history(run.run).stalls[-1].over is None
 
 

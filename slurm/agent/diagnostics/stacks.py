@@ -80,8 +80,11 @@ def parse_py_spy(text: str) -> tuple[Thread, ...]:
         ValueError, KeyError, TypeError: it is something else.
     """
     found = json.loads(text)
-    main = [item for item in found if item["os_thread_id"] == item["pid"]]
-    rest = [item for item in found if item["os_thread_id"] != item["pid"]]
+    # After a fork, as for a warm restart, Python keeps the main thread's earlier id.
+    main = [
+        item for item in found if item["os_thread_id"] == item["pid"] or item["thread_name"] == "MainThread"
+    ]
+    rest = [item for item in found if item not in main]
     return tuple(
         Thread(
             name=str(item["thread_name"] or item["os_thread_id"]),

@@ -12,7 +12,7 @@ from slurm.agent.workers.worker import Watched
 from slurm.process_tree import Table
 
 _LONGEST = 1024
-_MOST_EXITED = 4
+_MOST_RANKS = 4
 _STOPS_EARLY = re.compile(
     r"early[ _-]?stop(?!\w*['\"]?\s*[=:]\s*\w|\w* counter)|stop\w* early|signaling trainer to stop|早停|提前停止",
     re.IGNORECASE,
@@ -102,10 +102,11 @@ class TrainingWatch:
             ranks=len(self._newest),
             world_size=self._world_size,
             exited=tuple(sorted(rank for rank, seen in self._newest.items() if _left_midway(seen)))[
-                :_MOST_EXITED
+                :_MOST_RANKS
             ],
             stepping=bool(running) and sum(record.stepped for record in records) == len(running),
             waiting=sum(bool(record.waits) for record in records),
+            awaited=tuple(record.rank for record in records if not record.waits)[:_MOST_RANKS],
             in_collective=any(record.waits == "collective" for record in records),
         )
 

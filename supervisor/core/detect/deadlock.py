@@ -93,9 +93,19 @@ def _circular_wait(workers: Sequence[WorkerEvidence]) -> Mapping[int, Collective
 def _entered_by_all(workers: Iterable[WorkerEvidence]) -> Mapping[_Group, int]:
     """For each group, the last call that all of its members among these ranks have made."""
     entered: dict[_Group, int] = {}
+    workers = list(workers)
+    members = {
+        _group(call): call.ranks
+        for worker in workers
+        for call in worker.collectives
+        if call.seq == 1 and not call.done
+    }
     for worker in workers:
         newest = {_group(call): call.seq for call in sorted(worker.collectives, key=lambda call: call.seq)}
         entered |= {group: min(seq, entered.get(group, seq)) for group, seq in newest.items()}
+        entered |= {
+            group: 0 for group, ranks in members.items() if group not in newest and worker.rank in ranks
+        }
     return entered
 
 

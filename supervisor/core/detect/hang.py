@@ -162,6 +162,9 @@ def _inferred(look: Look, live: tuple[Placed, ...]) -> Standstill:
     logs = not (phases_known or training.in_collective)
     signs = [item.quiet_s for item in workers] + [output_idle_s(look.observation) if logs else None]
     behind = _behind(live) if phases_known else list(live)
+    if training.waiting:
+        awaited = frozenset(training.awaited)
+        behind = [pair for pair in behind if pair[1].rank in awaited] or behind
     suspects = _suspects(
         behind, all_are=len(behind) == len(live), waits_spin=look.config.job.gpus_per_node > 0
     )

@@ -27,6 +27,7 @@ def training_of(observation: Observation) -> Training | None:
         exited=tuple(sorted({rank for item in nodes for rank in item.exited})),
         stepping=bool(running) and all(item.stepping for item in running),
         waiting=sum(item.waiting for item in nodes),
+        awaited=tuple(rank for item in nodes for rank in item.awaited),
         in_collective=any(item.in_collective for item in nodes),
         others_idle_s=min(
             (item.others_idle_s for item in nodes if item.others_idle_s is not None), default=None

@@ -70,7 +70,9 @@ def respond(case: Case) -> tuple[Action, ...]:
     if stall is None or case.verdict.kind is not VerdictKind.STALLED:
         return actions
     limits = case.verdict.limits
-    if limits["stalled_s"] > limits["limit_s"] + _ALERT_SHARE * (case.config.monitor.grace_s or Monitor().grace_s):
+    if limits["stalled_s"] > limits["limit_s"] + _ALERT_SHARE * (
+        case.config.monitor.grace_s or Monitor().grace_s
+    ):
         actions += case.tell(_alert(case, stall))
     return (*actions, *_dump(case, stall))
 
