@@ -169,3 +169,22 @@ def test_a_script_of_one_task_runs_in_the_container_of_its_header(project: Proje
         assert json.loads(start["env"]["TAKEN"]) == ["--container-image=nvcr.io#a/b", "--container-writable"]
         assert start["env"]["CUDA_VISIBLE_DEVICES"] == "0,1"
     project.finish()
+
+
+@slow
+@pytest.mark.timeout(600)
+def test_a_timed_exit_is_continued_in_the_next_job(project: Project) -> None:
+    script = f"\n#SBATCH --nodes=2\nsrun bash -c 'RANK=$SLURM_PROCID {PYTHON} {TASK.parents[1] / 'programs/ending_log.py'} timed'\n"
+    run = project.submit(script, sets=("checkpoint.resume=self", "checkpoint.foreign_glob=step-*.json"))
+    assert project.field.until_end(run) == "completed"
+    assert (project.path / "starts").read_text().split() == ["0", "10", "20"]
+
+
+@slow
+@pytest.mark.timeout(600)
+def test_work_through_ssh_that_was_never_seen_is_not_finished(project: Project) -> None:
+    (project.path / "ssh").write_text('#!/bin/bash\nshift; exec env -i /bin/bash -c "$*"\n')
+    (project.path / "ssh").chmod(0o755)
+    run = project.submit("\nfor host in $(scontrol show hostnames); do ./ssh $host false & done\nwait\n")
+    assert project.field.until_end(run) == "failed"
+    assert "through ssh" in history(run).reason
