@@ -3,6 +3,9 @@
 import re
 from dataclasses import dataclass
 
+from ciuic_hook import _programs
+
+NUMBER = _programs.NUMBER
 _COUNT = r"\d{1,12}(?:\.\d{1,3})?[kMG]?"
 _BAR = re.compile(
     rf"\d%\|[^|]{{0,400}}\| {{0,12}}(?P<done>{_COUNT})/(?P<total>{_COUNT}) "
@@ -22,7 +25,6 @@ _TRAINING = re.compile(r"train|tun(?:e|ing)|step|iter|epoch|loss|\bsft\b|训练"
 _EPOCH = re.compile(r"epoch[ :=\[#]{0,3}(\d{1,9})", re.IGNORECASE)
 _EPOCHS = re.compile(r"epochs?", re.IGNORECASE)
 _FIGURE = re.compile(r"[\w/]{1,40} ?[=:] ?-?[\d.]{1,20}")
-NUMBER = r"[-+]?(?:(?:\d{1,20}(?:\.\d{0,30})?|\.\d{1,30})(?:[eE][-+]?\d{1,3})?|(?i:nan|inf))"
 _LOSS = re.compile(
     rf"(?<![\w/])(?:train(?:ing)?[_/]|step_|reduced_train_)?loss(?:_step)? ?[=:] ?({NUMBER})", re.IGNORECASE
 )

@@ -1,24 +1,22 @@
-"""Step and loss from a program's output: Trainer's and Megatron's lines, tqdm bars, or the user's pattern."""
+"""Step and loss from a program's output: the lines of known programs, tqdm bars, or the user's pattern."""
 
 import re
 from dataclasses import dataclass
 
-from slurm.agent.progress.bars import NUMBER, TrainingBar, read_bar
+from ciuic_hook._programs import LOG_FORMATS, TRAINER_LOG
+from slurm.agent.progress.bars import TrainingBar, read_bar
 
 _LONGEST = 8192  # characters of a line that are read
 _LONGEST_FOR_PATTERN = 1024  # a user's pattern may backtrack
 _LARGEST_STEP = 2**62
 _ESCAPE = re.compile(r"\x1b\[[0-9;?]{0,32}[A-Za-z]")
 _LINE_BREAK = re.compile(r"[\r\n]")
-_TRAINER_LOSS = re.compile(rf"""[{{ ]['"]loss['"]: ['"]?({NUMBER})['"]?[,}}]""")
-_TRAINER_STEP = re.compile(
-    r"""['"](?:global_step/max_steps|global_step|step|iteration)['"]: ['"]?(\d{1,12})(?:/(\d{1,12}))?['",}]"""
+_TRAINER_STEP, _TRAINER_LOSS, _TRAINER_END = map(
+    re.compile, (TRAINER_LOG.step, TRAINER_LOG.loss, TRAINER_LOG.end)
 )
-_TRAINER_END = re.compile(r"""[{ ]['"]train_runtime['"]: """)
+_NUMBERED = [(re.compile(known.step), re.compile(known.loss)) for known in LOG_FORMATS.values()]
 # Added to the `loss` group of a user's pattern, which is usually written for digits.
 _LOSS_GROUP, _OR_NOT_FINITE = "(?P<loss>", r"(?i:\s*(?<![a-z])[-+]?(?:nan|inf(?:inity)?)(?![a-z]))|"
-_MEGATRON_STEP = re.compile(r"\biteration {1,12}(\d{1,12})/ {0,12}(\d{1,12}) \|")
-_MEGATRON_LOSS = re.compile(rf"\| (?:lm[ _-])?loss: ({NUMBER})")
 
 
 @dataclass(frozen=True)
@@ -52,7 +50,7 @@ class LogProgress:
     def _read(self, text: str) -> LogMark | None:
         if self._pattern is not None:
             return _by_pattern(self._pattern, text[:_LONGEST_FOR_PATTERN])
-        return _merged(self._by_bar(text), self._by_megatron(text) or self._by_trainer(text))
+        return _merged(self._by_bar(text), self._by_number(text) or self._by_trainer(text))
 
     def _by_bar(self, text: str) -> LogMark | None:
         if "v_num=" in text or text.startswith(("Training: |", "Training: 0it")):
@@ -62,13 +60,16 @@ class LogProgress:
             return None
         return LogMark(self._bar.step, bar.loss, finished=bar.full)
 
-    def _by_megatron(self, text: str) -> LogMark | None:
-        step = _MEGATRON_STEP.search(text)
-        if step is None:
-            return None
+    def _by_number(self, text: str) -> LogMark | None:
+        for step_pattern, loss_pattern in _NUMBERED:
+            if step := step_pattern.search(text):
+                return self._numbered_mark(step, loss_pattern.search(text))
+        return None
+
+    def _numbered_mark(self, found: re.Match[str], loss: re.Match[str] | None) -> LogMark:
         self._numbered = True
-        loss = _MEGATRON_LOSS.search(text)
-        return LogMark(int(step[1]), float(loss[1]) if loss else None, finished=int(step[1]) >= int(step[2]))
+        step, total = int(found["step"]), found.groupdict().get("total")
+        return LogMark(step, float(loss[1]) if loss else None, finished=bool(total and step >= int(total)))
 
     def _by_trainer(self, text: str) -> LogMark | None:
         if "{" not in text:
@@ -82,8 +83,7 @@ class LogProgress:
             return None
         step = _TRAINER_STEP.search(text)
         if step is not None:
-            self._numbered = True
-            return LogMark(int(step[1]), float(loss[1]), finished=step[1] == step[2])
+            return self._numbered_mark(step, loss)
         self._bar.confirm()
         return LogMark(self._bar.step, float(loss[1]), finished=self._bar.full)
 

@@ -3,11 +3,13 @@
 import io
 import json
 import math
+import re
 from pathlib import Path
 
 import pytest
 from tqdm import tqdm
 
+from ciuic_hook._programs import LOG_FORMATS
 from contract.config.sections.monitor import Monitor
 from slurm.agent.progress.curve import CurveWriter
 from slurm.agent.progress.log_lines import LogMark, LogProgress
@@ -47,6 +49,18 @@ MEGATRON = (
         (bar(20, 100, "Epoch 2/3", unit="batch"), 120, None),
         (bar(25, 100, "1|25|Loss: 1.25"), 25, 1.25),
         (MEGATRON, 100, 9.647571),
+        ("{'loss': 1.25, 'grad_norm': 0.5, 'iteration': '5/40', 'elapsed_time': '9s'}", 5, 1.25),
+        (
+            "[rank0]:[titan] - root - INFO - \x1b[31mstep:  2  \x1b[32mloss:  8.01234  grad_norm:  1.4",
+            2,
+            8.01234,
+        ),
+        ("step: 1200  loss: 12.50000  grad_norm:  1.4000  memory:  1.21GiB(1.27%)", 1200, 12.5),
+        ("step: 30  loss: -1.00000  grad_norm:  1.4000", 30, None),
+        ("\x1b[36m(TaskRunner pid=7)\x1b[0m step:3 - actor/kl_loss:0.5 - actor/pg_loss:-0.02", 3, -0.02),
+        ("step:4 - actor/entropy:0.3 - actor/loss:np.float64(0.25) - timing_s/step:9.1", 4, 0.25),
+        ("step:5 - train/loss:1.5 - train/lr:1e-05", 5, 1.5),
+        ("step:5 - val/loss:1.5", 5, None),
     ],
 )
 def test_known_formats(line: str, step: int | None, loss: float | None) -> None:
@@ -78,6 +92,8 @@ def test_known_formats(line: str, step: int | None, loss: float | None) -> None:
         "{'eval_loss': 1.2, 'eval_runtime': 3.0, 'epoch': 1.0}",
         " validation loss at iteration 100 | lm loss value: 2.0E+00 |",
         "saving checkpoint at iteration     100 to /data",
+        "INFO - \x1b[33mvalidate step: 10  \x1b[32mloss:  7.1000  memory:  1.21GiB(1.27%)",
+        "timing_s/step:12 - perf/throughput:3.5",
         "",
     ],
 )
@@ -185,3 +201,16 @@ def test_a_refused_row_does_not_end_the_curve(tmp_path: Path) -> None:
     assert rows(path) == [
         {"step": 2, "steps": 1, "tokens": 200, "step_s": 2.0, "tokens_per_s": 50.0, "loss": 1.0}
     ]
+
+
+@pytest.mark.parametrize(
+    ("program", "line", "total"),
+    [
+        ("Megatron", MEGATRON, "5000"),
+        ("torchtitan", "maximum context length 2048, total steps 1000 (warmup 200)", "1000"),
+        ("verl", "(TaskRunner pid=7) Total training steps: 435", "435"),
+    ],
+)
+def test_a_format_names_the_total(program: str, line: str, total: str) -> None:
+    known = LOG_FORMATS[program]
+    assert re.search(known.total or known.step, line)["total"] == total
