@@ -32,6 +32,11 @@ _FRAMEWORKS = {
     "deepspeed.runtime.pipe.engine": "adapters.deepspeed.instrument_pipeline",
     **dict.fromkeys(("transformers", "lightning", "pytorch_lightning"), "resume.listing._expect_training"),
     **dict.fromkeys(("wandb", "swanlab"), "adapters._trackers.instrument"),
+    "argparse": "adapters._settings.instrument_parser",
+    **dict.fromkeys(
+        ("hydra.core.utils", "swift.megatron.trainers.base", "torchtitan.trainer"),
+        "adapters._settings.instrument",
+    ),
 }
 # The same, for what needs pids that the agent can see.
 _PROCESSES = {
@@ -108,6 +113,14 @@ def _before_use() -> None:
     """The hook is about to act for this generation, which a parked copy must not have done."""
     if _warm is not None:
         _warm.effects.effect("ciuic")
+
+
+def _aside(work: Callable[[], None]) -> None:
+    """For what a warm restart need not repeat, and which must therefore not prevent one."""
+    if _warm is None:
+        work()
+    else:
+        _warm.effects.aside(work)
 
 
 def _load(module: str) -> Any:

@@ -126,6 +126,12 @@ class Effects:
         if self._armed:
             self._guarded(self._effect, what)
 
+    def aside(self, work: Callable[[], None]) -> None:
+        if self._armed and self._owner == (os.getpid(), get_ident()):
+            self._guarded(work)
+        else:
+            work()
+
     def _replace(self, owner: Any, name: str, ours: Any) -> Any:
         self._patches.append((owner, name, getattr(owner, name), ours))
         setattr(owner, name, ours)

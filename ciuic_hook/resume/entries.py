@@ -15,6 +15,7 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from enum import Enum
 from typing import Any
 
+from ciuic_hook._programs import Found
 from ciuic_hook._runtime.choice import Candidate, Rules, Tier, choose, resolve
 
 PATTERN = "pattern"  # the training and framework of checkpoints that `foreign_glob` finds
@@ -44,6 +45,7 @@ class Kind(str, Enum):
     BEHIND = "behind"  # the program started before the checkpoint `path`, which is kept at `kept`
     DOUBTED = "doubted"  # the checkpoint whose entry is `save` may hold NaN
     LOADING = "loading"  # the generation is about to load the snapshot `save`
+    PROGRAM = "program"  # `source` describes the program; see `_program`
 
 
 @dataclass(frozen=True)
@@ -150,6 +152,16 @@ def of_kind(entries: Iterable[Entry], kind: Kind, training: str | None = None) -
 
 def newest(entries: Iterable[Entry], kind: Kind, training: str | None = None) -> Entry | None:
     return next(reversed(of_kind(entries, kind, training)), None)
+
+
+def _program(entries: Iterable[Entry]) -> Found | None:
+    """The newest description. A known program's comes first, and of one start the more exact."""
+    known = [
+        (item.at, Found(**{name: item.source[name] for name in Found._fields if name in item.source}))
+        for item in reversed(of_kind(entries, Kind.PROGRAM))
+    ]
+    known.sort(key=lambda it: (bool(it[1].folder or it[1].obstacle), it[0], it[1].exact), reverse=True)
+    return known[0][1]._replace(arguments=tuple(known[0][1].arguments)) if known else None
 
 
 def _doubt(save: Entry) -> Entry:
