@@ -70,6 +70,7 @@ class ScriptWatch:
         self.saving = self.script_saves = self.saved = self.cut_off = False
         self.signalled: dict[int, float] = {}
         self.deaf: set[int] = set()
+        self.exit_saved: set[int] = set()  # signalled processes that exit with 0 once they have saved
         self.awaited = 0
         self.saving_marker = launch.pages / f"{launch.node}-saving"
         self.survey = Survey(lambda: processes.table(crew.server, steps=batch is not None))
@@ -352,6 +353,8 @@ class ScriptWatch:
                 )
                 worker.source = source_of(record, worker)
                 found = replace(found, code=wrapped_code(found.code, told), source=worker.position.source)
+            if found.code == ExitCode.FINISHED and self.exit_saved:
+                found = replace(found, code=ExitCode.SAVED)
             if found.code not in WELL and worker.pid in self.deaf:
                 found = replace(found, code=UNSAVED, ordered=False)
             worker.exit = found
