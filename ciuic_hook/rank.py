@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from ciuic_hook import exits, lineage, startup
+from ciuic_hook._programs import MANAGED_BY
 from ciuic_hook.log import attempt
 from ciuic_hook.record import RankRecord, Source, read_record, record_path, write_record
 from ciuic_progress import _COUNTER, _PID, VARIABLE, Phase, WorkerPage
@@ -123,6 +124,7 @@ def register(*, sibling: bool = False, **known: Any) -> Rank | None:
         _is_helper = True
         return None
     pid = os.getpid()
+    known["managed"] = any(name in os.environ for name in MANAGED_BY)
     record = RankRecord(
         pid=pid, started=lineage.status(pid)[2], page="", **{**_numbers(sibling=sibling), **known}
     )
@@ -188,7 +190,12 @@ def _inherited_page(record: RankRecord, *, sibling: bool) -> str:
     """The page that the agent made, if no launcher stands between the agent and this process."""
     path = os.environ.get(VARIABLE, "")
     launched = sibling or startup.is_child() or lineage.below_launcher() or lineage.below_srun()
-    if launched or not os.path.exists(path) or os.path.basename(path).rpartition("-")[2].startswith("p"):
+    if (
+        launched
+        or record.managed
+        or not os.path.exists(path)
+        or os.path.basename(path).rpartition("-")[2].startswith("p")
+    ):
         return ""
     if any(names[0] in os.environ and names[1] in os.environ for names in _MPI):
         return ""

@@ -37,6 +37,11 @@ class Rank:
     def trains(self) -> bool:
         return self.record is not None and (self.record.confirmed or self.record.source is not Source.PROCESS)
 
+    @property
+    def _managed(self) -> bool:
+        """The program restarts it by itself, and says by its own exit whether that has worked."""
+        return self.record is not None and self.record.managed
+
 
 def source_of(record: RankRecord | None, worker: Watched) -> Source:
     """A program that calls `ciuic_progress` has put its pid on the page, with or without the hook."""
@@ -127,6 +132,7 @@ class RankTracker:
             if rank.gone_at is None:
                 continue
             told = (rank.code, codes.get(pid), rank.record.exit_code if rank.record else None)
+            told = (ExitCode.FINISHED, None, None) if rank._managed else told  # noqa: SLF001
             found.append(
                 Ending(
                     pid=pid,

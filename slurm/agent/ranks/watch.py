@@ -262,6 +262,7 @@ class ScriptWatch:
             if numbered_twice(self.survey.table, numbers, [worker.pid for worker in self.commands]):
                 self._refuse_two_trainings(Message("ranks.launcher"), now)
         # Started again by the launcher, or by the script's next line: it would not resume as the supervisor decides.
+        new = [rank for rank in new if not rank._managed]  # noqa: SLF001
         failed_at = min((item.ended_s for item in self.exits if not item.ordered), default=now)
         if self.failed and not self.must_end and any(now - rank.process.age_s > failed_at for rank in new):
             self._crew.tell(Message("ranks.restarted_by_launcher"))
