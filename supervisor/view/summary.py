@@ -9,7 +9,7 @@ from contract.states import Cause, JobState, RunState, VerdictKind
 from supervisor.core.alerting.alert import _verifiable, advice
 from supervisor.core.messages.labels import label, verdict_label
 from supervisor.core.model.actions import Action, SetState
-from supervisor.core.policy.resuming import would_start_over
+from supervisor.core.policy.resuming import _advice, would_start_over
 from supervisor.view.effective_state import kept_true
 from supervisor.view.run_view import RunView
 
@@ -66,6 +66,10 @@ def _next_step(view: RunView, code: str, ciuic: str) -> str:
     cause = view.history.open_failure
     if code == "view.fix" and cause and f"entry_{cause.verdict.entry}" in catalog("label"):
         return Message("view.fix_known", fix=advice(cause.verdict), ciuic=ciuic, run=view.run)
+    if code == "resume.declare" and view.config:
+        return _advice(view.observation, view.history, view.config, ciuic) or Message(
+            code, ciuic=ciuic, run=view.run
+        )
     if code == "limits.resume_with":
         subject = subject_of(view.observation.job.reason)
         return Message(code, ciuic=ciuic, run=view.run, advice=remedy(subject), setting=setting_of(subject))

@@ -33,9 +33,12 @@ slow = pytest.mark.slow
 
 
 class Run:
-    def __init__(self, place, folder, command, settings):
+    def __init__(self, place, folder, command, settings, files=None):
         self.place, self.project = place, folder / "project"
         self.project.mkdir()
+        for name, content in (files or {}).items():
+            (self.project / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.project / name).write_text(content)
         text = RECIPE.format(
             command=json.dumps(list(map(str, command))),
             mode="node" if TORCHRUN[1] in command else "rank",

@@ -24,7 +24,7 @@ def submit(place, endpoint, tmp_path, monkeypatch):
     project.mkdir()
     monkeypatch.chdir(project)
 
-    def run(program: str, *settings: str, **variables: str):
+    def run(program: str, *settings: str, arguments: str = "", **variables: str):
         common = (
             f"metadata.labels.ciuic.io/checkpoint-path=s3://bucket/{abs(hash(tmp_path))}",
             f"mirror.endpoint={endpoint}",
@@ -37,7 +37,11 @@ def submit(place, endpoint, tmp_path, monkeypatch):
         options = [word for item in (*common, *settings) for word in ("--set", item)]
         command = ("--executor", "local", "--root", str(place.root.path), *options, "--", sys.executable)
         done = run_ciuic(
-            "run", *command, PROGRAMS / program, env=place._environment() | CREDENTIALS | variables
+            "run",
+            *command,
+            PROGRAMS / program,
+            *arguments.split(),
+            env=place._environment() | CREDENTIALS | variables,
         )
         assert done.returncode == 0, done.stderr
         return place.root.run(done.stdout.split()[-1])

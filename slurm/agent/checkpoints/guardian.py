@@ -14,6 +14,7 @@ from ciuic_hook.resume.entries import (
     Entry,
     Kind,
     _doubt,
+    _program,
     _resume_point,
     _trusted,
     newest,
@@ -21,6 +22,7 @@ from ciuic_hook.resume.entries import (
     unfinished,
 )
 from ciuic_hook.resume.protection import Protection, damaged, stamp
+from contract.checkpoints._marker import MarkedPattern, point_to
 from contract.checkpoints.pattern import CheckpointPattern, Match
 from contract.config import RunConfig
 from contract.layout import RunDir
@@ -67,10 +69,12 @@ class Guardian:
     @property
     def has_checkpoints(self) -> bool:
         """Whether the job may have written any that `prepare` would touch."""
+        self._discover()
         return self._scanner is not None or any(item.training for item in self._ledger.read())
 
     def prepare(self, at: tuple[int, int]) -> bool:
         """While no process of the job runs: make the newest checkpoint whole. Whether the job may start."""
+        self._discover()
         self._record_baseline()
         if foreign := self._written_by_others():
             self._at = at
@@ -108,6 +112,8 @@ class Guardian:
             self._withdraw(doubted, entries, save)
         self._set_aside_incomplete(entries, save)
         self._set_aside(recall.remains, save, "resume.set_aside")
+        if save is not None and (protect or doubted or recall.restored_from):
+            point_to(save)
         self._restart = save = save if wanted else None
         self._begin_trust(save)
         if save is not None:
@@ -129,6 +135,7 @@ class Guardian:
 
     def watch(self, *, ended: bool = False) -> None:
         """Record and protect what is new."""
+        self._discover()
         self._scan(ended=ended)
         save = newest(self._ledger.read(), Kind.SAVED)
         if save is not None and save.training != PATTERN and not save.kept and not ended:
@@ -153,6 +160,14 @@ class Guardian:
             self._protection.release(training, {item.folder for item in entries if item.folder}, kept[-1:])
 
     # -- checkpoints that the pattern finds
+
+    def _discover(self) -> None:
+        """Without a pattern, take a known program's. ms-swift saves in a new folder at each start."""
+        found = None if self._settings.foreign_glob else _program(self._ledger.read())
+        if found is not None and found.layout is not None:
+            pattern = MarkedPattern(found.folder, found.layout, self._run.path)
+            if self._scanner is None or self._scanner.pattern.text != pattern.text:
+                self._scanner = Scanner(pattern)
 
     def _record_baseline(self) -> None:
         """Before the run's first start: whatever matches is not its own."""
@@ -214,6 +229,8 @@ class Guardian:
         for candidate in self._scanner.scan(now, previous.path if previous else ""):
             if not self._is_own(candidate.match.path, entries) or _is_old(candidate, previous):
                 candidate.settled = True
+                if candidate.marker and previous is None and not newest(entries, Kind.INHERITED):
+                    self._ledger.add(replace(self._save_of(candidate), kind=Kind.INHERITED))
             elif is_complete(candidate, of_kind(entries, Kind.SAVED), now - candidate.since, ended=ended):
                 complete.append(candidate)
         for candidate in complete:
@@ -252,6 +269,7 @@ class Guardian:
     def _save_of(self, candidate: Candidate) -> Entry:
         path = candidate.match.checkpoint
         facts = {"folder": str(path.parent), "path": str(path), "step": candidate.match.step}
+        facts["signature"] = candidate.marker  # it goes with a replica, whose marker must be written again
         return self._entry(Kind.SAVED, training=PATTERN, framework=PATTERN, files=candidate.files, **facts)
 
     # -- NaN

@@ -1,7 +1,9 @@
 """Corrects files such as `latest` that name a checkpoint which was set aside."""
 
+import re
 from pathlib import Path
 
+from ciuic_hook._programs import MARKER
 from ciuic_hook.resume.entries import Entry
 from ciuic_hook.resume.protection import Protection
 from contract import files
@@ -18,14 +20,13 @@ def repoint(removed: Path, save: Entry | None, protection: Protection) -> None:
             named = pointer.read_text(errors="replace").strip()
         else:
             continue
-        # Megatron's holds the step.
-        by_step = named.isdecimal() and removed.stem.endswith(named.lstrip("0") or "0")
+        by_step = named.isdecimal() and bool(re.search(rf"(?<!\d)0*{int(named)}$", removed.stem))
         if named and Path(named).name != removed.name and not by_step:
             continue
         if save is None:
             protection.set_aside(str(removed.parent), [str(pointer)])
             continue
-        by_step = by_step or "iteration" in pointer.name
+        by_step = by_step or pointer.name == MARKER
         target = str(save.step) if by_step else str(Path(named).parent / Path(save.path).name)
         if pointer.is_symlink():
             pointer.unlink()

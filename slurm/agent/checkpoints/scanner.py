@@ -10,6 +10,7 @@ from pathlib import Path
 from ciuic_hook.resume.entries import Entry
 from ciuic_hook.resume.formats import is_whole
 from ciuic_hook.resume.protection import stamp, stamps
+from contract.checkpoints._marker import MarkedPattern
 from contract.checkpoints.pattern import CheckpointPattern, Match
 
 _LOGS = (".log", ".out", ".err", ".jsonl", ".csv", ".wandb")
@@ -30,6 +31,8 @@ class Candidate:
     verified: bool = False  # every file's format shows that it is whole
     repeated: bool = False  # the program has saved again since, or had saved the like before
     settled: bool = False  # recorded, or not this run's
+    marker: str = ""  # the file that names it
+    vouched: bool = False  # that file was written after it
 
     @property
     def size(self) -> int:
@@ -71,6 +74,9 @@ class Scanner:
         unsettled = sorted(
             (item for item in self._known.values() if not item.settled), key=lambda item: item.order
         )
+        for item in unsettled:
+            if isinstance(self.pattern, MarkedPattern):
+                item.marker, item.vouched = self.pattern.marker.name, self.pattern.vouches_for(item.files)
         for item, later in itertools.pairwise(unsettled):
             item.repeated |= item.at_rest and not item.writers and item.since < later.since
         return unsettled
@@ -81,6 +87,8 @@ def is_complete(candidate: Candidate, saves: Sequence[Entry], quiet_s: float, *,
 
     `ended`: no process of the job is left.
     """
+    if candidate.vouched:
+        return True
     if not candidate.at_rest:
         _inspect(candidate, quiet_s, ended=ended)
     if not candidate.at_rest:

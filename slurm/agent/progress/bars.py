@@ -89,10 +89,17 @@ class TrainingBar:
         self._closed = False
         self._earlier = 0  # steps of the epochs before this bar
         self.first_epoch = 1
+        self.resumed = 0  # the step of the checkpoint that this start was given
+        self.first_total = 0  # of the bar in a start without one
 
     @property
     def step(self) -> int | None:
-        return None if self._bar is None else self._earlier + self._bar.done
+        step = None if self._bar is None else self._earlier + self._bar.done
+        return None if step is None or step < self.resumed else step
+
+    @property
+    def _length(self) -> int:
+        return self._bar.total if self._bar else 0
 
     @property
     def full(self) -> bool:
@@ -128,6 +135,9 @@ class TrainingBar:
     def _begin(self, bar: Bar) -> None:
         self._bar, self._other, self._confirmed, self._closed = bar, None, bar.named, False
         self._earlier = self._before(bar)
+        remaining = abs(self.first_total - self.resumed - bar.total) <= 1 and bar.total != self.first_total
+        if bar.epoch is None and bar.done < self.resumed and (remaining or bar.total < self.resumed):
+            self._earlier = self.resumed  # it counts the remaining steps, or those of one epoch
 
     def _continue(self, bar: Bar, known: Bar) -> bool:
         if bar.epoch is not None and known.epoch is not None and bar.epoch != known.epoch:

@@ -37,6 +37,7 @@ class LogProgress:
             re.compile(pattern.replace(_LOSS_GROUP, _LOSS_GROUP + _OR_NOT_FINITE)) if pattern else None
         )
         self._bar = TrainingBar()
+        self.bars = True  # whether bars are read
         self._numbered = False  # the lines have step numbers, which are more exact than a bar
 
     def read(self, line: str) -> LogMark | None:
@@ -55,7 +56,7 @@ class LogProgress:
     def _by_bar(self, text: str) -> LogMark | None:
         if "v_num=" in text or text.startswith(("Training: |", "Training: 0it")):
             self._bar.first_epoch = 0  # Lightning
-        bar = read_bar(text) if "%|" in text else None
+        bar = read_bar(text) if self.bars and "%|" in text else None
         if bar is None or (self._numbered and not bar.named) or not self._bar.take(bar):
             return None
         return LogMark(self._bar.step, bar.loss, finished=bar.full)

@@ -8,6 +8,7 @@ from dataclasses import replace
 from contract.states import Source
 from slurm.agent.containment import contained
 from slurm.agent.progress._numbers import Numbers, numbers_in
+from slurm.agent.progress.bars import TrainingBar
 from slurm.agent.progress.log_lines import LogMark, LogProgress
 from slurm.agent.ranks._numerics import NumericsTracker
 from slurm.agent.workers.worker import Logged, Watched
@@ -51,6 +52,10 @@ class OutputProgress:
         """The ranks have exited, so the silence that follows is no hang."""
         self._logged = self._logged and replace(self._logged, finished=True)
 
+    @property
+    def _bar(self) -> TrainingBar:
+        return self._progress._bar  # noqa: SLF001
+
     def _forget(self) -> None:
         """The program has ended, and its ranks have told their last step themselves."""
         self._final = True
@@ -60,6 +65,9 @@ class OutputProgress:
         ordered = sorted(workers, key=lambda worker: worker.rank)
         exact = next((worker for worker in ordered if worker.source in EXACT and worker.reading.step), None)
         self._needed = exact is None
+        # After a framework's steps, a bar counts only if another program is seen to train.
+        active = any(worker.source is Source.ACTIVITY for worker in ordered)
+        self._progress.bars = not self._step or active
         if exact is not None:
             self._logged, self._step, page = None, exact.reading.step, exact.reading
             if exact.source is Source.PROGRAM and (page.has_loss or math.isfinite(page.loss)):

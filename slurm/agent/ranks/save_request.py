@@ -6,13 +6,14 @@ from collections.abc import Collection, Iterable
 
 from contract.protocol._capabilities import Capability
 from contract.states import ExitCode, Source
+from slurm.agent.ranks._known import exit_signal
 from slurm.agent.ranks.causes import UNSAVED
 from slurm.agent.ranks.open_files import WriteWatch
 from slurm.agent.ranks.save_plan import Saver, plan_save
 from slurm.agent.ranks.watch import ScriptWatch
 from slurm.agent.script.job import BatchJob
 from slurm.agent.workers.worker import Watched
-from slurm.process_tree import Process, ancestors, catches, read_process, send
+from slurm.process_tree import Process, ancestors, arguments_of, catches, read_process, send
 
 _STARTING_S = 30.0  # a program may take so long to install its handler
 _SURVEY_S = 0.5
@@ -79,14 +80,19 @@ class SaveRequest:
         if watch.launched and (plan.signal or watch.signalled):
             self._before_exits(plan.signal, now)
         for pid in plan.signal:
-            if (process := read_process(pid)) is not None:
-                watch.signalled[pid] = now
-                send(process, signal.SIGUSR1)
+            self._signal(pid, now)
         watch.deaf |= {
             pid for pid, saver in savers.items() if not (saver.listens or saver.starting or watch.failed)
         } - {0}
         if plan.over and not (watch.launched and watch.unsettled) and not self.writing(now):
             self._give_up(now, savers, broken=plan.broken)
+
+    def _signal(self, pid: int, now: float) -> None:
+        if (process := read_process(pid)) is not None:
+            self._watch.signalled[pid] = now
+            if number := _exit_signal(pid):
+                self._watch.exit_saved.add(pid)
+            send(process, number or signal.SIGUSR1)
 
     def _before_exits(self, due: Collection[int], now: float) -> None:
         """Keep the launcher from seeing an exit. Ranks that vote on the step need its store."""
@@ -112,6 +118,7 @@ class SaveRequest:
         watch = self._watch
         if self._batch is not None and self._asked and not (self._pause or self._begun or self._warned):
             saves = any(rank.record is not None and rank.record.saves for rank in watch.tracker.running)
+            saves = saves or any(map(_exit_signal, watch.tracker.ranks))
             deaf = self._grace and not any(catches(pid, signal.SIGUSR1) for pid in watch.tracker.ranks)
             self._warned = not saves and any(
                 self._batch.pass_on_warning(one.pid) or deaf for one in watch.commands if one.pid
@@ -153,7 +160,7 @@ class SaveRequest:
             if pid in programs
             and not programs[pid].launcher
             and not (watch.launched and programs[pid].shell)
-            and catches(pid, signal.SIGUSR1)
+            and (_exit_signal(pid) or catches(pid, signal.SIGUSR1))
         ]
         pid = next(
             (pid for pid in candidates if pid in watch.signalled), listeners[0] if listeners else worker.pid
@@ -163,10 +170,11 @@ class SaveRequest:
         young = (process := read_process(worker.pid)) is not None and process.age_s < _STARTING_S
         stopped = watch.survey.stopped(worker.pid, now, self.held)
         record = watch.record_of(worker)
+        promised = trusted or source is Source.PROGRAM or pid in watch.exit_saved
         return Saver(
             pid=pid,
             listens=bool(listeners),
-            promised=trusted or source is Source.PROGRAM or (record is not None and record.saves),
+            promised=promised or (record is not None and record.saves),
             starting=young and (source is Source.PROGRAM or (trusted and source is Source.PROCESS)),
             stopped_s=stopped[1] if stopped else 0.0,
             signalled_s=now - watch.signalled[pid] if pid in watch.signalled else None,
@@ -187,3 +195,9 @@ class SaveRequest:
             if process.pid not in self.held:
                 self.held.add(process.pid)
                 send(process, signal.SIGSTOP)
+
+
+def _exit_signal(pid: int) -> int:
+    """A known program's own signal for saving, once it catches it; else 0."""
+    number = exit_signal(arguments_of(pid))
+    return number if number and catches(pid, number) else 0

@@ -18,6 +18,8 @@ from contract.states import ExitCode
 from slurm.agent.containment import contained
 from slurm.agent.heartbeat import Report
 from slurm.agent.identity import Identity
+from slurm.agent.progress._resumed import BarMemory
+from slurm.agent.ranks._known import KnownProgram
 from slurm.agent.ranks.loss_curve import LossCurve
 from slurm.agent.ranks.save_request import SaveRequest
 from slurm.agent.ranks.watch import ScriptWatch
@@ -59,18 +61,20 @@ class CustomScript(Workload):
         self._batch = BatchJob(run, attempt, config, me, crew.tell) if on_slurm else None
         self._keeper = CheckpointKeeper(run, attempt, config, me, crew.tell, snapshot_socket)
         self._links = JobIdLinks(run, attempt, config, me, crew.tell)
+        self._known = KnownProgram(self._keeper._describe)  # noqa: SLF001
         self._hook: Path | None = None
         self._prepared = 0
         self._watch: ScriptWatch | None = None
         self._save: SaveRequest | None = None
         self._curve: LossCurve | None = None
+        self._bar: BarMemory | None = None
         self._warm: WarmRestart | None = None
         self._arguments: tuple[str, ...] = ()  # with which the running command resumes
         self._released = False
 
     @property
     def exits(self) -> tuple[WorkerExit, ...]:
-        return tuple(self._watch.exits) if self._watch else ()
+        return tuple(map(self._known.explained, self._watch.exits)) if self._watch else ()
 
     @property
     def watched(self) -> Sequence[Watched]:
@@ -120,6 +124,8 @@ class CustomScript(Workload):
             return
         self._record_code(launch)
         resume = prepare_resume(self._run, self._config, self._attempt, generation)
+        bar = BarMemory(self._run.saves, self._watch._output._bar, resume.step)  # noqa: SLF001
+        self._bar = bar if leads else None
         if not self._me.local:
             counted = restart_variables(self._run, (self._attempt, generation))
             resume = replace(resume, environment={**resume.environment, **counted})
@@ -215,6 +221,10 @@ class CustomScript(Workload):
             return []
         watch, known = self._watch, len(self._watch.exits)
         self.changed |= watch.poll(now, peers)
+        if self._bar is not None:
+            self._bar.keep()
+        with contained("known programs"):
+            self._known.look(watch.workers, now, ended=len(watch.exits) > known)
         self._save.poll(now)
         if (watch.saving or watch.script_saves) and self._hook is not None and not self._released:
             self._released = True  # no restart follows, and a script may wait for its ranks
@@ -306,7 +316,7 @@ class CustomScript(Workload):
     def clear(self) -> None:
         if self._watch is not None:
             self._watch.close()
-        self._watch = self._save = self._curve = None
+        self._watch = self._save = self._curve = self._bar = None
         if self._warm is None:
             super().clear()
 

@@ -6,8 +6,9 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
+from ciuic_hook._programs import Found
 from ciuic_hook._runtime.choice import Rules
-from ciuic_hook.resume.entries import Kind, _resume_point, newest, of_kind
+from ciuic_hook.resume.entries import Entry, Kind, _resume_point, newest, of_kind
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.messages import Message
@@ -35,6 +36,7 @@ class Resume:
 
     arguments: tuple[str, ...] = ()
     environment: Mapping[str, str] = field(default_factory=dict)
+    step: int = field(default=0, compare=False)  # 0: unknown
 
 
 def prepare_resume(run: RunDir, config: RunConfig, attempt: int, generation: int) -> Resume:
@@ -46,7 +48,8 @@ def prepare_resume(run: RunDir, config: RunConfig, attempt: int, generation: int
     if chosen is None or not chosen.path:
         return Resume()
     arguments = tuple(word.replace("{checkpoint}", chosen.path) for word in config.checkpoint.resume_args)
-    return Resume(arguments=arguments, environment={VARIABLE: chosen.path})
+    step = 0 if chosen.rewritten else chosen.step or 0
+    return Resume(arguments=arguments, environment={VARIABLE: chosen.path}, step=step)
 
 
 class CheckpointKeeper:
@@ -94,6 +97,13 @@ class CheckpointKeeper:
             self._report(error)
         while not self._notes.empty():
             self._tell(self._notes.get())
+
+    def _describe(self, found: Found) -> None:
+        """Record what program this is, on the first node."""
+        if self._mailbox is not None and self._leads(self._generation):
+            Ledger(self._run).add(
+                Entry(Kind.PROGRAM, self._attempt, self._generation, source=found._asdict())
+            )
 
     def end(self, *, completed: bool = False) -> None:
         """After the job's processes are gone. A copy that takes long is left to the next attempt."""

@@ -2,7 +2,7 @@
 
 import os
 
-from ciuic_hook.resume.entries import PATTERN, Entry, EntryReader, Kind, _trusted, newest, of_kind
+from ciuic_hook.resume.entries import PATTERN, Entry, EntryReader, Kind, _program, _trusted, newest, of_kind
 from ciuic_hook.resume.protection import Protection, damaged
 from contract.checkpoints.pattern import CheckpointPattern
 from contract.layout import RunDir
@@ -96,6 +96,7 @@ class SavesReader:
             foreign=_note(newest(own, Kind.FOREIGN)),
             unprotected=_note(newest(own, Kind.UNPROTECTED)),
             finite=self._last_finite() if finite else None,
+            program=_program(self.entries),
         )
 
     def _restored_from(self, at: tuple[int, int]) -> str:

@@ -1,8 +1,11 @@
 """Alerts about a custom script that cannot resume, and about its checkpoints."""
 
+import json
+import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 
+from ciuic_hook._programs import Found
 from contract.config import RunConfig
 from contract.journaling.events import AlertQueued, Judged
 from contract.journaling.history import History
@@ -17,7 +20,7 @@ from supervisor.core.model.observation import CheckpointNote
 NO_METHOD = "resume:none"
 
 
-def no_method(history: History) -> AlertQueued:
+def no_method(history: History, exact: str = "") -> AlertQueued:
     """Before it matters."""
     found = build_alert(
         history,
@@ -25,7 +28,7 @@ def no_method(history: History) -> AlertQueued:
         place=_place(history),
         severity="warning",
         title=Message("resume.no_method_title"),
-        lines=[Message("resume.no_method", why=history.resume_reason), settings_advice(history)],
+        lines=[Message("resume.no_method", why=history.resume_reason), exact or settings_advice(history)],
     )
     return replace(found, asks=True)
 
@@ -76,12 +79,12 @@ def secrets_missing(history: History, attempt: int, names: Sequence[str]) -> Ale
 
 
 def not_restarted(
-    history: History, config: RunConfig, failure: Judged, why: str, finite: str = ""
+    history: History, config: RunConfig, failure: Judged, why: str, finite: str = "", exact: str = ""
 ) -> AlertQueued:
     """After a failure or the time limit. `finite` names the last finite checkpoint."""
     lines = [
         Message("resume.stopped_instead", why=why),
-        settings_advice(history),
+        exact or settings_advice(history),
         Message("resume.allow_restart"),
         description(failure),
         location(history, config, failure),
@@ -100,6 +103,26 @@ def stopped(history: History, title: str, lines: Sequence[str]) -> AlertQueued:
 
 def settings_advice(history: History) -> str:
     return Message("resume.settings_advice", run=history.run)
+
+
+def _add_arguments(program: Found, run: str, ciuic: str, *, pattern: bool) -> str:
+    """`pattern`: its checkpoints are not found without one."""
+    settings = [f"checkpoint.resume_args={json.dumps(program.arguments, ensure_ascii=False)}"]
+    settings += ["checkpoint.foreign_glob=out/step-*"] if pattern else []
+    options = " ".join(f"--set {shlex.quote(setting)}" for setting in settings)
+    words = " ".join(program.arguments).replace("{checkpoint}", "CHECKPOINT")
+    text = Message(
+        "programs.add", program=program.name, arguments=words, ciuic=ciuic, run=run, options=options
+    )
+    return Message("programs.add_pattern", advice=text) if pattern else text
+
+
+def _change_setting(program: Found) -> str:
+    if program.obstacle == "--finetune":
+        return Message("programs.change_finetune", folder=shlex.quote(program.folder))
+    if program.obstacle.startswith("checkpointer."):
+        return Message("programs.change_checkpointer")
+    return Message("programs.change", setting=program.obstacle)
 
 
 def named(note: CheckpointNote) -> str:

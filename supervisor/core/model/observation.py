@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
+from ciuic_hook._programs import Found
 from contract.copies.report import Report
 from contract.copies.target import Kind
 from contract.memory.estimate import ModelFacts
@@ -106,6 +107,7 @@ class ResumeFacts:
     foreign: CheckpointNote | None = None  # written while the run had no job
     unprotected: CheckpointNote | None = None
     finite: CheckpointNote | None = None  # the last one without NaN; looked up only after NaN or an exit
+    program: Found | None = None  # what its settings or its argument parser say
 
 
 @dataclass(frozen=True, kw_only=True)

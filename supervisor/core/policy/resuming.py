@@ -1,5 +1,6 @@
 """How a custom script resumes, and when its run is stopped so that no checkpoint is lost."""
 
+from ciuic_hook._programs import Found
 from ciuic_hook.resume.entries import ENGINE
 from contract.config import RunConfig
 from contract.journaling.events import Judged, ResumeMethodFound
@@ -53,7 +54,8 @@ def warn(case: Case) -> tuple[Action, ...]:
     history, facts = case.history, case.observation.resume
     told: tuple[Action, ...] = ()
     if history.resume_method == NONE and case.config.checkpoint.without_resume == "stop":
-        told += case.tell(alerts.no_method(history)) if case.failure is None else ()
+        exact = _advice(case.observation, history, case.config)
+        told += case.tell(alerts.no_method(history, exact)) if case.failure is None else ()
     elif alerts.NO_METHOD in history.open_keys:
         told += case.tell(alerts.method_found(history))
     if facts is not None and facts.unprotected is not None:
@@ -88,7 +90,10 @@ def stop_for_checkpoint(case: Case) -> tuple[Action, ...]:
         reason = Message("resume.behind", checkpoint=alerts.named(behind))
         kept = Message("resume.kept_at", path=behind.kept) if behind.kept else ""
         given = bool(case.config.checkpoint.resume_args)
-        settings = Message("resume.pass_arguments") if given else alerts.settings_advice(case.history)
+        exact = _advice(case.observation, case.history, case.config)
+        settings = (
+            Message("resume.pass_arguments") if given else exact or alerts.settings_advice(case.history)
+        )
         advice = [kept, settings, Message("resume.allow_start_over")]
     else:
         return ()
@@ -108,8 +113,9 @@ def stop_without_method(case: Case, failure: Judged) -> tuple[Action, ...]:
     if method not in {NONE, ""} or (not method and facts.expected):
         return ()
     reason = Message("resume.not_restarted", why=why or _undeclared(config), failure=failure.reason)
+    exact = _advice(case.observation, case.history, config)
     alert = alerts.not_restarted(
-        case.history, config, failure, why or _undeclared(config), last_finite(facts)
+        case.history, config, failure, why or _undeclared(config), last_finite(facts), exact
     )
     return await_records(case) or (*case.tell(alert), *case.state(RunState.FAILED, reason))
 
@@ -126,12 +132,14 @@ def _method(observation: Observation, history: History, config: RunConfig) -> tu
     if Capability.RESUME_RECORD in presumed(config):  # there is nothing to declare
         return "", ""
     writes_manifests = saved is not None and not saved.training
-    if settings.resume == "self" or writes_manifests or can(observation, config, Capability.RESUME_RECORD):
+    program = facts.program
+    itself = settings.resume == "self" or (program is not None and program.resumes)
+    if itself or writes_manifests or can(observation, config, Capability.RESUME_RECORD):
         return "self", ""
     if facts.framework not in {"", ENGINE} and not facts.obstacle and config.monitor.hook:
         return "hook", ""
     found = settings.foreign_glob or (facts.framework == ENGINE and not facts.obstacle)
-    if settings.resume_args and found and not facts.unmatched:
+    if settings.resume_args and (found or (program and program.layout)) and not facts.unmatched:
         return "arguments", ""
     if facts.obstacle or facts.unmatched:
         missed = Message("resume.unmatched", pattern=settings.foreign_glob, path=facts.unmatched)
@@ -140,7 +148,28 @@ def _method(observation: Observation, history: History, config: RunConfig) -> tu
     signals = any(has_signal(worker) for _, worker in observation.workers)
     trains = is_training(observation, history) and (signals or not facts.expected)
     known = trains or not config.monitor.hook or facts.framework or saved or history.resume_method == NONE
-    return (NONE, _undeclared(config)) if known else ("", "")
+    return (NONE, _not_resuming(program, config)) if known else ("", "")
+
+
+def _not_resuming(program: Found | None, config: RunConfig) -> str:
+    if program is not None and program.obstacle:
+        code = "programs.obstacle" if program.folder else "programs.no_folder"
+        return Message(code, program=program.name, setting=program.obstacle)
+    if program is None or not program.folder:
+        return _undeclared(config)
+    return Message("programs.not_resuming", program=program.name)
+
+
+def _advice(observation: Observation, history: History, config: RunConfig, ciuic: str = "ciuic") -> str:
+    """What exactly to add or change so that the program resumes; "" if that is not known."""
+    facts = observation.resume or ResumeFacts()
+    program = facts.program
+    if program is None or facts.obstacle or facts.unmatched:
+        return ""
+    if program.obstacle:
+        return alerts._change_setting(program)  # noqa: SLF001
+    seen = config.checkpoint.foreign_glob or program.folder or facts.framework or observation.checkpoint
+    return alerts._add_arguments(program, history.run, ciuic, pattern=not seen) if program.arguments else ""  # noqa: SLF001
 
 
 def _undeclared(config: RunConfig) -> str:

@@ -11,6 +11,7 @@ from tqdm import tqdm
 
 from ciuic_hook._programs import LOG_FORMATS
 from contract.config.sections.monitor import Monitor
+from slurm.agent.progress._resumed import BarMemory
 from slurm.agent.progress.curve import CurveWriter
 from slurm.agent.progress.log_lines import LogMark, LogProgress
 
@@ -214,3 +215,21 @@ def test_a_refused_row_does_not_end_the_curve(tmp_path: Path) -> None:
 def test_a_format_names_the_total(program: str, line: str, total: str) -> None:
     known = LOG_FORMATS[program]
     assert re.search(known.total or known.step, line)["total"] == total
+
+
+@pytest.mark.parametrize(
+    ("total", "drawn", "expected"),
+    [
+        (60, [0, 1, 45], [40, 41, 85]),  # the remaining steps
+        (20, [0, 20, 1], [40, 60, 61]),  # one bar for each epoch
+        (100, [0, 3, 40, 41], [None, None, 40, 41]),  # it skips ahead
+        (100, [40, 41], [40, 41]),
+    ],
+)
+def test_a_bar_that_starts_at_0_after_a_resume(tmp_path, total, drawn, expected) -> None:
+    first, second = LogProgress(), LogProgress()
+    memory = BarMemory(tmp_path, first._bar, 0)
+    first.read(bar(1, 100))
+    memory.keep()
+    BarMemory(tmp_path, second._bar, 40)
+    assert [second.read(bar(done, total)).step for done in drawn] == expected

@@ -138,6 +138,21 @@ def test_a_bar_does_not_replace_the_last_step_that_the_ranks_reported(tmp_path, 
     assert command.position.step == 0
 
 
+@pytest.mark.parametrize(("source", "step"), [(Source.PROCESS, 0), (Source.ACTIVITY, 1)])
+def test_after_a_framework_a_bar_counts_only_for_another_training(tmp_path, source, step):
+    rank, later = (new_worker(tmp_path / name, None, rank=0, local_rank=0, now=0.0) for name in "ab")
+    rank.page.mark(step=60, phase=Phase.DATA)
+    rank.source, rank.reading, later.source = Source.FRAMEWORK, rank.page.read(), source
+    progress = OutputProgress("", 0.0)
+    progress.assign([rank], 1.0)
+    progress.assign([later], 2.0)
+    progress.feed(0, b"\r100%|####| 1/1 [00:01<00:00,  1.00it/s]\n")
+    progress.assign([later], 3.0)
+    rank.page.close()
+    later.page.close()
+    assert later.position.step == step
+
+
 def test_32_stopped_ranks_fit_a_heartbeat():
     workers = tuple(
         WorkerBeat(

@@ -18,7 +18,7 @@ from supervisor.core.model.snapshots import distrust
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.commands.profiles import kept_for
 from supervisor.core.policy.flush import flush_first
-from supervisor.core.policy.resuming import would_start_over
+from supervisor.core.policy.resuming import _advice, would_start_over
 from supervisor.core.policy.terminate import LEAVE_S, close, end_job
 
 _LASTING = frozenset({RequestKind.PAUSE, RequestKind.CANCEL, RequestKind.RESUME})
@@ -96,8 +96,9 @@ def _resume(case: Case, request: Request) -> tuple[Action, ...]:
     if request.settings and case.history.changed_for != request.id:
         return (Reconfigure(request=request),)  # what follows is decided with the new settings
     if would_start_over(case.observation, case.history, case.config):
+        exact = _advice(case.observation, case.history, case.config)
         refusal = Message(
-            "resume.refused", advice=Message("resume.declare", ciuic="ciuic", run=case.history.run)
+            "resume.refused", advice=exact or Message("resume.declare", ciuic="ciuic", run=case.history.run)
         )
         return (Answer(request=request, outcome=refusal, ok=False),)
     reason = Message("request.resumed_by", by=user(request.by))

@@ -1,0 +1,76 @@
+"""Recognizes a known program by the arguments of its ranks, which needs no hook."""
+
+import os
+import signal
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+
+from ciuic_hook._programs import PROGRAMS, Found, Program, describe
+from contract.protocol.exits import WorkerExit
+from slurm.agent.workers.worker import Watched
+from slurm.process_tree import arguments_of
+
+_MARKER_S = 1.0
+
+
+def settings_in(arguments: Sequence[str]) -> dict[str, object]:
+    """`--name value`, `--name=value`, `--flag`, and Hydra's `name=value`. Of several, the last counts."""
+    found: dict[str, object] = {}
+    for word, following in zip(arguments, [*arguments[1:], "--"], strict=False):
+        name, equals, value = word.lstrip("+").partition("=")
+        if equals:
+            found[name] = None if value == "null" else value.strip("'\"")
+        elif name.startswith("--"):
+            found[name] = True if following.startswith("--") else following
+    return found
+
+
+def exit_signal(arguments: Sequence[str]) -> int:
+    """The signal on which this program saves and exits with 0; 0 if it has none."""
+    settings = settings_in(arguments)
+    for program in PROGRAMS:
+        if program.signal and program.signal[0] in settings and program.folder in settings:
+            _, option, default = program.signal
+            number = signal.Signals.__members__.get(str(settings.get(option, default)), 0)
+            return 0 if program.unsaved in settings and number in {signal.SIGTERM, signal.SIGINT} else number
+    return 0
+
+
+class KnownProgram:
+    """On one node. A program that only names a folder is recognized by the marker in it."""
+
+    def __init__(self, report: Callable[[Found], None]) -> None:
+        self._report = report
+        self._arguments: list[str] = []
+        self._program: Program | None = None
+        self._likely: tuple[Program, Found] | None = None
+        self._due = 0.0
+
+    def look(self, workers: Iterable[Watched], now: float, *, ended: bool) -> None:
+        pids = (one.inner if one.stand_in else one.process for one in workers if one.alive)
+        pid = next(filter(None, pids), 0)
+        if pid and (arguments := arguments_of(pid)) and arguments != self._arguments:
+            self._arguments = arguments
+            self._read(settings_in(arguments), os.path.realpath(f"/proc/{pid}/cwd"))
+        if self._likely is not None and (ended or now >= self._due):
+            self._due, (program, found) = now + _MARKER_S, self._likely
+            if found.layout and os.path.exists(f"{found.folder}/{found.layout.marker}"):  # noqa: PTH110
+                self._take(program, found)
+
+    def explained(self, end: WorkerExit) -> WorkerExit:
+        """With the meaning that the program gives its exit code."""
+        text = dict(self._program.exits if self._program else ()).get(end.code)
+        return replace(end, exception_type="RerunRequest", exception_text=text) if text else end
+
+    def _read(self, settings: dict[str, object], directory: str) -> None:
+        for program in PROGRAMS:
+            if program.on_command_line and not directory.startswith("/proc/"):  # it has just exited
+                found = describe(program, settings.get, directory)._replace(exact=False)
+                if settings.keys() & program.signs:
+                    self._take(program, found)
+                elif found.folder:
+                    self._likely = (program, found)
+
+    def _take(self, program: Program, found: Found) -> None:
+        self._report(found)
+        self._program, self._likely = program, None
