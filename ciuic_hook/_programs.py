@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 NUMBER = r"[-+]?(?:(?:\d{1,20}(?:\.\d{0,30})?|\.\d{1,30})(?:[eE][-+]?\d{1,3})?|(?i:nan|inf))"
@@ -95,7 +95,7 @@ _OFF = (None, False)
 PROGRAMS = (
     Program(
         name="Megatron",
-        signs=("--train-iters", "--train-samples", "--tensor-model-parallel-size", "--exit-signal-handler"),
+        signs=("--train-iters", "--train-samples", "--exit-signal-handler"),
         folder="--save",
         rules=(
             Rule("--finetune", _OFF),
@@ -188,3 +188,15 @@ def describe(program: Program, setting: Callable[[str], object], directory: str)
     obstacle = next((rule.setting for rule in unmet if not rule.arguments), "" if folder else program.folder)
     arguments = tuple(word.replace(FOLDER, folder) for rule in unmet for word in rule.arguments)
     return Found(program.name, folder, not (unmet or obstacle), () if obstacle else arguments, obstacle)
+
+
+def settings_in(arguments: Sequence[str]) -> dict[str, object]:
+    """`--name value`, `--name=value`, `--flag`, and Hydra's `name=value`. Of several, the last counts."""
+    found: dict[str, object] = {}
+    for word, following in zip(arguments, [*arguments[1:], "--"]):
+        name, equals, value = word.lstrip("+").partition("=")
+        if equals:
+            found[name] = None if value == "null" else value.strip("'\"")
+        elif name.startswith("--"):
+            found[name] = True if following.startswith("--") else following
+    return found

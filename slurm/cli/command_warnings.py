@@ -3,6 +3,7 @@
 import os
 from collections.abc import Iterator
 
+from ciuic_hook._programs import PROGRAMS, describe, settings_in
 from contract.config import RunConfig
 from contract.config.launch_problems import launcher_problems
 from contract.config.launchers import launcher_of
@@ -40,6 +41,10 @@ def resume_warnings(config: RunConfig) -> Iterator[str]:
     """For `check`, which cannot know whether the program uses a framework that the start-up hook resumes."""
     job, checkpoint = config.job, config.checkpoint
     if not job.command or job.script or checkpoint.resume == "self" or checkpoint.resume_args:
+        return
+    settings = settings_in(job.command)
+    known = (item for item in PROGRAMS if item.on_command_line and settings.keys() & item.signs)
+    if any(describe(item, settings.get, job.workdir or "/").resumes for item in known):
         return
     launcher = launcher_of(job)
     if config.monitor.hook and launcher and launcher.name in _TRAINER_TOOLS:

@@ -51,7 +51,9 @@ def isolated(request: pytest.FixtureRequest) -> Iterator[Project | None]:
         assert len(Path("/proc/net/route").read_text().splitlines()) <= 1
         yield request.getfixturevalue("project")
         return
-    inside = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+    # Slurm resolves no address on a host that has only 127.0.0.1.
+    setup = 'ip link set lo up && ip address add 127.0.0.2/8 dev lo && exec "$@"'
+    inside = ["unshare", "--net", "sh", "-c", setup, "sh"]
     if subprocess.run([*inside, "true"], check=False).returncode:
         pytest.skip("no network namespace can be made")
     command = [*inside, sys.executable, "-P", "-m", "pytest", "-q", "--tb=short", request.node.nodeid]

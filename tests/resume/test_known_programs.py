@@ -8,10 +8,12 @@ import sys
 
 import pytest
 
-from ciuic_hook._programs import MARKER, PROGRAMS, describe
+from ciuic_hook._programs import MARKER, PROGRAMS, describe, settings_in
 from contract.checkpoints._marker import MarkedPattern, named_step
+from contract.config import parse
 from contract.journaling import events as ev
-from slurm.agent.ranks._known import exit_signal, settings_in
+from slurm.agent.ranks._known import exit_signal
+from slurm.cli.command_warnings import resume_warnings
 from tests.resume.test_nan_runs import PROGRAMS as FOLDER
 from tests.resume.test_nan_runs import TORCHRUN, Run
 from tests.resume.test_replicas import await_copy, submit
@@ -300,3 +302,11 @@ def test_only_a_marker_with_a_step_names_a_checkpoint(tmp_path, text, step):
     assert named_step(out / MARKER) == step
     assert [item.step for item in pattern.matches()] == ([20] if step else [])
     assert [item.step for item in pattern.unmarked()] == ([30] if step else [10, 20, 30])
+
+
+@pytest.mark.parametrize(("words", "warnings"), [(RESUMING, 0), ("--train-iters 40 --save out", 1)])
+def test_check_knows_that_megatron_resumes(words, warnings):
+    config = parse(
+        {"job": {"command": ["python", "pretrain_gpt.py", *words.split()]}}, source="test", bases=()
+    )
+    assert len(list(resume_warnings(config))) == warnings

@@ -2,27 +2,16 @@
 
 import os
 import signal
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from ciuic_hook._programs import PROGRAMS, Found, Program, describe
+from ciuic_hook._programs import PROGRAMS, Found, Program, describe, settings_in
 from contract.protocol.exits import WorkerExit
+from slurm.agent.ranks.discovery import program_of
 from slurm.agent.workers.worker import Watched
-from slurm.process_tree import arguments_of
+from slurm.process_tree import arguments_of, read_process
 
 _MARKER_S = 1.0
-
-
-def settings_in(arguments: Sequence[str]) -> dict[str, object]:
-    """`--name value`, `--name=value`, `--flag`, and Hydra's `name=value`. Of several, the last counts."""
-    found: dict[str, object] = {}
-    for word, following in zip(arguments, [*arguments[1:], "--"], strict=False):
-        name, equals, value = word.lstrip("+").partition("=")
-        if equals:
-            found[name] = None if value == "null" else value.strip("'\"")
-        elif name.startswith("--"):
-            found[name] = True if following.startswith("--") else following
-    return found
 
 
 def exit_signal(arguments: Sequence[str]) -> int:
@@ -37,7 +26,7 @@ def exit_signal(arguments: Sequence[str]) -> int:
 
 
 class KnownProgram:
-    """On one node. A program that only names a folder is recognized by the marker in it."""
+    """On one node. A training that only names a folder is recognized by the marker in it."""
 
     def __init__(self, report: Callable[[Found], None]) -> None:
         self._report = report
@@ -46,13 +35,15 @@ class KnownProgram:
         self._likely: tuple[Program, Found] | None = None
         self._due = 0.0
 
-    def look(self, workers: Iterable[Watched], now: float, *, ended: bool) -> None:
+    def look(self, workers: Sequence[Watched], now: float, *, ended: bool) -> None:
         pids = (one.inner if one.stand_in else one.process for one in workers if one.alive)
         pid = next(filter(None, pids), 0)
         if pid and (arguments := arguments_of(pid)) and arguments != self._arguments:
             self._arguments = arguments
-            self._read(settings_in(arguments), os.path.realpath(f"/proc/{pid}/cwd"))
-        if self._likely is not None and (ended or now >= self._due):
+            directory, process = os.path.realpath(f"/proc/{pid}/cwd"), read_process(pid)
+            if process is not None and program_of(process).python:  # a shell may have only some of them
+                self._read(settings_in(arguments), directory)
+        if self._likely and (ended or now >= self._due) and any(one.position.step for one in workers):
             self._due, (program, found) = now + _MARKER_S, self._likely
             if found.layout and os.path.exists(f"{found.folder}/{found.layout.marker}"):  # noqa: PTH110
                 self._take(program, found)
@@ -64,7 +55,7 @@ class KnownProgram:
 
     def _read(self, settings: dict[str, object], directory: str) -> None:
         for program in PROGRAMS:
-            if program.on_command_line and not directory.startswith("/proc/"):  # it has just exited
+            if program.on_command_line:
                 found = describe(program, settings.get, directory)._replace(exact=False)
                 if settings.keys() & program.signs:
                     self._take(program, found)

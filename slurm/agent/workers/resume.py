@@ -104,6 +104,7 @@ class CheckpointKeeper:
             Ledger(self._run).add(
                 Entry(Kind.PROGRAM, self._attempt, self._generation, source=found._asdict())
             )
+            self._mailbox.fill(self._generation)
 
     def end(self, *, completed: bool = False) -> None:
         """After the job's processes are gone. A copy that takes long is left to the next attempt."""
