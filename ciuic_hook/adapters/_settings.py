@@ -78,7 +78,7 @@ def _read_parser(parser: Any) -> None:
 
 
 def _report(found: Found) -> None:
-    if os.environ.get("RANK", os.environ.get("SLURM_PROCID", "0")) == "0" and found not in _reported:
+    if found not in _reported:
         _reported.append(found)
         startup._aside(lambda: _write(found))  # noqa: SLF001
 
@@ -87,6 +87,6 @@ def _write(found: Found) -> None:
     from ciuic_hook.resume import entries
 
     mailbox = entries.mailbox(os.path.dirname(lineage.directory()), lineage.node())
-    if os.path.isdir(mailbox):
+    if os.environ.get("RANK", os.environ.get("SLURM_PROCID", "0")) == "0" and os.path.isdir(mailbox):
         at = int(os.environ["CIUIC_ATTEMPT"]), int(os.environ["CIUIC_GENERATION"])
         entries.write_entry(mailbox, entries.Entry(entries.Kind.PROGRAM, *at, source=found._asdict()))

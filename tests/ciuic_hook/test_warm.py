@@ -12,6 +12,7 @@ import pytest
 from ciuic_hook._warm import protocol
 from ciuic_hook.lineage import _restart_path
 from ciuic_hook.record import read_records
+from ciuic_hook.resume.entries import EntryReader, _program
 from slurm.agent.workers._warm_restart import order
 from slurm.agent.workers.progress_module import install_hook
 from slurm.process_tree import current, descendants, read_table
@@ -253,3 +254,22 @@ def test_with_the_real_libraries_seeds_are_kept_and_chance_is_not(rank, python, 
     rank.begin(f"{imports}\n{seed}\ntorch.nn.Linear(1, 1)\nseen = {draws}", OMP_NUM_THREADS="2")
     first, second = rank.trains()[2], rank.restart()[2]
     assert [one == other for one, other in zip(first, second, strict=True)] == [seeded] * 3
+
+
+@pytest.mark.parametrize(
+    ("option", "arguments"),
+    [
+        ("'--resume-from'", ["--resume-from", "{checkpoint}"]),
+        ("'-r', '--resume', action='store_true'", ["--resume"]),
+        ("'--resume', type=bool, default=False", ["--resume", "true"]),
+        ("'--resume', type=int", None),
+        ("'--resume_download'", None),
+    ],
+)
+def test_a_parser_before_torch_reports_its_resume_option_and_leaves_the_restart_warm(rank, option, arguments):
+    (mailbox := rank.folder / "resume-n").mkdir()
+    parse = f"parser = argparse.ArgumentParser(); parser.add_argument({option}); parser.parse_args()"
+    rank.begin(f"import argparse\n{parse}\nimport torch")
+    rank.restart()
+    found = _program(EntryReader(str(mailbox)).read())
+    assert (found and list(found.arguments)) == arguments

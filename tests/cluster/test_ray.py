@@ -1,6 +1,7 @@
 """Real Ray under sbatch. Ray probes outside addresses, so each test runs in a network namespace without a route."""
 
 import os
+import secrets
 import shlex
 import shutil
 import signal
@@ -31,21 +32,23 @@ SMALL = "--num-cpus=1 --object-store-memory=100000000 --node-ip-address=127.0.0.
 SCRIPT = """
 #SBATCH --nodes=2 --ntasks-per-node=1 --cpus-per-task=2
 export RAY_USAGE_STATS_ENABLED=0 RAY_ADDRESS=127.0.0.1:{port} GLOO_SOCKET_IFNAME=lo RAY_TMPDIR={temporary}
+export HOME="$PWD"
+set -e
 {start}
 {python} train.py --until finish {options}
 """
 BLOCKING = """
 nodes=($(scontrol show hostnames))
 srun -N1 -n1 -w ${{nodes[0]}} {ray} start --head --port={port} --include-dashboard=false {small} --block &
-until (: </dev/tcp/127.0.0.1/{port}) 2>/dev/null; do sleep 1; done
+until (: </dev/tcp/127.0.0.1/{port}) 2>/dev/null; do kill -0 $!; sleep 1; done
 srun -N1 -n1 -w ${{nodes[1]}} {ray} start --address=$RAY_ADDRESS {small} --block &
-until [ $(find $RAY_TMPDIR -newer train.py -name 'raylet*' -type s | wc -l) -ge 2 ]; do sleep 1; done
+until [ $(find $RAY_TMPDIR -name 'raylet*' -type s | wc -l) -ge 2 ]; do kill -0 $!; sleep 1; done
 """
 DAEMON = "{step} {ray} start --head --port={port} --include-dashboard=false {small}"
 
 
 @pytest.fixture
-def isolated(request: pytest.FixtureRequest) -> Iterator[Project | None]:
+def isolated(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Project | None]:
     """Outside the namespace, it runs the test inside one and gives None."""
     if ISOLATED in os.environ:
         assert len(Path("/proc/net/route").read_text().splitlines()) <= 1
@@ -56,7 +59,17 @@ def isolated(request: pytest.FixtureRequest) -> Iterator[Project | None]:
     inside = ["unshare", "--net", "sh", "-c", setup, "sh"]
     if subprocess.run([*inside, "true"], check=False).returncode:
         pytest.skip("no network namespace can be made")
-    command = [*inside, sys.executable, "-P", "-m", "pytest", "-q", "--tb=short", request.node.nodeid]
+    command = [
+        *inside,
+        sys.executable,
+        "-P",
+        "-m",
+        "pytest",
+        "-q",
+        "--tb=short",
+        f"--basetemp={tmp_path}/in",
+        request.node.nodeid,
+    ]
     done = subprocess.run(command, env=os.environ | {ISOLATED: "1"}, cwd=request.config.rootpath, check=False)
     assert done.returncode == 0
     yield None
@@ -68,6 +81,8 @@ class Ray:
     def __init__(self, project: Project, temporary: str, start: str, options: str, step: str = "") -> None:
         self.project, self.temporary = project, temporary
         shutil.copy(TASK.with_name("ray_train.py"), project.path / "train.py")
+        (project.path / ".ray").mkdir()
+        (project.path / ".ray/auth_token").write_text(secrets.token_hex(32))
         python = shlex.quote(PYTHON)
         words = {"python": python, "port": free_ports(1)[0], "temporary": temporary, "options": options}
         start = start.format(ray=f"{python} -m ray.scripts.scripts", small=SMALL, step=step, **words)
@@ -77,7 +92,12 @@ class Ray:
     def starts(self, count: int) -> list[list[int]]:
         """Rank, pid and first step of so many workers, once the last ones have trained past a checkpoint."""
         path = self.project.path / "starts"
-        self.project.until(lambda: path.exists() and path.read_text().count("\n") >= count, f"{count} starts")
+
+        def started() -> bool:
+            assert not history(self.run).state.final, self.project.field.story(self.run)
+            return path.exists() and path.read_text().count("\n") >= count
+
+        self.project.until(started, f"{count} starts")
         found = [list(map(int, line.split())) for line in path.read_text().splitlines()]
         self.project.until(lambda: self.step > found[-1][2] + 12, "steps")
         return found
@@ -142,7 +162,7 @@ def test_a_worker_is_left_to_ray_and_a_driver_is_restarted(
 def test_a_cancel_ends_a_daemon_that_a_step_has_left(isolated: Project | None, temporary: str) -> None:
     if isolated is None:
         return
-    ray = Ray(isolated, temporary, DAEMON, "--api actor", step="srun -N1 -n1 -r1")
+    ray = Ray(isolated, temporary, DAEMON, "--api actor", step="srun -N1 -n1 -r1 setsid -w")
     ray.starts(1)
     assert ray.processes()
     isolated.field.ciuic("cancel", ray.run.run_id)
