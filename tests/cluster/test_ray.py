@@ -18,7 +18,6 @@ from contract.states import VerdictKind
 from slurm.process_tree import environment_of, read_table
 from tests.cluster.conftest import beats, bodies, history
 from tests.cluster.test_scripts import TASK, Project, project
-from tests.ports import free_ports
 
 __all__ = ["project"]
 PYTHON = os.environ.get("CIUIC_RAY_PYTHON", "")
@@ -84,7 +83,7 @@ class Ray:
         (project.path / ".ray").mkdir()
         (project.path / ".ray/auth_token").write_text(secrets.token_hex(32))
         python = shlex.quote(PYTHON)
-        words = {"python": python, "port": free_ports(1)[0], "temporary": temporary, "options": options}
+        words = {"python": python, "port": 6379, "temporary": temporary, "options": options}
         start = start.format(ray=f"{python} -m ray.scripts.scripts", small=SMALL, step=step, **words)
         script = SCRIPT.format(start=f"rm -rf $RAY_TMPDIR/*\n{start}", **words)
         self.run = project.submit(script, sets=("checkpoint.foreign_glob=out/step-*.pt",))
