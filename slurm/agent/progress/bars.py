@@ -3,6 +3,9 @@
 import re
 from dataclasses import dataclass
 
+from ciuic_hook import _programs
+
+NUMBER = _programs.NUMBER
 _COUNT = r"\d{1,12}(?:\.\d{1,3})?[kMG]?"
 _BAR = re.compile(
     rf"\d%\|[^|]{{0,400}}\| {{0,12}}(?P<done>{_COUNT})/(?P<total>{_COUNT}) "
@@ -22,7 +25,6 @@ _TRAINING = re.compile(r"train|tun(?:e|ing)|step|iter|epoch|loss|\bsft\b|训练"
 _EPOCH = re.compile(r"epoch[ :=\[#]{0,3}(\d{1,9})", re.IGNORECASE)
 _EPOCHS = re.compile(r"epochs?", re.IGNORECASE)
 _FIGURE = re.compile(r"[\w/]{1,40} ?[=:] ?-?[\d.]{1,20}")
-NUMBER = r"[-+]?(?:(?:\d{1,20}(?:\.\d{0,30})?|\.\d{1,30})(?:[eE][-+]?\d{1,3})?|(?i:nan|inf))"
 _LOSS = re.compile(
     rf"(?<![\w/])(?:train(?:ing)?[_/]|step_|reduced_train_)?loss(?:_step)? ?[=:] ?({NUMBER})", re.IGNORECASE
 )
@@ -87,10 +89,17 @@ class TrainingBar:
         self._closed = False
         self._earlier = 0  # steps of the epochs before this bar
         self.first_epoch = 1
+        self.resumed = 0  # the step of the checkpoint that this start was given
+        self.first_total = 0  # of the bar in a start without one
 
     @property
     def step(self) -> int | None:
-        return None if self._bar is None else self._earlier + self._bar.done
+        step = None if self._bar is None else self._earlier + self._bar.done
+        return None if step is None or step < self.resumed else step
+
+    @property
+    def _length(self) -> int:
+        return self._bar.total if self._bar else 0
 
     @property
     def _total(self) -> int:
@@ -130,6 +139,9 @@ class TrainingBar:
     def _begin(self, bar: Bar) -> None:
         self._bar, self._other, self._confirmed, self._closed = bar, None, bar.named, False
         self._earlier = self._before(bar)
+        remaining = abs(self.first_total - self.resumed - bar.total) <= 1 and bar.total != self.first_total
+        if bar.epoch is None and bar.done < self.resumed and (remaining or bar.total < self.resumed):
+            self._earlier = self.resumed  # it counts the remaining steps, or those of one epoch
 
     def _continue(self, bar: Bar, known: Bar) -> bool:
         if bar.epoch is not None and known.epoch is not None and bar.epoch != known.epoch:

@@ -143,7 +143,7 @@ def _of_ranks(total: int, ranks: Iterable[_Seen]) -> Training:
         step = max(step, seen.worker.reading.step)
         records += [seen.record] if seen.record else []
     finished = step >= total or any(record.finished for record in records)
-    certain = not all(record.left for record in records)
+    certain = not all(record.left or record.managed for record in records)
     return Training(step=step, total=total, finished=finished, certain=certain, exact=True)
 
 

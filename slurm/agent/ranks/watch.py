@@ -72,6 +72,7 @@ class ScriptWatch:
         self.saving = self.script_saves = self.saved = self.cut_off = False
         self.signalled: dict[int, float] = {}
         self.deaf: set[int] = set()
+        self.exit_saved: set[int] = set()  # signalled processes that exit with 0 once they have saved
         self.awaited = 0
         self.saving_marker = launch.pages / f"{launch.node}-saving"
         self.survey = Survey(lambda: processes.table(crew.server, steps=batch is not None))
@@ -259,7 +260,7 @@ class ScriptWatch:
             pairs = [(worker, record and fresh.get(record.pid, record)) for worker, record in pairs]
             self._records = {rank: fresh.get(record.pid, record) for rank, record in self._records.items()}
         for worker, record in running:  # from its first optimizer step on, its waits are the usual ones
-            worker.stepped |= record is not None and record.stepped and record.source is Source.ACTIVITY
+            worker.stepped |= record is not None and record.stepped and not record.total and worker.source is not Source.PROGRAM
         self._training.take(pairs)
         if self._training.has_total:
             self._output.training = None
@@ -308,6 +309,7 @@ class ScriptWatch:
             if numbered_twice(self.survey.table, numbers, [worker.pid for worker in self.commands]):
                 self._refuse_two_trainings(Message("ranks.launcher"), now)
         # Started again by the launcher, or by the script's next line: it would not resume as the supervisor decides.
+        new = [rank for rank in new if not rank._managed]  # noqa: SLF001
         failed_at = min((item.ended_s for item in self.exits if not item.ordered), default=now)
         if self.failed and not self.must_end and any(now - rank.process.age_s > failed_at for rank in new):
             self._crew.tell(Message("ranks.restarted_by_launcher"))
@@ -399,6 +401,8 @@ class ScriptWatch:
                 )
                 worker.source = source_of(record, worker)
                 found = replace(found, code=wrapped_code(found.code, told), source=worker.position.source)
+            if found.code == ExitCode.FINISHED and self.exit_saved:
+                found = replace(found, code=ExitCode.SAVED)
             if found.code not in WELL and worker.pid in self.deaf:
                 found = replace(found, code=UNSAVED, ordered=False)
             worker.exit = found

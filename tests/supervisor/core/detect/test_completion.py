@@ -96,6 +96,8 @@ def test_a_hooked_loop_is_restarted_when_idle_and_left_alone_while_it_works(foun
         (["iteration 10/ 25 |", "iteration 20/ 25 |"], True, True),
         (["early_stopping_patience: 3", "iteration 10/ 30 |", "early_stopping=False"], False, True),
         (["iteration 10/ 30 |", "Early stopping triggered"], True, True),
+        (["total steps 30 (warmup 2)", "[titan] - step: 10  loss:  2.0"], False, True),
+        (["Total training steps: 10", "step:10 - train/loss:2.0"], True, True),
         (["Early stopping is on", "iteration 10/ 30 |"], False, True),
         (["time limit: 4 h", "train: 33%|#| 10/30 [00:01<00:02, 9.00it/s]"], False, False),
         (["train: 33%|#| 10/30 [00:01<00:02, 9.00it/s]", "Got SIGTERM, saving"], False, True),
