@@ -19,6 +19,8 @@ from ciuic_hook._runtime.choice import Candidate, Rules, Tier, choose, resolve
 
 PATTERN = "pattern"  # the training and framework of checkpoints that `foreign_glob` finds
 ENGINE = "deepspeed"  # the same for a script that drives the DeepSpeed engine itself
+_ACCELERATE, _DCP = "accelerate", "dcp"  # and for a loop that saves through these
+_OBSERVED = frozenset({ENGINE, _ACCELERATE, _DCP})  # the hook sees their checkpoints; the program resumes
 SETTINGS = "settings"
 _SUFFIX = ".json"
 _KEPT_SAVES = 5
@@ -142,6 +144,11 @@ class EntryReader:
         with skipped, open(entry_path(self._directory, name), encoding="utf-8") as file:
             return entry_from(json.load(file))
         return None
+
+
+def _is_resumed(framework: str) -> bool:
+    """Whether the hook resumes the trainings of this framework."""
+    return bool(framework) and framework not in _OBSERVED
 
 
 def of_kind(entries: Iterable[Entry], kind: Kind, training: str | None = None) -> list[Entry]:

@@ -9,11 +9,12 @@ from typing import Any
 
 from ciuic_hook._runtime.choice import Rules, Tier
 from ciuic_hook.resume.entries import (
-    ENGINE,
+    _OBSERVED,
     PATTERN,
     Entry,
     Kind,
     _doubt,
+    _is_resumed,
     _resume_point,
     _trusted,
     newest,
@@ -362,7 +363,9 @@ class Guardian:
         if save.training == PATTERN:
             return False
         # The hook checks Trainer's and Lightning's itself; the path may exist in a container only.
-        return save.training != ENGINE or not Path(save.folder).is_dir() or not damaged(save, exact=False)
+        return (
+            save.training not in _OBSERVED or not Path(save.folder).is_dir() or not damaged(save, exact=False)
+        )
 
     def _restore(self, save: Entry) -> bool:
         for link in (False, True) if save.training == PATTERN else (True,):  # a copy may find no room
@@ -427,7 +430,7 @@ def _may_link(save: Entry, saves: list[Entry]) -> bool:
 
 def _hook_resumes(entries: list[Entry]) -> bool:
     start = newest(entries, Kind.STARTED)
-    return start is not None and start.framework != ENGINE and not start.reason
+    return start is not None and _is_resumed(start.framework) and not start.reason
 
 
 def _fell_behind(entries: list[Entry]) -> Entry | None:

@@ -1,6 +1,6 @@
 """How a custom script resumes, and when its run is stopped so that no checkpoint is lost."""
 
-from ciuic_hook.resume.entries import ENGINE
+from ciuic_hook.resume.entries import _OBSERVED, _is_resumed
 from contract.config import RunConfig
 from contract.journaling.events import Judged, ResumeMethodFound
 from contract.journaling.history import History
@@ -128,9 +128,9 @@ def _method(observation: Observation, history: History, config: RunConfig) -> tu
     writes_manifests = saved is not None and not saved.training
     if settings.resume == "self" or writes_manifests or can(observation, config, Capability.RESUME_RECORD):
         return "self", ""
-    if facts.framework not in {"", ENGINE} and not facts.obstacle and config.monitor.hook:
+    if _is_resumed(facts.framework) and not facts.obstacle and config.monitor.hook:
         return "hook", ""
-    found = settings.foreign_glob or (facts.framework == ENGINE and not facts.obstacle)
+    found = settings.foreign_glob or (facts.framework in _OBSERVED and not facts.obstacle)
     if settings.resume_args and found and not facts.unmatched:
         return "arguments", ""
     if facts.obstacle or facts.unmatched:
