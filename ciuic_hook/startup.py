@@ -24,7 +24,11 @@ if TYPE_CHECKING:
 _FRAMEWORKS = {
     "torch": "adapters._torch.instrument",
     "safetensors.torch": "adapters._torch.instrument_saver",
-    "torch.distributed.checkpoint.state_dict_saver": "adapters._torch.instrument_saver",
+    "torch.distributed.checkpoint.state_dict_saver": "adapters._dcp.instrument",
+    "torch.distributed.checkpoint.state_dict_loader": "adapters._dcp.instrument",
+    "torch.distributed.fsdp.sharded_grad_scaler": "adapters._torch.instrument_scaler",
+    "accelerate.accelerator": "adapters._accelerate.instrument",
+    "accelerate.data_loader": "adapters._accelerate.instrument_loaders",
     "transformers.trainer": "adapters.hugging_face.instrument",
     "lightning.pytorch.trainer.trainer": "adapters.lightning.instrument",
     "pytorch_lightning.trainer.trainer": "adapters.lightning.instrument",

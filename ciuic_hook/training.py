@@ -12,6 +12,7 @@ from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.readback import Readback, capturing, readable
 from ciuic_hook.rank import Rank
 from ciuic_hook.record import Source
+from ciuic_hook.resume.entries import _OBSERVED
 from ciuic_progress import Phase
 
 _STOPS_EARLY = re.compile(r"Prun|Stop(?!Iteration)|TunerExit")  # as Optuna's TrialPruned
@@ -31,8 +32,8 @@ class Training:
     def open(cls, framework: str) -> Training | None:
         """Take the page. None inside another training, and in a process that is no rank."""
         holder = cls.holder
-        # The DeepSpeed engine never says that it has finished, and frameworks run on top of it.
-        if holder is not None and holder.rank is startup.current() and holder.framework != "deepspeed":
+        # These never say that they have finished, and frameworks run on top of them.
+        if holder is not None and holder.rank is startup.current() and holder.framework not in _OBSERVED:
             return None
         rank = startup.register(confirmed=True, framework=framework)
         if rank is None:

@@ -11,12 +11,15 @@ from functools import cache, partial
 from typing import Any
 
 from ciuic_hook._runtime import activity
+from ciuic_hook._runtime import steps as counting
 from ciuic_hook._runtime.numerics import Watch, watch
 from ciuic_hook._runtime.snapshots import capture
+from ciuic_hook._runtime.steps import Steps, steps
 from ciuic_hook.imports import after_import
 from ciuic_hook.log import attempt
 from ciuic_hook.patching import _wrap_all, is_compiling, wrap
-from ciuic_hook.resume.entries import Kind, newest
+from ciuic_hook.resume import _observed
+from ciuic_hook.resume.entries import _DCP, Kind, newest
 from ciuic_hook.resume.job import current_job
 from ciuic_hook.resume.overwriting import _FEATURE as _GUARDING
 from ciuic_hook.resume.overwriting import _Guard
@@ -36,6 +39,7 @@ def instrument(torch: Any) -> None:
         "utils.data.dataloader._BaseDataLoaderIter.__next__": _next_batch,
         "autograd.backward": _backward,
         "nn.utils.clip_grad_norm_": _clip,
+        f"{scaler}.scale": _scale,
         f"{scaler}.update": _update_scale,
         "save": partial(_save, True, "save"),
     }
@@ -69,6 +73,10 @@ def instrument_saver(module: Any) -> None:
             wrap(module, name, partial(_save, False, name))
 
 
+def instrument_scaler(module: Any) -> None:
+    _wrap_all(module.ShardedGradScaler, {"scale": _scale, "update": _update_scale})
+
+
 def _construct_optimizer(original: Callable[..., None], optimizer: Any, /, *args: Any, **kwargs: Any) -> None:
     original(optimizer, *args, **kwargs)
     watch.run(watch.add, optimizer)
@@ -84,8 +92,20 @@ def _next_batch(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> A
 def _after_optimizer_step(optimizer: Any, *_: object) -> None:
     if not is_compiling():
         # ZeRO steps its optimizer once for each part of the weights.
+        counts = "engine" not in inside and attempt(counting.FEATURE, _begin_count, optimizer)
         watch.run(watch.ignore if "engine" in inside else watch.updated, optimizer)
+        if counts:
+            attempt(counting.FEATURE, steps.advance)
         activity.optimizer_stepped()
+
+
+def _begin_count(optimizer: Any) -> bool:
+    """The NaN watch numbers the update by the step on the page, so that advances after it."""
+    counts = steps.counts(optimizer)
+    if counts:
+        _observed.tell(_DCP, _observed.Observer.stepped, optimizer)
+        steps.show()
+    return counts
 
 
 def _backward(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
@@ -97,7 +117,9 @@ def _backward(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> No
     finally:
         inside.discard("backward")
     loss = args[0] if args else kwargs.get("tensors")
-    watch.run(watch.backward, loss[0] if isinstance(loss, (list, tuple)) and len(loss) == 1 else loss)
+    loss = loss[0] if isinstance(loss, (list, tuple)) and len(loss) == 1 else loss
+    watch.run(watch.backward, loss)
+    attempt(counting.FEATURE, steps.backward, loss)
     return None
 
 
@@ -107,8 +129,15 @@ def _clip(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     return norm
 
 
+def _scale(original: Callable[..., Any], scaler: Any, /, *args: Any, **kwargs: Any) -> Any:
+    attempt(counting.FEATURE, steps.loss, args[0] if args else kwargs.get("outputs"))
+    return original(scaler, *args, **kwargs)
+
+
 def _update_scale(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     watch.run(watch.step_over)
+    if attempt(counting.FEATURE, _begin_count, None):
+        attempt(counting.FEATURE, steps.advance)
     return original(*args, **kwargs)
 
 
@@ -127,6 +156,8 @@ def _save(guarded: bool, function: str, original: Callable[..., Any], /, *args: 
     if guard is not None:
         attempt(_GUARDING, guard.saved, target)
     watch.run(_saved, target)
+    if guarded and not _observed.nested():
+        _observed.tell(_DCP, _observed.Observer.saved_otherwise)
     return result
 
 
@@ -153,4 +184,5 @@ def _after_fork() -> None:
     """A child cannot use its parent's device, and trains only with optimizers that it steps itself."""
     stops, resumed = watch.stops, watch.resumed
     Watch.__init__(watch)
+    Steps.__init__(steps)
     watch.stops, watch.resumed = stops, resumed

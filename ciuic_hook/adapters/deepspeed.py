@@ -5,25 +5,26 @@ from __future__ import annotations
 import os
 import re
 import sys
+import weakref
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
 from ciuic_hook._runtime.numerics import watch
-from ciuic_hook._runtime.snapshots.capture import capturing
+from ciuic_hook._runtime.steps import TAKEOVER_CALLS as _TAKEOVER_CALLS
 from ciuic_hook.adapters._torch import inside
 from ciuic_hook.log import attempt
 from ciuic_hook.patching import _wrap_all
-from ciuic_hook.resume.entries import ENGINE, Entry, Kind, newest
-from ciuic_hook.resume.job import Job, current_job, stop
-from ciuic_hook.resume.matching import stable
-from ciuic_hook.resume.protection import detach, stamps
+from ciuic_hook.resume import _observed
+from ciuic_hook.resume._observed import FEATURE as _RECORDING
+from ciuic_hook.resume._observed import Call, Observer
+from ciuic_hook.resume._repeating import renamer, repeater
+from ciuic_hook.resume.entries import _OBSERVED, ENGINE
+from ciuic_hook.resume.job import current_job
 from ciuic_hook.training import Training
 from ciuic_progress import Phase
 
 _FEATURE = "DeepSpeed progress"
-_RECORDING = "recording DeepSpeed's checkpoints"
-_TAKEOVER_CALLS = 256
 
 
 class _Follower:
@@ -40,7 +41,9 @@ class _Follower:
     def trains(self, engine: Any, phase: Phase, loss: Any = None) -> None:
         holder = Training.holder
         if holder is not None and holder is not self._training:
-            return
+            if holder.framework not in _OBSERVED:
+                return
+            holder = None
         if holder is not None and id(engine) != self._engine and self._passed_over < _TAKEOVER_CALLS:
             self._passed_over += 1
             return
@@ -52,6 +55,9 @@ class _Follower:
         if self._training is not None:
             self._training.mark(engine.global_steps, phase)
             self._training.report_tensor(loss)
+
+    def follows(self, engine: Any) -> bool:
+        return id(engine) == self._engine
 
     def returned(self, engine: Any, loss: Any = None) -> None:
         if self._training is not None and id(engine) == self._engine:
@@ -70,75 +76,7 @@ class _Follower:
         )
 
 
-class _Checkpoints:
-    """Rank 0 reports. A checkpoint's path is `save_dir`, which `load_checkpoint` takes."""
-
-    def __init__(self, job: Job) -> None:
-        self._job = job
-        self._loaded: set[str] = set()
-        self._step = 0  # the highest that was loaded
-
-    def created(self, engine: Any) -> None:
-        if engine.global_rank == 0:
-            self._job.report(self._entry(Kind.STARTED, serial=0))
-
-    def loaded(self, engine: Any, result: Any) -> None:
-        if engine.global_rank == 0 and result and result[0]:
-            self._loaded.add(os.path.realpath(result[0]))
-            self._step = max(self._step, engine.global_steps)
-            if engine.global_steps:
-                self._job.report(self._entry(Kind.STARTED, step=engine.global_steps))
-
-    def before_save(self, engine: Any, save_dir: Any, tag: Any) -> tuple[str, str]:
-        watch.run(watch.saving)
-        folder = os.path.abspath(save_dir)
-        path = os.path.join(folder, f"global_step{engine.global_steps}" if tag is None else str(tag))
-        if engine.global_rank == 0:  # the others wait in the barrier that begins the save
-            self._check_resumed(folder, engine.global_steps)
-            self._job.report(self._entry(Kind.SAVING, folder=folder, path=path))
-            detach(path, "_states.pt")
-        return folder, path
-
-    def saved(self, engine: Any, folder: str, path: str) -> None:
-        if engine.global_rank != 0:
-            return
-        decoupled = getattr(engine.checkpoint_engine, "is_decoupled", bool)()  # still being written
-        if decoupled:
-            self._job.report(self._entry(Kind.STARTED, serial=1, reason="asynchronous"))
-            return
-        files = stamps(folder, [path, os.path.join(folder, "latest")])
-        self._job.saved(
-            self._entry(Kind.SAVED, folder=folder, path=folder, step=engine.global_steps, files=files)
-        )
-
-    def _check_resumed(self, folder: str, step: int) -> None:
-        save = newest(self._job.entries(), Kind.SAVED, ENGINE)
-        if save is None or save.at == self._job.at or not self._job.settings.protect:
-            return
-        files = {os.path.realpath(os.path.join(save.folder, name)) for name in save.files}
-        behind = self._step < (save.step or 0) and not files & self._loaded
-        if behind and _series(folder, step) == _series(save.folder, save.step):
-            stop(self._job.refusal(Kind.BEHIND, save))
-
-    def _entry(self, kind: Kind, **facts: Any) -> Entry:
-        return self._job.entry(kind, training=ENGINE, framework=ENGINE, **facts)
-
-
-def _series(folder: str, step: int | None) -> str:
-    """The same for all checkpoints of one training, also if each has a `save_dir` named for its step."""
-    parent, name = os.path.split(folder)
-    return stable(os.path.join(parent, re.sub(rf"(?<!\d)0*{step}(?!\d)", "*", name)))
-
-
 _follower = _Follower()
-_checkpoints = cache(_Checkpoints)  # one for each job
-
-
-def _record(method: Callable[..., Any], *arguments: Any) -> Any:
-    """Unless Trainer or Lightning records the checkpoints, or the user's pattern says what they are."""
-    job = attempt(_RECORDING, current_job)
-    ours = job is not None and not job.depth and not job.settings.pattern
-    return attempt(_RECORDING, method, _checkpoints(job), *arguments) if ours else None
 
 
 @cache
@@ -152,6 +90,8 @@ def instrument(module: Any) -> None:
         "save_checkpoint": _save,
         "load_checkpoint": _load,
     }
+    if hasattr(module.DeepSpeedEngine, "load_module_state_dict"):
+        arounds["load_module_state_dict"] = _load_module
     _wrap_all(module.DeepSpeedEngine, arounds)
 
 
@@ -167,7 +107,7 @@ def _construct(original: Callable[..., None], engine: Any, /, *args: Any, **kwar
     if getattr(engine, "basic_optimizer", None) is not None:  # a frozen reference model has none
         watch.run(watch.ignore, engine.basic_optimizer)
         watch.run(watch.add, engine)
-    _record(_Checkpoints.created, engine)
+    _observed.tell(ENGINE, lambda observer: observer.report(ENGINE, serial=0))
 
 
 def _update(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -177,6 +117,7 @@ def _update(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: 
     finally:
         inside.discard("engine")
     watch.run(_updated, engine)
+    _observed.tell(ENGINE, Observer.stepped, None)
     return result
 
 
@@ -201,9 +142,11 @@ def _backward(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs
 
 
 def _step(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: Any) -> Any:
+    before = attempt(_FEATURE, getattr, engine, "global_steps")
     attempt(_FEATURE, _follower.trains, engine, Phase.OPTIMIZER)
     result = original(engine, *args, **kwargs)
     attempt(_FEATURE, _follower.returned, engine)
+    _between_steps(engine, before)
     return result
 
 
@@ -211,27 +154,74 @@ def _train_batch(original: Callable[..., Any], engine: Any, /, *args: Any, **kwa
     attempt(_FEATURE, _follower.trains, engine, Phase.FORWARD)
     loss = original(engine, *args, **kwargs)
     attempt(_FEATURE, _follower.returned, engine, loss)
+    _between_steps(engine, None)
     return loss
+
+
+def _between_steps(engine: Any, before: int | None) -> None:
+    step = attempt(_FEATURE, getattr, engine, "global_steps")
+    if step != before and _follower.follows(engine):
+        repeater.between_steps(ENGINE, step)
+
+
+def _describe(owner: Callable[[], Any], save_dir: Any, tag: Any, run: Callable[..., Any] | None) -> Call:
+    """`run` repeats the call, unless it has state that only the program knows."""
+    step, folder = owner().global_steps, os.path.abspath(save_dir)
+    (parent, name), tag = os.path.split(folder), f"global_step{step}" if tag is None else str(tag)
+    call = Call(ENGINE, os.path.join(folder, tag), step)
+    rename, retag = renamer(name, step), renamer(tag, step)
+    if run is not None and (rename or retag) and not re.search("epoch|best|final", f"{name}/{tag}"):
+        call.run = lambda: run(owner(), folder, tag)
+        call.again = lambda other: _describe(
+            owner,
+            os.path.join(parent, rename(other)) if rename else folder,
+            retag(other) if retag else tag,
+            run,
+        )
+    return call
 
 
 def _save(
     original: Callable[..., Any], engine: Any, /, save_dir: Any, tag: Any = None, *args: Any, **kwargs: Any
 ) -> Any:
-    if capturing():
-        return original(engine, save_dir, tag, *args, **kwargs)
-    attempt(_FEATURE, _follower.enter, Phase.SAVE)
-    place = _record(_Checkpoints.before_save, engine, save_dir, tag)
-    result = original(engine, save_dir, tag, *args, **kwargs)  # ends with a barrier
-    if place is not None:
-        _record(_Checkpoints.saved, engine, *place)
-    attempt(_FEATURE, _follower.enter, Phase.UNKNOWN)
-    return result
+    run = partial(original, engine, save_dir, tag, *args, **kwargs)  # ends with a barrier
+    if attempt(_RECORDING, lambda: getattr(engine.checkpoint_engine, "is_decoupled", bool)()):
+        _observed.tell(ENGINE, Observer.cannot_see_end)
+    if _observed.nested():
+        return run()
+    stateless = not (args[0] if args else kwargs.get("client_state"))
+    again = (lambda it, folder, name: original(it, folder, name, *args, **kwargs)) if stateless else None
+    return _observed.save(attempt(_RECORDING, _describe, weakref.ref(engine), save_dir, tag, again), run)
 
 
 def _load(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: Any) -> Any:
-    result = _during(Phase.LOAD, original, engine, *args, **kwargs)
-    _record(_Checkpoints.loaded, engine, result)
+    if _observed.nested():
+        return original(engine, *args, **kwargs)
+    with _observed.outermost(Phase.LOAD):
+        result = original(engine, *args, **kwargs)
+    if result and result[0]:
+        _observed.tell(ENGINE, _loaded, engine, result[0])
     return result
+
+
+def _loaded(observer: Observer, engine: Any, file: str) -> None:
+    save, run = observer.loaded(ENGINE, file, engine.global_steps), type(engine).save_checkpoint
+    repeater.resumed(save, _describe(weakref.ref(engine), *os.path.split(os.path.dirname(file)), run))
+
+
+def _load_module(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: Any) -> Any:
+    if kwargs.get("strict") and attempt("resuming PEFT", _lacks_only_frozen, engine.module, kwargs):
+        kwargs["strict"] = False
+    return original(engine, *args, **kwargs)
+
+
+def _lacks_only_frozen(model: Any, kwargs: dict[str, Any]) -> bool:
+    """Trainer leaves the base weights of a PEFT model out, and before 4.38 demands them when it resumes."""
+    job, saved = current_job(), kwargs.get("checkpoint", {}).get("module") or kwargs.get("state_dict")
+    if job is None or not job.depth or not saved or not hasattr(model, "peft_config"):
+        return False
+    frozen = {name for name, item in model.named_parameters(remove_duplicate=False) if not item.requires_grad}
+    return bool(model.state_dict().keys() ^ saved.keys() <= frozen)
 
 
 def _during(phase: Phase, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -46,10 +46,10 @@ class Job:
     def report(self, entry: Entry) -> None:
         entries.write_entry(self.mailbox, entry)
 
-    def saved(self, save: Entry) -> None:
+    def saved(self, save: Entry, *, _broken: bool | None = None) -> None:
         """Protect a complete checkpoint in place of the one before, and report it."""
         but = [save.name]
-        if watch.broken:  # the last finite one stays protected too
+        if watch.broken if _broken is None else _broken:  # the last finite one stays protected too
             but += [item.name for item in _trusted(self.entries(), save.training)[-1:]]
             self.report(_doubt(save))
         if self.settings.protect and save.files:

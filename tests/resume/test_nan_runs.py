@@ -33,9 +33,11 @@ slow = pytest.mark.slow
 
 
 class Run:
-    def __init__(self, place, folder, command, settings):
+    def __init__(self, place, folder, command, settings, files=()):
         self.place, self.project = place, folder / "project"
         self.project.mkdir()
+        for name in files:
+            (self.project / name).touch()
         text = RECIPE.format(
             command=json.dumps(list(map(str, command))),
             mode="node" if TORCHRUN[1] in command else "rank",

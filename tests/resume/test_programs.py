@@ -113,3 +113,17 @@ def test_torch_save_may_not_overwrite_a_checkpoint_that_was_not_loaded(make_star
     assert Path(starts.entries(Kind.BEHIND)[0].kept).read_bytes() == good
     starts.new_attempt()
     assert starts.execute(sys.executable, "-c", save.format("torch.load('ckpt.pt') + 1"))[0] == 0
+
+
+def test_lora_under_deepspeed_resumes_without_its_frozen_weights_but_not_without_others(make_starts):
+    variable = "CIUIC_TRANSFORMERS4_PYTHON"
+    python = os.environ.get(variable) or pytest.skip(f"{variable} is not set")
+    starts, command = make_starts(), (python, *TORCHRUN[1:], PROGRAMS / "resume_peft.py")
+    variables = {"DS_ACCELERATOR": "cpu", "PYTHONSAFEPATH": "", "TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD": "1"}
+    (starts.work / "kill-15").touch()
+    assert starts.execute(*command, **variables)[0]
+    (starts.work / "train-head").touch()
+    assert "Missing key(s) in state_dict" in starts.execute(*command, **variables)[1]
+    (starts.work / "train-head").unlink()
+    assert starts.execute(*command, **variables)[0] == 0
+    assert (starts.work / "starts").read_text().split() == ["0", "10"]

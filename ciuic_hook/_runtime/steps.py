@@ -1,0 +1,111 @@
+"""Step and loss of a loop that no framework drives: its first optimizer's steps, each after a backward pass."""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+from ciuic_hook._runtime.numerics import watch
+from ciuic_hook._runtime.readback import capturing, readable
+from ciuic_hook._runtime.weights import step_counter
+from ciuic_hook.record import Source
+from ciuic_hook.training import Training
+from ciuic_progress import Phase
+
+FEATURE = "counting steps"
+TAKEOVER_CALLS = 256
+_LOGGED = ("megatron", "verl", "torchtitan")  # their log lines have the loss of all ranks
+
+
+class Steps:
+    """`start`: the step at which this process began, None if it is unknown. `framework`: once set, steps are shown."""
+
+    def __init__(self) -> None:
+        self.framework = ""
+        self.start: int | None = None
+        self.count = 0
+        self.loaded = self.trained = False
+        self._next: int | None = None  # of a checkpoint that was loaded during the training
+        self._training: Training | None = None
+        self._optimizer: Callable[[], Any] = type(None)
+        self._passed_over = self._idle = 0
+        self._pending = self._given = self._graphed = False
+        self._loss: Any = None
+        self._parts = self._divisor = 0
+
+    @property
+    def step(self) -> int | None:
+        return None if self.start is None else self.start + self.count
+
+    def load(self, step: int | None) -> None:
+        """A program that loads its best checkpoint after the training has not gone back."""
+        self.loaded, self._idle = True, 0
+        if step is not None and self.trained:
+            self._next = step
+        elif step is not None:
+            self.start = step
+            self.show()
+
+    def loss(self, loss: Any, divisor: int = 1) -> None:
+        """The loss of the next backward pass, before it is scaled. `divisor` of them make a step."""
+        if self._given or not self.framework or Training.holder is not self._training:
+            return
+        self._given, tensor = True, readable(loss)
+        if tensor is not None and tensor.numel() == 1 and not capturing():
+            self._loss = tensor.reshape(()).float() + (self._loss if self._parts else 0)
+            self._parts, self._divisor = self._parts + 1, divisor
+
+    def backward(self, loss: Any) -> None:
+        self.loss(loss)
+        self._pending, self._given = True, False
+        if not self._graphed and capturing():  # the replays of a CUDA graph cannot be seen
+            self._graphed, self.start = True, None
+            if self._training is not None and Training.holder is self._training:
+                self._training.mark(0, Phase.UNKNOWN)
+                self._training.rank.update(source=Source.ACTIVITY)
+
+    def counts(self, optimizer: Any) -> bool:
+        """After a step of the optimizer, or with None after that of a loss scaler, which may have skipped it."""
+        pending, self._pending, followed = self._pending, False, self._optimizer()
+        if not pending or self._graphed:
+            self._idle += optimizer is not None  # as DCP does to create the optimizer's state
+            return False
+        if optimizer is not None and optimizer is not followed:
+            if followed is not None and self._passed_over < TAKEOVER_CALLS:
+                self._passed_over, self._parts = self._passed_over + 1, 0
+                return False
+            self._optimizer = weakref.ref(optimizer)
+            if not self.trained and self.start is None:
+                self.start = self._earlier(optimizer)
+            self.trained = True
+        if self._next is not None:
+            self.start, self._next = self._next - self.count, None
+        self._passed_over = 0
+        return True
+
+    def advance(self) -> None:
+        self.count += 1
+        if self._training is not None and self.step is not None:
+            if self._parts:
+                self._training.report_tensor(self._loss, 1 / min(self._parts, self._divisor))
+            self._training.mark(self.step, Phase.UNKNOWN)
+        self._parts = 0
+
+    def _earlier(self, optimizer: Any) -> int | None:
+        counter = step_counter(optimizer)
+        earlier = 0 if counter is None else int(counter) - 1 - self._idle
+        return earlier if earlier > 0 else None if watch.resumed or (self.loaded and counter is None) else 0
+
+    def show(self) -> None:
+        if self._training is not None or Training.holder is not None or self.step is None:
+            return
+        if self.framework and not any(name in sys.modules for name in _LOGGED):
+            self._training = Training.open(self.framework)
+            if self._training is not None:
+                self._training.begin(self.step)
+                self._training.enter(Phase.UNKNOWN)
+
+
+steps = Steps()

@@ -1,0 +1,67 @@
+"""torch.distributed.checkpoint. Its state dictionary is the program's, so a save is never repeated."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
+
+from ciuic_hook import startup
+from ciuic_hook._runtime.steps import steps
+from ciuic_hook.adapters._torch import instrument_saver
+from ciuic_hook.log import attempt
+from ciuic_hook.patching import wrap
+from ciuic_hook.resume import _observed
+from ciuic_hook.resume._observed import FEATURE, Call, Observer
+from ciuic_hook.resume.entries import _DCP
+from ciuic_progress import Phase
+
+
+@cache
+def instrument(module: Any) -> None:
+    """The saver's module, or the loader's."""
+    instrument_saver(module)
+    for name in ("save", "async_save", "save_state_dict", "load", "load_state_dict"):
+        if hasattr(module, name):
+            wrap(module, name, _load if "load" in name else _save)
+
+
+def _observes() -> bool:
+    main = threading.current_thread() is threading.main_thread()
+    return main and not _observed.nested() and _observed.uses_dcp()
+
+
+def _folder(args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+    """Empty unless it is a local folder in DCP's own format, for all ranks."""
+    storage = args[1] if len(args) > 1 else kwargs.get("storage_writer") or kwargs.get("storage_reader")
+    path = os.fspath(kwargs.get("checkpoint_id") or getattr(storage, "path", ""))
+    group, size = kwargs.get("process_group"), _observed.place()[1]
+    joint = (1 if kwargs.get("no_dist") else group.size() if group else size) == size
+    usual = kwargs.get("use_collectives", True) and "HuggingFace" not in type(storage).__name__
+    return os.path.abspath(path) if path and "://" not in path and joint and usual else ""
+
+
+def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """`async_save` calls `save` again, in a thread or in a child process."""
+    if not _observes() or (startup.is_child() and not (steps.trained or startup.current())):
+        return original(*args, **kwargs)
+    path = attempt(FEATURE, _folder, args, kwargs)
+    call = Call(_DCP, path, steps.step) if path else None
+    return _observed.save(call, partial(original, *args, **kwargs), _succeeded)
+
+
+def _succeeded(result: Any) -> bool:
+    future = getattr(result, "upload_completion", result)
+    return not hasattr(future, "done") or (future.done() and not (future.cancelled() or future.exception()))
+
+
+def _load(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    if not _observes():
+        return original(*args, **kwargs)
+    with _observed.outermost(Phase.LOAD):
+        result = original(*args, **kwargs)
+    path = attempt(FEATURE, _folder, args, {**kwargs, "no_dist": False, "process_group": None})
+    _observed.tell(_DCP, Observer.loaded, _DCP, _observed.whole(path or os.devnull))
+    return result

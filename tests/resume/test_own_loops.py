@@ -1,0 +1,180 @@
+"""Loops on Accelerate, DCP and DeepSpeed that know nothing of ciuic, under real agents and a real supervisor."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from ciuic_hook.resume.entries import Kind, of_kind
+from contract.journaling import events as ev
+from slurm.agent.checkpoints.ledger import Ledger
+from tests.resume.test_nan_runs import PROGRAMS, SELF, TORCHRUN, Run, slow
+from tests.supervisor.place import bodies, history, wait_for_state, workers
+from tests.waiting import wait_for
+
+pytestmark = pytest.mark.timeout(900)
+ARGUMENTS = 'checkpoint.resume_args = ["--resume", "{checkpoint}"]'
+
+
+def command_of(arguments):
+    name, *words = arguments.split()
+    python = sys.executable
+    if "old" in words:
+        python = os.environ.get("CIUIC_OLD_PYTHON") or pytest.skip("CIUIC_OLD_PYTHON is not set")
+    launcher = () if "single" in words else TORCHRUN
+    return [
+        "env",
+        "PYTHONSAFEPATH=",
+        "DS_ACCELERATOR=cpu",
+        python,
+        *launcher,
+        PROGRAMS / f"loop_{name}.py",
+        *words,
+    ]
+
+
+def weights_in(folder):
+    return {path.name: path.read_text() for path in folder.glob("weights-*")}
+
+
+def undisturbed(command, folder):
+    folder.mkdir()
+    subprocess.run(command, cwd=folder, check=True, timeout=300)
+    assert weights_in(folder)
+    return weights_in(folder)
+
+
+@pytest.fixture
+def start(place, tmp_path):
+    def start(arguments, setting, *files):
+        command = command_of(arguments)
+        run = Run(place, tmp_path, command, [setting], files)
+        run.undisturbed = lambda: undisturbed(command, tmp_path / "alone")
+        return run
+
+    return start
+
+
+def saves(run):
+    return [(item.framework, item.step) for item in of_kind(Ledger(run.run).read(), Kind.SAVED)]
+
+
+def slowed_down(run):
+    def found():
+        assert not history(run.run).state.final, run.alerts
+        ranks = [item for item in workers(run.run).values() if not item.stand_in and item.step > 20]
+        return ranks if 0 in {item.rank for item in ranks} else None
+
+    for rank in wait_for(found, seconds=200, what="step 21"):
+        assert (rank.source.value, rank.loss) == ("framework", pytest.approx(3))
+
+
+def pause(run):
+    run.show("pause")
+    wait_for_state(run.run, "paused", 100)
+    return saves(run)[-1][1]
+
+
+def assert_hook_worked(run):
+    logs = "".join(path.read_text() for path in run.run.path.rglob("*.log"))
+    assert " is off" not in logs
+    return logs
+
+
+@pytest.mark.parametrize(
+    ("arguments", "fault", "framework"),
+    [
+        ("accelerate evaluates", "kill-save-15", "accelerate"),
+        ("pipeline", "kill-13", "deepspeed"),
+        pytest.param("accelerate deepspeed", "kill-13", "accelerate", marks=slow),
+        pytest.param("accelerate old sgd", "kill-save-15", "accelerate", marks=slow),
+        pytest.param("accelerate single", "kill-13", "accelerate", marks=slow),
+    ],
+)
+def test_a_loop_resumes_after_a_kill_and_saves_on_each_pause(start, arguments, fault, framework):
+    run = start(arguments, ARGUMENTS, fault, "slow")
+    slowed_down(run)
+    assert saves(run) == [(framework, 5), (framework, 10), (framework, 15)]
+    first = pause(run)
+    run.show("resume")
+    wait_for(lambda: any(item.step > first for item in workers(run.run, 2).values()), 100, "a step")
+    second = pause(run)  # the program has not saved since
+    (run.project / "slow").unlink()
+    run.show("resume")
+    wait_for_state(run.run, "completed", 200)
+    assert 20 < first < second
+    assert run.starts == [0, 10, first, second]
+    assert weights_in(run.project) == run.undisturbed()
+    assert "none" not in {item.method for item in bodies(run.run, ev.ResumeMethodFound)}
+    assert_hook_worked(run)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "fault"),
+    [
+        ("dcp async", "kill-save-15"),
+        pytest.param("dcp", "kill-save-15", marks=slow),
+        pytest.param("dcp process", "kill-15", marks=slow),
+        pytest.param("dcp parts", "kill-save-15-optimizer", marks=slow),
+        pytest.param("dcp async old unsharded", "kill-save-15", marks=slow),
+    ],
+)
+def test_a_loop_on_dcp_finds_only_complete_checkpoints(start, arguments, fault):
+    run = start(arguments, SELF, fault, "slow")
+    slowed_down(run)
+    assert saves(run) == [("dcp", 5), ("dcp", 10), ("dcp", 15)]
+    assert run.kept("step-15")
+    (run.project / "slow").unlink()
+    run.ends("completed")
+    assert run.starts == [0, 10]
+    assert weights_in(run.project) == run.undisturbed()
+    assert_hook_worked(run)
+
+
+@slow
+@pytest.mark.parametrize(
+    ("arguments", "why"),
+    [
+        ("accelerate single extra", "writes position.json by itself"),
+        ("accelerate single beside", "writes position.json by itself"),
+        ("accelerate single renames", "has moved"),
+        ("accelerate main-only", "not every rank"),
+        ("pipeline client-state", ""),
+    ],
+)
+def test_a_save_is_not_repeated_if_the_call_alone_does_not_make_the_checkpoint(start, arguments, why):
+    run = start(arguments, ARGUMENTS, "slow")
+    slowed_down(run)
+    assert pause(run) == 15
+    assert why in assert_hook_worked(run)
+    assert bool(run.kept("step_15/position.json")) == ("extra" in arguments)
+    (run.project / "slow").unlink()
+    run.show("resume")
+    wait_for_state(run.run, "completed", 200)
+    assert run.starts == [0, 15]
+
+
+@slow
+@pytest.mark.parametrize("arguments", ["accelerate single", "dcp forgets"])
+def test_a_loop_that_starts_over_is_stopped_before_it_saves(start, arguments):
+    run = start(arguments, SELF, "kill-13")
+    assert "step-10" in run.ends("failed").reason.replace("_", "-")
+    assert [step for _, step in saves(run)] == [5, 10]
+
+
+@slow
+def test_a_loop_that_saves_without_accelerate_is_not_restarted_at_step_0(start):
+    run = start("accelerate single torch-save", f'{ARGUMENTS}\ncheckpoint.without_resume = "stop"', "kill-13")
+    run.ends("failed")
+    assert run.starts == [0]
+
+
+@slow
+def test_other_files_in_the_folder_are_no_part_of_a_checkpoint(start):
+    run = start("accelerate single here", SELF, "slow", "notes.txt")
+    slowed_down(run)
+    names = {os.path.basename(name) for name in of_kind(Ledger(run.run).read(), Kind.SAVED)[-1].files}  # noqa: PTH119
+    assert names == {"model.safetensors", "optimizer.bin", "scheduler.bin", "random_states_0.pkl"}
+    (run.project / "slow").unlink()
+    run.ends("completed")
