@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import weakref
 from collections.abc import Callable
@@ -27,6 +28,8 @@ class Steps:
         self.start: int | None = None
         self.count = 0
         self.loaded = self.trained = False
+        self.fresh = False  # the run has saved nothing that a restart could have loaded
+        self._named = -1
         self._next: int | None = None  # of a checkpoint that was loaded during the training
         self._training: Training | None = None
         self._optimizer: Callable[[], Any] = type(None)
@@ -39,9 +42,10 @@ class Steps:
     def step(self) -> int | None:
         return None if self.start is None else self.start + self.count
 
-    def load(self, step: int | None) -> None:
+    def load(self, step: int | None, path: str = "") -> None:
         """A program that loads its best checkpoint after the training has not gone back."""
         self.loaded, self._idle = True, 0
+        self._named = int(found[1]) if (found := re.search(r"step\D?(\d+)$", path)) else self._named
         if step is not None and self.trained:
             self._next = step
         elif step is not None:
@@ -96,7 +100,9 @@ class Steps:
     def _earlier(self, optimizer: Any) -> int | None:
         counter = step_counter(optimizer)
         earlier = 0 if counter is None else int(counter) - 1 - self._idle
-        return earlier if earlier > 0 else None if watch.resumed or (self.loaded and counter is None) else 0
+        if earlier > 0:  # the saved count may include DCP's step too
+            return self._named if self._named == earlier - 1 else earlier
+        return None if (watch.resumed and not self.fresh) or (self.loaded and counter is None) else 0
 
     def show(self) -> None:
         if self._training is not None or Training.holder is not None or self.step is None:

@@ -101,9 +101,9 @@ def _after_optimizer_step(optimizer: Any, *_: object) -> None:
 
 def _begin_count(optimizer: Any) -> bool:
     """The NaN watch numbers the update by the step on the page, so that advances after it."""
-    counts = steps.counts(optimizer)
-    if counts:
-        _observed.tell(_DCP, _observed.Observer.stepped, optimizer)
+    observer = _observed.observer(_DCP)
+    if counts := observer is not None and steps.counts(optimizer):
+        attempt(_observed.FEATURE, observer.stepped, optimizer)
         steps.show()
     return counts
 
@@ -156,7 +156,7 @@ def _save(guarded: bool, function: str, original: Callable[..., Any], /, *args: 
     if guard is not None:
         attempt(_GUARDING, guard.saved, target)
     watch.run(_saved, target)
-    if guarded and not _observed.nested():
+    if not _observed.nested():
         _observed.tell(_DCP, _observed.Observer.saved_otherwise)
     return result
 

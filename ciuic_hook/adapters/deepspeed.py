@@ -181,16 +181,20 @@ def _describe(owner: Callable[[], Any], save_dir: Any, tag: Any, run: Callable[.
     return call
 
 
+def _is_decoupled(engine: Any) -> bool:
+    return bool(getattr(engine.checkpoint_engine, "is_decoupled", bool)())
+
+
 def _save(
     original: Callable[..., Any], engine: Any, /, save_dir: Any, tag: Any = None, *args: Any, **kwargs: Any
 ) -> Any:
     run = partial(original, engine, save_dir, tag, *args, **kwargs)  # ends with a barrier
-    if attempt(_RECORDING, lambda: getattr(engine.checkpoint_engine, "is_decoupled", bool)()):
+    if attempt(_RECORDING, _is_decoupled, engine):
         _observed.tell(ENGINE, Observer.cannot_see_end)
     if _observed.nested():
         return run()
     stateless = not (args[0] if args else kwargs.get("client_state"))
-    again = (lambda it, folder, name: original(it, folder, name, *args, **kwargs)) if stateless else None
+    again = (lambda *given: original(*given, *args, **kwargs)) if stateless else None
     return _observed.save(attempt(_RECORDING, _describe, weakref.ref(engine), save_dir, tag, again), run)
 
 

@@ -148,6 +148,8 @@ class Observer:
         self._step = 0  # the highest that was loaded
         self._announced, self._saver, self._alone = "", "", False
         self.blind = False
+        withdrawn = any(not item.framework for item in of_kind(job.entries(), Kind.STARTED))
+        steps.fresh = self._records and not (withdrawn or newest(job.entries(), Kind.SAVED))
         atexit.register(attempt, FEATURE, self.settle, _EXIT_S)
 
     def announce(self, framework: str) -> None:
@@ -188,7 +190,7 @@ class Observer:
         save = next((item for item in reversed(saves) if path in _paths(item)), None)
         if step is None:
             steps.framework = steps.framework or (framework if save else "")
-            steps.load(step := save.step if save else None)
+            steps.load(step := save.step if save else None, path)
         self._loaded.add(path)
         self._step = max(self._step, step or 0)
         if step and not self._calls:
@@ -200,7 +202,8 @@ class Observer:
         """Returns the key under which the ranks count themselves."""
         steps.framework = steps.framework or call.framework
         path = call.path if call.framework == ENGINE else whole(call.path)
-        self._calls[name := f"{path}/{call.step}"] += 1
+        name = f"{path}/{call.step}"
+        self._calls[name] += 1
         key, save = f"ciuic/{self._job.at}/{self._job.launch}/{name}/{self._calls[name]}", None
         if not call.joint and (store := default_store()):
             store.add(key + "/in", 1)
@@ -253,7 +256,7 @@ class Observer:
     def _check_resumed(self, framework: str, path: str, step: int | None) -> None:
         """A program may pass over a save that it did not make itself."""
         saves = of_kind(self._job.entries(), Kind.SAVED, framework)
-        save = next((item for item in reversed(saves) if item.reason != REQUESTED), None)
+        save = next((item for item in reversed(saves) if item.reason != REQUESTED or not self._loaded), None)
         if save is None or saves[-1].at == self._job.at or not (self._job.settings.protect and self._records):
             return
         start = math.inf if steps.loaded and not steps.start and save.step is None else steps.start or 0
@@ -325,6 +328,8 @@ def save(call: Call | None, run: Callable[[], Any], done: Callable[[Any], bool] 
             watch.run(watch.saving)
             key = tell(call.framework, Observer.begin, call)
         result = run()
+        if call is None:
+            tell(_DCP, Observer.saved_otherwise)
         if call is not None and key:
             tell(call.framework, Observer.end, key, done and (lambda: done(result)))
     return result

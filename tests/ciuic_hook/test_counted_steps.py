@@ -57,6 +57,14 @@ LOOP = """
         watch.resumed = True
         plain(weight, optimizer)
 
+    def unsaved(weight, optimizer):
+        steps.fresh = True
+        restarted(weight, optimizer)
+
+    def named(weight, optimizer):
+        steps.load(None, "out/step-49")
+        restored(weight, optimizer)
+
     def best(weight, optimizer):
         plain(weight, optimizer)
         steps.load(1)
@@ -68,6 +76,8 @@ LOOP = """
     for body in (plain, dummy, scaled, adversarial, restored, best):
         case(body.__name__, body)
     case("restarted", restarted, torch.optim.SGD)
+    case("unsaved", unsaved)
+    case("named", named)
     case("logged", logged)
 """
 
@@ -85,6 +95,8 @@ def test_steps_are_counted_as_the_program_counts_them_or_not_at_all(job):
         "restored 53 53 3.0",
         "best 3 3 3.0",
         "restarted None",
+        "unsaved 3 3 3.0",
+        "named 52 52 3.0",
         "logged 3",
     ], done.stderr
 

@@ -34,10 +34,10 @@ srun bash -c 'RANK=$SLURM_PROCID exec "$@"' - {program} "$@"
     run = project.submit(script, sets=sets)
     project.until(lambda: any(item.step > 20 for beat in beats(run) for item in beat.workers), "step 21")
     project.field.cluster.run("scancel", "--batch", "--signal=USR1", job_id(run))
-    project.until(lambda: bodies(run, ev.Judged)[-1].cause is Cause.TIME_LIMIT, "the save")
+    project.until(lambda: any(item.cause == Cause.TIME_LIMIT for item in bodies(run, ev.Judged)), "the save")
     (project.path / "slow").unlink()
     assert project.field.until_end(run) == "completed", project.field.story(run)
-    (saved,) = (item for item in bodies(run, ev.Judged) if item.verdict is VerdictKind.SAVED)
+    (saved,) = (item for item in bodies(run, ev.Judged) if item.verdict == VerdictKind.SAVED)
     assert (project.path / "starts").read_text().split() == ["0", "10", str(saved.step)]
     alone = undisturbed(command_of(f"accelerate {options}"), project.path / "alone")
     assert weights_in(project.path) == alone

@@ -138,7 +138,7 @@ def test_a_loop_on_dcp_finds_only_complete_checkpoints(start, arguments, fault):
     [
         ("accelerate single extra", "writes position.json by itself"),
         ("accelerate single beside", "writes position.json by itself"),
-        ("accelerate single renames", "has moved"),
+        ("accelerate single renames", ""),
         ("accelerate main-only", "not every rank"),
         ("pipeline client-state", ""),
     ],
