@@ -36,7 +36,7 @@ def _observes() -> bool:
 def _folder(args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
     """Empty unless it is a local folder in DCP's own format, for all ranks."""
     storage = args[1] if len(args) > 1 else kwargs.get("storage_writer") or kwargs.get("storage_reader")
-    path = os.fspath(kwargs.get("checkpoint_id") or getattr(storage, "path", ""))
+    path = os.fspath(kwargs.get("checkpoint_id") or getattr(storage, "path", None) or "")
     group, size = kwargs.get("process_group"), _observed.place()[1]
     joint = (1 if kwargs.get("no_dist") else group.size() if group else size) == size
     usual = kwargs.get("use_collectives", True) and "HuggingFace" not in type(storage).__name__

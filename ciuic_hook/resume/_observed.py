@@ -16,7 +16,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from ciuic_hook._progress import default_store
@@ -77,7 +77,8 @@ class Save:
         self.moved_on = self.written = False
         self._store, self._size, self._broken = default_store(), place()[1], watch.broken
         self._lock, self._inode, self._serial = threading.Lock(), 0, time.time_ns()
-        self.before, self.at_return, self._recorded = self.files(), {}, {}
+        self.before = self.at_return = self.files()
+        self._recorded: dict[str, list[int]] = {}
         self._own = call.framework == ENGINE or not self.before or _NUMBERED.search(os.path.basename(path))
         if job is not None and self._own:  # a folder that holds other things is never set aside
             job.report(self._entry(Kind.SAVING, path))
@@ -331,5 +332,5 @@ def save(call: Call | None, run: Callable[[], Any], done: Callable[[Any], bool] 
         if call is None:
             tell(_DCP, Observer.saved_otherwise)
         if call is not None and key:
-            tell(call.framework, Observer.end, key, done and (lambda: done(result)))
+            tell(call.framework, Observer.end, key, done and partial(done, result))
     return result

@@ -90,7 +90,7 @@ class Repeater:
             return None
         self._step, self._request = step, self._request or saving.SaveRequest.listen(Training.holder.rank)
         if self._request is None or not self._request.due(step):
-            self._call = self._request and call
+            self._call = call if self._request else None
             return None
         if last and _kind(last.path) == _kind(call.path):
             if last.step == step:
