@@ -14,13 +14,6 @@ try:
 except ImportError:
     from torch.distributed._composable.fsdp import fully_shard
 
-dist.init_process_group("gloo")
-model = torch.nn.Linear(256, 256)
-if "unsharded" not in OPTIONS:
-    fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
-optimizer = torch.optim.AdamW(model.parameters())
-group = dist.new_group(backend="gloo")
-
 
 class Writer(dcp.FileSystemWriter):
     def write_data(self, plan, planner):
@@ -40,29 +33,40 @@ def parts(states, step):
     )
 
 
-states, writing = state(), None  # this steps the optimizer, to create its state
-step = max((int(path.name[5:]) for path in Path("out").glob("step-*") if "forgets" not in OPTIONS), default=0)
-if step:
-    for folder, part in parts(states, step).items():
-        dcp.load(part, checkpoint_id=folder)
-    set_state_dict(model, optimizer, model_state_dict=states["model"], optim_state_dict=states["optimizer"])
-begins(step)
-while step < STEPS:
-    for batch in torch.randn(2, 4, 256, generator=torch.Generator().manual_seed(2 * step + RANK)):
-        loss = model(batch).square().mean()
-        ((loss + (3 - loss.detach())) / 2).backward()
-    optimizer.step()
-    optimizer.zero_grad()
-    step += 1
-    if writing and step % 5 == 0:
-        writing.result()
-    stepped(step)
-    for folder, part in parts(state(), step).items() if step in {5, 10, 15} else ():
-        if "process" in OPTIONS:
-            kind = dcp.state_dict_saver.AsyncCheckpointerType.PROCESS
-            writing = dcp.async_save(part, checkpoint_id=folder, async_checkpointer_type=kind)
-        elif "async" in OPTIONS:
-            writing = dcp.async_save(part, storage_writer=Writer(folder), process_group=group)
-        else:
-            dcp.save(part, storage_writer=Writer(folder))
-ends(item.full_tensor() if hasattr(item, "full_tensor") else item for item in model.parameters())
+if __name__ == "__main__":  # `async_save` may spawn a process
+    dist.init_process_group("gloo")
+    model = torch.nn.Linear(256, 256)
+    if "unsharded" not in OPTIONS:
+        fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+    optimizer = torch.optim.AdamW(model.parameters())
+    group = dist.new_group(backend="gloo")
+    states, writing = state(), None  # this steps the optimizer, to create its state
+    step = max(
+        (int(path.name[5:]) for path in Path("out").glob("step-*") if "forgets" not in OPTIONS), default=0
+    )
+    if step:
+        for folder, part in parts(states, step).items():
+            dcp.load(part, checkpoint_id=folder)
+        set_state_dict(
+            model, optimizer, model_state_dict=states["model"], optim_state_dict=states["optimizer"]
+        )
+    begins(step)
+    while step < STEPS:
+        for batch in torch.randn(2, 4, 256, generator=torch.Generator().manual_seed(2 * step + RANK)):
+            loss = model(batch).square().mean()
+            ((loss + (3 - loss.detach())) / 2).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        step += 1
+        if writing and step % 5 == 0:
+            writing.result()
+        stepped(step)
+        for folder, part in parts(state(), step).items() if step in {5, 10, 15} else ():
+            if "process" in OPTIONS:
+                kind = dcp.state_dict_saver.AsyncCheckpointerType.PROCESS
+                writing = dcp.async_save(part, checkpoint_id=folder, async_checkpointer_type=kind)
+            elif "async" in OPTIONS:
+                writing = dcp.async_save(part, storage_writer=Writer(folder), process_group=group)
+            else:
+                dcp.save(part, storage_writer=Writer(folder))
+    ends(item.full_tensor() if hasattr(item, "full_tensor") else item for item in model.parameters())

@@ -35,6 +35,7 @@ model.head.requires_grad_(Path("train-head").exists())
 zero = {"stage": 3 if "zero3" in OPTIONS else 2, "reduce_bucket_size": 10**5, "allgather_bucket_size": 10**5}
 settings = {
     "train_micro_batch_size_per_gpu": "auto",
+    "fp16": {"enabled": False},
     "zero_optimization": zero,
     "optimizer": {"type": "AdamW", "params": {"lr": "auto", "torch_adam": True}},
     "scheduler": {"type": "WarmupLR", "params": {"warmup_max_lr": "auto", "warmup_num_steps": "auto"}},

@@ -98,7 +98,7 @@ def test_a_loop_resumes_after_a_kill_and_saves_on_each_pause(start, arguments, f
     assert saves(run) == [(framework, 5), (framework, 10), (framework, 15)]
     first = pause(run)
     run.show("resume")
-    wait_for(lambda: any(item.step > first for item in workers(run.run, 2).values()), 100, "a step")
+    wait_for(lambda: any(item.step > first + 1 for item in workers(run.run, 2).values()), 100, "a step")
     second = pause(run)  # the program has not saved since
     (run.project / "slow").unlink()
     run.show("resume")
