@@ -144,6 +144,8 @@ PROGRAMS = (
         module="torchtitan.trainer",
     ),
 )
+# Libraries whose checkpoints the hook sees, while the program itself drives its training and resumes it.
+OBSERVED = frozenset({"deepspeed", "accelerate", "dcp"})
 # Variables of a process that the program restarts by itself.
 MANAGED_BY = ("RAY_RAYLET_PID",)
 # What the argument parser of any other program may offer, the most telling first.

@@ -13,8 +13,9 @@ import sys
 import threading
 from typing import Any
 
-from ciuic_hook import _point_to_point
+from ciuic_hook import _point_to_point, lineage
 from ciuic_hook.log import attempt
+from ciuic_hook.record import read_record, record_path
 
 _WAKE, _FLIGHT = ".wake", ".flight"
 _SIZES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
@@ -60,6 +61,8 @@ def recorded() -> bytes:
     world = sys.modules["torch.distributed.distributed_c10d"]._world  # noqa: SLF001
     for group, name in dict(world.pg_names).items():  # Gloo records no members
         merged["pg_config"].setdefault(name, {"ranks": str(dist.get_process_group_ranks(group))})
+    record = read_record(record_path(lineage.directory(), lineage.node(), os.getpid()))
+    merged["waits"] = record is not None and bool(record.waits)
     merged["point_to_point"] = _point_to_point.recorded()
     empty = not (merged["entries"] or merged["point_to_point"])
     return b"" if empty else json.dumps(merged, separators=(",", ":")).encode()

@@ -7,12 +7,12 @@ import sys
 from typing import Any
 
 from ciuic_hook import startup
+from ciuic_hook._programs import OBSERVED
 from ciuic_hook._runtime import activity
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.readback import Readback, capturing, readable
 from ciuic_hook.rank import Rank
 from ciuic_hook.record import Source
-from ciuic_hook.resume.entries import _OBSERVED
 from ciuic_progress import Phase
 
 _STOPS_EARLY = re.compile(r"Prun|Stop(?!Iteration)|TunerExit")  # as Optuna's TrialPruned
@@ -33,7 +33,7 @@ class Training:
         """Take the page. None inside another training, and in a process that is no rank."""
         holder = cls.holder
         # These never say that they have finished, and frameworks run on top of them.
-        if holder is not None and holder.rank is startup.current() and holder.framework not in _OBSERVED:
+        if holder is not None and holder.rank is startup.current() and holder.framework not in OBSERVED:
             return None
         rank = startup.register(confirmed=True, framework=framework)
         if rank is None:

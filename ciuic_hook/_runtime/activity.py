@@ -6,6 +6,7 @@ when the counter stands still, and it removes itself at the first call. Once any
 
 from __future__ import annotations
 
+import linecache
 import os
 import sys
 import threading
@@ -143,7 +144,7 @@ def _check_main_thread(rank: Rank) -> str:
     frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001
     if frame is None:
         return ""
-    inner = frame.f_code
+    inner, line = frame.f_code, frame.f_lineno or 0
     while frame.f_back is not None:
         frame = frame.f_back
     if frame.f_code.co_name == "_shutdown":  # Python waits for the other threads
@@ -154,4 +155,6 @@ def _check_main_thread(rank: Rank) -> str:
             rank.page.enter(Phase.EXIT)
     if inner.co_filename.endswith(_COMMUNICATION) and "group" not in inner.co_name:
         return "collective"
+    if ".wait(" in linecache.getline(inner.co_filename, line) and "subprocess" not in inner.co_filename:
+        return "collective"  # the wait of a call's handle has no frame of its own
     return "backward" if inner.co_name == "_engine_run_backward" else ""

@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterator
 from functools import cache, partial
 from typing import Any
 
-from ciuic_hook._runtime import steps as counting
-from ciuic_hook._runtime.steps import steps
+from ciuic_hook.adapters import _observed
+from ciuic_hook.adapters import _steps as counting
+from ciuic_hook.adapters._observed import FEATURE, Call, Observer
+from ciuic_hook.adapters._repeating import renamer, repeater
+from ciuic_hook.adapters._steps import steps
 from ciuic_hook.log import attempt
 from ciuic_hook.patching import _wrap_all
-from ciuic_hook.resume import _observed
-from ciuic_hook.resume._observed import FEATURE, Call, Observer
-from ciuic_hook.resume._repeating import renamer, repeater
 from ciuic_hook.resume.entries import _ACCELERATE
 from ciuic_progress import Phase
 

@@ -9,12 +9,12 @@ from functools import cache, partial
 from typing import Any
 
 from ciuic_hook import startup
-from ciuic_hook._runtime.steps import steps
+from ciuic_hook.adapters import _observed
+from ciuic_hook.adapters._observed import FEATURE, Call, Observer
+from ciuic_hook.adapters._steps import steps
 from ciuic_hook.adapters._torch import instrument_saver
 from ciuic_hook.log import attempt
 from ciuic_hook.patching import wrap
-from ciuic_hook.resume import _observed
-from ciuic_hook.resume._observed import FEATURE, Call, Observer
 from ciuic_hook.resume.entries import _DCP
 from ciuic_progress import Phase
 

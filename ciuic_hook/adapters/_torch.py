@@ -11,14 +11,14 @@ from functools import cache, partial
 from typing import Any
 
 from ciuic_hook._runtime import activity
-from ciuic_hook._runtime import steps as counting
 from ciuic_hook._runtime.numerics import Watch, watch
 from ciuic_hook._runtime.snapshots import capture
-from ciuic_hook._runtime.steps import Steps, steps
+from ciuic_hook.adapters import _observed
+from ciuic_hook.adapters import _steps as counting
+from ciuic_hook.adapters._steps import Steps, steps
 from ciuic_hook.imports import after_import
 from ciuic_hook.log import attempt
 from ciuic_hook.patching import _wrap_all, is_compiling, wrap
-from ciuic_hook.resume import _observed
 from ciuic_hook.resume.entries import _DCP, Kind, newest
 from ciuic_hook.resume.job import current_job
 from ciuic_hook.resume.overwriting import _FEATURE as _GUARDING

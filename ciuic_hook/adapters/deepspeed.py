@@ -11,14 +11,14 @@ from functools import cache, partial
 from typing import Any
 
 from ciuic_hook._runtime.numerics import watch
-from ciuic_hook._runtime.steps import TAKEOVER_CALLS as _TAKEOVER_CALLS
+from ciuic_hook.adapters import _observed
+from ciuic_hook.adapters._observed import FEATURE as _RECORDING
+from ciuic_hook.adapters._observed import Call, Observer
+from ciuic_hook.adapters._repeating import renamer, repeater
+from ciuic_hook.adapters._steps import TAKEOVER_CALLS as _TAKEOVER_CALLS
 from ciuic_hook.adapters._torch import inside
 from ciuic_hook.log import attempt
 from ciuic_hook.patching import _wrap_all
-from ciuic_hook.resume import _observed
-from ciuic_hook.resume._observed import FEATURE as _RECORDING
-from ciuic_hook.resume._observed import Call, Observer
-from ciuic_hook.resume._repeating import renamer, repeater
 from ciuic_hook.resume.entries import _OBSERVED, ENGINE
 from ciuic_hook.resume.job import current_job
 from ciuic_hook.training import Training

@@ -15,13 +15,13 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from enum import Enum
 from typing import Any
 
-from ciuic_hook._programs import Found
+from ciuic_hook._programs import OBSERVED, Found
 from ciuic_hook._runtime.choice import Candidate, Rules, Tier, choose, resolve
 
 PATTERN = "pattern"  # the training and framework of checkpoints that `foreign_glob` finds
 ENGINE = "deepspeed"  # the same for a script that drives the DeepSpeed engine itself
 _ACCELERATE, _DCP = "accelerate", "dcp"  # and for a loop that saves through these
-_OBSERVED = frozenset({ENGINE, _ACCELERATE, _DCP})  # the hook sees their checkpoints; the program resumes
+_OBSERVED = OBSERVED
 SETTINGS = "settings"
 _SUFFIX = ".json"
 _KEPT_SAVES = 5

@@ -78,6 +78,9 @@ class WorkerEvidence:
     threads: tuple[Thread, ...] = ()
     collectives: tuple[Collective, ...] = ()
     flight: str = ""
+    waits: bool = (
+        False  # by the hook: its main thread stands still in a backward pass or in a wait for a call
+    )
     lines: tuple[str, ...] = ()
 
 

@@ -5,13 +5,13 @@ import sys
 
 import pytest
 
-from ciuic_hook.resume._repeating import renamer
+from ciuic_hook.adapters._repeating import renamer
 
 LOOP = """
     import sys, types, torch
     from ciuic_hook import startup
     from ciuic_hook._runtime.numerics import watch
-    from ciuic_hook._runtime.steps import Steps, steps
+    from ciuic_hook.adapters._steps import Steps, steps
     from ciuic_hook.training import Training
 
     def case(name, body, kind=torch.optim.Adam):

@@ -38,6 +38,10 @@ def misbehave(step):
         dist.recv(torch.zeros(1), 1 - rank)
     if "groups" in WANTED:
         dist.all_reduce(torch.zeros(1), group=groups[rank])
+    if "backward" in WANTED and rank == 1:  # while rank 0 waits in DDP's reducer
+        dist.all_reduce(torch.zeros(1), group=groups[1])
+    if "handles" in WANTED:
+        dist.all_reduce(torch.zeros(1), group=groups[rank], async_op=True).wait()
     if rank == int(os.environ.get("WORLD_SIZE", "1")) - 1:
         if "locks" in WANTED:
             threading.Event().wait()

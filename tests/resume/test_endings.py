@@ -131,7 +131,10 @@ def test_a_hang_at_exit_is_shown_and_alerted(start, program, arguments):
     "arguments",
     [
         "receives",
-        *(pytest.param(text, marks=slow) for text in ("groups", "receives old", "receives trainer")),
+        *(
+            pytest.param(text, marks=slow)
+            for text in ("groups", "backward", "handles", "receives old", "receives trainer")
+        ),
     ],
 )
 def test_a_provable_deadlock_restarts_without_a_grace_period(start, arguments):

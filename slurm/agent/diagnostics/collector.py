@@ -146,7 +146,12 @@ def _look(subject: Subject, *, deep: bool, deadline: float) -> tuple[WorkerEvide
             page, subject.rank, seconds=seconds, nccl_asked=nccl, own_page=Path(subject.page)
         )
         entries = flight_recorder.last_collectives(dump)
-        found = replace(found, collectives=entries, flight="" if entries else Message("agent.recorder_empty"))
+        found = replace(
+            found,
+            collectives=entries,
+            waits=bool(dump.get("waits")),
+            flight="" if entries else Message("agent.recorder_empty"),
+        )
     except Exception as error:  # a dump of unknown shape must not cost the stacks
         found = replace(found, flight=str(error))
     if state in stacks.UNPAUSABLE:

@@ -22,8 +22,8 @@ from typing import Any
 from ciuic_hook._progress import default_store
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.snapshots.capture import capturing
-from ciuic_hook._runtime.steps import steps
 from ciuic_hook._runtime.weights import is_sharded
+from ciuic_hook.adapters._steps import steps
 from ciuic_hook.log import attempt
 from ciuic_hook.resume.entries import _DCP, _OBSERVED, ENGINE, Entry, Kind, newest, of_kind
 from ciuic_hook.resume.job import Job, current_job, stop
