@@ -52,7 +52,8 @@ if __name__ == "__main__":  # `async_save` may spawn a process
         )
     begins(step)
     while step < STEPS:
-        for batch in torch.randn(2, 4, 256, generator=torch.Generator().manual_seed(2 * step + RANK)):
+        seed = 2 * step + RANK * ("unsharded" not in OPTIONS)  # nothing averages unsharded gradients
+        for batch in torch.randn(2, 4, 256, generator=torch.Generator().manual_seed(seed)):
             loss = model(batch).square().mean()
             ((loss + (3 - loss.detach())) / 2).backward()
         optimizer.step()

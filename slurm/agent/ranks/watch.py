@@ -260,12 +260,7 @@ class ScriptWatch:
             pairs = [(worker, record and fresh.get(record.pid, record)) for worker, record in pairs]
             self._records = {rank: fresh.get(record.pid, record) for rank, record in self._records.items()}
         for worker, record in running:  # from its first optimizer step on, its waits are the usual ones
-            worker.stepped |= (
-                record is not None
-                and record.stepped
-                and not record.total
-                and worker.source is not Source.PROGRAM
-            )
+            worker.stepped |= record is not None and record.stepped and worker.source is not Source.PROGRAM
         self._training.take(pairs)
         if self._training.has_total:
             self._output.training = None

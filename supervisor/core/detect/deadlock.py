@@ -75,7 +75,7 @@ def _circular_wait(workers: Sequence[WorkerEvidence]) -> Mapping[int, Collective
     An unfinished call alone does not block a rank: it may be asynchronous, or another thread's.
     """
     in_collective = {rank for group in groups(workers) if group.waits for rank in group.ranks}
-    in_collective |= {one.rank for one in workers if one.waits and one.threads and not one.threads[0].active}
+    in_collective |= {worker.rank for worker in workers if worker.waits}
     blocked = {
         worker.rank: worker
         for worker in workers

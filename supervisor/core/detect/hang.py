@@ -209,7 +209,7 @@ def _learned(
         )
     )
     # A restart that loses the whole training needs more than silence.
-    loses_all = look.history.resume_method == "none" and not training.in_collective
+    loses_all = look.history.resume_method == "none" and not training.waiting
     if (
         stall is None
         or not training.stepping
