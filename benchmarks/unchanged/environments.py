@@ -1,5 +1,8 @@
 """Builds what the programs run in: virtual environments and an Apptainer image, all without ciuic."""
 
+import ctypes
+import os
+import re
 import shutil
 import subprocess
 import sys
@@ -7,8 +10,15 @@ import sysconfig
 from importlib.metadata import version
 from pathlib import Path
 
-PACKAGES = {"main": ("trl", "lightning", "deepspeed", "ninja"), "swift": ("ms-swift",)}
-_REPORTED = {"main": ("transformers", "trl", "lightning", "deepspeed"), "swift": ("ms-swift",)}
+PACKAGES = {
+    "main": ("transformers", "accelerate", "trl", "lightning", "deepspeed", "ninja"),
+    "swift": ("ms-swift",),
+    "factory": ("llamafactory",),
+    "coder": ("transformers==4.35.0", "accelerate==0.24.1", "deepspeed", "datasets", "ninja"),
+    "ray": ("ray[train]",),
+}
+_HELPERS = ("datasets", "ninja")
+_CLONE_NEWNET = 0x40000000
 _SCRIPTS = Path(__file__).with_name("scripts")
 
 
@@ -23,16 +33,17 @@ def virtual_environment(cache: Path, name: str) -> Path:
     return home
 
 
-def versions(cache: Path, name: str) -> list[str]:
+def versions(cache: Path, name: str) -> str:
     program = "import sys, importlib.metadata as m; [print(n, m.version(n)) for n in sys.argv[1:]]"
-    command = [cache / name / "bin/python", "-c", program, *_REPORTED[name]]
-    return subprocess.check_output(command, text=True).splitlines()
+    names = [re.split(r"[=\[]", package)[0] for package in PACKAGES[name] if package not in _HELPERS]
+    command = [cache / name / "bin/python", "-c", program, *names]
+    return ", ".join(subprocess.check_output(command, text=True).splitlines())
 
 
 def make_inputs(cache: Path) -> None:
     """A tiny model and data, written with the programs' own transformers."""
     inputs = cache / "inputs"
-    if not (inputs / "data/test.jsonl").exists():
+    if not (inputs / "other/text.txt").exists():
         inputs.mkdir(exist_ok=True)
         python = virtual_environment(cache, "main") / "bin/python"
         subprocess.run([python, _SCRIPTS / "make_model.py"], cwd=inputs, check=True)
@@ -42,6 +53,15 @@ def project(cache: Path, folder: Path) -> None:
     """A user's project in `folder`: scripts, model and data."""
     shutil.copytree(cache / "inputs", folder)
     shutil.copytree(_SCRIPTS, folder, dirs_exist_ok=True)
+
+
+def leave_network() -> None:
+    """Move this process and its later children into a network namespace that has only the loopback device."""
+    if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNET):
+        raise OSError(f"no network namespace: {os.strerror(ctypes.get_errno())}")
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    # Slurm resolves no address on a host that has only 127.0.0.1.
+    subprocess.run(["ip", "address", "add", "127.0.0.2/8", "dev", "lo"], check=True)
 
 
 def image(cache: Path) -> Path:

@@ -1,18 +1,28 @@
 """Unchanged training programs under ciuic, against each fault. Exits with 1 if a requirement is not met.
 
-    python -P benchmarks/unchanged/matrix.py --cache build/programs
+    python -P benchmarks/unchanged/matrix.py --cache build/programs --published DIR
+
+DIR holds checkouts of github.com/deepseek-ai/DeepSeek-Coder and github.com/huggingface/transformers, or only:
+
+    DeepSeek-Coder/finetune/finetune_deepseekcoder.py
+    transformers/examples/pytorch/language-modeling/run_clm_no_trainer.py
 
 The first run installs the programs into the cache, without ciuic. The Slurm rows need Slurm's Debian packages; the
-Apptainer row also needs `apptainer` and `mmdebstrap`. A complete run rewrites the table in docs/benchmarks.md.
+Apptainer row also needs `apptainer` and `mmdebstrap`, and the Ray row root, for a network namespace.
+
+The result of a row that was run without --fault is stored in the cache, so the matrix can be measured in parts. Once
+all rows have one from the same commit, the table in docs/benchmarks.md is rewritten; --write does so with any rows.
 """
 
 import argparse
+import json
 import os
 import shlex
 import shutil
+import subprocess
 import sys
 import tempfile
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -21,8 +31,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.document import put
 from benchmarks.unchanged import environments
-from benchmarks.unchanged.programs import INTERVAL, PROGRAMS, SBATCH, Program
-from benchmarks.unchanged.trial import Trial
+from benchmarks.unchanged.programs import INTERVAL, PROGRAMS, SBATCH, SRUN, Program
+from benchmarks.unchanged.trial import FAILED, Trial
 from tests.cluster.slurm_cluster import Cluster
 from tests.ports import free_ports
 
@@ -31,13 +41,14 @@ COLUMNS = {
     "freeze": Trial.freeze,
     "kill in mid-save": Trial.kill_in_save,
     "60 s evaluation": Trial.evaluate,
+    "NaN": Trial.poison,
+    "deadlock": Trial.deadlock,
     "pause": Trial.pause,
     "node loss": Trial.lose_node,
     "time limit": Trial.time_limit,
     "cancel": Trial.cancel,
 }
 SLURM_ONLY = ("node loss", "time limit")
-FAILED = "**failed**"
 
 
 @dataclass(frozen=True)
@@ -49,9 +60,15 @@ class Row:
     def key(self) -> str:
         return f"{self.program.key}-{self.way}"
 
+    def meets(self, fault: str) -> bool:
+        if fault in SLURM_ONLY:
+            return self.way != "local"
+        return self.program.evaluates or COLUMNS[fault] is not Trial.evaluate
+
 
 ROWS = (
-    *(Row(program, way) for way in ("sbatch", "local") for program in PROGRAMS),
+    *(Row(program, "sbatch") for program in PROGRAMS if program.on_node or program.batch),
+    *(Row(program, "local") for program in PROGRAMS if program.local),
     Row(PROGRAMS[0], "apptainer"),
 )
 WAYS = {"local": "`ciuic run`", "sbatch": "sbatch script", "apptainer": "sbatch script, Apptainer"}
@@ -62,6 +79,7 @@ def submission(row: Row, cache: Path, folder: Path) -> tuple[list[str], dict[str
     program, (port,) = row.program, free_ports(1)
     home = cache / program.environment
     variables = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", **dict(program.variables)}
+    variables |= {"HF_HOME": str(folder / "hf"), "RAY_TMPDIR": str(folder.parent)}  # short, for sockets
     extensions = folder if row.way == "apptainer" else home  # environments that share a build keep redoing it
     variables["TORCH_EXTENSIONS_DIR"] = str(extensions / "extensions")
     settings = [word for setting in program.settings for word in ("--set", setting)]
@@ -77,28 +95,36 @@ def submission(row: Row, cache: Path, folder: Path) -> tuple[list[str], dict[str
             "",
             shlex.join(["apptainer", "exec", "--no-privs", "-B", str(binds), f"{cache}/trainer.sif"]) + " ",
         )
-    script = SBATCH.format(activate=activate, port=port, container=container, command=program.on_node)
-    (folder / "job.sbatch").write_text(script)
+    start = program.batch or SRUN.format(container=container, command=program.on_node)
+    (folder / "job.sbatch").write_text(SBATCH.format(activate=activate, port=port, start=start))
     return ["submit", *settings, "job.sbatch"], variables
 
 
-def measure(row: Row, *, cache: Path, scratch: Path, only: list[str]) -> dict[str, str]:
-    """The faults in turn on one run. The first that fails ends the row."""
+def measure(row: Row, *, cache: Path, published: Path, scratch: Path, only: list[str]) -> dict[str, str]:
+    """The faults in turn on one run, in a process of its own. A failure that leaves the run in doubt ends the row."""
+    faults = [name for name in COLUMNS if row.meets(name) and (not only or name in only)]
+    if not faults:
+        return {}
     folder = scratch / row.key
     environments.project(cache, folder)
+    if row.program.published:
+        shutil.copy(published / row.program.published, folder)
+    if row.program.isolated:
+        environments.leave_network()
     cluster = None if row.way == "local" else Cluster(directory=scratch / f"{row.key}-slurm")
     arguments, variables = submission(row, cache, folder)
-    trial, cells = Trial(row.program, folder, variables, cluster), {}
-    faults = [name for name in COLUMNS if (cluster or name not in SLURM_ONLY) and (not only or name in only)]
+    trial, cells, name = Trial(row.program, folder, variables, cluster), {}, faults[0]
     try:
         if cluster:
             cluster.up()
         trial.start(arguments)
         for name in faults:
             cells[name] = COLUMNS[name](trial)
+            trial.goes_on()
             print(f"{row.key}, {name}: {cells[name]}", flush=True)
+        trial.end()
     except AssertionError as error:
-        cells[name := faults[len(cells)]] = FAILED
+        cells[name] = FAILED
         print(f"{row.key}, {name}: FAILED: {error}; see {folder}", flush=True)
     finally:
         trial.close()
@@ -107,11 +133,32 @@ def measure(row: Row, *, cache: Path, scratch: Path, only: list[str]) -> dict[st
     return cells
 
 
-def table(results: dict[Row, dict[str, str]], versions: list[str], jobs: int) -> str:
+def record(row: Row, *, cache: Path, only: list[str], jobs: int, **places: Path) -> dict:
+    """Measure the row, and store the result if no fault was left out."""
+    commit = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=Path(__file__).parent, text=True)
+    result = {
+        "commit": commit.strip(),
+        "jobs": jobs,
+        "versions": environments.versions(cache, row.program.environment),
+        "cells": measure(row, cache=cache, only=only, **places),
+    }
+    if not only:
+        (cache / f"{row.key}.json").write_text(json.dumps(result))
+    return result
+
+
+def stored(cache: Path) -> dict[Row, dict]:
+    paths = {row: cache / f"{row.key}.json" for row in ROWS}
+    return {row: json.loads(path.read_text()) for row, path in paths.items() if path.exists()}
+
+
+def table(results: dict[Row, dict]) -> str:
+    versions = dict.fromkeys(result["versions"] for result in results.values())
+    jobs = max(result["jobs"] for result in results.values())
     lines = [
         (
-            f"`python -P benchmarks/unchanged/matrix.py --cache build/programs --jobs {jobs}` with "
-            f"{', '.join(versions)}. Two ranks on CPU, a checkpoint every {INTERVAL} steps, each fault once. "
+            f"`python -P benchmarks/unchanged/matrix.py --cache build/programs --published DIR --jobs {jobs}` with "
+            f"{'; '.join(versions)}. Two ranks on CPU, a checkpoint every {INTERVAL} steps, each fault once. "
             "Numbers are steps repeated; – was not run."
         ),
         "",
@@ -120,9 +167,15 @@ def table(results: dict[Row, dict[str, str]], versions: list[str], jobs: int) ->
     ]
     for row in sorted(results, key=lambda row: (list(WAYS).index(row.way), PROGRAMS.index(row.program))):
         title = row.program.title if row.way == "local" else row.program.title.partition(",")[0]
-        cells = [results[row].get(name, "–") for name in COLUMNS]
+        cells = [results[row]["cells"].get(name, "–") for name in COLUMNS]
         lines.append(f"| {title} | {WAYS[row.way]} | {' | '.join(cells)} |")
     return "\n".join(lines)
+
+
+def write(results: dict[Row, dict]) -> int:
+    put("unchanged", text := table(results), script="unchanged/matrix")
+    print(f"Wrote {len(results)} of {len(ROWS)} rows to docs/benchmarks.md.")
+    return int(FAILED in text)
 
 
 def main() -> int:
@@ -130,11 +183,20 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--cache", type=Path, required=True, help="folder for environments and the image")
+    parser.add_argument("--published", type=Path, default=Path(), help="folder with the published scripts")
     parser.add_argument("--row", action="append", choices=[row.key for row in ROWS], help="only this row")
     parser.add_argument("--fault", action="append", choices=COLUMNS, default=[], help="only this fault")
     parser.add_argument("--jobs", type=int, default=1, help="rows at a time")
+    parser.add_argument("--write", action="store_true", help="only write the table, from the stored rows")
     options = parser.parse_args()
     cache, rows = options.cache.resolve(), [row for row in ROWS if not options.row or row.key in options.row]
+    if options.write:
+        return write(stored(cache) or parser.error(f"{cache} holds no result"))
+    scripts = {options.published / row.program.published for row in rows if row.program.published}
+    if absent := sorted(str(script) for script in scripts if not script.is_file()):
+        parser.error(f"not found: {', '.join(absent)}; set --published, or choose other rows with --row")
+    if os.geteuid() and any(row.program.isolated for row in rows):
+        parser.error("the Ray row needs root; choose other rows with --row")
     needed = {"local": (), "sbatch": ("sbatch",), "apptainer": ("sbatch", "apptainer", "mmdebstrap")}
     if missing := sorted({name for row in rows for name in needed[row.way] if not shutil.which(name)}):
         parser.error(f"not installed: {', '.join(missing)}; choose other rows with --row")
@@ -147,14 +209,16 @@ def main() -> int:
 
     scratch = Path(tempfile.mkdtemp(prefix="matrix-"))
     scratch.chmod(0o755)  # for munge
-    with ThreadPoolExecutor(options.jobs) as pool:
-        measured = pool.map(partial(measure, cache=cache, scratch=scratch, only=options.fault), rows)
-        results = dict(zip(rows, measured, strict=True))
-    versions = [line for name in names for line in environments.versions(cache, name)]
-    print(text := table(results, versions, options.jobs))
-    if not options.row and not options.fault:
-        put("unchanged", text, script="unchanged/matrix")
+    places = {"cache": cache, "published": options.published, "scratch": scratch}
+    with ProcessPoolExecutor(options.jobs, max_tasks_per_child=1) as pool:
+        measured = pool.map(partial(record, only=options.fault, jobs=options.jobs, **places), rows)
+        print(text := table(dict(zip(rows, measured, strict=True))))
+    results = stored(cache)
+    commits = [result["commit"] for result in results.values()]
+    if not options.fault and len(commits) == len(ROWS) and len(set(commits)) == 1:
+        write(results)
     if FAILED in text:
+        print(f"The runs are in {scratch}.")
         return 1
     shutil.rmtree(scratch)
     return 0

@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,8 +20,10 @@ from contract.layout import RunDir
 from tests.cluster.slurm_cluster import Cluster
 from tests.waiting import wait_for
 
+FAILED = "**failed**"
 _PATIENCE_S = 600
 _DETECTION_S = 15
+_FINAL = frozenset({"failed", "completed"})
 _PROBE = Path(__file__).with_name("probe")
 
 
@@ -30,6 +32,7 @@ class Step(NamedTuple):
     rank: int
     number: int
     node: str
+    finite: bool
 
 
 def require(condition: object, otherwise: str) -> None:
@@ -60,6 +63,7 @@ class Trial:
         self._caller = self._bare | caller | {"PYTHONPATH": str(_PROBE), "MATRIX_PROBE": str(self.probe)}
         self._supervisor: subprocess.Popen[bytes] | None = None
         self._ranks: set[int] = set()
+        self._earlier: set[int] = set()
         self.run = RunDir(path=folder / "not-submitted")
 
     def ciuic(self, *arguments: str) -> str:
@@ -120,17 +124,36 @@ class Trial:
         require(not self._failures()[before:], "killed")
         return "not killed"
 
+    def poison(self) -> str:
+        step = self._arm("nan")
+        self._wait(lambda: self._state() == "failed" or self._newcomers(), "a restart", unless=("completed",))
+        if failed := self._state() == "failed":
+            require("NaN" in (reason := self._events(events.StateChanged)[-1].reason), f"failed: {reason}")
+            self._ended("failed")
+            self._resume()
+        return f"{self._recovered(last=step - 1)}{', after failing' if failed else ''}"
+
+    def deadlock(self) -> str:
+        self._arm("deadlock")
+        begun, old = time.monotonic(), self._ranks
+        self._wait(lambda: not any(map(running, old)), "the end of the ranks")
+        seconds = time.monotonic() - begun
+        repeated = self._recovered()
+        require([failure.verdict for failure in self._failures()[-1:]] == ["hung"], "not reported as a hang")
+        return f"{repeated if seconds <= _DETECTION_S else FAILED}, ended in {seconds:.0f} s"
+
     def pause(self) -> str:
         self._between_checkpoints()
         self.ciuic("pause", self.run.run_id)
         self._ended("paused")
-        self.ciuic("resume", self.run.run_id)
+        self._resume()
         return str(self._recovered(saved=self.program.saves_on_request))
 
     def cancel(self) -> str:
         self._between_checkpoints()
-        self.ciuic("cancel", self.run.run_id)
-        self._ended("cancelled")
+        self.end()
+        self._resume()  # proves that the checkpoint is kept
+        self._recovered()
         return "0 left"
 
     def lose_node(self) -> str:
@@ -149,35 +172,56 @@ class Trial:
         require(self._failures()[-1].cause == "time-limit", f"cause {self._failures()[-1].cause}")
         return str(repeated)
 
+    def _arm(self, fault: str) -> int:
+        """Have the probe make the fault before the next checkpoint; returns its step."""
+        step = self._between_checkpoints().number + 3
+        (self.probe / f"{fault}-{step}").touch()
+        self._wait((self.probe / f"{fault}-{step}.begun").exists, f"{fault} at step {step}")
+        return step
+
+    def _resume(self) -> None:
+        ended = self._state()
+        self.ciuic("resume", self.run.run_id)
+        wait_for(lambda: self._state() != ended, _PATIENCE_S, "the resume")
+
+    # Required in every cell
+
+    def goes_on(self) -> None:
+        """The ranks are left to train past a checkpoint with finite weights, and the run's state says so."""
+        self._between_checkpoints()
+        require(all(step.finite for step in self._current()), "the weights are not finite")
+        wait_for(lambda: self._state() == "running", 30, lambda: f"it trains, but is {self._state()}")
+
+    def end(self) -> None:
+        self.ciuic("cancel", self.run.run_id)
+        self._ended("cancelled")
+
     # Observation
 
     def _steps(self) -> list[Step]:
         lines = [line.split() for line in (self.probe / "steps").read_text().split("\n")[:-1]]
-        return [Step(int(pid), int(rank), int(number), node) for pid, rank, number, node in lines]
+        return [Step(*map(int, numbers), node, finite == "1") for *numbers, node, finite in lines]
 
     def _current(self) -> list[Step]:
         return [step for step in self._steps() if step.pid in self._ranks]
 
     def _new_ranks(self) -> None:
         """Wait until two processes that have not trained before do."""
-        known = {step.pid for step in self._steps()[: self._last_line() + 1]}
-
-        def new() -> set[int]:
-            pids = {step.pid for step in self._steps()} - known
-            return pids if len(pids) >= 2 else set()
-
-        self._ranks = self._wait(new, "two training ranks")
+        self._earlier |= self._ranks
+        self._ranks = self._wait(self._newcomers, "two training ranks")
         require(len(self._ranks) == 2, f"{len(self._ranks)} ranks train")
-        require(not any(map(running, known)), "a rank of the previous start still runs")
+        require(not any(map(running, self._earlier)), "a rank of the previous start still runs")
 
-    def _last_line(self) -> int:
-        return max((line for line, step in enumerate(self._steps()) if step.pid in self._ranks), default=-1)
+    def _newcomers(self) -> set[int]:
+        pids = {step.pid for step in self._steps()} - self._earlier - self._ranks
+        return pids if len(pids) >= 2 else set()
 
     def _between_checkpoints(self) -> Step:
         """Rank 1's step, once it is well past a checkpoint that these ranks wrote."""
-        begun = max(step.number for step in self._current())
+        begun = min(step.number for step in self._current())
 
         def reached() -> Step | None:
+            require(all(map(running, self._ranks)), "a healthy rank was ended")
             step = [step for step in self._current() if step.rank == 1][-1]
             return (
                 step
@@ -187,17 +231,18 @@ class Trial:
 
         return self._wait(reached, "progress")
 
-    def _recovered(self, *, saved: bool = False) -> int:
-        """Wait for the restart; returns the number of steps that were done twice."""
+    def _recovered(self, *, saved: bool = False, last: int = 0) -> int:
+        """Wait for the restart; returns the number of steps up to `last`, the last good one, that were done twice."""
         old = self._ranks
         self._new_ranks()
-        last = max(step.number for step in self._steps() if step.pid in old)
+        last = last or max(step.number for step in self._steps() if step.pid in old)
         repeated = last - (min(step.number for step in self._current()) - 1)
-        require(0 <= repeated <= (0 if saved else INTERVAL), f"{repeated} steps repeated")
+        since_checkpoint = 0 if saved else last % INTERVAL or INTERVAL
+        require(0 <= repeated <= since_checkpoint, f"step {last} was followed by step {last - repeated + 1}")
         return repeated
 
     def _ended(self, state: str) -> None:
-        self._wait(lambda: self._state() == state, f"the state {state}")
+        self._wait(lambda: self._state() == state, f"the state {state}", unless=_FINAL - {state})
         require(not any(map(running, self._ranks)), f"a rank runs although the run is {state}")
         wait_for(lambda: not self._processes(), 30, lambda: f"processes left: {self._processes()}")
 
@@ -219,9 +264,9 @@ class Trial:
     def _state(self) -> str:
         return next((change.state for change in reversed(self._events(events.StateChanged))), "")
 
-    def _wait(self, condition, what: str):
+    def _wait(self, condition, what: str, unless: Collection[str] = _FINAL):
         def reached():
-            if self._state() in {"failed", "completed"}:
+            if self._state() in unless:
                 raise AssertionError(f"run {self._state()}: {self._events(events.StateChanged)[-1].reason}")
             return condition()
 

@@ -1,7 +1,8 @@
 """Observes a program independently of ciuic, and provokes the faults that need exact timing.
 
 It is the project's own `sitecustomize`, so ciuic's hook has to chain it. Everything goes through the folder that
-MATRIX_PROBE names: `steps` gets one line per rank and step; the files `tear-save` and `slow-evaluation` arm a fault.
+MATRIX_PROBE names: `steps` gets one line per rank and step; the files `tear-save`, `slow-evaluation`, `nan-STEP`
+and `deadlock-STEP` arm a fault.
 """
 
 import importlib.util
@@ -31,13 +32,36 @@ def take(fault):
 
 
 def after_step(optimizer, *_):
-    """Adam's own step count is restored with a checkpoint, so it tells where a program really resumed."""
+    """Adam's own step count is restored with a checkpoint, so it tells where a program really resumed.
+
+    A first step without a learning rate only creates the state that a checkpoint is loaded into.
+    """
     step = max((int(state["step"]) for state in optimizer.state.values() if "step" in state), default=0)
-    if step and step != getattr(after_step, "last", None):
+    trains = any(group["lr"] for group in optimizer.param_groups) or step > 1
+    if step and trains and step != getattr(after_step, "last", None):
         after_step.last = step
+        weights = [weight.detach() for group in optimizer.param_groups for weight in group["params"]]
+        weights = [weight.to_local() if hasattr(weight, "to_local") else weight for weight in weights]
+        if rank() == 1 and take(f"nan-{step}"):
+            for weight in weights:
+                weight.fill_(float("nan"))
+        finite = all(weight.isfinite().all() for weight in weights)
         with (FOLDER / "steps").open("a") as trace:
-            trace.write(f"{os.getpid()} {rank()} {step} {os.environ.get('SLURMD_NODENAME', '-')}\n")
+            trace.write(
+                f"{os.getpid()} {rank()} {step} {os.environ.get('SLURMD_NODENAME', '-')} {finite:d}\n"
+            )
         time.sleep(STEP_S)
+        if (FOLDER / f"deadlock-{step}").exists():
+            deadlock(f"deadlock-{step}")
+
+
+def deadlock(fault):
+    """Rank 1 waits in a collective of a new group, and rank 0 in the program's next one."""
+    torch = sys.modules["torch"]
+    group = torch.distributed.new_group(backend="gloo")
+    torch.distributed.barrier(group)  # both have seen the file
+    if rank() == 1 and take(fault):
+        torch.distributed.all_reduce(torch.zeros(1), group=group)
 
 
 def instrument(torch):
@@ -60,17 +84,28 @@ def instrument(torch):
     torch.nn.modules.module.register_module_forward_pre_hook(before_forward)
 
 
-class AfterTorch:
+def without_gpu(deepspeed):
+    """Old Accelerate asks for NCCL. The shared-memory op would bypass torch's collectives, which GPUs use."""
+    original = deepspeed.comm.init_distributed
+    deepspeed.comm.init_distributed = lambda dist_backend=None, **options: original("gloo", **options)
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+
+
+class AfterImport:
+    def __init__(self, name, action):
+        self.name, self.action, self.searching = name, action, False
+
     def find_spec(self, name, *_):
-        if name != "torch" or self not in sys.meta_path or getattr(self, "searching", False):
+        if name != self.name or self.searching:
             return None
         self.searching = True
         spec = importlib.util.find_spec(name)
         self.searching = False
-        load = spec.loader.exec_module
-        spec.loader.exec_module = lambda module: (load(module), instrument(module))
+        if spec:
+            load = spec.loader.exec_module
+            spec.loader.exec_module = lambda module: (load(module), self.action(module))
         return spec
 
 
 if "MATRIX_PROBE" in os.environ:
-    sys.meta_path.insert(0, AfterTorch())
+    sys.meta_path[:0] = AfterImport("torch", instrument), AfterImport("deepspeed", without_gpu)
