@@ -14,10 +14,10 @@ PACKAGES = {
     "main": ("transformers", "accelerate", "trl", "lightning", "deepspeed", "ninja"),
     "swift": ("ms-swift",),
     "factory": ("llamafactory",),
-    "coder": ("transformers==4.35.0", "accelerate==0.24.1", "deepspeed", "datasets", "ninja"),
+    "coder": ("transformers==4.35.0", "accelerate==0.24.1", "deepspeed", "datasets", "pyarrow<21", "ninja"),
     "ray": ("ray[train]",),
 }
-_HELPERS = ("datasets", "ninja")
+_HELPERS = ("datasets", "pyarrow<21", "ninja")
 _CLONE_NEWNET = 0x40000000
 _SCRIPTS = Path(__file__).with_name("scripts")
 
@@ -29,6 +29,9 @@ def virtual_environment(cache: Path, name: str) -> Path:
         subprocess.run([sys.executable, "-m", "venv", home], check=True)
         torch = f"torch=={version('torch').partition('+')[0]}"
         subprocess.run([home / "bin/pip", "install", "-q", torch, *PACKAGES[name]], check=True)
+        if name == "factory":  # PyPI's builds of these need CUDA; LLaMA-Factory imports the second regardless
+            subprocess.run([home / "bin/pip", "uninstall", "-qy", "torchvision", "torchaudio"], check=True)
+            (next(home.glob("lib/*/site-packages")) / "torchaudio.py").touch()
         (home / "installed").touch()
     return home
 

@@ -45,7 +45,7 @@ echo done
 SRUN = """srun {container}bash -c '{command} "$@"' bash "$@\""""
 _RAY_START = "ray start --block --num-cpus=1 --object-store-memory=100000000 --node-ip-address=127.0.0.1"
 _RAY = f"""\
-export RAY_ADDRESS=$MASTER_ADDR:$MASTER_PORT
+export RAY_ADDRESS=$MASTER_ADDR:$MASTER_PORT RAY_AUTH_MODE=token RAY_AUTH_TOKEN=$(mcookie)
 nodes=($(scontrol show hostnames))
 srun -N1 -n1 -w ${{nodes[0]}} {_RAY_START} --head --port=$MASTER_PORT --include-dashboard=false &
 until (: </dev/tcp/$MASTER_ADDR/$MASTER_PORT) 2>/dev/null; do sleep 1; done

@@ -87,7 +87,7 @@ def instrument(torch):
 def without_gpu(deepspeed):
     """Old Accelerate asks for NCCL. The shared-memory op would bypass torch's collectives, which GPUs use."""
     original = deepspeed.comm.init_distributed
-    deepspeed.comm.init_distributed = lambda dist_backend=None, **options: original("gloo", **options)
+    deepspeed.comm.init_distributed = lambda *_, **options: original(**options | {"dist_backend": "gloo"})
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
 
 

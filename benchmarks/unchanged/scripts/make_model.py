@@ -18,6 +18,8 @@ tokenizer = PreTrainedTokenizerFast(
 )
 tokenizer.chat_template = TEMPLATE
 tokenizer.save_pretrained("model")
+settings = Path("model/tokenizer_config.json")  # with the class name that transformers 4 knows too
+settings.write_text(settings.read_text().replace("TokenizersBackend", "PreTrainedTokenizerFast"))
 sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
 LlamaForCausalLM(LlamaConfig(vocab_size=len(tokenizer), **sizes)).save_pretrained("model")
 
