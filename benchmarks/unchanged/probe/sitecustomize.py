@@ -79,6 +79,10 @@ def instrument(torch):
                 os.truncate(target, Path(target).stat().st_size // 2)
             os.kill(os.getpid(), signal.SIGKILL)
 
+    def restore(storage, location):  # Trainer loads onto the rank's device, and torch knows no `cpu:0`
+        return storage if location.startswith("cpu:") else None
+
+    torch.serialization.register_package(11, lambda _: None, restore)
     original, torch.save = torch.save, save
     register_optimizer_step_post_hook(after_step)
     torch.nn.modules.module.register_module_forward_pre_hook(before_forward)
@@ -89,6 +93,12 @@ def without_gpu(deepspeed):
     original = deepspeed.comm.init_distributed
     deepspeed.comm.init_distributed = lambda *_, **options: original(**options | {"dist_backend": "gloo"})
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+
+
+def with_tpu(accelerate):
+    """run_clm_no_trainer.py compares with a name that Accelerate has dropped."""
+    if not hasattr(accelerate.DistributedType, "TPU"):
+        accelerate.DistributedType.TPU = "TPU"
 
 
 class AfterImport:
@@ -108,4 +118,5 @@ class AfterImport:
 
 
 if "MATRIX_PROBE" in os.environ:
-    sys.meta_path[:0] = AfterImport("torch", instrument), AfterImport("deepspeed", without_gpu)
+    ACTIONS = {"torch": instrument, "deepspeed": without_gpu, "accelerate": with_tpu}
+    sys.meta_path[:0] = [AfterImport(*item) for item in ACTIONS.items()]

@@ -31,10 +31,10 @@ for split, count in (("train", 400), ("test", 4)):
             messages = [{"role": role, "content": content} for role, content in turns]
             file.write(json.dumps({"messages": messages}) + "\n")
 
-pairs = [{"instruction": f"Double {number}.", "output": str(2 * number)} for number in range(400)]
+pairs = [
+    {"instruction": f"Double {number}.", "input": "", "output": str(2 * number)} for number in range(400)
+]
 Path("other").mkdir(exist_ok=True)  # TRL reads all of data/
 Path("other/pairs.json").write_text(json.dumps(pairs))
-Path("other/dataset_info.json").write_text(
-    '{"pairs": {"file_name": "pairs.json", "columns": {"query": null}}}'
-)
+Path("other/dataset_info.json").write_text('{"pairs": {"file_name": "pairs.json"}}')
 Path("other/text.txt").write_text("".join(f"Double {number}: {2 * number}.\n" for number in range(120)))
