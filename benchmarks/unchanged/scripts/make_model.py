@@ -18,6 +18,8 @@ tokenizer = PreTrainedTokenizerFast(
 )
 tokenizer.chat_template = TEMPLATE
 tokenizer.save_pretrained("model")
+settings = Path("model/tokenizer_config.json")  # with the class name that transformers 4 knows too
+settings.write_text(settings.read_text().replace("TokenizersBackend", "PreTrainedTokenizerFast"))
 sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
 LlamaForCausalLM(LlamaConfig(vocab_size=len(tokenizer), **sizes)).save_pretrained("model")
 
@@ -28,3 +30,11 @@ for split, count in (("train", 400), ("test", 4)):
             turns = [("user", f"Double {number}."), ("assistant", str(2 * number))]
             messages = [{"role": role, "content": content} for role, content in turns]
             file.write(json.dumps({"messages": messages}) + "\n")
+
+pairs = [
+    {"instruction": f"Double {number}.", "input": "", "output": str(2 * number)} for number in range(400)
+]
+Path("other").mkdir(exist_ok=True)  # TRL reads all of data/
+Path("other/pairs.json").write_text(json.dumps(pairs))
+Path("other/dataset_info.json").write_text('{"pairs": {"file_name": "pairs.json"}}')
+Path("other/text.txt").write_text("".join(f"Double {number}: {2 * number}.\n" for number in range(120)))
