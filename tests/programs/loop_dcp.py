@@ -1,5 +1,6 @@
 """FSDP2 with torch.distributed.checkpoint. It loads its highest `step-N` folder at every start."""
 
+import copy
 from pathlib import Path
 
 import torch
@@ -67,6 +68,7 @@ if __name__ == "__main__":  # `async_save` may spawn a process
                 kind = dcp.state_dict_saver.AsyncCheckpointerType.PROCESS
                 writing = dcp.async_save(part, checkpoint_id=folder, async_checkpointer_type=kind)
             elif "async" in OPTIONS:
+                part = copy.deepcopy(part) if "old" in OPTIONS else part  # noqa: PLW2901 - torch 2.4 stages only GPU tensors
                 writing = dcp.async_save(part, storage_writer=Writer(folder), process_group=group)
             else:
                 dcp.save(part, storage_writer=Writer(folder))
