@@ -173,7 +173,8 @@ def table(results: dict[Row, dict]) -> str:
 
 
 def write(results: dict[Row, dict]) -> int:
-    put("unchanged", text := table(results), script="unchanged/matrix")
+    text = table(results)
+    put("unchanged", text, script="unchanged/matrix")
     print(f"Wrote {len(results)} of {len(ROWS)} rows to docs/benchmarks.md.")
     return int(FAILED in text)
 

@@ -47,5 +47,7 @@ while True:
         Path(f"saved-{rank}").touch()
         sys.exit(75)
     if Path("finish").exists():
+        if rank == 0:  # or an exit before the logged total would be continued
+            print("early stopping", flush=True)
         break
     time.sleep(0.1)
