@@ -86,6 +86,8 @@ def report_exception(rank: Rank, error: BaseException) -> None:
         rank.page.exception(type(error).__name__, str(error))
     if rank.record.left and not rank.reports_itself():  # by this exception
         rank.page.enter(Phase.UNKNOWN)
+    if rank.raised[0] == id(error) and not rank.reports_itself():
+        rank.page.enter(rank.raised[1])
 
 
 def report_child(path: str, status: int) -> None:

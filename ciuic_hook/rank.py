@@ -57,6 +57,7 @@ class Rank:
         self.record, self.page = record, Page(Path(record.page))
         self._directory, self._node = lineage.directory(), lineage.node()
         self.path = record_path(self._directory, self._node, record.pid)
+        self.raised = (0, Phase.UNKNOWN)  # the id of the exception that has ended a training, and its phase
         self._stacks: int | None = None
         self._lock = threading.RLock()
 

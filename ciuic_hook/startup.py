@@ -216,7 +216,9 @@ def _watch_exceptions() -> None:
 
 
 def _end_soon(error: BaseException) -> None:
-    if current() is not None and (uncaught := _load("_runtime.uncaught")).exception() is error:
+    threads = sys.modules["threading"].enumerate() if "threading" in sys.modules else ()
+    ends = current() is not None or (not is_child() and sum(not item.daemon for item in threads) > 1)
+    if ends and (uncaught := _load("_runtime.uncaught")).exception() is error:
         _thread.start_new_thread(uncaught.end_process, ())
 
 

@@ -74,11 +74,20 @@ class Training:
             self._losses.poll()
             self._losses.add(tensor.reshape(()), lambda value: self.report(value * factor))
 
+    def end(self, *, finished: bool) -> None:
+        """The loop is over. Unless `finished`, it has run out of data short of its total."""
+        self.rank.update(finished=finished, left=not finished)
+
     def close(self) -> None:
         error = sys.exc_info()[1]
-        if self._begun and (error is None or _STOPS_EARLY.search(type(error).__name__)):
+        if (
+            self._begun
+            and not self.rank.record.left
+            and (error is None or _STOPS_EARLY.search(type(error).__name__))
+        ):
             self.rank.update(finished=True)
-        failed = isinstance(error, Exception)
+        if failed := isinstance(error, Exception):  # the program may catch it and go on
+            self.rank.raised = id(error), self.rank.page.read().phase
         self.enter(Phase.UNKNOWN if failed else Phase.EXIT)
         if Training.holder is self:
             Training.holder, watch.paused = None, bool

@@ -44,6 +44,7 @@ echo done
 """
 SRUN = """srun {container}bash -c '{command} "$@"' bash "$@\""""
 _RAY_START = "ray start --block --num-cpus=1 --object-store-memory=100000000 --node-ip-address=127.0.0.1"
+_RAY_START += " --min-worker-port=0 --max-worker-port=0"  # its usual range may include $MASTER_PORT
 _RAY = f"""\
 export RAY_ADDRESS=$MASTER_ADDR:$MASTER_PORT RAY_AUTH_MODE=token RAY_AUTH_TOKEN=$(mcookie)
 nodes=($(scontrol show hostnames))

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
+import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import cache, partial
 from typing import Any
 
@@ -17,6 +19,8 @@ from ciuic_hook.log import attempt
 from ciuic_hook.patching import wrap
 from ciuic_hook.resume.entries import _DCP
 from ciuic_progress import Phase
+
+_OPTIMIZER = re.compile("optim|param_groups|exp_avg")
 
 
 @cache
@@ -48,8 +52,16 @@ def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     if not _observes() or (startup.is_child() and not (steps.trained or startup.current())):
         return original(*args, **kwargs)
     path = attempt(FEATURE, _folder, args, kwargs)
-    call = Call(_DCP, path, steps.step) if path else None
+    bare = bool(attempt(FEATURE, _only_weights, args[0] if args else kwargs.get("state_dict")))
+    call = Call(_DCP, path, steps.step, weights_only=bare) if path else None
     return _observed.save(call, partial(original, *args, **kwargs), _succeeded)
+
+
+def _only_weights(state: Any) -> bool:
+    """False for any other stateful object, which may hold an optimizer."""
+    if isinstance(state, Mapping):
+        return all(not _OPTIMIZER.search(str(key)) and _only_weights(item) for key, item in state.items())
+    return isinstance(state, sys.modules["torch"].nn.Module) or not hasattr(state, "state_dict")
 
 
 def _succeeded(result: Any) -> bool:

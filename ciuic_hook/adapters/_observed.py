@@ -28,7 +28,7 @@ from ciuic_hook.log import attempt
 from ciuic_hook.resume.entries import _DCP, _OBSERVED, ENGINE, Entry, Kind, newest, of_kind
 from ciuic_hook.resume.job import Job, current_job, stop
 from ciuic_hook.resume.matching import stable
-from ciuic_hook.resume.protection import detach, stamps
+from ciuic_hook.resume.protection import _SMALL, detach, stamps
 from ciuic_hook.training import Training
 from ciuic_progress import Phase
 
@@ -36,6 +36,10 @@ FEATURE = "recording the program's checkpoints"
 REQUESTED = "requested"  # the reason of a save that the hook has made
 OF_ONE_RANK = re.compile(r"random_states_\d|dl_state_dict")
 _NUMBERED = re.compile(r"(?:^|step|epoch|iter|checkpoint|ckpt)[a-z]*[-_=]?\d+$", re.IGNORECASE)
+_BEST = re.compile(r"(?<![a-z])best", re.IGNORECASE)
+_STATE = re.compile(
+    r"(?:state|latest|last|resume|position|progress)[^.]*(?:\.(?:json|txt|ya?ml|pth?|pkl))?$", re.IGNORECASE
+)
 _LOG = re.compile(r"\.(?:log|out|err|jsonl|csv)$|tfevents")
 _POLL_S, _EXIT_S = 0.02, 60.0
 _UNFINISHED = 3  # an older save has failed
@@ -54,6 +58,7 @@ class Call:
     again: Callable[[int], Call | None] | None = None  # the same call at another step, if it has a name
     run: Callable[[], Any] = bool
     reason: str = ""
+    weights_only: bool = False
 
 
 def place() -> tuple[int, int]:
@@ -68,6 +73,11 @@ def whole(path: str) -> str:
     return parent if _NUMBERED.search(os.path.basename(parent)) and not re.search(r"\d", name) else path
 
 
+def _fitness(path: str, weights_only: bool) -> int:
+    """How well a save suits a resume: an export least, then the best model so far."""
+    return 0 if weights_only else 1 if _BEST.search(os.path.join(*path.split(os.sep)[-2:])) else 2
+
+
 class Save:
     """One checkpoint, on rank 0. The program may still add files or rename it, until its next step."""
 
@@ -79,6 +89,7 @@ class Save:
         self._lock, self._inode, self._serial = threading.Lock(), 0, time.time_ns()
         self.before = self.at_return = self.files()
         self._recorded: dict[str, list[int]] = {}
+        self._beside = self._state_beside()
         self._own = call.framework == ENGINE or not self.before or _NUMBERED.search(os.path.basename(path))
         if job is not None and self._own:  # a folder that holds other things is never set aside
             job.report(self._entry(Kind.SAVING, path))
@@ -87,6 +98,15 @@ class Save:
         return {
             name: value for name, value in stamps(self.path, [self.path]).items() if not _LOG.search(name)
         }
+
+    def _state_beside(self) -> dict[str, list[int]]:
+        """Files such as `state.json` next to the checkpoint. Only a kept copy survives their next change."""
+        parent = os.path.dirname(self.path)
+        if self._job is None or not self._job.settings.protect or not os.path.isdir(parent):
+            return {}
+        names = (item for item in os.scandir(parent) if _STATE.search(item.name) and "log" not in item.name)
+        found = stamps(parent, [item.path for item in names if item.is_file(follow_symlinks=False)])
+        return {name: value for name, value in found.items() if value[0] < _SMALL}
 
     def returned(self) -> None:
         with contextlib.suppress(FileNotFoundError):
@@ -121,13 +141,17 @@ class Save:
             for file, value in self.files().items():
                 if self._own or value != self.before.get(file) or OF_ONE_RANK.match(file):
                     files[os.path.join(name, file)] = value
+            files.update(
+                item for item in self._state_beside().items() if item[1] != self._beside.get(item[0])
+            )
             common = {file: value for file, value in files.items() if not OF_ONE_RANK.search(file)}
             if self._job is not None and common and common != self._recorded:
                 self._recorded, engine = common, self.call.framework == ENGINE
                 files.update(stamps(parent, [os.path.join(parent, "latest")] if engine else []))
                 save = self._entry(Kind.SAVED, parent if engine else self.path)
                 save = replace(save, step=self.call.step, files=files if self.call.shared else {})
-                self._job.saved(replace(save, reason=self.call.reason), _broken=self._broken)
+                facts = {"weights_only": True} if self.call.weights_only else {}
+                self._job.saved(replace(save, reason=self.call.reason, source=facts), _broken=self._broken)
             return True
 
     def _entry(self, kind: Kind, path: str) -> Entry:
@@ -146,6 +170,9 @@ class Observer:
         self._open: list[Save] = []
         self._calls: Counter[str] = Counter()
         self._loaded: set[str] = set()
+        self._preferred = (0, "")  # the fitness and the series of the checkpoints that it would resume from
+        if save := newest(job.entries(), Kind.SAVED):
+            self._preferred = _fitness(save.path, "weights_only" in save.source), _series(save.path)
         self._step = 0  # the highest that was loaded
         self._announced, self._saver, self._alone = "", "", False
         self.blind = False
@@ -199,10 +226,22 @@ class Observer:
             self.report(framework, step=step)
         return save
 
+    def _is_secondary(self, call: Call, path: str) -> bool:
+        """An export or a best model beside the regular checkpoints, unless the program has resumed from one."""
+        fitness, series = _fitness(path, call.weights_only), _series(path)
+        known = series == self._preferred[1] or series in map(_series, self._loaded)
+        if fitness < self._preferred[0] and not known and call.framework != ENGINE:
+            return True
+        self._preferred = fitness, series
+        return False
+
     def begin(self, call: Call) -> str:
-        """Returns the key under which the ranks count themselves."""
+        """Returns the key under which the ranks count themselves; "" for a save that is not recorded."""
         steps.framework = steps.framework or call.framework
         path = call.path if call.framework == ENGINE else whole(call.path)
+        call.weights_only &= path == call.path  # the optimizer may be another part
+        if self._is_secondary(call, path):
+            return ""
         name = f"{path}/{call.step}"
         self._calls[name] += 1
         key, save = f"ciuic/{self._job.at}/{self._job.launch}/{name}/{self._calls[name]}", None
@@ -265,8 +304,9 @@ class Observer:
         if framework == ENGINE:
             same = _series(os.path.dirname(path), f"0*{step}") == _series(save.folder, f"0*{save.step}")
         else:
-            same = _series(path, r"\d+") == _series(save.path, r"\d+")
-        if behind and same and not _paths(save) & self._loaded:
+            same = _series(path) == _series(save.path)
+        latest = {_series(item.path): item for item in saves}.values() if framework != ENGINE else ()
+        if behind and same and not any(_paths(item) & self._loaded for item in (save, *latest)):
             stop(self._job.refusal(Kind.BEHIND, save))
 
 
@@ -275,7 +315,7 @@ def _paths(save: Entry) -> set[str]:
     return {os.path.realpath(os.path.join(save.folder, name)) for name in names}
 
 
-def _series(folder: str, number: str) -> str:
+def _series(folder: str, number: str = r"\d+") -> str:
     """The same for all checkpoints of one training."""
     parent, name = os.path.split(folder)
     return stable(os.path.join(parent, re.sub(rf"(?<!\d){number}(?!\d)", "*", name)))

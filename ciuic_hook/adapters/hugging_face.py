@@ -102,6 +102,8 @@ def _call_event(original: Callable[..., Any], handler: Any, /, *given: Any, **kw
     listener = listener if listener and listener.handler is handler else None
     if listener is not None:
         attempt(_FEATURE, listener.before, event, state, kwargs.get("logs"))
+    for call in _calls.values() if event == "on_epoch_end" else ():
+        attempt(_RESUMING, call.epoch_ends, handler, state, given[3])
     control = original(handler, *given, **kwargs)
     for call in _calls.values() if event == "on_train_begin" else ():
         attempt(_RESUMING, call.began, handler, state, control)
@@ -120,6 +122,8 @@ class _Listener:
         self._request: saving.SaveRequest | None = None
         self._trainer: Any = None
         self._events = TrainerEvents(progress)
+        self._control: Any = None
+        self._epoch_began = -1  # at this step, unless the training was to stop already
 
     @classmethod
     def open(cls, handler: Any) -> _Listener | None:
@@ -144,11 +148,16 @@ class _Listener:
         if event == "on_train_begin":
             self.progress.begin(state.global_step, max(0, int(state.max_steps)))
         elif event == "on_train_end":
-            self.progress.rank.update(finished=True)
+            # Trainer also ends, and sets the same flag, when an epoch has no data.
+            asked = self._control.should_training_stop and state.global_step != self._epoch_began
+            self.progress.end(finished=asked or state.global_step >= state.max_steps)
             watch.run(watch.finish)
         self._events.before(event, state, logs, lambda: bool(watch.run(watch.had_bad_loss)))
 
     def after(self, event: str, args: Any, state: Any, control: Any) -> None:
+        self._control = control
+        if event == "on_epoch_begin":
+            self._epoch_began = -1 if control.should_training_stop else state.global_step
         if self._request and event == "on_step_end":
             attempt(saving.FEATURE, self._events.save_if_due, args, state, control, self._request.due)
         elif self._request and event == "on_save" and self._events.leaving:
@@ -192,6 +201,7 @@ class _Call:
         self._snapshots: Snapshots | None = attempt(_SNAPSHOTS, _open_snapshots, training, self._program)
         in_memory = self._snapshots.path if self._snapshots else ""
         self._began = False
+        self._resumed_at, self._skips = -1, True  # the step, if any are left to do
         self._step = -1  # of the last call between two steps
         self._own = bool(in_memory or training.save) and job.settings.automatic
         self.checkpoint = in_memory or (
@@ -217,7 +227,7 @@ class _Call:
         try:
             with _in_framework(self._job), _own_globals() if self._own else contextlib.nullcontext():
                 yield
-            attempt(_RESUMING, lambda: self._training.finished(trainer.state.global_step))
+            attempt(_RESUMING, self._finished)
         finally:
             if self._snapshots is not None:
                 attempt("closing snapshots", self._snapshots.close)
@@ -228,6 +238,19 @@ class _Call:
                 del _calls[id(trainer)]
             else:
                 _calls[id(trainer)] = outer
+
+    def _finished(self) -> None:
+        if (step := self._trainer.state.global_step) != self._resumed_at:
+            self._training.finished(step)
+
+    def epoch_ends(self, handler: Any, state: Any, control: Any) -> None:
+        """Trainer 4 skips a batch for each that it has trained on, and stops if it had repeated a shorter stream."""
+        if handler is not self._trainer.callback_handler:
+            return
+        if self._skips and state.global_step == self._resumed_at and control.should_training_stop:
+            note("no data is left after the batches that were trained on; the data starts again")
+            control.should_training_stop = False
+        self._skips = False
 
     def _load_renamed(self, original: Callable[..., Any], result: Any) -> Any:
         """Transformers 5 saves experts under their published names, and Trainer's resume then leaves them out."""
@@ -296,6 +319,8 @@ class _Call:
         if self._own and (step >= state.max_steps or stopped_early):  # Trainer would do one more step
             control.should_training_stop = True
             self._patch("get_batch_samples", lambda *_args, **_kwargs: ([], None))
+        elif self._own:
+            self._resumed_at = step
         if in_memory or not self._own or not getattr(self._trainer.args, "save_only_model", False):
             return
         note("save_only_model: the optimizer starts afresh; weights, step and learning rate continue")

@@ -2,6 +2,7 @@
 
 import os
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -35,6 +36,10 @@ while step < 30:
             time.sleep(600)
         Path("again").touch()
         sys.exit(0 if page else 1)
+    if step == 15 and not again and "raises" in WANTED:
+        Path("again").touch()
+        threading.Thread(target=time.sleep, args=(600,)).start()
+        raise ValueError("bad batch")
     if step == start + 10 < 30 and WANTED & {"timed", "silent", "early"}:
         print(
             ""

@@ -27,6 +27,8 @@ def misbehave(step):
             [sys.executable, "-c", "import time\nend = time.time() + 12\nwhile time.time() < end: pass"],
             check=True,
         )
+    if "alone" in WANTED and step == 4 and rank == 0:  # as a save that only one rank calls
+        dist.barrier()
     if step != 14 or again:
         return
     if rank == 0:
@@ -34,6 +36,19 @@ def misbehave(step):
     if "raises" in WANTED:
         threading.Thread(target=time.sleep, args=(600,)).start()
         raise ValueError("bad batch")
+    if "dies" in WANTED:
+        os.kill(os.getpid(), 9)
+    deadlock()
+    if rank == int(os.environ.get("WORLD_SIZE", "1")) - 1:
+        if "locks" in WANTED:
+            threading.Event().wait()
+        if "exits" in WANTED:
+            sys.exit(0)
+
+
+def deadlock():
+    if "broadcast" in WANTED:
+        (dist.broadcast(torch.zeros(1), 1, groups[0]) if rank == 0 else dist.barrier(groups[1]))
     if "receives" in WANTED:
         dist.recv(torch.zeros(1), 1 - rank)
     if "groups" in WANTED:
@@ -42,11 +57,6 @@ def misbehave(step):
         dist.all_reduce(torch.zeros(1), group=groups[1])
     if "handles" in WANTED:
         dist.all_reduce(torch.zeros(1), group=groups[rank], async_op=True).wait()
-    if rank == int(os.environ.get("WORLD_SIZE", "1")) - 1:
-        if "locks" in WANTED:
-            threading.Event().wait()
-        if "exits" in WANTED:
-            sys.exit(0)
 
 
 def loop():
@@ -69,6 +79,8 @@ def trainer():
 
     class Model(torch.nn.Linear):
         def forward(self, x):
+            if not self.training:
+                raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB")
             return {"loss": super().forward(x).square().mean()}
 
     class Callback(transformers.TrainerCallback):
@@ -80,9 +92,25 @@ def trainer():
             misbehave(state.global_step)
             control.should_training_stop |= "stops" in WANTED and state.global_step == 14
 
-    arguments = transformers.TrainingArguments("out", max_steps=30, save_steps=10, use_cpu=True, report_to=[])
-    data = [{"x": torch.ones(4)}] * 64
-    transformers.Trainer(Model(4, 1), arguments, train_dataset=data, callbacks=[Callback()]).train()
+    class Stream(torch.utils.data.IterableDataset):
+        passes = 0
+
+        def __iter__(self):
+            self.passes += 1
+            gone = ("once" in WANTED and self.passes > 1) or ("vanishes" in WANTED and again)
+            return iter([] if gone else rows)
+
+    options = {"eval_strategy": "steps", "eval_steps": 3} if "evaluates" in WANTED else {}
+    if WANTED & {"once", "vanishes"}:  # the dispatcher raises an error for an empty stream
+        options["accelerator_config"] = {"dispatch_batches": False}
+    arguments = transformers.TrainingArguments(
+        "out", max_steps=30, save_steps=10, use_cpu=True, report_to=[], **options
+    )
+    rows = [{"x": torch.ones(4)}] * 64
+    data = Stream() if "stream" in WANTED else rows
+    transformers.Trainer(
+        Model(4, 1), arguments, train_dataset=data, eval_dataset=rows, callbacks=[Callback()]
+    ).train()
 
 
 if int(os.environ.get("WORLD_SIZE", "1")) > 1:

@@ -66,6 +66,8 @@ while step < STEPS:
             stepped(step)
             if step in {5, 10, 15}:
                 save()
+            if "best" in OPTIONS and step in {3, 10, 12}:
+                accelerator.save_state("best")
         if step == STEPS:
             break
 ends(model.parameters())

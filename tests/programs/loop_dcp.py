@@ -72,4 +72,6 @@ if __name__ == "__main__":  # `async_save` may spawn a process
                 writing = dcp.async_save(part, storage_writer=Writer(folder), process_group=group)
             else:
                 dcp.save(part, storage_writer=Writer(folder))
+        if "exports" in OPTIONS and step in {3, 12}:
+            dcp.save({"model": model.state_dict()}, checkpoint_id=f"export/step-{step}")
     ends(item.full_tensor() if hasattr(item, "full_tensor") else item for item in model.parameters())

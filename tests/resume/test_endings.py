@@ -5,7 +5,9 @@ import sys
 
 import pytest
 
+from ciuic_hook.resume.entries import Kind, of_kind
 from contract.journaling import events as ev
+from slurm.agent.checkpoints.ledger import Ledger
 from tests.resume.test_nan_runs import NUMBERED, PROGRAMS, TORCHRUN, Run
 from tests.supervisor.place import bodies, history
 from tests.waiting import wait_for
@@ -84,6 +86,48 @@ def test_a_trainer_that_exits_in_mid_training_is_continued(start):
 
 
 @slow
+def test_trainer_4_continues_in_a_stream_that_it_had_repeated(start):
+    run = start("torch", "trainer stream dies old")
+    assert run.ends("completed").reason.endswith("step 30")
+    assert run.starts == [0, 10]
+
+
+def test_a_trainer_that_finds_no_data_after_a_restart_has_not_finished(start):
+    run = start("torch", "trainer stream vanishes dies")
+    assert "had reached step" in run.ends("failed").reason
+    assert not of_kind(Ledger(run.run).read(), Kind.FINISHED)
+
+
+@slow
+def test_a_trainer_whose_data_ends_short_of_its_total_is_pointed_out(start):
+    run = start("torch", "trainer stream once")
+    assert "step 8 of 30" in run.ends("completed").reason
+    assert "perhaps unfinished" in run.alerts[-1]
+
+
+@slow
+def test_an_error_in_an_evaluation_is_named_as_such(start):
+    run = start("torch", "trainer evaluates")
+    assert "in the evaluat" in run.ends("failed").reason
+    assert "eval_accumulation_steps" in run.alerts[-1]
+
+
+@slow
+def test_a_deadlock_that_recurs_stops_the_run(start):
+    run = start("torch", "ranks alone", "monitor.hang_floor_s = 2.0")
+    assert "2 times in a row" in run.ends("failed").reason
+    assert "same collectives" in run.alerts[-1]
+
+
+@slow
+def test_a_program_without_torch_does_not_outlive_its_exception(place, tmp_path):
+    command = ["sh", "-c", '"$@"; exit $?', "sh", sys.executable, PROGRAMS / "ending_log.py", "raises"]
+    run = Run(place, tmp_path, command, [NUMBERED])
+    run.ends("completed")
+    assert "ValueError: bad batch" in failures(run)[0].reason
+
+
+@slow
 def test_a_command_that_does_not_wait_for_its_training_has_failed(place, tmp_path):
     script = '"$@" & while [ ! -e step-10.json ]; do sleep 0.1; done'
     command = ["sh", "-c", script, "sh", sys.executable, *TORCHRUN, PROGRAMS / "ending_torch.py", "locks"]
@@ -133,7 +177,7 @@ def test_a_hang_at_exit_is_shown_and_alerted(start, program, arguments):
         "receives",
         *(
             pytest.param(text, marks=slow)
-            for text in ("groups", "backward", "handles", "receives old", "receives trainer")
+            for text in ("groups", "broadcast", "backward", "handles", "receives old", "receives trainer")
         ),
     ],
 )

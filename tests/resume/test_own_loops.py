@@ -149,6 +149,7 @@ def test_a_save_is_not_repeated_if_the_call_alone_does_not_make_the_checkpoint(s
     assert pause(run) == 15
     assert why in assert_hook_worked(run)
     assert bool(run.kept("step_15/position.json")) == ("extra" in arguments)
+    assert bool(run.kept("position.json")) == ("beside" in arguments)
     (run.project / "slow").unlink()
     run.show("resume")
     wait_for_state(run.run, "completed", 200)
@@ -161,6 +162,20 @@ def test_a_loop_that_starts_over_is_stopped_before_it_saves(start, arguments):
     run = start(arguments, SELF, "kill-13")
     assert "step-10" in run.ends("failed").reason.replace("_", "-")
     assert [step for _, step in saves(run)] == [5, 10]
+    assert "I/O" not in "".join(run.alerts)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "setting"),
+    [("accelerate single best", ARGUMENTS), pytest.param("dcp exports", SELF, marks=slow)],
+)
+def test_a_best_model_or_an_export_does_not_replace_the_regular_checkpoint(start, arguments, setting):
+    run = start(arguments, setting, "kill-14", "slow")
+    slowed_down(run)
+    assert [step for _, step in saves(run)] == [3, 5, 10, 15]
+    (run.project / "slow").unlink()
+    run.ends("completed")
+    assert run.starts == [0, 10]
 
 
 @slow

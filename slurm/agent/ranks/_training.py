@@ -30,6 +30,7 @@ class LoggedTraining:
         self.state = Training()
         self._stride = 0  # steps between two lines, by which the last line may fall short of the total
         self._first: int | None = None
+        self._words = ""  # that have told how it ends, since the last step
 
     def take(self, text: str, mark: LogMark | None) -> None:
         before = self.state
@@ -38,15 +39,25 @@ class LoggedTraining:
             and mark.step is not None
             and (mark.step, mark.total or before.total) != (before.step, before.total)
         ):
+            words, self._words = self._words, ""
             self._advance(mark.step, mark)
+            if mark.guessed:  # a bar is drawn once more when it closes, and a message may continue its line
+                self._read_words(words)
+                self._words = ""
+                self._read_words(text[:_LONGEST].partition("]")[2])
         elif mark is not None and mark.finished:
             self.state = replace(before, finished=True)
         elif mark is not None and mark.total > before.total:
             self.state = replace(before, total=mark.total, certain=not mark.guessed)
-        elif before.step and _STOPS_EARLY.search(text[:_LONGEST]):
-            self.state = replace(before, finished=True)
-        elif 0 < before.step < before.total and not before.certain and _INTERRUPTED.search(text[:_LONGEST]):
-            self.state = replace(before, certain=True)
+        else:
+            self._read_words(text[:_LONGEST])
+
+    def _read_words(self, text: str) -> None:
+        before = self.state
+        if before.step and _STOPS_EARLY.search(text):
+            self.state, self._words = replace(before, finished=True), text
+        elif 0 < before.step < before.total and not before.certain and _INTERRUPTED.search(text):
+            self.state, self._words = replace(before, certain=True), text
 
     def _advance(self, step: int, mark: LogMark) -> None:
         before = self.state

@@ -12,7 +12,7 @@ from contract.language import LANGUAGES
 from contract.masking import sanitize
 from contract.messages import Message, localize
 from contract.messages.compose import bilingual
-from contract.states import Cause
+from contract.states import Cause, Phase
 from supervisor.core.detect._non_finite import KEY
 from supervisor.core.messages.failures import sentence
 from supervisor.core.messages.labels import label
@@ -23,6 +23,11 @@ from supervisor.diagnose.live import known_entry
 
 LINE_BYTES = 800  # so that the last line, where the evidence is, still fits
 _TEXT_BYTES = 1900  # the robot takes 2,048; a mark and a note may be added on the way out
+_FIXES = {
+    "mismatch": "stall.fix_mismatch",
+    "exited": "completion.fix_rank_exited",
+    "lingers": "completion.fix_lingering",
+}
 
 
 def build_alert(
@@ -69,15 +74,15 @@ def _verifiable(config: RunConfig, failure: Judged) -> bool:
 
 def advice(failure: Judged, language: str = "en") -> str:
     """The catalogue's likely fix for what was recognised, else the one for its class."""
-    if failure.limits.get("mismatch"):
-        return localize(Message("stall.fix_mismatch"), language)
-    for key, code in (("exited", "completion.fix_rank_exited"), ("lingers", "completion.fix_lingering")):
+    for key, code in _FIXES.items():
         if failure.limits.get(key):
             return localize(Message(code), language)
     if KEY in failure.limits:
         return localize(Message(failure.limits.get("advice", "numerics.fix_failure")), language)
     if failure.cause == Cause.HANG and (setting := failure.limits.get("setting")):
         return localize(Message("stall.fix_limit", setting=setting), language)
+    if failure.cause == Cause.GPU_OOM and failure.limits.get("phase") == Phase.EVALUATE.word:
+        return localize(Message("alert.fix_evaluation_memory"), language)
     entry = known_entry(failure.entry)
     if entry is not None and failure.cause != Cause.NAN:  # for which our own settings say more
         return localize(bilingual(entry.en, entry.zh), language)

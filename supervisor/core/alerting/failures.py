@@ -79,7 +79,7 @@ def failed(
         Message(cost, seconds=failure.detected_s, steps=max(0, failure.step - saved)),
         *([] if observed else _precautions(config, failure, avoided)),
         _last_line(failure),
-        Message("alert.intervene") if observed else Message("alert.no_action_needed"),
+        Message("alert.intervene") if observed else _to_do(failure),
         location(history, config, failure),
     ]
     found = build_alert(
@@ -91,6 +91,11 @@ def failed(
         lines=lines,
     )
     return replace(found, asks=observed)
+
+
+def _to_do(failure: Judged) -> str:
+    unwritable = failure.cause == Cause.DISK_FULL or failure.entry == "checkpoint-write-failed"
+    return Message("alert.check_space" if unwritable else "alert.no_action_needed")
 
 
 def stopped(history: History, config: RunConfig, failure: Judged, stop: Stop, saved: str = "") -> AlertQueued:

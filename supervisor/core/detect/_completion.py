@@ -155,9 +155,11 @@ def _failure(look: Look, training: Training, reason: str) -> Verdict:
 
 
 def _reached(look: Look, training: Training) -> int:
-    """The step of the last failure, if this start has ended behind it without having finished."""
+    """The step of the last failure, if this start has ended behind it and short of that training's total."""
     failure = _last_failure(look)
-    if failure is None or training.finished or failure.limits.get("trained"):
+    if failure is None or failure.limits.get("trained"):
+        return 0
+    if training.finished and not (training.exact and training.total == failure.limits.get("total")):
         return 0
     return failure.step if failure.limits.get("step_known", True) and failure.step > training.step else 0
 

@@ -25,8 +25,10 @@ _MOVING = re.compile(r"(?i:\b(rank[ :=]{0,2}))\d+|\b\d+[:.]\d[\d:.]*(?!\w)")
 _BOILERPLATE = re.compile(
     r"For further information visit |For debugging consider |Compile with `TORCH_USE_|Search for `\w+Error"
     r"|kernel errors might be asynchronously|You may consider adding `ignore_mismatched_sizes"
+    r"|ciuic: ending this process"
 )
 _INVALID_FIELD = re.compile(r"(?m)^(\S.*)\n *(\S.*?) [\[(]type=")  # pydantic's
+_NOT_LOADED = re.compile(r"ciuic: stopping before anything is overwritten: .* was not loaded")
 _CUT_BYTES = 1090  # the page keeps the last 1,100 bytes of an exception
 _OUTSIDE = frozenset({"SIGKILL", "SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"})
 # Exit codes with a fixed meaning: the failure catalogue's entry and the message.
@@ -125,6 +127,8 @@ def _same(moving: re.Match[str]) -> str:
 
 @lru_cache(maxsize=20_000)
 def _explain(end: End) -> Explained:
+    if end.code == ExitCode.REFUSED and any(map(_NOT_LOADED.search, end.lines)):
+        return _explained(load().named("ciuic-not-loaded"), end, Message("detect.exit_not_loaded"))
     if end.code in KNOWN_EXITS:
         name, code = KNOWN_EXITS[ExitCode(end.code)]
         last = _last(end) or Message("phrase.exit_code", code=int(end.code))

@@ -1,7 +1,7 @@
 """Proof from flight recorders that collectives can never complete. A rank that is merely late proves nothing."""
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 
 from contract.messages import Message, join
 from contract.protocol.evidence import Collective, NodeEvidence, WorkerEvidence
@@ -83,7 +83,9 @@ def _circular_wait(workers: Sequence[WorkerEvidence]) -> Mapping[int, Collective
     }
     while blocked:
         entered = _entered_by_all(blocked.values())
-        free = [rank for rank, worker in blocked.items() if _may_complete(worker, entered, blocked)]
+        members = {_group(call): call.ranks for item in blocked.values() for call in _oldest_unfinished(item)}
+        closed = {group for group, ranks in members.items() if ranks and blocked.keys() >= set(ranks)}
+        free = [rank for rank, worker in blocked.items() if _may_complete(worker, entered, closed, blocked)]
         if not free:
             break
         for rank in free:
@@ -116,8 +118,12 @@ def _awaited(worker: WorkerEvidence) -> Collective | None:
 
 
 def _may_complete(
-    worker: WorkerEvidence, entered: Mapping[_Group, int], blocked: Mapping[int, WorkerEvidence]
+    worker: WorkerEvidence,
+    entered: Mapping[_Group, int],
+    closed: Container[_Group],
+    blocked: Mapping[int, WorkerEvidence],
 ) -> bool:
+    """`closed`: groups whose members are all blocked. In any other, a call with a root may wait for a rank that works."""
     if (own := _awaited(worker)) is not None:
         peer = blocked.get(own.ranks[own.name == "send"])
         return peer is None or any(
@@ -125,7 +131,7 @@ def _may_complete(
             for call in peer.collectives
         )
     return any(
-        call.seq <= entered[_group(call)] or not call.name.startswith(_NEEDS_ALL)
+        call.seq <= entered[_group(call)] or not (call.name.startswith(_NEEDS_ALL) or _group(call) in closed)
         for call in _oldest_unfinished(worker)
     )
 

@@ -92,6 +92,8 @@ def _not_finite(numbers: Numbers, _config: RunConfig) -> str:
 def _spike(numbers: Numbers, _config: RunConfig) -> str:
     if numbers.spiking < SPIKE_STEPS:
         return ""
+    if numbers.since_restart:
+        return Message("detect.loss_jump", value=numbers.loss, usual=numbers.loss_usual)
     if numbers.by_norm:
         code, value, usual, limit = "detect.norm_spike", numbers.norm, numbers.norm_usual, numbers.norm_limit
     else:

@@ -342,7 +342,9 @@ def _hung(look: Look, found: Standstill, limit: Limit) -> Verdict:
 def _mismatched(look: Look, found: Standstill, limit: Limit, calls: str) -> Verdict:
     verdict = _verdict(look, found, limit)
     reason = Message("stall.mismatch", stall=verdict.reason, calls=calls)
-    return replace(verdict, reason=reason, limits={**verdict.limits, "mismatch": True})
+    signature = verdict.signature or "hang|mismatch"  # the program's fault in any phase
+    limits = {**verdict.limits, "mismatch": True, "calls": str(calls)}
+    return replace(verdict, reason=reason, signature=signature, limits=limits)
 
 
 def _stalled(look: Look, found: Standstill, limit: Limit, end: Deadline) -> Verdict:

@@ -93,6 +93,7 @@ class Numbers:
     last_good: int = -1
     start: int = -1
     end: int = -1
+    since_restart: bool = False  # `loss_usual` is from before the restart, at which the loss has jumped
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -263,8 +264,10 @@ def _numbers(rows: Sequence[Row], sigma: float, least_scale: float) -> Numbers:
     newest = list(rows)[-_NEWEST:]
     before = [row for row in list(rows)[:-_NEWEST] if not row.dropped]
     loss_usual, loss_limit = _limit([row.loss for row in before if math.isfinite(row.loss)], sigma)
-    if newest[-1].steps is not None:  # it may be a policy loss, which starts at 0 and has any sign
-        loss_limit = max(loss_limit, loss_usual + max(_SAMPLED_RISE * abs(loss_usual), _SAMPLED_LEAST_RISE))
+    jump = None
+    if newest[-1].steps is not None:
+        jump = _jump_at_restart(rows)
+        loss_usual, loss_limit = jump or (loss_usual, max(loss_limit, _well_above(loss_usual)))
     norm_usual, norm_limit = _norm_limit([row.norm for row in before if row.norm > 0], sigma)
     back = list(reversed(rows))
     spike = _in_a_row(back, lambda row: row.loss > loss_limit or row.norm > norm_limit or row.dropped)
@@ -288,7 +291,27 @@ def _numbers(rows: Sequence[Row], sigma: float, least_scale: float) -> Numbers:
         last_good=bad[-1].step - 1 if bad else -1,
         start=bad[-1].start if bad else -1,
         end=bad[0].end if bad else -1,
+        since_restart=jump is not None,
     )
+
+
+def _well_above(loss: float) -> float:
+    """It may be a policy loss, which starts at 0 and has any sign."""
+    return loss + max(_SAMPLED_RISE * abs(loss), _SAMPLED_LEAST_RISE)
+
+
+def _jump_at_restart(rows: Sequence[Row]) -> tuple[float, float] | None:
+    """The loss before the restart, and a limit that it has been above ever since.
+
+    The first sample is left out: Trainer averages it over steps that it has not run.
+    """
+    at = (rows[-1].attempt, rows[-1].generation)
+    since = [row.loss for row in rows if (row.attempt, row.generation) == at]
+    before = [row.loss for row in list(rows)[: -len(since)] if math.isfinite(row.loss)][-2 * _NEWEST :]
+    if len(before) < _NEWEST:
+        return None
+    limit = _well_above(max(before))
+    return (statistics.median(before), limit) if all(loss > limit for loss in since[1:]) else None
 
 
 def _in_a_row(back: Sequence[Row], bad: Any) -> list[Row]:

@@ -19,6 +19,8 @@ INFRASTRUCTURE = frozenset(
 )
 # A full disk stops the run wherever it is: the place is chance.
 _ANYWHERE = frozenset({Cause.DISK_FULL})
+# The error of a save depends on the file at which the space ends.
+_OF_A_SAVE = frozenset({Cause.DISK_FULL, Cause.CHECKPOINT})
 _JITTER = 0.25
 _START_S = 60.0
 
@@ -101,6 +103,8 @@ def _same_step(history: History, other: Judged, failure: Judged) -> bool:
     """Unknown steps are not equal steps, unless both failures came as the program started."""
     if (other.attempt, other.generation) == (failure.attempt, failure.generation):
         return True
+    if "calls" in failure.limits and other.limits.get("calls") == failure.limits["calls"]:
+        return True  # a deadlock in collectives with the same numbers
     unknown = [item for item in (other, failure) if item.limits.get("step_known") is False]
     return other.step == failure.step and all(_at_start(history, item) for item in unknown)
 
@@ -125,8 +129,9 @@ def _same_in_a_row(history: History, failure: Judged) -> int:
         other = item.verdict
         if not other.signature or shape_failed(history, other):
             continue
-        same_place = failure.cause in _ANYWHERE or _same_step(history, other, failure)
-        if other.signature != failure.signature or not same_place:
+        same_step = _same_step(history, other, failure)
+        if other.signature == failure.signature and (same_step or failure.cause in _ANYWHERE):
+            times += 1
+        elif not (same_step and {other.cause, failure.cause} <= _OF_A_SAVE):
             break
-        times += 1
     return times

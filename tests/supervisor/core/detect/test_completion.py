@@ -28,6 +28,10 @@ def ended(first, second=None, *, signal="", **changes):
     return verdict(*nodes, settings=config("once"), past=replace(UNCOUNTED, target_steps=0), **changes)
 
 
+def bar(step):
+    return f"train: 33%|#| {step}/30 [00:01<00:02, 9.00it/s]"
+
+
 def test_a_short_training_is_continued_only_from_a_checkpoint_of_this_start():
     older = replace(SAVED, attempt=0)
     kinds = [ended(SHORT, checkpoint=checkpoint).kind for checkpoint in (SAVED, older, None)]
@@ -101,6 +105,9 @@ def test_a_hooked_loop_is_restarted_when_idle_and_left_alone_while_it_works(foun
         (["Early stopping is on", "iteration 10/ 30 |"], False, True),
         (["time limit: 4 h", "train: 33%|#| 10/30 [00:01<00:02, 9.00it/s]"], False, False),
         (["train: 33%|#| 10/30 [00:01<00:02, 9.00it/s]", "Got SIGTERM, saving"], False, True),
+        ([bar(9), "Time limit reached", bar(10)], False, True),
+        ([bar(9), bar(10) + "Time limit reached", bar(10)], False, True),
+        ([bar(8), "The time limit is near", bar(9), bar(10)], False, False),
     ],
 )
 def test_the_output_tells_whether_a_training_has_ended(lines, finished, certain):

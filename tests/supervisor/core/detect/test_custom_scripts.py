@@ -242,3 +242,16 @@ def test_a_sampled_curve_alerts_of_real_changes_only() -> None:
     assert by_curve(sampled([*usual, *[(1, 1.0, 9.0), (1, 1.0, None)] * 6])) is VerdictKind.DIVERGING
     policy = [*[(1, 1.0, 0.0)] * 60, *[(1, 1.0, 0.002)] * 6]
     assert by_curve(sampled(policy)) is VerdictKind.HEALTHY, "a policy loss leaves 0"
+
+
+@pytest.mark.parametrize(
+    ("after", "jumps"), [([0.1, *[9.0] * 6], True), ([0.5] * 7, False), ([0.4, 0.4, *[1.0] * 5], False)]
+)
+def test_a_loss_that_jumps_at_a_restart_is_reported_in_a_young_run(after, jumps) -> None:
+    curve = Curve()
+    for at, first, losses in (((1, 0), 1, [0.4 + 11 * 0.5**step for step in range(30)]), ((1, 1), 28, after)):
+        for step, loss in enumerate(losses, first):
+            curve.add(row_from({"step": step, "steps": 1, "loss": loss}, at))
+    look = curve.look(slow_s=180.0, sigma=10.0, least_scale=1.0)
+    found = verdict(launcher(0, rank(0)), launcher(1), curve=look, settings=config())
+    assert ("loads all weights" in found.reason, found.failed) == (jumps, False)

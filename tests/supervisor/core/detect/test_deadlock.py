@@ -31,6 +31,14 @@ IN_A, IN_B = ("all_reduce", DONE_A, DONE_B, call(5)), ("all_reduce", DONE_A, DON
 LATE = ("evaluate", DONE_A, DONE_B)
 
 
+def broadcasting(*members):
+    return "broadcast", DONE_A, DONE_B, call(3, "broadcast", "1:b", ranks=members)
+
+
+def in_a(*members):
+    return "all_reduce", DONE_A, call(2, group="1:b", done=True, ranks=members), call(5)
+
+
 @pytest.mark.parametrize(
     "ranks",
     [
@@ -38,6 +46,7 @@ LATE = ("evaluate", DONE_A, DONE_B)
         pytest.param((IN_A, ("item", call(5, sizes="8→8")), LATE), id="different sizes"),
         pytest.param((IN_A, IN_B), id="each waits for the other"),
         pytest.param((IN_A, IN_B, LATE), id="the late rank cannot free them"),
+        pytest.param((in_a(0, 1), broadcasting(0, 1), LATE), id="a broadcast whose members are all blocked"),
     ],
 )
 def test_proof(ranks: tuple) -> None:
@@ -63,6 +72,7 @@ def test_proof(ranks: tuple) -> None:
         pytest.param(
             (IN_A, ("broadcast", DONE_A, DONE_B, call(3, "broadcast", "1:b")), LATE), id="a late root"
         ),
+        pytest.param((in_a(0, 1, 2), broadcasting(0, 1, 2), LATE), id="a late root among known members"),
         pytest.param(
             (("item", call(5, "coalesced")), ("item", call(5, "_broadcast_oop")), LATE), id="a coalesced call"
         ),

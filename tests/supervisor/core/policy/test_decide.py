@@ -170,6 +170,15 @@ def test_a_full_disk_stops_at_any_step() -> None:
     assert only(failed(full, replace(full, step=9)), do.SetState).state is RunState.FAILED
 
 
+def test_a_save_that_fails_with_changing_errors_stops_and_asks_for_space() -> None:
+    full = failure(cause="disk-full", signature="disk-full|OSError|#")
+    torn = failure(cause="checkpoint", signature="checkpoint|RuntimeError|#", entry="checkpoint-write-failed")
+    assert only(failed(torn, full, torn), do.SetState).state is RunState.FAILED
+    for item in (full, torn):
+        alert = alerts.failed(history(item), CONFIG, item, "attempt", None, 2)
+        assert "Check the free space" in alert.text["en"]
+
+
 def test_a_checkpoint_between_forgives() -> None:
     past = history(
         failure(),
