@@ -58,6 +58,7 @@ def optimizer_stepped() -> None:
 def _stepped() -> None:
     if not STEPPED.is_set():
         STEPPED.set()
+    _probe.stepping = threading.get_ident()
     rank = startup.current()
     if (rank is None or not rank.record.stepped) and startup.register(confirmed=True, stepped=True):
         start()
@@ -72,6 +73,7 @@ class _ForwardProbe:
         self._handle: Any = None
         self._allowed = True
         self.thread: threading.Thread | None = None
+        self.stepping = 0  # the thread of the last optimizer step
 
     def arm(self) -> None:
         with self._lock:
@@ -141,10 +143,12 @@ def _watch() -> None:
 
 def _check_main_thread(rank: Rank) -> str:
     """What it waits in, if that involves other ranks. Also acts on a program that has ended and does not exit."""
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001
+    frames = sys._current_frames()  # noqa: SLF001
+    frame = frames.get(threading.main_thread().ident or 0)
     if frame is None:
         return ""
-    inner, line = frame.f_code, frame.f_lineno or 0
+    trains = frames.get(_probe.stepping, frame) if rank.record.managed else frame  # Ray runs it in a thread
+    inner, line = trains.f_code, trains.f_lineno or 0
     while frame.f_back is not None:
         frame = frame.f_back
     if frame.f_code.co_name == "_shutdown":  # Python waits for the other threads

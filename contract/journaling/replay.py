@@ -248,7 +248,7 @@ def _failed_warm_start(history: History, body: ev.Judged) -> bool:
     before = history.generation(body.attempt, body.generation - 1)
     if generation is None or not generation.warm or before is None or before.failure is None:
         return False
-    if body.verdict not in _OF_THE_PROCESSES or body.cause == Cause.NAN:
+    if body.verdict not in _OF_THE_PROCESSES or body.cause in {Cause.NAN, Cause.DISK_FULL}:
         return False
     saved = history.newest_checkpoint
     if generation.recovered is None and not (

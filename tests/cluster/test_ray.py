@@ -167,3 +167,18 @@ def test_a_cancel_ends_a_daemon_that_a_step_has_left(isolated: Project | None, t
     isolated.field.ciuic("cancel", ray.run.run_id)
     assert isolated.field.until_end(ray.run) == "cancelled"
     ray.nothing_is_left()
+
+
+def test_a_deadlock_in_the_workers_training_threads_is_proved(
+    isolated: Project | None, temporary: str
+) -> None:
+    if isolated is None:
+        return
+    ray = Ray(isolated, temporary, BLOCKING, "")
+    ray.starts(2)
+    (isolated.path / "deadlock").touch()
+    assert ray.starts(4)[-1][2] >= 10
+    assert [item.limits.get("mismatch") for item in ray.failures()] == [True]
+    (isolated.path / "finish").touch()
+    assert isolated.field.until_end(ray.run) == "completed", isolated.field.story(ray.run)
+    ray.nothing_is_left()

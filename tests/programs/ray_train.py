@@ -46,6 +46,9 @@ def train():
         loss.backward()
         optimizer.step()
         time.sleep(args.step_s)
+        if rank == 1 and (HERE / "deadlock").exists():
+            (HERE / "deadlock").unlink()
+            dist.barrier()
         if rank == 0:
             print({"loss": round(loss.item(), 6), "step": step}, flush=True)
             if step % args.save_steps == 0:

@@ -14,13 +14,16 @@ from slurm.process_tree import Table
 _LONGEST = 1024
 _MOST_RANKS = 4
 _STOPS_EARLY = re.compile(
-    r"early[ _-]?stop(?!\w*['\"]?\s*[=:]\s*\w|\w* counter)|stop\w* early|signaling trainer to stop|早停|提前停止",
+    r"early[ _-]?stop(?!\w*['\"]?\s*[=:]\s*\w|\w* counter)|stop\w* early|signaling trainer to stop|早停|提前停止"
+    r"|no improvement.*\bstopping",
     re.IGNORECASE,
 )
 _INTERRUPTED = re.compile(
-    r"exiting program|(?:time|duration)[ _-]?limit|wall[ _-]?time (?:limit|reached|exceeded)|preempt|requeu|sig(?:term|usr)",
+    r"exiting program|(?:time|duration)[ _-]?limit(?![\s:=]*\d(?!.*(?:reached|exceeded)))"
+    r"|wall[ _-]?time (?:limit|reached|exceeded)|preempt|requeu|sig(?:term|usr)",
     re.IGNORECASE,
 )
+_ERROR = re.compile(r"[a-z]Error\b|\b(?:CUDA|NCCL) error|Exception\b|out of memory")
 
 
 class LoggedTraining:
@@ -54,7 +57,7 @@ class LoggedTraining:
 
     def _read_words(self, text: str) -> None:
         before = self.state
-        if before.step and _STOPS_EARLY.search(text):
+        if before.step and _STOPS_EARLY.search(text) and not _ERROR.search(text):
             self.state, self._words = replace(before, finished=True), text
         elif 0 < before.step < before.total and not before.certain and _INTERRUPTED.search(text):
             self.state, self._words = replace(before, certain=True), text

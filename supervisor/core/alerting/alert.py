@@ -25,6 +25,7 @@ LINE_BYTES = 800  # so that the last line, where the evidence is, still fits
 _TEXT_BYTES = 1900  # the robot takes 2,048; a mark and a note may be added on the way out
 _FIXES = {
     "mismatch": "stall.fix_mismatch",
+    "since_restart": "detect.fix_loss_jump",
     "exited": "completion.fix_rank_exited",
     "lingers": "completion.fix_lingering",
 }

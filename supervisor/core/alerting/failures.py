@@ -22,7 +22,7 @@ from supervisor.core.messages.snapshots import _restart_kind
 from supervisor.core.messages.truncate import duration, one_line
 from supervisor.core.model.goodput import restart_and_queue, steps_recorded
 from supervisor.core.model.observation import CheckpointLook
-from supervisor.core.model.snapshots import distrust
+from supervisor.core.model.snapshots import _cannot_write, distrust
 from supervisor.core.model.status import failed_step
 from supervisor.core.model.verdict import Stop, Suspect
 
@@ -94,8 +94,7 @@ def failed(
 
 
 def _to_do(failure: Judged) -> str:
-    unwritable = failure.cause == Cause.DISK_FULL or failure.entry == "checkpoint-write-failed"
-    return Message("alert.check_space" if unwritable else "alert.no_action_needed")
+    return Message("alert.check_space" if _cannot_write(failure) else "alert.no_action_needed")
 
 
 def stopped(history: History, config: RunConfig, failure: Judged, stop: Stop, saved: str = "") -> AlertQueued:

@@ -136,6 +136,7 @@ def _verdict(look: Look, cause: Cause, what: str, numbers: Numbers, rule: str) -
         signature=f"{cause}|metrics" if ends else "",
         limits={
             **window,
+            **({"since_restart": True} if numbers.since_restart and cause is Cause.LOSS_SPIKE else {}),
             "what": what,
             "rule": rule,
             "seen": max(observation.step, last_good),

@@ -182,7 +182,8 @@ def _inferred(look: Look, live: tuple[Placed, ...]) -> Standstill:
         worker=min((item for _, item in suspects), key=lambda item: item.idle_s),
         everywhere=len(live) > 1 and len(suspects) == len(live),
         idle_s=idle_s,
-        still_s=min(seconds for seconds in (idle_s, *signs) if seconds is not None),
+        # What moves data while all ranks wait is another thread, such as Ray's.
+        still_s=idle_s if waiting else min(seconds for seconds in (idle_s, *signs) if seconds is not None),
         timeout=limit,
         stall=stall,
         learned_as=phase,

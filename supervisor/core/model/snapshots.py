@@ -174,9 +174,13 @@ def _corrupt(history: History, generation: GenerationHistory) -> str:
     return ""
 
 
+def _cannot_write(failure: Judged) -> bool:
+    return failure.cause == Cause.DISK_FULL or failure.entry == "checkpoint-write-failed"
+
+
 def _is_own(failure: Judged) -> bool:
     """False for what comes from outside: a signal, a lost node, the network, a full disk."""
-    if failure.cause == Cause.DISK_FULL or failure.limits.get("os_state") in STOPPED:
+    if _cannot_write(failure) or failure.limits.get("os_state") in STOPPED:
         return False
     return bool(failure.signature) or failure.cause in _MAY_BE_THE_STATE
 

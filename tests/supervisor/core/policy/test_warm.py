@@ -141,3 +141,8 @@ def test_a_warm_start_that_does_nothing_is_given_up_early(warm, state, hung):
     observation = replace(running(2, facts=None, step=0, source=Source.PROCESS, **state), watched_s=100)
     assert (code_of(judge(observation, past, CONFIG, NOW).reason) == "warm.hangs") is hung
     assert hung or judge(observation, past, CONFIG, NOW).kind is not VerdictKind.HUNG
+
+
+def test_a_full_disk_is_not_laid_to_the_warm_start():
+    past = after(*restart(2, warm=True, step=0, cause="disk-full"))
+    assert not past.generation(1, 2).failed_warm_start
