@@ -123,7 +123,7 @@ def test_an_exception_in_training_is_not_placed_after_it(job):
         """
     )
     (record,) = job.records()
-    assert (job.page(record).exception["type"], job.page(record).phase) == ("ValueError", Phase.UNKNOWN)
+    assert (job.page(record).exception["type"], job.page(record).phase) == ("ValueError", Phase.FORWARD)
 
 
 def test_the_deepspeed_engine_reports_optimizer_steps(job):

@@ -178,7 +178,8 @@ def test_a_deadlock_in_the_workers_training_threads_is_proved(
     ray.starts(2)
     (isolated.path / "deadlock").touch()
     assert ray.starts(4)[-1][2] >= 10
-    assert [item.limits.get("mismatch") for item in ray.failures()] == [True]
+    found = [(item.verdict, item.limits.get("mismatch")) for item in ray.failures()]
+    assert found == [(VerdictKind.STALLED, None), (VerdictKind.HUNG, True)]
     (isolated.path / "finish").touch()
     assert isolated.field.until_end(ray.run) == "completed", isolated.field.story(ray.run)
     ray.nothing_is_left()

@@ -68,6 +68,7 @@ def slowed_down(run):
 
     for rank in wait_for(found, seconds=200, what="step 21"):
         assert (rank.source.value, rank.loss) == ("framework", pytest.approx(3))
+    wait_for(lambda: any(step == 15 for _, step in saves(run)), what="the record of the last save")
 
 
 def pause(run):
