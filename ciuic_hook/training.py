@@ -74,10 +74,6 @@ class Training:
             self._losses.poll()
             self._losses.add(tensor.reshape(()), lambda value: self.report(value * factor))
 
-    def _end(self, *, finished: bool) -> None:
-        """The loop is over. Unless `finished`, it has run out of data short of its total."""
-        self.rank.update(finished=finished, left=not finished)
-
     def close(self) -> None:
         error = sys.exc_info()[1]
         if (

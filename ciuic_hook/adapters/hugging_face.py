@@ -150,7 +150,8 @@ class _Listener:
         elif event == "on_train_end":
             # Trainer also ends, and sets the same flag, when an epoch has no data.
             asked = self._control.should_training_stop and state.global_step != self._epoch_began
-            self.progress._end(finished=asked or state.global_step >= state.max_steps)  # noqa: SLF001
+            finished = asked or state.global_step >= state.max_steps
+            self.progress.rank.update(finished=finished, left=not finished)
             watch.run(watch.finish)
         self._events.before(event, state, logs, lambda: bool(watch.run(watch.had_bad_loss)))
 
