@@ -11,6 +11,8 @@ import secrets
 from pathlib import Path
 from typing import Any
 
+from contract import _nfs
+
 
 def sync_directory(path: Path) -> None:
     """Make names created or removed in this directory durable."""
@@ -23,7 +25,7 @@ def sync_directory(path: Path) -> None:
 
 def _write_aside(path: Path, data: bytes, mode: int = 0o644) -> Path:
     aside = path.with_name(f".{path.name}.{os.getpid()}.{secrets.token_hex(4)}")
-    descriptor = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    descriptor = _nfs.open_shared(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     try:
         view = memoryview(data)
         while view:
@@ -73,14 +75,17 @@ def create_json(path: Path, value: dict[str, Any]) -> bool:
 
 def read_bytes(path: Path) -> bytes | None:
     """The content, or None when the file is not there. Other errors are raised: absent is not unreadable."""
-    try:
-        return path.read_bytes()
-    except (FileNotFoundError, NotADirectoryError):
-        return None
-    except OSError as error:
-        if error.errno == errno.ESTALE:  # replaced on another host between look-up and read: once more
-            return path.read_bytes() if path.exists() else None
-        raise
+    for again in (False, True):
+        try:
+            with open(path, "rb", opener=_nfs.open_shared) as file:
+                return file.read()
+        except (FileNotFoundError, NotADirectoryError):
+            if again or not _nfs.refresh(path.parent):
+                break
+        except OSError as error:
+            if again or error.errno != errno.ESTALE:  # replaced on another host between look-up and read
+                raise
+    return None
 
 
 def read_json(path: Path) -> dict[str, Any] | None:
@@ -122,7 +127,7 @@ class FileLock:
         """Take the lock without waiting. True if we hold it now; `text` (who we are) becomes the content."""
         if self._descriptor is not None:
             return True
-        descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        descriptor = _nfs.open_shared(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -158,8 +163,8 @@ def lock_is_shared(path: Path) -> bool:
 
 
 def _refused(path: Path, kind: int) -> bool:
-    try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:  # NFS grants an exclusive lock only to a writer
+        descriptor = _nfs.open_shared(path, os.O_RDWR if kind == fcntl.LOCK_EX else os.O_RDONLY)
     except FileNotFoundError:
         return False
     try:

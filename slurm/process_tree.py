@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 _EXIT_STATUS = 49  # index of field 52 among the fields that follow the name
+_OOM_SCORE = 300  # counts like 30 % of the memory limit, which is more than an agent uses
 _TICKS = os.sysconf("SC_CLK_TCK")
 
 
@@ -170,3 +171,11 @@ def _read(pid: int, name: str) -> str:
         return Path(f"/proc/{pid}/{name}").read_bytes().decode(errors="replace")
     except OSError:
         return ""
+
+
+def _kill_first_without_memory(pid: int) -> None:
+    """Make the kernel prefer this process and its later children to the agent, which shares the job's limit."""
+    path = Path(f"/proc/{pid}/oom_score_adj")
+    with contextlib.suppress(OSError, ValueError):
+        if int(path.read_bytes()) < _OOM_SCORE:
+            path.write_bytes(b"%d" % _OOM_SCORE)

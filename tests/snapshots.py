@@ -9,6 +9,7 @@ from pathlib import Path
 
 from contract.layout import RunDir
 from contract.messages import restore_codes
+from contract.protocol._peers import SERVER
 from contract.snapshots.records import SOCKET_VARIABLE
 from contract.snapshots.report import Mode, SnapshotReport
 from slurm.agent.snapshots.plan import Plan, Settings
@@ -81,7 +82,8 @@ class Servers:
     def report(self, node: str) -> SnapshotReport:
         """The last one, up to a quarter of a second old."""
         fields = restore_codes(wait_for(lambda: self._last.get(node), what="a report")["report"])
-        return SnapshotReport(**{**fields, "mode": Mode(fields["mode"])})
+        known = {name: value for name, value in fields.items() if name != SERVER}
+        return SnapshotReport(**{**known, "mode": Mode(fields["mode"])})
 
     def flush(self, nodes=None, *, order: str | None = None, wait: bool = True) -> None:
         """As on the supervisor's order; with `order=""` as before these nodes' agents leave."""

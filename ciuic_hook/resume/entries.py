@@ -130,8 +130,8 @@ def entry_names(directory: str) -> set[str]:
 class EntryReader:
     """Reads each entry of a directory once."""
 
-    def __init__(self, directory: str) -> None:
-        self._directory = directory
+    def __init__(self, directory: str, opener: Callable[[str, int], int] | None = None) -> None:
+        self._directory, self._opener = directory, opener
         self._known: dict[str, Entry | None] = {}
 
     def read(self) -> list[Entry]:
@@ -143,7 +143,7 @@ class EntryReader:
 
     def _read(self, name: str) -> Entry | None:
         skipped = contextlib.suppress(FileNotFoundError, ValueError, KeyError, TypeError)
-        with skipped, open(entry_path(self._directory, name), encoding="utf-8") as file:
+        with skipped, open(entry_path(self._directory, name), "rb", opener=self._opener) as file:
             return entry_from(json.load(file))
         return None
 

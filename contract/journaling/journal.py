@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from contract._nfs import open_shared
 from contract.journaling.encoding import decode, encode
 from contract.journaling.events import Body, Event
 from contract.messages import Message
@@ -71,7 +72,7 @@ class Journal:
         self._cut_torn_line()
         self.reader = JournalReader(path)
         self._seq = 0
-        self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
+        self._descriptor = open_shared(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
 
     def replay(self) -> list[Event]:
         """Everything written so far (call once, before the first append)."""

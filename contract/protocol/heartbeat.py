@@ -13,6 +13,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from contract._nfs import open_shared
 from contract.messages import restore_codes, with_codes
 from contract.protocol._non_finite import NonFinite
 from contract.protocol._training import Training
@@ -108,6 +109,7 @@ class Beat:
     parked: tuple[int, ...] = ()
     """Ready for a warm restart: the number of ranks here, and their world size. Empty if no process is left."""
     training: Training | None = None  # of a custom script
+    task: int | None = None  # the agent's number in its Slurm step, if that has an output file for each task
 
 
 def encode(beat: Beat) -> bytes:
@@ -120,8 +122,7 @@ def encode(beat: Beat) -> bytes:
         value["training"] = beat.training.compact()
     if not beat.launched:
         del value["launched"], value["world_size"]
-    if beat.output_idle_s is None:
-        del value["output_idle_s"]
+    value = {key: item for key, item in value.items() if item is not None or key == "done_code"}
     for worker in value["workers"]:
         _compact(worker)
     body = json.dumps({"version": 1, **value, **_codes(beat)}, ensure_ascii=False).encode(errors="replace")
@@ -254,6 +255,7 @@ def _beat(value: dict[str, Any]) -> Beat:
         capabilities=tuple(value.get("capabilities", ())),
         parked=tuple(value.get("parked", ())),
         training=Training.of(value["training"]) if "training" in value else None,
+        task=value.get("task"),
     )
 
 
@@ -275,7 +277,7 @@ class BeatFile:
 
     def __init__(self, path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
-        self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        self._descriptor = open_shared(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
 
     def write(self, beat: Beat) -> None:
         os.pwrite(self._descriptor, encode(beat), 0)
@@ -288,7 +290,7 @@ class BeatFile:
 def read_beat(path: Path) -> Beat | None:
     """The newest beat, opened afresh; None when torn or not there yet. Other errors are raised."""
     try:  # thousands a second: without the layers of open()
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = open_shared(path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
         return None
     try:

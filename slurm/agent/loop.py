@@ -11,13 +11,14 @@ from contract.layout import RunDir
 from contract.masking import masker
 from contract.messages import Message, join
 from contract.messages.compose import clip, edited
+from contract.protocol._peers import SAVE_DUE
 from contract.protocol._warm import COLD, cold_report
 from contract.protocol.control import Go, create_go
 from contract.protocol.exits import WorkerExit, write_exits
 from contract.protocol.heartbeat import MISSING_SECRETS, UNFIT
 from contract.protocol.runaway_output import RUNAWAY_OUTPUT
 from contract.states import AgentPhase
-from slurm.agent.containment import or_withheld, report_failures
+from slurm.agent.containment import contained, or_withheld, report_failures
 from slurm.agent.decide import (
     Action,
     Compare,
@@ -46,6 +47,7 @@ from slurm.agent.startup.rendezvous import Meeting
 from slurm.agent.startup.staging import Staging
 from slurm.agent.termination import Termination
 from slurm.agent.wakeup import Wake
+from slurm.agent.workers._kept_files import KeptFiles
 from slurm.agent.workers.control import Handover
 from slurm.agent.workers.custom_script import workload_of
 from slurm.agent.workers.environment import base_environment
@@ -59,6 +61,7 @@ _GAP_S = 5.0  # between two turns of the loop: longer than any of its own work t
 _TURN_S = 0.1  # the longest sleep: pages are looked at, and signs of life taken, so often
 _HURRIED_TURN_S = 0.01
 _LOUD_S = 10.0
+_SUPERVISOR_READS = 30  # of its heartbeat, in the time for which it may be missing
 
 
 class Agent:
@@ -72,6 +75,8 @@ class Agent:
             masker({**os.environ, **config.job.environment_on(os.environ)}, config.job.export)
         )
         beat = first_beat(me.node, attempt, 1, me.host)
+        if not me.local and config.job.launch_mode != "once":
+            beat = replace(beat, task=me.index)
         self._reporter = Reporter(path=place.beat(me.node), period_s=config.monitor.beat_s, beat=beat)
         self._generation, self._started = 1, 0  # the one we are in; the one that our workers belong to
         self._stage, self._stage_at, self._busy_at = Stage.CLEARING, now, now
@@ -87,7 +92,15 @@ class Agent:
         self._cleared = 0  # the last generation before which all processes were gone and the GPUs checked
         self._wake = Wake()
         self._termination = Termination(place, me)
-        self._news = News(run, attempt, local=me.local, tell=self._tell, agents=config.job.nodes)
+        self._news = News(
+            run,
+            attempt,
+            local=me.local,
+            tell=self._tell,
+            agents=config.job.nodes + config.job.spare_nodes,
+            supervisor_s=config.supervisor.orphan_s / _SUPERVISOR_READS,
+        )
+        self._kept = KeptFiles(run, attempt, me.node)
         environment = {**os.environ, **config.job.environment_on(os.environ)}
         link = choose_link(local=me.local, wanted=config.node.interface, environment=environment)
         self._set_up_workers(environment)
@@ -221,6 +234,9 @@ class Agent:
         self._reporter.signalled(self._termination.signal)
         self._crew.terminated = self._terminated
         self._gpus.poll(now)
+        with contained("shared memory"):
+            if self._kept.restore(now, self._workload._reinstall):  # noqa: SLF001
+                self._tell(Message("agent.shared_memory_removed"))
         exits = self._workload.poll(now, self._generation, self._news.peers, signalled=self._wake.save)
         self._reporter.changed |= self._workload.changed
         self._workload.changed = False
@@ -230,7 +246,10 @@ class Agent:
             self._crew.warm_up()  # again, should it have died: its imports take longer than any supervisor
         electing = self._stage is Stage.READY and self._generation == 1 and self._news.go is None
         leaving = self._done is not None or self._wake.save or self._wake.terminated
-        self._news.refresh(now, peers_matter=electing or leaving)
+        control = self._news.control
+        first = control is not None and control.members[:1] == (self.me.node,)
+        restoring = first and self._stage is Stage.CLEARING and bool(self.config.job.command)
+        self._news.refresh(now, peers_matter=electing or leaving or restoring)
 
     def _situation(self, now: float) -> Situation:
         crew, news, job = self._crew, self._news, self.config.job
@@ -452,6 +471,8 @@ class Agent:
             self._reporter.health("comparison", {"began": True})
         if self._unfit and self._leaving is not None:
             self._reporter.health(UNFIT, {"why": clip(self._unfit, 300)})
+        if self._wake.save and self._workload.outlook.save_due:
+            self._reporter.health(SAVE_DUE, {"signal": "USR1"})
         if self._preflight.health:
             self._reporter.health("preflight", self._preflight.health)
         if self._staging.health:
@@ -475,7 +496,7 @@ class Agent:
         if self._reporter.wait_s(now) <= 0:
             self._write_beat(now)
 
-    def _write_beat(self, now: float) -> None:
+    def _write_beat(self, now: float, *, last: bool = False) -> None:
         # The ends of an older generation's workers are ours to order, and must not pass for this one's.
         nothing = Report(launched=self.config.job.launch_mode != "rank")
         report = self._workload.report(now) if self._started == self._generation else nothing
@@ -486,6 +507,7 @@ class Agent:
         self._reporter.send(
             replace(report, workers=workers, parked=self._workload.parked), self._workload.usual(), now
         )
+        self._news._announce(self._reporter.beat, now, last=last)  # noqa: SLF001
 
     def _phase(self) -> AgentPhase:
         if self._done is not None or self._leaving is not None:
@@ -516,7 +538,7 @@ class Agent:
             self._write_exits()
         now = time.monotonic()
         self._report(now)
-        self._write_beat(now)
+        self._write_beat(now, last=True)
         self._workload.close()
         remove_pages(self.run, self.me.node)
         self._log.close()

@@ -9,6 +9,7 @@ import os
 from collections.abc import Mapping
 
 from ciuic_progress import SIGTERM_DELAY_VARIABLE
+from contract import _nfs
 from contract.layout import AttemptDir
 from contract.protocol.heartbeat import Beat
 from slurm.agent.identity import Identity
@@ -44,8 +45,7 @@ class Termination:
                 (self._folder / ENDING).touch()
             elif not self.final and now - self._listed_at >= _LIST_S:
                 self._listed_at = now
-                # Listing the folder refreshes a network file system's memory of missing names.
-                self.final = self._folder / ENDING in self._folder.iterdir()
+                self.final = _nfs.exists(self._folder / ENDING)
 
     def _steps_terminated(self, peers: Mapping[str, Beat]) -> bool:
         others = [beat.signal for node, beat in peers.items() if node != self._me.node]

@@ -28,8 +28,12 @@ def last_lines(place: AttemptDir) -> list[str]:
 
 def launch_lines(place: AttemptDir) -> list[str]:
     """The end of the output of the job's shell, which is also srun's and the first task's."""
+    return _task_lines(place, 0)
+
+
+def _task_lines(place: AttemptDir, task: int) -> list[str]:
     found: list[str] = []
-    for path in sorted(place.submission.glob("*_0_log.out")):
+    for path in sorted(place.submission.glob(f"*_{task}_log.out")):
         with path.open("rb") as file:
             file.seek(max(0, os.fstat(file.fileno()).st_size - _TAIL))
             found += file.read(_TAIL).decode(errors="replace").splitlines()

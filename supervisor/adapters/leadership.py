@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from contract import files
+from contract import _nfs, files
 from contract.layout import Root, SupervisorDir
 from contract.messages import Message, join
 from slurm.processes import boot_id
@@ -72,7 +72,7 @@ class Leadership:
     def __init__(self, place: SupervisorDir, lock: files.FileLock, holder: Holder) -> None:
         self._place, self._lock, self.holder = place, lock, holder
         self._counter = 0
-        self._beat = os.open(place.beat, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        self._beat = _nfs.open_shared(place.beat, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
         self.beat()
 
     @property
@@ -91,7 +91,7 @@ class Leadership:
 
     def holds(self) -> bool:
         """Whether we are still the newest: the lock file names us, and nobody created the next epoch."""
-        if self._place.epoch(self.epoch + 1).exists():
+        if _nfs.exists(self._place.epoch(self.epoch + 1)):
             return False
         return read_holder(self._place.lock) == self.holder
 

@@ -8,6 +8,7 @@ from typing import NoReturn
 
 import typer
 
+from contract import _nfs
 from contract.layout import RUN_ID, Root, RunDir
 from contract.messages import Message, text
 
@@ -77,6 +78,6 @@ def runs_under(root: Root) -> list[RunDir]:
 def _is_run(run: RunDir) -> bool:
     """A directory that cannot be read is listed, so that its error is reported for that run alone."""
     try:
-        return run.config.exists()
+        return _nfs.exists(run.config)
     except OSError:
         return True

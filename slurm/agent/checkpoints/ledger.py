@@ -8,7 +8,7 @@ from pathlib import Path
 
 from ciuic_hook.resume import entries
 from ciuic_hook.resume.entries import Entry, EntryReader, Kind, Settings
-from contract import files
+from contract import _nfs, files
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.messages import Message, restore_codes, with_codes
@@ -21,10 +21,10 @@ class Ledger:
 
     def __init__(self, run: RunDir) -> None:
         self._directory = run.saves
-        self._reader = EntryReader(str(run.saves))
+        self._reader = EntryReader(str(run.saves), _nfs.open_shared)
 
     def read(self) -> list[Entry]:
-        return self._reader.read()
+        return self._reader.read() if _nfs.exists(self._directory) else []
 
     def add(self, entry: Entry) -> None:
         self._directory.mkdir(exist_ok=True)
@@ -56,6 +56,7 @@ class Mailbox:
         """Give the hook the settings and the entries of all nodes."""
         path, checkpoint = Path(self._directory, entries.SETTINGS), self._config.checkpoint
         if not path.exists():
+            self._exchanged.clear()
             make_page_directory(self._run, self._attempt, generation)
             path.parent.mkdir(exist_ok=True)
             automatic, pattern = checkpoint.resume == "auto", bool(checkpoint.foreign_glob)

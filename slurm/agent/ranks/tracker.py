@@ -13,7 +13,7 @@ from slurm.agent.ranks.causes import Ending
 from slurm.agent.ranks.discovery import Found, program_of
 from slurm.agent.ranks.transcript import RankLines, Transcript
 from slurm.agent.workers.worker import Watched
-from slurm.process_tree import Process, current, read_process
+from slurm.process_tree import Process, _kill_first_without_memory, current, read_process
 
 _LEAST_AGE_S = 1.0  # a younger process may yet register through the hook, or turn out to be a helper
 _REMEMBERED_S = 60.0
@@ -176,6 +176,7 @@ class RankTracker:
 
     def _add(self, found: Found, record: RankRecord | None, path: Path | None, now: float) -> Rank:
         pid = found.process.pid
+        _kill_first_without_memory(pid)  # a task of srun does not descend from the agent
         try:
             page = NullPage() if path is None else WorkerPage(path)
         except (OSError, ValueError):

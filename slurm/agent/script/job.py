@@ -30,7 +30,7 @@ from slurm.sbatch.request import HIDDEN, STDERR, STDOUT
 from slurm.sbatch.stored import read_script, read_submission
 from slurm.sbatch.warning_signal import WarningSignal, parse_signal
 
-_POLL_S = 1.0  # for the shared file system
+_POLL_S = 1.0
 
 
 class BatchJob:
@@ -98,15 +98,13 @@ class BatchJob:
         return found
 
     def poll(self, now: float, *, signalled: bool = False) -> None:
-        """Read what is new. `signalled`: this agent has got the signal before the time limit, which all must hear of."""
-        marker = self._place.submission / "save-due"
+        """Read what is new. `signalled`: some agent has got the signal before the time limit."""
+        self.save_due |= signalled
         if now - self._polled_at >= _POLL_S:
             self._polled_at = now
             with contextlib.suppress(OSError):
-                if signalled and not self.save_due:
-                    marker.touch()
-                # Listing the folder refreshes a network file system's memory of missing names.
-                self.save_due = self.save_due or marker in marker.parent.iterdir()
+                if self._me.batch:  # the supervisor reads there what srun says of the other agents
+                    os.fsync(sys.stderr.fileno())
             self._find_ranks()
         self._read(now)
 

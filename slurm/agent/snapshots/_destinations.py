@@ -9,7 +9,7 @@ from pathlib import Path
 from ciuic_hook._runtime.snapshots.names import PRIVATE, original_path
 from ciuic_hook.resume.entries import Entry, Kind, newest
 from ciuic_hook.resume.protection import Protection, stamps
-from contract import files
+from contract import _nfs, files
 from contract.checkpoints import manifest
 from contract.checkpoints.blocks import decode_blocks
 from contract.checkpoints.manifest import Bounds, Manifest, Shard
@@ -46,7 +46,7 @@ class RunCheckpoint:
     def prepare(self, moved: Moved) -> None:
         """The trainer may have begun to save the same step. Wait for as long as that advances."""
         seen, directory = -1, self.directory
-        while directory.exists() and not (directory / manifest.NAME).exists():
+        while _nfs.exists(directory) and not _nfs.exists(directory / manifest.NAME):
             size = sum(path.stat().st_size for path in directory.glob("[!.]*"))
             if size == seen:
                 break
@@ -68,7 +68,7 @@ class RunCheckpoint:
         manifest.publish(self.directory, replace(self._manifest, shards=shards, facts=facts))
 
     def clean_up(self) -> None:
-        if not (self.directory / manifest.NAME).exists():
+        if not _nfs.exists(self.directory / manifest.NAME):
             shutil.rmtree(self.directory, ignore_errors=True)
 
 
@@ -103,7 +103,7 @@ class ProgramCheckpoint(RunCheckpoint):
         at, facts = (found.attempt, found.generation), found.facts
         for leftover in self.directory.rglob(f"{TEMPORARY}*"):
             leftover.unlink(missing_ok=True)
-        if self._path.exists():
+        if _nfs.exists(self._path):
             Protection(str(self._run.path), at).set_aside(str(folder), [str(self._path)])
         (self.directory / "checkpoint").rename(self._path)
         files.sync_directory(folder)

@@ -6,7 +6,7 @@ import threading
 from concurrent.futures import Future
 from pathlib import Path
 
-from contract import files
+from contract import _nfs, files
 from contract.messages import Message, restore_codes, with_codes
 from contract.snapshots.wire import Channel, Fields, SnapshotError
 from slurm.agent.snapshots.export import Export
@@ -71,7 +71,7 @@ class Flush:
         return next(number for number in itertools.count(self._followed + 1) if not self._over(number))
 
     def _over(self, number: int) -> bool:
-        return self._place.flush_result(number).exists() or self._place.flush_claim(number + 1).exists()
+        return any(map(_nfs.exists, (self._place.flush_result(number), self._place.flush_claim(number + 1))))
 
     def _follow_or_lead(self, order: str, first: int) -> Fields:
         me = self._state.settings.node
@@ -95,7 +95,7 @@ class Flush:
             claim.parent.mkdir(exist_ok=True)
             return files.create_json(claim, {"node": self._state.settings.node})
         except OSError:  # a full disk must not keep this node from serving the coordinator
-            if not claim.exists():
+            if not _nfs.exists(claim):
                 raise
             return False
 

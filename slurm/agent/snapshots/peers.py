@@ -10,8 +10,10 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
 
-from contract import files
+from contract import _nfs, files
 from contract.messages import Message
+from contract.protocol._peers import SERVER, SummaryFiles
+from contract.snapshots.report import SNAPSHOTS
 from contract.snapshots.wire import Channel, Fields, SnapshotError
 from slurm.agent.snapshots.authentication import authenticate, run_key
 from slurm.agent.snapshots.plan import Settings
@@ -21,6 +23,7 @@ SILENCE_S = 4.0  # a working server shows a sign of life several times a second
 STALL_S = 120.0  # it lives, but moves no byte: its file system hangs
 _MAX_UNAUTHENTICATED = 128
 _MAX_PARALLEL = 1024
+_SUMMARY_S = 1.0
 
 Handler = Callable[[Fields, Channel | None], Reply]
 
@@ -35,6 +38,9 @@ class Peers:
         self._unauthenticated = threading.Semaphore(_MAX_UNAUTHENTICATED)
         self._idle: dict[str, list[Channel]] = defaultdict(list)
         self._lock = threading.Lock()
+        self.published: Fields | None = None
+        self._summary, self._summary_at = SummaryFiles(settings.place), float("-inf")
+        self._summary_lock = threading.Lock()
 
     @cached_property
     def _key(self) -> bytes:
@@ -49,6 +55,7 @@ class Peers:
             directory.mkdir(parents=True, exist_ok=True)
             published = {"address": address, "port": listener.getsockname()[1]}
             files.replace_json(directory / self._settings.node, published)
+            self.published = published
             previous, self._listener = self._listener, listener.dup()
         spawn(self._accept, self._listener, key)
         if previous is not None:
@@ -58,8 +65,11 @@ class Peers:
         """This node, and all that have ever listened in this attempt."""
         found = {self._settings.node}
         with contextlib.suppress(OSError):
-            found.update(path.name for path in self._settings.place.snapshot_servers.iterdir())
-        return sorted(name for name in found if not name.startswith("."))
+            found.update(_nfs.names(self._settings.place.snapshot_servers))
+        return sorted(found)
+
+    def _has_listened(self, node: str) -> bool:
+        return _nfs.exists(self._settings.place.snapshot_servers / node)
 
     def ask(self, node: str, request: Fields) -> Fields:
         if node == self._settings.node:
@@ -119,9 +129,27 @@ class Peers:
         return None
 
     def _dial(self, node: str) -> Channel:
+        """A coordinator calls all nodes, so it reads a node's own file only if the summary is out of date."""
+        listed, failure = self._listed(node), OSError(Message("snapshot_server.no_address"))
+        if listed is not None:
+            try:
+                return self._connect(node, listed)
+            except OSError as error:
+                failure = error
         published = files.read_json(self._settings.place.snapshot_servers / node)
-        if published is None:
-            raise OSError(Message("snapshot_server.no_address"))
+        if published is None or published == listed:
+            raise failure
+        return self._connect(node, published)
+
+    def _listed(self, node: str) -> Fields | None:
+        with self._summary_lock, contextlib.suppress(OSError):
+            if time.monotonic() - self._summary_at > _SUMMARY_S:
+                self._summary.read()
+                self._summary_at = time.monotonic()
+        entry = self._summary.newest.nodes.get(node)
+        return entry[1]["health"].get(SNAPSHOTS, {}).get(SERVER) if entry else None
+
+    def _connect(self, node: str, published: Fields) -> Channel:
         with contextlib.ExitStack() as cleanup:
             connection = socket.create_connection((published["address"], published["port"]), SILENCE_S)
             cleanup.enter_context(connection)

@@ -64,7 +64,7 @@ class Replication:
 
     def _transfer(self, target: str, part: Part, copies: Mapping[str, Copy], keep: str) -> None:
         deadline = time.monotonic() + SILENCE_S
-        while not self._target and target not in self._peers.nodes() and time.monotonic() < deadline:
+        while not self._target and not self._peers._has_listened(target) and time.monotonic() < deadline:  # noqa: SLF001
             time.sleep(0.05)  # it learns of the first generation at the same time as this node
         files = {file: (copy.size, copy.checksums) for file, copy in copies.items()}
         with self._peers.connection(target) as channel:

@@ -3,6 +3,7 @@
 import threading
 from collections import defaultdict
 
+from contract import _nfs
 from contract.checkpoints.manifest import Bounds, read_resumes
 from contract.messages import Message, join
 from contract.snapshots.choice import Criteria, any_complete
@@ -68,7 +69,7 @@ class Restoring:
             resumes=read_resumes(settings.run),
             newer_than=request["newer_than"],
         )
-        taken = settings.place.snapshot_taken(generation - 1).exists()
+        taken = _nfs.exists(settings.place.snapshot_taken(generation - 1))
         survey = Survey(self._peers, members)
         survey.collect(members, {"op": "inventory"})
         while True:

@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from contract.messages import Message, with_codes
+from contract.protocol._peers import SERVER
 from contract.snapshots.report import Mode, SnapshotReport
 from contract.snapshots.wire import Channel, Fields, same_user
 from slurm.agent.snapshots.flush import Flush
@@ -139,7 +140,11 @@ class Server:
                 held_bytes=state.store.held_bytes,
                 flushed_bytes=self._flush.export.written_bytes,
             )
-            line = {"report": report.encode(), "note": note, "moved": state.progress.total}
+            line = {
+                "report": report.encode() | {SERVER: self._peers.published},
+                "note": note,
+                "moved": state.progress.total,
+            }
             line |= {"flushing": self._flush.running > 0, "flushed": ended if state.notes.empty() else []}
             sys.stdout.write(json.dumps(with_codes(line)) + "\n")
             sys.stdout.flush()

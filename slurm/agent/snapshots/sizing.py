@@ -9,6 +9,7 @@ from enum import StrEnum
 from functools import lru_cache
 from pathlib import Path
 
+from contract import _nfs
 from contract.checkpoints import manifest
 from contract.layout import parse_checkpoint_name
 from contract.messages import Message
@@ -108,7 +109,7 @@ def has_saved(settings: Settings, generation: int) -> bool:
     with contextlib.suppress(OSError):
         for path in manifest.directories(settings.run):
             parsed = parse_checkpoint_name(path.name)
-            if parsed and parsed[1:] == (settings.attempt, generation) and (path / manifest.NAME).exists():
+            if parsed and parsed[1:] == (settings.attempt, generation) and _nfs.exists(path / manifest.NAME):
                 return True
     return False
 

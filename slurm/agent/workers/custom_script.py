@@ -11,6 +11,7 @@ from ciuic_hook.resume.entries import EntryReader, mailbox
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.messages import Message
+from contract.protocol._peers import SAVE_DUE
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import Beat
 from contract.secrets import reveal
@@ -208,6 +209,11 @@ class CustomScript(Workload):
             self._hook = None
             self._crew.tell(Message("ranks.hook_failed", error=error))
 
+    def _reinstall(self) -> None:
+        if self._prepared:
+            self._install_hook()
+            self._keeper._refill()  # noqa: SLF001
+
     def _with_progress_module(self, environment: dict[str, str]) -> tuple[dict[str, str], str]:
         folder = self._run.attempt(self._attempt).path / "python"
         try:
@@ -220,8 +226,10 @@ class CustomScript(Workload):
         self, now: float, generation: int, peers: Mapping[str, Beat], *, signalled: bool
     ) -> list[WorkerExit]:
         super().poll(now, generation, peers, signalled=signalled)
+        self._keeper.peers = peers
         self._keeper.poll(now, generation, running=self._watch is not None or not self._prepared)
         if self._batch is not None:
+            signalled = signalled or any(SAVE_DUE in beat.health for beat in peers.values())
             self._batch.poll(now, signalled=signalled)
         if self._watch is None or self._save is None or self._curve is None:
             return []

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from slurm.node.affinity import VARIABLE, parsed
-from slurm.process_tree import kill_descendants
+from slurm.process_tree import _kill_first_without_memory, kill_descendants
 
 PACKET = 512 * 1024
 MASTER_FD = "CIUIC_MASTER_FD"
@@ -184,6 +184,7 @@ def become_worker(order: Mapping[str, Any], descriptors: Sequence[int], parent: 
         os.setpgid(0, 0)
         die_with_parent(parent)
         _reset_signals()
+        _kill_first_without_memory(os.getpid())
         _stay_beside_the_gpu(order["environment"])
         descriptors = list(descriptors)
         errors = descriptors.pop() if order.get("errors") else descriptors[0]

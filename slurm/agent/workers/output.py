@@ -9,6 +9,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
+from contract._nfs import open_shared
 from contract.masking import mask_lines
 from contract.messages import Message
 from slurm.agent.containment import contained
@@ -17,6 +18,7 @@ from slurm.agent.workers.output_limit import DEFAULT_MB_PER_HOUR, OutputLimit, a
 LONGEST_LINE = 64 * 1024
 KEPT_LINES = 20
 _LOOK_S = 5.0
+_SYNC_S = 2.0  # other hosts see only what is synced, and a lost node takes the rest along
 _AT_ONCE = 1024 * 1024  # of one worker per look, so that a loud one does not keep the loop
 _LOUD = 4096
 _UNWRITTEN_BYTES = 256 * 1024
@@ -86,6 +88,7 @@ class NodeLog:
         except OSError:  # a full disk: writes fail until `_follow_the_name` can open the file
             self._descriptor = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
         self._looked_at = time.monotonic()
+        self._synced_at, self._unsynced = float("-inf"), False
         self._waiting: list[str] = []
         self._unwritten = b""
         self._lost = 0
@@ -118,9 +121,16 @@ class NodeLog:
         """Write what has come in. A full disk costs lines, never the workers; the newest wait for space."""
         if self.limit.due(time.monotonic()):
             self._take_sample()
-        if not self._waiting and not self._unwritten:
-            return
+        if self._waiting or self._unwritten:
+            self._write()
+        if self._unsynced and time.monotonic() - self._synced_at >= _SYNC_S:
+            self._synced_at, self._unsynced = time.monotonic(), False
+            with contextlib.suppress(OSError):
+                os.fdatasync(self._descriptor)
+
+    def _write(self) -> None:
         self._follow_the_name()
+        self._unsynced = True
         lines, self._waiting = self._waiting, []
         view = memoryview(self._unwritten + "".join(lines).encode(errors="replace"))
         with contextlib.suppress(OSError):
@@ -185,7 +195,7 @@ def _free_bytes(descriptor: int) -> float:
 
 def _opened(path: Path) -> int:
     path.parent.mkdir(parents=True, exist_ok=True)
-    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
+    return open_shared(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
 
 
 class WorkerOutput:

@@ -37,10 +37,7 @@ def make_page_directory(run: RunDir, attempt: int, generation: int) -> Path:
     Raises:
         PermissionError: somebody else has put a directory of that name there.
     """
-    user = _user_directory()
-    user.mkdir(mode=0o700, exist_ok=True)
-    if user.stat().st_uid != os.getuid():
-        raise PermissionError(Message("agent.foreign_directory", path=user))
+    _make_user_directory()
     directory = page_directory(run, attempt, generation)
     directory.mkdir(parents=True, exist_ok=True)
     return directory
@@ -84,6 +81,14 @@ def remove_pages(run: RunDir, node: str, *, but: Path | None = None) -> None:
 
 def _user_directory() -> Path:
     return _SHARED_MEMORY / f"ciuic-{os.getuid()}"
+
+
+def _make_user_directory() -> Path:
+    user = _user_directory()
+    user.mkdir(mode=0o700, exist_ok=True)
+    if user.stat().st_uid != os.getuid():
+        raise PermissionError(Message("agent.foreign_directory", path=user))
+    return user
 
 
 def _run_directory(run: RunDir) -> Path:

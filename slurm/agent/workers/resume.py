@@ -5,16 +5,18 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from ciuic_hook._programs import Found
 from ciuic_hook._runtime.choice import Rules
 from ciuic_hook.resume.entries import Entry, Kind, _resume_point, newest, of_kind
+from contract import _nfs
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.messages import Message
 from contract.protocol._non_finite import alerts_only
 from contract.protocol.control import read_control, read_go
-from contract.protocol.heartbeat import read_beat
+from contract.protocol.heartbeat import Beat
 from slurm.agent.checkpoints._trust import Finiteness
 from slurm.agent.checkpoints.guardian import Guardian
 from slurm.agent.checkpoints.ledger import Ledger, Mailbox
@@ -47,6 +49,8 @@ def prepare_resume(run: RunDir, config: RunConfig, attempt: int, generation: int
     chosen = chosen or _resume_point(entries, of_kind(entries, Kind.SAVED), rules, lambda *_: True)[0]
     if chosen is None or not chosen.path:
         return Resume()
+    for directory in (Path(chosen.path).parent, Path(chosen.path)):
+        _nfs.refresh(directory)  # another node may have put it back
     arguments = tuple(word.replace("{checkpoint}", chosen.path) for word in config.checkpoint.resume_args)
     step = 0 if chosen.rewritten else chosen.step or 0
     return Resume(arguments=arguments, environment={VARIABLE: chosen.path}, step=step)
@@ -79,6 +83,7 @@ class CheckpointKeeper:
         self._stop, self._wake = threading.Event(), threading.Event()
         self._completed = False
         self.finiteness = (0, Finiteness())  # the newest generation that has started, and its state
+        self.peers: Mapping[str, Beat] = {}
 
     @property
     def ready(self) -> bool:
@@ -104,6 +109,11 @@ class CheckpointKeeper:
             Ledger(self._run).add(
                 Entry(Kind.PROGRAM, self._attempt, self._generation, source=found._asdict())
             )
+            self._mailbox.fill(self._generation)
+
+    def _refill(self) -> None:
+        """The mailbox has been removed."""
+        if self._mailbox is not None and self._generation:
             self._mailbox.fill(self._generation)
 
     def end(self, *, completed: bool = False) -> None:
@@ -204,9 +214,9 @@ class CheckpointKeeper:
 
     def _await_peers(self, generation: int) -> None:
         """Ranks on other nodes may still be writing, and their agents may hold reports."""
-        place, deadline = self._run.attempt(self._attempt), time.monotonic() + _PEERS_S
+        deadline = time.monotonic() + _PEERS_S
         for node in self._members(generation)[1:] if generation > 1 else ():
             while time.monotonic() < deadline and self._generation == generation:
-                beat = read_beat(place.beat(node))
-                if (beat is not None and beat.ready_for >= generation) or self._stop.wait(0.05):
+                beat = self.peers.get(node)
+                if (beat is not None and beat.ready_for >= generation) or self._stop.wait(0.01):
                     break

@@ -81,6 +81,9 @@ class Workload:
             self.changed |= worker.alive and worker.look(now)
         return self._crew.hear()
 
+    def _reinstall(self) -> None:
+        """What the agent had put into shared memory for the program has been removed."""
+
     def blink(self, now: float) -> None:
         """The agent has not run for a while."""
         for worker in self.watched:

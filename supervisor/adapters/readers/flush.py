@@ -3,6 +3,7 @@
 import itertools
 import os
 
+from contract import _nfs
 from contract.files import read_json
 from contract.layout import RunDir
 from contract.masking import masker
@@ -38,7 +39,7 @@ def read_flush_results(run: RunDir, attempt: int, generation: int) -> dict[int, 
     results = {}
     for number in (attempt - 1, attempt) if attempt > 1 and generation <= 1 else (attempt,):
         place = run.attempt(number)
-        unclaimed = next(flush for flush in itertools.count(1) if not place.flush_claim(flush).exists())
+        unclaimed = next(flush for flush in itertools.count(1) if not _nfs.exists(place.flush_claim(flush)))
         if unclaimed > 1 and (result := read_json(place.flush_result(unclaimed - 1))) is not None:
             failure = str(restore_codes(result).get("message", "")) if result.get("failed") else ""
             results[number] = failure and edited(failure, masker(os.environ))

@@ -4,12 +4,14 @@ That is: when each node's beat last moved, since when we have been looking, and 
 that cannot be read becomes a problem in words, never an exception and never "nothing there" (rule 3).
 """
 
+import contextlib
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeVar
 
+from contract import _nfs
 from contract.checkpoints.pattern import CheckpointPattern
 from contract.config import RunConfig
 from contract.copies.report import Report, read_report
@@ -23,7 +25,7 @@ from contract.protocol.exits import WorkerExit, read_exits
 from contract.protocol.heartbeat import Beat, read_beat
 from contract.protocol.requests import read_requests
 from contract.states import AgentPhase, ControlPhase, JobState
-from slurm.sbatch.job_output import last_lines, launch_lines
+from slurm.sbatch.job_output import _task_lines, last_lines, launch_lines
 from supervisor.adapters.lag import BeatLag
 from supervisor.adapters.readers.checkpoints import CheckpointReader, ResumeReader
 from supervisor.adapters.readers.custom_script import ForeignProgram, written
@@ -33,7 +35,7 @@ from supervisor.adapters.readers.metrics_reader import CurveReader
 from supervisor.adapters.readers.model_facts import ModelFactsReader
 from supervisor.adapters.readers.saves import SavesReader
 from supervisor.adapters.watcher import Watcher
-from supervisor.core.detect.slurm_output import last_output, slurms_own
+from supervisor.core.detect.slurm_output import _out_of_memory, last_output, slurms_own
 from supervisor.core.model.observation import (
     CheckpointLook,
     JobLook,
@@ -48,6 +50,7 @@ _STALL_S = (
     5.0  # no node of the run has beaten for so long, or for so many beats (or looks) where they are slower
 )
 _STALL_BEATS = 3
+_MOST_EXPLAINED = 64
 
 
 @dataclass(kw_only=True)
@@ -104,6 +107,8 @@ class Observer:
         self._mind_the_gap((attempt, generation), config.supervisor.tick_s, now)
         place = self._run.attempt(attempt)
         queue = job(attempt)  # first: what a job wrote before its end is then read below
+        for directory in (self._run.path, place.path, self._run.metrics):
+            _nfs.refresh(directory)  # other hosts create the files and directories in them
         self._mind_the_job(queue.state, now)
         self._note_suspension(queue, now)
         members, master, port = self._membership(control)
@@ -114,6 +119,8 @@ class Observer:
         self._lag_s = self._lag.seconds(config.monitor.beat_s, now)
         self._stall_s = max(_STALL_S, _STALL_BEATS * max(config.monitor.beat_s, config.supervisor.tick_s))
         nodes = self._nodes(place, attempt, now, local=config.job.executor == "local")
+        if config.job.executor != "local" and not queue.state.ended:
+            nodes = self._with_slurms_account(place, nodes, set(members), config.monitor.node_silent_s)
         at = (attempt, generation)
         nobody: tuple[WorkerExit, ...] = ()
         exits = self._try(lambda: read_exits(self._run, attempt, generation), nobody)
@@ -243,6 +250,23 @@ class Observer:
             self._job_words = {place.path: (slurms_own(found), last_output(found))}
         return self._job_words[place.path]
 
+    def _with_slurms_account(
+        self, place: AttemptDir, nodes: tuple[NodeSeen, ...], members: set[str], limit_s: float
+    ) -> tuple[NodeSeen, ...]:
+        """Before a silent member is blamed. Many at once are the file system's or the network's failure."""
+        silent = {seen.node: seen.beat for seen in nodes if seen.silent_s > limit_s and seen.node in members}
+        if not 0 < len(silent) < len(nodes) or len(silent) > _MOST_EXPLAINED:
+            return nodes
+        said = dict.fromkeys(silent, "")
+        with contextlib.suppress(OSError):
+            lines = launch_lines(place) + last_lines(place)
+            for node, beat in silent.items():
+                own = _task_lines(place, beat.task) if beat and beat.task is not None else ()
+                said[node] = masker(os.environ)(_out_of_memory(node, lines, own))
+        return tuple(
+            replace(seen, out_of_memory=said[seen.node]) if seen.node in said else seen for seen in nodes
+        )
+
     def _try(self, read: Callable[[], T], otherwise: T) -> T:
         """What `read` reads, or `otherwise` and a problem."""
         try:
@@ -307,8 +331,8 @@ class Observer:
 
     def _nodes(self, place: AttemptDir, attempt: int, now: float, *, local: bool) -> tuple[NodeSeen, ...]:
         nobody: list[str] = []
-        beating = self._try(lambda: _names(place.beats), nobody)
-        living = self._try(lambda: _names(place.alive), nobody)
+        beating = self._try(lambda: _nfs.names(place.beats), nobody)
+        living = self._try(lambda: _nfs.names(place.alive), nobody)
         names = {*beating, *living}
         return tuple(self._node(place, attempt, name, now, local=local) for name in sorted(names))
 
@@ -357,17 +381,12 @@ def _moved(old: Beat, new: Beat) -> bool:
 
 def highest_used(run: RunDir) -> int:
     """The highest attempt whose directory shows that it was handed in or ran, whatever the journal says; 0: none."""
-    numbers = sorted((int(name) for name in _names(run.attempts) if name.isdecimal()), reverse=True)
+    numbers = sorted((int(name) for name in _nfs.names(run.attempts) if name.isdecimal()), reverse=True)
     return next((number for number in numbers if _used(run.attempt(number))), 0)
 
 
 def _used(place: AttemptDir) -> bool:
     marks = (place.job, place.claim)
-    return any(mark.exists() for mark in marks) or bool(_names(place.exits)) or any(place.path.glob("go-g*"))
-
-
-def _names(directory: Path) -> list[str]:
-    try:
-        return [name for name in os.listdir(directory) if not name.startswith(".")]  # noqa: PTH208 - thousands a tick
-    except FileNotFoundError:
-        return []
+    return (
+        any(mark.exists() for mark in marks) or bool(_nfs.names(place.exits)) or any(place.path.glob("go-g*"))
+    )

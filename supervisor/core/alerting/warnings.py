@@ -311,6 +311,19 @@ def flooded(history: History, attempt: int, description: str) -> AlertQueued:
     )
 
 
+def _unwatched(history: History, description: str) -> AlertQueued:
+    """Once a generation."""
+    attempt, generation = history.at
+    return build_alert(
+        history,
+        key=f"unwatched:{attempt}:{generation}",
+        place="",
+        severity="warning",
+        title=Message("detect.unwatched_title"),
+        lines=[description, Message("detect.unwatched_advice", run=history.run)],
+    )
+
+
 def snapshots_off(history: History, found: Degraded) -> AlertQueued:
     """Once for all nodes and generations."""
     return build_alert(

@@ -11,6 +11,7 @@ from contract.messages.compose import aside, because
 from contract.states import Cause, JobState, VerdictKind
 from supervisor.core.detect._completion import with_exited_rank, with_total
 from supervisor.core.detect._non_finite import judge_non_finite, qualified
+from supervisor.core.detect._unwatched import with_unwatched
 from supervisor.core.detect._warm import judge_warm_start
 from supervisor.core.detect.divergence import judge_numbers
 from supervisor.core.detect.exits import WELL, ends, judge_ends
@@ -57,8 +58,8 @@ def judge(observation: Observation, history: History, config: RunConfig, now: fl
         verdict = rule(look)
         if verdict is not None:
             verdict = with_exited_rank(look, with_logs(qualified(verdict, observation), observation))
-            return confirmed(look, with_total(look, verdict))
-    return _healthy(look)
+            return with_unwatched(look, confirmed(look, with_total(look, verdict)))
+    return with_unwatched(look, _healthy(look))
 
 
 def _unreadable(look: Look) -> Verdict | None:

@@ -1,5 +1,7 @@
 """Verdicts from node agents that exited, stopped sending heartbeats or never started."""
 
+from dataclasses import replace
+
 from contract.messages import Message, join
 from contract.messages.compose import aside
 from contract.states import AgentPhase, Cause, ControlPhase, ExitCode, JobState, VerdictKind
@@ -10,7 +12,7 @@ from supervisor.core.messages.truncate import one_line
 from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.context import Look, progress, some
 from supervisor.core.model.observation import NodeSeen
-from supervisor.core.model.signals import common_step
+from supervisor.core.model.signals import _steps_are_timed, common_step
 from supervisor.core.model.verdict import Verdict
 
 _NO_FAULT = frozenset({*WELL, TERMINATED, None})
@@ -31,7 +33,7 @@ def judge_lost(look: Look) -> Verdict | None:
     dead = all(seen.alive is False for seen in lost)
     code = "detect.agent_exited" if dead else "detect.heartbeat_lost"
     step, after = _reached(look, names)
-    return Verdict(
+    verdict = Verdict(
         kind=VerdictKind.NODE_LOST,
         reason=Message(
             code, nodes=some(names), count=len(names), silent_s=silent_s, limit_s=limit, progress=after
@@ -43,6 +45,13 @@ def judge_lost(look: Look) -> Verdict | None:
         detected_s=silent_s,
         limits={"node_silent_s": limit, "silent_s": silent_s, "dead": dead},
     )
+    if not all(seen.out_of_memory for seen in lost):
+        return verdict
+    line = lost[0].out_of_memory
+    reason = Message(
+        "detect.agent_out_of_memory", nodes=some(names), count=len(names), progress=after, line=line
+    )
+    return replace(verdict, cause=Cause.HOST_OOM, entry="slurm-step-oom", reason=reason, lines=(line,))
 
 
 def _reached(look: Look, lost: tuple[str, ...]) -> tuple[int, str]:
@@ -204,7 +213,10 @@ def judge_start(look: Look) -> Verdict | None:
             what = Message("detect.agents_missing", count=there, total=look.config.job.nodes)
             return _hung(Cause.LAUNCH, what, look, limit)
         return _hung(Cause.RENDEZVOUS, Message("detect.no_rendezvous", count=there), look, limit)
-    if look.present_s <= 2 * limit:  # the agents had their share; the workers have theirs
+    # The agents had their share; the workers have theirs. A script may start its ranks without some agents.
+    if look.present_s <= 2 * limit or (
+        look.launched and _steps_are_timed(worker for _, worker in look.live_workers)
+    ):
         return None
     with_workers = {seen.node for seen, _ in observation.workers}
     if look.launched:  # a script need not use every node, and its ranks may have finished

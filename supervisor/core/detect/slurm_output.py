@@ -25,6 +25,8 @@ _TASK_ENDED = re.compile(r"^srun: error: \S+: tasks? ")
 _NO_REASON = frozenset({Cause.NONE, Cause.UNEXPLAINED, Cause.SIGNAL})  # that something ended, not why
 # srun knows a node that it misses by its place in the job only.
 _LOST = re.compile(r"Node failure on (\S+)")
+_TASK_OOM = re.compile(r"^srun: error: (\S+): tasks? [\d,-]+: Out Of Memory")
+_STEP_OOM = re.compile(r"error: Detected [1-9]\d* oom[-_]kill event")
 _NUMBERED = re.compile(r"missing step on node (\d+)")
 
 
@@ -61,3 +63,9 @@ def node_by_number(lines: tuple[str, ...], nodes: tuple[str, ...]) -> tuple[str,
     found = next((match for line in lines if (match := _NUMBERED.search(line))), None)
     place = int(found[1]) if found else len(nodes)
     return nodes[place : place + 1]
+
+
+def _out_of_memory(node: str, job_lines: Iterable[str], own_lines: Iterable[str]) -> str:
+    """Slurm's line that says that memory ran out on this node. `own_lines`: the output of its agent's task."""
+    named = (line for line in job_lines if (found := _TASK_OOM.match(line)) and found[1] == node)
+    return one_line(next(named, "") or next(filter(_STEP_OOM.search, own_lines), ""))

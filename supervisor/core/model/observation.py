@@ -36,6 +36,7 @@ class NodeSeen:
     silent_s: float
     alive: bool | None = None
     moved: bool = True
+    out_of_memory: str = ""  # Slurm's line that says so of a silent node
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,6 +7,7 @@ from contract.states import Phase, Source
 
 _COUNTS_STEPS = frozenset({Source.PROGRAM, Source.FRAMEWORK})
 STOPPED = frozenset({"T", "t"})
+_UNWATCHED_S = 20.0
 _SIGNAL_LAG_S = 2.0  # progress from before a stop may be seen this much later
 
 
@@ -68,5 +69,19 @@ def witnesses(workers: Iterable[WorkerBeat]) -> list[WorkerBeat]:
     listed = list(workers)
     ranks = [item for item in listed if not item.stand_in]
     if any(map(has_signal, ranks)):
+        if any(map(_is_unwatched, ranks)) and _steps_are_timed(ranks):
+            return [item for item in ranks if not _is_unwatched(item)]
         return ranks
     return [item for item in listed if has_signal(item)] or ranks or listed
+
+
+def _is_unwatched(worker: WorkerBeat) -> bool:
+    """If other ranks train, it is this rank's records that are missing, and not its progress."""
+    return worker.idle_s > _UNWATCHED_S and not (
+        has_signal(worker) or worker.stand_in or worker.os_state in STOPPED or worker.exit_code is not None
+    )
+
+
+def _steps_are_timed(workers: Iterable[WorkerBeat]) -> bool:
+    """Whether some worker has done several steps in this generation."""
+    return any(item.spent for item in workers)

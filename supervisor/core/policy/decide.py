@@ -17,6 +17,7 @@ from contract.snapshots.report import Mode
 from contract.states import Cause, JobState, RunState, VerdictKind
 from supervisor.core.alerting import failures, warnings
 from supervisor.core.alerting.digest import digests
+from supervisor.core.detect import _unwatched
 from supervisor.core.detect._completion import CAVEAT
 from supervisor.core.detect._non_finite import KEY
 from supervisor.core.detect.evidence import order_for
@@ -250,6 +251,8 @@ def _news(case: Case) -> tuple[Action, ...]:
             told += case.tell(warnings.notice_over(case.history, notice))
     told += stalls.respond(case) + _saves(case) + _flood(case, newest.number) + resuming.warn(case)
     told += _snapshots_off(case) + warn_of_non_finite(case)
+    if unwatched := case.verdict.limits.get(_unwatched.KEY):
+        told += case.tell(warnings._unwatched(case.history, unwatched))  # noqa: SLF001
     # The alert of a failed launch names the node itself, and a local run has no other node to offer.
     if case.failure is None or not (case.local or case.failure.cause in {Cause.LAUNCH, Cause.CONFIG}):
         for _, body in case.history.left_out:

@@ -14,12 +14,12 @@ pytestmark = pytest.mark.quick
 
 @pytest.fixture
 def reads(tmp_path, monkeypatch):
-    """The moments at which an agent that sleeps as it is told reads control.json."""
+    """The moments at which an agent that sleeps as it is told checks control.json."""
 
     def simulate(seconds: float, expected, agents: int = 2) -> list[float]:
         news = inbox.News(RunDir(path=tmp_path), 1, local=False, tell=pytest.fail, agents=agents)
         now, moments = 0.0, []
-        monkeypatch.setattr(inbox, "read_control", lambda _: moments.append(now))
+        monkeypatch.setattr(news, "_control_stamp", lambda: moments.append(now))
         while now < seconds:
             news.refresh(now, peers_matter=False)
             news.expect(expected(now), now)
@@ -59,7 +59,7 @@ def test_a_large_job_reads_no_more_than_2048_nodes_do_anyway(reads, agents):
 
 def test_awaiting_an_order_does_not_read_the_peers_more_often(tmp_path, monkeypatch):
     listed = []
-    monkeypatch.setattr(inbox, "_entries", lambda directory: listed.append(directory) or [])
+    monkeypatch.setattr(inbox.PeerView, "poll", lambda _, now, urgent: listed.append(now))
     run = RunDir(path=tmp_path)
     news = inbox.News(run, 1, local=False, tell=pytest.fail)
     news.refresh(0.0, peers_matter=True)

@@ -59,6 +59,7 @@ def test_the_parts_of_a_coalesced_call_end_with_it():
 @pytest.fixture
 def record(monkeypatch):
     """The entries that the trainer writes when torch's two recorders hold these."""
+    pytest.importorskip("torch.distributed")  # before its extension module is replaced
 
     def entries(nccl, gloo):
         def dump(found):

@@ -36,7 +36,8 @@ def suspects(history: History, config: RunConfig, now: float) -> dict[str, Suspe
     found: dict[str, Suspect] = {}
     counted: dict[str, list[tuple[float, Judged]]] = {}
     for at, failure in _failures(history, since):
-        at_once = node_is_gone(failure) or _names_the_machine(failure)
+        # A lack of memory may end a node's agent too, through no fault of the node.
+        at_once = (node_is_gone(failure) and failure.cause != Cause.HOST_OOM) or _names_the_machine(failure)
         if at_once and at >= excluded_since:
             found |= {node: _suspect(node, [(at, failure)]) for node in failure.nodes}
         if (

@@ -4,6 +4,7 @@ from contract.journaling.events import Judged
 from contract.layout import by_number
 from contract.messages import Message, join
 from contract.messages.compose import aside
+from contract.protocol.heartbeat import Beat
 from contract.states import AgentPhase, Cause, JobState, VerdictKind
 from supervisor.core.detect.gpus import describe
 from supervisor.core.messages.labels import label
@@ -114,12 +115,23 @@ def excluded(case: Case) -> tuple[str, ...]:
 def held_by_dead_nodes(case: Case) -> bool:
     """The job is over but for nodes that answer nobody: waiting for them costs Slurm's whole node time-out.
 
-    The next attempt does without them, and what may still run there is fenced by its number (rule 6).
+    The next attempt does without them, and what may still run there is fenced by its number (rule 6). Slurm takes
+    minutes to call a node dead, so our own verdict counts too. srun waits for it on nodes whose agents have exited.
     """
     job = case.observation.job
     if case.job_state is not JobState.ENDING or not job.nodes:
         return False
-    return set(job.nodes) <= set(job.dead) & set(excluded(case))
+    failure, limit = case.failure, silent_limit_s(case.config, case.observation.lag_s)
+    lost = failure.nodes if failure and failure.verdict == VerdictKind.NODE_LOST else ()
+    agents = case.observation.agents
+    silent = {seen.node for seen, _ in agents if seen.node in lost and seen.silent_s > limit}
+    dead = (set(job.dead) | silent) & set(excluded(case)) & set(job.nodes)
+    left = {seen.node for seen, beat in agents if beat.done_code is not None and not _has_ranks(beat)}
+    return bool(dead) and set(job.nodes) <= dead | left
+
+
+def _has_ranks(beat: Beat) -> bool:
+    return any(worker.exit_code is None and not worker.stand_in for worker in beat.workers)
 
 
 def affordable(

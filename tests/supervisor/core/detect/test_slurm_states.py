@@ -73,7 +73,7 @@ def test_a_job_that_ran_and_waits_again_was_requeued(state, silent_s, age_s, kin
     ("held", "dead", "goes_on"),
     [
         (("n1",), ("n1",), True),  # only the dead node, which the next attempt does without
-        (("n1",), (), False),  # it answers: it is really ending
+        (("n1",), (), True),  # Slurm takes minutes to notice what we have seen
         (("n0", "n1"), ("n1",), False),
         (("n0", "n1"), ("n0", "n1"), False),  # n0 is not excluded: it could come back and be taken again
         ((), (), False),  # Slurm does not tell
@@ -88,6 +88,21 @@ def test_a_dead_node_costs_no_waiting_for_the_end_of_its_job(held, dead, goes_on
     if goes_on:
         assert any(isinstance(item, do.CloseAttempt) for item in actions)
         assert submits[0].exclude == ("n1",)
+
+
+@pytest.mark.parametrize(
+    ("survivor", "lost", "goes_on"),
+    [
+        (bare(0, done_code=1), node(1, silent_s=30.0), True),  # only srun is left there, waiting for n1
+        (bare(0), node(1, silent_s=30.0), False),
+        (node(0, done_code=1), node(1, silent_s=30.0), False),  # its rank still holds a GPU
+        (bare(0, done_code=1), node(1), False),  # n1 is back: it is really ending
+    ],
+)
+def test_a_node_that_only_we_know_to_be_dead_costs_no_waiting(survivor, lost, goes_on) -> None:
+    past = history(LOST, ev.CancelIntended(attempt=1, reason="a new attempt is needed"))
+    job = JobLook(state=JobState.ENDING, job_id="77", nodes=("n0", "n1"))
+    assert any(isinstance(item, do.Submit) for item in act(past, nodes=(survivor, lost), job=job)) is goes_on
 
 
 def test_a_job_that_ends_for_ever_is_told() -> None:

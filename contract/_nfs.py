@@ -1,0 +1,72 @@
+"""Access to files that another host writes, in spite of what an NFS client caches.
+
+A client remembers attributes and missing names for up to a minute, and asks the server when a file or a directory is
+opened. With NFS 4 it may also get a delegation for a file that it opens; if it then loses power, whoever opens, replaces
+or removes that file waits until the lease has expired, 90 s by default.
+"""
+
+import fcntl
+import functools
+import os
+import re
+from pathlib import Path
+
+_MOUNTS = Path("/proc/self/mountinfo")
+
+
+def open_shared(path: str | Path, flags: int, mode: int = 0o644) -> int:
+    """`os.open`, without a delegation: a client declines one for direct I/O. The descriptor itself is buffered."""
+    try:
+        direct = _is_nfs4(os.path.dirname(path) or ".")  # noqa: PTH120 - thousands a second
+    except OSError:
+        direct = False
+    if not direct:
+        return os.open(path, flags, mode)
+    descriptor = os.open(path, flags & ~os.O_APPEND | os.O_DIRECT, mode)  # NFS refuses the two together
+    fcntl.fcntl(descriptor, fcntl.F_SETFL, flags)
+    return descriptor
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_nfs4(directory: str) -> bool:
+    device = os.stat(directory).st_dev  # noqa: PTH116
+    mount = rb"^\d+ \d+ %d:%d .* - nfs4 " % (os.major(device), os.minor(device))
+    return re.search(mount, _MOUNTS.read_bytes(), re.MULTILINE) is not None
+
+
+def refresh(directory: Path) -> bool:
+    """Make this host see the names that are in the directory now. False if it cannot be listed.
+
+    One request if it is unchanged. Only the first entries are read, so its size does not matter.
+    """
+    try:
+        return _list(directory)
+    except FileNotFoundError:
+        if directory == directory.parent or not refresh(directory.parent):
+            return False
+    except OSError:
+        return False
+    try:
+        return _list(directory)
+    except OSError:
+        return False
+
+
+def _list(directory: Path) -> bool:
+    with os.scandir(directory) as entries:
+        next(entries, None)
+    return True
+
+
+def exists(path: Path) -> bool:
+    """`Path.exists` for a name that another host creates."""
+    return path.exists() or (refresh(path.parent) and path.exists())
+
+
+def names(directory: Path) -> list[str]:
+    """The names that are not hidden; none if the directory is missing."""
+    try:
+        found = os.listdir(directory)  # noqa: PTH208 - thousands a second
+    except FileNotFoundError:
+        found = os.listdir(directory) if refresh(directory) else []  # noqa: PTH208
+    return [name for name in found if not name.startswith(".")]
