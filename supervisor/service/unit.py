@@ -3,6 +3,7 @@
 import os
 import pwd
 import re
+import stat
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -58,7 +59,7 @@ class Unit:
         if run_as and not self.system:
             raise UnitError(Message("unit.run_as_needs_system"))
         content = self._render(root, self._user(run_as) if self.system else "")
-        if self.destdir is None and not root.is_dir():
+        if self.destdir is None and not _may_be_directory(root, for_another_user=self.system):
             raise UnitError(Message("unit.no_root", root=root))
         if self.has_credentials:
             self._staged(self.secrets).mkdir(parents=True, exist_ok=True)
@@ -117,6 +118,18 @@ class Unit:
         command = [*self.systemctl.split(), *arguments]
         if self.destdir is None and _BOOTED.is_dir() and subprocess.run(command, check=False).returncode:
             raise UnitError(Message("unit.systemctl_failed", command=" ".join(command), path=self.path))
+
+
+def _may_be_directory(root: Path, *, for_another_user: bool) -> bool:
+    """On NFS with root_squash, root cannot see into a directory that the service's user can."""
+    try:
+        return stat.S_ISDIR(root.stat().st_mode)
+    except PermissionError:
+        if for_another_user:
+            return True
+        raise
+    except (FileNotFoundError, NotADirectoryError):
+        return False
 
 
 def _shell_variables() -> Iterator[str]:

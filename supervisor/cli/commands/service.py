@@ -23,7 +23,8 @@ Destdir = Annotated[
 def install(
     *,
     root: Annotated[
-        Path | None, typer.Option(help="Directory of the runs; else CIUIC_ROOT, else ./runs.")
+        Path | None,
+        typer.Option(help="Directory of the runs; else CIUIC_ROOT, else ./runs.", readable=False),
     ] = None,
     system: System = False,
     run_as: Annotated[str, typer.Option(help="With --system: the user who submits the runs.")] = "",

@@ -1,5 +1,6 @@
 """The supervisor as a service: units that systemd accepts, what it is told, what it hands in. No systemd runs here."""
 
+import errno
 import getpass
 import os
 import select
@@ -11,7 +12,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
+from supervisor.cli.commands.service import app
 from supervisor.demo.webhook_server import Robot
 from supervisor.service.systemd import credentials
 from supervisor.service.unit import Unit
@@ -101,10 +104,33 @@ def test_the_unit_finds_slurm_and_its_secrets(system, version, tmp_path, monkeyp
     lines = unit.path.read_text().splitlines()
     assert f'Environment="PATH={tmp_path}:/opt/a \\"b\\"/100%%"' in lines
     assert 'Environment="SLURM_CONF=/opt/slurm/slurm.conf"' in lines
+    assert "OOMPolicy=continue" in lines
     assert any(line.startswith("LoadCredential=") for line in lines) == (system and version > 250)
     if version <= 250:
         assert f"EnvironmentFile=-{unit.secrets}" in lines
         assert (tmp_path / "etc/ciuic/supervisor.env").stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.parametrize("root", ["private", "private/runs", "missing"])
+def test_root_installs_the_service_for_a_directory_that_it_cannot_read(root, tmp_path, monkeypatch) -> None:
+    """As on NFS with root_squash: `private` is visible, but cannot be read or searched."""
+    private = tmp_path / "private"
+    (private / "runs").mkdir(parents=True)
+    real_stat, real_access = os.stat, os.access
+
+    def squashed(path, **options):
+        if str(path).startswith(f"{private}/"):
+            raise PermissionError(errno.EACCES, "Permission denied", str(path))
+        return real_stat(path, **options)
+
+    monkeypatch.setattr(os, "stat", squashed)
+    monkeypatch.setattr(os, "access", lambda path, mode: Path(path) != private and real_access(path, mode))
+    monkeypatch.setattr(Unit, "secrets", tmp_path / "secrets")
+    monkeypatch.setattr(Unit, "_call", lambda *_: None)
+    options = ["--system", "--run-as", getpass.getuser(), "--prefix", str(tmp_path)]
+    done = CliRunner().invoke(app, ["install", *options, "--root", str(tmp_path / root)])
+    assert done.exit_code == (root == "missing"), done.output
+    assert (tmp_path / "lib/systemd/system/ciuic-supervisor.service").exists() == (root != "missing")
 
 
 @analyze
