@@ -44,6 +44,7 @@ class Figures:
     """What was seen. `gpus` as `slurm.agent.diagnostics.devices` gives them; `gpus_problem`: why there are none.
 
     `memory` and `memory_free` are the machine's, `memory_limit` is the job's. `cuda`: why torch cannot use the GPUs.
+    `removes_ipc`: logind empties the user's part of /dev/shm at a logout.
     """
 
     gpus_wanted: int = 0
@@ -56,6 +57,7 @@ class Figures:
     shared: Shared = Shared()
     memory_limit: int | None = None
     cuda: Mismatch | None = None
+    removes_ipc: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -154,6 +156,8 @@ def _space(seen: Figures) -> Iterator[tuple[bool, str]]:
     for place, free in seen.space.items():
         if free < few:
             yield free < least, Message("preflight.low_space", path=place, free=free / 1000000000.0)
+    if seen.removes_ipc:
+        yield False, Message("preflight.remove_ipc")
 
 
 def _shared(shared: Shared) -> Iterator[tuple[bool, str]]:

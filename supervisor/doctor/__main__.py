@@ -11,6 +11,8 @@ from pathlib import Path
 from contract.config import RunConfig, load
 from contract.messages import with_codes
 from slurm.cli.recipe import load_recipe
+from slurm.node._logind import read_logind
+from supervisor.doctor._logout import judge_logout
 from supervisor.doctor.collisions import check_collisions
 from supervisor.doctor.connectivity import probe_alerts, probe_copies
 from supervisor.doctor.container import probe_container
@@ -22,7 +24,9 @@ from supervisor.doctor.packages import judge_packages, measure_packages
 from supervisor.doctor.slurm import probe_slurm
 from supervisor.doctor.storage import judge_storage, measure_storage
 from supervisor.doctor.write_visibility import probe_news
+from supervisor.service.unit import Unit
 
+_USER_UNIT = Unit(system=False, prefix=Path(), destdir=None)
 Probe = Callable[[Path, RunConfig | None], list[Finding]]
 PROBES: dict[str, Probe] = {
     "slurm": lambda _, config: probe_slurm(config),
@@ -32,7 +36,12 @@ PROBES: dict[str, Probe] = {
         *judge_packages(measure_packages(), config),
         check_collisions(metadata.distributions()),
     ],
-    "machine": lambda _, config: [*judge_machine(measure_machine()), probe_cuda(config), probe_gpus()],
+    "machine": lambda _, config: [
+        *judge_machine(measure_machine()),
+        *judge_logout(read_logind(), user_service=os.path.exists(_USER_UNIT.path)),  # noqa: PTH110 - never raises
+        probe_cuda(config),
+        probe_gpus(),
+    ],
     "container": lambda _, config: probe_container(config),
     "alerts": lambda _, config: probe_alerts(config or RunConfig()),
     "copies": lambda _, config: probe_copies(config or RunConfig()),

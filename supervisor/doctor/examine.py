@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import tempfile
@@ -18,6 +19,8 @@ from supervisor.doctor.finding import Finding, State
 LIMIT_S = 40.0
 _POLL_S = 0.02
 _END_S = 1.0  # what hangs in the kernel ends later, or never
+# Codes of the messages that report a limit inside a probe.
+_TIMEOUTS = re.compile(r'"(doctor\.client_timeout|agent\.nvml_timeout|agent\.timeout)"')
 
 
 def examine(
@@ -29,6 +32,8 @@ def examine(
         deadline = time.monotonic() + limit_s
         while time.monotonic() < deadline and any(probe.runs for probe in running):
             time.sleep(_POLL_S)
+            for probe in running:
+                probe.sample()
         return [finding for probe in running for finding in probe.findings(limit_s)]
 
 
@@ -37,6 +42,7 @@ class _Probe:
 
     def __init__(self, name: str, root: Path, recipe: Path | None, folder: Path) -> None:
         self._name, self._out, self._err = name, folder / f"{name}.json", folder / f"{name}.err"
+        self._runnable: list[bool] = []
         with self._out.open("wb") as out, self._err.open("wb") as err:
             self._process = subprocess.Popen(
                 module_command("supervisor.doctor", name, str(root), str(recipe or "")),
@@ -51,11 +57,23 @@ class _Probe:
     def runs(self) -> bool:
         return self._process.poll() is None
 
+    def sample(self) -> None:
+        if self.runs:
+            self._runnable.append(_is_runnable(self._process.pid))
+
+    @property
+    def _starved(self) -> bool:
+        """Whether it mostly lacked CPU time. Only the second half counts, because every probe computes at first."""
+        recent = self._runnable[len(self._runnable) // 2 :]
+        return 2 * sum(recent) > len(recent)
+
     def findings(self, limit_s: float) -> list[Finding]:
         if self.runs:
             with contextlib.suppress(ProcessLookupError, subprocess.TimeoutExpired):
                 os.killpg(self._process.pid, signal.SIGKILL)
                 self._process.wait(_END_S)
+            if self._starved:
+                return [_unfinished(self._name)]
             return [
                 self._broken(
                     Message("doctor.probe_timeout", seconds=limit_s), Message("doctor.probe_timeout_why")
@@ -63,7 +81,9 @@ class _Probe:
             ]
         try:
             return [
-                Finding(**{**restore_codes(item), "state": State(item["state"])})
+                _unfinished(item["id"])
+                if self._starved and _TIMEOUTS.search(json.dumps(item))
+                else Finding(**{**restore_codes(item), "state": State(item["state"])})
                 for item in json.loads(self._out.read_bytes())
             ]
         except (ValueError, TypeError, KeyError):
@@ -80,3 +100,23 @@ class _Probe:
         return Finding(
             id=self._name, state=State.FAIL, what=Message("doctor.probe_failed", error=what), why=why, fix=fix
         )
+
+
+def _unfinished(id_: str) -> Finding:
+    return Finding(
+        id=id_,
+        state=State.WARN,
+        what=Message("doctor.probe_starved"),
+        why=Message("doctor.probe_starved_why"),
+        fix=Message("doctor.probe_starved_fix"),
+    )
+
+
+def _is_runnable(pid: int) -> bool:
+    """Whether the process or a descendant is on a CPU or waits for one, rather than for a file or an answer."""
+    task = Path(f"/proc/{pid}/task/{pid}")
+    try:
+        state = (task / "stat").read_bytes().rpartition(b")")[2].split()[:1]
+        return state == [b"R"] or any(map(_is_runnable, map(int, (task / "children").read_bytes().split())))
+    except OSError:
+        return False

@@ -54,11 +54,12 @@ class Unit:
     def systemctl(self) -> str:
         return "systemctl" if self.system else "systemctl --user"
 
-    def install(self, root: Path, run_as: str) -> None:
-        """Write the unit for the runs in `root`, replacing an earlier one."""
+    def install(self, root: Path, run_as: str) -> str:
+        """Write the unit for the runs in `root`, replacing an earlier one. Returns a system unit's user."""
         if run_as and not self.system:
             raise UnitError(Message("unit.run_as_needs_system"))
-        content = self._render(root, self._user(run_as) if self.system else "")
+        user = self._user(run_as) if self.system else ""
+        content = self._render(root, user)
         if self.destdir is None and not _may_be_directory(root, for_another_user=self.system):
             raise UnitError(Message("unit.no_root", root=root))
         if self.has_credentials:
@@ -71,6 +72,7 @@ class Unit:
         self.path.parent.mkdir(parents=True, exist_ok=True)
         files.replace_file(self.path, content.encode())
         self._call("daemon-reload")
+        return user
 
     def uninstall(self) -> None:
         """Stop the service and remove its unit."""
@@ -132,15 +134,20 @@ def _may_be_directory(root: Path, *, for_another_user: bool) -> bool:
         return False
 
 
-def _shell_variables() -> Iterator[str]:
-    """Lines that let the service find Slurm as this shell does."""
+def _slurm_variables() -> dict[str, str]:
+    """What lets the service find Slurm as this shell does; "" for a variable that is not set."""
     path = ":".join(item for item in os.environ.get("PATH", "").split(":") if item.startswith("/"))
     conf = os.environ.get("SLURM_CONF", "")
-    for name, value in {
+    return {
         "PATH": path,
         "SLURM_CONF": conf and str(Path(conf).absolute()),
         "SLURM_CONF_SERVER": os.environ.get("SLURM_CONF_SERVER", ""),
-    }.items():
+    }
+
+
+def _shell_variables() -> Iterator[str]:
+    """The same as lines of a unit."""
+    for name, value in _slurm_variables().items():
         if not value.isprintable():
             raise UnitError(Message("unit.special_characters", value=repr(value)))
         if value:

@@ -23,6 +23,7 @@ from contract.messages import Message, with_codes
 from contract.shapes.capacities import GPU_MIB, HOST_MIB
 from contract.states import ExitCode
 from slurm.agent.diagnostics import devices
+from slurm.node._logind import read_logind
 from slurm.node.gpu_health import visible
 from slurm.node.memory_limit import memory_limit
 from slurm.node.preflight import Figures, Foreign, Shared, judge
@@ -91,7 +92,7 @@ def look(directory: Path, node: str, gpus: int, allowed: str, *, cuda: bool = Fa
             found = _ours(devices.ask(seconds=_GPUS_S), allowed)
         except devices.DevicesError as error:
             problem = str(error)
-    memory = _memory()
+    memory, logind = _memory(), read_logind()
     return Figures(
         gpus_wanted=gpus,
         gpus=found,
@@ -106,6 +107,7 @@ def look(directory: Path, node: str, gpus: int, allowed: str, *, cuda: bool = Fa
         memory_limit=memory_limit(),
         cuda=judge_cuda(measure_cuda()) if cuda else None,
         space=_space(),
+        removes_ipc=logind is not None and logind.removes_ipc,
         shared=probe_directory(directory, node),
     )
 

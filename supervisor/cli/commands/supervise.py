@@ -1,5 +1,6 @@
 """`ciuic supervise`: the daemon."""
 
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -56,6 +57,10 @@ def supervise(  # noqa: PLR0913, PLR0917 - each is an option of the command
         ),
     ] = "127.0.0.1",
     lang: Lang = "",
+    log: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Log to this file instead of stderr; at 5 MB it becomes FILE.1."),
+    ] = None,
 ) -> None:
     """Monitor runs, restart failed ones and send alerts. Jobs keep running when it exits."""
     import os
@@ -67,8 +72,8 @@ def supervise(  # noqa: PLR0913, PLR0917 - each is an option of the command
     from supervisor.service.log import line_log
     from supervisor.service.systemd import credentials
 
+    say = line_log(language(lang), log)
     place = root_of(root)
-    say = line_log(language(lang))
     if not place.path.is_dir():
         # Not made here: a mistyped root would be watched for ever while the runs elsewhere are not.
         fail("supervise", ValueError(Message("command.root_missing", path=place.path)))
