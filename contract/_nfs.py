@@ -17,7 +17,7 @@ _MOUNTS = Path("/proc/self/mountinfo")
 def open_shared(path: str | Path, flags: int, mode: int = 0o644) -> int:
     """`os.open`, without a delegation: a client declines one for direct I/O. The descriptor itself is buffered."""
     try:
-        direct = _is_nfs4(os.path.dirname(path) or ".")  # noqa: PTH120 - thousands a second
+        direct = _is_nfs4(os.fspath(path).rpartition("/")[0] or ".")
     except OSError:
         direct = False
     if not direct:

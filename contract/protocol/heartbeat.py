@@ -6,12 +6,15 @@ nothing. A reader that meets a write half done sees a wrong checksum and reads N
 
 import json
 import math
+import operator
 import os
 import zlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
+
+from pydantic_core import from_json
 
 from contract._nfs import open_shared
 from contract.messages import restore_codes, with_codes
@@ -30,6 +33,8 @@ _HEADER = len(_MAGIC) + 16  # magic, 8 hex digits of length, 8 of CRC-32
 _PHASES = {phase.word: phase for phase in Phase}
 _AGENT_PHASES = {phase.value: phase for phase in AgentPhase}
 _SELDOM = {
+    "busy": None,
+    "quiet_s": None,
     "save_error": "",
     "source": Source.PROGRAM,
     "stand_in": False,
@@ -37,6 +42,10 @@ _SELDOM = {
     "stopped_process": "",
     "inactive_s": None,
 }
+# These raise KeyError if a field without a default is missing.
+_WORKER_KEYS = operator.itemgetter("rank", "local_rank", "pid")
+_BEAT_KEYS = operator.itemgetter("node", "attempt", "generation", "sequence")
+_T = TypeVar("_T")
 _FAULT_KINDS = {kind.value: kind for kind in FaultKind}
 
 
@@ -158,8 +167,8 @@ def _shortened(value: dict[str, Any]) -> bytes:
         body = json.dumps({"version": 1, **value}, separators=(",", ":")).encode()
     if len(body) > SIZE - _HEADER:
         for worker in value["workers"]:
-            del worker["spent"], worker["busy"], worker["quiet_s"]  # every reader has defaults for these
-            worker.pop("stopped_process", None)
+            for key in ("spent", "busy", "quiet_s", "stopped_process"):  # every reader has defaults for these
+                worker.pop(key, None)
             worker["loss"] = worker["loss"] and float(f"{worker['loss']:.5g}")
             worker["idle_s"], worker["exit_age_s"] = (
                 round(worker["idle_s"], 1),
@@ -193,9 +202,16 @@ def decode(data: bytes) -> Beat | None:
         body = data[_HEADER : _HEADER + length]
         if len(body) != length or zlib.crc32(body) != checksum:
             return None
-        return _beat(json.loads(body))
+        return _beat(_parse(body))
     except (ValueError, KeyError, TypeError):
         return None
+
+
+def _parse(body: bytes) -> Any:
+    try:
+        return from_json(body)  # twice as fast, but it refuses lone surrogates
+    except ValueError:
+        return json.loads(body)
 
 
 def _beat(value: dict[str, Any]) -> Beat:
@@ -203,60 +219,36 @@ def _beat(value: dict[str, Any]) -> Beat:
         value = restore_codes(value)
     if UNFIT in value["health"]:
         value["health"][UNFIT] = restore_codes(value["health"][UNFIT])
-    workers = tuple(
-        WorkerBeat(
-            rank=item["rank"],
-            local_rank=item["local_rank"],
-            pid=item["pid"],
-            step=item["step"],
-            micro_step=item["micro_step"],
-            phase=_PHASES.get(item["phase"], Phase.UNKNOWN),
-            loss=math.nan if item["loss"] is None else item["loss"],
-            tokens=item["tokens"],
-            idle_s=item["idle_s"],
-            exit_code=item["exit_code"],
-            exit_age_s=item["exit_age_s"],
-            os_state=item.get("os_state", ""),
-            busy=item.get("busy"),
-            quiet_s=item.get("quiet_s"),
-            spent=item.get("spent", {}),
-            save_error=item.get("save_error", ""),
-            source=Source.of(item["source"]) if "source" in item else Source.PROGRAM,
-            stand_in=item.get("stand_in", False),
-            stopped_s=item.get("stopped_s"),
-            stopped_process=item.get("stopped_process", ""),
-            inactive_s=item.get("inactive_s"),
-        )
-        for item in value["workers"]
-    )
-    return Beat(
-        node=value["node"],
-        attempt=value["attempt"],
-        generation=value["generation"],
-        sequence=value["sequence"],
-        phase=_AGENT_PHASES.get(value["phase"], AgentPhase.UNKNOWN),
-        pid=value["pid"],
-        host=value["host"],
-        ready_for=value["ready_for"],
-        address=value["address"],
-        port=value["port"],
-        done_code=value["done_code"],
-        workers=workers,
-        orders_done=tuple(value["orders_done"]),
-        usual=value.get("usual", {}),
-        health=value["health"],
-        notes=tuple(value["notes"]),
-        gpu_faults=_gpu_faults(value["gpu_faults"]) if "gpu_faults" in value else (),
-        launched=value.get("launched", False),
-        world_size=value.get("world_size", 0),
-        output_idle_s=value.get("output_idle_s"),
-        signal=value.get("signal", ""),
-        non_finite=NonFinite.of(value["non_finite"]) if "non_finite" in value else None,
-        capabilities=tuple(value.get("capabilities", ())),
-        parked=tuple(value.get("parked", ())),
-        training=Training.of(value["training"]) if "training" in value else None,
-        task=value.get("task"),
-    )
+    _BEAT_KEYS(value)
+    value["phase"] = _AGENT_PHASES.get(value["phase"], AgentPhase.UNKNOWN)
+    value.setdefault("usual", {})
+    for key, convert in _CONVERTED:
+        if key in value:
+            value[key] = convert(value[key])
+    return _instance(Beat, value)
+
+
+def _workers(items: list[dict[str, Any]]) -> tuple[WorkerBeat, ...]:
+    for item in items:
+        _WORKER_KEYS(item)
+        item["phase"] = _PHASES.get(item["phase"], Phase.UNKNOWN)
+        if item["loss"] is None:
+            item["loss"] = math.nan
+        if "source" in item:
+            item["source"] = Source.of(item["source"])
+        if "spent" not in item:
+            item["spent"] = {}
+    return tuple([_instance(WorkerBeat, item) for item in items])
+
+
+def _instance(kind: type[_T], attributes: dict[str, Any]) -> _T:
+    """Several times faster than the constructor of a frozen dataclass.
+
+    Missing keys read as the defaults of the class. Keys of a later release are no fields, and so change nothing.
+    """
+    instance = object.__new__(kind)
+    object.__setattr__(instance, "__dict__", attributes)
+    return instance
 
 
 def _gpu_faults(items: list[dict[str, Any]]) -> tuple[GpuFault, ...]:
@@ -270,6 +262,18 @@ def _gpu_faults(items: list[dict[str, Any]]) -> tuple[GpuFault, ...]:
         )
         for item in items
     )
+
+
+_CONVERTED: tuple[tuple[str, Callable[[Any], object]], ...] = (
+    ("workers", _workers),
+    ("orders_done", tuple),
+    ("notes", tuple),
+    ("gpu_faults", _gpu_faults),
+    ("non_finite", NonFinite.of),
+    ("capabilities", tuple),
+    ("parked", tuple),
+    ("training", Training.of),
+)
 
 
 class BeatFile:

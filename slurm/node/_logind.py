@@ -46,6 +46,16 @@ def read_logind(user: str = "", root: Path = Path("/")) -> Logind | None:
     )
 
 
+def shm_is_private(proc: Path = Path("/proc")) -> bool:
+    """Whether this job has a /dev/shm of its own, which logind cannot reach, as with Slurm's job_container/tmpfs."""
+    mount = re.compile(rb"(?m)^\d+ \d+ (\S+) \S+ /dev/shm ")
+    try:
+        ours, hosts = (mount.findall((proc / pid / "mountinfo").read_bytes())[-1:] for pid in ("self", "1"))
+    except OSError:
+        return False
+    return ours != hosts
+
+
 def _running() -> str:
     """The settings in force, which include the distribution's defaults; "" if logind does not answer."""
     with contextlib.suppress(OSError, subprocess.SubprocessError):

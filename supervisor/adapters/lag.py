@@ -27,6 +27,7 @@ _NETWORK = frozenset(
 _LOCAL_FUSE = frozenset({"fuse.fuse-overlayfs", "fuseblk"})
 _CACHE_S = 60.0  # the usual limit of NFS's attribute cache (acregmax)
 _MEASURE_S = 120.0  # two such caches: by then every node has shown its lumps
+_MOVES = 10  # a cache that lets a beat move this often has shown how long it keeps one
 _LEAST_S = 5.0  # less is the jitter of a busy machine, which the limits have room for
 
 
@@ -38,6 +39,7 @@ class _Node:
     begun_at: float
     now_s: float = 0.0
     before_s: float = 0.0
+    moves: int = 0
 
 
 class BeatLag:
@@ -57,6 +59,7 @@ class BeatLag:
         if known.moved_at is not None:
             known.now_s = max(known.now_s, now - known.moved_at)
         known.moved_at = now
+        known.moves += 1
 
     def forget_moves(self) -> None:
         """Another attempt, or our own eyes were shut: what lies in between is no gap."""
@@ -68,7 +71,10 @@ class BeatLag:
         longest = sorted(max(known.now_s, known.before_s) for known in self._nodes.values())
         typical = longest[(len(longest) - 1) // 2] if longest else 0.0
         measured = typical - beat_s if typical - beat_s > _LEAST_S else 0.0
-        unmeasured = self._since is None or now - self._since < _MEASURE_S
+        unmeasured = self._since is None or (
+            now - self._since < _MEASURE_S
+            and 2 * sum(known.moves >= _MOVES for known in self._nodes.values()) < len(self._nodes)
+        )
         return max(measured, _CACHE_S if self._network and unmeasured else 0.0)
 
 

@@ -1,5 +1,6 @@
 """The daemon: discovers the runs under a root and reconciles each. Jobs keep running when it exits."""
 
+import gc
 import os
 import time
 from collections import Counter
@@ -33,6 +34,7 @@ _DISCOVER_S = 1.0
 _IDLE_S = 0.5  # the counter of the leadership moves at least so often
 _ONCE_LIMIT_S = 120.0
 _READY_S = 60.0  # a run whose first look is not done by then does not keep the others waiting
+_GC_OBJECTS = 200_000
 _PATIENCE_S = 1.0  # a round that takes longer keeps nobody waiting
 _TELL_LATE_S = 5.0
 _UNPACED_S = 1.0  # rounds once a second cost so little that nobody need slow down
@@ -76,6 +78,8 @@ class Daemon:
         say: Callable[[str], None],
         clocks: Clocks = Clocks(),
     ) -> None:
+        # A round replaces about 50 objects for each node. Searching them for cycles would double its time.
+        gc.set_threshold(_GC_OBJECTS)
         self._now = clocks.monotonic
         self._root = root
         self._leadership = leadership

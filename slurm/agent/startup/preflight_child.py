@@ -23,7 +23,7 @@ from contract.messages import Message, with_codes
 from contract.shapes.capacities import GPU_MIB, HOST_MIB
 from contract.states import ExitCode
 from slurm.agent.diagnostics import devices
-from slurm.node._logind import read_logind
+from slurm.node._logind import read_logind, shm_is_private
 from slurm.node.gpu_health import visible
 from slurm.node.memory_limit import memory_limit
 from slurm.node.preflight import Figures, Foreign, Shared, judge
@@ -107,7 +107,7 @@ def look(directory: Path, node: str, gpus: int, allowed: str, *, cuda: bool = Fa
         memory_limit=memory_limit(),
         cuda=judge_cuda(measure_cuda()) if cuda else None,
         space=_space(),
-        removes_ipc=logind is not None and logind.removes_ipc,
+        removes_ipc=logind is not None and logind.removes_ipc and not shm_is_private(),
         shared=probe_directory(directory, node),
     )
 

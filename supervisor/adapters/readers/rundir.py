@@ -51,12 +51,14 @@ _STALL_S = (
 )
 _STALL_BEATS = 3
 _MOST_EXPLAINED = 64
+_BEFORE_WORKERS = (AgentPhase.STARTING, AgentPhase.READY)
 
 
 @dataclass(kw_only=True)
 class _Pulse:
     """A node's newest beat, when (our monotonic clock) its sequence last moved, and whether we have seen it move."""
 
+    path: Path
     beat: Beat | None
     moved_at: float
     seen_to_move: bool
@@ -340,9 +342,12 @@ class Observer:
         # Life before the beat: an agent that ended in between has written its last beat by now. The other way round it
         # would look dead without having left. Elsewhere the flock may not reach, so that "free" would say nothing.
         alive = self._try(lambda: lock_is_held(place.alive_of(name)), None) if local else None
-        beat = self._try(lambda: _usable(self._read(place.beat(name))), None)
-        first = _Pulse(beat=beat, moved_at=now, seen_to_move=self._awake)  # it has come while we watched
-        pulse = self._pulses.setdefault((attempt, name), first)
+        pulse = self._pulses.get((attempt, name))
+        path = pulse.path if pulse else place.beat(name)
+        beat = self._try(lambda: _usable(self._read(path)), None)
+        if pulse is None:  # if we were awake, it has come while we watched
+            pulse = _Pulse(path=path, beat=beat, moved_at=now, seen_to_move=self._awake)
+            self._pulses[attempt, name] = pulse
         if beat is not None and (pulse.beat is None or _moved(pulse.beat, beat)):
             self._learn(beat)
             self._lag.moved(name, now)
@@ -371,7 +376,7 @@ class Observer:
 
 def _usable(beat: Beat | None) -> Beat | None:
     """The beat. Workers of an agent that clears up or is ready are leftovers of the generation before."""
-    leftovers = beat is not None and beat.phase in {AgentPhase.STARTING, AgentPhase.READY}
+    leftovers = beat is not None and beat.phase in _BEFORE_WORKERS
     return replace(beat, workers=()) if beat is not None and leftovers else beat
 
 

@@ -14,7 +14,7 @@ from supervisor.core.detect.interruptions import job_terminated, why_saved
 from supervisor.core.detect.slurm_output import explain_job
 from supervisor.core.messages.labels import _cause_label, label
 from supervisor.core.model._capabilities import Capability, can
-from supervisor.core.model.context import Look, progress, some
+from supervisor.core.model.context import Look, _kinds, progress, some
 from supervisor.core.model.observation import NodeSeen, Observation
 from supervisor.core.model.signals import knows_step
 from supervisor.core.model.verdict import Verdict
@@ -44,6 +44,8 @@ _SLURM_ENDS = frozenset({Cause.PREEMPTED, Cause.TIME_LIMIT, Cause.CANCELLED})  #
 
 def ends(look: Look) -> tuple[End, ...]:
     """How each worker of this generation ended: records, and beats where they are sooner. Ordered ends are left out."""
+    if not look.observation.exits and all(item.exit_code is None for item in _kinds(look.observation)):
+        return ()
     seen = {_identity(look, node.node, worker): (node, worker) for node, worker in look.observation.workers}
     # A script's next line may start the same rank again. How that one ends does not undo a failure.
     records = sorted(look.observation.exits, key=lambda item: not item.ordered and item.code not in WELL)

@@ -26,6 +26,7 @@ from supervisor.core.detect.suspects import (
 )
 from supervisor.core.detect.timeouts import (
     Limit,
+    _shortest_limit_s,
     is_busy,
     knows_phase,
     limit_for,
@@ -36,7 +37,7 @@ from supervisor.core.detect.timeouts import (
 )
 from supervisor.core.messages.labels import label
 from supervisor.core.model._training import training_of
-from supervisor.core.model.context import Look, is_training, output_idle_s, position
+from supervisor.core.model.context import Look, _kinds, is_training, output_idle_s, position
 from supervisor.core.model.observation import NodeSeen
 from supervisor.core.model.signals import has_signal, is_stopped, knows_step, witnesses
 from supervisor.core.model.verdict import Verdict
@@ -71,7 +72,7 @@ class Standstill:
 
 def judge_hang(look: Look) -> Verdict | None:
     """STALLED at the learned limit; HUNG on proof, or when the stall outlasts its deadline."""
-    found = standstill_of(look)
+    found = None if _all_moving(look) else standstill_of(look)
     if found is None:
         return None
     first = found.stall or found.timeout
@@ -85,6 +86,12 @@ def judge_hang(look: Look) -> Verdict | None:
         return _judge_stall(look, found, found.stall)
     # Eyes that were shut judge nothing: the standstill must lie within what we have watched.
     return _hung(look, found, first) if look.observation.watched_s > first.seconds else None
+
+
+def _all_moving(look: Look) -> bool:
+    """Whether no limit can have passed. This spares a large healthy run the search for the rank that is behind."""
+    idle_s = max((worker.idle_s for worker in _kinds(look.observation)), default=0.0)
+    return look.history.open_stall is None and idle_s <= _shortest_limit_s(look.config.monitor)
 
 
 def _judge_stall(look: Look, found: Standstill, limit: Limit) -> Verdict | None:

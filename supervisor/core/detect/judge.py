@@ -36,7 +36,7 @@ from supervisor.core.detect.timeouts import limit_for
 from supervisor.core.messages.labels import _cause_label, label
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model._capabilities import Capability, can
-from supervisor.core.model.context import Look, is_training, some
+from supervisor.core.model.context import Look, _kinds, _rank_count, _worker_count, is_training, some
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.signals import has_signal, witnesses
 from supervisor.core.model.verdict import Verdict
@@ -206,21 +206,27 @@ def _waiting_in_queue(look: Look) -> Verdict | None:
 def _starting(look: Look) -> Verdict | None:
     """Until every worker has finished its first step of this generation."""
     observation = look.observation
-    workers = observation.workers
-    watched = witnesses(worker for _, worker in workers)
+    kinds = _kinds(observation)
+    watched = witnesses(kinds)
     exact = can(observation, look.config, Capability.FULL_PROGRESS)
     signals = exact or any(map(has_signal, watched))
-    all_there = look.launched or 0 < look.expected <= len(workers)
-    done = sum(map(look.first_step_done, watched))
-    begun = done == len(workers) if exact else is_training(observation, look.history)
+    all_there = look.launched or 0 < look.expected <= _worker_count(observation)
+    begun = (
+        sum(map(look.first_step_done, watched)) == len(kinds)
+        if exact
+        else is_training(observation, look.history)
+    )
     if all_there and begun:
         return None if signals else _running(look)
+    workers = observation.workers
+    watched = witnesses(worker for _, worker in workers)
     if not workers:
         there = len(look.beating)
         reason = Message(
             "detect.agents_up", count=there, total=look.config.job.nodes + look.config.job.spare_nodes
         )
     elif signals and look.step_known:
+        done = sum(map(look.first_step_done, watched))
         reason = Message("detect.first_step", count=done, total=max(look.expected, len(watched)))
     else:
         reason = Message("signals.starting", running=_who_runs(look))
@@ -233,13 +239,13 @@ def _starting(look: Look) -> Verdict | None:
 
 
 def _who_runs(look: Look) -> str:
-    count = sum(not worker.stand_in for _, worker in look.observation.workers)
+    count = _rank_count(look.observation)
     return Message("signals.ranks_run", count=count) if count else Message("signals.command_runs")
 
 
 def _running(look: Look) -> Verdict:
     """A custom script without a progress signal: it has none, or its training is over and it goes on."""
-    step, count = look.observation.step, sum(not worker.stand_in for _, worker in look.observation.workers)
+    step, count = look.observation.step, _rank_count(look.observation)
     counted = look.generation is not None and look.generation.resume_step is not None
     if look.step_known or (counted and not count):
         reason = Message("signals.after_training", running=_who_runs(look))
@@ -260,7 +266,7 @@ def _healthy(look: Look) -> Verdict:
         return Verdict(kind=VerdictKind.UNKNOWN, reason=reason, step=step, detected_s=silent_s)
     target = look.history.target_steps
     code = "detect.training_to_target" if target else "detect.training"
-    count = sum(not worker.stand_in for _, worker in look.observation.workers)
+    count = _rank_count(look.observation)
     reason = Message(code, count=count, step=step, target=target)
     if not look.step_known:
         reason = Message("signals.active", count=max(1, count))

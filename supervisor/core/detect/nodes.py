@@ -10,7 +10,7 @@ from supervisor.core.detect.interruptions import why_saved
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model._capabilities import Capability, can
-from supervisor.core.model.context import Look, progress, some
+from supervisor.core.model.context import Look, _kinds, progress, some
 from supervisor.core.model.observation import NodeSeen
 from supervisor.core.model.signals import _steps_are_timed, common_step
 from supervisor.core.model.verdict import Verdict
@@ -92,7 +92,15 @@ def judge_taken(look: Look) -> Verdict | None:
     job = look.observation.job
     if job.state is not JobState.RUNNING or not job.nodes:
         return None
-    names = tuple(node for node in look.members if node not in job.nodes)
+    if not look.members and max(len(job.nodes), len(look.beating)) < look.config.job.nodes:
+        reason = Message(
+            "detect.too_few_nodes", job=job.job_id, count=len(job.nodes), total=look.config.job.nodes
+        )
+        return Verdict(
+            kind=VerdictKind.NODE_LOST, reason=reason, cause=Cause.NODE_FAILURE, detected_s=job.age_s
+        )
+    allocated = set(job.nodes)
+    names = tuple(node for node in look.members if node not in allocated)
     if not names:
         return None
     taken = [seen for seen in look.member_nodes if seen.node in names]
@@ -152,7 +160,7 @@ def judge_problems(look: Look) -> Verdict | None:
 def judge_gave_up(look: Look) -> Verdict | None:
     """CRASHED before any worker ran: agents left with a failure, and too few are there to start."""
     observation = look.observation
-    if look.ending or observation.workers or (look.launched and observation.exits):
+    if look.ending or _kinds(observation) or (look.launched and observation.exits):
         return None
     left = [(seen, beat) for seen, beat in observation.agents if beat.done_code not in _NO_FAULT]
     needed = [pair for pair in left if pair[0].node in look.member_set] if look.members else left
@@ -183,7 +191,7 @@ def judge_saved_early(look: Look) -> Verdict | None:
     observation = look.observation
     ours = [beat for _, beat in observation.agents]
     if (
-        observation.workers
+        _kinds(observation)
         or (look.launched and observation.exits)
         or not ours
         or any(beat.done_code != ExitCode.SAVED for beat in ours)
@@ -218,7 +226,11 @@ def judge_start(look: Look) -> Verdict | None:
         look.launched and _steps_are_timed(worker for _, worker in look.live_workers)
     ):
         return None
-    with_workers = {seen.node for seen, _ in observation.workers}
+    with_workers = {
+        seen.node
+        for seen, beat in observation.agents
+        if beat.workers and beat.generation == observation.generation
+    }
     if look.launched:  # a script need not use every node, and its ranks may have finished
         with_workers |= {
             seen.node

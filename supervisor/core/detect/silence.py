@@ -7,7 +7,7 @@ from contract.states import Cause, Phase, VerdictKind
 from supervisor.core.detect.stall import _inactive_s
 from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model._training import training_of
-from supervisor.core.model.context import Look, output_idle_s
+from supervisor.core.model.context import Look, _kinds, output_idle_s
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.signals import has_signal
 from supervisor.core.model.verdict import Verdict
@@ -16,12 +16,12 @@ from supervisor.core.model.verdict import Verdict
 def judge_quiet(look: Look) -> Verdict | None:
     """SILENT: neither output nor a checkpoint within `monitor.silence_s`."""
     observation, limit = look.observation, look.config.monitor.silence_s
-    if can(look.observation, look.config, Capability.FULL_PROGRESS) or look.ending or not look.live_workers:
+    if can(look.observation, look.config, Capability.FULL_PROGRESS) or look.ending:
         return None
     if lingering := _lingering(look):
         return lingering
     quiet_s = _quiet_s(observation)
-    if quiet_s is None:
+    if quiet_s is None or not look.live_workers:
         return None
     if look.history.newest_checkpoint is not None:
         quiet_s = min(quiet_s, look.now - look.history.checkpoint_at)
@@ -38,8 +38,8 @@ def judge_quiet(look: Look) -> Verdict | None:
 
 def _is_exiting(look: Look) -> bool:
     """Whether the program's training is over while it still runs."""
-    training, live = training_of(look.observation), [worker for _, worker in look.live_workers]
-    if training is None or not live:
+    training = training_of(look.observation)
+    if training is None or not (live := [worker for _, worker in look.live_workers]):
         return False
     ended = training.finished and not any(has_signal(item) and item.phase is not Phase.EXIT for item in live)
     return ended or all(worker.phase is Phase.EXIT for worker in live)
@@ -79,6 +79,6 @@ def silence_over(history: History, observation: Observation, config: RunConfig, 
 
 def _quiet_s(observation: Observation) -> float | None:
     """Seconds since output on any node. None if a worker has a progress signal, or no agent measures it."""
-    if any(has_signal(worker) for _, worker in observation.workers):
+    if any(map(has_signal, _kinds(observation))):
         return None
     return output_idle_s(observation)

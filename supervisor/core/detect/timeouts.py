@@ -105,6 +105,12 @@ def patient_limit(worker: WorkerBeat, monitor: Monitor, *, first_step_done: bool
     return replace(limit, ceiling_s=limit.seconds * _WORK_FACTOR)
 
 
+def _shortest_limit_s(monitor: Monitor) -> float:
+    """No limit of a stall or a hang is shorter, whatever was learned."""
+    ceilings = (getattr(monitor, name) for name in _CEILINGS)
+    return min(monitor.hang_floor_s, monitor.grace_s or monitor.hang_floor_s, *ceilings)
+
+
 def knows_phase(worker: WorkerBeat) -> bool:
     """Whether inferred progress tells what the worker does. After its training a program may do anything."""
     return worker.source is Source.FRAMEWORK and worker.phase not in {Phase.UNKNOWN, Phase.EXIT}

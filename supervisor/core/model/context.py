@@ -145,14 +145,14 @@ class Look:
         """Whether the program reports its progress itself. A custom script may never do so."""
         return self._full_progress or any(
             worker.source is Source.PROGRAM and worker.phase is not Phase.UNKNOWN
-            for _, worker in self.observation.workers
+            for worker in _kinds(self.observation)
         )
 
     @cached_property
     def step_known(self) -> bool:
         """False for a custom script whose workers do not count steps."""
-        workers = self.observation.workers
-        return self._full_progress or not workers or any(knows_step(item) for _, item in workers)
+        kinds = _kinds(self.observation)
+        return self._full_progress or not kinds or any(map(knows_step, kinds))
 
     @property
     def reached(self) -> str:
@@ -167,9 +167,9 @@ class Look:
         """Workers that run, of nodes that are members (or of all, before the members are known)."""
         members = self.member_set
         return tuple(
-            (seen, worker)
-            for seen, worker in self.observation.workers
-            if worker.exit_code is None and (not members or seen.node in members)
+            pair
+            for pair in self.observation.workers
+            if pair[1].exit_code is None and (not members or pair[0].node in members)
         )
 
     def first_step_done(self, worker: WorkerBeat) -> bool:
@@ -210,6 +210,24 @@ def with_recorded_resume(observation: Observation, history: History, config: Run
     return observation
 
 
+def _kinds(observation: Observation) -> list[WorkerBeat]:
+    """This generation's workers without repetitions, so that a healthy run's rules need not visit every rank."""
+    return observation._kinds  # noqa: SLF001
+
+
+def _worker_count(observation: Observation) -> int:
+    return sum(
+        len(beat.workers) for _, beat in observation.agents if beat.generation == observation.generation
+    )
+
+
+def _rank_count(observation: Observation) -> int:
+    """Workers other than the command that starts the ranks."""
+    if any(worker.stand_in for worker in _kinds(observation)):
+        return sum(not worker.stand_in for _, worker in observation.workers)
+    return _worker_count(observation)
+
+
 def launched(observation: Observation) -> bool:
     """Whether an agent says that a launcher or script starts this generation's ranks."""
     return any(beat.launched for _, beat in observation.agents if beat.generation == observation.generation)
@@ -218,7 +236,7 @@ def launched(observation: Observation) -> bool:
 def launched_ranks(observation: Observation) -> int:
     """The world size as the ranks report it, and at least the number of ranks that are seen."""
     told = (beat.world_size for _, beat in observation.agents if beat.generation == observation.generation)
-    return max(sum(not worker.stand_in for _, worker in observation.workers), max(told, default=0))
+    return max(_rank_count(observation), max(told, default=0))
 
 
 def output_idle_s(observation: Observation) -> float | None:
@@ -229,11 +247,11 @@ def output_idle_s(observation: Observation) -> float | None:
 
 def is_training(observation: Observation, history: History) -> bool:
     """Whether this generation is past its start: it has done a step, or shows the best sign of that which it can."""
-    workers = [worker for _, worker in observation.workers]
-    watched = witnesses(workers)
+    watched = witnesses(_kinds(observation))
     if not watched or any(is_frozen(worker, worker.idle_s) for worker in watched):
         return False
-    reporting = {seen.node for seen, _ in observation.workers}
+    ours = (pair for pair in observation.agents if pair[1].generation == observation.generation)
+    reporting = {seen.node for seen, beat in ours if beat.workers}
     if not launched(observation) and not set(observation.members) <= reporting:
         return False
     sources = set(map(signal_of, watched))

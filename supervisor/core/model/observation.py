@@ -6,6 +6,7 @@ Everything that can fail to be measured can say so: None or UNKNOWN is "not meas
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import chain
 
 from ciuic_hook._programs import Found
 from contract.copies.report import Report
@@ -18,7 +19,7 @@ from contract.protocol.requests import Request
 from contract.snapshots.report import SnapshotReport, snapshot_report
 from contract.states import JobState
 from supervisor.core.model.metrics_window import CurveLook
-from supervisor.core.model.signals import common_step
+from supervisor.core.model.signals import _distinct, common_step
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -227,7 +228,12 @@ class Observation:
         """Node → its last report, for the agents that have a snapshot server."""
         return {seen.node: report for seen, beat in self.agents if (report := snapshot_report(beat))}
 
-    @property
+    @cached_property
     def step(self) -> int:
         """Steps that every worker has completed; -1 before all of them report."""
-        return common_step(worker for _, worker in self.workers)
+        return common_step(self._kinds)
+
+    @cached_property
+    def _kinds(self) -> list[WorkerBeat]:
+        ours = (beat for _, beat in self.agents if beat.generation == self.generation)
+        return _distinct(chain.from_iterable(beat.workers for beat in ours))

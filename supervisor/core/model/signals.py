@@ -1,25 +1,27 @@
 """What a worker's heartbeat can be trusted to say, by the source of its progress."""
 
 from collections.abc import Iterable
+from operator import attrgetter
 
 from contract.protocol.heartbeat import WorkerBeat
 from contract.states import Phase, Source
 
 _COUNTS_STEPS = frozenset({Source.PROGRAM, Source.FRAMEWORK})
 STOPPED = frozenset({"T", "t"})
+_KIND = attrgetter("source", "phase", "step", "stand_in", "exit_code", "save_error")
 _UNWATCHED_S = 20.0
 _SIGNAL_LAG_S = 2.0  # progress from before a stop may be seen this much later
 
 
 def signal_of(worker: WorkerBeat) -> Source:
     """The worker's source of progress; PROCESS for a program that has not reported any."""
-    unreported = worker.source is Source.PROGRAM and worker.phase is Phase.UNKNOWN and worker.step <= 0
+    unreported = worker.step <= 0 and worker.source is Source.PROGRAM and worker.phase is Phase.UNKNOWN
     return Source.PROCESS if unreported else worker.source
 
 
 def knows_step(worker: WorkerBeat) -> bool:
     """Whether the worker's step may be shown and compared."""
-    return signal_of(worker) in _COUNTS_STEPS or worker.step > 0
+    return worker.step > 0 or signal_of(worker) in _COUNTS_STEPS
 
 
 def common_step(workers: Iterable[WorkerBeat]) -> int:
@@ -40,8 +42,9 @@ def is_frozen(worker: WorkerBeat, idle_s: float) -> bool:
 
     A rank is needed by the others. A launcher, a client of srun or a child process may not be.
     """
-    needed = not (worker.stand_in or worker.stopped_process)
-    return is_stopped(worker) and (needed or idle_s + _SIGNAL_LAG_S >= (worker.stopped_s or 0.0))
+    return is_stopped(worker) and (
+        not (worker.stand_in or worker.stopped_process) or idle_s + _SIGNAL_LAG_S >= (worker.stopped_s or 0.0)
+    )
 
 
 def has_signal(worker: WorkerBeat) -> bool:
@@ -85,3 +88,21 @@ def _is_unwatched(worker: WorkerBeat) -> bool:
 def _steps_are_timed(workers: Iterable[WorkerBeat]) -> bool:
     """Whether some worker has done several steps in this generation."""
     return any(item.spent for item in workers)
+
+
+def _distinct(workers: Iterable[WorkerBeat]) -> list[WorkerBeat]:
+    """One worker of each kind, for asking whether any or all of them meet a condition of this module.
+
+    Workers of a kind agree in all that those conditions read, and the one that is kept has been idle longest.
+    Stopped workers are all kept. A healthy run has a few kinds, whatever its size.
+    """
+    kinds: dict[object, WorkerBeat] = {}
+    for item in workers:
+        kind = (
+            id(item)
+            if item.os_state in STOPPED
+            else (_KIND(item), item.idle_s > _UNWATCHED_S, not item.spent)
+        )
+        if kinds.setdefault(kind, item).idle_s < item.idle_s:
+            kinds[kind] = item
+    return list(kinds.values())

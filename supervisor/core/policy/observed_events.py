@@ -18,7 +18,7 @@ from contract.protocol.heartbeat import UNFIT
 from contract.states import Cause, ControlPhase, VerdictKind
 from supervisor.core.detect.causes import cause_in
 from supervisor.core.detect.gpus import faults_of
-from supervisor.core.model.context import is_training
+from supervisor.core.model.context import _kinds, is_training
 from supervisor.core.model.goodput import resumed_by_user
 from supervisor.core.model.observation import CheckpointLook, Observation
 from supervisor.core.model.snapshots import distrust
@@ -66,7 +66,7 @@ def recovered(history: History, observation: Observation, now: float) -> Recover
 
 def _has_taken_over(history: History, observation: Observation) -> bool:
     """Whether the new generation's restart has gone well."""
-    alive = all(worker.exit_code is None for _, worker in observation.workers)
+    alive = all(worker.exit_code is None for worker in _kinds(observation))
     return is_training(observation, history) and (alive or observation.resume_step is not None)
 
 
@@ -220,10 +220,12 @@ def _saved_between(history: History, observation: Observation) -> tuple[int, ...
 
 def _save_failed(history: History, observation: Observation) -> tuple[Body, ...]:
     """What rank 0 says of its newest save. The words name the checkpoint, so that one failure is told once."""
-    said = next((worker for _, worker in observation.workers if worker.save_error), None)
+    if not any(worker.save_error for worker in _kinds(observation)):
+        return ()
+    said = next(worker for _, worker in observation.workers if worker.save_error)
     known = history.save_failure
     at = (observation.attempt, observation.generation)
-    if said is None or at != history.at or (known is not None and known.reason == said.save_error):
+    if at != history.at or (known is not None and known.reason == said.save_error):
         return ()
     cause = cause_in(said.save_error)
     return (SaveFailed(attempt=at[0], generation=at[1], step=said.step, cause=cause, reason=said.save_error),)

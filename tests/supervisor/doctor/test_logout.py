@@ -118,3 +118,13 @@ def test_preflight_reports_remove_ipc_and_keeps_the_node(tmp_path, monkeypatch):
     found = judge(preflight_child.look(tmp_path, "n1", 0, "-"))
     assert Message("preflight.remove_ipc") in found.notes
     assert Message("preflight.remove_ipc") not in found.problems
+
+
+@pytest.mark.parametrize(("device", "private"), [("0:24", False), ("0:61", True)])
+def test_a_jobs_own_shared_memory_is_out_of_loginds_reach(tmp_path, device, private):
+    for pid, mounted in (("1", "0:24"), ("self", device)):
+        (tmp_path / pid).mkdir()
+        lines = ["22 1 8:1 / / rw - ext4 /dev/sda1 rw", f"25 22 {mounted} / /dev/shm rw - tmpfs tmpfs rw"]
+        (tmp_path / pid / "mountinfo").write_text("\n".join(lines))
+    assert _logind.shm_is_private(tmp_path) is private
+    assert not _logind.shm_is_private(tmp_path / "hidden")

@@ -174,3 +174,15 @@ def test_our_own_pause_is_no_lag(tmp_path) -> None:
 
 def test_a_local_file_system_is_told_from_a_network_one() -> None:
     assert not is_network(Path("/proc"))
+
+
+@pytest.mark.parametrize(("period_s", "lag_s"), [(1, 0.0), (30, 60.0)])
+def test_a_network_file_system_is_granted_a_minute_only_until_it_shows_beats_promptly(
+    tmp_path, monkeypatch, period_s, lag_s
+) -> None:
+    monkeypatch.setattr("supervisor.adapters.lag.is_network", lambda _: True)
+    lag = BeatLag(tmp_path)
+    assert lag.seconds(1.0, 0.0) == 60.0
+    for second in range(0, 40, period_s):
+        lag.moved("n0", float(second))
+    assert lag.seconds(1.0, 40.0) == lag_s

@@ -12,7 +12,7 @@ from contract.journaling.replay import fold
 from contract.messages import Message
 from contract.protocol.control import Claim, Control, Go, claim_attempt, create_go, write_control
 from contract.protocol.exits import WorkerExit, write_exits
-from contract.protocol.heartbeat import Beat, BeatFile, WorkerBeat
+from contract.protocol.heartbeat import Beat, BeatFile, WorkerBeat, encode
 from contract.protocol.requests import Request, RequestKind, write_request
 from contract.states import AgentPhase, Cause, ControlPhase, JobState, Phase
 from supervisor.adapters.readers.custom_script import ForeignProgram
@@ -20,9 +20,11 @@ from supervisor.adapters.readers.rundir import Observer
 from supervisor.core.detect.judge import judge
 from supervisor.core.messages.events import DESCRIPTIONS
 from supervisor.core.model.observation import JobLook
+from supervisor.core.policy.nodes.node_exclusion import suspects
 from supervisor.core.policy.observed_events import news
 from tests.supervisor.conftest import bare_run, config_of
 from tests.supervisor.core import make
+from tests.supervisor.core.world import small_config
 
 CONFIG = config_of(supervisor={"tick_s": 1.0})
 
@@ -315,3 +317,28 @@ def test_the_first_step_seen_of_a_custom_script_is_not_called_a_resume(run, beat
     [begun] = news(fold(make.events(*make.BEGUN[:4])), found)
     assert DESCRIPTIONS[type(begun)](begun) == Message(sentence, attempt=1, generation=1, step=step)
     assert found.resume_exact, "repeated steps are still counted from it"
+
+
+@pytest.mark.parametrize(
+    ("task", "line", "cause"),
+    [
+        (0, "srun: error: n1: task 1: Out Of Memory", Cause.HOST_OOM),
+        (1, "slurmstepd: error: Detected 1 oom_kill event in StepId=4.1.", Cause.HOST_OOM),
+        (0, "srun: error: n0: task 0: Out Of Memory", Cause.NODE_FAILURE),
+        (1, "step 12", Cause.NODE_FAILURE),
+    ],
+)
+def test_slurms_output_is_read_before_a_silent_node_is_blamed(run, task, line, cause) -> None:
+    config, place, observer = small_config(), run.attempt(1), Observer(run)
+    for folder in (place.beats, place.submission):
+        folder.mkdir(parents=True, exist_ok=True)
+    create_go(run, Go(attempt=1, generation=1, members=("n0", "n1"), master="n0", port=1))
+    (place.submission / f"4_{task}_log.out").write_text(f"{line}\n")
+    for second in range(20):
+        for number, sequence in enumerate((second, min(second, 3))):
+            place.beat(f"n{number}").write_bytes(encode(_beat(sequence, node=f"n{number}", task=number)))
+        observation = observer.look(config, _job, float(second))
+    verdict = judge(observation, make.history(), config, make.NOW)
+    assert (verdict.cause, verdict.nodes) == (cause, ("n1",))
+    past = make.history(make.failure(verdict=verdict.kind, cause=cause, signature=""))
+    assert ("n1" in suspects(past, config, past.failures[-1].at)) is (cause is Cause.NODE_FAILURE)

@@ -5,16 +5,18 @@ from dataclasses import replace
 import pytest
 
 from contract.journaling import events as ev
+from contract.journaling.replay import fold
 from contract.states import AgentPhase, Cause, JobState, RunState, VerdictKind
 from supervisor.core.detect.judge import judge
 from supervisor.core.detect.slurm_output import explain_job, slurms_own
 from supervisor.core.messages.failures import sentence
 from supervisor.core.model import actions as do
 from supervisor.core.model.observation import JobLook
+from supervisor.core.model.serialization import judgement
 from supervisor.core.policy.decide import decide
 from supervisor.core.policy.nodes.placement import affordable
 from tests.codes import has
-from tests.supervisor.core.make import NOW, bare, control, failure, history, node, seen
+from tests.supervisor.core.make import BEGUN, NOW, bare, control, events, failure, history, node, seen
 from tests.supervisor.core.world import small_config
 
 RUNNING = JobLook(state=JobState.RUNNING, job_id="77", nodes=("n0", "n1", "n2"))
@@ -36,6 +38,18 @@ def test_a_node_that_slurm_took_out_of_the_job_is_lost_though_it_beats() -> None
     found = verdict_of(job=replace(RUNNING, nodes=("n0", "n2")))
     assert (found.kind, found.nodes, found.suspects) == (VerdictKind.NODE_LOST, ("n1",), (1,))
     assert has(found.reason, "detect.node_removed", job="77")
+
+
+def test_a_job_that_loses_a_node_before_its_agents_meet_is_replaced_at_once() -> None:
+    past, config = fold(events(*BEGUN[:3])), small_config()
+    early = {"members": (), "nodes": (bare(0, phase=AgentPhase.READY),), "watched_s": 5.0, "running_s": 5.0}
+    assert verdict_of(past, **early, job=replace(RUNNING, nodes=("n0", "n1"))).kind is VerdictKind.STARTING
+    observation = seen(**early, job=replace(RUNNING, nodes=("n0",)))
+    found = judge(observation, past, config, NOW)
+    assert found.cause is Cause.NODE_FAILURE
+    assert has(found.reason, "detect.too_few_nodes", count=1, total=2)
+    past = fold(events(*BEGUN[:3], judgement(observation, found)))
+    assert any(isinstance(item, do.Cancel) for item in decide(past, observation, found, config, NOW))
 
 
 def test_nothing_new_starts_where_slurm_has_taken_the_node_out() -> None:
