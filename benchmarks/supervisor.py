@@ -52,6 +52,8 @@ ROWS = {
     "50 runs, one node × 8 ranks each": (50, 1, 0),
     "200 runs, one node × 8 ranks each": (200, 1, 0),
 }
+LARGEST = "one run, 2,048 nodes × 8 ranks"
+RELEASE = "04f725d"
 LOG_MB = 32
 NOTE = (
     "Run directories on a local disk, all runs healthy; medians. Ticks are spaced out when they would take more than"
@@ -274,6 +276,32 @@ def rows(ticks: int, only: str) -> Iterator[tuple[str, dict[str, float]]]:
             yield name, json.loads(done.stdout)
 
 
+def against_release(ticks: int) -> str:
+    """The largest run, by turns with that of an earlier release, which its own copy of this file measures."""
+    checkout, seconds = Path(__file__).resolve().parents[1], {}
+    with tempfile.TemporaryDirectory() as folder:
+        archive = subprocess.run(["git", "archive", RELEASE], cwd=checkout, capture_output=True, check=True)
+        subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+        for tree in (checkout, Path(folder)) * 3:
+            command = [
+                sys.executable,
+                "-P",
+                tree / "benchmarks/supervisor.py",
+                f"--ticks={ticks}",
+                "--row",
+                LARGEST,
+            ]
+            done = subprocess.run(
+                command, env={**os.environ, "PYTHONPATH": str(tree)}, capture_output=True, check=True
+            )
+            seconds.setdefault(tree, []).append(json.loads(done.stdout)["tick"])
+    ours, theirs = map(statistics.median, seconds.values())
+    return (
+        f"Three alternating runs of 2,048 nodes × 8 ranks: a tick takes {ours:.3f} s, which is {ours / theirs:.2f} of"
+        f" the {theirs:.3f} s of commit {RELEASE}."
+    )
+
+
 def table(found: list[tuple[str, dict[str, float]]], speed: dict[str, float], ticks: int) -> str:
     lines = [
         f"`python -P benchmarks/supervisor.py --ticks {ticks}` on {os.cpu_count()} cores ({platform.machine()}). {NOTE}",
@@ -314,6 +342,8 @@ def main() -> None:
     found = list(rows(options.ticks, options.only))
     speed = {} if options.only else scanning(LOG_MB)
     text = table(found, speed, options.ticks)
+    if options.only in LARGEST:
+        text += f"\n\n{against_release(options.ticks)}"
     print(text)
     if not options.no_write and not options.only:
         put("supervisor", text)

@@ -37,6 +37,8 @@ from slurm.agent.checkpoints.pointers import repoint
 from slurm.agent.checkpoints.scanner import Candidate, Scanner, is_complete
 
 _LATE_WRITE_NS = 2 * 10**9  # ranks on other nodes end a moment after the first node's
+_SAVING_S = 5.0
+_IN_PLACE = "in_place"  # in a save's source: the program has written a name twice, so links protect nothing
 
 
 class Guardian:
@@ -62,6 +64,7 @@ class Guardian:
             self._scanner = Scanner(pattern)
         self._tried = ""  # the newest save whose protection was tried
         self._failing = False
+        self.saving = False  # the last scan found a match that has just changed and is not complete
         self._restart: Entry | None = None  # the save that this generation was given
         self._trust = Trust()
         self._finite: Entry | None = None  # the newest protected match that is known to be finite
@@ -136,9 +139,10 @@ class Guardian:
 
     def watch(self, *, ended: bool = False) -> None:
         """Record and protect what is new."""
-        self._discover()
-        self._scan(ended=ended)
-        save = newest(self._ledger.read(), Kind.SAVED)
+        with self._ledger._listed_once():  # noqa: SLF001
+            self._discover()
+            self._scan(ended=ended)
+            save = newest(self._ledger.read(), Kind.SAVED)
         if save is not None and save.training != PATTERN and not save.kept and not ended:
             self._protect(save, link=save.reason == FLUSHED)  # otherwise the hook could not link it
 
@@ -220,6 +224,7 @@ class Guardian:
         return found is not None and bool(starts) and found[1] >= min(starts)  # the pattern was set later
 
     def _scan(self, *, ended: bool) -> None:
+        self.saving = False
         if self._scanner is None:
             return
         entries, now = self._ledger.read(), time.monotonic()
@@ -234,6 +239,8 @@ class Guardian:
                     self._ledger.add(replace(self._save_of(candidate), kind=Kind.INHERITED))
             elif is_complete(candidate, of_kind(entries, Kind.SAVED), now - candidate.since, ended=ended):
                 complete.append(candidate)
+            else:
+                self.saving |= now - candidate.since < _SAVING_S
         for candidate in complete:
             candidate.settled = True
             if not self._record(candidate, entries, protect=candidate is complete[-1], copy=not ended):
@@ -254,8 +261,11 @@ class Guardian:
                 self._add(Kind.BEHIND, path=previous.path, step=previous.step, kept=kept)
                 return False
             changed = any(save.files.get(name, value) != value for name, value in previous.files.items())
-            reused = not first and (lower or (save.path == previous.path and changed))
-            save = replace(save, rewritten=previous.rewritten or reused)
+            again = not first and save.path == previous.path and changed
+            # One repetition says little of the number: a step is saved twice, or an NFS server sets the time anew.
+            reused = (lower and not first) or (again and len(saves) > 1 and saves[-2].path == save.path)
+            source = {_IN_PLACE: True} if again else previous.source
+            save = replace(save, rewritten=previous.rewritten or reused, source=source)
         link = _may_link(save, saves)
         if protect and (link or copy) and self._protect(save, link=link, release=False) is None:
             return True  # overwritten meanwhile; the next scan finds its successor
@@ -438,7 +448,7 @@ class Guardian:
 
 def _has_own_name(save: Entry) -> bool:
     """Whether the program's next save will go to other files."""
-    return save.step is not None and not save.rewritten
+    return save.step is not None and not save.rewritten and _IN_PLACE not in save.source
 
 
 def _may_link(save: Entry, saves: list[Entry]) -> bool:

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import shutil
+from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
 
@@ -22,17 +23,31 @@ class Ledger:
     def __init__(self, run: RunDir) -> None:
         self._directory = run.saves
         self._reader = EntryReader(str(run.saves), _nfs.open_shared)
+        self._listed: list[Entry] | None = None
 
     def read(self) -> list[Entry]:
+        if self._listed is not None:
+            return list(self._listed)
         return self._reader.read() if _nfs.exists(self._directory) else []
 
+    @contextlib.contextmanager
+    def _listed_once(self) -> Iterator[None]:
+        """Until the first change through this object, reading costs no further request."""
+        self._listed = self.read()
+        try:
+            yield
+        finally:
+            self._listed = None
+
     def add(self, entry: Entry) -> None:
+        self._listed = None
         self._directory.mkdir(exist_ok=True)
         files.replace_file(self._path(entry), json.dumps(asdict(entry)).encode())
         for item in entries.outdated(self.read()) if entry.kind in {Kind.SAVING, Kind.SAVED} else ():
             self._remove(item)
 
     def _remove(self, entry: Entry) -> None:
+        self._listed = None
         self._path(entry).unlink(missing_ok=True)
 
     def _path(self, entry: Entry) -> Path:
@@ -80,10 +95,10 @@ class Mailbox:
                 entries.write_entry(self._directory, entry)
                 self._exchanged.add(entry.name)
 
-    def empty(self) -> None:
-        """Pass what the hook has reported to the run directory."""
+    def empty(self) -> bool:
+        """Pass what the hook has reported to the run directory. True if there was anything."""
         if entries.entry_names(self._directory) <= self._exchanged:
-            return
+            return False
         found = self._reader.read()
         for entry in found:
             if entry.name not in self._exchanged:
@@ -93,6 +108,7 @@ class Mailbox:
         for entry in entries.outdated(found):
             Path(entries.entry_path(self._directory, entry.name)).unlink(missing_ok=True)
         self._exchanged &= {entry.name for entry in found}
+        return True
 
     def remove(self) -> None:
         shutil.rmtree(self._directory, ignore_errors=True)

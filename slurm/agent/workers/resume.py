@@ -26,6 +26,7 @@ VARIABLE = "CIUIC_CHECKPOINT"
 _SCAN_S = 0.2
 _SCAN_SHARE = 0.02  # of a core, for a pattern that walks many folders
 _SLOWEST_SCAN_S = 2.0
+_IDLE_SCAN_S = 3.0  # on a cluster, where each scan is a request to the file server
 _FILL_S = 2.0
 _PEERS_S = 60.0  # a node that needs longer to end its ranks will not take part anyway
 _END_S = 20.0
@@ -96,7 +97,8 @@ class CheckpointKeeper:
             return
         self._generation = generation
         try:
-            self._mailbox.empty()
+            if self._mailbox.empty():
+                self._wake.set()
             self._advance(self._mailbox, now, running=running)
         except (OSError, ValueError) as error:  # tried again next turn
             self._report(error)
@@ -187,6 +189,7 @@ class CheckpointKeeper:
             except (OSError, ValueError) as error:
                 self._report(error)
             pause = min(max(_SCAN_S, (time.thread_time() - began) / _SCAN_SHARE), _SLOWEST_SCAN_S)
+            pause = pause if self._me.local or guardian.saving else _IDLE_SCAN_S
         try:
             if leads and self._prepared == self._generation:
                 guardian.leave()

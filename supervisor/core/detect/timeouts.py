@@ -107,7 +107,7 @@ def patient_limit(worker: WorkerBeat, monitor: Monitor, *, first_step_done: bool
 
 def _shortest_limit_s(monitor: Monitor) -> float:
     """No limit of a stall or a hang is shorter, whatever was learned."""
-    ceilings = (getattr(monitor, name) for name in _CEILINGS)
+    ceilings: list[float] = [getattr(monitor, name) for name in _CEILINGS]
     return min(monitor.hang_floor_s, monitor.grace_s or monitor.hang_floor_s, *ceilings)
 
 
