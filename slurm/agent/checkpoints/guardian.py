@@ -34,11 +34,11 @@ from slurm.agent.checkpoints._recall import Recall
 from slurm.agent.checkpoints._trust import Finiteness, Trust
 from slurm.agent.checkpoints.ledger import Ledger
 from slurm.agent.checkpoints.pointers import repoint
-from slurm.agent.checkpoints.scanner import Candidate, Scanner, is_complete
+from slurm.agent.checkpoints.scanner import Candidate, Scanner, _digest, is_complete
 
 _LATE_WRITE_NS = 2 * 10**9  # ranks on other nodes end a moment after the first node's
 _SAVING_S = 5.0
-_IN_PLACE = "in_place"  # in a save's source: the program has written a name twice, so links protect nothing
+_DIGESTS = "digests"  # in a save's source: of this checkpoint and the earlier ones that exist, by path
 
 
 class Guardian:
@@ -201,6 +201,7 @@ class Guardian:
                 found
                 and found != ended.files.get(str(match.path))
                 and found[1] > ended.serial + _LATE_WRITE_NS
+                and not _same_content(match, newest(entries, Kind.SAVED))
             ):
                 return str(match.checkpoint)
         return ""
@@ -241,6 +242,7 @@ class Guardian:
                 complete.append(candidate)
             else:
                 self.saving |= now - candidate.since < _SAVING_S
+        complete.sort(key=lambda item: not _same_content(item.match, previous))
         for candidate in complete:
             candidate.settled = True
             if not self._record(candidate, entries, protect=candidate is complete[-1], copy=not ended):
@@ -261,11 +263,12 @@ class Guardian:
                 self._add(Kind.BEHIND, path=previous.path, step=previous.step, kept=kept)
                 return False
             changed = any(save.files.get(name, value) != value for name, value in previous.files.items())
-            again = not first and save.path == previous.path and changed
-            # One repetition says little of the number: a step is saved twice, or an NFS server sets the time anew.
-            reused = (lower and not first) or (again and len(saves) > 1 and saves[-2].path == save.path)
-            source = {_IN_PLACE: True} if again else previous.source
-            save = replace(save, rewritten=previous.rewritten or reused, source=source)
+            again = save.path == previous.path and changed and not _same_content(candidate.match, previous)
+            save = replace(save, rewritten=previous.rewritten or (not first and (lower or again)))
+        if _has_own_name(save):
+            known = saves[-1].source.get(_DIGESTS, {}) if saves else {}
+            digests = {path: value for path, value in known.items() if os.path.lexists(path)}
+            save = replace(save, source={_DIGESTS: digests | {save.path: _digest(candidate.match)}})
         link = _may_link(save, saves)
         if protect and (link or copy) and self._protect(save, link=link, release=False) is None:
             return True  # overwritten meanwhile; the next scan finds its successor
@@ -448,7 +451,7 @@ class Guardian:
 
 def _has_own_name(save: Entry) -> bool:
     """Whether the program's next save will go to other files."""
-    return save.step is not None and not save.rewritten and _IN_PLACE not in save.source
+    return save.step is not None and not save.rewritten
 
 
 def _may_link(save: Entry, saves: list[Entry]) -> bool:
@@ -471,5 +474,17 @@ def _is_old(candidate: Candidate, previous: Entry | None) -> bool:
     if previous is None:
         return False
     written = max((changed for _, changed in previous.files.values()), default=0)
-    same = candidate.files == previous.files and str(candidate.match.checkpoint) == previous.path
-    return same or candidate.order < (written, previous.step or 0)
+    if candidate.order < (written, previous.step or 0):
+        return True
+    if str(candidate.match.checkpoint) == previous.path:  # with new times it is recorded again
+        return candidate.files == previous.files
+    return _same_content(candidate.match, previous)
+
+
+def _same_content(match: Match, newest_save: Entry | None) -> bool:
+    """Whether only its times have changed since it was recorded.
+
+    An NFS 4.2 server gives files the current time when it restarts or loses the node that wrote them.
+    """
+    known = newest_save.source.get(_DIGESTS, {}).get(str(match.checkpoint)) if newest_save else None
+    return bool(known) and known == _digest(match)

@@ -1,6 +1,7 @@
 """Decides which matches of `checkpoint.foreign_glob` are complete checkpoints of this run."""
 
 import contextlib
+import hashlib
 import itertools
 import os
 from collections.abc import Sequence
@@ -10,6 +11,7 @@ from pathlib import Path
 from ciuic_hook.resume.entries import Entry
 from ciuic_hook.resume.formats import is_whole
 from ciuic_hook.resume.protection import stamp, stamps
+from contract._nfs import open_shared
 from contract.checkpoints._marker import MarkedPattern
 from contract.checkpoints.pattern import CheckpointPattern, Match
 
@@ -17,6 +19,7 @@ _LOGS = (".log", ".out", ".err", ".jsonl", ".csv", ".wandb")
 _QUIET_S = 0.5
 _PATIENCE_S = 600.0
 _SHRINKS_TO = 0.9
+_SAMPLED_FILES, _SAMPLES, _SAMPLE = 4, 64, 65_536  # at each end of the sizes; in each file; bytes
 
 
 @dataclass(kw_only=True)
@@ -143,6 +146,21 @@ def _is_repetition(old: Candidate, new: Candidate) -> bool:
     largest = max(old.files, key=lambda name: old.files[name], default="")
     rewritten = old.files.keys() == new.files.keys() and old.files.get(largest) != new.files.get(largest)
     return old.at_rest and not old.settled and not old.writers and similar and rewritten
+
+
+def _digest(match: Match) -> str:
+    """Of the files' names and sizes, and samples of the smallest and largest ones. "" if they cannot be read."""
+    sizes = sorted((size, name) for name, (size, _) in _files(match).items())
+    digest = hashlib.blake2b(repr(sizes).encode(errors="replace"), digest_size=8)
+    try:
+        for size, name in dict.fromkeys(sizes[:_SAMPLED_FILES] + sizes[-_SAMPLED_FILES:]):
+            with open(match.checkpoint.parent / name, "rb", buffering=0, opener=open_shared) as file:
+                last = max(0, size - _SAMPLE)  # where a zip file has the checksums of its records
+                for start in (*range(0, last, max(_SAMPLE, size // _SAMPLES)), last):
+                    digest.update(os.pread(file.fileno(), _SAMPLE, start))
+    except OSError:
+        return ""
+    return digest.hexdigest()
 
 
 def _files(match: Match) -> dict[str, list[int]]:

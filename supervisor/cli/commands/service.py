@@ -49,6 +49,7 @@ def install(  # noqa: PLR0913 - each is an option of the command
     Prints the command that starts a unit, and what a logout would end on this machine.
     """
     from slurm.node._logind import read_logind
+    from supervisor.adapters.lag import is_network
     from supervisor.service._crontab import Crontab, log_of
     from supervisor.service.unit import NAME, Unit, UnitError
 
@@ -69,6 +70,8 @@ def install(  # noqa: PLR0913 - each is an option of the command
     typer.echo(
         text("unit.system_secrets" if unit.has_credentials else "unit.user_secrets", path=unit.secrets)
     )
+    if scrontab and not is_network(script := Crontab(program).script):
+        typer.echo(text("unit.script_not_shared", path=script))
     if not shutil.which("squeue"):
         typer.echo(text("unit.no_slurm"))
     if not program:

@@ -4,13 +4,16 @@ import os
 
 import pytest
 
+from ciuic_hook.resume.entries import Kind, newest
 from contract.layout import RunDir
 from slurm.agent.checkpoints.guardian import Guardian
+from slurm.agent.checkpoints.ledger import Ledger
 from supervisor.adapters.readers.saves import SavesReader
 from tests.slurm.conftest import config_of
 from tests.waiting import wait_for
 
 pytestmark = pytest.mark.quick
+SIZE = 1 << 20  # smaller files are never protected by links
 
 
 class Script:
@@ -18,16 +21,22 @@ class Script:
         self.run, self.out, self.saves = RunDir(path=folder / "run"), folder / "out", 0
         self.run.path.mkdir()
         self.out.mkdir()
-        config = config_of(job={"workdir": str(folder)}, checkpoint={"foreign_glob": "out/step-*.json"})
+        checkpoint = {"foreign_glob": "out/step-*.json", "resume_args": ["{checkpoint}"]}
+        self.config = config = config_of(job={"workdir": str(folder)}, checkpoint=checkpoint)
         self.guardian = Guardian(self.run, (1, 1), config, pytest.fail)
         assert self.guardian.prepare((1, 1))
+        self.run.attempt(1).path.mkdir(parents=True)
+        self.run.attempt(1).go(1).touch()
+
+    def touch(self, step):
+        self.saves += 1
+        os.utime(self.out / f"step-{step}.json", (4e9 + self.saves,) * 2)
 
     def save(self, step):
         """The step that the supervisor reads, once the save is recorded; None if it is unknown."""
-        self.saves += 1
         path, reader = self.out / f"step-{step}.json", SavesReader(self.run)
-        path.write_text(f'{{"save": {self.saves}}}'.ljust(2 << 20))  # small files are never linked
-        os.utime(path, (2e9 + self.saves,) * 2)
+        path.write_text(f'{{"save": {self.saves}}}'.ljust(SIZE))
+        self.touch(step)
 
         def recorded():
             self.guardian.watch()
@@ -41,25 +50,41 @@ class Script:
 
 @pytest.mark.parametrize(
     ("names", "steps"),
-    [
-        ([10, 20, 20, 30], [10, 20, 20, 30]),
-        ([1, 1, 1, 1], [1, 1, None, None]),
-        ([1, 2, 1, 2], [1, 2, None, None]),
-    ],
-    ids=["a step saved twice", "one name", "two slots"],
+    [([10, 20, 30], [10, 20, 30]), ([1, 1, 1], [1, None, None]), ([1, 2, 1, 2], [1, 2, None, None])],
+    ids=["new names", "one name", "two slots"],
 )
 def test_a_names_number_is_the_step_unless_the_program_reuses_it(tmp_path, names, steps):
     script = Script(tmp_path)
     assert [script.save(name) for name in names] == steps
 
 
-def test_after_a_name_was_written_twice_checkpoints_are_protected_by_copies(tmp_path):
+@pytest.mark.parametrize("touched", [(10, 20, 30), (30, 20, 10), (20,), (30,)], ids=str)
+@pytest.mark.parametrize("when", ["training", "node lost", "between jobs"])
+def test_new_times_from_the_file_server_make_no_checkpoint_new(tmp_path, touched, when):
     script = Script(tmp_path)
-    links = []
-    for step in (10, 20, 20, 30):
+    for step in (10, 20, 30):
         script.save(step)
-        links.append((script.out / f"step-{step}.json").stat().st_nlink)
-    assert (links[1], links[3]) == (2, 1)
+    if when == "between jobs":
+        script.guardian.leave()
+    for step in touched:
+        script.touch(step)
+    if when == "training":
+        script.guardian.watch()
+    else:
+        script.guardian = Guardian(script.run, (1, 1), script.config, pytest.fail)
+        assert script.guardian.prepare((2, 1))
+        assert newest(Ledger(script.run).read(), Kind.RESTART).step == 30
+    assert script.save(40) == 40
+
+
+def test_the_last_save_of_a_lost_node_counts_although_the_one_before_it_got_a_later_time(tmp_path):
+    script = Script(tmp_path)
+    script.save(10)
+    (script.out / "step-20.json").write_text("{}".ljust(SIZE))
+    for step in (20, 10):
+        script.touch(step)
+    assert script.guardian.prepare((1, 2))
+    assert newest(Ledger(script.run).read(), Kind.RESTART).step == 20
 
 
 def test_a_scan_without_news_lists_the_records_once(tmp_path, monkeypatch):

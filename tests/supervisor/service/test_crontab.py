@@ -87,7 +87,7 @@ def test_other_entries_stay_and_installing_again_changes_nothing(login, kind, ot
 
 def test_a_disabled_scrontab_entry_is_replaced_with_its_options(login):
     table = login.bin / "scrontab.table"
-    login.service("install", "--scrontab", "--job-options", "-p old")
+    assert "not on a network file" in login.service("install", "--scrontab", "--job-options", "-p old").stdout
     assert "--dependency=singleton --output=/dev/null --mem=1G -p old\n" in table.read_text()
     table.write_bytes(
         b"".join(b"#DISABLED: " + line for line in table.read_bytes().splitlines(True)) + OTHERS
