@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -25,6 +26,10 @@ CONTAINED = ("setpriv", "--pdeathsig", "KILL", "unshare", "--mount", "--pid", "-
 INSTALL = {
     "mmdebstrap": "apt-get install mmdebstrap",
     "micromamba": "it is conda-forge's package micromamba; put the program on PATH",
+    "ip": "apt-get install iproute2",
+    "mkfs.ext4": "apt-get install e2fsprogs",
+    "nsenter": "apt-get install util-linux",
+    "ssh": "apt-get install openssh-client",
     "setpriv": "apt-get install util-linux",
     "unshare": "apt-get install util-linux",
 }
@@ -57,27 +62,21 @@ def _apt_proxies() -> list[str]:
     return subprocess.run(query, capture_output=True, text=True, check=False).stdout.splitlines()
 
 
-class Cache:
-    """The directory with the built parts."""
+Parts = dict[Path, tuple[Callable[[Path, str], None], str]]
+
+
+class Builder(ABC):
+    """A directory with built parts. `make test-hosts` has one too."""
 
     def __init__(self, directory: Path, mirror: str = "") -> None:
         self.directory, self.mirror = directory.resolve(), mirror
         # Below a directory that only root can enter: the trees hold setuid programs that get no updates.
         self.root = self.directory / "debian" / SUITE
-        self.image_root = self.directory / "debian" / IMAGE_SUITE
         self.python = self.directory / f"python{PYTHON}"
-        self.apptainer = self.directory / "apptainer"
-        self.image = self.directory / f"python{PYTHON}.sif"
 
-    def _parts(self) -> dict[Path, tuple[Callable[[Path, str], None], str]]:
+    @abstractmethod
+    def _parts(self) -> Parts:
         """Each part, the method that builds it and its packages, in the order of building."""
-        return {
-            self.root: (partial(self._debian, variant="apt"), PACKAGES),
-            self.image_root: (partial(self._debian, variant="extract"), IMAGE_PACKAGES),
-            self.python: (self._conda, f"python={PYTHON}"),
-            self.apptainer: (self._conda, "apptainer"),
-            self.image: (self._image, IMAGE_PACKAGES),
-        }
 
     def missing(self) -> list[Path]:
         """The parts that are not finished, or were built from other packages."""
@@ -95,32 +94,28 @@ class Cache:
             if self.missing():
                 require("mmdebstrap", "micromamba")
             for path in self.missing():
-                print(f"site: building {path}", file=sys.stderr)
+                print(f"building {path}", file=sys.stderr)
                 _stamp(path).unlink(missing_ok=True)
                 shutil.rmtree(path, ignore_errors=True)
                 make, packages = self._parts()[path]
                 make(path, packages)
                 _stamp(path).write_text(packages)
 
-    def _debian(self, tree: Path, packages: str, *, variant: str) -> None:
-        suite = tree.name
+    def _debian(self, tree: Path, packages: str, *, variant: str, other_suite: str = "") -> None:
+        """A package written as `name/SUITE` comes from `other_suite`, with the dependencies that need to."""
+        suite, mirror = tree.name, self.mirror or debian_mirror()
         options = [f"--variant={variant}", f"--include={packages}", "--dpkgopt=force-unsafe-io"]
         options += [f"--aptopt={line}" for line in _apt_proxies()]
-        source = f"deb {self.mirror or debian_mirror()} {suite} main"
-        self._run("mmdebstrap", "--mode=root", *options, suite, tree, source)
+        sources = [f"deb {mirror} {suite} main"]
+        if other_suite:
+            # The Release file of testing expires after a week, and a mirror may be older. Its signature is checked.
+            sources.append(f"deb [check-valid-until=no] {mirror} {other_suite} main")
+            options.append(f'--aptopt=APT::Default-Release "{suite}"')
+        self._run("mmdebstrap", "--mode=root", *options, suite, tree, *sources)
 
     def _conda(self, prefix: Path, package: str) -> None:
         channel = ["--override-channels", "--channel", "conda-forge"]
         self._run("micromamba", "create", "--yes", "--quiet", "--prefix", prefix, *channel, package)
-
-    def _image(self, image: Path, _packages: str) -> None:
-        """A shell and conda's Python. Not compressed: the tests read it through FUSE."""
-        inside = self.image_root / "opt" / "conda"
-        shutil.rmtree(inside, ignore_errors=True)
-        shutil.copytree(self.python, inside, symlinks=True, copy_function=os.link)
-        path = f"PATH={self.apptainer}/bin:{os.environ['PATH']}"
-        options = ["--force", "--disable-cache", "--mksquashfs-args", "-noI -noD -noF"]
-        self._run("env", path, "apptainer", "build", *options, image, self.image_root)
 
     def _run(self, *command: object) -> None:
         log = self.directory / "build.log"
@@ -130,6 +125,34 @@ class Cache:
         if done.returncode:
             tail = "\n".join(log.read_text(errors="replace").splitlines()[-15:])
             raise SiteError(f"{tail}\nthe build failed; all its output is in {log}")
+
+
+class Cache(Builder):
+    """The parts of the site."""
+
+    def __init__(self, directory: Path, mirror: str = "") -> None:
+        super().__init__(directory, mirror)
+        self.image_root = self.directory / "debian" / IMAGE_SUITE
+        self.apptainer = self.directory / "apptainer"
+        self.image = self.directory / f"python{PYTHON}.sif"
+
+    def _parts(self) -> Parts:
+        return {
+            self.root: (partial(self._debian, variant="apt"), PACKAGES),
+            self.image_root: (partial(self._debian, variant="extract"), IMAGE_PACKAGES),
+            self.python: (self._conda, f"python={PYTHON}"),
+            self.apptainer: (self._conda, "apptainer"),
+            self.image: (self._image, IMAGE_PACKAGES),
+        }
+
+    def _image(self, image: Path, _packages: str) -> None:
+        """A shell and conda's Python. Not compressed: the tests read it through FUSE."""
+        inside = self.image_root / "opt" / "conda"
+        shutil.rmtree(inside, ignore_errors=True)
+        shutil.copytree(self.python, inside, symlinks=True, copy_function=os.link)
+        path = f"PATH={self.apptainer}/bin:{os.environ['PATH']}"
+        options = ["--force", "--disable-cache", "--mksquashfs-args", "-noI -noD -noF"]
+        self._run("env", path, "apptainer", "build", *options, image, self.image_root)
 
 
 def _stamp(part: Path) -> Path:
