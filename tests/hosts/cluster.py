@@ -175,7 +175,8 @@ class Hosts:
         command += [*self._enter(), "taskset", "--cpu-list", str(core)]
         command += ["unshare", "--mount", "--pid", "--fork", "--kill-child"]
         self._spawn(guest, [*command, "bash", str(HERE / "kernel.sh"), *kernel.split()])
-        wait_for(lambda: self._processes(guest), what=lambda: self._console(guest))
+        # A process shows no environment during an exec. `unshare` makes none after it has forked.
+        wait_for(lambda: len(self._processes(guest)) > 1, what=lambda: self._console(guest))
 
     def _until_booted(self, guest: str) -> None:
         def booted() -> bool:
