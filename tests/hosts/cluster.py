@@ -28,6 +28,8 @@ NODES = ("n1", "n2", "n3")
 USER = "alice"
 # Paths in the guests.
 PYTHON, SOURCE = "/opt/ciuic/bin/python", "/mnt/checkout"
+# They tell pytest where the guests are.
+CACHE_VARIABLE, STATE_VARIABLE = "CIUIC_HOSTS_CACHE", "CIUIC_HOSTS_STATE"
 _MARK = "CIUIC_HOSTS_PART"  # in the environment of every process that belongs to a guest or to the network
 _NETWORK = "network"
 
@@ -132,9 +134,6 @@ class Hosts:
             check=False,
         )
 
-    def write(self, guest: str, path: object, text: str, *, owner: str = USER) -> None:
-        self.run(guest, f"runuser -u {owner} -- tee {path} >/dev/null", stdin=text)
-
     def ssh(self, guest: str, user: str = "root") -> list[str]:
         """The command that logs in. Those of root share one connection."""
         options = ["BatchMode=yes", "IdentitiesOnly=yes", "LogLevel=ERROR", "ConnectTimeout=60"]
@@ -145,7 +144,11 @@ class Hosts:
         return ["env", self._mark(guest), *self._enter(), *words, f"{user}@{ADDRESSES[guest]}"]
 
     def _network(self) -> None:
-        links = ["link add bridge0 type bridge", "address add 192.0.2.1/24 dev bridge0", "link set bridge0 up"]
+        links = [
+            "link add bridge0 type bridge",
+            "address add 192.0.2.1/24 dev bridge0",
+            "link set bridge0 up",
+        ]
         for guest in ADDRESSES:
             links += [f"tuntap add tap-{guest} mode tap", f"link set tap-{guest} master bridge0 up"]
         # Marked only inside the namespace, so that `_enter` cannot find it earlier.
@@ -193,8 +196,18 @@ class Hosts:
     def _spawn(self, part: str, command: list[str]) -> None:
         (self.state / part).mkdir(exist_ok=True)
         with (self.state / part / "console.log").open("a") as log:
-            detached = ["setsid", "--fork", *command]
-            subprocess.run(detached, stdin=subprocess.DEVNULL, stdout=log, stderr=log, umask=0o022, check=True)
+            # An empty environment, so that a guest outlives the test run that has rebooted it.
+            detached = [
+                "env",
+                "-i",
+                f"PATH={os.environ['PATH']}:/usr/sbin:/usr/bin",
+                "setsid",
+                "--fork",
+                *command,
+            ]
+            subprocess.run(
+                detached, stdin=subprocess.DEVNULL, stdout=log, stderr=log, umask=0o022, check=True
+            )
 
     def _enter(self) -> list[str]:
         holders = self._processes(_NETWORK)

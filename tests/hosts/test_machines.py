@@ -1,0 +1,85 @@
+"""Faults of machines: a compute node, the file server and the login node."""
+
+import time
+
+import pytest
+
+from contract.journaling import events as ev
+from contract.states import Cause, VerdictKind
+from tests.hosts.cluster import USER, Hosts
+from tests.hosts.project import Project
+
+OUTAGE_S = 60  # several times the silence after which a node counts as lost
+
+
+@pytest.mark.parametrize(("project", "spares"), [("nfs3", 1), ("nfs4", 1), ("nfs4", 0)], indirect=["project"])
+def test_a_node_that_loses_power_is_replaced(hosts: Hosts, project: Project, spares: int) -> None:
+    project.supervise()
+    run = project.standin(f"job.spare_nodes={spares}")
+    lost, at = run.training()[1]["node"], run.newest()
+    hosts.power_off(lost)
+    verdict, back = run.recovered(at, 300)
+    assert (verdict.verdict, verdict.cause) == (VerdictKind.NODE_LOST, Cause.NODE_FAILURE)
+    assert verdict.nodes == (lost,)
+    assert back.attempt == (1 if spares else 2)
+    assert run.bodies(ev.GenerationResumed)[-1].step > 0
+    assert lost not in {rank["node"] for rank in run.training()}
+    assert len(run.bodies(ev.Judged)) == 1
+    if not spares:
+        assert run.bodies(ev.AttemptIntended)[-1].exclude == (lost,)
+        waited = run.until(ev.AttemptSubmitted, at).time - run.until(ev.Judged, at).time
+        assert waited < 30, "the next job waited for Slurm to give up the node"
+
+
+@pytest.mark.parametrize("project", ["nfs3", "nfs4"], indirect=True)
+def test_a_file_server_outage_restarts_nothing(hosts: Hosts, project: Project) -> None:
+    project.supervise()
+    standin, script = runs = project.standin(), project.script()
+    before = [[rank["pid"] for rank in run.training()] for run in runs]
+    hosts.run("server", "systemctl stop nfs-server")
+    time.sleep(OUTAGE_S)
+    hosts.run("server", "systemctl start nfs-server")
+    for run, pids in zip(runs, before, strict=True):
+        run.training(seconds=300)  # the server's grace period is 90 s
+        assert [rank["pid"] for rank in run.training()] == pids
+    assert standin.undisturbed()
+    assert script.undisturbed()
+    script.assert_checkpoints_have_steps()
+
+
+@pytest.mark.parametrize("program", ["standin", "script"])
+def test_ranks_stay_watched_after_a_logout_on_their_node(hosts: Hosts, project: Project, program) -> None:
+    project.supervise()
+    run = getattr(project, program)()
+    before = run.training()[1]
+    assert before["node"] == "n2"
+    assert "ciuic" in hosts.run("n2", "ls /dev/shm")
+    hosts.run("n2", "touch /dev/shm/marker", user=USER)
+    project.until(lambda: "marker" not in hosts.run("n2", "ls /dev/shm"), "logind's removal")
+    removed, after = run.training()[1], run.training()[1]
+    assert after["pid"] == before["pid"]
+    assert after["step"] > removed["step"]
+    assert run.undisturbed()
+
+    at = run.newest()
+    hosts.run("n2", f"kill -STOP {after['pid']}")
+    verdict, back = run.recovered(at, 240)
+    assert (verdict.verdict, verdict.suspects[0], back.attempt) == (VerdictKind.HUNG, 1, 1)
+    run.training()
+
+
+@pytest.mark.parametrize("project", ["nfs3", "nfs4"], indirect=True)
+def test_a_job_outlives_a_reboot_of_the_login_node(hosts: Hosts, project: Project) -> None:
+    project.install_system_unit()
+    run = project.standin()
+    before, epoch = run.training(), project.supervisor()["epoch"]
+    hosts.run("login", "sync")
+    hosts.power_off("login")
+    hosts.boot("login")
+    project.supervisor(epoch, 300)
+    after = run.training()
+    assert [rank["pid"] for rank in after] == [rank["pid"] for rank in before]
+    assert after[0]["step"] > before[0]["step"]
+    assert run.undisturbed()
+    verdict, back = run.kill(after[1])
+    assert (verdict.cause, back.attempt, back.generation) == (Cause.SIGNAL, 1, 2)
