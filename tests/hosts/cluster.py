@@ -92,6 +92,9 @@ class Hosts:
         """All guests up, the file server running, no job, and all nodes idle."""
         self.boot("server")
         self.run("server", "systemctl start nfs-server")
+        for node in NODES:
+            if not self._processes(node):  # or its last job stays COMPLETING for minutes
+                self.run("server", f"scontrol update nodename={node} state=down reason=off")
         self.boot("login", *NODES)
         self.run("server", f"scancel --user {USER}")
 

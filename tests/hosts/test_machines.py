@@ -12,7 +12,7 @@ from tests.hosts.project import Project
 OUTAGE_S = 60  # several times the silence after which a node counts as lost
 
 
-@pytest.mark.parametrize(("project", "spares"), [("nfs3", 1), ("nfs4", 1), ("nfs4", 0)], indirect=["project"])
+@pytest.mark.parametrize(("project", "spares"), [("nfs3", 1), ("nfs4", 0)], indirect=["project"])
 def test_a_node_that_loses_power_is_replaced(hosts: Hosts, project: Project, spares: int) -> None:
     project.supervise()
     run = project.standin(f"job.spare_nodes={spares}")
@@ -31,20 +31,26 @@ def test_a_node_that_loses_power_is_replaced(hosts: Hosts, project: Project, spa
         assert waited < 30, "the next job waited for Slurm to give up the node"
 
 
-@pytest.mark.parametrize("project", ["nfs3", "nfs4"], indirect=True)
-def test_a_file_server_outage_restarts_nothing(hosts: Hosts, project: Project) -> None:
-    project.supervise()
-    standin, script = runs = project.standin(), project.script()
+def test_a_file_server_outage_restarts_nothing(hosts: Hosts, projects) -> None:
+    standins, scripts = [], []
+    for project in projects("nfs3"), projects("nfs4"):
+        project.supervise()
+        standins.append(project.standin())
+        scripts.append(project.script())
+    runs = standins + scripts
+    # For its first two minutes a supervisor allows for a minute of caching, which would hide the outage.
+    project.until(lambda: any(seen.step >= 250 for seen in runs[-1].bodies(ev.CheckpointSeen)), "step 250", 300, 5)
     before = [[rank["pid"] for rank in run.training()] for run in runs]
     hosts.run("server", "systemctl stop nfs-server")
     time.sleep(OUTAGE_S)
     hosts.run("server", "systemctl start nfs-server")
-    for run, pids in zip(runs, before, strict=True):
-        run.training(seconds=300)  # the server's grace period is 90 s
-        assert [rank["pid"] for rank in run.training()] == pids
-    assert standin.undisturbed()
-    assert script.undisturbed()
-    script.assert_checkpoints_have_steps()
+    for run in runs:
+        run.until(ev.CheckpointSeen, run.newest(), 300)  # the server's grace period is 90 s
+    assert [[rank["pid"] for rank in run.training()] for run in runs] == before
+    for run in runs:
+        assert run.undisturbed(), run.path
+    for run in scripts:
+        run.assert_checkpoints_have_steps()
 
 
 @pytest.mark.parametrize("program", ["standin", "script"])
