@@ -107,7 +107,9 @@ class Project:
         self.cleanup.callback(run.ciuic, "cancel")
         return run
 
-    def until(self, condition: Callable[[], T | None], what: str, seconds: float = 120, every_s: float = 0.5) -> T:
+    def until(
+        self, condition: Callable[[], T | None], what: str, seconds: float = 120, every_s: float = 0.5
+    ) -> T:
         return wait_for(condition, seconds, what, every_s)
 
     def story(self) -> str:

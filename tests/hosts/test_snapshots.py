@@ -37,7 +37,7 @@ def test_a_spare_resumes_from_a_peers_snapshot(hosts: Hosts, project: Project, s
     def past(step: int) -> dict:
         def look() -> dict | None:
             status = run.status()
-            return status if (status["snapshots"] or {}).get("step", 0) > step else None
+            return status if ((status["snapshots"] or {}).get("step") or 0) > step else None
 
         return project.until(look, f"a snapshot after step {step}", START_S, every_s=5)
 
