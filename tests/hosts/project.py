@@ -34,8 +34,13 @@ command = ["{PYTHON}", "-P", "{SOURCE}/tests/standin.py", "--step-time", "STEP_S
 SCRIPT = f"""\
 #!/bin/bash
 #SBATCH --job-name=script --nodes=2 --ntasks-per-node=1 --mem=600M --time=60
+mkdir -p out
 srun {LOOP}
 """
+
+
+def _recipe(step_s: float = 0.5, save_every: int = 10) -> str:
+    return RECIPE.replace("STEP_S", str(step_s)).replace("SAVE", str(save_every))
 
 
 class Project:
@@ -87,25 +92,30 @@ class Project:
 
         return self.until(look, f"a supervisor after epoch {after}", seconds)
 
-    def submit(self, what: str, *settings: str, command: str = "submit") -> "Run":
+    def submit(self, what: str, *settings: str) -> "Run":
         options = shlex.join(f"--set={item}" for item in settings)
-        said = self.shell(f"ciuic {command} --root {self.root} {options} {what}")
+        said = self.shell(f"ciuic submit --root {self.root} {options} {what}")
         self.runs.append(Run(self, said.split()[-1]))
         return self.runs[-1]
 
     def standin(self, *settings: str, step_s: float = 0.5, save_every: int = 10) -> "Run":
-        self.write("standin.toml", RECIPE.replace("STEP_S", str(step_s)).replace("SAVE", str(save_every)))
+        self.write("standin.toml", _recipe(step_s, save_every))
         return self.submit("standin.toml", *settings)
 
     def script(self, *settings: str) -> "Run":
         self.write("job.sbatch", SCRIPT)
         return self.submit("job.sbatch", *LOOP_SETTINGS, *settings)
 
-    def local_loop(self) -> "Run":
-        """The script's program on this host, without Slurm."""
-        run = self.submit(f"--executor local -- {LOOP}", *LOOP_SETTINGS, command="run")
-        self.cleanup.callback(run.ciuic, "cancel")
-        return run
+    def create(self, *settings: str) -> "Run":
+        """A run of the stand-in whose first attempt is left to the supervisor."""
+        self.write("standin.toml", _recipe())
+        code = (
+            "from pathlib import Path; from contract.config import load; "
+            "from slurm.submission.create import create_run; "
+            f"print(create_run(load(Path('standin.toml'), {settings!r}), Path('{self.root}')).run_id)"
+        )
+        self.runs.append(Run(self, self.shell(shlex.join([PYTHON, "-c", code]))))
+        return self.runs[-1]
 
     def until(
         self, condition: Callable[[], T | None], what: str, seconds: float = 120, every_s: float = 0.5
@@ -131,9 +141,10 @@ class Run:
         self.path = project.root / run_id
 
     def events(self, kind: type[ev.Body] = ev.Body, after: int = 0) -> list[ev.Event]:
+        """Those of exactly this kind, so a notice is no verdict. By default all."""
         data = self.hosts.call(self.project.owner, f"cat {self.path}/journal.jsonl").stdout
         found = filter(None, map(decode, data.split(b"\n")[:-1]))
-        return [event for event in found if event.seq > after and isinstance(event.body, kind)]
+        return [event for event in found if event.seq > after and kind in {ev.Body, type(event.body)}]
 
     def bodies(self, kind: type[T], after: int = 0) -> list[T]:
         return [event.body for event in self.events(kind, after)]
@@ -188,8 +199,7 @@ class Run:
     def undisturbed(self) -> bool:
         """No verdict, no restart and one job."""
         restarts = self.bodies(ev.GenerationIntended)
-        failures = [body for body in self.bodies(ev.Judged) if not isinstance(body, ev.Noticed)]
-        return not failures and not restarts and len(self.bodies(ev.AttemptIntended)) == 1
+        return not self.bodies(ev.Judged) and not restarts and len(self.bodies(ev.AttemptIntended)) == 1
 
 
 @contextlib.contextmanager

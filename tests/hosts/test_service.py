@@ -8,7 +8,7 @@ import pytest
 from contract.journaling import events as ev
 from contract.states import Cause
 from tests.hosts.cluster import USER, Hosts
-from tests.hosts.project import UNIT, Project
+from tests.hosts.project import LOOP, LOOP_SETTINGS, UNIT, Project
 
 Systemctl = Callable[..., str]
 
@@ -38,15 +38,10 @@ def configure(project: Project, systemctl: Systemctl, setting: str) -> None:
 
 
 def submits_a_job(project: Project) -> None:
-    """After a resume it is the supervisor that calls sbatch."""
-    run = project.standin()
+    run = project.create()
+    assert run.until(ev.AttemptSubmitted).epoch == project.supervisor()["epoch"]
     run.training()
-    run.ciuic("pause")
-    run.until(ev.StateChanged, state="paused")
-    run.ciuic("resume")
-    assert run.until(ev.AttemptSubmitted, attempt=2).epoch == project.supervisor()["epoch"]
-    run.until(ev.CheckpointSeen, attempt=2)
-    assert run.status()["watched"]
+    assert run.undisturbed()
 
 
 def test_the_watchdog_replaces_a_stopped_supervisor(hosts: Hosts, project: Project, systemctl) -> None:
@@ -63,12 +58,10 @@ def test_the_watchdog_replaces_a_stopped_supervisor(hosts: Hosts, project: Proje
 def test_an_oom_kill_in_a_local_job_leaves_the_supervisor(hosts: Hosts, project: Project, systemctl) -> None:
     configure(project, systemctl, "MemoryMax=500M")
     supervisor = project.supervisor()
-    run = project.local_loop()
-    run.training(1)
-    run.ciuic("pause")
-    run.until(ev.StateChanged, state="paused")
-    run.ciuic("resume")
-    run.until(ev.CheckpointSeen, attempt=2)
+    project.shell("mkdir out")
+    job = ("job.executor=local", "job.nodes=1", f"job.command={json.dumps(LOOP.split())}")
+    run = project.create(*job, f"job.workdir={project.path}", *LOOP_SETTINGS)
+    project.cleanup.callback(run.ciuic, "cancel")
     (rank,), at = run.training(1), run.newest()
     assert UNIT in hosts.run("login", f"cat /proc/{rank['pid']}/cgroup")
     hosts.run("login", f"kill -USR2 {rank['pid']}")

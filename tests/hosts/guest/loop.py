@@ -17,7 +17,6 @@ def exhaust_memory(*_: object) -> None:
 
 signal.signal(signal.SIGUSR2, exhaust_memory)
 page, out = page_from_environment(), Path("out")
-out.mkdir(exist_ok=True)
 newest = max(out.glob("step-*.json"), default=None)
 for step in count((int(newest.read_text()) if newest else 0) + 1):
     time.sleep(0.5)
