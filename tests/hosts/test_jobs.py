@@ -3,6 +3,7 @@
 import pytest
 
 from contract.journaling import events as ev
+from contract.protocol.heartbeat import decode
 from contract.states import Cause, VerdictKind
 from tests.hosts.cluster import Hosts
 from tests.hosts.project import Project
@@ -54,11 +55,14 @@ def test_an_oom_kill_is_blamed_on_memory_and_excludes_no_node(
     project.supervise()
     run = project.script()
     rank, at = run.training()[1], run.newest()
-    if victims == "rank and agent":  # the kernel then kills all of the job's processes on this node
-        job = f"/sys/fs/cgroup$(sed 's/^0:://; s,/step_.*,,' /proc/{rank['pid']}/cgroup)"
-        hosts.run(rank["node"], f"find {job} -name memory.oom.group | while read f; do echo 1 >$f; done")
-    hosts.run(rank["node"], f"kill -USR2 {rank['pid']}")
+    node, killed = rank["node"], [rank["pid"]]
+    if victims == "rank and agent":  # the kernel then picks the agent first
+        agent = decode(hosts.call("server", f"cat {run.path}/attempts/0001/beats/{node}").stdout).pid
+        hosts.run(node, f"choom -n 1000 -p {agent} && choom -n 0 -p {rank['pid']}")
+        killed.append(agent)
+    hosts.run(node, f"kill -USR2 {rank['pid']}")
     verdict, back = run.recovered(at, 240)
+    assert all(f"Killed process {pid} " in hosts.run(node, "dmesg") for pid in killed)
     assert verdict.cause == Cause.HOST_OOM
     assert back.attempt == (1 if victims == "rank" else 2)
     assert not any(attempt.exclude for attempt in run.bodies(ev.AttemptIntended))
