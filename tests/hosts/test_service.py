@@ -72,13 +72,15 @@ def test_an_oom_kill_in_a_local_job_leaves_the_supervisor(hosts: Hosts, project:
 
 @pytest.mark.parametrize("table", ["cron", "scrontab"])
 def test_a_table_entry_brings_a_killed_supervisor_back(hosts: Hosts, project: Project, table: str) -> None:
+    service = f"XDG_CONFIG_HOME={project.path} ciuic service"  # the guests do not share home directories
+
     def stop() -> None:
-        project.shell(f"ciuic service uninstall --{table}")
-        holder = project.supervisor()
+        project.shell(f"{service} uninstall --{table}")
+        holder = project.supervisor(seconds=0)
         hosts.run(holder["host"], f"kill {holder['pid']}", check=False)
 
     options = "--job-options=--mem=400M" if table == "scrontab" else ""
-    project.shell(f"ciuic service install --{table} {options}")
+    project.shell(f"{service} install --{table} {options}")
     project.cleanup.callback(stop)
     first = project.supervisor(seconds=300)
     assert (first["host"] == "login") == (table == "cron")
