@@ -6,12 +6,14 @@ Needs root. It boots the guests of `make test-hosts` and runs tests/standin.py o
 """
 
 import argparse
+import json
 import os
 import random
 import re
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from statistics import median
 
@@ -21,7 +23,7 @@ from benchmarks.document import put
 from contract.journaling import events as ev
 from tests.cluster.site.build import SiteError
 from tests.hosts.build import Image
-from tests.hosts.cluster import CACHE, NODES, Hosts, running
+from tests.hosts.cluster import CACHE, NODES, PYTHON, SOURCE, Hosts, running
 from tests.hosts.project import project_on
 
 Rows = Iterator[tuple[str, str]]
@@ -121,7 +123,20 @@ def requests(hosts: Hosts, _options: argparse.Namespace) -> Rows:
             yield f"NFS {version} requests a second, {count} nodes", f"{nodes}; supervisor {rates[-1]:.1f}"
 
 
-PARTS = {"requests": requests, "power-off": power_off, "restarts": restarts, "starts": starts}
+def sizes(hosts: Hosts, _options: argparse.Namespace) -> Rows:
+    """The peers write on the server's own disk, so that only the agent is a client."""
+    for count in (2, 128, 2048):
+        with project_on(hosts, "nfs3") as project, ThreadPoolExecutor() as pool:
+            command = f"{PYTHON} -P {SOURCE}/benchmarks/agent_load.py {{}} {project.root}/run {count}"
+            peers = pool.submit(project.shell, command.format("peers"), guest="server", timeout=900)
+            found = json.loads(project.shell(command.format("agent"), guest="n1", timeout=900))
+            peers.result()
+        events = (f"{name} {found[name]} in {found[f'{name}_s']:.0f} s" for name in ("start", "recovery"))
+        label = f"NFS 3 requests a second, one agent among {count:,} simulated nodes"
+        yield label, f"{found['training']:.1f}; in all: {', '.join(events)}"
+
+
+PARTS = {"requests": requests, "sizes": sizes, "power-off": power_off, "restarts": restarts, "starts": starts}
 
 
 def table(hosts: Hosts, options: argparse.Namespace) -> str:

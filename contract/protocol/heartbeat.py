@@ -45,6 +45,7 @@ _SELDOM = {
 # These raise KeyError if a field without a default is missing.
 _WORKER_KEYS = operator.itemgetter("rank", "local_rank", "pid")
 _BEAT_KEYS = operator.itemgetter("node", "attempt", "generation", "sequence")
+_NEW, _SET = object.__new__, object.__setattr__
 _T = TypeVar("_T")
 _FAULT_KINDS = {kind.value: kind for kind in FaultKind}
 
@@ -229,9 +230,10 @@ def _beat(value: dict[str, Any]) -> Beat:
 
 
 def _workers(items: list[dict[str, Any]]) -> tuple[WorkerBeat, ...]:
+    unknown = Phase.UNKNOWN  # looking up a member of an enum is slow
     for item in items:
         _WORKER_KEYS(item)
-        item["phase"] = _PHASES.get(item["phase"], Phase.UNKNOWN)
+        item["phase"] = _PHASES.get(item["phase"], unknown)
         if item["loss"] is None:
             item["loss"] = math.nan
         if "source" in item:
@@ -246,8 +248,8 @@ def _instance(kind: type[_T], attributes: dict[str, Any]) -> _T:
 
     Missing keys read as the defaults of the class. Keys of a later release are no fields, and so change nothing.
     """
-    instance = object.__new__(kind)
-    object.__setattr__(instance, "__dict__", attributes)
+    instance = _NEW(kind)
+    _SET(instance, "__dict__", attributes)
     return instance
 
 

@@ -53,7 +53,7 @@ class BeatLag:
     def moved(self, node: str, now: float) -> None:
         """This node's beat has moved."""
         self._since = now if self._since is None else self._since
-        known = self._nodes.setdefault(node, _Node(moved_at=None, begun_at=now))
+        known = self._nodes.get(node) or self._nodes.setdefault(node, _Node(moved_at=None, begun_at=now))
         if now - known.begun_at > _MEASURE_S:
             known.begun_at, known.before_s, known.now_s = now, known.now_s, 0.0
         if known.moved_at is not None:

@@ -349,7 +349,8 @@ class Observer:
             pulse = _Pulse(path=path, beat=beat, moved_at=now, seen_to_move=self._awake)
             self._pulses[attempt, name] = pulse
         if beat is not None and (pulse.beat is None or _moved(pulse.beat, beat)):
-            self._learn(beat)
+            if not (pulse.seen_to_move and pulse.beat and pulse.beat.usual == beat.usual):
+                self._learn(beat)
             self._lag.moved(name, now)
             self._mind_the_stall(
                 now, (beat.sequence - (pulse.beat.sequence if pulse.beat else 0)) * self._beat_s

@@ -70,10 +70,12 @@ def _is_lost(look: Look, seen: NodeSeen) -> bool:
     if seen.alive is False:
         return beat.phase is not AgentPhase.LEAVING or not look.ending
     limit = look.silent_limit_s
+    if seen.silent_s <= limit:
+        return False
     others = len(look.beating) > look.is_fresh(seen)
     # The flock is held: the agent lives, and its file system is what is late.
     watched = look.observation.watched_s > limit and not look.observation.problems
-    return seen.alive is None and seen.silent_s > limit and watched and others and not _may_return(look, seen)
+    return seen.alive is None and watched and others and not _may_return(look, seen)
 
 
 def _may_return(look: Look, seen: NodeSeen) -> bool:

@@ -122,7 +122,7 @@ class Look:
     def fresh_s(self) -> float:
         return fresh_s(self.config, self.observation.lag_s)
 
-    @property
+    @cached_property
     def silent_limit_s(self) -> float:
         return silent_limit_s(self.config, self.observation.lag_s)
 

@@ -8,7 +8,7 @@ from contract.states import Phase, Source
 
 _COUNTS_STEPS = frozenset({Source.PROGRAM, Source.FRAMEWORK})
 STOPPED = frozenset({"T", "t"})
-_KIND = attrgetter("source", "phase", "step", "stand_in", "exit_code", "save_error")
+_KIND = attrgetter("source", "phase", "step", "stand_in", "os_state", "exit_code", "save_error")
 _UNWATCHED_S = 20.0
 _SIGNAL_LAG_S = 2.0  # progress from before a stop may be seen this much later
 
@@ -91,18 +91,13 @@ def _steps_are_timed(workers: Iterable[WorkerBeat]) -> bool:
 
 
 def _distinct(workers: Iterable[WorkerBeat]) -> list[WorkerBeat]:
-    """One worker of each kind, for asking whether any or all of them meet a condition of this module.
+    """Enough of the workers to tell whether any or all of them meet a condition of this module.
 
-    Workers of a kind agree in all that those conditions read, and the one that is kept has been idle longest.
-    Stopped workers are all kept. A healthy run has a few kinds, whatever its size.
+    For a healthy run of any size that is a few: one of each kind, and the one that has been idle longest.
     """
-    kinds: dict[object, WorkerBeat] = {}
-    for item in workers:
-        kind = (
-            id(item)
-            if item.os_state in STOPPED
-            else (_KIND(item), item.idle_s > _UNWATCHED_S, not item.spent)
-        )
-        if kinds.setdefault(kind, item).idle_s < item.idle_s:
-            kinds[kind] = item
-    return list(kinds.values())
+    listed = list(workers)
+    kinds = list(dict(zip(map(_KIND, listed), listed, strict=True)).values())
+    idlest = max(listed, key=attrgetter("idle_s"), default=None)
+    if idlest is None or idlest.idle_s > _UNWATCHED_S or any(item.os_state in STOPPED for item in kinds):
+        return listed
+    return [*kinds, idlest]
