@@ -13,7 +13,7 @@ from contract.options import Lang, exit_on
 if TYPE_CHECKING:
     from slurm.node._logind import Logind
 
-app = typer.Typer(no_args_is_help=True, help="Install or remove the supervisor's systemd unit or cron entry.")
+app = typer.Typer(no_args_is_help=True, help="Run the supervisor under systemd, cron or scrontab.")
 
 System = Annotated[bool, typer.Option("--system", help="A system unit (needs root) instead of a user unit.")]
 Prefix = Annotated[Path, typer.Option(help="A system unit goes in PREFIX/lib/systemd/system.")]
@@ -44,7 +44,7 @@ def install(  # noqa: PLR0913 - each is an option of the command
     ] = "",
     lang: Lang = "",  # noqa: ARG001 - its callback sets the language
 ) -> None:
-    """Install the supervisor's systemd unit, or an entry of cron or scrontab that keeps it running.
+    """Install the supervisor's systemd unit or cron entry.
 
     Prints the command that starts a unit, and what a logout would end on this machine.
     """
@@ -107,7 +107,10 @@ def uninstall(
     cron: _Cron = False,
     scrontab: _Scrontab = False,
 ) -> None:
-    """Stop the service and remove its unit, or remove its entry. Jobs keep running; runs and secrets are kept."""
+    """Remove the supervisor's systemd unit or cron entry.
+
+    A unit is stopped first. Jobs keep running; runs and secrets are kept.
+    """
     from supervisor.service._crontab import Crontab
     from supervisor.service.unit import NAME, Unit, UnitError
 
