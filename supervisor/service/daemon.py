@@ -78,7 +78,7 @@ class Daemon:
         say: Callable[[str], None],
         clocks: Clocks = Clocks(),
     ) -> None:
-        # A round replaces about 50 objects for each node. Searching them for cycles would double its time.
+        # Each round replaces the objects of every heartbeat. Searching those for cycles is wasted time.
         gc.set_threshold(_GC_OBJECTS)
         self._now = clocks.monotonic
         self._root = root

@@ -232,9 +232,15 @@ class Guardian:
         previous = newest(entries, Kind.SAVED)
         if _hook_resumes(entries) or _fell_behind(entries):
             return
-        complete = []
-        for candidate in self._scanner.scan(now, previous.path if previous else ""):
-            if not self._is_own(candidate.match.path, entries) or _is_old(candidate, previous):
+        complete, found = [], self._scanner.scan(now, previous.path if previous else "")
+        # A program that starts over may write the same bytes again, but one checkpoint at a time.
+        alone = (
+            _unsaved_since_restart(entries, previous)
+            and sum(not _is_older(item, previous) for item in found) == 1
+        )
+        is_old = _is_older if alone else _is_old
+        for candidate in found:
+            if not self._is_own(candidate.match.path, entries) or is_old(candidate, previous):
                 candidate.settled = True
                 if candidate.marker and previous is None and not newest(entries, Kind.INHERITED):
                     self._ledger.add(replace(self._save_of(candidate), kind=Kind.INHERITED))
@@ -255,8 +261,8 @@ class Guardian:
         """False if the program has started over. Without `copy`, that is left to the next start."""
         save, saves = self._save_of(candidate), of_kind(entries, Kind.SAVED, PATTERN)
         if saves:
-            previous, restart = saves[-1], newest(entries, Kind.RESTART)
-            first = restart is not None and restart.save == previous.name  # since the restart
+            previous = saves[-1]
+            first = _unsaved_since_restart(entries, previous)
             lower = save.step is not None and previous.step is not None and save.step < previous.step
             if first and lower and not previous.rewritten and self._settings.protect:
                 kept = self._protection.kept_path(previous)
@@ -470,15 +476,24 @@ def _fell_behind(entries: list[Entry]) -> Entry | None:
     return newest(found[-1:], Kind.BEHIND)
 
 
-def _is_old(candidate: Candidate, previous: Entry | None) -> bool:
+def _unsaved_since_restart(entries: list[Entry], previous: Entry | None) -> bool:
+    restart = newest(entries, Kind.RESTART)
+    return restart is not None and previous is not None and restart.save == previous.name
+
+
+def _is_older(candidate: Candidate, previous: Entry | None) -> bool:
+    """By the times of its files."""
     if previous is None:
         return False
     written = max((changed for _, changed in previous.files.values()), default=0)
-    if candidate.order < (written, previous.step or 0):
-        return True
-    if str(candidate.match.checkpoint) == previous.path:  # with new times it is recorded again
-        return candidate.files == previous.files
-    return _same_content(candidate.match, previous)
+    same = candidate.files == previous.files and str(candidate.match.checkpoint) == previous.path
+    return same or candidate.order < (written, previous.step or 0)
+
+
+def _is_old(candidate: Candidate, previous: Entry | None) -> bool:
+    """By its times or its content. The newest save is recorded again when its times have changed."""
+    earlier = previous is not None and str(candidate.match.checkpoint) != previous.path
+    return _is_older(candidate, previous) or (earlier and _same_content(candidate.match, previous))
 
 
 def _same_content(match: Match, newest_save: Entry | None) -> bool:

@@ -10,7 +10,7 @@ from supervisor.core.detect.interruptions import why_saved
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model._capabilities import Capability, can
-from supervisor.core.model.context import Look, _kinds, progress, some
+from supervisor.core.model.context import Look, _kinds, _workers_by_node, progress, some
 from supervisor.core.model.observation import NodeSeen
 from supervisor.core.model.signals import _steps_are_timed, common_step
 from supervisor.core.model.verdict import Verdict
@@ -228,11 +228,7 @@ def judge_start(look: Look) -> Verdict | None:
         look.launched and _steps_are_timed(worker for _, worker in look.live_workers)
     ):
         return None
-    with_workers = {
-        seen.node
-        for seen, beat in observation.agents
-        if beat.workers and beat.generation == observation.generation
-    }
+    with_workers = set(_workers_by_node(observation))
     if look.launched:  # a script need not use every node, and its ranks may have finished
         with_workers |= {
             seen.node

@@ -215,10 +215,14 @@ def _kinds(observation: Observation) -> list[WorkerBeat]:
     return observation._kinds  # noqa: SLF001
 
 
+def _workers_by_node(observation: Observation) -> dict[str, int]:
+    """The nodes that have workers of this generation, and how many."""
+    ours = (pair for pair in observation.agents if pair[1].generation == observation.generation)
+    return {seen.node: len(beat.workers) for seen, beat in ours if beat.workers}
+
+
 def _worker_count(observation: Observation) -> int:
-    return sum(
-        len(beat.workers) for _, beat in observation.agents if beat.generation == observation.generation
-    )
+    return sum(_workers_by_node(observation).values())
 
 
 def _rank_count(observation: Observation) -> int:
@@ -250,9 +254,7 @@ def is_training(observation: Observation, history: History) -> bool:
     watched = witnesses(_kinds(observation))
     if not watched or any(is_frozen(worker, worker.idle_s) for worker in watched):
         return False
-    ours = (pair for pair in observation.agents if pair[1].generation == observation.generation)
-    reporting = {seen.node for seen, beat in ours if beat.workers}
-    if not launched(observation) and not set(observation.members) <= reporting:
+    if not launched(observation) and not set(observation.members) <= set(_workers_by_node(observation)):
         return False
     sources = set(map(signal_of, watched))
     if sources == {Source.PROCESS}:

@@ -95,3 +95,15 @@ def test_a_scan_without_news_lists_the_records_once(tmp_path, monkeypatch):
     script.guardian.watch()
     assert listed.count(str(script.run.saves)) == 1
     assert not script.guardian.saving
+
+
+@pytest.mark.parametrize(("touched", "behind"), [((10,), True), ((10, 20), False)], ids=["one", "several"])
+def test_a_program_that_starts_over_is_noticed_although_it_writes_the_same_bytes(tmp_path, touched, behind):
+    script = Script(tmp_path)
+    for step in (10, 20, 30):
+        script.save(step)
+    assert script.guardian.prepare((1, 2))
+    for step in touched:
+        script.touch(step)
+    script.guardian.watch(ended=True)
+    assert (newest(Ledger(script.run).read(), Kind.BEHIND) is not None) is behind
