@@ -41,8 +41,8 @@ endif
 demo: $(STAMP) ## train a small model, inject two faults and watch it recover
 	@$(BIN)/ciuic demo
 
-submit: config-named $(STAMP) ## submit a recipe or an sbatch script: make submit CONFIG=configs/tiny-local.toml
-	@env -u CONFIG $(BIN)/ciuic submit "$(CONFIG)"
+submit: config-named $(STAMP) ## submit a recipe or an sbatch script: make submit CONFIG=configs/tiny-local.toml [FOLLOW=1]
+	@env -u CONFIG -u FOLLOW $(BIN)/ciuic submit $(if $(filter-out 0,$(FOLLOW)),--follow) "$(CONFIG)"
 
 config-named:
 	@test -n "$(CONFIG)" || { echo "which run? make submit CONFIG=configs/tiny-local.toml (recipes: $(wildcard configs/*.toml))" >&2; exit 2; }

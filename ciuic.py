@@ -31,7 +31,7 @@ def application() -> "Typer":
         rich_markup_mode=None,  # help texts name sections such as [node]; they are no markup
     )
 
-    @app.callback()
+    @app.callback(result_callback=_follow)
     def common(
         version: Annotated[
             bool, Option("--version", callback=_tell_version, is_eager=True, help="Print the version.")
@@ -43,6 +43,16 @@ def application() -> "Typer":
     supervision.mount(app)
     app.add_typer(trainer, name="trainer", help="Prepare data, size the micro-batch, build CPU Adam.")
     return app
+
+
+def _follow(result: object, **_options: object) -> None:
+    """A command that has submitted a run with `--follow` returns it: slurm/ does not import supervisor/."""
+    from slurm.cli._follow import Followed
+
+    if isinstance(result, Followed):
+        from supervisor.cli._follow import follow
+
+        sys.exit(follow(result))
 
 
 def _tell_version(wanted: bool) -> None:

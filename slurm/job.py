@@ -22,6 +22,7 @@ class JobRecord:
     host: str
     boot: str
     ended: bool = field(default=False, compare=False)  # by the user's word
+    allocation: str = ""  # the user's own job, of which the attempt is a step
 
     @property
     def this_boot(self) -> bool:
@@ -44,8 +45,13 @@ def submission_lock(run: RunDir, attempt: int) -> Path:
     return run.attempt(attempt).submission / "lock"
 
 
-def write_job(run: RunDir, attempt: int, *, tag: str, executor: str, job_id: str) -> None:
-    record = JobRecord(tag=tag, executor=executor, job_id=job_id, host=socket.gethostname(), boot=boot_id())
+def write_job(
+    run: RunDir, attempt: int, *, tag: str, executor: str, job_id: str, allocation: str = ""
+) -> None:
+    host = socket.gethostname()
+    record = JobRecord(
+        tag=tag, executor=executor, job_id=job_id, host=host, boot=boot_id(), allocation=allocation
+    )
     files.replace_json(run.attempt(attempt).job, {"version": VERSION, **asdict(record)})
 
 
@@ -77,6 +83,17 @@ def read_job(run: RunDir, attempt: int) -> JobRecord | None:
             host=str(value["host"]),
             boot=str(value["boot"]),
             ended=bool(value.get("ended")),
+            allocation=str(value.get("allocation", "")),
         )
     except KeyError as error:
         raise ValueError(f"{path}: {error} is missing") from error
+
+
+def _allocation_of(run: RunDir, attempt: int, job_id: str) -> str:
+    """The user's allocation of which this attempt is a step; empty for a job of its own."""
+    if "." in job_id:
+        return job_id.partition(".")[0]
+    with contextlib.suppress(OSError, ValueError):
+        if record := read_job(run, attempt):
+            return record.allocation
+    return ""

@@ -8,6 +8,7 @@ import typer
 from contract.errors import warning
 from contract.messages import Message, localize
 from contract.options import Lang, echo
+from slurm.cli._follow import Follow, Followed
 from slurm.cli.bench import app as bench
 from slurm.cli.options import DryRun, Overrides, RootPath
 from slurm.cli.run import run
@@ -94,12 +95,16 @@ def submit(
     *,
     arguments: ScriptArguments = None,
     sbatch_options: SbatchOptions = None,
-) -> None:
+    follow: Follow = False,
+) -> Followed | None:
     """Create a run from a recipe or sbatch script and submit it. The last line of the output is the run id."""
+    from slurm.cli._allocation import enclosing, placed_in
     from slurm.cli.submission import submit_run
 
     loaded, store = _load_file(config, sbatch_options, arguments, overrides)
-    submit_run(loaded, source=str(config), root=root, dry_run=dry_run, store=store)
+    if follow and loaded.job.executor == "slurm":
+        loaded = placed_in(loaded, enclosing(overrides or ()))
+    return submit_run(loaded, source=str(config), root=root, dry_run=dry_run, store=store, follow=follow)
 
 
 def _plot(path: Path, overrides: list[str] | None, *, json_output: bool) -> None:

@@ -13,6 +13,7 @@ import typer
 from contract.errors import located, warning
 from contract.messages import Message
 from contract.options import Lang, echo
+from slurm.cli._follow import Follow, Followed
 from slurm.cli.options import DryRun, Overrides, RootPath
 
 if TYPE_CHECKING:
@@ -61,8 +62,9 @@ def run(  # noqa: PLR0913 - each is an option of the command
     overrides: Overrides = None,
     root: RootPath = None,
     dry_run: DryRun = False,
+    follow: Follow = False,
     lang: Lang = "",  # noqa: ARG001 - its callback sets the language
-) -> None:
+) -> Followed | None:
     """Run a command under supervision.
 
     It starts in this directory and environment. The last line of the output is the run id.
@@ -88,19 +90,32 @@ def run(  # noqa: PLR0913 - each is an option of the command
         "job": {key: value for key, value in job.items() if value is not None},
     }
     with refusing():
-        config = _load(settings, overrides or ())
+        config = _load(settings, overrides or (), follow=follow)
     _describe(config.job)
-    submit_run(config, source=_SOURCE, root=root, dry_run=dry_run)
+    return submit_run(config, source=_SOURCE, root=root, dry_run=dry_run, follow=follow)
 
 
-def _load(settings: dict[str, Any], overrides: Sequence[str]) -> "RunConfig":
+def _load(settings: dict[str, Any], overrides: Sequence[str], *, follow: bool = False) -> "RunConfig":
     from contract.config import ConfigError
     from contract.config.launch_problems import launcher_problems
     from contract.config.load import as_problems
+    from slurm.cli._allocation import enclosing, placed_in
     from slurm.cli.recipe_warnings import program_exists
     from slurm.cli.submission import load_settings
 
-    config = load_settings(settings, overrides, source=_SOURCE, complete=_complete)
+    allocation = None
+
+    def complete(job: dict[str, Any]) -> None:
+        nonlocal allocation
+        if follow and job.get("executor") == "slurm" and (allocation := enclosing(overrides)):
+            spares = job.get("spare_nodes")
+            job.setdefault(
+                "nodes", max(1, len(allocation.nodes) - (spares if isinstance(spares, int) else 0))
+            )
+        _complete(job)
+
+    config = load_settings(settings, overrides, source=_SOURCE, complete=complete)
+    config = placed_in(config, allocation)
     job = config.job
     problems = [text for text, certain in launcher_problems(job) if certain]
     # Compute nodes, and the lines of job.setup, may have programs that are not found here.
@@ -130,6 +145,8 @@ def _describe(job: "Job") -> None:
     from slurm.cli.summary import launch_line
 
     echo(Message("run_command.starting", executor=job.executor, how=launch_line(job)), err=True)
+    if job.allocation:
+        return
     if job.executor == "slurm":
         cpus = job.cpus_per_node or Message("run_command.site_default")
         echo(

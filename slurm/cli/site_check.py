@@ -28,7 +28,7 @@ def check_site(config: RunConfig, store: Callable[[RunDir], None], *, source: st
     Raises:
         ConfigError: with `refuse`, the job can certainly never start.
     """
-    if config.job.executor != "slurm":
+    if config.job.executor != "slurm" or config.job.allocation:
         return
     conf = os.environ.get("SLURM_CONF", "")
     if refuse and conf and not os.path.lexists(conf):  # each of Slurm's clients would wait a minute for it

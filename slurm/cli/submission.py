@@ -24,13 +24,16 @@ from contract.options import echo
 from contract.secrets import conceal_words, concealed_names, is_secret
 from contract.states import ExitCode
 from contract.variables import referenced
+from slurm.cli._follow import Followed, Interrupts
 from slurm.cli.job_defaults import with_defaults
 from slurm.cli.memory import MemoryReport
 from slurm.cli.recipe_warnings import doubts, missing_in_job
 from slurm.cli.site_check import check_site
 from slurm.scheduler.timeouts import telling
 from slurm.submission import environment
+from slurm.submission._allocation import read_allocation, step_command
 from slurm.submission.create import FIND_S, Outcome, create_run, first_attempt, submission_problems
+from slurm.submission.request import build_request
 from slurm.submission.submit import local_dry_run, render_dry_run
 
 
@@ -123,8 +126,12 @@ def submit_run(
     root: Path | None,
     dry_run: bool,
     store: Callable[[RunDir], None] = lambda _: None,
-) -> None:
-    """Create the run, submit its first attempt and print its id last. `store` adds files to the new directory."""
+    follow: bool = False,
+) -> Followed | None:
+    """Create the run, submit its first attempt and print its id last. `store` adds files to the new directory.
+
+    With `follow` the run is returned instead, and nothing is printed to stdout.
+    """
     config = without_secrets(config)
     if not dry_run:
         _require_trainer(config)
@@ -135,12 +142,13 @@ def submit_run(
             check_site(config, store, source=source, refuse=not dry_run)
             if dry_run:
                 _print_dry_run(config, place, source, store)
-                return
-            outcome = _create_and_submit(config, place, store)
+                return None
+            outcome, interrupts = _create_and_submit(config, place, store, follow=follow)
     except OSError as error:
         echo(Message("submit.create_failed", place=place, why=plainly(error)), err=True)
         raise typer.Exit(ExitCode.FAILED) from error
-    _report(outcome, config)
+    _report(outcome, config, follow=follow)
+    return Followed(run=outcome.run, interrupts=interrupts) if follow else None
 
 
 def _print_dry_run(config: RunConfig, root: Path, source: str, store: Callable[[RunDir], None]) -> None:
@@ -150,6 +158,8 @@ def _print_dry_run(config: RunConfig, root: Path, source: str, store: Callable[[
     if config.job.executor == "local":
         for line in local_dry_run(run, config):
             echo(line)
+    elif config.job.allocation and (allocation := read_allocation(config.job.allocation)):
+        typer.echo(shlex.join(step_command(run, config.job, build_request(run, config, 1), 1, allocation)))
     elif config.job.script:  # the request is made from the stored files
         with TemporaryDirectory() as folder:
             scratch = RunDir(path=Path(folder, run.run_id))
@@ -161,7 +171,9 @@ def _print_dry_run(config: RunConfig, root: Path, source: str, store: Callable[[
     _name_secrets(config)
 
 
-def _create_and_submit(config: RunConfig, root: Path, store: Callable[[RunDir], None]) -> Outcome:
+def _create_and_submit(
+    config: RunConfig, root: Path, store: Callable[[RunDir], None], *, follow: bool
+) -> tuple[Outcome, Interrupts | None]:
     """The run is locked before a supervisor can see it, because only this process is sure to have the secrets."""
     locks: list[files.FileLock] = []
 
@@ -171,18 +183,20 @@ def _create_and_submit(config: RunConfig, root: Path, store: Callable[[RunDir], 
         locks[0].acquire(f"submit pid {os.getpid()}\n")
 
     run = create_run(config, root, prepare)
+    interrupts = Interrupts() if follow else None  # from here on, Ctrl-C must not leave a job behind
     if config.job.executor != "slurm":
-        return first_attempt(run, config, locks[0])
+        return first_attempt(run, config, locks[0]), interrupts
     most_s = config.supervisor.submit_timeout_s + FIND_S
     with telling(partial(echo, err=True), Message("submit.waiting", seconds=most_s)):
-        return first_attempt(run, config, locks[0])
+        return first_attempt(run, config, locks[0]), interrupts
 
 
-def _report(outcome: Outcome, config: RunConfig) -> None:
-    run = outcome.run
-    _name_secrets(config)
+def _report(outcome: Outcome, config: RunConfig, *, follow: bool = False) -> None:
+    run, supervised = outcome.run, _supervised(Root(path=outcome.run.path.parent))
+    if supervised or not follow:
+        _name_secrets(config)
     program = "ciuic" if shutil.which("ciuic") else str(Path(sys.executable).with_name("ciuic"))
-    if not _supervised(Root(path=run.path.parent)):
+    if not (supervised or follow):
         command = shlex.join([program, "supervise", "--root", str(run.path.parent)])
         echo(Message("run_command.no_supervisor", command=command), err=True)
     if outcome.problem:
@@ -192,9 +206,11 @@ def _report(outcome: Outcome, config: RunConfig) -> None:
             command = shlex.join([program, "cancel", run.run_id, "--root", str(run.path.parent)])
             echo(Message("submit.retried", command=command), err=True)
     elif outcome.left_to_supervisor:
-        echo(Message("submit.delegated", path=run.path))
+        echo(Message("submit.delegated", path=run.path), err=follow)
     else:
-        echo(Message("submit.submitted", job=outcome.job_id, path=run.path))
+        echo(Message("submit.submitted", job=outcome.job_id, path=run.path), err=follow)
+    if follow:
+        return
     typer.echo(run.run_id)
     if outcome.problem:
         raise typer.Exit(ExitCode.FAILED)

@@ -13,7 +13,7 @@ from slurm import processes
 from slurm.job import JobRecord, read_job, submission_lock
 from slurm.location import job_paths
 from slurm.sbatch.stored import job_name
-from slurm.scheduler import squeue
+from slurm.scheduler import _steps, squeue
 from slurm.scheduler.job_states import Row
 
 _HOUR_S = 3600.0
@@ -53,6 +53,8 @@ def _find_recorded(run: RunDir, attempt: int, record: JobRecord, ask: squeue.Ask
     if lock_is_held(submission_lock(run, attempt)):  # its supervisor was killed, and the submitter lives on
         return Found(finding=Finding.UNKNOWN, reason=Message("scheduler.submitting"))
     claim = read_claim(run, attempt)
+    if record.allocation and not record.job_id:
+        return _find_step(run, attempt, record, ask, claimed=claim is not None)
     if claim is not None:  # it ran, or runs: even if nothing of it is left, its number is used up
         return Found(finding=Finding.FOUND, job_id=record.job_id or claim.job_id)
     if record.executor == "local":
@@ -60,6 +62,16 @@ def _find_recorded(run: RunDir, attempt: int, record: JobRecord, ask: squeue.Ask
     if record.job_id:
         return Found(finding=Finding.FOUND, job_id=record.job_id)
     return _find_in_slurm(run, attempt, record.tag, ask)
+
+
+def _find_step(run: RunDir, attempt: int, record: JobRecord, ask: squeue.Ask, *, claimed: bool) -> Found:
+    steps = _steps.steps_of(run, attempt, ask)
+    if steps or claimed:
+        job_id = steps[0].step_id if steps else _steps.unknown_id(record.allocation)
+        return Found(finding=Finding.FOUND, job_id=job_id)
+    if steps is None:
+        return Found(finding=Finding.UNKNOWN, reason=Message("scheduler.no_response", tool="Slurm"))
+    return Found(finding=Finding.ABSENT, reason=Message("allocation.step_ended", job=record.allocation))
 
 
 def _find_here(run: RunDir, attempt: int, record: JobRecord) -> Found:

@@ -4,17 +4,18 @@ import contextlib
 import re
 import time
 from collections.abc import Container, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from contract.files import lock_is_held
 from contract.layout import RunDir
+from contract.messages import Message
 from contract.protocol.control import read_claim
 from slurm import processes
-from slurm.job import JobRecord, read_job, submission_lock
+from slurm.job import JobRecord, _allocation_of, read_job, submission_lock
 from slurm.location import attempt_numbers, submitted_as
 from slurm.sbatch.stored import job_name
-from slurm.scheduler import squeue
+from slurm.scheduler import _steps, squeue
 from slurm.scheduler.job_states import Row
 from slurm.scheduler.queue import Job, LocalQueue, SlurmQueue, of_attempt
 from slurm.scheduler.timeouts import Patience
@@ -63,7 +64,9 @@ def live_jobs(
         )
         # An attempt starts only after the one before it has ended.
         settled = number in ended or number != numbers[-1]
-        if record.executor == "slurm" if record else slurm:
+        if _allocation_of(run, number, job.job_id):
+            jobs = _in_allocation(job, ask, settled=settled)
+        elif record.executor == "slurm" if record else slurm:
             jobs = _in_slurm(run, job, squeue.jobs_or_reason(ask), settled=settled)
         else:
             jobs = _local(run, job, record, settled=settled)
@@ -115,6 +118,16 @@ def _in_slurm(run: RunDir, job: Job, rows: list[Row] | str, *, settled: bool) ->
         LiveJob(job=Job(run=job.run, attempt=job.attempt, job_id=row.job_id), slurm=True, state=row.reason)
         for row in dict.fromkeys([*of_attempt(job, rows), *by_id])
         if not row.state.ended
+    ]
+
+
+def _in_allocation(job: Job, ask: Patience, *, settled: bool) -> list[LiveJob]:
+    steps = _steps.steps_of(job.run, job.attempt, ask)
+    if steps is None and not settled:
+        return [LiveJob(job=job, slurm=True, doubt=Message("scheduler.no_response", tool="squeue"))]
+    return [
+        LiveJob(job=replace(job, job_id=step.step_id), slurm=True, state="RUNNING")
+        for step in (steps or [])[:1]
     ]
 
 

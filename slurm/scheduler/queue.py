@@ -13,10 +13,10 @@ from contract.protocol.control import read_claim
 from contract.protocol.heartbeat import Beat, read_beat
 from contract.states import ExitCode, JobState
 from slurm import processes
-from slurm.job import JobRecord, read_job
+from slurm.job import JobRecord, _allocation_of, read_job
 from slurm.location import job_paths
 from slurm.sbatch.stored import job_name
-from slurm.scheduler import nodes, squeue
+from slurm.scheduler import _steps, nodes, squeue
 from slurm.scheduler.job_states import Row
 from slurm.scheduler.timeouts import Patience, unheard
 from slurm.submission.request import attempt_tag
@@ -126,12 +126,17 @@ class LocalQueue:
             )
         if left:  # agents that have not taken their lock yet
             return JobSeen(state=JobState.PENDING, reason=Message("scheduler.agents_starting"), job_id=job_id)
-        beats = read_beats(job.run, job.attempt)
-        codes = sorted({beat.done_code for beat in beats if beat.done_code is not None})
-        ended_ok = codes == [ExitCode.FINISHED] and all(beat.done_code is not None for beat in beats)
-        state = JobState.ENDED_OK if ended_ok else JobState.ENDED_FAILED if beats else JobState.GONE
         reason = Message("scheduler.rebooted") if record.rebooted else Message("scheduler.processes_exited")
-        return JobSeen(state=state, reason=reason, job_id=job_id, exit=str(codes[-1]) if codes else "")
+        return _as_agents_ended(replace(job, job_id=job_id), reason)
+
+
+def _as_agents_ended(job: Job, reason: str) -> JobSeen:
+    """Of a job that is over, where only the heartbeats say how."""
+    beats = read_beats(job.run, job.attempt)
+    codes = sorted({beat.done_code for beat in beats if beat.done_code is not None})
+    ended_ok = codes == [ExitCode.FINISHED] and all(beat.done_code is not None for beat in beats)
+    state = JobState.ENDED_OK if ended_ok else JobState.ENDED_FAILED if beats else JobState.GONE
+    return JobSeen(state=state, reason=reason, job_id=job.job_id, exit=str(codes[-1]) if codes else "")
 
 
 def read_beats(run: RunDir, attempt: int) -> list[Beat]:
@@ -154,7 +159,12 @@ class SlurmQueue:
         rows = squeue.jobs_or_reason(self._ask)
         if isinstance(rows, str):
             return {job.key: JobSeen(state=JobState.UNKNOWN, reason=rows, job_id=job.job_id) for job in jobs}
-        chosen = {job: _choose(job, of_attempt(job, rows)) for job in jobs}
+        steps = {
+            job.key: self._step_seen(job, allocation, rows)
+            for job in jobs
+            if (allocation := _allocation_of(job.run, job.attempt, job.job_id))
+        }
+        chosen = {job: _choose(job, of_attempt(job, rows)) for job in jobs if job.key not in steps}
         ending = [
             name for row in chosen.values() if row and row.state is JobState.ENDING for name in row.nodes
         ]
@@ -163,7 +173,22 @@ class SlurmQueue:
             job: self._seen_before(job, row) or self._seen(job, row, known) for job, row in chosen.items()
         }
         self._ended = {job: item for job, item in seen.items() if item.state.ended and item.exit}
-        return {job.key: item for job, item in seen.items()}
+        return {job.key: item for job, item in seen.items()} | steps
+
+    def _step_seen(self, job: Job, allocation: str, rows: Sequence[Row]) -> JobSeen:
+        """An attempt in the user's allocation: it runs while it has a step there."""
+        steps = _steps.steps_of(job.run, job.attempt, self._ask)
+        if steps is None:
+            reason = Message("scheduler.no_response", tool="squeue")
+            return JobSeen(state=JobState.UNKNOWN, reason=reason, job_id=job.job_id)
+        if not steps:
+            return _as_agents_ended(job, Message("allocation.step_ended", job=allocation))
+        used = tuple(dict.fromkeys(node for step in steps for node in step.nodes))
+        seen = JobSeen(
+            state=JobState.RUNNING, reason="RUNNING", job_id=job.job_id or steps[0].step_id, nodes=used
+        )
+        row = next((row for row in rows if row.job_id == allocation), None)
+        return replace(seen, state=row.state, reason=row.reason) if row and row.state.alive else seen
 
     def _seen_before(self, job: Job, row: Row | None) -> JobSeen | None:
         """How a job has ended is asked once. A cancel may yet turn out to be a failed prolog, and a node to be dead."""
@@ -173,6 +198,8 @@ class SlurmQueue:
         return before if row is None or (row.state.ended and row.job_id == before.job_id) else None
 
     def cancel(self, job: Job, *, force: bool) -> bool:
+        if _allocation_of(job.run, job.attempt, job.job_id):
+            return _steps.cancel(job.run, job.attempt, self._hurried(), force=force)
         how = ["--signal=KILL", "--full"] if force else []
         # A submission in doubt may have got in twice: nothing that carries the attempt's tag may stay.
         rows = squeue.list_jobs(self._hurried())

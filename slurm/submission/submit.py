@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from slurm.code.identity import record_image
 from slurm.job import submission_lock, write_job
 from slurm.location import record_location
 from slurm.search_paths import for_submission
+from slurm.submission._allocation import Allocation, obstacle, read_allocation, start_step
 from slurm.submission.clusters import cluster_problems
 from slurm.submission.environment import for_attempt
 from slurm.submission.request import attempt_tag
@@ -88,7 +90,7 @@ class SubmitFailed:
     doubtful: bool = False
 
 
-def submit_attempt(
+def submit_attempt(  # noqa: PLR0911 - one for each way to fail
     run: RunDir,
     config: RunConfig,
     attempt: int,
@@ -106,6 +108,17 @@ def submit_attempt(
     environment = _environment_or_refusal(run, config)
     if isinstance(environment, SubmitFailed):
         return environment
+    allocation = _allocation_or_refusal(config, exclude)
+    if isinstance(allocation, SubmitFailed):
+        return allocation
+    record = partial(
+        write_job,
+        run,
+        attempt,
+        tag=tag,
+        executor=executor,
+        allocation=allocation.job_id if allocation else "",
+    )
     lock = FileLock(submission_lock(run, attempt))
     try:
         place.submission.mkdir(parents=True, exist_ok=True)
@@ -113,10 +126,13 @@ def submit_attempt(
             return SubmitFailed(reason=Message("submit.in_progress"), doubtful=True)
         record_location(run)
         record_image(run, attempt, config.job)
-        write_job(run, attempt, tag=tag, executor=executor, job_id="")
-        answer = _run_submitter(
-            run, attempt, exclude, lock, environment, patience=(timeout_s, executor == "slurm")
-        )
+        record(job_id="")
+        if allocation is not None:
+            answer = start_step(run, config, attempt, exclude, allocation=allocation, environment=environment)
+        else:
+            answer = _run_submitter(
+                run, attempt, exclude, lock, environment, patience=(timeout_s, executor == "slurm")
+            )
     except subprocess.TimeoutExpired:
         return SubmitFailed(reason=Message("submit.timeout", seconds=timeout_s), doubtful=True)
     except OSError as error:
@@ -126,8 +142,20 @@ def submit_attempt(
     if "job_id" not in answer:
         return classify(str(answer.get("error", Message("submit.no_reason"))))
     job_id = str(answer["job_id"])
-    write_job(run, attempt, tag=tag, executor=executor, job_id=job_id)
+    record(job_id=job_id)
     return Submitted(job_id=job_id)
+
+
+def _allocation_or_refusal(config: RunConfig, exclude: Sequence[str]) -> Allocation | SubmitFailed | None:
+    job = config.job
+    if not job.allocation or job.executor != "slurm":
+        return None
+    try:
+        allocation = read_allocation(job.allocation)
+    except OSError as error:
+        return SubmitFailed(reason=Message("submit.not_started", why=error))
+    why = obstacle(allocation, job, exclude)
+    return SubmitFailed(reason=why, permanent=True) if why else allocation
 
 
 def _environment_or_refusal(run: RunDir, config: RunConfig) -> dict[str, str] | SubmitFailed:

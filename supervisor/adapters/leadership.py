@@ -23,6 +23,7 @@ from supervisor.adapters.disk import describe, is_disk_error, probe
 
 STILL_S = 60.0
 _POLL_S = 0.5
+_WANTED = "wanted"  # a file beside the lock: a supervisor waits for the command that holds it
 
 
 class RefusedError(RuntimeError):
@@ -195,6 +196,7 @@ def take(
     lock = files.FileLock(place.lock)
     _acquire(root, lock, patience_s, say, wait)
     try:
+        (place.path / _WANTED).unlink(missing_ok=True)
         former = read_holder(place.lock)
         if former is not None and not takeover and former.boot != boot_id():
             _wait_until_still(root, place, former, wait, still_s)
@@ -243,6 +245,9 @@ def _acquire(
         by_command = waited == 0 or (holder is not None and holder.command)
         if waited >= patience_s or not by_command:
             raise RefusedError(_alive_sentence(root, holder))
+        if holder is not None and holder.command:
+            with contextlib.suppress(OSError):
+                lock.path.with_name(_WANTED).touch()
         if waited and not told:
             say(Message("daemon.await_command", holder=_alive_sentence(root, holder)))
             told = True

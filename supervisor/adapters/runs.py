@@ -1,14 +1,20 @@
 """Which root and which run a command means."""
 
+import contextlib
 import difflib
+import json
 import os
 import re
+import time
+from collections.abc import Collection
 from pathlib import Path
 from typing import NoReturn
 
 import typer
 
 from contract import _nfs
+from contract.journaling.journal import JournalReader
+from contract.journaling.replay import fold
 from contract.layout import RUN_ID, Root, RunDir
 from contract.messages import Message, text
 
@@ -45,24 +51,79 @@ def _no_root(message: str) -> NoReturn:
 
 
 def find_run(root: Root, name: str) -> RunDir:
-    """The run with this id, or whose id alone begins like this.
+    """The only run with this id, name, beginning or suffix, or in this directory, which may be under another root.
 
     Raises:
         NoSuchRunError: none, or several.
     """
+    return _only(name, _matching(root, name))
+
+
+def _find_newest(root: Root, name: str) -> RunDir:
+    """For commands that change nothing: the newest run of this name, or without a name the newest of all."""
+    found = _matching(root, name) if name else runs_under(root)
+    if not found:
+        raise NoSuchRunError(Message("command.no_runs", root=root.path))
+    if len(found) == 1 or (name and len(set(map(_name_of, found))) > 1):
+        return _only(name, found)
+    newest = max(found, key=_created_at)
+    typer.echo(text("command.newest_taken", run=newest.run_id), err=True)
+    return newest
+
+
+def _find_active(root: Root, name: str) -> RunDir:
+    """For commands that control a run: of several with this name the active one, or the newest if all have ended."""
+    found = _matching(root, name)
+    if len(found) > 1 and len(set(map(_name_of, found))) == 1:
+        active = [run for run in found if not fold(JournalReader(run.journal).new()).state.final]
+        found = active or [max(found, key=_created_at)]
+    return _only(name, found)
+
+
+def _matching(root: Root, name: str) -> list[RunDir]:
     known = {run.run_id: run for run in runs_under(root)}
-    if name in known:
-        return known[name]
-    begun = [run_id for run_id in known if run_id.startswith(name)]
-    begun = [run_id for run_id in begun if _STAMP.sub("", run_id) == name] or begun  # tiny, beside tiny-2
-    if name and len(begun) == 1:
-        return known[begun[0]]
+    if found := _match_ids(name, known):
+        return [known[run_id] for run_id in found]
+    with contextlib.suppress(OSError, RuntimeError, ValueError):
+        path = Path(name).expanduser()
+        path = path.parent.resolve() / path.name if RUN_ID.match(path.name) else path.resolve()
+        if name and RUN_ID.match(path.name) and RunDir(path=path).config.is_file():
+            return [RunDir(path=path)]
     if not known:
         raise NoSuchRunError(Message("command.root_empty", name=name, root=root.path))
-    if begun:
-        raise NoSuchRunError(Message("command.run_ambiguous", name=name, runs=", ".join(sorted(begun))))
     close = ", ".join(difflib.get_close_matches(name, known, n=3, cutoff=0.4) or sorted(known)[-3:])
     raise NoSuchRunError(Message("command.run_not_found", name=name, root=root.path, runs=close))
+
+
+def _match_ids(name: str, ids: Collection[str]) -> list[str]:
+    """The ids that `name` stands for; the most exact kind of match wins."""
+    kinds = (
+        [run_id for run_id in ids if run_id == name],
+        [run_id for run_id in ids if _STAMP.sub("", run_id) == name],  # tiny, beside tiny-2
+        [run_id for run_id in ids if name and run_id.startswith(name)],
+        [run_id for run_id in ids if run_id.endswith(f"-{name}")],
+    )
+    return next(filter(None, kinds), [])
+
+
+def _only(name: str, found: list[RunDir]) -> RunDir:
+    if len(found) > 1:
+        runs = ", ".join(sorted(run.run_id for run in found))
+        raise NoSuchRunError(Message("command.run_ambiguous", name=name, runs=runs))
+    return found[0]
+
+
+def _name_of(run: RunDir) -> str:
+    return _STAMP.sub("", run.run_id)
+
+
+def _created_at(run: RunDir) -> tuple[str, float]:
+    """By the time in its id, and within one second or without such an id by its first event."""
+    at = 0.0
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError), run.journal.open("rb") as file:
+        at = float(json.loads(file.readline(4096))["time"])
+    stamp = _STAMP.search(run.run_id)
+    return (stamp[0][1:16] if stamp else time.strftime("%Y%m%dt%H%M%S", time.gmtime(at))), at
 
 
 def runs_under(root: Root) -> list[RunDir]:

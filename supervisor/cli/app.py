@@ -3,6 +3,8 @@
 import typer
 
 from supervisor.cli.commands import (
+    _rm,
+    _wait,
     alert_test,
     checkpoints,
     demo,
@@ -41,6 +43,8 @@ def mount(app: typer.Typer) -> None:
     app.command("pause")(operate.pause)
     app.command("resume")(operate.resume)
     app.command("cancel")(operate.cancel)
+    app.command("wait")(_wait.wait)
+    app.command("rm")(_rm.rm)
     app.command("set")(operate.set_hot)
     app.command("dump")(operate.dump)
     app.command("profile")(profile.profile)

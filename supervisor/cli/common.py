@@ -14,7 +14,10 @@ if TYPE_CHECKING:
     from supervisor.view.load import Reading
     from supervisor.view.run_view import RunView
 
-Name = Annotated[str, typer.Argument(metavar="RUN", help="Run ID or a unique prefix.")]
+Name = Annotated[str, typer.Argument(metavar="RUN", help="Run ID, name, suffix or directory.")]
+_NameOrNewest = Annotated[
+    str, typer.Argument(metavar="[RUN]", help="Run ID, name, suffix or directory. Default: the newest run.")
+]
 Where = Annotated[
     Path | None, typer.Option("--root", help="Directory of the runs. Default: CIUIC_ROOT, or ./runs.")
 ]
@@ -55,20 +58,21 @@ def read_of(run: Any, now: float, slurm: Any, watched: dict[str, Any] | None) ->
 
 
 def find(root: Path | None, name: str) -> Any:
-    from supervisor.adapters.runs import NoSuchRunError, find_run, root_of
+    from supervisor.adapters.runs import NoSuchRunError, _find_newest, root_of
 
     try:
-        return find_run(root_of(root), name)
+        return _find_newest(root_of(root), name)
     except NoSuchRunError as error:
         fail("ciuic", error)
 
 
 def unwatched_s(root: Path | None, reading: Any, now: float) -> float | None:
     """The age of the last journal entry if no supervisor is running; None if one is, or the run has finished."""
+    from contract.layout import Root
     from supervisor.adapters.leadership import current_holder
-    from supervisor.adapters.runs import root_of
 
-    if reading.history.state.final or current_holder(root_of(root)) is not None:
+    del root  # a run that was named by its directory may be under another one
+    if reading.history.state.final or current_holder(Root(path=reading.run.path.parent)) is not None:
         return None
     since: float = reading.events[-1].time if reading.events else now
     return max(0.0, now - since)

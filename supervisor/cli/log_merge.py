@@ -10,8 +10,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from contract import files
 from contract.config import ConfigError, read_resolved
-from contract.layout import RunDir
+from contract.layout import _UNFINISHED, RunDir, by_number
 from contract.masking import mask_lines, masker, strip_escapes
 from contract.messages import Message
 from slurm.sbatch.job_output import launch_lines
@@ -144,23 +145,58 @@ def follow(run: RunDir, wanted: Wanted, tail: int, wait: Callable[[], bool]) -> 
 
     What is read at one look is merged by time; a line that reaches this host later follows later.
     """
-    places: dict[Path, _Place] = {}
-    first = True
     oldest = max((number for number, _ in _paths(run, wanted)), default=0) if wanted.attempt == 0 else 0
-    if wanted.attempt == 0:
-        wanted = replace(wanted, attempt=-1)
+    logs = _Logs(run, replace(wanted, attempt=wanted.attempt or -1), oldest)
     while True:
-        found = [item for item in _paths(run, wanted) if item[0] >= oldest]
-        named = _several(found)
-        fresh: list[tuple[str, Path, str]] = []
-        for path in (path for _, paths in found for path in paths):
-            fresh += places.setdefault(path, _Place(path)).new()
-        fresh.sort(key=lambda item: item[0])
-        texts = [_shown(path, text, wanted, named=named) for _, path, text in fresh if wanted.takes(text)]
-        yield from texts[-tail:] if first and tail else texts
-        first = False
+        fresh = logs.new()
+        named = _several(logs.found)
+        yield from [_shown(path, text, wanted, named=named) for path, text in fresh if wanted.takes(text)][
+            -tail:
+        ]
+        tail = 0
         if not wait():
             return
+
+
+class _Logs:
+    """The logs of the attempts from `oldest` on. `found`: those of the last read."""
+
+    def __init__(self, run: RunDir, wanted: Wanted, oldest: int) -> None:
+        self.found: list[tuple[int, list[Path]]] = []
+        self._run, self._wanted, self._oldest = run, wanted, oldest
+        self._places: dict[Path, _Place] = {}
+
+    def new(self) -> list[tuple[Path, str]]:
+        """The lines since the last call, merged by time."""
+        self.found = [item for item in _paths(self._run, self._wanted) if item[0] >= self._oldest]
+        fresh: list[tuple[str, Path, str]] = []
+        for path in (path for _, paths in self.found for path in paths):
+            fresh += self._places.setdefault(path, _Place(path)).new()
+        self._oldest = self.found[-2][0] if len(self.found) > 1 else self._oldest
+        return [(path, text) for _, path, text in sorted(fresh, key=lambda item: item[0])]
+
+
+class _ProgramOutput:
+    """What the program itself has written, without stamps and the agents' lines. `tail`: of what is there already."""
+
+    def __init__(self, run: RunDir, attempt: int, tail: int) -> None:
+        self._logs, self._tail = _Logs(run, Wanted(attempt=-1), attempt), tail
+
+    def new(self) -> list[str]:
+        heads = ((_LINE.match(text), text) for _, text in self._logs.new())
+        lines = [text[head.end() :] for head, text in heads if head and head[3] != "-"][-self._tail :]
+        self._tail = 0
+        return lines
+
+    def unfinished(self) -> str:
+        """The present state of a progress bar, on the first node that has one."""
+        for _, paths in self._logs.found[-1:]:
+            for path in sorted(
+                paths[0].parent.glob(f"*{_UNFINISHED}"), key=lambda path: by_number(path.name)
+            )[:4]:
+                if text := (files.read_bytes(path) or b"").partition(b"\0")[0].decode(errors="ignore"):
+                    return text
+        return ""
 
 
 class _Place:

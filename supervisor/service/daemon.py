@@ -10,6 +10,7 @@ from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from typing import TYPE_CHECKING
 
+from contract import _nfs
 from contract.journaling.history import History
 from contract.layout import Root
 from contract.messages import Message, join
@@ -20,6 +21,7 @@ from supervisor.core.messages.labels import label
 from supervisor.notify.deadman import Ping
 from supervisor.notify.dispatcher import Mail
 from supervisor.notify.http import TIMEOUT_S
+from supervisor.service._deleted import DeletedRuns
 from supervisor.service.reconcile import Supervision, World
 from supervisor.service.signals import StopSignal
 from supervisor.service.systemd import Notifier
@@ -98,6 +100,7 @@ class Daemon:
         self._world = make_world(
             leadership, say, lambda: [run.history for run in self._runs.values()], self._turn, clocks
         )
+        self._deleted = DeletedRuns(self._world.mail, clocks.wall, self._world.say)
         self._exporter = _exporter(root, self._seen, options.metrics_port) if options.metrics_port else None
         self._page = _page(options.page, root, self._seen, say) if options.page else None
 
@@ -121,10 +124,34 @@ class Daemon:
                 self._end()
         except OvertakenError as error:
             self._world.say(str(error))
+            self._report_lost_root()
             return 1
         finally:
             self._leadership.release()
         return 0
+
+    def _report_lost_root(self) -> None:
+        """The lock file also disappears when the whole root is deleted, which may take a moment."""
+        if _nfs.exists(self._root.supervisor(os.getuid()).lock):
+            return
+        time.sleep(_DISCOVER_S)
+        for name, supervision in list(self._runs.items()):
+            self._world.mail.leave(name)
+            if not _nfs.exists(supervision.run.config):
+                self._drop(name)
+        deadline = self._now() + TIMEOUT_S
+        while self._deleted.pending and self._now() < deadline:
+            self._deleted.deliver()
+            time.sleep(_PROBE_S)
+
+    def _drop(self, name: str) -> None:
+        """Its directory is gone."""
+        supervision = self._runs.pop(name)
+        known = supervision._last_known  # noqa: SLF001
+        supervision.release()
+        self._costs.pop(name, None)
+        if known is not None:
+            self._deleted.add(supervision.run, *known)
 
     def _timed_rounds(self, stop: StopSignal) -> None:
         began = self._now()
@@ -149,6 +176,7 @@ class Daemon:
             if self._now() >= supervision.due_at and not stop.asked:
                 self._lanes.run(name, partial(self._paced_round, name, supervision))
                 self._notify("WATCHDOG=1")  # after each: many runs on a slow file system take long together
+        self._deleted.deliver()
         self._tell_of_late()
         silent = any(told for _, told in self._late.values())
         broken = any(supervision.broken for supervision in self._runs.values())
@@ -211,8 +239,7 @@ class Daemon:
         self._discovered_at = now
         found = {run.run_id: run for run in runs_under(self._root)}
         for name in [name for name in self._runs if name not in found and not self._lanes.is_late(name)]:
-            self._runs.pop(name).release()
-            self._costs.pop(name, None)
+            self._drop(name)
         for name, run in found.items():
             if name not in self._runs:
                 self._runs[name] = Supervision(run, self._world)
@@ -245,7 +272,9 @@ class Daemon:
             done = not self._late and not self._world.mail.busy and all(run.looked for run in runs)
             return done or elapsed_s > _ONCE_LIMIT_S
         if self._options.until_done:
-            return not self._late and all(run.looked and run.resting for run in runs)
+            return not (self._late or self._deleted.pending) and all(
+                run.looked and run.resting for run in runs
+            )
         return False
 
     def _end(self) -> None:

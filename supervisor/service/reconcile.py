@@ -128,6 +128,7 @@ class Supervision:
         self.shown: Shown | None = None  # the last look, for whoever shows it
         self._config: RunConfig | None = None  # of a run that is over: read once
         self._onlooker: Onlooker | None = None
+        self._last_known: tuple[RunConfig, History] | None = None  # outlasts a deletion of the directory
 
     @property
     def broken(self) -> bool:
@@ -152,6 +153,10 @@ class Supervision:
     def active(self) -> bool:
         """Whether we hold the run's lock."""
         return self._active is not None
+
+    @property
+    def _copying(self) -> bool:
+        return self._active is not None and self._active.copying
 
     @property
     def training_nodes(self) -> int:
@@ -222,6 +227,7 @@ class Supervision:
         self.due_at = self._world.monotonic() + active.config.supervisor.tick_s
         self._disk.check()
         self._look_and_act(active)
+        self._last_known = active.config, active.book.history
         self._disk.tell_all_clear(active.book, active.config)
         self._world.regain()
         self._world.mail.deliver(active.book, active.config.alerts.receivers, self._world.clock())

@@ -73,6 +73,9 @@ class Job(Section):
     """Slurm account; "" uses SBATCH_ACCOUNT, else your default."""
     qos: Word = ""
     """Slurm QOS; "" uses SBATCH_QOS, else your default."""
+    allocation: Annotated[str, StringConstraints(pattern=r"^[0-9]*$")] = ""
+    """ID of a running Slurm job of yours in which the run starts as steps, instead of submitting jobs. `--follow`
+    sets it inside `salloc` or a batch job."""
     exclude: list[Word] = Field(default_factory=list)
     """Nodes to exclude (names, or ranges such as "gpu[01-04]"), in addition to those the supervisor excludes after
     failures."""

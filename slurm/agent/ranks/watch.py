@@ -236,6 +236,7 @@ class ScriptWatch:
             log.add_masked(self._launch.go.generation, rank or 0, line)
             self._output.read(line)
         log.own_files, self._batch.flooding = self._batch.files, log.limit.flooding
+        log.unfinished[-1] = self._batch.unfinished.rpartition("\r")[2]
         self._output.read(self._batch.unfinished)
 
     @contained("the training's progress")

@@ -24,6 +24,7 @@ from slurm.sbatch.options import _is_container_option
 from slurm.sbatch.request import ROLE, STDERR, STDOUT
 from slurm.sbatch.shell import ENDING
 from slurm.sbatch.stored import read_script, read_submission, script_copy
+from slurm.scheduler._steps import STEP_NAME
 
 _NODES = "CIUIC_JOB_NODES"  # a step's own variables count the step's nodes
 _PEERS_LEAVE_S = 15.0
@@ -53,7 +54,7 @@ def in_allocation(run: RunDir, attempt: int, config: RunConfig, me: Identity) ->
             if others := [node for node in nodes if node != me.node]:
                 command = peers_command(others, config.job.gpus_per_node)
                 stack.enter_context(_running([*command, *module_command("slurm.agent", run.path, attempt)]))
-            elif SIGTERM_DELAY_VARIABLE in os.environ:
+            elif SIGTERM_DELAY_VARIABLE in os.environ and STEP_NAME not in os.environ:
                 stack.enter_context(_grace_step(run.attempt(attempt).submission, me.node))
         yield config.model_copy(update={"job": config.job.model_copy(update=job)})
 
@@ -62,7 +63,7 @@ def peers_command(nodes: list[str], gpus: int) -> list[str]:
     """A step that shares everything with the script's steps. It sees the GPUs if their number per node is known."""
     return [
         "srun",
-        f"--job-name={AGENTS_STEP}",
+        f"--job-name={os.environ.get(STEP_NAME, AGENTS_STEP)}",
         f"--nodelist={','.join(nodes)}",
         f"--nodes={len(nodes)}",
         f"--ntasks={len(nodes)}",

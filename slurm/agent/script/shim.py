@@ -183,6 +183,10 @@ def main(arguments: list[str]) -> int:
     if name == "srun":
         given, command = _split(rest)
         options = _on_members(given, folder)
+        if ours := environment.get(
+            "CIUIC_STEP_NAME"
+        ):  # in the user's allocation, our steps are known by name
+            options = [*options, ("--job-name", f"{ours}+")]
         if second:
             options = _with_hook(_with_bash_env(options, environment, program), environment, second)
         changed = rest if options == given else [*_words(options), *command]

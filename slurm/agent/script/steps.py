@@ -1,11 +1,13 @@
 """Ends the steps that the command has started, on all nodes, without blocking the agent."""
 
+import os
 import signal
 import threading
 import time
 
 from contract import hostlist
 from slurm.scheduler import squeue
+from slurm.scheduler._steps import OF_COMMAND, STEP_NAME
 
 AGENTS_STEP = "ciuic-agents"
 _PAUSE_S = (0.2, 5.0)  # between two questions to the controller: at first, and at most
@@ -18,6 +20,8 @@ def user_steps(job_id: str, ask: squeue.Ask = squeue.ask) -> list[str] | None:
     if answer is None or answer.code or "error" in answer.err:
         return None
     rows = [line.strip().partition("|") for line in answer.out.splitlines()]
+    if ours := os.environ.get(STEP_NAME):  # the user's allocation has other steps too
+        return [step for step, _, name in rows if name == ours + OF_COMMAND]
     return [
         step
         for step, _, name in rows

@@ -22,6 +22,7 @@ from slurm.process_tree import (
 )
 from slurm.processes import started_for
 from slurm.sbatch.request import ROLE
+from slurm.scheduler._steps import STEP_NAME
 
 _CLUSTER = ("SLURM_CLUSTER_NAME", "SLURM_CONF")
 
@@ -76,7 +77,7 @@ class JobProcesses:
             return node == me.node and (
                 attempt == self._attempt or (attempt < self._attempt and not every_step)
             )
-        if me.local or not every_step or node != me.node:
+        if me.local or not every_step or node != me.node or STEP_NAME in os.environ:
             return False
         # Job ids and node names repeat between clusters that share a machine.
         ours = {name: os.environ[name] for name in _CLUSTER if name in os.environ}

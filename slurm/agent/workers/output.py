@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from contract._nfs import open_shared
+from contract.layout import _UNFINISHED
 from contract.masking import mask_lines
 from contract.messages import Message
 from slurm.agent.containment import contained
@@ -22,6 +23,8 @@ _SYNC_S = 2.0  # other hosts see only what is synced, and a lost node takes the 
 _AT_ONCE = 1024 * 1024  # of one worker per look, so that a loud one does not keep the loop
 _LOUD = 4096
 _UNWRITTEN_BYTES = 256 * 1024
+_REDRAW_S = 0.08
+_DRAWN_BYTES = 1000
 _CUT = " … (cut)"
 
 
@@ -74,6 +77,27 @@ def _shown(line: bytes) -> str:
     return visible.decode(errors="replace").replace("\0", "\ufffd")
 
 
+class _UnfinishedLine:
+    """Publishes the line that has no end yet, such as a progress bar, for `--follow`. It is rewritten in place."""
+
+    def __init__(self, path: Path) -> None:
+        self.by_rank: dict[int, str] = {}
+        self.descriptor: int | None = None
+        self._path, self._written, self._written_at = path, "", float("-inf")
+
+    def write(self, mask: Callable[[str], str]) -> bool:
+        """That of the lowest rank, if it has changed."""
+        text = next((text for _, text in sorted(self.by_rank.items()) if text), "")
+        if text == self._written or (text and time.monotonic() - self._written_at < _REDRAW_S):
+            return False
+        self._written, self._written_at = text, time.monotonic()
+        with contextlib.suppress(OSError):
+            if self.descriptor is None:
+                self.descriptor = open_shared(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
+            os.pwrite(self.descriptor, mask(text).encode(errors="replace")[:_DRAWN_BYTES] + b"\0", 0)
+        return True
+
+
 class NodeLog:
     """attempts/N/logs/<node>.log: `<UTC> g0001 r3 | text`. Written once per turn of the loop.
 
@@ -93,6 +117,8 @@ class NodeLog:
         self._unwritten = b""
         self._lost = 0
         self._generation = 0
+        self._bar = _UnfinishedLine(path.with_suffix(_UNFINISHED))
+        self.unfinished = self._bar.by_rank
         self.limit = OutputLimit(mb_per_hour, self._looked_at, _free_bytes(self._descriptor))
         self.own_files: tuple[str, ...] = ()  # the user's, of which this log is a copy
         self.mask: Callable[[str], str] = str  # removes secrets
@@ -123,10 +149,13 @@ class NodeLog:
             self._take_sample()
         if self._waiting or self._unwritten:
             self._write()
+        self._unsynced |= self._bar.write(self.mask)
         if self._unsynced and time.monotonic() - self._synced_at >= _SYNC_S:
             self._synced_at, self._unsynced = time.monotonic(), False
             with contextlib.suppress(OSError):
                 os.fdatasync(self._descriptor)
+                if self._bar.descriptor is not None:
+                    os.fdatasync(self._bar.descriptor)
 
     def _write(self) -> None:
         self._follow_the_name()
@@ -141,8 +170,11 @@ class NodeLog:
     @contained("node log")  # NFS reports a failed write only now
     def close(self) -> None:
         self._take_sample()
+        self.unfinished.clear()
         self.flush()
         os.close(self._descriptor)
+        if self._bar.descriptor is not None:
+            os.close(self._bar.descriptor)
 
     def _take_sample(self) -> None:
         omitted, lines = self.limit.sample(time.monotonic())
@@ -254,6 +286,7 @@ class WorkerOutput:
             os.close(self.reader)
 
     def _take(self, lines: list[str]) -> None:
+        self._log.unfinished[self._rank] = self._splitter.unfinished
         for line in mask_lines(lines, self._log.mask):
             rank = None
             with contained("transcript"):

@@ -8,14 +8,14 @@ import typer
 
 from contract.messages import Message, text
 from contract.options import Lang
-from supervisor.cli.common import Json, Name, Where, find, out
+from supervisor.cli.common import Json, Where, _NameOrNewest, find, out
 
 if TYPE_CHECKING:
     from supervisor.copies.listing import CheckpointRow
 
 
 def checkpoints(
-    run: Name,
+    run: _NameOrNewest = "",
     root: Where = None,
     verify: Annotated[
         bool, typer.Option("--verify", help="Read all files and verify their checksums.")

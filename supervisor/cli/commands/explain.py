@@ -8,8 +8,8 @@ import typer
 from contract.options import Lang
 from supervisor.cli.common import (
     Json,
-    Name,
     Where,
+    _NameOrNewest,
     out,
     patience,
     read,
@@ -21,7 +21,7 @@ from supervisor.cli.common import (
 _SENTENCE_BYTES = 4000
 
 
-def explain(run: Name, root: Where = None, as_json: Json = False, lang: Lang = "") -> None:
+def explain(run: _NameOrNewest = "", root: Where = None, as_json: Json = False, lang: Lang = "") -> None:
     """Show what happened to a run, why, and what comes next."""
     from contract.language import language
     from contract.messages import text

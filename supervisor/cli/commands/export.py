@@ -12,7 +12,7 @@ import typer
 from contract.installation import TRAINER_MODULES, module_command
 from contract.messages import localize, text
 from contract.options import Lang, require_modules
-from supervisor.cli.common import Json, Name, Where
+from supervisor.cli.common import Json, Where, _NameOrNewest
 
 
 class Dtype(StrEnum):
@@ -24,7 +24,7 @@ class Dtype(StrEnum):
 
 
 def export(
-    run: Name,
+    run: _NameOrNewest = "",
     root: Where = None,
     step: Annotated[int, typer.Option(help="Step of the checkpoint; -1 is the newest valid one.")] = -1,
     out: Annotated[
@@ -40,11 +40,11 @@ def export(
     """
     require_modules(*TRAINER_MODULES)
     from contract.language import language
-    from supervisor.adapters.runs import NoSuchRunError, find_run, root_of
+    from supervisor.adapters.runs import NoSuchRunError, _find_newest, root_of
     from supervisor.view.outputs import ExportOutput
 
     try:
-        found = find_run(root_of(root), run)
+        found = _find_newest(root_of(root), run)
     except NoSuchRunError as error:
         typer.echo(f"export: {localize(str(error))}", err=True)
         raise typer.Exit(1) from None

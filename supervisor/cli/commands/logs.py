@@ -1,19 +1,23 @@
 """`ciuic logs`: print or follow the merged logs of a run."""
 
 import sys
-from typing import Annotated
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from contract.options import Lang
-from supervisor.cli.common import Name, Where, fail, find, wait
+from supervisor.cli.common import Where, _NameOrNewest, fail, find, wait
+
+if TYPE_CHECKING:
+    from contract.layout import RunDir
 
 _LOOK_S = 0.5  # between two looks at the logs
 _FIRST_LINES = 20  # of a followed log
 
 
 def logs(  # noqa: PLR0913, PLR0917 - each is an option of the command
-    run: Name,
+    run: _NameOrNewest = "",
     root: Where = None,
     attempt: Annotated[int, typer.Option(min=-1, help="Attempt; 0 is the newest, -1 all.")] = 0,
     node: Annotated[str, typer.Option(help="Only this node.")] = "",
@@ -22,7 +26,7 @@ def logs(  # noqa: PLR0913, PLR0917 - each is an option of the command
     tail: Annotated[int, typer.Option(min=0, help="Only the last N lines; 0 is all.")] = 0,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per line.")] = False,
     following: Annotated[
-        bool, typer.Option("--follow", "-f", help="Follow new output until interrupted.")
+        bool, typer.Option("--follow", "-f", help="Follow new output until the run ends.")
     ] = False,
     lang: Lang = "",
 ) -> None:
@@ -40,7 +44,7 @@ def logs(  # noqa: PLR0913, PLR0917 - each is an option of the command
     place = find(root, run)
     try:
         lines = (
-            follow(place, wanted, tail or _FIRST_LINES, lambda: wait(_LOOK_S))
+            follow(place, wanted, tail or _FIRST_LINES, _until_ended(place))
             if following
             else merged(place, wanted, tail)
         )
@@ -54,3 +58,29 @@ def logs(  # noqa: PLR0913, PLR0917 - each is an option of the command
         return
     except (NoSuchLogError, OSError) as error:
         fail("logs", error)
+
+
+def _until_ended(run: "RunDir") -> Callable[[], bool]:
+    """Waits for the next poll. False one poll after the run's end, which brings its last lines."""
+    from contract.journaling.history import History
+    from contract.journaling.journal import JournalReader
+    from contract.journaling.replay import fold
+    from contract.layout import Root
+    from slurm.scheduler.queue import read_beats
+    from supervisor.adapters.leadership import current_holder
+    from supervisor.core.policy.guards import ended
+
+    journal, history, over = JournalReader(run.journal), History(), False
+
+    def pause() -> bool:
+        nonlocal history, over
+        if over:
+            return False
+        history = fold(journal.new(), history)
+        over = ended(history) or not run.config.exists()
+        if not over and current_holder(Root(path=run.path.parent)) is None:  # then nobody records the end
+            beats = read_beats(run, history.at[0])
+            over = bool(beats) and all(beat.done_code is not None for beat in beats)
+        return wait(_LOOK_S)
+
+    return pause

@@ -4,6 +4,7 @@ import errno
 import re
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -15,7 +16,8 @@ from contract.language import language
 from contract.messages import Message, join, localize, text
 from contract.options import Lang
 from contract.states import ExitCode
-from supervisor.cli.common import Name, Where
+from slurm.cli._follow import Follow, Interrupts
+from supervisor.cli.common import Name, Where, fail
 
 if TYPE_CHECKING:
     from contract.journaling.history import History
@@ -41,9 +43,25 @@ def resume(
         typer.Option("--set", metavar="SECTION.KEY=VALUE", help="Change one setting; may be repeated."),
     ] = None,
     lang: Lang = "",
+    follow: Follow = False,
 ) -> None:
     """Resume a paused, failed or cancelled run."""
-    _ask(run, "resume", root, wait, language(lang), overrides or ())
+    if not follow:
+        _ask(run, "resume", root, wait, language(lang), overrides or ())
+        return
+    from supervisor.adapters.runs import NoSuchRunError, root_of
+    from supervisor.cli import _follow
+
+    try:
+        found = _target(root_of(root), run)[1]
+        followed = _follow.from_now(found, Interrupts())
+    except (NoSuchRunError, OSError) as error:
+        fail("resume", error)
+    if followed.tail and not overrides:
+        typer.echo(text("follow.already_active", run=found.run_id), err=True)
+    else:
+        _ask(str(found.path), "resume", root, wait, language(lang), overrides or (), follow=True)
+    raise typer.Exit(_follow.follow(followed))
 
 
 def cancel(
@@ -56,7 +74,26 @@ def cancel(
     ] = False,
 ) -> None:
     """Cancel the run, and succeed only when its job is gone. Its checkpoints are kept for `resume`."""
-    _ask(run, "cancel", root, wait, language(lang), job_ended=job_ended)
+    if not _cancel_deleted(run, root, wait):
+        _ask(run, "cancel", root, wait, language(lang), job_ended=job_ended)
+
+
+def _cancel_deleted(name: str, root: Path | None, wait_s: float) -> bool:
+    """End the job of a run whose directory is gone. False if `name` stands for no such run."""
+    from supervisor.adapters.runs import NoSuchRunError, _find_active, root_of
+    from supervisor.service._deleted import cancel_orphans, orphans_named
+
+    place = root_of(root)
+    with suppress(NoSuchRunError, OSError):
+        _find_active(place, name)
+        return False
+    if not (orphans := orphans_named(place, name)):
+        return False
+    gone = cancel_orphans(place, orphans, wait_s)
+    typer.echo(text(f"removal.orphan_{'cancelled' if gone else 'alive'}", run=orphans[0].run.run_id))
+    if not gone:
+        raise typer.Exit(1)
+    return True
 
 
 def dump(run: Name, root: Where = None, wait: Patience = DUMP_WAIT_S, lang: Lang = "") -> None:
@@ -122,7 +159,7 @@ def _seconds(value: str) -> float:
     return seconds
 
 
-def _ask(
+def _ask(  # noqa: PLR0913 - the options of seven commands
     name: str,
     kind: str,
     root: Path | None,
@@ -132,10 +169,12 @@ def _ask(
     *,
     until: float | None = None,
     job_ended: bool = False,
+    follow: bool = False,
 ) -> None:
     from contract.config import ConfigError, read_resolved
     from contract.protocol.live_settings import checked
     from contract.protocol.requests import RequestKind
+    from slurm.cli._allocation import for_resume
     from supervisor.adapters.runs import NoSuchRunError, root_of
     from supervisor.core.messages.legacy import translate
     from supervisor.service.cancel import cancel as cancel_run
@@ -153,6 +192,8 @@ def _ask(
         saved = None
         if kind in {"set", "resume"}:
             saved = _not_completed(found).saved_step
+        if kind == "resume":
+            settings = [*settings, *for_resume(read_resolved(found.config).job, settings, follow=follow)]
         if settings and kind == "set":  # a typing error is told here and now
             checked(settings, read_resolved(found.config))
         elif settings:
@@ -175,7 +216,7 @@ def _ask(
         raise typer.Exit(1) from None
     for item in changes if outcome.ok else ():
         say(join([found.run_id, item], "colon"))
-    typer.echo(localize(join([found.run_id, outcome.told(lang)], "colon"), lang))
+    typer.echo(localize(join([found.run_id, outcome.told(lang)], "colon"), lang), err=follow)
     if not outcome.ok:
         raise typer.Exit(1)
 
@@ -184,15 +225,12 @@ def _target(root: "Root", name: str) -> tuple["Root", "RunDir"]:
     """The run and its root, behind a link with another name."""
     from contract.layout import Root
     from slurm.location import Kind, locate
-    from supervisor.adapters.runs import find_run
+    from supervisor.adapters.runs import _find_active
 
-    run = find_run(root, name)
+    run = _find_active(root, name)
     location = locate(run)
-    return (
-        (Root(path=location.origin.path.parent), location.origin)
-        if location.kind is Kind.LINK
-        else (root, run)
-    )
+    run = location.origin if location.kind is Kind.LINK else run
+    return Root(path=run.path.parent), run
 
 
 def _tried(run: "RunDir", settings: Sequence[str], saved: int | None) -> tuple[list[str], Sequence[object]]:

@@ -35,14 +35,16 @@ def profile(
 
     Prints a time breakdown and writes traces for Perfetto.
     """
-    from supervisor.adapters.runs import NoSuchRunError, find_run, root_of
+    from contract.layout import Root
+    from supervisor.adapters.runs import NoSuchRunError, _find_active, root_of
     from supervisor.cli.profile_table import facts, places, table
 
     words = language(lang)
     wanted = _ranks(ranks)
     place = root_of(root)
     try:
-        found = find_run(place, run)
+        found = _find_active(place, run)
+        place = Root(path=found.path.parent)
         there = places(found) if show else [_ask(place, found, steps or 0, wanted, wait)]
     except (NoSuchRunError, OSError, ValueError) as error:
         typer.echo(f"profile: {explained(error, place.path)}", err=True)

@@ -1,5 +1,6 @@
 """`ciuic status`: the run list, or one run in detail."""
 
+import os
 import time
 from functools import partial
 from pathlib import Path
@@ -8,10 +9,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from contract.messages import text
-from contract.options import Lang
+from contract.options import Lang, echo
 from supervisor.cli.common import (
     Json,
     Where,
+    find,
     out,
     patience,
     read,
@@ -26,7 +28,7 @@ if TYPE_CHECKING:
     from supervisor.view.outputs import RunRow, UnreadableRun
 
 MaybeName = Annotated[
-    str, typer.Argument(metavar="[RUN]", help="Run ID or a unique prefix. Default: all runs.")
+    str, typer.Argument(metavar="[RUN]", help="Run ID, name, suffix or directory. Default: all runs.")
 ]
 _WATCH_S = 2.0
 
@@ -62,7 +64,22 @@ def status(
         out(RunsOutput(version=1, runs=_all_facts(root, slurm)[0]))
     else:
         show_runs(*_all_facts(root, slurm, lang=language(lang)), language(lang))
+        _report_deleted(root)
     tell_silence(slurm, language(lang))
+
+
+def _report_deleted(root: Path | None) -> None:
+    """Slurm is asked only if a job has left files behind, as it does when it goes on writing."""
+    from slurm.scheduler._orphans import find_orphans
+    from supervisor.adapters.runs import root_of
+    from supervisor.service._deleted import still_running
+
+    place = root_of(root)
+    remains = any(
+        not os.access(place.run(path.name).config, os.F_OK) for path in place.path.glob("[!.]*-*t*-????")
+    )
+    for run in dict.fromkeys(item.run for item in find_orphans(place, slurm=remains)):
+        echo(still_running(run), err=True)
 
 
 def _watch(root: Path | None, name: str, lang: str) -> None:
@@ -73,6 +90,8 @@ def _watch(root: Path | None, name: str, lang: str) -> None:
     from supervisor.cli.tables import console_for_live, run_view
 
     seen: dict[str, Any] = {}  # run → its observer: whether a beat moves shows only over time
+
+    name = name and str(find(root, name).path)  # a newer run of this name must not replace it
 
     def look() -> Any:
         if name:

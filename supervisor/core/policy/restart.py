@@ -1,7 +1,7 @@
 """Submitting attempts and answering failures, the cheapest way first."""
 
 from contract.journaling.events import Judged
-from contract.messages import Message, join
+from contract.messages import Message, code_of, join
 from contract.states import JobState, RunState, VerdictKind
 from supervisor.core.alerting import failures, warnings
 from supervisor.core.detect._non_finite import KEY, last_finite
@@ -41,6 +41,8 @@ def submit_again(case: Case) -> tuple[Action, ...]:
     if newest.submit_impossible:
         reason = Message("policy.cannot_submit", reason=newest.submit_failure)
         alert = failures.stopped_before_start(case.history, case.config, reason)
+        if code_of(newest.submit_failure) in {"allocation.ended", "allocation.ending"}:
+            return (*case.tell(alert), *case.state(RunState.PAUSED, newest.submit_failure))
         return (*case.tell(alert), *case.state(RunState.FAILED, reason))
     tries, failed_at = newest.submit_failures, newest.submit_failed_at
     told: tuple[Action, ...] = ()

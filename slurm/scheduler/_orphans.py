@@ -1,0 +1,75 @@
+"""Jobs whose run directory was deleted. Nothing records them, so they are found in /proc and in Slurm's queue."""
+
+import contextlib
+import os
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from contract.layout import Root, RunDir
+from slurm.process_tree import environment_of
+from slurm.scheduler import _steps, squeue
+from slurm.scheduler.live_jobs import ASK_S
+from slurm.scheduler.queue import Job, LocalQueue, SlurmQueue
+from slurm.scheduler.timeouts import Patience
+
+_TAG = re.compile(r"ciuic:([a-z0-9-]+):a(\d+)\Z")
+_AGENT = re.compile(rb"\0slurm\.agent\0([^\0]+)\0(\d+)\0\Z")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Orphan:
+    """`job_id`: Slurm's, JOB.STEP in a user's allocation; "" for a local job."""
+
+    run: RunDir
+    attempt: int
+    job_id: str = ""
+
+    def end(self, *, force: bool) -> bool:
+        """False if Slurm did not hear of it."""
+        job = Job(run=self.run, attempt=self.attempt, job_id=self.job_id)
+        if "." in self.job_id:
+            return _steps.cancel(self.run, self.attempt, Patience(ASK_S), force=force)
+        return (SlurmQueue() if self.job_id else LocalQueue()).cancel(job, force=force)
+
+
+def find_orphans(root: Root, *, slurm: bool, known: Sequence[Orphan] = ()) -> list[Orphan]:
+    """Those of this root. `slurm`: whether to ask it too; while it is silent, its `known` jobs count as running."""
+    found = list(_local(root))
+    if slurm:
+        ask = Patience(ASK_S)
+        found += _in_slurm(root, ask)
+        found += [item for item in known if item.job_id] if ask.silent else []
+    return list(dict.fromkeys(found))
+
+
+def _deleted(run: RunDir) -> bool:
+    return not os.access(run.config, os.F_OK)
+
+
+def _local(root: Root) -> Iterator[Orphan]:
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        with contextlib.suppress(OSError):
+            if agent := _AGENT.search(path.read_bytes()):
+                run, attempt = RunDir(path=Path(os.fsdecode(agent[1]))), int(agent[2])
+                local = environment_of(int(path.parent.name)).get("SUBMITIT_EXECUTOR") == "local"
+                if local and run.path.parent == root.path and _deleted(run):
+                    yield Orphan(run=run, attempt=attempt)
+
+
+def _in_slurm(root: Root, ask: Patience) -> Iterator[Orphan]:
+    """A tag names the run but not its root. A job's script has the whole path, and a step's name a digest of it."""
+    for row in squeue.list_jobs(ask) or []:
+        if row.state.alive and (tag := _TAG.search(row.comment)) and _deleted(run := root.run(tag[1])):
+            script = ask(["scontrol", "write", "batch_script", row.job_id, "-"])
+            if script and any(
+                path in script.out for path in (str(run.path), shlex.quote(str(run.path))[1:-1])
+            ):
+                yield Orphan(run=run, attempt=int(tag[2]), job_id=row.job_id)
+    for step in _steps.list_steps(ask) or []:
+        if tag := _TAG.match(step.name.rpartition(":")[0]):
+            run, attempt = root.run(tag[1]), int(tag[2])
+            if _deleted(run) and step.name == _steps.step_name(run, attempt):
+                yield Orphan(run=run, attempt=attempt, job_id=step.step_id)

@@ -1,0 +1,290 @@
+"""`--follow` and `ciuic wait`: keep one run supervised, show what happens to it, and exit as it ended."""
+
+import math
+import os
+import signal
+import socket
+import time
+from functools import partial
+
+import typer
+
+from contract.config import read_resolved
+from contract.errors import plainly
+from contract.journaling import events as ev
+from contract.journaling.history import History
+from contract.journaling.journal import JournalReader
+from contract.journaling.replay import apply
+from contract.language import spoken
+from contract.layout import Root, RunDir
+from contract.messages import Message, code_of, join, localize
+from contract.protocol.requests import RequestKind
+from contract.states import ExitCode, RunState
+from slurm.cli._follow import Followed, Interrupts
+from slurm.scheduler.timeouts import Patience
+from supervisor.adapters.adoption import run_arguments
+from supervisor.adapters.leadership import current_holder
+from supervisor.adapters.readers.rundir import Observer
+from supervisor.cli._terminal import Terminal
+from supervisor.cli.log_merge import _ProgramOutput
+from supervisor.cli.sparkline import read_trend
+from supervisor.cli.tables import problem_lines, progress_line
+from supervisor.core.messages.events import DESCRIPTIONS
+from supervisor.core.messages.truncate import duration, one_line
+from supervisor.core.model.serialization import judgement
+from supervisor.core.policy.guards import ended
+from supervisor.service._deleted import still_running
+from supervisor.service._foreground import ForegroundSupervisor
+from supervisor.service.cancel import cancel
+from supervisor.service.client import send
+from supervisor.view.effective_state import kept_true
+from supervisor.view.labels import command_name
+from supervisor.view.load import LOOK_S, observe, read, read_journal
+from supervisor.view.outputs import RunRow, rendered
+from supervisor.view.run_view import RunView, view_of
+from supervisor.view.status import run_row
+from supervisor.view.summary import recommendation, situation
+
+_REPORTED = (
+    ev.Judged,
+    ev.Recovered,
+    ev.NoticeOver,
+    ev.SaveFailed,
+    ev.NodeLeftOut,
+    ev.AttemptSubmitted,
+    ev.SubmitFailed,
+    ev.AlertFailed,
+    ev.RequestDone,
+)
+_LINE_BYTES = 1000
+_TAIL = 20
+_QUEUE_S = (5.0, 30.0)  # a job that has not started is looked up in Slurm after so long, and then so often
+_READS_PER_S = 200  # of the nodes' logs
+_CANCEL_S = 600.0
+_SIGNAL = 128
+
+
+def from_now(run: RunDir, interrupts: Interrupts | None) -> Followed:
+    """Where to begin with an existing run: at the last lines of its job, or at its next job."""
+    events, history = read_journal(run)
+    seq, attempt = events[-1].seq if events else 0, history.at[0]
+    if history.state.final:
+        return Followed(run=run, interrupts=interrupts, seq=seq, attempt=attempt + 1)
+    return Followed(run=run, interrupts=interrupts, seq=seq, attempt=attempt, tail=_TAIL)
+
+
+def follow(followed: Followed) -> int:
+    """The exit code. Without `interrupts` no output is shown, and Ctrl-C only ends the waiting."""
+    terminal, supervisor = Terminal(), ForegroundSupervisor(followed.run)
+    for number in (signal.SIGHUP, signal.SIGTERM):
+        if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
+            signal.signal(number, _leave)
+    follower = None
+    try:
+        follower = _Follower(followed, terminal, supervisor)
+        return follower.run()
+    except (KeyboardInterrupt, typer.Exit) as leaving:
+        if follower is not None and follower.code is not None:
+            return follower.code
+        terminal.say(Message("follow.left", ciuic=command_name(), run=run_arguments(followed.run)))
+        return getattr(leaving, "exit_code", _SIGNAL + signal.SIGINT)
+    except (OSError, ValueError) as error:
+        terminal.say(plainly(error))
+        return ExitCode.FAILED
+    finally:
+        terminal.draw("")
+        supervisor.stop()
+
+
+def _leave(number: int, _frame: object) -> None:
+    signal.signal(number, signal.SIG_IGN)  # a shell passes its own SIGHUP on, after the terminal's
+    raise typer.Exit(_SIGNAL + number)
+
+
+def exit_code(history: History, failure: ev.Judged | None, *, interrupted: bool) -> int:
+    """0 only for a completed run. For a failed one the program's own, as a shell reports it, if there is one.
+
+    `failure`: the newest, as journalled.
+    """
+    if history.state is RunState.COMPLETED:
+        return ExitCode.FINISHED
+    if history.state in {RunState.PAUSED, RunState.CANCELLED}:
+        unasked = ExitCode.SAVED if history.state is RunState.PAUSED else ExitCode.FAILED
+        return _SIGNAL + signal.SIGINT if interrupted else unasked
+    newest = failure is not None and (failure.attempt, failure.generation) == history.at
+    exits = failure.observation.get("exits", ()) if failure and newest else ()
+    code = next((item["code"] for item in exits if item["code"] and not item["ordered"]), ExitCode.FAILED)
+    return int(code if code > 0 else _SIGNAL - code)
+
+
+class _Follower:
+    """`code`: the exit code, once the run has ended."""
+
+    def __init__(self, followed: Followed, terminal: Terminal, supervisor: ForegroundSupervisor) -> None:
+        self.code: int | None = None
+        self._followed, self._terminal, self._supervisor = followed, terminal, supervisor
+        self._run = run = followed.run
+        self._config = read_resolved(run.config)
+        self._journal, self._history = JournalReader(run.journal), History()
+        self._observer = Observer(run)
+        self._output = _ProgramOutput(run, followed.attempt, followed.tail) if followed.interrupts else None
+        self._supervises = kept_true(self._config) and run.path.stat().st_uid == os.getuid()
+        self._failure: ev.Judged | None = None
+        self._answered = 0  # interrupts
+        self._progress = ""
+        self._said: set[str] = set()
+        self._queue_at = time.monotonic() + _QUEUE_S[0]
+
+    def run(self) -> int:
+        if lost := read_journal(self._run)[1].lost:
+            raise ValueError(lost)
+        job = self._config.job
+        pause_s = max(0.1 if job.executor == "local" else 0.5, job.nodes / _READS_PER_S)
+        observed_at, over = -math.inf, False
+        while not over:
+            if not os.access(self._run.config, os.F_OK):
+                self._terminal.say(still_running(self._run))
+                return self._finish(ExitCode.FAILED)
+            news = self._read_journal()  # before the logs, which then hold what led to it
+            over = ended(self._history)
+            if not over and time.monotonic() - observed_at >= max(1.0, 2 * pause_s):
+                observed_at, over = time.monotonic(), self._observe()
+            self._show(news)
+            if not over:
+                self._answer_interrupts()
+                time.sleep(pause_s)
+        view = self._summarize()
+        if view.verdict.failed and not kept_true(self._config):
+            self._failure = judgement(view.observation, view.verdict)
+        return self._finish(exit_code(view.history, self._failure, interrupted=self._answered > 0))
+
+    def _read_journal(self) -> list[str]:
+        """The lines for the new events. What a command has journalled itself, it has also printed."""
+        news = []
+        for event in self._journal.new():
+            self._history = apply(self._history, event)
+            if type(event.body) is ev.Judged:
+                self._failure = event.body
+            if event.seq > self._followed.seq and event.epoch and _is_news(event.body):
+                news.append(one_line(DESCRIPTIONS[type(event.body)](event.body), _LINE_BYTES))
+        return news
+
+    def _show(self, news: list[str]) -> None:
+        if self._output is not None:
+            self._terminal.output(self._output.new())
+        for line in news:
+            self._terminal.say(line)
+        if self._output is not None:
+            self._terminal.draw(self._progress or self._output.unfinished(), whole=bool(self._progress))
+
+    def _observe(self) -> bool:
+        """Keep the run supervised, and note its progress and problems. True if it has ended without a record."""
+        now, config, slurm = time.time(), self._config, None
+        if self._supervises:
+            self._say_once(self._supervisor.ensure() or self._supervised_elsewhere())
+        waiting = config.job.executor == "slurm" and not self._run.attempt(self._history.at[0]).claim.exists()
+        if (waiting or not self._supervises) and time.monotonic() >= self._queue_at:
+            self._queue_at, slurm = time.monotonic() + _QUEUE_S[1], Patience(LOOK_S)
+        reading = observe(
+            self._run, config, self._history, now, time.monotonic(), slurm=slurm, observer=self._observer
+        )
+        view = view_of(reading, now, supervised=self._supervises)
+        if slurm and waiting:
+            self._say_once(situation(view, spoken()))
+        for problem in problem_lines(_facts(view), spoken()):
+            self._say_once(problem)
+        self._progress = (
+            "" if config.job.command or view.state is not RunState.RUNNING else self._trained(view)
+        )
+        return not kept_true(config) and (view.state.final or view.verdict.failed)
+
+    def _supervised_elsewhere(self) -> str:
+        holder = current_holder(Root(path=self._run.path.parent))
+        foreign = holder and holder.host != socket.gethostname() and self._config.job.executor == "local"
+        return Message("follow.other_host", holder=holder) if foreign else ""
+
+    def _trained(self, view: RunView) -> str:
+        """Step, loss, speed and time left of the built-in trainer."""
+        if (trend := read_trend(self._run)) is None:
+            return ""
+        step = f"{trend.last}/{view.target_step}" if view.target_step else trend.last
+        parts = [Message("follow.step", step=step)]
+        if trend.loss or trend.loss_nan:
+            parts.append(Message("follow.loss", loss=math.nan if trend.loss_nan else trend.loss[-1]))
+        if trend.tokens_per_s:
+            parts.append(Message("follow.speed", tokens=trend.tokens_per_s[-1]))
+        if view.left_s is not None:
+            parts.append(Message("follow.time_left", time=duration(view.left_s, spoken())))
+        return "   ".join(map(localize, parts))
+
+    def _answer_interrupts(self) -> None:
+        interrupts = self._followed.interrupts
+        if interrupts is None or interrupts.count == self._answered:
+            return
+        self._answered = interrupts.count
+        if self._run.path.stat().st_uid != os.getuid():
+            raise KeyboardInterrupt
+        if self._answered > 1:
+            self._terminal.say(Message("follow.cancelling"))
+            outcome = cancel(
+                Root(path=self._run.path.parent), self._run, wait_s=_CANCEL_S, say=lambda _: None
+            )
+            if not outcome.ok or code_of(outcome.text) == "cancel.unrecorded":
+                raise ValueError(outcome.text)
+            return
+        self._terminal.say(Message("follow.pausing"))
+        try:
+            send(self._run, RequestKind.PAUSE)
+        except OSError as error:
+            self._terminal.say(plainly(error))
+
+    def _summarize(self) -> RunView:
+        now, lang, ciuic = time.time(), spoken(), command_name()
+        view = view_of(read(self._run, now, time.monotonic(), slurm=None), now, supervised=self._supervises)
+        if self._output is not None and not self._config.job.command and (trained := self._trained(view)):
+            self._terminal.output([trained + "\n"])
+        lost_s = view.time.lost_s if view.time.faults else None
+        figures = [
+            progress_line(_facts(view), lang) if view.step else "",
+            Message("follow.faults", count=view.failures) if view.failures else "",
+            "" if lost_s is None else Message("follow.lost", seconds=lost_s),
+        ]
+        trained_here = view.state is RunState.COMPLETED and not self._config.job.command
+        details = f"{ciuic} {'export' if trained_here else 'explain'} {run_arguments(self._run)}"
+        for line in (
+            join([self._run.run_id, one_line(situation(view, lang), 4 * _LINE_BYTES)], "colon"),
+            "   ".join(localize(item) for item in figures if item),
+            Message("view.next", text=recommendation(view, ciuic) or details),
+        ):
+            if line:
+                self._terminal.say(line)
+        return view
+
+    def _finish(self, code: int) -> int:
+        """Our supervisor still delivers the last alerts and copies."""
+        self.code, began = code, time.monotonic()
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        while self._supervisor.running:
+            if time.monotonic() - began > LOOK_S:
+                self._say_once(Message("follow.finishing"))
+            time.sleep(0.05)
+        for line in self._read_journal():
+            self._terminal.say(line)
+        return code
+
+    def _say_once(self, message: str) -> None:
+        if message and message not in self._said:
+            self._said.add(message)
+            self._terminal.say(message)
+
+
+def _is_news(body: ev.Body) -> bool:
+    if isinstance(body, ev.RequestDone):
+        return not body.ok
+    if isinstance(body, ev.AlertFailed):  # that no receiver is configured is no fault
+        return body.permanent and bool(body.errcode)
+    return isinstance(body, _REPORTED)
+
+
+def _facts(view: RunView) -> RunRow:
+    return rendered(run_row(view), partial(view.translate, lang=spoken()))

@@ -1,0 +1,69 @@
+"""Writes a followed run's output: whole lines, and below them one line that is redrawn, such as a progress bar."""
+
+import contextlib
+import math
+import os
+import sys
+import time
+from collections.abc import Sequence
+from typing import TextIO
+
+from rich.cells import cell_len, set_cell_size
+
+from contract.masking import strip_escapes
+from contract.messages import localize
+
+_CLEAR = "\r\x1b[K"
+_PLAIN_S = 10.0  # into a file or a pipe, progress is written as a line of its own at most so often
+
+
+class Terminal:
+    """The program's output goes to stdout, ours to stderr. A stream that was closed ends no supervision."""
+
+    def __init__(self) -> None:
+        self._redraws = sys.stdout.isatty()
+        self._drawn = self._offered = ""
+        self._written_at = -math.inf
+
+    def output(self, lines: Sequence[str]) -> None:
+        if lines:
+            self._write(sys.stdout, self._erased() + "".join(lines))
+
+    def say(self, message: str) -> None:
+        self._write(sys.stdout, self._erased())
+        self._write(sys.stderr, f"ciuic: {localize(message)}\n")
+
+    def draw(self, text: str, *, whole: bool = False) -> None:
+        """Show the line that has no end yet. `whole`: it is certainly no beginning of a longer one."""
+        text, before = strip_escapes(text), self._offered
+        self._offered = text
+        if self._redraws:
+            if text != self._drawn:
+                self._write(sys.stdout, f"\r{self._fitted(text)}\x1b[K")
+                self._drawn = text
+            return
+        redrawn = text and text != before and (whole or not text.startswith(before))
+        if redrawn and time.monotonic() - self._written_at >= _PLAIN_S:
+            self._written_at = time.monotonic()
+            self._write(sys.stdout, text + "\n")
+
+    def _erased(self) -> str:
+        drawn, self._drawn = self._drawn, ""
+        return _CLEAR if drawn else ""
+
+    @staticmethod
+    def _fitted(text: str) -> str:
+        """A line that wraps cannot be redrawn."""
+        with contextlib.suppress(OSError):
+            if 0 < (columns := os.get_terminal_size(sys.stdout.fileno()).columns - 1) < cell_len(text):
+                return set_cell_size(text, columns)
+        return text
+
+    @staticmethod
+    def _write(stream: TextIO, text: str) -> None:
+        try:
+            stream.write(text)
+            stream.flush()
+        except OSError:  # else the interpreter would fail to flush it at exit, and change the exit code
+            with open(os.devnull, "wb") as nowhere:
+                os.dup2(nowhere.fileno(), stream.fileno())

@@ -1,0 +1,49 @@
+"""`ciuic rm`: remove the directories of ended runs."""
+
+from typing import Annotated
+
+import typer
+
+from contract.messages import Message, text
+from contract.options import Lang, echo
+from supervisor.cli.common import Where
+
+
+def rm(
+    runs: Annotated[
+        list[str] | None, typer.Argument(metavar="[RUN]…", help="Run IDs, names, suffixes or directories.")
+    ] = None,
+    root: Where = None,
+    ended: Annotated[
+        bool, typer.Option("--ended", help="All completed, failed and cancelled runs; not the paused ones.")
+    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the space and remove nothing.")] = False,
+    lang: Lang = "",
+) -> None:
+    """Remove ended runs and show the space that is freed.
+
+    Checkpoints, logs and exports in the run's directory go with it. Files elsewhere are kept. Active runs are refused.
+    """
+    del lang
+    from contract.errors import plainly
+    from supervisor.adapters.runs import NoSuchRunError, find_run, root_of
+    from supervisor.cli.tables import byte_count
+    from supervisor.service._removal import ended_runs, remove
+
+    if bool(runs) == ended:
+        raise typer.BadParameter(text("removal.name_or_ended"))
+    place, freed, failed = root_of(root), [], False
+    for name in dict.fromkeys(runs or [run.run_id for run in ended_runs(place)]):
+        try:
+            run = find_run(place, name)
+            freed.append(remove(run, dry_run=dry_run))
+        except (NoSuchRunError, OSError, ValueError) as error:
+            typer.echo(f"rm: {plainly(error)}", err=True)
+            failed = True
+        else:
+            code = "removal.would_remove" if dry_run else "removal.removed"
+            echo(Message(code, run=run.run_id, size=byte_count(freed[-1])))
+    if len(freed) > 1 or not (freed or failed):
+        echo(Message("removal.total", count=len(freed), size=byte_count(sum(freed))))
+    if failed:
+        raise typer.Exit(1)

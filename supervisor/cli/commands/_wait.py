@@ -1,0 +1,23 @@
+"""`ciuic wait`: block until a run has ended."""
+
+import typer
+
+from contract.options import Lang
+from slurm.cli._follow import Follow, Interrupts
+from supervisor.cli.common import Where, _NameOrNewest, fail, find
+
+
+def wait(run: _NameOrNewest = "", root: Where = None, follow: Follow = False, lang: Lang = "") -> None:
+    """Wait until a run ends; exit with 0 if it completed.
+
+    The run is supervised meanwhile. Without --follow, Ctrl-C only ends the waiting.
+    """
+    del lang
+    from supervisor.cli import _follow
+
+    found = find(root, run)
+    try:
+        followed = _follow.from_now(found, Interrupts() if follow else None)
+    except OSError as error:
+        fail("wait", error)
+    raise typer.Exit(_follow.follow(followed))

@@ -1,0 +1,72 @@
+"""Runs whose directory was deleted under a running job: the alert, and ending that job without its records."""
+
+import time
+from collections.abc import Callable, Sequence
+
+from contract.config import RunConfig
+from contract.journaling.history import History
+from contract.layout import Root, RunDir
+from contract.messages import Message
+from slurm.scheduler._orphans import Orphan, find_orphans
+from supervisor.adapters.adoption import run_arguments
+from supervisor.adapters.journal import MemoryJournal
+from supervisor.adapters.runs import _match_ids
+from supervisor.core.alerting.alert import build_alert
+from supervisor.core.policy.terminate import FORCE_S
+from supervisor.notify.dispatcher import Mail
+from supervisor.service.full_disk import _tell
+
+_POLL_S = 1.0
+
+
+def still_running(run: RunDir) -> str:
+    """What happened, and the command that ends the job."""
+    return Message("removal.job_runs", name=run.run_id, run=run_arguments(run))
+
+
+class DeletedRuns:
+    """Their alerts, which are queued in memory as there is no journal any more."""
+
+    def __init__(self, mail: Mail, clock: Callable[[], float], say: Callable[[str], None]) -> None:
+        self._mail, self._clock, self._say = mail, clock, say
+        self.pending: list[tuple[MemoryJournal, RunConfig]] = []
+
+    def add(self, run: RunDir, config: RunConfig, history: History) -> None:
+        """`history`: as it was last known. Nothing is said of a run without a job."""
+        if history.state.final or history.newest is None or history.newest.ended is not None:
+            return
+        self._say(still_running(run))
+        book, title = MemoryJournal(run, history, self._clock), Message("removal.alert_title")
+        alert = build_alert(
+            history, key="deleted", place="", severity="critical", title=title, lines=[still_running(run)]
+        )
+        _tell(book, config, alert)
+        self.pending.append((book, config))
+
+    def deliver(self) -> None:
+        for book, config in list(self.pending):
+            self._mail.deliver(book, config.alerts.receivers, self._clock())
+            if not book.history.outbox:
+                self._mail.leave(book.run.run_id)
+                self.pending.remove((book, config))
+
+
+def orphans_named(root: Root, name: str) -> list[Orphan]:
+    """The jobs of the only deleted run that `name` stands for."""
+    found = find_orphans(root, slurm=True)
+    wanted = _match_ids(name.rstrip("/").rpartition("/")[2], {item.run.run_id for item in found})
+    return [item for item in found if [item.run.run_id] == wanted]
+
+
+def cancel_orphans(root: Root, orphans: Sequence[Orphan], wait_s: float) -> bool:
+    """End them gently, and by force after a minute. Whether they are gone in time."""
+    began, run, signalled = time.monotonic(), orphans[0].run, set()
+    slurm = any(item.job_id for item in orphans)
+    while orphans and (waited := time.monotonic() - began) < wait_s:
+        force = waited >= FORCE_S
+        signalled |= {
+            (item, force) for item in orphans if (item, force) not in signalled and item.end(force=force)
+        }
+        time.sleep(_POLL_S)
+        orphans = [item for item in find_orphans(root, slurm=slurm, known=orphans) if item.run == run]
+    return not orphans

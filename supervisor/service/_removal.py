@@ -1,0 +1,104 @@
+"""Removes the directory of a run that has ended, and nothing outside it."""
+
+import contextlib
+import os
+import shutil
+import stat
+import time
+from collections import Counter
+from pathlib import Path
+
+from contract.files import FileLock
+from contract.layout import Root, RunDir
+from contract.messages import Message
+from contract.states import RunState
+from slurm.location import Kind, locate
+from supervisor.adapters.adoption import run_arguments
+from supervisor.adapters.runs import runs_under
+from supervisor.core.messages.labels import label
+from supervisor.service.relocation import describe, running_jobs
+from supervisor.view.effective_state import snapshot
+from supervisor.view.load import read, read_journal
+
+_LOCK_S = 5.0
+
+
+def ended_runs(root: Root) -> list[RunDir]:
+    """This user's runs that are completed, failed or cancelled."""
+    wanted = {RunState.COMPLETED, RunState.FAILED, RunState.CANCELLED}
+    return [
+        run for run in runs_under(root) if run.path.lstat().st_uid == os.getuid() and _state(run) in wanted
+    ]
+
+
+def remove(run: RunDir, *, dry_run: bool) -> int:
+    """Returns the bytes that are freed.
+
+    Raises:
+        ValueError: the run is in use.
+        OSError: it cannot be removed.
+    """
+    if (owner := run.path.stat().st_uid) != os.getuid():
+        raise PermissionError(Message("request.not_owner", run=run.run_id, uid=owner, request="rm"))
+    if run.path.is_symlink():
+        raise ValueError(Message("removal.link", run=run.run_id, target=run.path.resolve()))
+    _refuse_in_use(run)
+    size = _freed_bytes(run.path)
+    if dry_run:
+        return size
+    lock, deadline = FileLock(run.lock), time.monotonic() + _LOCK_S
+    while not lock.acquire(f"ciuic rm, pid {os.getpid()}\n"):
+        if time.monotonic() > deadline:
+            raise ValueError(Message("removal.locked", run=run.run_id))
+        time.sleep(0.1)
+    try:
+        _refuse_in_use(run)  # it may have been resumed meanwhile
+        doomed = run.path.rename(run.path.with_name(f".removed-{run.run_id}-{os.getpid()}"))
+    finally:
+        lock.release()
+    for folder, names, _ in os.walk(doomed):  # protected checkpoints are read-only
+        for path in (Path(folder, name) for name in names):
+            with contextlib.suppress(OSError):
+                if not path.is_symlink():
+                    path.chmod(stat.S_IRWXU)
+    try:
+        shutil.rmtree(doomed)
+    except OSError as error:
+        raise OSError(Message("removal.incomplete", path=doomed, error=error)) from error
+    return size
+
+
+def _state(run: RunDir) -> RunState:
+    """Also of a run that has completed without a supervisor. Unknown if its files cannot be read."""
+    with contextlib.suppress(OSError, ValueError):
+        if (state := read_journal(run)[1].state).final:
+            return state
+        return snapshot(read(run, time.time(), time.monotonic(), slurm=None), time.time()).state or state
+    return RunState.UNKNOWN
+
+
+def _refuse_in_use(run: RunDir) -> None:
+    if locate(run).kind is not Kind.COPY:  # the jobs in a copy's records are its original's
+        state, jobs = _state(run), running_jobs(run)
+        unmanaged = not jobs and bool(read_journal(run)[1].lost)
+        if jobs or not (state.final or unmanaged):
+            why = describe(jobs, run) if state.final else label("state", state)
+            raise ValueError(Message("removal.active", name=run.run_id, why=why, run=run_arguments(run)))
+    for other in runs_under(Root(path=run.path.parent)):
+        with contextlib.suppress(OSError):
+            reads = other != run and os.fsencode(f"{run.path}/") in other.config.read_bytes()
+            if reads and not _state(other).final:
+                raise ValueError(Message("removal.used_by", run=run.run_id, other=other.run_id))
+
+
+def _freed_bytes(top: Path) -> int:
+    """A file with a hard link elsewhere, such as a protected checkpoint, frees nothing."""
+    links: Counter[int] = Counter()
+    total = 0
+    for folder, _, names in os.walk(top):
+        for name in names:
+            with contextlib.suppress(OSError):
+                status = Path(folder, name).lstat()
+                links[status.st_ino] += 1
+                total += status.st_blocks * 512 * (links[status.st_ino] == status.st_nlink)
+    return total

@@ -1,0 +1,172 @@
+"""`--follow` on a real Slurm: with a job of its own, and inside `salloc` or a batch job."""
+
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+
+import pytest
+import tomli_w
+
+from contract.journaling import events as ev
+from slurm.submission._allocation import parse_allocation
+from supervisor.adapters.runs import runs_under
+from tests.cli import run_ciuic
+from tests.cluster.conftest import events, history, hit
+from tests.terminal import CIUIC, Terminal
+from tests.waiting import wait_for
+
+QUICK = ["--set=supervisor.queue_s=1", "--set=supervisor.backoff_s=0.2", "--set=node.preflight=false"]
+
+
+@pytest.fixture
+def allocate(field):
+    """Starts `salloc --no-shell`; returns the environment of a shell in that allocation."""
+    made = []
+
+    def start(*options):
+        done = subprocess.run(["salloc", "--no-shell", *options], capture_output=True, text=True, check=True)
+        made.append(re.search(r"Granted job allocation (\d+)", done.stderr)[1])
+        return field.environment | {"SLURM_JOB_ID": made[-1]}
+
+    yield start
+    field.cluster.run("scancel", *made, check=False)
+
+
+def recipe(field, tmp_path, **sections):
+    path = tmp_path / "recipe.toml"
+    settings = field.recipe("--step-time", "0.2", run={"steps": 2000}, **sections)
+    del settings["data"]
+    path.write_text(tomli_w.dumps(settings))
+    return path
+
+
+def only_run(field):
+    field.runs += wait_for(lambda: runs_under(field.root), what="the run")
+    return field.runs[-1]
+
+
+def jobs(field):
+    return field.cluster.run("squeue", "--noheader", "--format=%i").split()
+
+
+def steps(field):
+    return field.cluster.run("squeue", "--steps", "--noheader", "--format=%j").split()
+
+
+def test_a_script_is_followed_to_its_exit_code(field, tmp_path):
+    (tmp_path / "job.sbatch").write_text("#!/bin/bash\n#SBATCH -o own.out\necho hello\nexit 7\n")
+    done = run_ciuic("submit", "--follow", *QUICK, "job.sbatch", env=field.environment, cwd=tmp_path)
+    only_run(field)
+    assert (done.returncode, done.stdout.splitlines()[0]) == (7, "hello"), done.stderr
+    assert (tmp_path / "own.out").read_text().startswith("hello")
+
+
+def test_in_an_allocation_a_recipe_recovers_and_pauses_without_another_job(field, allocate, tmp_path):
+    environment = allocate("--nodes=2")
+    path = recipe(field, tmp_path, supervisor={"in_place_limit": 0})
+    with Terminal(CIUIC, "submit", "--follow", path, env=environment, cwd=tmp_path) as shell:
+        run = only_run(field)
+        field.until_step(run, 12)
+        hit(run, 1, signal.SIGKILL)
+        shell.expect("recovered at step")
+        assert jobs(field) == [environment["SLURM_JOB_ID"]]
+        shell.ctrl_c()
+        assert shell.exit_code() == 130
+    assert [item.job_id.partition(".")[0] for item in history(run).attempts] == jobs(field) * 2
+    assert (history(run).state, steps(field)) == ("paused", [])
+    field.cluster.run("scancel", environment["SLURM_JOB_ID"])
+    wait_for(lambda: not jobs(field), what="the end of the allocation")
+    field.hurry.touch()
+    done = run_ciuic("resume", "--follow", "t", env=field.environment)
+    assert done.returncode == 0, done.stderr
+    assert history(run).newest.job_id.isdecimal()
+
+
+@pytest.mark.slow
+def test_a_restart_and_a_cancel_spare_the_allocation_and_its_other_steps(field, allocate, tmp_path):
+    environment = allocate("--nodes=2", "--ntasks-per-node=2")
+    script = "#!/bin/bash\nsrun -J named bash -c 'echo task $SLURM_PROCID in $CIUIC_GENERATION; "
+    script += "[ $CIUIC_GENERATION$SLURM_PROCID = 13 ] && kill -KILL $$; exec sleep 600'\n"
+    (tmp_path / "job.sbatch").write_text(script)
+    command = [CIUIC, "submit", "--follow", *QUICK, "--set=checkpoint.resume=self", "job.sbatch"]
+    with subprocess.Popen(["srun", "--overlap", "-J", "mine", "sleep", "600"], env=environment) as mine:
+        try:
+            with Terminal(*command, env=environment, cwd=tmp_path) as shell:
+                run = only_run(field)
+                for task in range(4):
+                    shell.expect(f"task {task} in 2")
+                field.ciuic("cancel", run.run_id)
+                assert shell.exit_code() == 1
+            assert (steps(field), mine.poll()) == (["mine"], None)
+        finally:
+            mine.kill()
+
+
+@pytest.mark.slow
+def test_a_batch_job_runs_a_command_on_its_own_nodes(field, tmp_path):
+    program = "import os; print('node', os.environ['SLURMD_NODENAME'], 'of', os.environ['WORLD_SIZE'])"
+    command = shlex.join([CIUIC, "run", "--follow", *QUICK, "--", sys.executable, "-c", program])
+    options = ["--wait", "--nodes=2", "--output=out", f"--wrap={command}"]
+    done = subprocess.run(["sbatch", *options], env=field.environment, cwd=tmp_path, check=False, timeout=200)
+    output, run = (tmp_path / "out").read_text(), only_run(field)
+    assert done.returncode == 0, output
+    assert len(set(re.findall(r"node (\S+) of 2", output))) == 2
+    assert "." in history(run).newest.job_id
+
+
+@pytest.mark.slow
+def test_the_run_saves_and_pauses_before_its_allocation_ends(field, allocate, tmp_path):
+    environment = allocate("--nodes=2", "--time=1")
+    path = recipe(field, tmp_path, checkpoint={"interval_steps": 1000})
+    done = run_ciuic("submit", "--follow", path, env=environment, cwd=tmp_path)
+    run = only_run(field)
+    assert (done.returncode, history(run).state) == (75, "paused"), done.stderr
+    assert [event.body.cause for event in events(run) if isinstance(event.body, ev.Judged)] == ["time-limit"]
+    assert history(run).saved_step > 0
+
+
+def test_only_follow_uses_the_allocation_and_only_if_the_run_fits(field, allocate, tmp_path):
+    environment = allocate("--nodes=1")
+
+    def plan(*options):
+        return run_ciuic("run", "--dry-run", *options, "--", "true", env=environment, cwd=tmp_path)
+
+    assert "#SBATCH" in plan().stdout
+    assert "#SBATCH" in plan("--follow", "--set=job.allocation=").stdout
+    assert f"--jobid={environment['SLURM_JOB_ID']}" in plan("--follow").stdout
+    refused = plan("--follow", "-N2")
+    assert refused.returncode == 78
+    assert "needs 2 nodes" in refused.stderr
+
+
+@pytest.mark.parametrize("inside", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_the_job_of_a_deleted_directory_is_cancelled_only_from_its_root(field, allocate, tmp_path, inside):
+    job = {"allocation": allocate("--nodes=2")["SLURM_JOB_ID"]} if inside else {}
+    run = field.submit(field.config(run={"steps": 100_000}, job=job, checkpoint={"interval_steps": 100_000}))
+    field.until_step(run, 1)
+    assert run_ciuic("cancel", run.run_id, "--root", tmp_path, env=field.environment).returncode == 1
+    subprocess.run(["rm", "-rf", run.path], check=False)
+    assert "the job has ended" in field.ciuic("cancel", "t")
+    assert (jobs(field), steps(field)) == (list(job.values()), [])
+
+
+@pytest.mark.parametrize(
+    ("fields", "gpus"),
+    [
+        ("TRES=cpu=4,gres/gpu=16", 8),
+        ("ReqTRES=gres/gpu=2 AllocTRES=cpu=4,gres/gpu=4,gres/gpu:h100=4", 2),
+        ("TRES=cpu=4 TresPerNode=gres:gpu:a100:4", 4),
+        ("TRES=cpu=4 TresPerNode=gres/gpu:2", 2),
+        ("TRES=cpu=4 TresPerNode=gres:gpu", 1),
+        ("TRES=cpu=4", 0),
+    ],
+)
+def test_an_allocation_is_read_from_scontrol(fields, gpus):
+    line = f"JobId=7 UserId=me({os.getuid()}) JobState=RUNNING RunTime=00:10:00 TimeLimit=1-00:00:00 NodeList=n[1-2]"
+    found = parse_allocation(f"{line} {fields} Comment=JobState=PENDING")
+    assert (found.nodes, found.gpus_per_node, found.left_s) == (("n1", "n2"), gpus, 85_800)
+    assert parse_allocation(line.replace("1-00:00:00", "UNLIMITED")).left_s is None
+    assert parse_allocation(line.replace("RUNNING", "COMPLETING")) is None

@@ -1,0 +1,230 @@
+"""`--follow`, `wait` and `logs -f` with real agents; Ctrl-C and progress bars through a pseudo-terminal."""
+
+import io
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from contract.journaling import events as ev
+from contract.journaling.history import AttemptHistory, History
+from contract.states import RunState
+from slurm.cli.script_arguments import arranged
+from supervisor.adapters.leadership import current_holder
+from supervisor.adapters.runs import runs_under
+from supervisor.cli import _terminal
+from supervisor.cli._follow import exit_code
+from tests.cli import run_ciuic
+from tests.supervisor.place import Place, alive, bodies, history, hurt, wait_for_state, wait_for_step
+from tests.terminal import CIUIC, Terminal
+from tests.waiting import wait_for
+
+BAR = """
+import os, sys, time
+print("first line")
+for percent in (10, 50, 100):
+    sys.stderr.write(f"\\r{percent:3d}%|" + "#" * percent)
+    sys.stderr.flush()
+    while not os.path.exists(f"seen-{percent}"):
+        time.sleep(0.02)
+print("\\nlast line")
+"""
+
+
+@pytest.fixture
+def place(tmp_path, robot):
+    made = Place(tmp_path, robot)
+    yield made
+    made.close()
+
+
+def terminal(place, *arguments):
+    environment = place._environment() | {"CIUIC_ROOT": str(place.root.path)}
+    return Terminal(CIUIC, *arguments, env=environment, cwd=place.root.path.parent)
+
+
+def recipe(place, *arguments, **settings):
+    """A recipe of the stand-in that runs until the file `hurry` exists."""
+    folder = place.root.path.parent
+    settings = {"steps": 5000, "hang_s": 30.0, **settings}
+    run, _ = place.create("--hurry", str(folder / "hurry"), "--step-time", "0.1", *arguments, **settings)
+    run.path.rename(folder / "unused")
+    return folder / "recipe.toml"
+
+
+def only_run(place):
+    return wait_for(lambda: runs_under(place.root), what="the run")[0]
+
+
+def follow_command(place, *command, options=()):
+    words = ["run", "--follow", "--executor=local", f"--root={place.root.path}", *options, "--", *command]
+    return run_ciuic(*words, env={"PATH": os.environ["PATH"]}, cwd=place.root.path.parent)
+
+
+def test_a_progress_bar_is_redrawn_in_place_and_the_run_ends_with_a_summary(place, tmp_path):
+    (tmp_path / "bar.py").write_text(BAR)
+    command = ["run", "--follow", "--executor=local", "--", sys.executable, "bar.py"]
+    with Terminal(CIUIC, *command, env={"PATH": os.environ["PATH"]}, cwd=tmp_path) as shell:
+        for percent in (10, 50, 100):
+            drawn = shell.expect(rf"\nfirst line\n( *{percent}%\|#+)\Z")[1]
+            assert len(drawn) == min(5 + percent, 79)
+            (tmp_path / f"seen-{percent}").touch()
+        assert shell.exit_code() == 0
+        shell.expect(r"\nfirst line\n100%\|#{100}\nlast line\nciuic: bar-\S+: completed")
+    assert current_holder(place.root) is None
+
+
+@pytest.mark.parametrize(
+    ("program", "code"),
+    [("exit 3", 3), pytest.param("kill -SEGV $$", 139, marks=pytest.mark.slow)],
+)
+def test_stdout_and_exit_code_are_the_programs_own(place, program, code):
+    done = follow_command(place, "bash", "-c", f"echo out; echo err >&2; {program}")
+    assert (done.returncode, done.stdout) == (code, "out\nerr\n"), done.stderr
+    assert "ciuic: failure detected" in done.stderr
+    assert "no supervisor" not in done.stderr
+    again = place.ciuic("wait")
+    assert (again.returncode, again.stdout) == (code, "")
+    assert place.ciuic("logs", "-f").stdout.count("| out\n") == 1
+
+
+def test_a_fault_a_pause_and_a_resume(place, tmp_path, robot):
+    with terminal(place, "submit", "--follow", recipe(place, steps=600)) as shell:
+        run = only_run(place)
+        hurt(wait_for_step(run, 7, rank=1), signal.SIGKILL)
+        shell.expect(r"\nciuic: failure detected.*SIGKILL.*\n(.*\n)*ciuic: recovered at step \d+.*\n")
+        shell.ctrl_c()
+        assert shell.exit_code() == 130
+        shell.expect(rf"{run.run_id}: paused(.*\n)+.*Faults: 1(.*\n)+.*Next: .*resume")
+    stopped = history(run)
+    assert stopped.state is RunState.PAUSED
+    assert not alive(run)
+    assert place.ciuic("wait", "t").returncode == 75
+    (tmp_path / "hurry").touch()
+    done = place.ciuic("resume", "--follow", "t")
+    assert done.returncode == 0, done.stderr
+    assert "failure detected" not in done.stderr
+    assert bodies(run, ev.GenerationResumed)[-1].step == stopped.saved_step
+    assert not history(run).outbox
+    assert len(robot.texts()) >= 3  # the fault, the recovery and the completion
+
+
+def test_a_second_ctrl_c_cancels(place):
+    with terminal(
+        place, "submit", "--follow", recipe(place, "--save-time", "600", "--save-every", "9999")
+    ) as shell:
+        run = only_run(place)
+        wait_for_step(run, 2)
+        shell.ctrl_c()
+        shell.expect("press Ctrl-C again")
+        shell.ctrl_c()
+        assert shell.exit_code() == 130
+    assert history(run).state is RunState.CANCELLED
+    assert not alive(run)
+
+
+def test_a_closed_terminal_leaves_the_job_to_the_next_command(place, tmp_path):
+    with terminal(place, "submit", "--follow", recipe(place)) as shell:
+        run = only_run(place)
+        wait_for_state(run, "running")
+        shell.close()
+        assert shell.exit_code() == 129
+    assert current_holder(place.root) is None
+    wait_for_step(run, wait_for_step(run, 1).step + 3)
+    with terminal(place, "wait") as shell:
+        wait_for(lambda: current_holder(place.root), what="its supervisor")
+        shell.ctrl_c()
+        assert shell.exit_code() == 130
+        shell.expect("the job was not stopped")
+    assert not bodies(run, ev.RequestTaken)
+    with terminal(place, "resume", "--follow", run.path) as shell:
+        shell.expect("is active; following it")
+        (tmp_path / "hurry").touch()
+        assert shell.exit_code() == 0
+    assert len(history(run).attempts) == 1
+
+
+def test_it_gives_way_to_a_supervisor_and_takes_over_again(place, tmp_path):
+    with terminal(place, "submit", "--follow", recipe(place)) as shell:
+        run = only_run(place)
+        wait_for_state(run, "running")
+        daemon = place.supervise()
+        wait_for(lambda: getattr(current_holder(place.root), "pid", 0) == daemon.pid, what="the handover")
+        daemon.kill()
+        hurt(wait_for_step(run, 7, rank=1), signal.SIGKILL)
+        shell.expect("recovered at step")
+        (tmp_path / "hurry").touch()
+        assert shell.exit_code() == 0
+
+
+@pytest.mark.slow
+def test_a_closed_pipe_ends_neither_the_run_nor_its_supervision(place, tmp_path):
+    program = "echo one; until [ -e closed ]; do sleep 0.1; done; seq 5000; exit 4"
+    command = [CIUIC, "run", "--follow", "--executor=local", "--", "bash", "-c", program]
+    with subprocess.Popen(
+        command, cwd=tmp_path, env={"PATH": os.environ["PATH"]}, stdout=subprocess.PIPE
+    ) as process:
+        assert process.stdout.readline() == b"one\n"
+        process.stdout.close()
+        (tmp_path / "closed").touch()
+        assert process.wait(120) == 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("code", [0, 5])
+def test_a_run_that_no_supervisor_manages_ends_too(place, code):
+    done = follow_command(place, "bash", "-c", f"exit {code}", options=["--set=supervisor.observe_only=true"])
+    assert done.returncode == code, done.stderr
+    assert not alive(only_run(place)) or code
+
+
+def test_logs_follow_ends_with_a_run_that_has_no_supervisor(place):
+    place.submit("--chatter", "1", steps=5)
+    done = place.ciuic("logs", "-f")
+    assert done.returncode == 0
+    assert "leaving with 0" in done.stdout
+
+
+def failure(*exits, attempt=1):
+    records = [{"code": code, "ordered": ordered} for code, ordered in exits]
+    fields = dict.fromkeys(("verdict", "cause", "reason", "signature"), "")
+    return ev.Judged(attempt=attempt, generation=1, step=0, observation={"exits": records}, **fields)
+
+
+@pytest.mark.parametrize(
+    ("state", "judged", "code"),
+    [
+        (RunState.COMPLETED, failure((3, False)), 0),
+        (RunState.FAILED, failure((-9, True), (3, False)), 3),
+        (RunState.FAILED, failure((-9, False)), 137),
+        (RunState.FAILED, failure((0, False)), 1),  # it exited too early
+        (RunState.FAILED, failure(), 1),  # it hung
+        (RunState.FAILED, failure((3, False), attempt=7), 1),
+        (RunState.FAILED, None, 1),
+        (RunState.PAUSED, failure((3, False)), 75),
+        (RunState.CANCELLED, None, 1),
+    ],
+)
+def test_only_a_completed_run_exits_with_0(state, judged, code):
+    attempt = AttemptHistory(number=1, tag="", reason="", intended_at=0.0)
+    assert exit_code(History(state=state, attempts=(attempt,)), judged, interrupted=False) == code
+
+
+def test_a_file_gets_a_bar_as_a_line_now_and_then_and_no_line_twice(monkeypatch):
+    monkeypatch.setattr(sys, "stdout", io.StringIO())
+    screen = _terminal.Terminal()
+    for text in ("Loading", "Loading ...", "", "10%|#", "20%|##", "30%|###"):
+        screen.draw(text)
+    screen.output(["100%|#####\n"])
+    assert sys.stdout.getvalue() == "20%|##\n100%|#####\n"
+
+
+def test_follow_after_a_scripts_name_stays_the_scripts(tmp_path, capsys):
+    script = tmp_path / "job.sbatch"
+    script.write_text("#!/bin/bash\n")
+    own = {"--follow": False}
+    assert arranged(["--follow", str(script)], own) == ["--follow", "--", str(script)]
+    assert arranged([str(script), "--follow"], own) == ["--", str(script), "--follow"]
+    assert "put it before the script's name" in capsys.readouterr().err

@@ -1,0 +1,151 @@
+"""How commands find a run, `ciuic rm`, and a directory that is deleted under its job."""
+
+import os
+import shutil
+import subprocess
+import time
+
+import pytest
+
+from contract.journaling import events as ev
+from contract.journaling.journal import Journal
+from contract.layout import Root
+from supervisor.adapters.runs import NoSuchRunError, _find_active, _find_newest, find_run, runs_under
+from tests.cli import run_ciuic
+from tests.supervisor.conftest import bare_run, config_of
+from tests.supervisor.place import Place, agents, wait_for_state, wait_for_step
+from tests.waiting import wait_for
+
+OLD, NEW, OTHER = "train-20260101t000000-ffff", "train-20260102t000000-1a2b", "tiny-20260103t000000-0c0c"
+
+
+def stopped(run, state):
+    journal = Journal(run.journal, clock=time.time, epoch=0)
+    journal.replay()
+    journal.append(ev.StateChanged(state=state, reason="test"))
+    journal.close()
+    return run
+
+
+@pytest.fixture
+def three(root):
+    return [bare_run(root, run_id) for run_id in (OLD, NEW, OTHER)]
+
+
+@pytest.fixture
+def place(tmp_path, robot):
+    made = Place(tmp_path, robot)
+    yield made
+    made.close()
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [("", OTHER), ("train", NEW), ("tr", NEW), ("ffff", OLD), ("20260101t000000-ffff", OLD), (OLD, OLD)],
+)
+def test_a_name_a_suffix_or_nothing_selects_a_run(root, three, name, expected):
+    assert _find_newest(root, name).run_id == expected
+
+
+def test_of_one_second_the_later_run_is_the_newest(root):
+    bare_run(root, "a-20260101t000000-ffff")
+    time.sleep(0.002)  # the journal's resolution
+    later = bare_run(root, "a-20260101t000000-0000")
+    assert _find_newest(root, "a") == later
+
+
+@pytest.mark.parametrize("name", ["t", "fff", "nothing", "..", "\0"])
+def test_a_guess_is_refused(root, three, name):
+    with pytest.raises(NoSuchRunError):
+        _find_newest(root, name)
+
+
+@pytest.mark.parametrize(
+    "form", ["runs/{}", "runs/{}/", "./runs/../runs/{}", "{1}/runs/{0}", "runs/{}/attempts/.."]
+)
+def test_a_directory_selects_a_run_under_any_root(three, tmp_path, monkeypatch, form):
+    monkeypatch.chdir(tmp_path)
+    assert find_run(Root(path=tmp_path / "elsewhere"), form.format(OLD, tmp_path)) == three[0]
+
+
+def test_a_request_goes_to_the_only_active_run_of_a_name(root, three):
+    with pytest.raises(NoSuchRunError, match="several"):
+        _find_active(root, "train")
+    stopped(three[1], "cancelled")
+    assert _find_active(root, "train") == three[0]
+    stopped(three[0], "failed")
+    assert _find_active(root, "train") == three[1]
+
+
+@pytest.mark.parametrize("command", ["explain", "checkpoints", "report"])
+def test_read_only_commands_need_no_run(root, three, command):
+    done = run_ciuic(command, "--json", "--root", root.path)
+    assert done.returncode == 0, done.stderr
+    assert OTHER in done.stdout
+    assert done.stderr == f"newest run: {OTHER}\n"
+
+
+def test_rm_frees_what_only_the_run_holds(root, three, tmp_path):
+    run, outside = stopped(three[0], "failed"), tmp_path / "output"
+    outside.mkdir()
+    (outside / "model").write_bytes(b"x" * 3_000_000)
+    (run.checkpoints / "shard").write_bytes(os.urandom(2_000_000))
+    os.link(run.checkpoints / "shard", run.checkpoints / "again")
+    os.link(outside / "model", run.checkpoints / "protected")
+    (run.path / "link").symlink_to(outside)
+    run.checkpoints.chmod(0o555)
+    assert "would remove" in run_ciuic("rm", "--dry-run", "ffff", "--root", root.path).stdout
+    done = run_ciuic("rm", "ffff", "--root", root.path)
+    assert (done.returncode, done.stdout) == (0, f"removed {OLD}: 2.0 MB freed\n")
+    assert sorted(path.name for path in root.path.iterdir()) == [OTHER, NEW]
+    assert (outside / "model").stat().st_size == 3_000_000
+
+
+def test_rm_takes_no_guess_and_no_paused_or_active_run(root, three):
+    stopped(three[0], "completed"), stopped(three[1], "paused")
+    for arguments, said in [
+        ((), "--ended"),
+        (("train",), "several"),
+        (("",), "no run"),
+        (("tiny",), "ciuic cancel"),
+    ]:
+        done = run_ciuic("rm", *arguments, "--root", root.path)
+        assert done.returncode != 0
+        assert said in done.stderr
+        assert len(runs_under(root)) == 3
+    assert run_ciuic("rm", "--ended", "--root", root.path).returncode == 0
+    assert runs_under(root) == [three[2], three[1]]
+
+
+def test_rm_keeps_a_run_that_an_active_one_starts_from(root):
+    base = stopped(bare_run(root, OLD), "completed")
+    bare_run(root, NEW, config_of(job={"command": ["train", str(base.exports / "step-1")]}))
+    done = run_ciuic("rm", OLD, "--root", root.path)
+    assert (done.returncode, base.path.exists()) == (1, True)
+    assert NEW in done.stderr
+
+
+def test_rm_refuses_a_running_job_whatever_the_journal_says(place):
+    run = place.submit(steps=100_000)
+    wait_for_step(run, 1)
+    stopped(run, "cancelled")
+    done = place.ciuic("rm", run.run_id)
+    assert (done.returncode, run.config.exists()) == (1, True)
+    assert "is active" in done.stderr
+
+
+@pytest.mark.parametrize("what", ["run", pytest.param("root", marks=pytest.mark.slow)])
+def test_a_deleted_directory_is_reported_and_its_job_can_be_cancelled(place, robot, what):
+    run = place.submit("--save-every", "1000000", steps=100_000, hang_s=30.0)
+    other = place.submit("--save-every", "1000000", steps=100_000, hang_s=30.0)
+    place.supervise()
+    wait_for_state(run, "running"), wait_for_state(other, "running")
+    subprocess.run(["rm", "-rf", run.path if what == "run" else place.root.path], check=False)
+    wait_for(lambda: [text for text in robot.texts() if f"ciuic cancel {run.run_id}" in text], what="the alert")
+    assert f"ciuic cancel {run.run_id}" in place.ciuic("status").stderr
+    done = place.ciuic("cancel", run.run_id[-4:])
+    assert done.returncode == 0, done.stderr
+    assert not agents(run, 1)
+    assert agents(other, 1)
+    assert place.ciuic("cancel", other.run_id).returncode == 0
+    shutil.rmtree(run.path, ignore_errors=True)
