@@ -18,6 +18,7 @@ from pydantic_core import PydanticUndefined
 
 from ciuic import application
 from contract.config import RunConfig
+from contract.config._everyday import EVERYDAY
 from contract.config._ineffective import scopes
 from contract.config.sections._scope import ALL, Scope
 from contract.states import Cause
@@ -56,11 +57,19 @@ def _settings() -> Iterator[str]:
     yield "Each table is a section of the recipe. Unknown keys are refused; `ciuic check` prints every problem at once."
     yield ""
     yield "“Applies to” names the kinds of program on which a setting has an effect: the built-in trainer, a command (`job.command`, `ciuic run`) or an sbatch script."
+    yield ""
+    yield "Most runs need only the settings in this part. The [advanced settings](#advanced-settings) and the [commands](#commands) follow."
+    yield from _sections(advanced=False)
+    yield from ("", "## Advanced settings", "", "These go in the same sections as the settings above.")
+    yield from _sections(advanced=True)
+
+
+def _sections(*, advanced: bool) -> Iterator[str]:
     for name, field in RunConfig.model_fields.items():
-        yield from _section(name, field.annotation, dict(scopes(name)))
+        yield from _section(name, field.annotation, dict(scopes(name)), advanced=advanced)
 
 
-def _section(name: str, kind: object, applies: dict[str, Scope]) -> Iterator[str]:
+def _section(name: str, kind: object, applies: dict[str, Scope], *, advanced: bool) -> Iterator[str]:
     assert isinstance(kind, type)
     assert issubclass(kind, BaseModel)
     rows, below = [], []
@@ -68,19 +77,21 @@ def _section(name: str, kind: object, applies: dict[str, Scope]) -> Iterator[str
         model = _model(field.annotation)
         if model is not None:
             named = typing.get_origin(field.annotation) is dict
-            below.append((f"{name}.{key}" + ".NAME" * named, model, applies[key]))
-            continue
-        rows.append(
-            f"| `{key}` | {_default(field)} | {_scope(applies[key])} | {_cell(_description(kind, key))} |"
-        )
+            path = f"{name}.{key}" + ".NAME" * named
+            below += _section(path, model, dict.fromkeys(model.model_fields, applies[key]), advanced=advanced)
+        elif advanced == (key not in EVERYDAY.get(name, ())):
+            rows.append(
+                f"| `{key}` | {_default(field)} | {_scope(applies[key])} | {_cell(_description(kind, key))} |"
+            )
+    if not rows and not below:
+        return
     yield from ("", f"### [{name}]", "")
     about = inspect.cleandoc(kind.__doc__ or "").splitlines()
     if about and kind.__doc__ != BaseModel.__doc__:
         yield from (about[0], "")
     if rows:
         yield from ("| key | default | applies to | meaning |", "|---|---|---|---|", *rows)
-    for path, model, scope in below:
-        yield from _section(path, model, dict.fromkeys(model.model_fields, scope))
+    yield from below
 
 
 def _scope(scope: Scope) -> str:

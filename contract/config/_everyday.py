@@ -1,0 +1,31 @@
+"""The settings that recipes, guides and error messages commonly ask for. Every other setting is advanced."""
+
+EVERYDAY = {
+    "run": ("name", "steps", "tokens", "epochs"),
+    "metadata": ("labels",),
+    "job": (
+        *("executor", "nodes", "spare_nodes", "gpus_per_node", "ranks_per_node", "cpus_per_node"),
+        *("time_limit_min", "signal_before_limit_s", "partition", "account", "qos", "sbatch", "image"),
+        *("command", "launch", "workdir", "setup", "export", "environment"),
+    ),
+    "node": ("interface", "stage"),
+    "model": ("preset", "hf_config", "init_from"),
+    "data": ("path", "evaluate_interval_steps"),
+    "optimizer": ("name", "lr", "weight_decay"),
+    "schedule": ("kind", "warmup"),
+    "batch": ("global_batch_size", "micro_batch_size", "sequence_length"),
+    "precision": ("dtype",),
+    "memory": ("recompute", "loss_chunk_tokens"),
+    "numerics": ("on_nan",),
+    "deepspeed": ("zero_stage", "config"),
+    "checkpoint": ("interval_steps", "memory", "keep_last", "foreign_glob", "resume", "resume_args"),
+    "mirror": ("endpoint",),
+    "backup": ("directory",),
+    "monitor": ("hang_floor_s", "hang_grace_s"),
+    "trackers": ("wandb_project", "swanlab_project"),
+    "supervisor": ("max_failures",),
+    "alerts.wecom": ("key_env", "mention"),
+    "alerts.feishu": ("key_env",),
+    "alerts.dingtalk": ("key_env",),
+    "alerts.webhook": ("key_env",),
+}
