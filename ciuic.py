@@ -21,10 +21,12 @@ def application() -> "Typer":
     from contract.messages import text
     from slurm.cli import app as launch
     from supervisor.cli import app as supervision
+    from supervisor.cli._help import Commands
     from trainer.cli.app import app as trainer
 
     app = Typer(
         name="ciuic",
+        cls=Commands,
         help=" ".join(text("install.about", lang) for lang in ("en", "zh")),
         no_args_is_help=True,
         pretty_exceptions_enable=False,
