@@ -7,14 +7,17 @@ from tests.docs.pages import GUIDES, block, blocks
 # On a stored run, in test_examples.py.
 CHEAP = (
     r"--version|status|explain|logs|report|replay|checkpoints"
-    r"|check (configs/tiny(?!.*hf_config)|job.toml)|(submit|run) .*--dry-run"
+    r"|rm --ended --dry-run|check (configs/tiny(?!.*hf_config)|job.toml)|(submit|run) .*--dry-run"
 )
 SLOW = r"simulate|bench read|trainer fit"
 # With real jobs, in test_walkthroughs.py.
 WALKTHROUGHS = {
     "existing job": block("README.md", "ciuic run"),
+    "local job": block("docs/en/warm-restart.md", "ciuic run"),
     "fine-tuning": block("README.md", "prepare-data"),
-    "slurm": block("README.md", "tiny-slurm").replace("make submit CONFIG=", "ciuic submit "),
+    "slurm": block("README.md", "tiny-slurm")
+    .replace("make submit CONFIG=", "ciuic submit --follow ")
+    .replace(" FOLLOW=1", ""),
     "recipe": block("docs/en/custom-script.md", "job.toml"),
     "init": block("docs/en/install.md", "ciuic init"),
     "pre-training": block("docs/en/training.md", "ciuic submit"),
@@ -26,7 +29,7 @@ WALKTHROUGHS = {
 NOT_RUN = {
     r"demo|doctor$|service install|supervise$": "other tests run it, with their own options",
     r"trainer build-ops": "changes the installation",
-    r"submit (--set \S+ )?job.sbatch|run (--nodes|--set)|(doctor --config|submit) CONFIG": "needs the reader's job",
+    r"submit (--set \S+ |--follow )?job.sbatch|run (--nodes|--set)|(doctor --config|submit) CONFIG": "needs the reader's job",
     r"trainer prepare-data data/(web|ads|books|code)": "needs the reader's data",
     r".*r1-(distill-)?qwen-7b|export RUN --out my-model": "needs a 7B model and eight GPUs",
     r"resume RUN --set run.epochs": "needs a long fine-tuning run",

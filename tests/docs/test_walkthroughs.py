@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from contract.layout import RunDir
+from contract.layout import Root, RunDir
 from contract.protocol.metrics import merged
+from supervisor.adapters.runs import _find_newest
 from tests.cli import Command, run_ciuic
 from tests.cluster.conftest import cluster  # noqa: F401
 from tests.docs.examples import WALKTHROUGHS
@@ -51,7 +52,7 @@ def execute(commands, run=""):
         done = run_ciuic(*shlex.split(line.replace("RUN", run))[1:], timeout=1500)
         assert done.returncode == 0, (line, done.stdout, done.stderr)
         if line.startswith(("ciuic submit", "ciuic run")):
-            run = done.stdout.splitlines()[-1]
+            run = _find_newest(Root(path=Path("runs")), "").run_id
     return run
 
 
@@ -69,7 +70,7 @@ def test_the_starter_recipe_trains():
 
 @pytest.mark.timeout(900)
 def test_a_run_is_watched_profiled_and_resharded():
-    submission, _, _ = WALKTHROUGHS["pre-training"].partition("ciuic supervise")
+    submission = WALKTHROUGHS["pre-training"].replace(" --follow", "")
     run = RunDir(path=Path("runs", execute(submission)))
     port, log = free_port(), Path("supervisor.log").absolute()
     arguments = WALKTHROUGHS["dashboard"].replace("8420", str(port)).split()[1:]
@@ -113,7 +114,7 @@ def test_a_custom_script_saves_on_a_signal_and_resumes():
 
 def test_an_unchanged_trainer_resumes_from_the_newest_complete_checkpoint():
     Path("train.py").write_text(TRAINER)
-    follow("existing job")
+    follow("local job")
     assert list(map(int, Path("steps-1").read_text().split())) == [*range(12), 10, 11]
 
 
@@ -123,6 +124,16 @@ def test_an_unchanged_trainer_resumes_from_the_newest_complete_checkpoint():
 def test_pre_training_on_slurm():
     run = follow("slurm")
     assert list(run.glob("checkpoints/step-000000200-*"))
+
+
+@pytest.mark.slurm
+@pytest.mark.usefixtures("cluster")
+def test_the_readmes_command_uses_slurm_where_there_is_one():
+    Path("train.py").write_text(
+        "import os\nopen('rank-' + os.environ['RANK'], 'w').write(os.environ['SLURM_JOB_ID'])"
+    )
+    follow("existing job")
+    assert Path("rank-0").read_text() == Path("rank-1").read_text() != ""
 
 
 @pytest.mark.timeout(1800)

@@ -141,7 +141,9 @@ def test_a_deleted_directory_is_reported_and_its_job_can_be_cancelled(place, rob
     place.supervise()
     wait_for_state(run, "running"), wait_for_state(other, "running")
     subprocess.run(["rm", "-rf", run.path if what == "run" else place.root.path], check=False)
-    wait_for(lambda: [text for text in robot.texts() if f"ciuic cancel {run.run_id}" in text], what="the alert")
+    wait_for(
+        lambda: [text for text in robot.texts() if f"ciuic cancel {run.run_id}" in text], what="the alert"
+    )
     assert f"ciuic cancel {run.run_id}" in place.ciuic("status").stderr
     done = place.ciuic("cancel", run.run_id[-4:])
     assert done.returncode == 0, done.stderr
