@@ -89,9 +89,11 @@ def test_in_an_allocation_a_recipe_recovers_and_pauses_without_another_job(field
 def test_a_restart_and_a_cancel_spare_the_allocation_and_its_other_steps(field, allocate, tmp_path):
     environment = allocate("--nodes=2", "--ntasks-per-node=2")
     script = "#!/bin/bash\nsrun -J named bash -c 'echo task $SLURM_PROCID in $CIUIC_GENERATION; "
+    script += "for step in 1 2 3; do echo step $step/100 loss 1.0; sleep 0.3; done; "
     script += "[ $CIUIC_GENERATION$SLURM_PROCID = 13 ] && kill -KILL $$; exec sleep 600'\n"
     (tmp_path / "job.sbatch").write_text(script)
-    command = [CIUIC, "submit", "--follow", *QUICK, "--set=checkpoint.resume=self", "job.sbatch"]
+    settings = ["--set=checkpoint.resume=self", r"--set=monitor.log_pattern='step (?P<step>\d+)'"]
+    command = [CIUIC, "submit", "--follow", *QUICK, *settings, "job.sbatch"]
     with subprocess.Popen(["srun", "--overlap", "-J", "mine", "sleep", "600"], env=environment) as mine:
         try:
             with Terminal(*command, env=environment, cwd=tmp_path) as shell:
