@@ -25,7 +25,7 @@ install: $(STAMP) ## create .venv for training (demo and submit do this themselv
 setup: $(DEV) ## create .venv with DeepSpeed's CPU Adam and the test and benchmark tools too
 
 $(STAMP): pyproject.toml constraints.txt tools/setup.sh
-	@PYTHON="$(PYTHON)" VENV="$(VENV)" bash tools/setup.sh train,s3,trackers
+	@PYTHON="$(PYTHON)" VENV="$(VENV)" bash tools/setup.sh train,s3,trackers,apprise
 	@touch $@
 
 $(DEV): pyproject.toml constraints.txt tools/setup.sh

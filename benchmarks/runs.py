@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from contract.config import dump, load
+from contract.config.sections.alerts import Alerts
 from contract.journaling.events import StateChanged
 from contract.journaling.journal import JournalReader
 from contract.layout import Root, RunDir, parse_metrics_name
@@ -188,7 +189,8 @@ def submitted(
 ) -> Iterator[Supervised]:
     """`ciuic VERB ARGUMENTS` under a supervisor of its own, both with these variables; cancelled at the end."""
     environment = {**os.environ, **variables}
-    environment.pop("CIUIC_WECOM_KEY", None)  # these faults alert nobody
+    for name in Alerts().secrets:  # these faults alert nobody
+        environment.pop(name, None)
     overrides = [part for item in settings for part in ("--set", item)]
     submit = [*CIUIC, verb, "--root", str(root), *overrides, *arguments]
     with root.with_suffix(".log").open("wb") as log:

@@ -14,6 +14,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.document import put
 from benchmarks.runs import CIUIC
+from contract.config.sections.alerts import Alerts
 
 # The script's last lines only time the hook, if there is one. Arguments: hidden size, layers, steps, and the step of its death.
 PROGRAM = """
@@ -72,7 +73,8 @@ if trainer.is_world_process_zero():
 def run(arguments: tuple[int, ...], settings: tuple[str, ...]) -> dict:
     """The script's figures."""
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
-    environment.pop("CIUIC_WECOM_KEY", None)
+    for name in Alerts().secrets:
+        environment.pop(name, None)
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "train.py").write_text(PROGRAM)
         torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc_per_node=1"]

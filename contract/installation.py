@@ -19,6 +19,7 @@ EXTRAS = {
     **dict.fromkeys(["charset_normalizer", "torchao", "ninja"], "train"),
     "obstore": "s3",
     "tensorboard": "trackers",
+    "apprise": "apprise",
 }
 
 

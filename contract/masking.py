@@ -52,7 +52,7 @@ _LOWER_CASE_SHAPES = tuple(
 _PRIVATE_KEY = re.compile(r"-----BEGIN[ A-Z]{0,24}PRIVATE KEY-----((?>(?!-----).){0,16384}+)", re.DOTALL)
 _KEY_LINE = re.compile(r"[A-Za-z0-9+/]{16,}+=*")
 _ASSIGNMENT = re.compile(
-    r"(?:token|key|secret|pass|pwd|credential|auth|cookie|webhook|jwt)[\w-]{0,40}+"
+    r"(?:token|key|secret|pass|pwd|credential|auth|cookie|webhook|jwt|apprise)[\w-]{0,40}+"
     r"(?=(?P<sign>\\?[\"']? {0,24}+(?:[=:]|,(?= ?[\"'])) {0,24}+| +))",
     re.ASCII,
 )

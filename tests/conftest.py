@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from contract.config.sections.alerts import Alerts
 from tests.cleanup import no_descendants_left
 from tests.nvml import Gpus, library
 from tests.processes import Processes
@@ -17,6 +18,9 @@ pytest_plugins = ["tests.scheduling"]
 # Thread pools spin while they wait, which takes the CPU from the other workers' tests.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+# A developer's own receivers must not get the tests' alerts.
+for variable in Alerts().secrets:
+    os.environ.pop(variable, None)
 
 # How long an example takes is the machine's business: a busy one is no failure.
 settings.register_profile("ciuic", deadline=None, suppress_health_check=[HealthCheck.too_slow])

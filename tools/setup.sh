@@ -5,7 +5,7 @@
 set -euo pipefail
 PYTHON=${PYTHON:-python3}
 VENV=${VENV:-.venv}
-extras=${1:-train,s3,trackers,dev}
+extras=${1:-train,s3,trackers,apprise,dev}
 # Only optimizer offload uses DeepSpeed's CPU operator. Build it for the tests, and keep an earlier build current.
 operator=
 if [[ $extras == *dev* || -d $VENV/share/ciuic/torch_extensions ]]; then operator=1; fi

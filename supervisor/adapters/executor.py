@@ -9,6 +9,7 @@ from threading import Thread
 from typing import Any, assert_never
 
 from contract.config import RunConfig
+from contract.config._receivers import in_effect
 from contract.journaling import events as ev
 from contract.journaling.events import _ColdRestart
 from contract.journaling.history import History
@@ -130,7 +131,7 @@ class Hands:
                 answer(self.book, action, self.say)
             case do.Tell():
                 if all(state.alert.id != action.alert.id for state in self.history.outbox.values()):
-                    receivers = addressed(action.alert, self.config.alerts.receivers)
+                    receivers = addressed(action.alert, in_effect(self.config.alerts.receivers))
                     self.book.append(replace(action.alert, receivers=receivers))
 
     def _submit(self, action: do.Submit) -> None:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from contract import files
+from contract.config.sections.alerts import _VARIABLES
 from contract.installation import module_command
 from contract.journaling.events import Body, GenerationResumed, Judged, Recovered, StateChanged
 from contract.journaling.journal import JournalReader
@@ -27,8 +28,8 @@ from supervisor.demo.webhook_server import Robot
 
 _CIUIC = tuple(module_command("ciuic"))
 _KEY_VARIABLE = "CIUIC_WECOM_KEY"
-# These configure the user's real supervisor: the demo must not take its ports or call its dead man's switch.
-_NOT_INHERITED = ("CIUIC_PING_URL", "CIUIC_METRICS_PORT", "CIUIC_PAGE_")
+# These configure the user's real supervisor: the demo must not use its ports, receivers or dead man's switch.
+_NOT_INHERITED = (*_VARIABLES, "CIUIC_PING_URL", "CIUIC_METRICS_PORT", "CIUIC_PAGE_")
 _GIVE_UP_S = 900.0  # on a busy machine; a quiet one needs a minute
 
 

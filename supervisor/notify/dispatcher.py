@@ -5,11 +5,13 @@ Runs that fail together are told of in one message, so that a robot's minute and
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
-from contract.config.sections.alerts import Receiver
+from contract.config._receivers import in_effect
+from contract.config.sections.alerts import _DEFAULTS, Receiver
 from contract.journaling import events as ev
 from contract.journaling.history import History
+from contract.language import spoken
 from contract.messages import Message, code_of
 from contract.messages.compose import aside
 from supervisor.adapters.journal import EventLog
@@ -46,6 +48,7 @@ class Mail:
 
     def __init__(self, environment: Mapping[str, str], say: Callable[[str], None]) -> None:
         self._environment = environment
+        self._language = spoken()  # here, because other threads do not see --lang
         self._say = say
         self._said: set[str] = set()
         self._windows: dict[tuple[str, str], _Window] = {}
@@ -57,7 +60,8 @@ class Mail:
         known = self._desks.get(book.run.run_id)
         if known is not None and known.book is book:
             return
-        self._desks[book.run.run_id] = _Desk(book=book, receivers=tuple(receivers))
+        receivers = in_effect(receivers, self._environment, self._language)
+        self._desks[book.run.run_id] = _Desk(book=book, receivers=receivers)
         for number, receiver in enumerate(receivers):
             self._receivers[receiver.name] = receiver
             window = self._window(receiver)
@@ -82,6 +86,7 @@ class Mail:
 
     def held(self, book: EventLog, receivers: Sequence[Receiver], now: float) -> bool:
         """Whether all that this run has to tell is held back by quiet hours or a silence (or it has nothing)."""
+        receivers = in_effect(receivers, self._environment, self._language)
         for receiver in receivers:
             mine = waiting(book.run.run_id, book.history, names_of(receivers, receiver))
             if mine is None:
@@ -109,7 +114,7 @@ class Mail:
         if not book.history.outbox:
             return
         self._give_up(book, self._desks[book.run.run_id])
-        for receiver in receivers:
+        for receiver in in_effect(receivers, self._environment, self._language):
             robot = robot_for(receiver, self._environment)
             window = self._window(receiver)
             if robot.problem or window.courier.busy:
@@ -124,9 +129,10 @@ class Mail:
         """What all runs have for this robot."""
         found = []
         for run_id, desk in self._desks.items():
-            if desk.book.history.outbox and (names := names_of(desk.receivers, receiver)):
-                found.append(waiting(run_id, desk.book.history, names))
-        return [box for box in found if box is not None]
+            history = desk.book.history
+            if history.outbox and (box := waiting(run_id, history, names_of(desk.receivers, receiver))):
+                found.append(replace(box, root=str(desk.book.run.path.absolute().parent)))
+        return found
 
     def _carry(self, window: _Window, coming: Deliver, robot: Robot, now: float) -> None:
         """First the intent in each journal, then the effect. A run whose journal does not take it waits."""
@@ -234,11 +240,14 @@ def held_back(history: History, receivers: Sequence[Receiver], now: float) -> Wa
 
     From this run's journal alone: what other runs have told through the same robot is not in it.
     """
+    # Which variables the supervisor has is not known here; a receiver that is off has nothing waiting.
+    named = {receiver.name for receiver in receivers}
+    receivers = (*receivers, *(receiver for receiver in _DEFAULTS if receiver.name not in named))
     for receiver in receivers:
         names = names_of(receivers, receiver)
         mine = waiting(history.run, history, names)
         sent = sorted(at for name, at in history.sent_at if name in names)
-        coming = next_delivery([mine], sent, receiver, now) if mine else None
+        coming = next_delivery([mine], sent, in_effect([receiver], {})[0], now) if mine else None
         if isinstance(coming, Wait) and coming.reason:
             return coming
     return None

@@ -7,8 +7,9 @@ from typing import Any, Literal, NotRequired
 
 from typing_extensions import TypedDict
 
+from contract.config._receivers import in_effect
 from contract.config.sections.alerts import Receiver
-from contract.messages import Message, localize, text
+from contract.messages import Message, code_of, localize, text
 from supervisor.core.alerting.providers import Fate, classify
 from supervisor.notify.http import Letter
 from supervisor.notify.webhooks import robot_for
@@ -57,13 +58,15 @@ def try_receivers(
     receivers: Iterable[Receiver], environment: Mapping[str, str] = os.environ, lang: str = "en"
 ) -> tuple[Trial, ...]:
     """Send each one test message, now, past rate budget and quiet hours. Never raises, shows no key."""
-    return tuple(_try(receiver, environment, lang) for receiver in receivers)
+    return tuple(_try(receiver, environment, lang) for receiver in in_effect(tuple(receivers), environment))
 
 
 def _try(receiver: Receiver, environment: Mapping[str, str], lang: str) -> Trial:
     robot = robot_for(receiver, environment)
     if robot.problem:
         hint = localize(Message("alert_test.export_key", variable=receiver.key_env), lang)
+        if code_of(robot.problem) == "install.missing_extra":
+            hint = localize(Message("alert_test.install_extra"), lang)
         return Trial(receiver=receiver.name, delivered=False, reason=robot.problem, hint=hint)
     body = receiver.keyword + text("alert_test.message", receiver.language, host=os.uname().nodename)
     answer = robot.send(Letter(text=body, title=body, mentions=tuple(receiver.mention)))
@@ -73,6 +76,9 @@ def _try(receiver: Receiver, environment: Mapping[str, str], lang: str) -> Trial
 
 
 def _hint(receiver: Receiver, status: int, errcode: int) -> Message:
+    if receiver.service == "apprise":
+        return Message("alert_test.apprise", variable=receiver.key_env)
     if status == 0:
-        return Message("alert_test.unreachable", url=receiver.base_url, service=receiver.service)
+        url = f"${receiver.key_env}" if receiver.service == "webhook" else receiver.base_url
+        return Message("alert_test.unreachable", url=url, service=receiver.service)
     return Message(HINT_CODES.get((receiver.service, errcode), "alert_test.unknown_error"))

@@ -1,4 +1,4 @@
-"""Webhook clients for WeChat Work, Feishu, DingTalk and plain JSON. No message contains a key."""
+"""Webhook clients for WeChat Work, Feishu, DingTalk, plain JSON and Apprise. No message contains a key."""
 
 import base64
 import hashlib
@@ -11,10 +11,14 @@ from collections.abc import Callable, Mapping
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
-from contract.config.sections.alerts import DingTalk, Feishu, Receiver, Webhook, WeCom
-from contract.messages import Message
+from contract.config._receivers import AppriseUrl, urls
+from contract.config.sections.alerts import _VARIABLES, DingTalk, Feishu, Receiver, Webhook, WeCom, _Apprise
+from contract.installation import missing_extra
+from contract.messages import Message, join
+from supervisor.core.alerting._command import cut_before_command
 from supervisor.core.alerting.providers import SERVICES
-from supervisor.core.messages.truncate import cut
+from supervisor.core.messages.truncate import truncation_note
+from supervisor.notify._apprise import notify
 from supervisor.notify.http import HIDDEN, TIMEOUT_S, Answer, Call, Letter, scrub, send
 
 # `<at …>` is Feishu's, `<@id>` WeCom's and Slack's, `<!channel>` Slack's; many chats also act on a plain `@name`.
@@ -54,7 +58,9 @@ class Robot(ABC):
     def problem(self) -> str:
         """Why nothing can be sent, "" when it can be tried."""
         if not self._value:
-            return Message("notify.set_variable", name=self.receiver.key_env)
+            default = self.receiver.model_copy(update={"language": "zh"}) == WeCom()
+            anyone = Message("notify.any_variable", names=join(_VARIABLES, "list"))
+            return Message("notify.set_variable", name=anyone if default else self.receiver.key_env)
         if self.receiver.secret_env and not self._secret:
             return Message("notify.set_variable", name=self.receiver.secret_env)
         return "" if self._key else Message("notify.invalid_key", name=self.receiver.key_env)
@@ -80,7 +86,8 @@ class Robot(ABC):
     def _cut(self, text: str) -> str:
         safe, keyword = without_mentions(text), self.receiver.keyword
         text = keyword + safe if keyword in text and keyword not in safe else safe
-        return cut(text, SERVICES[self.receiver.service].text_bytes)
+        note = truncation_note(self.receiver.language)
+        return cut_before_command(text, SERVICES[self.receiver.service].text_bytes, note)
 
 
 class WeComRobot(Robot):
@@ -171,6 +178,23 @@ class WebhookRobot(Robot):
         return send(self._call(self._key, body, timeout_s, headers=headers), _by_status)
 
 
+class _AppriseRobot(Robot):
+    """The key is one of the URLs in the variable."""
+
+    @property
+    def _key(self) -> str:
+        index = self.receiver.index if isinstance(self.receiver, AppriseUrl) else 0
+        return next((url for url in urls(self._value)[index : index + 1] if "://" in url), "")
+
+    @property
+    def problem(self) -> str:
+        return super().problem or missing_extra("apprise")
+
+    def send(self, letter: Letter, timeout_s: float = TIMEOUT_S) -> Answer:
+        del timeout_s  # the URL's own `cto` and `rto` apply
+        return notify(self._key, self._cut(letter.text), letter.severity)
+
+
 def robot_for(receiver: Receiver, environment: Mapping[str, str]) -> Robot:
     """The receiver's robot with its key from the environment, which is read now and kept by the robot only."""
     match receiver:
@@ -182,6 +206,8 @@ def robot_for(receiver: Receiver, environment: Mapping[str, str]) -> Robot:
             return DingTalkRobot(receiver, environment)
         case Webhook():
             return WebhookRobot(receiver, environment)
+        case _Apprise():
+            return _AppriseRobot(receiver, environment)
         case _:
             raise AssertionError(receiver.service)
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from contract import files
 from contract.installation import module_command
+from contract.language import spoken
 from contract.layout import Root
 from contract.messages import Message
 from supervisor.service.unit import NAME, UnitError, _slurm_variables, _user_config
@@ -85,7 +86,13 @@ class Crontab:
 
     def _script(self, root: Path) -> str:
         user = pwd.getpwuid(os.getuid()).pw_name
-        variables = {"HOME": Path.home(), "USER": user, "LOGNAME": user, **_slurm_variables()}
+        variables = {
+            "HOME": Path.home(),
+            "USER": user,
+            "LOGNAME": user,
+            "CIUIC_LANG": spoken(),
+            **_slurm_variables(),
+        }
         variables["LD_LIBRARY_PATH"] = os.environ.get("LD_LIBRARY_PATH", "")  # a module's Python may need it
         start = module_command(
             "supervisor.service._cron_start", root, log_of(root), self.secrets, self.script

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from contract.config import RunConfig, read_resolved
+from contract.config._receivers import in_effect
 from contract.journaling.events import AlertQueued
 from contract.journaling.history import History
 from contract.layout import RunDir
@@ -132,4 +133,4 @@ class DiskWatch:
 
 def _tell(book: EventLog, config: RunConfig, alert: AlertQueued | None) -> None:
     if alert is not None and alert.key not in book.history.open_keys:
-        book.append(replace(alert, receivers=addressed(alert, config.alerts.receivers)))
+        book.append(replace(alert, receivers=addressed(alert, in_effect(config.alerts.receivers))))

@@ -37,7 +37,6 @@ from supervisor.adapters.watcher import Watcher
 from supervisor.core.alerting import warnings
 from supervisor.core.alerting.code import code_alert
 from supervisor.core.alerting.digest import digests
-from supervisor.core.alerting.outbox import addressed
 from supervisor.core.detect.judge import judge
 from supervisor.core.messages.labels import verdict_label
 from supervisor.core.model import actions as do
@@ -510,7 +509,7 @@ class Supervision:
         try:
             alert = warnings.broken(active.book.history, what)
             if alert is not None:
-                active.book.append(replace(alert, receivers=addressed(alert, active.config.alerts.receivers)))
+                active.hands.carry_out(do.Tell(alert=alert))
         except OvertakenError:
             raise
         except Exception as error:  # what broke the round may break this too

@@ -12,6 +12,7 @@ from functools import cached_property
 from pathlib import Path
 
 from contract import files
+from contract.language import spoken
 from contract.messages import Message
 
 NAME = "ciuic-supervisor"
@@ -146,8 +147,8 @@ def _slurm_variables() -> dict[str, str]:
 
 
 def _shell_variables() -> Iterator[str]:
-    """The same as lines of a unit."""
-    for name, value in _slurm_variables().items():
+    """The same, and the language, as lines of a unit."""
+    for name, value in (_slurm_variables() | {"CIUIC_LANG": spoken()}).items():
         if not value.isprintable():
             raise UnitError(Message("unit.special_characters", value=repr(value)))
         if value:

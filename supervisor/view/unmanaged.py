@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from contract.config import read_resolved
+from contract.config._receivers import in_effect
 from contract.errors import plainly
 from contract.journaling.history import History
 from contract.layout import Root, RunDir
@@ -107,5 +108,6 @@ class Refresher:
 def _with_alerts(seen: RunSeen) -> RunSeen:
     if seen.shown is None:
         return seen
-    problems = (robot_for(receiver, os.environ).problem for receiver in seen.shown.config.alerts.receivers)
+    receivers = in_effect(seen.shown.config.alerts.receivers)
+    problems = (robot_for(receiver, os.environ).problem for receiver in receivers)
     return replace(seen, alerts_configured=not all(problems))

@@ -1,6 +1,6 @@
 """[alerts]: alert receivers, their language and their quiet hours.
 
-Each of `wecom`, `feishu`, `dingtalk`, `webhook` is a table, or an array of tables for several bots of a kind.
+Each of `wecom`, `feishu`, `dingtalk`, `webhook`, `apprise` is a table, or an array of tables for several of a kind.
 """
 
 import re
@@ -115,13 +115,35 @@ class Webhook(Receiver):
     per_minute: Annotated[int, Field(ge=1, le=600)] = 60
 
 
+class _Apprise(Receiver):
+    """Slack, e-mail and the other services of Apprise; needs the `apprise` extra. `secret_env`, `base_url`, `mention` and `proxy` do not apply."""
+
+    service: ClassVar[str] = "apprise"
+
+    key_env: VariableName = "CIUIC_APPRISE_URL"
+    """Environment variable that holds one or more Apprise URLs, separated by spaces or commas."""
+    language: Literal["auto", "zh", "en"] = "auto"  # type: ignore[assignment]
+    """Language of the alerts; auto: the supervisor's."""
+
+    def problems(self) -> list[str]:
+        return super().problems() + [
+            located(key, Message("notify.apprise_setting"))
+            for key in ("secret_env", "base_url", "mention", "proxy")
+            if getattr(self, key) != getattr(_Apprise(), key)
+        ]
+
+
+_DEFAULTS = (WeCom(), Feishu(), DingTalk(), Webhook(), _Apprise())
+_VARIABLES = tuple(receiver.key_env for receiver in _DEFAULTS)
+
+
 def _listed(value: Any) -> Any:
     """One table is a list of one."""
     return [value] if isinstance(value, Mapping | Receiver) else value
 
 
 class Alerts(Section):
-    """Alert receivers; each table can be repeated. Without any, alerts go to the WeCom bot in CIUIC_WECOM_KEY."""
+    """Alert receivers; each table can be repeated. Without any, or with only that of CIUIC_WECOM_KEY, each default `key_env` that is set turns on its receiver."""
 
     wecom: Annotated[list[WeCom], BeforeValidator(_listed)] = Field(default_factory=list)
     """WeCom (WeChat Work, 企业微信) group bots."""
@@ -131,6 +153,8 @@ class Alerts(Section):
     """DingTalk (钉钉) custom bots."""
     webhook: Annotated[list[Webhook], BeforeValidator(_listed)] = Field(default_factory=list)
     """Generic webhooks, which receive JSON: `{"title", "text", "severity", "run", ...}`."""
+    apprise: Annotated[list[_Apprise], BeforeValidator(_listed)] = Field(default_factory=list)
+    """Slack, e-mail and other services, through Apprise."""
 
     @model_validator(mode="before")
     @classmethod
@@ -140,12 +164,12 @@ class Alerts(Section):
 
     @property
     def receivers(self) -> tuple[Receiver, ...]:
-        return (*self.wecom, *self.feishu, *self.dingtalk, *self.webhook)
+        return (*self.wecom, *self.feishu, *self.dingtalk, *self.webhook, *self.apprise)
 
     @property
     def secrets(self) -> frozenset[str]:
         """Names of the environment variables that hold keys: nobody below the supervisor needs them."""
-        return frozenset(name for receiver in self.receivers for name in receiver.secrets)
+        return frozenset(_VARIABLES).union(*(receiver.secrets for receiver in self.receivers))
 
     def contradictions(self) -> list[str]:
         found, seen = [], set()

@@ -48,6 +48,7 @@ def install(  # noqa: PLR0913 - each is an option of the command
 
     Prints the command that starts a unit, and what a logout would end on this machine.
     """
+    from contract.config._receivers import set_in
     from slurm.node._logind import read_logind
     from supervisor.adapters.lag import is_network
     from supervisor.service._crontab import Crontab, log_of
@@ -67,9 +68,9 @@ def install(  # noqa: PLR0913 - each is an option of the command
         typer.echo(text("unit.entry_installed", program=program, root=root, log=log_of(root)))
     else:
         typer.echo(text("unit.installed", path=unit.path, root=root))
-    typer.echo(
-        text("unit.system_secrets" if unit.has_credentials else "unit.user_secrets", path=unit.secrets)
-    )
+    code = "unit.system_secrets" if unit.has_credentials else "unit.user_secrets"
+    variable = next((receiver.key_env for receiver in set_in(os.environ)), "CIUIC_WECOM_KEY")
+    typer.echo(text(code, path=unit.secrets, variable=variable))
     if scrontab and not is_network(script := Crontab(program).script):
         typer.echo(text("unit.script_not_shared", path=script))
     if not shutil.which("squeue"):

@@ -21,7 +21,7 @@ from supervisor.core.messages.truncate import cut, one_line, truncation_note
 from supervisor.core.model._capabilities import Capability, presumed
 from supervisor.diagnose.live import known_entry
 
-LINE_BYTES = 800  # so that the last line, where the evidence is, still fits
+LINE_BYTES = 800  # so that one line does not displace the others
 _TEXT_BYTES = 1900  # the robot takes 2,048; a mark and a note may be added on the way out
 _FIXES = {
     "mismatch": "stall.fix_mismatch",

@@ -8,6 +8,7 @@ from contract.journaling.outbox import DIGEST, AlertState
 from contract.messages import Message, join, localize
 from contract.messages.compose import aside, because
 from contract.states import RunState
+from supervisor.core.alerting._command import command_line, subcommand
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.truncate import cut, size, truncation_note
 
@@ -31,6 +32,7 @@ class Entry:
     state: AlertState
     closed: bool = False
     outdated: bool = False
+    root: str = ""
 
     @property
     def critical(self) -> bool:
@@ -54,6 +56,17 @@ class Entry:
 
 def compose(entries: Sequence[Entry], language: str, limit: int) -> str:
     """The text in at most `limit` bytes. `entries`: one, or what is folded, in the order in which it happened."""
+    newest = entries[-1]
+    if any(entry.run != newest.run for entry in entries):
+        command = command_line(newest.root, "status")
+    else:
+        verb = "explain" if newest.outdated else subcommand(newest.state.alert)
+        command = command_line(newest.root, verb, newest.run)
+    command = command if size(command) < limit else ""
+    return _body(entries, language, limit - size(command)) + command
+
+
+def _body(entries: Sequence[Entry], language: str, limit: int) -> str:
     if entries[0].digest:
         return _digest(entries, language, limit)
     if len({entry.run for entry in entries}) > 1:
@@ -81,13 +94,9 @@ def _one_run(entries: Sequence[Entry], language: str, limit: int) -> str:
     heading = "notify.earlier" if newest.outdated else "alert.group_earlier"
     note = "\n\n" + localize(Message(heading, count=len(before)), language)
     counts = Counter(_title(entry, language) for entry in before)
-    text = _text(newest, language)
-    if newest.outdated:
-        text = (
-            f"{title_of(newest, language)}\n{localize(Message('notify.details', run=newest.run), language)}"
-        )
+    text = title_of(newest, language) if newest.outdated else _text(newest, language)
     # The end of a run is told in full, as far as the count of the others still fits.
-    text = cut(text, limit - _NOTE_BYTES if newest.closed else limit // 2, truncation_note(language))
+    text = cut(text, max(0, limit - _NOTE_BYTES) if newest.closed else limit // 2, truncation_note(language))
     return _fill(
         text + note, [f"- {title}{_times(count)}" for title, count in counts.items()], language, limit
     )

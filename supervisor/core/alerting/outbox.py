@@ -62,6 +62,7 @@ class Waiting:
     alerts: tuple[AlertState, ...]
     silenced_until: float = 0.0
     state_at: float = 0.0
+    root: str = ""  # for the command that ends a message
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,7 +87,9 @@ class Deliver:
 def addressed(alert: AlertQueued, receivers: Iterable[Receiver]) -> tuple[str, ...]:
     """Names of those whose least severity this alert reaches. The end of something counts as what it ends."""
     if alert.key.startswith(DIGEST):
-        return alert.receivers
+        # Further URLs of one variable are named NAME#2 and so on.
+        names = (item.name for item in receivers if item.name.partition("#")[0] in alert.receivers)
+        return tuple(names) or alert.receivers
     rank = max(_rank(alert.severity), _rank(alert.answers))
     return tuple(receiver.name for receiver in receivers if rank >= _rank(receiver.min_severity))
 
@@ -175,7 +178,11 @@ def _entries(box: Waiting) -> list[Entry]:
         outdated = box.state.final and state.queued_at < box.state_at if digest else at <= last and not holds
         closed = at <= last and not digest
         present = (endings[at] if holds and at == last else None) or box.state
-        found.append(Entry(run=box.run, run_state=present, state=state, closed=closed, outdated=outdated))
+        found.append(
+            Entry(
+                run=box.run, run_state=present, state=state, closed=closed, outdated=outdated, root=box.root
+            )
+        )
     return found
 
 

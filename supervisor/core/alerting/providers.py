@@ -42,6 +42,7 @@ class Service:
     http_says_it: bool = False
 
 
+_INVALID_URL, _REFUSED = 1, 2  # our own codes: Apprise has none
 # Feishu and DingTalk take more than 4,000 bytes; nobody reads that at night.
 SERVICES: Mapping[str, Service] = MappingProxyType(
     {
@@ -68,6 +69,7 @@ SERVICES: Mapping[str, Service] = MappingProxyType(
             pause_s=600.0,
         ),
         "webhook": Service(text_bytes=16_000, limited=frozenset({429}), http_says_it=True),
+        "apprise": Service(text_bytes=4000, hopeless=frozenset({_INVALID_URL}), gap_s=1.0, http_says_it=True),
     }
 )
 _STRANGE_TRIES = 5

@@ -27,6 +27,13 @@ def _alert(key: str, severity: str = "critical") -> ev.AlertQueued:
     return ev.AlertQueued(id=f"id-{key}", key=key, severity=severity, title=words, text=words)
 
 
+def _bodies(robot) -> list[str]:
+    """The messages without the command with which each must end."""
+    parts = [text.rpartition("\n") for text in robot.texts()]
+    assert all(command.startswith("ciuic ") for _, _, command in parts)
+    return [body for body, _, _ in parts]
+
+
 class Office:
     """One run with its outbox; time is ours to move."""
 
@@ -73,7 +80,7 @@ def office(root, robot):
 def test_a_delivered_alert_is_never_sent_again(office) -> None:
     office.book.append(_alert("a"))
     office.go()
-    assert office.robot.texts() == ["消息 a"]
+    assert _bodies(office.robot) == ["消息 a"]
     assert office.book.history.alerts_sent == 1
     office.go(3600)
     office.book.close()
@@ -123,7 +130,7 @@ def test_a_time_out_is_repeated_and_marked(office) -> None:
     office.go()
     assert office.book.history.outbox
     office.go(61)
-    assert office.robot.texts() == ["消息 a", "（可能重复）消息 a"]
+    assert _bodies(office.robot) == ["消息 a", "（可能重复）消息 a"]
 
 
 def test_a_crash_between_try_and_outcome_repeats_it_marked(office) -> None:
@@ -133,7 +140,7 @@ def test_a_crash_between_try_and_outcome_repeats_it_marked(office) -> None:
     office.book.close()
     office.open()
     office.go(61)
-    assert office.robot.texts() == ["消息 a", "（可能重复）消息 a"]
+    assert _bodies(office.robot) == ["消息 a", "（可能重复）消息 a"]
 
 
 def test_more_alerts_than_the_rate_allows_are_folded_or_wait(office) -> None:
@@ -259,9 +266,9 @@ def test_every_service_gets_its_message_and_each_its_own_severity(root, robot) -
             body = replace(_alert(severity), severity=severity)
             _addressed(building.books[0], body, receivers)
         building.until_empty()
-        assert sorted(robot.texts()) == ["消息 critical", "消息 info", "消息 warning"]
-        assert sorted(feishu.texts()) == ["消息 critical", "消息 warning"]
-        assert (ding.texts(), ding.messages[0].mentioned) == (["消息 critical"], ("@all",))
+        assert sorted(_bodies(robot)) == ["消息 critical", "消息 info", "消息 warning"]
+        assert sorted(_bodies(feishu)) == ["消息 critical", "消息 warning"]
+        assert (_bodies(ding), ding.messages[0].mentioned) == (["消息 critical"], ("@all",))
         assert {value["severity"] for value in hook.values} == {"info", "warning", "critical"}
         written = building.close()
         for secret in environment.values():
@@ -277,7 +284,7 @@ def test_a_robot_that_is_down_does_not_keep_the_others_waiting(root, robot) -> N
         )
         _addressed(building.books[0], _alert("a"), receivers)
         building.pass_()
-        assert feishu.texts() == ["消息 a"]
+        assert _bodies(feishu) == ["消息 a"]
         building.pass_(100)
         assert feishu.requests == 1
         assert [state.receiver for state in building.books[0].history.outbox.values()] == [
@@ -291,7 +298,7 @@ def test_one_of_two_robots_without_a_key_is_said_and_the_other_works(root, robot
     building = Building(root, receivers, {"CIUIC_WECOM_KEY": robot.key}, (robot,))
     _addressed(building.books[0], _alert("a"), receivers)
     building.until_empty()
-    assert robot.texts() == ["消息 a"]
+    assert _bodies(robot) == ["消息 a"]
     assert building.lines == ["alerts are not configured (set OPS)"]
     building.close()
 
@@ -395,7 +402,7 @@ def test_the_digests_of_all_runs_are_one_message_with_those_that_need_a_person_f
         )
         _addressed(book, alert, receivers)
     building.until_empty(1.0)
-    (text,) = robot.texts()
+    (text,) = _bodies(robot)
     assert text.startswith("【ciuic】2026-11-30 日报：30 个任务\n状态：已失败 1（t-21）；训练中 29（t-1、")
     assert text.splitlines()[2].startswith("- t-21：已失败")
     assert "…还有" in text.splitlines()[-1]
@@ -415,7 +422,7 @@ def test_at_night_only_what_is_critical_goes_and_the_morning_gets_the_rest_in_on
     _addressed(book, _alert("stopped"), receivers)
     for _ in range(20):
         building.pass_(60)
-    assert robot.texts() == ["消息 stopped"]
+    assert _bodies(robot) == ["消息 stopped"]
     assert building.mail.held(book, receivers, building.now)
     building.now += 9 * 3600
     building.until_empty()
