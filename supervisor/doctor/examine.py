@@ -13,6 +13,7 @@ from pathlib import Path
 
 import contract
 from contract.installation import module_command
+from contract.language import spoken
 from contract.messages import Message, restore_codes
 from supervisor.doctor.finding import Finding, State
 
@@ -50,6 +51,7 @@ class _Probe:
                 stdout=out,
                 stderr=err,
                 cwd=Path(contract.__file__).parents[1],
+                env=os.environ | {"CIUIC_LANG": spoken()},
                 start_new_session=True,
             )
 

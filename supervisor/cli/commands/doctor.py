@@ -15,7 +15,7 @@ def doctor(
         Path | None, typer.Option(help="Runs directory (default: CIUIC_ROOT, or ./runs).")
     ] = None,
     alert: Annotated[
-        bool, typer.Option("--alert", help="Also send one test message to each receiver of [alerts].")
+        bool, typer.Option("--alert", help="Also send one test message to each alert receiver.")
     ] = False,
     copies: Annotated[
         bool, typer.Option("--copies", help="Also check access to the [mirror] and [backup] stores.")
@@ -39,7 +39,7 @@ def doctor(
     from supervisor.doctor.examine import examine
     from supervisor.doctor.finding import DoctorJson, exit_code, report
 
-    if (alert or copies) and config is None:
+    if copies and config is None:
         raise typer.BadParameter(text("command.needs_config"))
     try:
         recipe = None if config is None else load(config)

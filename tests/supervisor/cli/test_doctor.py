@@ -13,6 +13,7 @@ from supervisor.doctor.examine import examine
 from supervisor.doctor.finding import State
 from supervisor.doctor.slurm import SlurmSeen, judge_slurm
 from tests.cli import run_ciuic
+from tests.supervisor.robots import JsonServer
 from tests.supervisor.schemas import check
 
 
@@ -53,7 +54,14 @@ def test_a_test_message_is_sent_only_when_asked_for(tmp_path: Path, robot) -> No
     assert "未配置检查点副本" in asked.stdout
     assert len(robot.messages) == 1
     assert robot.key not in asked.stdout
-    assert doctor("--alert").returncode == 2
+    assert doctor("--copies").returncode == 2
+
+
+def test_one_variable_is_enough_for_the_test_alert(tmp_path: Path) -> None:
+    with JsonServer() as hook:
+        asked = doctor("--root", str(tmp_path), "--alert", "--lang", "zh", CIUIC_WEBHOOK_URL=hook.address)
+    assert ["测试消息" in text for text in hook.texts()] == [True]
+    assert ("已送达" in asked.stdout, "WECOM" in asked.stdout) == (True, False)
 
 
 def test_a_recipe_with_problems_is_refused(tmp_path: Path) -> None:
