@@ -28,4 +28,5 @@ EVERYDAY = {
     "alerts.feishu": ("key_env",),
     "alerts.dingtalk": ("key_env",),
     "alerts.webhook": ("key_env",),
+    "alerts.apprise": ("key_env",),
 }

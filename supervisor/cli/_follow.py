@@ -10,6 +10,7 @@ from functools import partial
 import typer
 
 from contract.config import read_resolved
+from contract.config._receivers import set_in
 from contract.errors import plainly
 from contract.journaling import events as ev
 from contract.journaling.history import History
@@ -166,7 +167,11 @@ class _Follower:
             if type(event.body) is ev.Judged:
                 self._failure = event.body
             if event.seq > self._followed.seq and event.epoch and _is_news(event.body):
-                news.append(one_line(DESCRIPTIONS[type(event.body)](event.body), _LINE_BYTES))
+                line = one_line(DESCRIPTIONS[type(event.body)](event.body), _LINE_BYTES)
+                if isinstance(event.body, ev.AlertFailed):  # at each retry
+                    self._say_once(line)
+                else:
+                    news.append(line)
         return news
 
     def _show(self, news: list[str]) -> None:
@@ -281,8 +286,8 @@ class _Follower:
 def _is_news(body: ev.Body) -> bool:
     if isinstance(body, ev.RequestDone):
         return not body.ok
-    if isinstance(body, ev.AlertFailed):  # that no receiver is configured is no fault
-        return body.permanent and bool(body.errcode)
+    if isinstance(body, ev.AlertFailed):  # having no receiver is a fault only if this shell names one
+        return bool(body.errcode or not body.permanent or set_in(os.environ))
     return isinstance(body, _REPORTED)
 
 

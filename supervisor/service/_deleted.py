@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contract.config import RunConfig
 from contract.journaling.history import History
 from contract.layout import Root, RunDir
-from contract.messages import Message
+from contract.messages import Message, join
 from slurm.scheduler._orphans import Orphan, find_orphans
 from supervisor.adapters.adoption import run_arguments
 from supervisor.adapters.journal import MemoryJournal
@@ -21,7 +21,7 @@ _POLL_S = 1.0
 
 def still_running(run: RunDir) -> str:
     """What happened, and the command that ends the job."""
-    return Message("removal.job_runs", name=run.run_id, run=run_arguments(run))
+    return join([Message("removal.job_runs", name=run.run_id), f"ciuic cancel {run_arguments(run)}"], "space")
 
 
 class DeletedRuns:
@@ -37,9 +37,8 @@ class DeletedRuns:
             return
         self._say(still_running(run))
         book, title = MemoryJournal(run, history, self._clock), Message("removal.alert_title")
-        alert = build_alert(
-            history, key="deleted", place="", severity="critical", title=title, lines=[still_running(run)]
-        )
+        lines = [Message("removal.job_runs", name=run.run_id)]
+        alert = build_alert(history, key="deleted", place="", severity="critical", title=title, lines=lines)
         _tell(book, config, alert)
         self.pending.append((book, config))
 
