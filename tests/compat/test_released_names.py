@@ -62,6 +62,12 @@ def test_released_flags_settings_values_metrics_and_routes(tmp_path, release):
     lister = CHECKOUT / "tests/compat/interfaces.py"
     subprocess.run([sys.executable, "-P", lister, release, tmp_path / "now"], check=True)
     now = set((tmp_path / "now").read_text().splitlines())
+    # Every call that gave a required argument still works when it becomes optional.
+    now |= {
+        f"{line.partition(' required=')[0]} required=True default=None"
+        for line in now
+        if " required=" in line
+    }
     gone = [
         line for line in (RELEASED / f"interfaces-{release}.txt").read_text().splitlines() if line not in now
     ]

@@ -28,6 +28,7 @@ WALKTHROUGHS = {
 }
 NOT_RUN = {
     r"demo|doctor$|service install|supervise$": "other tests run it, with their own options",
+    r"run --executor local": "a walkthrough runs it with --follow",
     r"trainer build-ops": "changes the installation",
     r"submit (--set \S+ |--follow )?job.sbatch|run (--nodes|--set)|(doctor --config|submit) CONFIG": "needs the reader's job",
     r"trainer prepare-data data/(web|ads|books|code)": "needs the reader's data",
