@@ -326,6 +326,8 @@ def _as_written(location: Sequence[str | int], value: Any) -> list[str]:
 def _did_you_mean(location: Sequence[str | int]) -> str:
     if setting := SETTING_FOR.get(str(location[-1])):
         return Message("config.did_you_mean", key=setting)
+    if str(location[-1]).lower().removeprefix("use_").startswith(("lora", "qlora", "peft")):
+        return Message("config.no_lora")
     known = _keys_at([part for part in location[:-1] if isinstance(part, str)])
     close = difflib.get_close_matches(str(location[-1]), known, n=1)
     if close:

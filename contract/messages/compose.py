@@ -30,7 +30,7 @@ def without(text: str, known: Container[str]) -> str:
     rest = without(quoted, known)
     if rest == quoted:
         return text
-    if not rest and text.code in {"phrase.because", "phrase.aside"}:
+    if not rest and text.code in {"phrase.because", "phrase.aside", "policy.stopped"}:
         return str(text.args["what"])
     return Message(text.code, **{**text.args, "reason": rest or Message("phrase.see_above")})
 

@@ -1,18 +1,25 @@
 """Likely mistakes in the settings of a custom command, and sbatch options that collide with settings."""
 
+import difflib
 import os
+import re
+import shutil
 from collections.abc import Iterator
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
 
 from ciuic_hook._programs import PROGRAMS, describe, settings_in
-from contract.config import RunConfig
+from contract.config import ConfigError, Problem, RunConfig
 from contract.config.launch_problems import launcher_problems
 from contract.config.launchers import launcher_of
 from contract.config.sections.job import Job
 from contract.errors import located, warning
-from contract.messages import Message
+from contract.messages import Message, join
 from contract.secrets import conceal_words
 
 _TRAINER_TOOLS = frozenset({"trl", "swift", "llamafactory-cli"})
+_FRAMEWORK = re.compile(rb"\b(?:Trainer|\w+Trainer|ciuic_progress)\b")
 _SETTING_OF = {
     "time": "time_limit_min",
     "exclude": "exclude",
@@ -54,6 +61,55 @@ def resume_warnings(config: RunConfig) -> Iterator[str]:
         yield warning(located("checkpoint", Message("launchers.no_resume_stop", condition=who)))
     else:
         yield warning(located("checkpoint", Message("launchers.no_resume_restart", condition=who)))
+
+
+def _restart_warnings(config: RunConfig) -> Iterator[str]:
+    """For a submission: that a failure would stop the run, unless the script shows a way to resume."""
+    job, text = config.job, b""
+    with suppress(OSError):
+        if (script := Path(job.workdir, _script_of(job))).is_file() and script.suffix == ".py":
+            text = script.read_bytes()
+    if config.checkpoint.without_resume == "stop" and not (config.monitor.hook and _FRAMEWORK.search(text)):
+        yield from resume_warnings(config)
+
+
+def _require_script(job: Job, source: str) -> None:
+    """Raise ConfigError for a local job whose script certainly does not exist."""
+    if (
+        job.executor != "local"
+        or job.setup
+        or job.image
+        or job.expand_variables
+        or not (word := _script_of(job))
+    ):
+        return
+    path, search = Path(job.workdir, word), job.environment_on(os.environ).get("PATH")
+    if os.path.exists(path) or shutil.which(word, os.F_OK, search):  # noqa: PTH110 - bash also searches PATH
+        return
+    close = []
+    with suppress(OSError):
+        close = difflib.get_close_matches(path.name, [item.name for item in path.parent.iterdir()], n=1)
+    hint = Message("config.did_you_mean", key=Path(word).with_name(close[0])) if close else ""
+    what = join([Message("launchers.script_missing", path=word), hint])
+    raise ConfigError(source, [Problem(where="job.command", what=what)])
+
+
+def _script_of(job: Job) -> str:
+    """The file that Python, a shell or torchrun is told to run; "" in any doubt."""
+    program = Path(job.command[0]).name if job.command else ""
+    if not re.fullmatch(r"python[\d.]*|bash|sh|torchrun", program):
+        return ""
+    for before, word in pairwise(job.command):
+        if program != "torchrun":
+            skipped = re.fullmatch(r"-[uBOEIex]+", word) is not None
+        elif word.startswith("-"):
+            skipped = not re.match(r"-m|--(?:mod|no.p)", word)
+        else:  # an option's value
+            of_option = before.startswith("-") and "=" not in before and not word.endswith(".py")
+            skipped = of_option and not os.path.isfile(Path(job.workdir, word))  # noqa: PTH113
+        if not skipped:
+            return word if word.endswith((".py", ".sh")) and not word.startswith("-") else ""
+    return ""
 
 
 def _sbatch_collisions(job: Job) -> Iterator[str]:

@@ -68,6 +68,7 @@ def run(  # noqa: PLR0913 - each is an option of the command
     It starts in this directory and environment. The last line of the output is the run id.
     """
     from contract.config.recipe.names import run_name
+    from slurm.cli.command_warnings import _require_script
     from slurm.cli.submission import refusing, submit_run
 
     job: dict[str, Any] = {
@@ -89,6 +90,8 @@ def run(  # noqa: PLR0913 - each is an option of the command
     }
     with refusing():
         config = _load(settings, overrides or ())
+        if not dry_run:
+            _require_script(config.job, _SOURCE)
     _describe(config.job)
     submit_run(config, source=_SOURCE, root=root, dry_run=dry_run)
 
@@ -130,6 +133,8 @@ def _describe(job: "Job") -> None:
     from slurm.cli.summary import launch_line
 
     echo(Message("run_command.starting", executor=job.executor, how=launch_line(job)), err=True)
+    if job.executor == "local" and job.nodes > 1:
+        echo(warning(Message("run_command.local_nodes", count=job.nodes)), err=True)
     if job.executor == "slurm":
         cpus = job.cpus_per_node or Message("run_command.site_default")
         echo(

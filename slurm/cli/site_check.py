@@ -16,10 +16,11 @@ from slurm.limits.defaults import too_few_cpus, too_little_memory
 from slurm.limits.demand import Demand, demand_of
 from slurm.limits.review import objections, possible_spares
 from slurm.limits.rules import Objection
-from slurm.limits.site import SLURM_S, Site, read_site
+from slurm.limits.site import _PARTITIONS, SLURM_S, Site, read_site
 from slurm.sbatch._spares import obstacle
 from slurm.sbatch.stored import read_submission
 from slurm.scheduler.timeouts import Patience
+from slurm.submission.submit import _unconfigured
 
 
 def check_site(config: RunConfig, store: Callable[[RunDir], None], *, source: str, refuse: bool) -> None:
@@ -30,13 +31,12 @@ def check_site(config: RunConfig, store: Callable[[RunDir], None], *, source: st
     """
     if config.job.executor != "slurm":
         return
-    conf = os.environ.get("SLURM_CONF", "")
-    if refuse and conf and not os.path.lexists(conf):  # each of Slurm's clients would wait a minute for it
-        raise ConfigError(
-            source, [Problem(where="SLURM_CONF", what=Message("submit.conf_missing", path=conf))]
-        )
     ask = Patience(SLURM_S)
-    site, demand = read_site(ask), _demand(config, store)
+    if no_cluster := _no_cluster(ask):
+        if refuse:
+            raise ConfigError(source, [Problem(where="job.executor", what=no_cluster)])
+        echo(warning(no_cluster), err=True)
+    site, demand = Site() if no_cluster else read_site(ask), _demand(config, store)
     if not config.job.script:
         _check_spares(config.job, demand, " ".join(config.job.command), source)
     found = objections(site, demand)
@@ -48,6 +48,14 @@ def check_site(config: RunConfig, store: Callable[[RunDir], None], *, source: st
         echo(warning(text), err=True)
     if ask.silent:
         echo(warning(Message("limits.unchecked", why=ask.silent)), err=True)
+
+
+def _no_cluster(ask: Patience) -> str:
+    conf = os.environ.get("SLURM_CONF", "")
+    if conf and not os.path.lexists(conf):  # each of Slurm's clients would wait a minute for it
+        return Message("submit.unconfigured", why=Message("submit.conf_missing", path=conf))
+    answer = ask(_PARTITIONS)  # `read_site` gets the same answer without asking again
+    return _unconfigured(answer.err) if answer and answer.code else ""
 
 
 def _check_spares(job: Job, demand: Demand, text: str, source: str) -> None:

@@ -24,6 +24,7 @@ from contract.options import echo
 from contract.secrets import conceal_words, concealed_names, is_secret
 from contract.states import ExitCode
 from contract.variables import referenced
+from slurm.cli.command_warnings import _restart_warnings
 from slurm.cli.job_defaults import with_defaults
 from slurm.cli.memory import MemoryReport
 from slurm.cli.recipe_warnings import doubts, missing_in_job
@@ -181,6 +182,8 @@ def _create_and_submit(config: RunConfig, root: Path, store: Callable[[RunDir], 
 def _report(outcome: Outcome, config: RunConfig) -> None:
     run = outcome.run
     _name_secrets(config)
+    for doubt in () if outcome.problem else _restart_warnings(config):
+        echo(doubt, err=True)
     program = "ciuic" if shutil.which("ciuic") else str(Path(sys.executable).with_name("ciuic"))
     if not _supervised(Root(path=run.path.parent)):
         command = shlex.join([program, "supervise", "--root", str(run.path.parent)])

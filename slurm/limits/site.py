@@ -10,6 +10,7 @@ from slurm.scheduler.squeue import Ask
 
 Record = Mapping[str, str]
 SLURM_S = 5.0  # for all questions together
+_PARTITIONS = ("scontrol", "--all", "--oneliner", "show", "partition")
 _LIMITS = ("MaxWall", "MaxTRES", "MaxTRESPerNode", "GrpTRES")
 _QOS = ("Name", "Flags", *_LIMITS, "MaxTRESPU", "MaxTRESPA")
 _ASSOCIATION = ("Cluster", "DefaultAccount", "Account", "Partition", "DefaultQOS", "QOS", *_LIMITS)
@@ -59,7 +60,7 @@ class Site:
 
 def read_site(ask: Ask) -> Site:
     """Empty if the controller does not answer."""
-    partitions = parse_partitions(_output(ask, "scontrol", "--all", "--oneliner", "show", "partition") or "")
+    partitions = parse_partitions(_output(ask, *_PARTITIONS) or "")
     if not partitions:
         return Site()
     config = parse_config(_output(ask, "scontrol", "show", "config") or "")

@@ -13,12 +13,18 @@ from pathlib import Path
 from contract import files
 from contract.config import ConfigError, Problem, RunConfig, digest, dump, hub
 from contract.files import FileLock
-from contract.journaling.events import AttemptIntended, AttemptSubmitted, RunCreated, SubmitFailed
+from contract.journaling.events import (
+    AttemptIntended,
+    AttemptSubmitted,
+    RunCreated,
+    StateChanged,
+    SubmitFailed,
+)
 from contract.journaling.journal import Journal
 from contract.layout import RunDir
 from contract.messages import Message
 from contract.protocol.control import Control, write_control
-from contract.states import ControlPhase
+from contract.states import ControlPhase, RunState
 from slurm import search_paths
 from slurm.scheduler.find import Finding, find_attempt
 from slurm.scheduler.timeouts import Patience
@@ -162,6 +168,11 @@ def _fill(place: RunDir, run_id: str, config: RunConfig) -> None:
 def _submit_first(run: RunDir, config: RunConfig, journal: Journal) -> Outcome:
     journal.append(AttemptIntended(attempt=1, tag=attempt_tag(run.run_id, 1), reason="ciuic submit"))
     answer = submit.submit_attempt(run, config, 1)
+    # Only here: for a later attempt, the same error means that the supervisor's environment lacks SLURM_CONF.
+    if isinstance(answer, submit.SubmitFailed) and (why := submit._unconfigured(answer.reason)):  # noqa: SLF001
+        journal.append(SubmitFailed(attempt=1, reason=why, permanent=True))
+        journal.append(StateChanged(state=RunState.FAILED, reason=why))
+        return Outcome(run=run, problem=why)
     if isinstance(answer, submit.SubmitFailed) and answer.doubtful:
         found = find_attempt(run, 1, Patience(FIND_S))
         if found.finding is Finding.FOUND:

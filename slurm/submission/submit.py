@@ -72,6 +72,10 @@ _DOUBTFUL = (
     "communication",
     "zero bytes were transmitted",
 )
+_NO_CLUSTER = {
+    "DNS SRV lookup failed": "submit.conf_absent",
+    "Unable to process configuration file": "submit.conf_unusable",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -152,6 +156,12 @@ def classify(error: str) -> SubmitFailed:
     if not permanent and exceeds_limit(text):
         return SubmitFailed(reason=join([reason, remedy(subject_of(text))]), permanent=True)
     return SubmitFailed(reason=reason, permanent=permanent, doubtful=doubtful)
+
+
+def _unconfigured(error: str) -> str:
+    """The message for a client that knows no cluster, else "". A controller that is down causes other errors."""
+    said = next((sign for sign in _NO_CLUSTER if sign in error), "")
+    return said and Message("submit.unconfigured", why=Message(_NO_CLUSTER[said]))
 
 
 def render_dry_run(run: RunDir, config: RunConfig) -> str:

@@ -1,6 +1,8 @@
 """Options and helpers that the run commands share."""
 
 import json
+import os
+import shlex
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -19,6 +21,13 @@ Where = Annotated[
     Path | None, typer.Option("--root", help="Directory of the runs. Default: CIUIC_ROOT, or ./runs.")
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
+
+
+def _root_option(root: Path | None) -> str:
+    """What a printed command needs to find the same runs; "" for the default root."""
+    default = os.environ.get("CIUIC_ROOT") or "runs"
+    place, usual = (Path(item).expanduser().resolve() for item in (root or default, default))
+    return "" if place == usual else shlex.join(["--root", str(place)])
 
 
 def patience() -> Any:

@@ -5,6 +5,7 @@ import signal
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from contract.states import Cause
 from supervisor.diagnose.catalogue import Catalogue, Entry
 from supervisor.diagnose.findings import Event
 from supervisor.diagnose.timestamps import Stamp, find_stamp
@@ -41,6 +42,7 @@ _WHO = re.compile(
 )
 _HOST = re.compile(r"\bhost +: *(\S+)|RUNNING AT (\S+)")
 _WHEN = re.compile(r"\btime +: *(\S+)")
+_NOT_FOUND = 127
 _ROWS = 4
 _BANNER_LINES = 10
 
@@ -93,6 +95,8 @@ def entry_of_exit(catalogue: Catalogue, entry: Entry, code: int) -> Entry:
         return catalogue.named("exit-passed-on")
     if code == -signal.SIGABRT:
         return catalogue.named("exit-aborted")
+    if code == _NOT_FOUND and entry.cause is Cause.UNEXPLAINED:
+        return catalogue.named("exit-not-found")
     if -code in _OUTSIDE:
         return catalogue.named("exit-killed")
     return catalogue.named("exit-crashed") if code < 0 else entry

@@ -36,7 +36,8 @@ def next_line(view: RunView, actions: Sequence[Action], lang: str) -> str:
     """The actions in one line. It follows the current state, so it repeats neither that reason nor its own."""
     if view.disk_problem:
         return localize(Message("disk.advice"), lang)
-    known, parts = {view.reason, view.verdict.reason}, []
+    # "ciuic submit" is the recorded reason of the first attempt, and would read as a command to run.
+    known, parts = {view.reason, view.verdict.reason, "ciuic submit"}, []
     for action in [item for item in actions if not isinstance(item, SetState)] or actions:
         reason = getattr(action, "reason", "")
         parts.append(_with_reason(_name(action), view.translate(without(reason, known), lang), lang))
@@ -44,9 +45,12 @@ def next_line(view: RunView, actions: Sequence[Action], lang: str) -> str:
     return localize(join(dict.fromkeys(parts)), lang)
 
 
-def recommendation(view: RunView, ciuic: str) -> str:
-    """What a user can do where nothing happens automatically, or "". `ciuic` is the command to print."""
-    failure = view.history.save_failure
+def recommendation(view: RunView, ciuic: str, options: str = "") -> str:
+    """What a user can do where nothing happens automatically, or "".
+
+    `ciuic` is the command to print, and `options` follow the run's id in it.
+    """
+    failure, run = view.history.save_failure, f"{view.run} {options}".rstrip()
     if view.disk_problem:
         return Message("disk.advice")
     if view.verdict.failed and not view.state.final and view.config and not kept_true(view.config):
@@ -54,7 +58,7 @@ def recommendation(view: RunView, ciuic: str) -> str:
     elif failure and view.save_problem:
         return label("savefix", failure.cause)
     elif stall := view.stall:
-        return Message("stall.advice", ciuic=ciuic, run=view.run, setting=stall["setting"])
+        return Message("stall.advice", ciuic=ciuic, run=run, setting=stall["setting"])
     elif view.trouble == VerdictKind.SILENT:
         return (
             Message("completion.fix_lingering")
@@ -62,22 +66,22 @@ def recommendation(view: RunView, ciuic: str) -> str:
             else label("fix", Cause.SILENCE)
         )
     else:
-        return _next_step(view, _manual_step(view), ciuic)
-    return Message(code, ciuic=ciuic, run=view.run)
+        return _next_step(view, _manual_step(view), ciuic, run)
+    return Message(code, ciuic=ciuic, run=run)
 
 
-def _next_step(view: RunView, code: str, ciuic: str) -> str:
+def _next_step(view: RunView, code: str, ciuic: str, run: str) -> str:
     cause = view.history.open_failure
     if code == "view.fix" and cause and f"entry_{cause.verdict.entry}" in catalog("label"):
-        return Message("view.fix_known", fix=advice(cause.verdict), ciuic=ciuic, run=view.run)
+        return Message("view.fix_known", fix=advice(cause.verdict), ciuic=ciuic, run=run)
     if code == "resume.declare" and view.config:
-        return _advice(view.observation, view.history, view.config, ciuic) or Message(
-            code, ciuic=ciuic, run=view.run
+        return _advice(view.observation, view.history, view.config, ciuic, run) or Message(
+            code, ciuic=ciuic, run=run
         )
     if code == "limits.resume_with":
         subject = subject_of(view.observation.job.reason)
-        return Message(code, ciuic=ciuic, run=view.run, advice=remedy(subject), setting=setting_of(subject))
-    return Message(code, ciuic=ciuic, run=view.run) if code else ""
+        return Message(code, ciuic=ciuic, run=run, advice=remedy(subject), setting=setting_of(subject))
+    return Message(code, ciuic=ciuic, run=run) if code else ""
 
 
 def _manual_step(view: RunView) -> str:

@@ -10,6 +10,7 @@ from supervisor.cli.common import (
     Json,
     Name,
     Where,
+    _root_option,
     out,
     patience,
     read,
@@ -47,7 +48,7 @@ def explain(run: Name, root: Where = None, as_json: Json = False, lang: Lang = "
         return
     facts = rendered(run_row(view), lambda message: view.translate(message, lang))
     what = one_line(next_line(view, actions, lang), _SENTENCE_BYTES)
-    what = what or recommendation(view, command_name()) or text("view.nothing", lang)
+    what = what or recommendation(view, command_name(), _root_option(root)) or text("view.nothing", lang)
     if any(not isinstance(item, Wait) for item in actions) and unwatched_s(root, reading, now) is not None:
         place = shlex.quote(str(root_of(root).path))
         what = text("view.once_supervised", lang, what=what, ciuic=command_name(), root=place)

@@ -12,6 +12,7 @@ from contract.options import Lang
 from supervisor.cli.common import (
     Json,
     Where,
+    _root_option,
     out,
     patience,
     read,
@@ -103,7 +104,7 @@ def _details(
     view = view_for(root, reading, now)
     facts = rendered(status_output(view), partial(view.translate, lang=lang))
     age = unwatched_s(root, reading, now) if reading.events else None
-    return facts, read_trend(reading.run), lang, age, recommendation(view, command_name())
+    return facts, read_trend(reading.run), lang, age, recommendation(view, command_name(), _root_option(root))
 
 
 def _all_facts(

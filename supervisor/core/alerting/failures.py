@@ -72,13 +72,13 @@ def failed(
     )
     lines = [
         description(failure),
+        _last_line(failure),
         Message(
             f"alert.action_{way}", generation=failure.generation + 1, attempt=next_attempt, origin=origin
         ),
         "" if observed else _size(restart.reduced),
         Message(cost, seconds=failure.detected_s, steps=max(0, failure.step - saved)),
         *([] if observed else _precautions(config, failure, avoided)),
-        _last_line(failure),
         Message("alert.intervene") if observed else _to_do(failure),
         location(history, config, failure),
     ]
@@ -113,13 +113,13 @@ def stopped(history: History, config: RunConfig, failure: Judged, stop: Stop, sa
         title=aside(title, Message("alert.only_observed") if config.supervisor.observe_only else ""),
         lines=[
             description(failure),
+            _last_line(failure),
             Message("alert.stopped", reason=bilingual(without(stop.en, {failure.reason}), stop.zh)),
             saved,
             Message("alert.fix", fix=advice(failure)),
             Message("view.fix_checkpoint", ciuic="ciuic", run=history.run)
             if _verifiable(config, failure)
             else "",
-            _last_line(failure),
             location(history, config, failure),
         ],
     )

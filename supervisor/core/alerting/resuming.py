@@ -13,7 +13,7 @@ from contract.messages import Message
 from supervisor.core.alerting.alert import advice, build_alert, description
 from supervisor.core.alerting.failures import location
 from supervisor.core.detect._non_finite import KEY
-from supervisor.core.messages.labels import label
+from supervisor.core.messages.labels import _cause_label
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model.observation import CheckpointNote
 
@@ -79,20 +79,35 @@ def secrets_missing(history: History, attempt: int, names: Sequence[str]) -> Ale
 
 
 def not_restarted(
-    history: History, config: RunConfig, failure: Judged, why: str, finite: str = "", exact: str = ""
+    history: History,
+    config: RunConfig,
+    failure: Judged,
+    why: str,
+    finite: str = "",
+    exact: str = "",
+    *,
+    harmless: bool = False,
 ) -> AlertQueued:
-    """After a failure or the time limit. `finite` names the last finite checkpoint."""
-    lines = [
+    """After a failure or the time limit. `finite` names the last finite checkpoint.
+
+    `harmless`: starting over would lose nothing, so `ciuic resume` does it.
+    """
+    policy = [
         Message("resume.stopped_instead", why=why),
         exact or settings_advice(history),
         Message("resume.allow_restart"),
+    ]
+    lines = [
         description(failure),
+        finite if KEY in failure.limits else "",
+        Message("alert.fix", fix=advice(failure))
+        if harmless or failure.signature or KEY in failure.limits
+        else "",
+        *([Message("resume.failed_at_start", run=history.run)] if harmless else policy),
         location(history, config, failure),
     ]
-    if KEY in failure.limits:  # it was ciuic that ended the program
-        lines = [lines[3], finite, Message("alert.fix", fix=advice(failure)), *lines[:3], lines[4]]
-        return stopped(history, Message("alert.stopped_title", cause=label("cause", failure.cause)), lines)
-    return stopped(history, Message("resume.not_restarted_title"), lines)
+    title = Message("alert.stopped_title", cause=_cause_label(failure.cause, failure.entry))
+    return stopped(history, title, lines)
 
 
 def stopped(history: History, title: str, lines: Sequence[str]) -> AlertQueued:

@@ -149,7 +149,8 @@ def _explain(end: End) -> Explained:
     )
     found = diagnose_lines(tuple(lines))
     end = _with_own_words(end, found.text)
-    last = _last(end, found.text if found.cause not in {Cause.UNEXPLAINED, Cause.SIGNAL} else "")
+    by_code = found.cause in {Cause.UNEXPLAINED, Cause.SIGNAL} or found.entry.name == "exit-not-found"
+    last = _last(end, "" if by_code else found.text)
     meeting = found.cause is Cause.RENDEZVOUS
     accused = absent_ranks(found.text) if meeting else ()
     explained = _explained(found.entry, end, join([_exit_status(end.code), last], "colon"))

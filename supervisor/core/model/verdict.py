@@ -4,8 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from contract.messages import localize
-from contract.messages.compose import because
+from contract.messages import Message, localize
 from contract.states import Cause, VerdictKind
 
 FAILURES = frozenset(
@@ -72,7 +71,8 @@ class Stop:
     @classmethod
     def of(cls, rule: str, failure: str = "") -> "Stop":
         """From the rule that applies and the reason of the failure."""
-        return cls(en=because(rule, failure), zh=localize(rule, "zh"))
+        en = Message("policy.stopped", what=rule, reason=failure) if failure else rule
+        return cls(en=en, zh=localize(rule, "zh"))
 
 
 @dataclass(frozen=True, kw_only=True)

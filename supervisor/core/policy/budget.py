@@ -41,8 +41,9 @@ def stop_reason(history: History, failure: Judged, policy: Supervisor) -> Stop |
     times = 0 if rule.retry == "always" else _same_in_a_row(history, failure)
     if times >= policy.same_failure_limit and proves:
         code = "policy.repeated_at_start" if failed_step(history, failure) is None else "policy.repeated"
+        count = times + _excused(history, failure, times)
         return Stop.of(
-            Message(code, count=times, step=failure.step, cause=_cause_label(cause, failure.entry)),
+            Message(code, count=count, step=failure.step, cause=_cause_label(cause, failure.entry)),
             failure.reason,
         )
     return _class_is_spent(history, failure, rule) or _all_is_spent(history, failure, policy)
@@ -135,3 +136,13 @@ def _same_in_a_row(history: History, failure: Judged) -> int:
         elif not (same_step and {other.cause, failure.cause} <= _OF_A_SAVE):
             break
     return times
+
+
+def _excused(history: History, failure: Judged, times: int) -> int:
+    """Failed warm starts among the last `times` failures of this kind: reported like them, but against no limit."""
+    count = 0
+    for item in reversed([item for attempt in history.attempts for item in attempt.generations]):
+        if times and item.failure and item.failure.signature == failure.signature:
+            count += item.failed_warm_start
+            times -= not item.failed_warm_start
+    return count

@@ -7,7 +7,7 @@ from contract.journaling.events import Judged, ResumeMethodFound
 from contract.journaling.history import History
 from contract.messages import Message
 from contract.protocol.heartbeat import MISSING_SECRETS
-from contract.states import RunState, Source
+from contract.states import Cause, RunState, Source
 from supervisor.core.alerting import resuming as alerts
 from supervisor.core.detect._non_finite import last_finite
 from supervisor.core.model._capabilities import Capability, can, presumed
@@ -16,6 +16,7 @@ from supervisor.core.model.context import is_training
 from supervisor.core.model.observation import CheckpointNote, Observation, ResumeFacts
 from supervisor.core.model.signals import has_signal, signal_of
 from supervisor.core.model.status import failed_step
+from supervisor.core.policy.budget import _at_start
 from supervisor.core.policy.case import Case
 
 NONE = "none"
@@ -36,8 +37,29 @@ def resume_method(observation: Observation, history: History, config: RunConfig)
 
 def would_start_over(observation: Observation, history: History, config: RunConfig) -> bool:
     """Whether another start, even one that a user asks for, could overwrite what the program has saved."""
-    guarded = config.checkpoint.without_resume == "stop" and history.trained_without_resume
-    return guarded and resume_method(observation, history, config) in {NONE, ""}
+    if config.checkpoint.without_resume != "stop" or not _lacks_method(observation, history, config):
+        return False
+    if history.trained_without_resume or history.resume_method:
+        return history.trained_without_resume
+    # A program can save without being seen to train. One that has imported a known framework is seen when it does.
+    expected = observation.resume is not None and observation.resume.expected
+    started = (
+        item for attempt in history.attempts for item in attempt.generations if item.went_at is not None
+    )
+    return not expected and any(
+        item.failure and not _failed_at_start(history, item.failure) for item in started
+    )
+
+
+def _lacks_method(observation: Observation, history: History, config: RunConfig) -> bool:
+    custom = Capability.RESUME_RECORD not in presumed(config)
+    return custom and resume_method(observation, history, config) in {NONE, ""}
+
+
+def _failed_at_start(history: History, failure: Judged) -> bool:
+    """By an error of its own and before any step, as with a missing import."""
+    own = failure.limits.get("exit_code", 0) > 0 and failure.cause != Cause.SIGNAL
+    return own and failure.step <= 0 and _at_start(history, failure)
 
 
 def news(history: History, observation: Observation, config: RunConfig) -> tuple[ResumeMethodFound, ...]:
@@ -114,8 +136,15 @@ def stop_without_method(case: Case, failure: Judged) -> tuple[Action, ...]:
         return ()
     reason = Message("resume.not_restarted", why=why or _undeclared(config), failure=failure.reason)
     exact = _advice(case.observation, case.history, config)
+    harmless = not method and not would_start_over(case.observation, case.history, config)
     alert = alerts.not_restarted(
-        case.history, config, failure, why or _undeclared(config), last_finite(facts), exact
+        case.history,
+        config,
+        failure,
+        why or _undeclared(config),
+        last_finite(facts),
+        exact,
+        harmless=harmless,
     )
     return await_records(case) or (*case.tell(alert), *case.state(RunState.FAILED, reason))
 
@@ -160,7 +189,9 @@ def _not_resuming(program: Found | None, config: RunConfig) -> str:
     return Message("programs.not_resuming", program=program.name)
 
 
-def _advice(observation: Observation, history: History, config: RunConfig, ciuic: str = "ciuic") -> str:
+def _advice(
+    observation: Observation, history: History, config: RunConfig, ciuic: str = "ciuic", run: str = ""
+) -> str:
     """What exactly to add or change so that the program resumes; "" if that is not known."""
     facts = observation.resume or ResumeFacts()
     program = facts.program
@@ -169,7 +200,11 @@ def _advice(observation: Observation, history: History, config: RunConfig, ciuic
     if program.obstacle:
         return alerts._change_setting(program)  # noqa: SLF001
     seen = config.checkpoint.foreign_glob or program.folder or facts.framework or observation.checkpoint
-    return alerts._add_arguments(program, history.run, ciuic, pattern=not seen) if program.arguments else ""  # noqa: SLF001
+    return (
+        alerts._add_arguments(program, run or history.run, ciuic, pattern=not seen)
+        if program.arguments
+        else ""
+    )  # noqa: SLF001
 
 
 def _undeclared(config: RunConfig) -> str:

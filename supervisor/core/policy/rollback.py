@@ -33,12 +33,14 @@ def stop_or_go(history: History, failure: Judged, config: RunConfig) -> Stop | N
     if failure.verdict == VerdictKind.DIVERGED:
         rule = rule_for(Cause(failure.cause), config)
         if rule == "stop":
-            return Stop.of(Message("policy.stop_on_divergence", cause=label("cause", failure.cause)))
+            return Stop.of(
+                Message("policy.stop_on_divergence", cause=label("cause", failure.cause)), failure.reason
+            )
         limit = max(policy.same_failure_limit, config.numerics.roll_back_limit)
         return stop_reason(history, failure, policy.model_copy(update={"same_failure_limit": limit}))
     if failure.cause == Cause.NAN and window_of(failure) is not None:
         if config.numerics.on_nan in _ENDS:
-            return Stop.of(Message(_ENDS[config.numerics.on_nan]))
+            return Stop.of(Message(_ENDS[config.numerics.on_nan]), failure.reason)
         # The same step again, but with other data: it is a proof against the model only after some tries.
         limit = max(policy.same_failure_limit, config.numerics.roll_back_limit)
         policy = policy.model_copy(update={"same_failure_limit": limit})

@@ -5,9 +5,11 @@ from contract.messages import Message, join
 from contract.protocol.control import OrderKind
 from contract.protocol.live_settings import checked, told
 from contract.protocol.requests import Request, RequestKind
+from contract.states import Source
 from supervisor.core.messages.events import user
 from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.actions import Action, Answer, PassOn
+from supervisor.core.model.signals import signal_of
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.commands.profiles import order as profile
 from supervisor.core.policy.commands.profiles import refused
@@ -35,13 +37,18 @@ def _set(case: Case, request: Request) -> tuple[Action, ...]:
     if problem:
         return (Answer(request=request, outcome=problem, ok=False),)
     code = "request.set_now" if case.verdict.trains else "request.set_at_start"
+    applies = can(case.observation, case.config, Capability.LIVE_SETTINGS)
+    code = code if applies else "request.only_stored"
     said = [Message(code, values=told(values))] if values else []
     said += [Message("request.checkpoint_next")] if "checkpoint" in once else []
     said += [Message("request.profile_next")] if "profile" in once else []
-    if not can(case.observation, case.config, Capability.LIVE_SETTINGS):
+    if "checkpoint" in once and not applies:
         said.append(Message("request.custom_script"))
+    # A program that trains without calling ciuic_progress does not read its orders either.
+    reads = applies or any(signal_of(worker) is Source.PROGRAM for _, worker in case.observation.workers)
+    ok = reads or not values or not case.verdict.trains
     events = (HotSet(values=values, by=request.by),) if values else ()
-    answer = Answer(request=request, outcome=join(said), ok=True, events=events)
+    answer = Answer(request=request, outcome=join(said), ok=ok, events=events)
     control = case.observation.control
     # At once: nobody may come back to a run whose watchdog is off.
     on = (PassOn(attempt=control.attempt, reason=told(values)),) if values and control and case.seen else ()

@@ -18,7 +18,7 @@ from supervisor.core.model.snapshots import distrust
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.commands.profiles import kept_for
 from supervisor.core.policy.flush import flush_first
-from supervisor.core.policy.resuming import _advice, would_start_over
+from supervisor.core.policy.resuming import _advice, _lacks_method, would_start_over
 from supervisor.core.policy.terminate import LEAVE_S, close, end_job
 
 _LASTING = frozenset({RequestKind.PAUSE, RequestKind.CANCEL, RequestKind.RESUME})
@@ -102,9 +102,13 @@ def _resume(case: Case, request: Request) -> tuple[Action, ...]:
         )
         return (Answer(request=request, outcome=refusal, ok=False),)
     reason = Message("request.resumed_by", by=user(request.by))
+    anew = case.history.resume_method in {"", "none"} and _lacks_method(
+        case.observation, case.history, case.config
+    )
+    outcome = join([Message("request.resumed"), Message("resume.from_the_beginning") if anew else ""])
     return (
         SetState(state=RunState.PENDING, reason=reason),
-        Answer(request=request, outcome=Message("request.resumed"), ok=True),
+        Answer(request=request, outcome=outcome, ok=True),
     )
 
 

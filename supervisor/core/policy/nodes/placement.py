@@ -84,7 +84,8 @@ def out_of_gpus(case: Case) -> Stop | None:
     failure = case.failure
     if case.config.job.min_nodes and failure and (members_in_place(case, failure) or awaited(case, failure)):
         return None
-    return Stop.of(Message("gpu_health.no_gpu_left", faults=describe(faulty), run=case.history.run))
+    rule_text = Message("gpu_health.no_gpu_left", faults=describe(faulty), run=case.history.run)
+    return Stop.of(rule_text, failure.reason if failure else "")
 
 
 def awaited(case: Case, failure: Judged) -> tuple[str, ...]:
