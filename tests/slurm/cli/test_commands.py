@@ -96,7 +96,8 @@ def test_a_missing_slurm_conf_is_refused_before_a_run_is_created(tmp_path, monke
     recipe.write_text(dump(config_of(job={"executor": "slurm"})))
     done = ciuic("submit", recipe, "--root", "runs", cwd=tmp_path)
     assert done.returncode == 78
-    assert f"SLURM_CONF: names {tmp_path / 'gone.conf'}, which does not exist" in done.stderr
+    assert f"SLURM_CONF names {tmp_path / 'gone.conf'}, which does not exist" in done.stderr
+    assert "--set job.executor=local" in done.stderr
     assert not (tmp_path / "runs").exists()
 
 

@@ -98,8 +98,7 @@ def test_what_is_set_without_a_supervisor_has_reached_the_agents_when_the_comman
     done = place.ciuic("set", run.run_id, "lr_factor=0.5")
     assert done.returncode == 0, done.stderr
     assert "no supervisor is running" in done.stderr
-    assert "lr_factor=0.5 from the next step boundary on" in done.stdout
-    assert "only if the training script reads page.orders()" in done.stdout
+    assert "cannot apply lr_factor=0.5 to a custom script: nothing changes unless" in done.stdout
     assert dict(read_control(run).hot) == {"lr_factor": 0.5}
 
 

@@ -8,7 +8,7 @@ from contract.config import RunConfig
 from contract.protocol import heartbeat
 from contract.protocol._capabilities import Capability, flags_of, words_of
 from contract.protocol.requests import Request, RequestKind
-from contract.states import Phase, VerdictKind
+from contract.states import Phase, Source, VerdictKind
 from supervisor.core.detect.judge import judge
 from supervisor.core.model._capabilities import capabilities
 from supervisor.core.model.actions import Answer
@@ -71,7 +71,7 @@ def test_the_same_reports_get_the_same_answers_whatever_the_kind_of_job(command,
         return " ".join(action.outcome for action in actions if isinstance(action, Answer))
 
     assert ("profiling needs" in answer(RequestKind.PROFILE)) == (words == SAVES)
-    assert ("page.orders()" in answer(RequestKind.SET, set=["lr_factor=0.5"])) == (words == SAVES)
+    assert ("cannot apply" in answer(RequestKind.SET, set=["lr_factor=0.5"])) == (words == SAVES)
     unreported = [worker(rank, step=0, phase=Phase.UNKNOWN) for rank in range(2)]
     nodes = (node(item.rank, item, capabilities=words, output_idle_s=5000.0) for item in unreported)
     verdict = judge(seen(*nodes, watched_s=6000.0, running_s=6000.0), history(), config(*command), NOW)
@@ -88,3 +88,14 @@ def test_only_the_presumption_reads_the_kind_of_job():
     assert [path.name for path in core.rglob("*.py") if "job.command" in path.read_text()] == [
         "_capabilities.py"
     ]
+
+
+@pytest.mark.parametrize("source", [Source.PROGRAM, Source.FRAMEWORK])
+def test_set_fails_for_a_script_that_trains_without_ciuic_progress(source):
+    request = Request(id="1", kind=RequestKind.SET, by="user", args={"set": ["lr_factor=0.5"]})
+    nodes = (node(rank, worker(rank, source=source), capabilities=SAVES) for rank in range(2))
+    observation, settings = seen(*nodes, requests=(request,)), config("program")
+    actions = decide(history(), observation, judge(observation, history(), settings, NOW), settings, NOW)
+    (answer,) = [action for action in actions if isinstance(action, Answer)]
+    assert answer.ok == (source is Source.PROGRAM)
+    assert answer.events[0].values == {"lr_factor": 0.5}

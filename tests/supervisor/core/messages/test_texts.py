@@ -67,9 +67,9 @@ def test_a_failure_alert_says_who_what_and_what_is_done() -> None:
     assert found.text["zh"] == (
         "【r】rank 1：卡住\n"
         "rank 1（节点 n1）停在前向阶段，9.0 秒没有进展（上限 8.0 秒），第 7 步之后\n"
+        "最后输出：RuntimeError: bug\n"
         "处理：原地重启（第 2 代），从第 8 步的检查点继续\n"
         "代价：发现用时 0.0 秒，约 0 步要重新训练\n"
-        "最后输出：RuntimeError: bug\n"
         "无需操作，恢复后另行通知\n"
         "位置：第 1 次尝试，第 1 代；证据：runs/r/attempts/0001/evidence/g0001"
     )
@@ -138,8 +138,8 @@ def test_an_unexplained_end_is_told_with_its_last_lines() -> None:
 def test_the_advice_is_the_catalogues() -> None:
     what = failure(cause="config", entry="command-file-missing", signature="")
     text = failures.stopped(history(), CONFIG, what, Stop(en="x", zh="x")).text
-    assert "改命令里的脚本路径" in text["zh"]
-    assert "correct the script's path" in text["en"]
+    assert "命令指定的脚本不存在" in text["zh"]
+    assert "check its name and the working directory" in text["en"]
 
 
 # --- causes

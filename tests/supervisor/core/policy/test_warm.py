@@ -146,3 +146,10 @@ def test_a_warm_start_that_does_nothing_is_given_up_early(warm, state, hung):
 def test_a_full_disk_is_not_laid_to_the_warm_start():
     past = after(*restart(2, warm=True, step=0, cause="disk-full"))
     assert not past.generation(1, 2).failed_warm_start
+
+
+def test_the_reason_of_a_stop_begins_with_the_error_and_counts_every_failure_that_was_reported():
+    past = after(*restart(2, warm=True, step=50), *restart(3, warm=False, step=50))
+    last = past.generation(1, 3).failure
+    reason = stop_or_go(past, last, CONFIG).en
+    assert reason.startswith(f"{last.reason}; stopped: the same failure 3 times in a row")
