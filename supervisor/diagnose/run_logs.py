@@ -9,6 +9,9 @@ from typing import Any
 
 _ATTEMPT = re.compile(r"\d{4}")
 _RECORD = re.compile(r"(?:^|/)g\d{4}-[^/]+\.json$")
+_HEADER = "Traceback (most recent call last):"
+# Frames that decide the cause. They are read only after a header, which a long traceback loses in an exit record.
+_TELLING_FRAME = re.compile(r'subprocess\.py", line \d+, in _execute_child|getpass\.py", line ')
 
 
 def own_logs(path: Path) -> list[Path] | None:
@@ -53,10 +56,12 @@ def end_lines(
     *, rank: int, code: int | None, words: tuple[str, ...], exception: str, where: str
 ) -> Iterator[str]:
     """One worker's end in lines: its last words, its exception where they lack it, how it ended (None: by order)."""
+    if any(map(_TELLING_FRAME.search, words)) and not any(_HEADER in word for word in words):
+        words = (_HEADER, *words)
     yield from (f"[rank{rank}]: {word}" for word in words)
     raised = exception.splitlines()
     if raised and not any(raised[0] in word for word in words):
-        yield from (f"[rank{rank}]: {word}" for word in ("Traceback (most recent call last):", *raised))
+        yield from (f"[rank{rank}]: {word}" for word in (_HEADER, *raised))
     yield f"rank {rank} ended by order" if code is None else f"rank {rank} ended: {_what(code)} at {where}"
 
 

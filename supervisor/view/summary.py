@@ -71,7 +71,7 @@ def recommendation(view: RunView, ciuic: str, options: str = "") -> str:
 
 
 def _next_step(view: RunView, code: str, ciuic: str, run: str) -> str:
-    cause = view.history.open_failure
+    cause = view.history.failures[-1] if view.history.failures else view.history.open_failure
     if code == "view.fix" and cause and f"entry_{cause.verdict.entry}" in catalog("label"):
         return Message("view.fix_known", fix=advice(cause.verdict), ciuic=ciuic, run=run)
     if code == "resume.declare" and view.config:

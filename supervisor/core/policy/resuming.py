@@ -4,7 +4,7 @@ from ciuic_hook._programs import Found
 from ciuic_hook.resume.entries import _OBSERVED, _is_resumed
 from contract.config import RunConfig
 from contract.journaling.events import Judged, ResumeMethodFound
-from contract.journaling.history import History
+from contract.journaling.history import GenerationHistory, History
 from contract.messages import Message
 from contract.protocol.heartbeat import MISSING_SECRETS
 from contract.states import Cause, RunState, Source
@@ -16,7 +16,7 @@ from supervisor.core.model.context import is_training
 from supervisor.core.model.observation import CheckpointNote, Observation, ResumeFacts
 from supervisor.core.model.signals import has_signal, signal_of
 from supervisor.core.model.status import failed_step
-from supervisor.core.policy.budget import _at_start
+from supervisor.core.policy.budget import _START_S, _at_start
 from supervisor.core.policy.case import Case
 
 NONE = "none"
@@ -43,12 +43,8 @@ def would_start_over(observation: Observation, history: History, config: RunConf
         return history.trained_without_resume
     # A program can save without being seen to train. One that has imported a known framework is seen when it does.
     expected = observation.resume is not None and observation.resume.expected
-    started = (
-        item for attempt in history.attempts for item in attempt.generations if item.went_at is not None
-    )
-    return not expected and any(
-        item.failure and not _failed_at_start(history, item.failure) for item in started
-    )
+    generations = (item for attempt in history.attempts for item in attempt.generations)
+    return not expected and any(_may_have_saved(history, item) for item in generations)
 
 
 def _lacks_method(observation: Observation, history: History, config: RunConfig) -> bool:
@@ -56,10 +52,17 @@ def _lacks_method(observation: Observation, history: History, config: RunConfig)
     return custom and resume_method(observation, history, config) in {NONE, ""}
 
 
-def _failed_at_start(history: History, failure: Judged) -> bool:
-    """By an error of its own and before any step, as with a missing import."""
+def _may_have_saved(history: History, generation: GenerationHistory) -> bool:
+    """Not if it was stopped while starting, or failed then by an error of its own, such as a missing import."""
+    if generation.went_at is None:
+        return False
+    if (failure := generation.failure) is None:
+        return (
+            generation is history.generation(*history.at)
+            and history.state_at - generation.went_at >= _START_S
+        )
     own = failure.limits.get("exit_code", 0) > 0 and failure.cause != Cause.SIGNAL
-    return own and failure.step <= 0 and _at_start(history, failure)
+    return not (own and failure.step <= 0 and _at_start(history, failure))
 
 
 def news(history: History, observation: Observation, config: RunConfig) -> tuple[ResumeMethodFound, ...]:
@@ -200,11 +203,8 @@ def _advice(
     if program.obstacle:
         return alerts._change_setting(program)  # noqa: SLF001
     seen = config.checkpoint.foreign_glob or program.folder or facts.framework or observation.checkpoint
-    return (
-        alerts._add_arguments(program, run or history.run, ciuic, pattern=not seen)
-        if program.arguments
-        else ""
-    )  # noqa: SLF001
+    run = run or history.run
+    return alerts._add_arguments(program, run, ciuic, pattern=not seen) if program.arguments else ""  # noqa: SLF001
 
 
 def _undeclared(config: RunConfig) -> str:

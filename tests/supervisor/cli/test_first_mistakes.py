@@ -10,11 +10,15 @@ import pytest
 from contract.config import ConfigError, parse
 from contract.config.sections.job import Job
 from contract.journaling import events as ev
+from contract.journaling.replay import fold
 from contract.layout import RunDir
 from slurm.cli.command_warnings import _require_script
 from supervisor.core.detect.causes import End, explain
+from supervisor.core.policy.resuming import would_start_over
 from tests.cli import run_ciuic
+from tests.resume.test_policy import config
 from tests.slurm.cli.test_commands import clients
+from tests.supervisor.core import make
 from tests.supervisor.place import bodies, history
 from tests.waiting import wait_for
 
@@ -77,6 +81,24 @@ def test_a_killed_script_that_was_not_seen_to_train_is_not_started_over():
     assert len(history(run).attempts) == 1
 
 
+@pytest.mark.parametrize(("after_s", "refused"), [(5, False), (600, True)])
+def test_a_paused_script_is_started_over_only_if_it_was_still_starting(after_s, refused):
+    paused = ev.Event(seq=9, time=9_000.0 + after_s, epoch=1, body=ev.StateChanged(state="paused", reason=""))
+    past = fold([*make.events(*make.BEGUN[:4]), paused])
+    assert (
+        would_start_over(make.seen(make.bare(0), make.bare(1)), past, config(without_resume="stop"))
+        == refused
+    )
+
+
+def test_the_advice_for_a_deleted_environment_is_not_that_for_the_failure_before():
+    Path("python").symlink_to(sys.executable)
+    program = "import os; os.unlink('python'); os.kill(os.getpid(), 9)"
+    run, _ = start("./python", "-c", program, options=["--set", "checkpoint.resume=self"])
+    assert finish(run)[0].endswith("stopped: program missing or not executable")
+    assert "deleted virtual environment" in ask("explain", run).stdout.splitlines()[-1]
+
+
 def test_a_missing_interpreter_and_a_question_get_their_own_fix():
     Path("train.py").write_text("#!/no/such/venv/bin/python\n")
     Path("train.py").chmod(0o755)
@@ -89,20 +111,20 @@ def test_a_missing_interpreter_and_a_question_get_their_own_fix():
         assert fix in "\n".join(finish(run))
 
 
+POPEN = [
+    '  File "/usr/lib/python3.11/subprocess.py", line 1901, in _execute_child',
+    "    raise child_exception_type(errno_num, err_msg, err_filename)",
+    "FileNotFoundError: [Errno 2] No such file or directory: './train.py'",
+]
+TORCHRUN = ["    ^^^^^^", '  File "/v/torch/subprocess_handler/subprocess_handler.py", line 68, in _popen']
+
+
 @pytest.mark.parametrize(
     ("code", "lines", "entry"),
     [
-        (127, ["timeout: failed to run command ‘trainer’: No such file or directory"], "exit-not-found"),
-        (
-            1,
-            [
-                "Traceback (most recent call last):",
-                '  File "/usr/lib/python3.11/subprocess.py", line 1901, in _execute_child',
-                "    raise child_exception_type(errno_num, err_msg, err_filename)",
-                "FileNotFoundError: [Errno 2] No such file or directory: './train.py'",
-            ],
-            "likely-command-missing",
-        ),
+        (127, ["timeout: failed to run command 'trainer': No such file or directory"], "exit-not-found"),
+        (1, [*TORCHRUN, *POPEN], "command-missing"),
+        (1, POPEN, "python-exception"),
     ],
 )
 def test_a_program_that_a_launcher_cannot_start_is_not_missing_data(code, lines, entry):
