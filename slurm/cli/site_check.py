@@ -1,6 +1,7 @@
 """Checks a request against the cluster before a run is created."""
 
 import os
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -54,6 +55,8 @@ def _no_cluster(ask: Patience) -> str:
     conf = os.environ.get("SLURM_CONF", "")
     if conf and not os.path.lexists(conf):  # each of Slurm's clients would wait a minute for it
         return Message("submit.unconfigured", why=Message("submit.conf_missing", path=conf))
+    if len({Path(shutil.which(name) or "").parent for name in ("sbatch", "scontrol")}) > 1:
+        return ""  # sbatch may be a wrapper that submits elsewhere
     answer = ask(_PARTITIONS)  # `read_site` gets the same answer without asking again
     return _unconfigured(answer.err) if answer and answer.code else ""
 
