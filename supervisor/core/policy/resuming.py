@@ -21,6 +21,7 @@ from supervisor.core.policy.case import Case
 
 NONE = "none"
 _RECORDED_S = 2.0  # an agent records a program's last checkpoint this soon after its end
+_BEFORE_TRAINING = frozenset({Cause.IMPORT, Cause.CONFIG, Cause.LAUNCH})
 _OBSTACLES = {
     "save_only_model": Message("resume.save_only_model"),
     "save_weights_only": Message("resume.save_weights_only"),
@@ -53,7 +54,7 @@ def _lacks_method(observation: Observation, history: History, config: RunConfig)
 
 
 def _may_have_saved(history: History, generation: GenerationHistory) -> bool:
-    """Not if it was stopped while starting, or failed then by an error of its own, such as a missing import."""
+    """Not if it was stopped while starting, or could not start."""
     if generation.went_at is None:
         return False
     if (failure := generation.failure) is None:
@@ -61,8 +62,7 @@ def _may_have_saved(history: History, generation: GenerationHistory) -> bool:
             generation is history.generation(*history.at)
             and history.state_at - generation.went_at >= _START_S
         )
-    own = failure.limits.get("exit_code", 0) > 0 and failure.cause != Cause.SIGNAL
-    return not (own and failure.step <= 0 and _at_start(history, failure))
+    return not (failure.cause in _BEFORE_TRAINING and failure.step <= 0 and _at_start(history, failure))
 
 
 def news(history: History, observation: Observation, config: RunConfig) -> tuple[ResumeMethodFound, ...]:
