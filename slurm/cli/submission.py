@@ -25,6 +25,7 @@ from contract.secrets import conceal_words, concealed_names, is_secret
 from contract.states import ExitCode
 from contract.variables import referenced
 from slurm.cli._follow import Followed, Interrupts
+from slurm.cli.command_warnings import _restart_warnings
 from slurm.cli.job_defaults import with_defaults
 from slurm.cli.memory import MemoryReport
 from slurm.cli.recipe_warnings import doubts, missing_in_job
@@ -195,6 +196,8 @@ def _report(outcome: Outcome, config: RunConfig, *, follow: bool = False) -> Non
     run, supervised = outcome.run, _supervised(Root(path=outcome.run.path.parent))
     if supervised or not follow:
         _name_secrets(config)
+    for doubt in () if outcome.problem else _restart_warnings(config):
+        echo(doubt, err=True)
     program = "ciuic" if shutil.which("ciuic") else str(Path(sys.executable).with_name("ciuic"))
     if not (supervised or follow):
         command = shlex.join([program, "supervise", "--root", str(run.path.parent)])

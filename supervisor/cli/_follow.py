@@ -27,6 +27,7 @@ from supervisor.adapters.adoption import run_arguments
 from supervisor.adapters.leadership import current_holder
 from supervisor.adapters.readers.rundir import Observer
 from supervisor.cli._terminal import Terminal
+from supervisor.cli.common import _root_option
 from supervisor.cli.log_merge import _ProgramOutput
 from supervisor.cli.sparkline import read_trend
 from supervisor.cli.tables import problem_lines, progress_line
@@ -255,11 +256,12 @@ class _Follower:
             "" if lost_s is None else Message("follow.lost", seconds=lost_s),
         ]
         trained_here = view.state is RunState.COMPLETED and not self._config.job.command
-        details = f"{ciuic} {'export' if trained_here else 'explain'} {run_arguments(self._run)}"
+        root = _root_option(self._run.path.parent)
+        details = f"{ciuic} {'export' if trained_here else 'explain'} {self._run.run_id} {root}".rstrip()
         for line in (
             join([self._run.run_id, one_line(situation(view, lang), 4 * _LINE_BYTES)], "colon"),
             "   ".join(localize(item) for item in figures if item),
-            Message("view.next", text=recommendation(view, ciuic) or details),
+            Message("view.next", text=recommendation(view, ciuic, root) or details),
         ):
             if line:
                 self._terminal.say(line)

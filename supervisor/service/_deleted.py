@@ -52,9 +52,11 @@ class DeletedRuns:
 
 def orphans_named(root: Root, name: str) -> list[Orphan]:
     """The jobs of the only deleted run that `name` stands for."""
-    found = find_orphans(root, slurm=True)
-    wanted = _match_ids(name.rstrip("/").rpartition("/")[2], {item.run.run_id for item in found})
-    return [item for item in found if [item.run.run_id] == wanted]
+    for slurm in (False, True):
+        found = find_orphans(root, slurm=slurm)
+        if wanted := _match_ids(name.rstrip("/").rpartition("/")[2], {item.run.run_id for item in found}):
+            return [item for item in found if [item.run.run_id] == wanted]
+    return []
 
 
 def cancel_orphans(root: Root, orphans: Sequence[Orphan], wait_s: float) -> bool:

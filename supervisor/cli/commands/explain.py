@@ -10,6 +10,7 @@ from supervisor.cli.common import (
     Json,
     Where,
     _NameOrNewest,
+    _root_option,
     out,
     patience,
     read,
@@ -40,6 +41,7 @@ def explain(run: _NameOrNewest = "", root: Where = None, as_json: Json = False, 
     now, slurm, lang = time.time(), patience(), language(lang)
     reading = read(root, run, now, slurm)
     tell_silence(slurm, lang)
+    root = reading.run.path.parent  # the run may have been named by its directory
     view, actions = view_for(root, reading, now), coming(reading, now)
     events = with_code_changes(reading.run, reading.events, reading.history)
     if as_json:
@@ -47,7 +49,7 @@ def explain(run: _NameOrNewest = "", root: Where = None, as_json: Json = False, 
         return
     facts = rendered(run_row(view), lambda message: view.translate(message, lang))
     what = one_line(next_line(view, actions, lang), _SENTENCE_BYTES)
-    what = what or recommendation(view, command_name()) or text("view.nothing", lang)
+    what = what or recommendation(view, command_name(), _root_option(root)) or text("view.nothing", lang)
     if any(not isinstance(item, Wait) for item in actions) and unwatched_s(root, reading, now) is not None:
         place = shlex.quote(str(root_of(root).path))
         what = text("view.once_supervised", lang, what=what, ciuic=command_name(), root=place)

@@ -13,6 +13,7 @@ from contract.options import Lang, echo
 from supervisor.cli.common import (
     Json,
     Where,
+    _root_option,
     find,
     out,
     patience,
@@ -75,10 +76,11 @@ def _report_deleted(root: Path | None) -> None:
     from supervisor.service._deleted import still_running
 
     place = root_of(root)
-    remains = any(
-        not os.access(place.run(path.name).config, os.F_OK) for path in place.path.glob("[!.]*-*t*-????")
-    )
-    for run in dict.fromkeys(item.run for item in find_orphans(place, slurm=remains)):
+    remains = (place.run(path.name) for path in place.path.glob("[!.]*-*t*-????"))
+    orphans = find_orphans(place, slurm=False)
+    if not orphans and any(not os.access(run.config, os.F_OK) for run in remains):
+        orphans = find_orphans(place, slurm=True)
+    for run in dict.fromkeys(item.run for item in orphans):
         echo(still_running(run), err=True)
 
 
@@ -119,10 +121,11 @@ def _details(
 
     now = time.time()
     reading = read(root, name, now, slurm, watched)
+    root = reading.run.path.parent  # the run may have been named by its directory
     view = view_for(root, reading, now)
     facts = rendered(status_output(view), partial(view.translate, lang=lang))
     age = unwatched_s(root, reading, now) if reading.events else None
-    return facts, read_trend(reading.run), lang, age, recommendation(view, command_name())
+    return facts, read_trend(reading.run), lang, age, recommendation(view, command_name(), _root_option(root))
 
 
 def _all_facts(
