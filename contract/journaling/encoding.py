@@ -120,6 +120,8 @@ def encode(event: ev.Event) -> bytes:
         "kind": _WORDS[type(event.body)],
         **_sanitized(with_codes(asdict(event.body))),
     }
+    if not event.body.happened_at:
+        del value["happened_at"]
     return json.dumps(value, ensure_ascii=False, allow_nan=False).encode(errors="replace") + b"\n"
 
 
@@ -153,6 +155,8 @@ def _event(value: Any) -> ev.Event | None:
         raise ValueError(f"{value['kind']}: {', '.join(sorted(missing))} missing")
     if not 0 <= (time := float(value["time"])) < _YEAR_9999:
         raise ValueError(f"{value['kind']}: {time} is not a time")
+    if not 0 <= found.get("happened_at", 0) <= time:
+        del found["happened_at"]
     return ev.Event(seq=int(value["seq"]), time=time, epoch=int(value["epoch"]), body=kind(**found))
 
 

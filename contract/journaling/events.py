@@ -7,7 +7,12 @@ from typing import Any
 
 @dataclass(frozen=True, kw_only=True)
 class Body:
-    """What happened. Subclasses are the closed list of kinds."""
+    """What happened. Subclasses are the closed list of kinds.
+
+    `happened_at`: when (UTC seconds), if no supervisor was watching then; otherwise 0. For display and accounting only.
+    """
+
+    happened_at: float = field(default=0.0, compare=False, repr=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -251,7 +256,7 @@ class NoticeOver(Body):
 
 @dataclass(frozen=True, kw_only=True)
 class Recovered(Body):
-    """The first optimiser step after a failure is done. `lost_s`: from the verdict's event to that step."""
+    """The first optimiser step after a failure is done. `restart_s`: from the verdict to that step."""
 
     attempt: int
     generation: int
@@ -263,6 +268,7 @@ class Recovered(Body):
     repeated_steps: int
     repeated_known: bool = True  # otherwise `repeated_steps` is 0
     suspended_s: float = 0.0  # the part of `restart_s` in which Slurm had suspended the job
+    step_s: float = 0.0  # the pace before the failure, at which the repeated steps count; 0: not recorded
 
 
 @dataclass(frozen=True, kw_only=True)

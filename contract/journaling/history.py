@@ -21,6 +21,10 @@ class GenerationHistory:
     intended_at: float | None = None
     went_at: float | None = None
     resumed_at: float | None = None
+    went_happened_at: float = 0.0  # see `Body.happened_at`
+    resumed_happened_at: float = 0.0
+    after_fault: bool = False  # it started while a failure was open
+    recovered_at: float | None = None  # when it did its first new step
     resume_step: int | None = None
     suspended_s: float = 0.0  # between its resume and its failure
     restored_from: str = ""
@@ -137,6 +141,7 @@ class History:
     state: RunState = RunState.PENDING
     reason: str = ""
     state_at: float = 0.0
+    state_happened_at: float = 0.0  # see `Body.happened_at`
     attempts: tuple[AttemptHistory, ...] = ()
     failures: tuple[Failure, ...] = ()
     open_failure: Failure | None = None  # the newest failure from which the run has not recovered yet

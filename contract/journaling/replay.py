@@ -198,7 +198,14 @@ def _generation_went(history: History, body: ev.GenerationWent, at: float) -> Hi
         history,
         body.attempt,
         body.generation,
-        lambda item: _with(item, members=body.members, went_at=at, warm=body.warm),
+        lambda item: _with(
+            item,
+            members=body.members,
+            went_at=at,
+            went_happened_at=body.happened_at,
+            after_fault=history.open_failure is not None,
+            warm=body.warm,
+        ),
     )
 
 
@@ -216,6 +223,7 @@ def _generation_resumed(history: History, body: ev.GenerationResumed, at: float)
             item,
             resume_step=body.step,
             resumed_at=at,
+            resumed_happened_at=body.happened_at,
             restored_from=body.restored_from,
             tier=body.tier,
             fallback=body.fallback,
@@ -325,10 +333,14 @@ def _notice_over(history: History, body: ev.NoticeOver, at: float) -> History:
 
 
 def _recovered(history: History, body: ev.Recovered, at: float) -> History:
-    del at
     told = {key for notice in history.notices.values() for key in (notice.key, notice.over_key)}
     told |= {key for key in history.open_keys if key.startswith(LASTING)}
-    history = _on_generation(history, body.attempt, body.generation, lambda item: _with(item, recovered=body))
+    history = _on_generation(
+        history,
+        body.attempt,
+        body.generation,
+        lambda item: _with(item, recovered=body, recovered_at=body.happened_at or at),
+    )
     return _with(
         history,
         open_failure=None,
@@ -397,7 +409,13 @@ def _is_past(saved: ev.CheckpointSeen, failure: ev.Judged) -> bool:
 
 def _state_changed(history: History, body: ev.StateChanged, at: float) -> History:
     words = {state.value: state for state in RunState}
-    history = _with(history, state=words.get(body.state, RunState.UNKNOWN), reason=body.reason, state_at=at)
+    history = _with(
+        history,
+        state=words.get(body.state, RunState.UNKNOWN),
+        reason=body.reason,
+        state_at=at,
+        state_happened_at=body.happened_at,
+    )
     if history.state is RunState.PENDING:  # resumed by a person: a new budget, and alerts speak again
         history = _with(_incident_over(history), failures=(), notices={}, open_keys=frozenset())
     return history

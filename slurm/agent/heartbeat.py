@@ -1,6 +1,7 @@
 """Writes this node's heartbeat: periodically and after each change, with a rate limit."""
 
 import os
+import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -8,6 +9,7 @@ from pathlib import Path
 from contract.messages import Message
 from contract.messages.compose import clip
 from contract.protocol._non_finite import NonFinite
+from contract.protocol._times import TIMES, Milestones
 from contract.protocol._training import Training
 from contract.protocol.gpu_health import GpuFault
 from contract.protocol.heartbeat import Beat, BeatFile, WorkerBeat
@@ -43,6 +45,7 @@ class Reporter:
     _written_at: float = float("-inf")
     _file: BeatFile | None = None
     _refused: int = 0
+    _milestones: Milestones = field(default_factory=Milestones)
     _notes: list[str] = field(default_factory=list)
 
     def say(
@@ -106,7 +109,14 @@ class Reporter:
 
     def write(self, workers: tuple[WorkerBeat, ...], usual: Mapping[str, float], now: float) -> None:
         """Write the beat, due or not. A file system that refuses it must not end the training: it is tried again."""
-        self.beat = replace(self.beat, sequence=self.beat.sequence + 1, workers=workers, usual=usual)
+        if self._milestones.generation != self.beat.generation:
+            self._milestones = Milestones(generation=self.beat.generation)
+        health = {name: facts for name, facts in self.beat.health.items() if name != TIMES}
+        if workers or self._milestones.reached:
+            health[TIMES] = self._milestones.report(workers, now, time.time() - (time.monotonic() - now))
+        self.beat = replace(
+            self.beat, sequence=self.beat.sequence + 1, workers=workers, usual=usual, health=health
+        )
         self.changed = False
         self._written_at = now
         try:

@@ -61,6 +61,7 @@ class JournalWriter:
         self.run = run
         self.guard = guard
         self.error: OSError | None = None  # of a failed append, whoever caught it
+        self.date: Callable[[Body, History], Body] = lambda body, _: body  # adds when it happened
         guard()
         if beginning is None and not run.journal.exists():  # opening it would make one
             raise JournalLostError(journal_trouble(run, History()))
@@ -88,7 +89,7 @@ class JournalWriter:
         """Write one event durably; the history moves with it."""
         self.guard()
         try:
-            event = self._journal.append(body, at)
+            event = self._journal.append(self.date(body, self.history), at)
         except OSError as error:
             self.error = error
             raise

@@ -5,6 +5,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from contract.journaling.history import Failure
 from contract.language import LANGUAGES
 from contract.messages import Message, text
 from contract.states import RunState
@@ -12,13 +13,13 @@ from supervisor.core.detect.stall import stall_evidence
 from supervisor.core.model.actions import SetState, Tell, Wait
 from supervisor.core.model.metrics_window import CurveLook
 from supervisor.core.model.signals import has_signal
-from supervisor.dashboard.history import clean
+from supervisor.dashboard.history import _verbatim, clean
 from supervisor.dashboard.labels import Pair, said
 from supervisor.view.labels import UNSAVED, signals_line
 from supervisor.view.run_view import RunView
 from supervisor.view.summary import next_line, recommendation
 
-_LINES = 3
+_LINES, _OUTPUT_LINES = 3, 8
 # What a reader should do. A state alone does not say it: a run that trains may be slow.
 _GROUP_OF: Mapping[RunState, str] = {
     RunState.FAILED: "needs",
@@ -76,6 +77,7 @@ def header(view: RunView, digest: Sequence[str] | None = None) -> dict[str, Any]
     return list_row(view) | {
         "run": view.run,
         "evidence": _evidence(view, digest),
+        "output": _output(view),
         "next": _next(view),
         "next_at": None if math.isinf(wait) or view.state.final else round(wait, 1),
         "notes": [[clean(note) for note in pair] for pair in notes],
@@ -92,17 +94,28 @@ def header(view: RunView, digest: Sequence[str] | None = None) -> dict[str, Any]
     }
 
 
-def _evidence(view: RunView, digest: Sequence[str] | None) -> list[Pair]:
-    """The latest failure of a run that has not recovered, with its debug dump and log lines."""
-    history, observation = view.history, view.observation
+def _latest_failure(view: RunView) -> Failure | None:
+    """Of a run that has not recovered."""
+    history = view.history
     latest = history.failures[-1] if history.failures else history.open_failure
+    return latest if history.open_failure or view.state is RunState.FAILED else None
+
+
+def _output(view: RunView) -> list[str]:
+    """The program's last lines before that failure."""
+    latest = _latest_failure(view)
+    return [_verbatim(line) for line in latest.verdict.lines[-_OUTPUT_LINES:]] if latest else []
+
+
+def _evidence(view: RunView, digest: Sequence[str] | None) -> list[Pair]:
+    """Statements about the latest failure or stall, or else about the progress, and known log lines."""
+    history, observation = view.history, view.observation
     found: list[Pair] = []
-    if latest and (history.open_failure or view.state is RunState.FAILED):
+    if latest := _latest_failure(view):
         if view.verdict.trains and not view.state.final:  # otherwise the header states the failure
             found.append(_both(view, latest.verdict.reason))
         rows = zip(*(item.splitlines() for item in digest or ()), strict=False)
         found += [[clean(english), clean(zh)] for english, zh in rows]
-        found += [[clean(line)] * 2 for line in latest.verdict.lines[-_LINES:]]
     elif view.stall and (stacks := stall_evidence(history)):
         rows = zip(*(stacks.digest.get(lang, "").splitlines() for lang in ("en", "zh")), strict=False)
         found += [[clean(english), clean(zh)] for english, zh in rows]

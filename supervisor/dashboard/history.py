@@ -8,15 +8,17 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from contract.journaling import events as ev
+from contract.journaling._happened import fault_time
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from contract.language import LANGUAGES
+from contract.masking import mask, strip_escapes
 from contract.messages import localize
 from contract.states import Phase
 from supervisor.core.messages.failures import sentence
 from supervisor.core.messages.legacy import chinese, failures_of
 from supervisor.core.messages.snapshots import resumed
-from supervisor.core.messages.truncate import one_line
-from supervisor.core.model.goodput import LostTime, failed_starts
+from supervisor.core.messages.truncate import cut, one_line
+from supervisor.core.model.goodput import LostTime, _lost_s, failed_starts
 from supervisor.core.model.status import failed_step
 from supervisor.dashboard.labels import Pair
 from supervisor.report.facts import attempt_facts, of_kind, suspensions
@@ -57,6 +59,12 @@ def clean(line: str) -> str:
     return one_line(line, _LINE_BYTES)
 
 
+def _verbatim(line: str) -> str:
+    """`clean` for a program's output, whose spaces align a traceback's markers with its code."""
+    plain = "".join(char if char.isprintable() else " " for char in strip_escapes(line).expandtabs())
+    return cut(mask(plain.rstrip()), _LINE_BYTES, " …")
+
+
 def pair(reason: str, failures: Mapping[str, str]) -> Pair:
     """A reason in both languages."""
     return [reason, chinese(reason, failures)]
@@ -69,7 +77,10 @@ def _life(history: History, events: Sequence[ev.Event], *, reported: bool) -> di
         end = history.state_at if history.state.final else math.inf
         jobs[str(attempt.number)] = [attempt.intended_at, _open(attempt.ended_at or end), attempt.job_id]
         work += [
-            (f"{name} {phase}", [phase, start, _open(stop)])
+            (
+                f"{name} {phase} {start}" if phase == "restart" else f"{name} {phase}",
+                [phase, start, _open(stop)],
+            )
             for phase, start, stop, name in stretches(facts, end, reported=reported)
             if stop > start
         ]
@@ -81,7 +92,7 @@ def _life(history: History, events: Sequence[ev.Event], *, reported: bool) -> di
         "work": dict(work[-_STRETCHES:]),
         "suspended": [list(span) for span in visible(suspensions(history, events), length)],
         "verdicts": {
-            _name(attempt, item): [item.failed_at, item.failure.cause]
+            _name(attempt, item): [fault_time(item), item.failure.cause]
             for attempt, item in failed_starts(history)[-_STRETCHES:]
             if item.failure
         },
@@ -104,7 +115,7 @@ def _incidents(history: History, lost: LostTime) -> dict[str, Any]:
         cost = costs.get((attempt.number, item.number))
         suspects, phase = item.accused
         found[_name(attempt, item)] = {
-            "at": item.failed_at,
+            "at": fault_time(item),
             "verdict": failure.verdict,
             "cause": failure.cause,
             "step": failed_step(history, failure),
@@ -115,12 +126,14 @@ def _incidents(history: History, lost: LostTime) -> dict[str, Any]:
             "detect_s": round(failure.detected_s, 2),
             "restart_s": round(cost.restart_s, 2) if cost else None,
             "repeated": cost.repeated_steps if cost else None,
+            "lost_s": round(_lost_s(cost), 1) if cost else None,
+            "lost_known": cost is not None and cost.repeated_s is not None,
             "resumed": _resumed(history, cost.fault) if cost else None,
             "digest": [item.evidence.digest.get(lang, "") for lang in ("en", "zh")]
             if item.evidence
             else None,
             "evidence": item.evidence.path if item.evidence else None,
-            "lines": [clean(line) for line in failure.lines[-_LINES:]],
+            "lines": [_verbatim(line) for line in failure.lines[-_LINES:]],
         }
     return found
 

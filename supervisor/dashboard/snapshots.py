@@ -46,7 +46,7 @@ class RunPicture:
         self._stacks = Stacks(run)
         self._reader: JournalReader | None = None
         self._events: list[ev.Event] = []
-        self._past_of: tuple[History, RunState, int | None, bool] | None = None
+        self._past_of: tuple[History, RunState, int | None, bool, int] | None = None
         self._past: dict[str, Any] = {}
 
     @property
@@ -62,9 +62,12 @@ class RunPicture:
         """
         view = build_view(seen)
         history, shown, lost_s = view.history, seen.shown, view.time.lost_s
-        if (source := (seen.history, view.state, view.failures, view.reports_progress)) != self._past_of:
+        source = (seen.history, view.state, view.failures, view.reports_progress, len(view.unrecorded))
+        if source != self._past_of:
             self._read_journal()
-            self._past = past(history, self._events, view.time, reported=view.reports_progress)
+            self._past = past(
+                history, [*self._events, *view.unrecorded], view.time, reported=view.reports_progress
+            )
             self._past_of = source
         newest = [item["digest"] for item in self._past["incidents"].values()][-1:]
         picture = {

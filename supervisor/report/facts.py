@@ -6,8 +6,9 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from contract.journaling import events as ev
+from contract.journaling._happened import fault_time, time_of
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
-from supervisor.core.model.goodput import FaultCost, failed_starts
+from supervisor.core.model.goodput import FaultCost, _lost_s, failed_starts
 from supervisor.core.model.status import failed_step
 from supervisor.report.curves import Curves, Point
 from supervisor.report.outputs import (
@@ -33,6 +34,7 @@ VERSION: Final = 1
 def report_output(view: RunView, events: Sequence[ev.Event], curves: Curves) -> ReportOutput:
     """The whole report."""
     history, config, lost = view.history, view.config, view.time
+    events = (*events, *view.unrecorded)
     return {
         "version": VERSION,
         **summary(view),
@@ -98,7 +100,7 @@ def _by_cause(view: RunView) -> list[CauseCost]:
     rows: list[CauseCost] = [
         {**_cost(cause, costs, view), "faults": len(costs)} for cause, costs in groups.items()
     ]
-    return sorted(rows, key=lambda row: -(row["detection_s"] + row["restart_s"] + (row["repeated_s"] or 0)))
+    return sorted(rows, key=lambda row: -row["lost_s"])
 
 
 def _cost(cause: str, costs: Sequence[FaultCost], view: RunView) -> Cost:
@@ -119,6 +121,7 @@ def _cost(cause: str, costs: Sequence[FaultCost], view: RunView) -> Cost:
         "queue_s": round(sum(cost.queue_s for cost in costs), 3),
         "repeated_steps": sum(cost.fault.repeated_steps for cost in costs),
         "repeated_s": round(sum(repeated), 3) if len(repeated) == len(costs) else None,
+        "lost_s": round(sum(map(_lost_s, costs)), 3),
     }
 
 
@@ -153,6 +156,9 @@ def _generation(attempt: AttemptHistory, item: GenerationHistory) -> Generation:
         "tier": item.tier or None,
         "fallback": item.fallback or None,
         "recovered_at_step": item.recovered.step if item.recovered else None,
+        "after_fault": item.after_fault,
+        "recovered_at": item.recovered_at,
+        "fault_at": fault_time(item),
         "failed_at": item.failed_at,
         "verdict": failure.verdict if failure else None,
         "cause": failure.cause if failure else None,
@@ -171,7 +177,7 @@ def _generation(attempt: AttemptHistory, item: GenerationHistory) -> Generation:
 def _fault(cost: FaultCost, view: RunView) -> Fault:
     at = [cost.fault.failed_attempt, cost.fault.failed_generation]
     failed = view.history.generation(*at)
-    return {"at": failed.failed_at if failed else None, "failed": at, **_cost(cost.cause, [cost], view)}
+    return {"at": fault_time(failed) if failed else None, "failed": at, **_cost(cost.cause, [cost], view)}
 
 
 def _recovered(cost: FaultCost, view: RunView) -> RecoveredFault:
@@ -217,7 +223,7 @@ def of_kind(events: Iterable[ev.Event], kind: type[ev.Body]) -> Iterable[tuple[f
             continue
         epoch = event.epoch
         if type(event.body) is kind:
-            yield event.time, event.body
+            yield time_of(event), event.body
 
 
 def _metrics(curves: Curves, history: History) -> Metrics:

@@ -27,6 +27,7 @@ class Cost(TypedDict):
     queue_s: float
     repeated_steps: int
     repeated_s: float | None
+    lost_s: float
 
 
 class CauseCost(Cost):
@@ -55,6 +56,9 @@ class Generation(Coded):
     tier: str | None
     fallback: str | None
     recovered_at_step: int | None
+    after_fault: bool
+    recovered_at: float | None
+    fault_at: float | None
     failed_at: float | None
     verdict: str | None
     cause: str | None

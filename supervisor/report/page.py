@@ -243,11 +243,17 @@ def _faults(facts: Facts, language: str) -> Markup:
                 fault["repeated_steps"]
                 if fault["repeated_steps"] or fault["repeated_s"] is not None
                 else "-",
+                _cost(fault, language),
                 failed.get("failure") or "",
             ]
         )
-    titles = ("time", "cause", "faults", "step", "detection", "restart", "repeated", "reason")
-    return _table("all-faults", titles, cells, language, numbers=range(2, 7), prose=7)
+    titles = ("time", "cause", "faults", "step", "detection", "restart", "repeated", "lost", "reason")
+    return _table("all-faults", titles, cells, language, numbers=range(2, 8), prose=8)
+
+
+def _cost(fault: Facts, language: str) -> str:
+    code = "report.cost-at-least" if fault["repeated_s"] is None else "report.cost"
+    return text(code, language, seconds=f"{fault['lost_s']:.1f}") if "lost_s" in fault else "-"
 
 
 def without_row(facts: Mapping[str, Any], language: str) -> Markup:

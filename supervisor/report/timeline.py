@@ -43,15 +43,15 @@ def timeline(facts: Facts, language: str) -> Markup:
     ]
     verdicts = [
         block(
-            across.at(item["failed_at"]) - 0.3,
-            across.at(item["failed_at"]) + 0.6,
+            across.at(at) - 0.3,
+            across.at(at) + 0.6,
             _LANE,
             "verdict",
             _told(item, language),
         )
         for attempt in attempts
         for item in attempt["generations"]
-        if item["failed_at"] is not None
+        if (at := item.get("fault_at", item["failed_at"])) is not None
     ]
     saved = ticks([across.at(item["at"]) for item in facts["checkpoints"]], _LANE, "saved")
     rows = (
@@ -89,7 +89,7 @@ def stretches(
 ) -> Iterator[tuple[str, float, float, str]]:
     """(phase, from, to, generation) of one attempt's generations; what goes on lasts to `end`.
 
-    Without `reported` progress, start-up cannot be told from training.
+    Without `reported` progress, start-up cannot be told from training. A restart lasts until its first new step.
     """
     over = attempt["ended_at"] or end
     generations: Sequence[Facts] = attempt["generations"]
@@ -102,9 +102,11 @@ def stretches(
         until = (following["intended_at"] or following["went_at"]) if following else None
         stop = item["failed_at"] or until or over
         went, resumed = item["went_at"], item["resumed_at" if reported else "went_at"]
+        phase = "restart" if item.get("after_fault") else "start"
+        resumed = item["recovered_at"] if phase == "restart" else resumed
         noticed = max(resumed or went or stop, stop - (item["detected_s"] or 0.0))
         if went is not None:
-            yield "start", went, resumed or stop, name
+            yield phase, went, resumed or stop, name
         if resumed is not None:
             yield "train", resumed, noticed, name
         if item["failed_at"] is not None:

@@ -41,6 +41,7 @@ from supervisor.core.alerting.outbox import addressed
 from supervisor.core.detect.judge import judge
 from supervisor.core.messages.labels import verdict_label
 from supervisor.core.model import actions as do
+from supervisor.core.model._dating import dated
 from supervisor.core.model.context import with_recorded_resume
 from supervisor.core.model.observation import JobLook, Neighbour, Observation
 from supervisor.core.model.serialization import judgement
@@ -368,8 +369,11 @@ class Supervision:
     def _look_and_act(self, active: _Active) -> None:
         observation = self._observe(active)
         book = active.book
+        book.date = partial(dated, observation=observation, now=self._world.clock())
         self._record_news(active, observation)
         now = self._world.clock()
+        if (missed := observed_events.recovered(book.history, observation, now)) and missed.happened_at:
+            book.append(missed)  # before a failure that may have followed it
         verdict = judge(observation, book.history, active.config, now)
         self._tell_the_log(active, observation, verdict)
         if verdict.failed and not judged(book.history, observation):

@@ -4,15 +4,17 @@ from dataclasses import replace
 
 from contract.config import RunConfig
 from contract.config.sections.run import Metadata
-from contract.journaling.events import Event
+from contract.journaling.events import Body, Event, StateChanged
 from contract.journaling.history import History
-from contract.journaling.replay import fold
+from contract.journaling.replay import apply, fold
 from contract.states import RunState, VerdictKind
+from supervisor.core.model._dating import happened_at
 from supervisor.core.model.actions import Action, SetState
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.serialization import judgement
 from supervisor.core.model.status import idle_s
 from supervisor.core.model.verdict import Verdict
+from supervisor.core.policy import observed_events
 from supervisor.core.policy.decide import decide
 from supervisor.core.policy.guards import judged
 from supervisor.view.load import Reading
@@ -74,6 +76,27 @@ def with_failure(history: History, observation: Observation, verdict: Verdict, n
     idle, _ = idle_s(observation) or (0.0, 0.0)
     body = judgement(observation, replace(verdict, detected_s=max(verdict.detected_s, idle)))
     return fold([Event(seq=0, time=now, epoch=history.epoch, body=body)], history)
+
+
+def _unrecorded(history: History, shown: Shown) -> tuple[Event, ...]:
+    """The events that a supervisor would record for this look, as far as the agents tell when they happened."""
+    observation, verdict, now = shown.observation, shown.verdict, shown.at
+    found: list[Event] = []
+
+    def add(body: Body | None) -> None:
+        nonlocal history
+        if body and (at := happened_at(body, history, observation, now)):
+            found.append(Event(seq=0, time=now, epoch=history.epoch, body=replace(body, happened_at=at)))
+            history = apply(history, found[-1])
+
+    for body in observed_events.news(history, observation):
+        add(body)
+    add(observed_events.recovered(history, observation, now))
+    if verdict.failed and not judged(history, observation):
+        add(judgement(observation, verdict))
+    elif shown.state and shown.state is not history.state:
+        add(StateChanged(state=shown.state, reason=verdict.reason))
+    return tuple(found)
 
 
 def _cared_for(config: RunConfig) -> RunConfig:

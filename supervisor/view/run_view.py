@@ -5,7 +5,10 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from contract.config import RunConfig
+from contract.journaling._happened import as_happened
+from contract.journaling.events import Event
 from contract.journaling.history import History
+from contract.journaling.replay import fold
 from contract.messages import Message, code_of, join
 from contract.protocol.runaway_output import runaway_output
 from contract.states import JobState, RunState, Source, VerdictKind
@@ -31,7 +34,7 @@ from supervisor.core.model.status import idle_s, left_s, since_of, step_of
 from supervisor.core.model.verdict import HALTED, Verdict
 from supervisor.core.policy.commands.requests import newest_checkpoint
 from supervisor.core.policy.resuming import resume_method
-from supervisor.view.effective_state import snapshot, with_failure
+from supervisor.view.effective_state import _unrecorded, snapshot, with_failure
 from supervisor.view.load import Reading
 from supervisor.view.outputs import Reduced, Resumed, Snapshots, Stall
 from supervisor.view.snapshot import RunSeen
@@ -43,7 +46,8 @@ NOTHING = Observation(attempt=0, generation=0, job=JobLook(state=JobState.UNKNOW
 class RunView:
     """A run at the time `at` (UTC seconds). None always means unknown or not applicable, never zero.
 
-    `history` includes the state and the failure that were observed but are not in the journal.
+    `history` has the times at which things happened, and includes what was observed but is not in the journal:
+    the state, the failure and the events in `unrecorded`.
     `config` is None, and `observation` empty, while the run directory has not been read.
     """
 
@@ -60,6 +64,7 @@ class RunView:
     alert_problem: str = ""
     read_error: str = ""
     disk_problem: str = ""  # why the run directory cannot be written
+    unrecorded: tuple[Event, ...] = ()
 
     @property
     def state(self) -> RunState:
@@ -299,8 +304,11 @@ def build_view(seen: RunSeen) -> RunView:
     )
     if not history.run and seen.state is RunState.UNKNOWN:
         history = replace(history, run=seen.run, lost=verdict.reason)
+    unrecorded: tuple[Event, ...] = ()
     if not history.state.final and journal_complete(history, observation):
-        history = with_failure(history, observation, verdict, at)
+        unrecorded = _unrecorded(history, shown) if shown and shown.state else ()
+        history = with_failure(fold(unrecorded, history), observation, verdict, at)
+    history = as_happened(history)
     recorded = seen.state is history.state
     if not recorded:  # the last heartbeat is the best estimate for the end of such a run
         last_heartbeat = at - min((node.silent_s for node in observation.nodes), default=0.0)
@@ -318,6 +326,7 @@ def build_view(seen: RunSeen) -> RunView:
         alerts_configured=seen.alerts_configured,
         read_error=seen.problem,
         disk_problem=shown.disk_problem if shown else "",
+        unrecorded=unrecorded,
     )
 
 

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from contract.journaling import events as ev
+from contract.journaling._happened import in_order, time_of
 from contract.journaling.history import History
 from contract.journaling.replay import apply
 from contract.messages import Message, join
@@ -16,7 +17,7 @@ from supervisor.core.messages.events import DESCRIPTIONS, other_waits
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.legacy import failures_in_chinese, translate
 from supervisor.core.messages.truncate import one_line
-from supervisor.core.model.goodput import restart_and_queue
+from supervisor.core.model.goodput import _fault_cost, _lost_s
 
 _SAID_BYTES = 4000
 _OF_RUN = re.compile(r"\A(\[[^\]]*\] |【[^】]*】)(?=.)")  # with which every alert begins
@@ -27,13 +28,15 @@ _CONTEXT = (
     ev.AttemptEnded,
     ev.CancelIntended,
     ev.GenerationWent,
+    ev.GenerationResumed,
+    ev.SuspensionEnded,
     ev.Judged,
     ev.StateChanged,
 )
 
 
 def story(events: Iterable[ev.Event], language: str = "en") -> list[str]:
-    """Sentences in the order of the journal. Events that explain nothing to people are left out.
+    """Sentences in the order of the events. Events that explain nothing to people are left out.
 
     Checkpoints with nothing between them are one sentence: a run of weeks has thousands, and they would hide the rest.
     What failed is said once, not again with everything that follows from it.
@@ -48,11 +51,11 @@ def story(events: Iterable[ev.Event], language: str = "en") -> list[str]:
     failures = failures_in_chinese(event.body for event in events)
     fates, passed = _fates(event.body for event in events), passed_over(events)
     own = any(isinstance(event.body, ev.CheckpointSeen) and event.body.stamp for event in events)
-    for event in that_count(events, fates.refused):
+    for event in in_order(that_count(events, fates.refused)):
         history = _replayed(history, event) if isinstance(event.body, _CONTEXT) else history
         tell = fates.told if isinstance(event.body, ev.AlertQueued) else DESCRIPTIONS.get(type(event.body))
         if tell is not None:
-            at = datetime.fromtimestamp(event.time, UTC).strftime("%Y-%m-%d %H:%M:%S")
+            at = datetime.fromtimestamp(time_of(event), UTC).strftime("%Y-%m-%d %H:%M:%S")
             known = event.body.reason if isinstance(event.body, ev.Judged) else known
             body = _without(event.body, known)
             counted = counted or isinstance(body, ev.GenerationResumed)
@@ -74,6 +77,7 @@ def story(events: Iterable[ev.Event], language: str = "en") -> list[str]:
 
 def _replayed(history: History, event: ev.Event) -> History:
     """The events may be the tail of a journal, which begins within an attempt."""
+    event = replace(event, epoch=0)  # one that was recorded late stands before those of earlier epochs
     if not history.attempts and (attempt := getattr(event.body, "attempt", 0)):
         history = apply(history, replace(event, body=ev.AttemptIntended(attempt=attempt, tag="", reason="")))
     return apply(history, event)
@@ -82,12 +86,15 @@ def _replayed(history: History, event: ev.Event) -> History:
 def _in_context(body: ev.Body, history: History, *, counted: bool) -> str:
     """The sentence of an event whose meaning depends on earlier ones; "" for the others."""
     if isinstance(body, ev.Recovered):
-        restart_s, queue_s = restart_and_queue(body, history)
-        body = replace(body, restart_s=restart_s)
+        cost = _fault_cost(body, history)
+        body = replace(body, restart_s=cost.restart_s)
         sentence = DESCRIPTIONS[ev.Recovered](body)
         if not (counted or body.repeated_steps):
             sentence = Message("event.recovered_unreported", **vars(body))
-        return join([sentence, other_waits(queue_s, body.suspended_s)])
+        code = "event.lost_at_least" if cost.repeated_s is None else "event.lost"
+        return join(
+            [sentence, Message(code, seconds=_lost_s(cost)), other_waits(cost.queue_s, body.suspended_s)]
+        )
     if isinstance(body, ev.AttemptEnded) and _exit_was_requested(body, history):
         return because(Message("timeline.ended_as_requested", attempt=body.attempt), body.reason)
     return ""

@@ -65,12 +65,17 @@ class CheckpointReader:
         """The newest valid one of the lineage, and the steps of a few before it."""
         known, self._known = self._known, {}
         found: list[CheckpointLook] = []
+        times: list[float] = []
         for directory in directories(self._run):
             step, attempt, generation = parse_checkpoint_name(directory.name) or (0, 0, 0)
             if not in_lineage(step, (attempt, generation), resumes):
                 continue
-            _, checkpoint, _ = self._known[directory.name] = _checked(directory, known.get(directory.name))
+            stamp, checkpoint, _ = self._known[directory.name] = _checked(
+                directory, known.get(directory.name)
+            )
             if checkpoint.valid:
+                saved_at = checkpoint.manifest.saved_at if checkpoint.manifest else 0.0
+                times.append(saved_at or (stamp[0] / 1e9 if stamp else 0.0))
                 found.append(
                     CheckpointLook(
                         step=step,
@@ -82,7 +87,8 @@ class CheckpointReader:
                 )
             if len(found) > _OLDER:
                 break
-        return replace(found[0], older=tuple(item.step for item in found[1:])) if found else None
+        older = tuple(item.step for item in found[1:])
+        return replace(found[0], older=older, saved_at=tuple(times)) if found else None
 
 
 def _checked(directory: Path, before: _Check | None) -> _Check:

@@ -7,6 +7,7 @@ from pathlib import Path
 from ciuic_hook.resume.entries import PATTERN
 from contract.checkpoints.pattern import CheckpointPattern
 from contract.config.sections.checkpoint import Checkpoint as Settings
+from contract.protocol._times import TIMES
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import WorkerBeat
 from contract.states import Phase, Source
@@ -25,6 +26,7 @@ class ForeignProgram:
         self._run = run
         self._begun: dict[_At, int] = {}
         self.reported: set[_At] = set()  # generations whose first step the program itself has reported
+        self._awaited: set[_At] = set()  # generations that were seen before their first marks
         self._first = True
         self._stamps: dict[Path, tuple[int, int] | None] = {}
         self._written_in: dict[Path, _At] = {}
@@ -37,8 +39,11 @@ class ForeignProgram:
             workers = [item for item in watched if knows_step(item) or item.source is Source.PROGRAM]
             there = {beat.node for beat in beats if beat.workers or beat.launched}
             if not members or not set(members) <= there or not workers or not all(map(_has_begun, workers)):
+                self._awaited.add(at)
                 return None
-            self._begun[at] = min(worker.step for worker in workers)
+            times = [] if at in self._awaited else [beat.health.get(TIMES, {}) for beat in beats]
+            missed = [item["first_step"] for item in times if "begun" in item]
+            self._begun[at] = min(missed or (worker.step for worker in workers))
             if all(worker.source is Source.PROGRAM for worker in workers):
                 self.reported.add(at)
         return self._begun[at]

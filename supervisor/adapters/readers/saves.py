@@ -34,10 +34,9 @@ class SavesReader:
         if save is None:
             return None
         step = None if save.rewritten and save.training == PATTERN else save.step
-        earlier = [
-            item.step for item in of_kind(self.entries, Kind.SAVED, save.training) if item.at == save.at
-        ]
-        older = sorted({item for item in earlier if item is not None and item < (step or 0)}, reverse=True)
+        earlier = [item for item in of_kind(self.entries, Kind.SAVED, save.training) if item.at == save.at]
+        times = {item.step: item.serial / 1e9 for item in earlier}
+        older = sorted((item for item in times if item is not None and item < (step or 0)), reverse=True)
         return CheckpointLook(
             step=step or 0,
             step_known=step is not None,
@@ -45,6 +44,7 @@ class SavesReader:
             generation=save.generation,
             path=save.path,
             older=tuple(older[:_OLDER]),
+            saved_at=(save.serial / 1e9, *(times[item] for item in older[:_OLDER])),
             training=save.training,
             stamp=save.name,
             flushed=save.reason == FLUSHED,

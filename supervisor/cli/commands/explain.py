@@ -41,7 +41,7 @@ def explain(run: Name, root: Where = None, as_json: Json = False, lang: Lang = "
     reading = read(root, run, now, slurm)
     tell_silence(slurm, lang)
     view, actions = view_for(root, reading, now), coming(reading, now)
-    events = with_code_changes(reading.run, reading.events, reading.history)
+    events = with_code_changes(reading.run, (*reading.events, *view.unrecorded), reading.history)
     if as_json:
         out(explain_output(view, story(events, "en"), actions))
         return

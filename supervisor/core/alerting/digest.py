@@ -18,7 +18,7 @@ from contract.messages.compose import because
 from supervisor.core.alerting.quiet_hours import digest_day
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.truncate import cut, duration, truncation_note
-from supervisor.core.model.goodput import lost_time, steps_recorded
+from supervisor.core.model.goodput import _lost_s, lost_time, steps_recorded
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.status import step_of
 
@@ -85,7 +85,7 @@ def _faults(history: History, observation: Observation, now: float) -> list[str]
             causes[failure.cause] += 1
             found = costs.get((attempt.number, generation.number))
             if found is not None:
-                lost[failure.cause] = lost.get(failure.cause, 0.0) + found.detect_s + found.restart_s
+                lost[failure.cause] = lost.get(failure.cause, 0.0) + _lost_s(found)
                 steps += found.fault.repeated_steps
     if not causes:
         return [Message("alert.digest_no_failure")]

@@ -20,7 +20,7 @@ from supervisor.core.messages.labels import _cause_label, label
 from supervisor.core.messages.ranks import suspicion
 from supervisor.core.messages.snapshots import _restart_kind
 from supervisor.core.messages.truncate import duration, one_line
-from supervisor.core.model.goodput import restart_and_queue, steps_recorded
+from supervisor.core.model.goodput import _fault_cost, _lost_s, steps_recorded
 from supervisor.core.model.observation import CheckpointLook
 from supervisor.core.model.snapshots import _cannot_write, distrust
 from supervisor.core.model.status import failed_step
@@ -145,8 +145,14 @@ def recovered_key(found: Recovered) -> str:
 
 def recovered(history: History, found: Recovered) -> AlertQueued:
     """After a failure, the first new step."""
-    restart_s, queue_s = restart_and_queue(found, history)
-    lost, waits = found.detect_s + restart_s, other_waits(queue_s, found.suspended_s)
+    cost = _fault_cost(found, history)
+    parts = {"detect_s": cost.detect_s, "restart_s": cost.restart_s, "repeated_s": cost.repeated_s}
+    lost = Message(
+        "alert.time_lost_at_least" if cost.repeated_s is None else "alert.time_lost",
+        lost_s=_lost_s(cost),
+        **parts,
+    )
+    waits = other_waits(cost.queue_s, found.suspended_s)
     failure = _failure_of(history, found)
     known = found.repeated_known and (found.repeated_steps or steps_recorded(history))
     generation = history.generation(found.attempt, found.generation)
@@ -160,7 +166,7 @@ def recovered(history: History, found: Recovered) -> AlertQueued:
         answers="info" if failure is not None and failure.cause in _PLANNED else "warning",
         title=Message("alert.recovered_title"),
         lines=[
-            Message(code, lost_s=lost, **vars(replace(found, restart_s=restart_s))),
+            Message(code, cost=lost, **vars(found)),
             waits and Message("timeline.not_counted", waits=waits),
             "" if known else Message("resume.repeats_unknown"),
             _resumed_from(history, found),

@@ -4,6 +4,7 @@ import math
 from dataclasses import dataclass
 from itertools import zip_longest
 
+from contract.journaling._happened import as_happened
 from contract.journaling.events import Event, Recovered, SuspensionEnded
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from contract.journaling.replay import apply
@@ -16,7 +17,7 @@ from supervisor.core.model.snapshots import restart_step
 
 @dataclass(frozen=True, kw_only=True)
 class FaultCost:
-    """What one fault cost, in seconds. `repeated_s` None: the run's pace is not known.
+    """What one fault cost, in seconds. `repeated_s` None: the repeated steps or their pace are not known.
 
     `restart_s` is without `queue_s`, the time between submission and go of the attempt that recovered, and
     without the time in which Slurm had suspended the job.
@@ -84,8 +85,8 @@ class LostTime:
 
 
 def lost_time(history: History, observation: Observation, now: float) -> LostTime:
-    """Detection and restart of each fault, and the repeated steps at the run's mean step time."""
-    history = _with_open_suspension(history, observation, now)
+    """The run's elapsed time, and the cost of each fault."""
+    history = as_happened(_with_open_suspension(history, observation, now))
     suspended = sum(attempt.suspended_s for attempt in history.attempts)
     pace = seconds_per_step(history, observation, now)
     known = journal_complete(history, observation) and history.state is not RunState.UNKNOWN
@@ -93,9 +94,9 @@ def lost_time(history: History, observation: Observation, now: float) -> LostTim
     return LostTime(
         elapsed_s=max(0.0, sum(end - start for start, end in spans) - suspended) or None,
         suspended_s=suspended,
-        open_fault=_open_cost(history, observation, spans, pace),
+        open_fault=_open_cost(history, observation, spans),
         queue_s=sum(_waited(attempt) for attempt in history.attempts),
-        faults=tuple(_cost(fault, history, pace) for fault in history.faults),
+        faults=tuple(_fault_cost(fault, history) for fault in history.faults),
         trained=pace is not None
         or history.newest_checkpoint is not None
         or history.state is RunState.COMPLETED
@@ -161,8 +162,10 @@ def restart_and_queue(fault: Recovered, history: History) -> tuple[float, float]
     return max(0.0, fault.restart_s - queued - fault.suspended_s), queued
 
 
-def _cost(fault: Recovered, history: History, pace: float | None) -> FaultCost:
+def _fault_cost(fault: Recovered, history: History) -> FaultCost:
+    """What a fault cost. Nothing that happens after its recovery changes this."""
     restart, queued = restart_and_queue(fault, history)
+    pace = fault.step_s or _pace_before(fault, history)
     repeated = fault.repeated_steps * pace if pace is not None else None
     if not fault.repeated_steps and steps_recorded(history):
         repeated = 0.0
@@ -175,13 +178,36 @@ def _cost(fault: Recovered, history: History, pace: float | None) -> FaultCost:
     )
 
 
+def _lost_s(cost: FaultCost) -> float:
+    """The seconds that every output shows for a fault; a lower bound where `repeated_s` is not known."""
+    return round(cost.detect_s + cost.restart_s + (cost.repeated_s or 0.0), 3)
+
+
+def _pace_before(fault: Recovered, history: History) -> float | None:
+    """Seconds per step in the generation that failed, or else in the last one before the recovery that did a step."""
+    first = history.generation(fault.failed_attempt, fault.failed_generation)
+    if first is not None and (pace := _pace_of(first)) is not None:
+        return pace
+    end = (fault.attempt, fault.generation)
+    before = [item for attempt, item in failed_starts(history) if (attempt.number, item.number) < end]
+    return next((pace for pace in map(_pace_of, reversed(before)) if pace is not None), None)
+
+
+def _pace_of(item: GenerationHistory) -> float | None:
+    if item.failure is None or item.failed_at is None or item.resumed_at is None or item.resume_step is None:
+        return None
+    seconds = item.failed_at - item.failure.detected_s - item.resumed_at - item.suspended_s
+    steps = item.failure.step - item.resume_step
+    return max(0.0, seconds) / steps if steps > 0 else None
+
+
 def _cause(fault: Recovered, history: History) -> str:
     failed = history.generation(fault.failed_attempt, fault.failed_generation)
     return failed.failure.cause if failed and failed.failure else Cause.UNEXPLAINED.value
 
 
 def _open_cost(
-    history: History, observation: Observation, spans: list[tuple[float, float]], pace: float | None
+    history: History, observation: Observation, spans: list[tuple[float, float]]
 ) -> FaultCost | None:
     """What the open fault would cost if training continued at this moment."""
     if history.open_failure is None:
@@ -207,7 +233,7 @@ def _open_cost(
         repeated_known=known,
         suspended_s=history.open_failure.suspended_s,
     )
-    return _cost(fault, history, pace)
+    return _fault_cost(fault, history)
 
 
 def _continuation(history: History, observation: Observation) -> tuple[float, int]:
@@ -250,7 +276,7 @@ def _spans(history: History, now: float) -> list[tuple[float, float]]:
 
 def _began(attempt: AttemptHistory) -> float | None:
     first = attempt.generations[0] if attempt.generations else None
-    return first.went_at if first else None
+    return (first.went_happened_at or first.went_at) if first else None
 
 
 def _end(attempt: AttemptHistory, following: AttemptHistory | None, last: float) -> float | None:
@@ -279,7 +305,7 @@ def _waited(attempt: AttemptHistory) -> float:
 
 def seconds_per_step(history: History, observation: Observation, now: float) -> float | None:
     """The run's pace over all generations that have done a step."""
-    history = _with_open_suspension(history, observation, now)
+    history = as_happened(_with_open_suspension(history, observation, now))
     seconds = steps = 0.0
     for attempt in history.attempts:
         for generation in attempt.generations:

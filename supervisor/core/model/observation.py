@@ -79,6 +79,9 @@ class CheckpointLook:
     stamp: str = ""  # tells a custom script's checkpoints apart where their steps do not
     resaved: bool = False  # a restart wrote it again before it had trained, so it is no progress
     flushed: bool = False  # the agents wrote it from a snapshot
+    saved_at: tuple[float, ...] = field(
+        default=(), compare=False
+    )  # of it and of `older`, by another host's clock
 
     def up_to(self, step: int) -> int | None:
         """The newest step of a checkpoint that is not beyond this one."""

@@ -5,7 +5,7 @@ from contract.journaling.history import History
 from contract.protocol.heartbeat import WorkerBeat
 from contract.states import RunState
 from supervisor.core.model.context import runs_mute
-from supervisor.core.model.goodput import reached_step, seconds_per_step
+from supervisor.core.model.goodput import failed_starts, reached_step, seconds_per_step
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.signals import has_signal
 from supervisor.core.model.snapshots import restart_step
@@ -44,6 +44,10 @@ def since_of(history: History, observation: Observation, verdict: Verdict, now: 
     idle = idle_s(observation)
     if verdict.failed and not history.state.final and history.state is not RunState.RECOVERING and idle:
         return now - idle[0]
+    if history.open_failure and history.state in {RunState.RECOVERING, RunState.FAILED}:
+        for _, item in failed_starts(history)[-1:]:
+            if item.failure and item.failure.happened_at:
+                return item.failure.happened_at
     if history.saves_failing and not history.state.final:
         return history.saves_failing_since
     return history.state_at or None

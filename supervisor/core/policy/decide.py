@@ -9,6 +9,7 @@ on the world as it then is, this goes on from there, and on an unchanged world i
 from dataclasses import replace
 
 from contract.config import RunConfig
+from contract.journaling.events import StateChanged
 from contract.journaling.history import AttemptHistory, History
 from contract.messages import Message
 from contract.messages.compose import aside
@@ -21,6 +22,7 @@ from supervisor.core.detect import _unwatched
 from supervisor.core.detect._completion import CAVEAT
 from supervisor.core.detect._non_finite import KEY
 from supervisor.core.detect.evidence import order_for
+from supervisor.core.model._dating import dated
 from supervisor.core.model.actions import Action, Answer, Go, Prepare, Submit, Tell, Wait
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.snapshots import degraded
@@ -89,8 +91,15 @@ def _over(case: Case) -> tuple[Action, ...] | None:
     """The run is completed, or was cancelled by a person outside: nothing more is done but to say so."""
     if case.verdict.kind is VerdictKind.COMPLETED and case.failure is None:
         caveat = case.verdict.reason if {KEY, CAVEAT} & set(case.verdict.limits) else ""
+        end = dated(
+            StateChanged(state=RunState.COMPLETED, reason=""), case.history, case.observation, case.now
+        )
         alert = failures.completed(
-            case.history, case.verdict.step, case.now, caveat, doubtful=CAVEAT in case.verdict.limits
+            case.history,
+            case.verdict.step,
+            end.happened_at or case.now,
+            caveat,
+            doubtful=CAVEAT in case.verdict.limits,
         )
         told = case.tell(alert)
         return (*warn_of_non_finite(case), *told, *case.state(RunState.COMPLETED, case.verdict.reason))

@@ -1,5 +1,8 @@
 """Journal events that follow from an observation rather than a decision."""
 
+from dataclasses import replace
+
+from contract.journaling._happened import as_happened
 from contract.journaling.events import (
     BatchChanged,
     Body,
@@ -18,8 +21,9 @@ from contract.protocol.heartbeat import UNFIT
 from contract.states import Cause, ControlPhase, VerdictKind
 from supervisor.core.detect.causes import cause_in
 from supervisor.core.detect.gpus import faults_of
+from supervisor.core.model._dating import dated
 from supervisor.core.model.context import _kinds, is_training
-from supervisor.core.model.goodput import resumed_by_user
+from supervisor.core.model.goodput import _pace_before, resumed_by_user
 from supervisor.core.model.observation import CheckpointLook, Observation
 from supervisor.core.model.snapshots import distrust
 from supervisor.core.model.status import failed_step
@@ -50,18 +54,24 @@ def recovered(history: History, observation: Observation, now: float) -> Recover
     begun = max([failure.at, *resumes])  # a person's time to think is no restart time
     resumed = observation.resume_step if observation.resume_exact else None
     repeated = _repeated(history, resumed, _failures_since(history) or [failure.verdict])
-    return Recovered(
+    shown = as_happened(history)
+    found = Recovered(
         attempt=observation.attempt,
         generation=observation.generation,
         step=observation.step or history.saved_step or 0,  # a program without marks tells by its checkpoints
         failed_attempt=failure.verdict.attempt,
         failed_generation=failure.verdict.generation,
-        detect_s=round(failure.verdict.detected_s, 3),
+        detect_s=round((shown.open_failure or failure).verdict.detected_s, 3),
         restart_s=round(max(0.0, now - begun), 3),
         repeated_steps=repeated or 0,
         repeated_known=repeated is not None,
         suspended_s=round(failure.suspended_s, 3),
     )
+    found = replace(found, step_s=_pace_before(found, shown) or 0.0)
+    if then := dated(found, history, observation, now).happened_at:
+        step = found.step if resumed is None else min(found.step, resumed + 1)
+        return replace(found, happened_at=then, step=step, restart_s=round(max(0.0, then - begun), 3))
+    return found
 
 
 def _has_taken_over(history: History, observation: Observation) -> bool:

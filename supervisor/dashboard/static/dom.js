@@ -20,9 +20,9 @@ function fill(node, attributes, children) {
 
 // A table with titles; cells are texts or elements. `kind` is the report's class for it.
 export function table(titles, rows, kind = "sentences", numbers = [], text = -1) {
-  const look = (at) => (numbers.includes(at) ? "n" : at === text ? "t" : at === 0 ? "w" : null);
+  const look = (at, cell) => [numbers.includes(at) ? "n" : at === text ? "t" : at === 0 && "w", cell === "-" && "untold"].filter(Boolean).join(" ") || null;
   // On a phone a row is a paragraph, and each cell carries its title.
-  const line = (name, cells) => el("tr", {}, cells.map((cell, at) => el(name, { class: look(at), "data-title": name === "td" && at > 0 && at !== text && titles[at], scope: name === "th" && "col" }, cell ?? "")));
+  const line = (name, cells) => el("tr", {}, cells.map((cell, at) => el(name, { class: look(at, cell), "data-title": name === "td" && at > 0 && at !== text && titles[at], scope: name === "th" && "col" }, cell ?? "")));
   return el("div", { class: "scroll", tabindex: 0, role: "group", "aria-label": titles.join(", ") },
     el("table", { class: kind }, el("thead", {}, line("th", titles)), el("tbody", {}, rows.map((row) => line("td", row)))));
 }

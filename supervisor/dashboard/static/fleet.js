@@ -119,6 +119,7 @@ export class Fleet {
     put(line.size, size(row));
     line.cells[AT.state].className = `w state ${row.group}`;
     put(line.step, row.target ? `${whole(row.step)} / ${whole(row.target)}` : whole(row.step));
+    line.cells[AT.step].classList.toggle("untold", line.step.textContent === "-");
     line.bar.value = row.target && row.step ? row.step / row.target : 0;
     line.bar.hidden = !row.target;
     fillIn(line.cells[AT.left], length(row.left_s));

@@ -4,9 +4,9 @@ import { el, put } from "./dom.js";
 import { colon, length, phase, phases, say, whole } from "./words.js";
 
 const MODES = ["doing", "still", "behind", "phase"];
-export const DOING = { x: "bad", h: "bad", z: "needs", n: "waiting", s: "watch", b: "acting", u: "waiting", e: "done", g: "ok", v: "paper" };
+export const DOING = { x: "bad", h: "bad", z: "stopped", n: "waiting", s: "watch", b: "acting", u: "waiting", e: "done", g: "ok", v: "paper" };
 export const MARKED = new Set(["x", "h", "z"]);
-const HUES = ["ok", "watch", "acting", "bad", "needs", "waiting"];
+const HUES = ["ok", "watch", "acting", "bad", "stopped", "waiting"];
 
 export class Ranks {
   constructor() {
@@ -188,7 +188,7 @@ export function unfold(text) {
 
 export function ink() {
   const style = getComputedStyle(document.documentElement);
-  const names = ["ok", "watch", "acting", "bad", "needs", "waiting", "done", "paper", "ink"];
+  const names = ["ok", "watch", "acting", "bad", "stopped", "waiting", "done", "paper", "ink"];
   return Object.fromEntries(names.map((name) => [name, style.getPropertyValue(`--${name}`).trim()]));
 }
 

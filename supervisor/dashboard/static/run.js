@@ -62,8 +62,9 @@ export class Run {
     const copy = el("button", { type: "button", onclick: () => this.copy(copy, command) }, say("copy"));
     const said = (this.said = Object.fromEntries(["word", "since", "reason", "next", "countdown"].map((key) => [key, el("span")])));
     this.evidence = el("ul");
+    this.output = el("pre", { tabindex: 0 });
     this.notes = el("div");
-    this.proof = el("div", {}, el("h2", { class: "small" }, say("evidence")), this.evidence);
+    this.proof = el("div", {}, el("h2", { class: "small" }, say("evidence")), this.evidence, this.output);
     said.since.className = said.countdown.className = "dim";
     return [
       el("p", { class: "word" }, el("b", {}, said.word), " ", said.since),
@@ -80,7 +81,9 @@ export class Run {
     this.since = head.since;
     put(this.said.reason, pick(head.reason));
     put(this.said.next, pick(head.next));
-    this.proof.hidden = !head.evidence?.length;
+    this.proof.hidden = !head.evidence?.length && !head.output?.length;
+    this.output.hidden = !head.output?.length;
+    put(this.output, (head.output || []).join("\n"));
     this.evidence.replaceChildren(...(head.evidence || []).map((line) => el("li", {}, pick(line))));
     this.notes.replaceChildren(...(head.notes || []).map((note) => el("p", { class: "note" }, pick(note))));
   }
@@ -134,10 +137,10 @@ export class Run {
 
   incidents(place, found, total) {
     const rows = Object.entries(found).reverse().map(([name, item]) => [
-      moment(item.at), name, failure(item), whole(item.step), length(item.detect_s), length(item.restart_s), whole(item.repeated), this.incident(name, item),
+      moment(item.at), name, failure(item), whole(item.step), length(item.detect_s), length(item.restart_s), whole(item.repeated), cost(item), this.incident(name, item),
     ]);
-    const titles = ["at", "start", "state", "step", "detected", "restarted", "repeated", "reason"].map((key) => say(key));
-    const list = (part) => table(titles, part, "sentences", [3, 4, 5, 6], 7);
+    const titles = ["at", "start", "state", "step", "detected", "restarted", "repeated", "lost", "reason"].map((key) => say(key));
+    const list = (part) => table(titles, part, "sentences", [3, 4, 5, 6, 7], 8);
     const note = (key, values) => el("p", { class: "dim" }, say(key, values));
     const older = rows.slice(OPEN_INCIDENTS);
     place.replaceChildren(...[
@@ -183,6 +186,10 @@ export class Run {
   folded(name, count, inside, title = "latest") {
     return el("details", { open: this.open.has(name), ontoggle: (event) => this.open[event.target.open ? "add" : "delete"](name) }, el("summary", {}, say(title, { count: whole(count) })), inside);
   }
+}
+
+function cost(item) {
+  return typeof item.lost_s === "number" ? say(item.lost_known ? "cost" : "cost-at-least", { seconds: item.lost_s.toFixed(1) }) : "-";
 }
 
 // The sentences begin with their time in UTC; the page speaks in the browser's.

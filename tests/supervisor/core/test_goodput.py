@@ -62,7 +62,7 @@ def test_the_digest_includes_an_open_fault():
     config = config_of(alerts={"wecom": [{"digest": "00:20", "time_zone": "UTC"}]})
     [digest] = digests(*after_a_hang([]), config, START + 200)
     assert "40.0%" in digest.text["en"]
-    assert "lost 100 s" in digest.text["en"]
+    assert "lost 2.0 min" in digest.text["en"]
 
 
 def test_the_digest_counts_no_repeated_steps_of_a_script_that_reports_none():

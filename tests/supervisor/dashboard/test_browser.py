@@ -7,6 +7,7 @@ import time
 import pytest
 
 from contract.journaling import events as ev
+from contract.journaling.history import History
 from contract.journaling.journal import JournalReader
 from contract.journaling.replay import apply, fold
 from contract.protocol.metrics import merged
@@ -17,6 +18,7 @@ from supervisor.view.snapshot import RunSeen
 from tests.matrix import cases
 from tests.ports import free_port
 from tests.supervisor.conftest import bare_run
+from tests.supervisor.core.make import failure
 from tests.supervisor.dashboard.scenes import PATIENCE, history_of, look_at, page_of
 from tests.supervisor.place import Place, bodies, events, wait_for_state, wait_for_step, workers
 from tests.supervisor.report.long_run import long_run
@@ -372,3 +374,28 @@ def test_incidents_come_first_constants_have_no_chart_and_counts_match(
             view.locator("input").fill(search)
             tiles = map(int, view.locator(".groups b").all_inner_texts())
             assert sum(tiles) == view.locator(".fleet tbody tr").count() == count
+
+
+def test_a_failed_run_is_red_and_shows_its_traceback_as_it_was_printed(root, view) -> None:
+    lines = (
+        '  File "train.py", line 3, in <module>',
+        "    loss = <b>x</b> / 0",
+        "           ^^^^^^^^^^^^",
+        "ZeroDivisionError",
+    )
+    failed = history_of("r-1", 1, failure(lines=lines), ev.StateChanged(state="failed", reason="bug"), at=1.0)
+    bare_run(root, "r-1")
+    runs = [RunSeen(run="r-1", history=failed), RunSeen(run="r-2", history=History(run="r-2"))]
+    view.set_viewport_size({"width": 390, "height": 800})
+    with page_of(root, lambda: runs) as (_, port):
+        view.goto(f"http://127.0.0.1:{port}/#/")
+        view.locator(".fleet tbody tr").nth(1).wait_for()
+        assert "-" not in view.locator(".fleet td:visible").all_inner_texts()
+        view.goto(f"http://127.0.0.1:{port}/#/r-1")
+        bar = view.locator(".verdict.needs")
+        bar.wait_for()
+        assert bar.evaluate("bar => getComputedStyle(bar).borderLeftColor") == "rgb(165, 15, 45)"
+        assert bar.locator("pre").inner_text() == "\n".join(lines)
+        assert bar.locator("li, pre b").count() == 0
+        assert "-" not in view.locator("#incidents td:visible").all_inner_texts()
+        assert view.evaluate("document.documentElement.scrollWidth") <= 390
