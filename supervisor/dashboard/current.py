@@ -108,7 +108,7 @@ def _output(view: RunView) -> list[str]:
 
 
 def _evidence(view: RunView, digest: Sequence[str] | None) -> list[Pair]:
-    """Statements about the latest failure or stall, or else about the progress, and known log lines."""
+    """The latest failure of a run that has not recovered, with its debug dump and log lines."""
     history, observation = view.history, view.observation
     found: list[Pair] = []
     if latest := _latest_failure(view):
@@ -116,6 +116,7 @@ def _evidence(view: RunView, digest: Sequence[str] | None) -> list[Pair]:
             found.append(_both(view, latest.verdict.reason))
         rows = zip(*(item.splitlines() for item in digest or ()), strict=False)
         found += [[clean(english), clean(zh)] for english, zh in rows]
+        found += [[clean(line)] * 2 for line in latest.verdict.lines[-_LINES:]]
     elif view.stall and (stacks := stall_evidence(history)):
         rows = zip(*(stacks.digest.get(lang, "").splitlines() for lang in ("en", "zh")), strict=False)
         found += [[clean(english), clean(zh)] for english, zh in rows]

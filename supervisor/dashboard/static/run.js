@@ -84,7 +84,9 @@ export class Run {
     this.proof.hidden = !head.evidence?.length && !head.output?.length;
     this.output.hidden = !head.output?.length;
     put(this.output, (head.output || []).join("\n"));
-    this.evidence.replaceChildren(...(head.evidence || []).map((line) => el("li", {}, pick(line))));
+    const printed = (head.output || []).map((line) => line.trim().replace(/\s+/g, " ").replace(/ …$/, ""));
+    const isPrinted = (line) => printed.some((start) => line === start || (line.endsWith(" …") && start && line.startsWith(start)));
+    this.evidence.replaceChildren(...(head.evidence || []).map(pick).filter((line) => !isPrinted(line)).map((line) => el("li", {}, line)));
     this.notes.replaceChildren(...(head.notes || []).map((note) => el("p", { class: "note" }, pick(note))));
   }
 

@@ -103,7 +103,9 @@ def test_a_suspension_during_a_recovery_is_not_restart_time():
     observation = run.recover(410, attempt=1, generation=2)
     time = lost_time(run.history, observation, START + 410)
     assert (time.elapsed_s, time.lost_s) == (110, 10)
-    assert run.lines()[-1].endswith("restart 10.0 s, 0 steps repeated; another 300.0 s suspended by Slurm")
+    assert run.lines()[-1].endswith(
+        "restart 10.0 s, 0 steps repeated; 10.0 s lost; another 300.0 s suspended by Slurm"
+    )
 
 
 @pytest.mark.parametrize(

@@ -122,7 +122,7 @@ def test_the_time_lost_is_told_after_recovery() -> None:
         repeated_steps=2,
     )
     text = failures.recovered(history(), body).text["zh"]
-    assert "时间损失：4.8 秒（发现 1.2 秒，重启 3.5 秒）" in text
+    assert "时间损失：至少 4.8 秒（发现 1.2 秒，重启 3.5 秒）" in text
     assert "重复训练：2 步" in text
 
 
