@@ -88,7 +88,7 @@ def other_waits(queue_s: float, suspended_s: float) -> str:
 
 def _judged(body: ev.Judged) -> str:
     return Message(
-        "event.judged",
+        "event.judged_late" if body.happened_at else "event.judged",
         verdict=label("verdict", body.verdict),
         cause=_cause(body.cause, body.entry),
         reason=body.reason,

@@ -114,12 +114,13 @@ export class Run {
       head.alerts_off ? [say("alerts-off"), say("no-receiver")] : [head.alerts?.join(" / ") ?? say("unknown"), say("alerts")],
     ];
     place.className = "tiles";
-    place.replaceChildren(...found.map(([value, title]) => el("div", {}, typeof value === "string" ? el("b", {}, value) : value, el("span", {}, title))));
+    place.replaceChildren(...found.map(([value, title]) => el("div", { class: value === "-" && "untold" }, typeof value === "string" ? el("b", {}, value) : value, el("span", {}, title))));
   }
 
   tick(live) {
     const now = live.now();
     if (this.moved) put(this.moved, this.movedAt ? say("ago", { age: length(Math.max(0, Math.round(now - this.movedAt))) }) : "-");
+    this.moved?.parentElement.classList.toggle("untold", !this.movedAt);
     if (this.said) put(this.said.since, this.since ? say("since", { at: moment(this.since), age: length(Math.max(0, Math.round(now - this.since))) }) : "");
     if (this.said) put(this.said.countdown, this.until && this.until > now ? say("in", { age: length(Math.round(this.until - now)) }) : "");
     const life = live.picture?.life;

@@ -397,5 +397,5 @@ def test_a_failed_run_is_red_and_shows_its_traceback_as_it_was_printed(root, vie
         assert bar.evaluate("bar => getComputedStyle(bar).borderLeftColor") == "rgb(165, 15, 45)"
         assert bar.locator("pre").inner_text() == "\n".join(lines)
         assert bar.locator("li, pre b").count() == 0
-        assert "-" not in view.locator("#incidents td:visible").all_inner_texts()
+        assert "-" not in view.locator("#incidents td:visible, .tiles b:visible").all_inner_texts()
         assert view.evaluate("document.documentElement.scrollWidth") <= 390

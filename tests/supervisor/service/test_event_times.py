@@ -19,10 +19,12 @@ from tests.supervisor.place import Place, alive, bodies, hurt, wait_for_state, w
 from tests.waiting import wait_for
 
 LOGGING = """
-import time
-for step in range(1, 31):
-    print(f"step {step} loss 1.0", flush=True)
+import itertools, os, time
+for step in itertools.count(1):
+    print(f" iteration {step}/ 100000 | lm loss: 1.0 |", flush=True)
     time.sleep(0.1)
+    if os.path.exists("stop"):
+        break
 """
 
 
@@ -85,13 +87,15 @@ def test_a_script_that_only_logs_is_shown_to_have_trained_from_its_first_step(pl
     started = run_ciuic("run", *options, "--", sys.executable, script, cwd=tmp_path)
     assert started.returncode == 0, started.stderr
     [run] = [place.root.run(path.parent.name) for path in place.root.path.glob("[a-z]*/journal.jsonl")]
-    wait_for_step(run, 1)
+    first = wait_for_step(run, 1)
     stepped = time.time()
+    wait_for_step(run, first.step + 5)
+    (tmp_path / "stop").touch()
     wait_for(lambda: not alive(run))
     place.ciuic("supervise", "--until-done")
     [generation] = report(place, run)["attempts"][0]["generations"]
     assert generation["resumed_at"] < stepped
-    assert generation["first_step"] < 30
+    assert generation["first_step"] <= first.step
 
 
 def test_a_crash_keeps_its_time_and_costs_the_same_everywhere(place, robot):
@@ -123,7 +127,7 @@ def test_a_restart_ends_at_its_first_step_although_the_supervisor_was_down(place
     run = place.submit("--step-time", "0.1", "--start-time", "2", steps=100_000, hang_s=60)
     supervisor = place.supervise()
     hurt(wait_for_step(run, 7), signal.SIGKILL)
-    wait_for(lambda: len(bodies(run, ev.GenerationWent)) == 2)
+    wait_for(lambda: workers(run, generation=2))
     supervisor.kill()
     supervisor.wait()
     first = wait_for_step(run, 12, generation=2)
