@@ -76,9 +76,10 @@ def _life(history: History, events: Sequence[ev.Event], *, reported: bool) -> di
         facts = attempt_facts(attempt)
         end = history.state_at if history.state.final else math.inf
         jobs[str(attempt.number)] = [attempt.intended_at, _open(attempt.ended_at or end), attempt.job_id]
+        went = {item.went_at for item in attempt.generations}  # a restart's second part is keyed as a start
         work += [
             (
-                f"{name} {phase} {start}" if phase == "restart" else f"{name} {phase}",
+                f"{name} {'start' if phase == 'restart' and start in went else phase}",
                 [phase, start, _open(stop)],
             )
             for phase, start, stop, name in stretches(facts, end, reported=reported)

@@ -9,6 +9,7 @@ from datetime import datetime
 
 import pytest
 
+from contract.config import read_resolved
 from contract.journaling import events as ev
 from supervisor.dashboard.history import past
 from supervisor.report.page import page
@@ -84,9 +85,11 @@ def test_a_script_that_only_logs_is_shown_to_have_trained_from_its_first_step(pl
     script = tmp_path / "train.py"
     script.write_text(LOGGING)
     options = ("--root", place.root.path, "--executor", "local")
+    options += ("--set", f"alerts.wecom.base_url={place.robot.url}")
     started = run_ciuic("run", *options, "--", sys.executable, script, cwd=tmp_path)
     assert started.returncode == 0, started.stderr
     [run] = [place.root.run(path.parent.name) for path in place.root.path.glob("[a-z]*/journal.jsonl")]
+    assert [item.base_url for item in read_resolved(run.config).alerts.wecom] == [place.robot.url]
     first = wait_for_step(run, 1)
     stepped = time.time()
     wait_for_step(run, first.step + 5)

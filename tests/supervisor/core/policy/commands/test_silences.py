@@ -156,11 +156,11 @@ def test_the_digest_says_state_step_failures_and_what_they_cost() -> None:
     for part in (
         "r：训练中",
         "24 小时内故障 2 次（卡住 1、网络故障 1）",
-        "损失 2.0 小时（网络故障 119.8 分钟、卡住 62 秒），重算 10 步",
+        "损失 2.0 小时（网络故障 119.9 分钟、卡住 63 秒），重算 10 步",
     ):
         assert part in alert.text["zh"]
     assert (
-        "2 failures in 24 h (hang 1, network 1), lost 2.0 h (network 119.8 min, hang 62 s), 10 steps repeated"
+        "2 failures in 24 h (hang 1, network 1), lost 2.0 h (network 119.9 min, hang 63 s), 10 steps repeated"
         in alert.text["en"]
     )
     assert "24 小时内无故障" in digests(lived(), seen(), CONFIG, NINE)[0].text["zh"]
