@@ -5,6 +5,8 @@ import contextlib
 import random
 import socket
 
+# For environments that hold a bot's key: an alert without the mock's address fails on loopback.
+NO_PROVIDERS = dict.fromkeys(("HTTPS_PROXY", "https_proxy"), "http://127.0.0.1:1")
 _reservations = contextlib.ExitStack()
 atexit.register(_reservations.close)
 

@@ -33,6 +33,7 @@ from supervisor.cli.sparkline import read_trend
 from supervisor.cli.tables import problem_lines, progress_line
 from supervisor.core.messages.events import DESCRIPTIONS
 from supervisor.core.messages.truncate import duration, one_line
+from supervisor.core.model.goodput import _lost_s, steps_recorded
 from supervisor.core.model.serialization import judgement
 from supervisor.core.policy.guards import ended
 from supervisor.service._deleted import still_running
@@ -46,6 +47,7 @@ from supervisor.view.outputs import RunRow, rendered
 from supervisor.view.run_view import RunView, view_of
 from supervisor.view.status import run_row
 from supervisor.view.summary import recommendation, situation
+from supervisor.view.timeline import _in_context
 
 _REPORTED = (
     ev.Judged,
@@ -168,7 +170,8 @@ class _Follower:
             if type(event.body) is ev.Judged:
                 self._failure = event.body
             if event.seq > self._followed.seq and event.epoch and _is_news(event.body):
-                line = one_line(DESCRIPTIONS[type(event.body)](event.body), _LINE_BYTES)
+                costed = _in_context(event.body, self._history, counted=steps_recorded(self._history))
+                line = one_line(costed or DESCRIPTIONS[type(event.body)](event.body), _LINE_BYTES)
                 if isinstance(event.body, ev.AlertFailed):  # at each retry
                     self._say_once(line)
                 else:
@@ -249,7 +252,7 @@ class _Follower:
         view = view_of(read(self._run, now, time.monotonic(), slurm=None), now, supervised=self._supervises)
         if self._output is not None and not self._config.job.command and (trained := self._trained(view)):
             self._terminal.output([trained + "\n"])
-        lost_s = view.time.lost_s if view.time.faults else None
+        lost_s = sum(map(_lost_s, view.time.faults)) if view.time.faults else None
         figures = [
             progress_line(_facts(view), lang) if view.step else "",
             Message("follow.faults", count=view.failures) if view.failures else "",

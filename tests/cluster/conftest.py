@@ -33,6 +33,7 @@ from tests.cli import Command, run_ciuic
 from tests.cluster import slurm_cluster
 from tests.cluster.site.cluster import INSIDE, Site
 from tests.cluster.slurm_cluster import PACKAGES, Cluster, missing_programs
+from tests.ports import NO_PROVIDERS
 from tests.waiting import wait_for
 
 pytest.register_assert_rewrite("tests.cluster.faults")
@@ -163,7 +164,8 @@ class Field:
     @property
     def environment(self) -> dict[str, str]:
         path = f"{self.path}:{os.environ['PATH']}" if self.path else os.environ["PATH"]
-        return {**os.environ, "CIUIC_WECOM_KEY": KEY, "CIUIC_ROOT": str(self.root.path), "PATH": path}
+        ours = {"CIUIC_WECOM_KEY": KEY, "CIUIC_ROOT": str(self.root.path), "PATH": path}
+        return {**os.environ, **NO_PROVIDERS, **ours}
 
     def supervise(self) -> Command:
         process = Command("supervise", env=self.environment, stdout=self.log, stderr=self.log)

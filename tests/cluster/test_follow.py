@@ -19,6 +19,7 @@ from tests.terminal import CIUIC, Terminal
 from tests.waiting import wait_for
 
 QUICK = ["--set=supervisor.queue_s=1", "--set=supervisor.backoff_s=0.2", "--set=node.preflight=false"]
+QUICK += ["--set=alerts.wecom=[]"]
 
 
 @pytest.fixture

@@ -20,6 +20,7 @@ from slurm.scheduler.queue import Job, LocalQueue
 from slurm.submission.create import create_run, first_attempt
 from supervisor.demo.webhook_server import Robot
 from tests.cli import Command, run_ciuic
+from tests.ports import NO_PROVIDERS
 from tests.waiting import wait_for
 
 STANDIN = Path(__file__).parents[1] / "standin.py"
@@ -139,7 +140,7 @@ class Place:
 
     def _environment(self) -> dict[str, str]:
         kept = {name: value for name, value in os.environ.items() if not name.startswith("CIUIC_")}
-        return {**kept, "CIUIC_WECOM_KEY": self.robot.key, "LANG": "C.UTF-8"}
+        return {**kept, "CIUIC_WECOM_KEY": self.robot.key, "LANG": "C.UTF-8", **NO_PROVIDERS}
 
 
 def events(run: RunDir) -> list[Event]:

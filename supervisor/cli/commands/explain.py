@@ -43,7 +43,7 @@ def explain(run: _NameOrNewest = "", root: Where = None, as_json: Json = False, 
     tell_silence(slurm, lang)
     root = reading.run.path.parent  # the run may have been named by its directory
     view, actions = view_for(root, reading, now), coming(reading, now)
-    events = with_code_changes(reading.run, reading.events, reading.history)
+    events = with_code_changes(reading.run, (*reading.events, *view.unrecorded), reading.history)
     if as_json:
         out(explain_output(view, story(events, "en"), actions))
         return

@@ -62,8 +62,9 @@ export class Run {
     const copy = el("button", { type: "button", onclick: () => this.copy(copy, command) }, say("copy"));
     const said = (this.said = Object.fromEntries(["word", "since", "reason", "next", "countdown"].map((key) => [key, el("span")])));
     this.evidence = el("ul");
+    this.output = el("pre", { tabindex: 0 });
     this.notes = el("div");
-    this.proof = el("div", {}, el("h2", { class: "small" }, say("evidence")), this.evidence);
+    this.proof = el("div", {}, el("h2", { class: "small" }, say("evidence")), this.evidence, this.output);
     said.since.className = said.countdown.className = "dim";
     return [
       el("p", { class: "word" }, el("b", {}, said.word), " ", said.since),
@@ -80,8 +81,12 @@ export class Run {
     this.since = head.since;
     put(this.said.reason, pick(head.reason));
     put(this.said.next, pick(head.next));
-    this.proof.hidden = !head.evidence?.length;
-    this.evidence.replaceChildren(...(head.evidence || []).map((line) => el("li", {}, pick(line))));
+    this.proof.hidden = !head.evidence?.length && !head.output?.length;
+    this.output.hidden = !head.output?.length;
+    put(this.output, (head.output || []).join("\n"));
+    const printed = (head.output || []).map((line) => line.trim().replace(/\s+/g, " ").replace(/ …$/, ""));
+    const isPrinted = (line) => printed.some((start) => line === start || (line.endsWith(" …") && start && line.startsWith(start)));
+    this.evidence.replaceChildren(...(head.evidence || []).map(pick).filter((line) => !isPrinted(line)).map((line) => el("li", {}, line)));
     this.notes.replaceChildren(...(head.notes || []).map((note) => el("p", { class: "note" }, pick(note))));
   }
 
@@ -109,12 +114,13 @@ export class Run {
       head.alerts_off ? [say("alerts-off"), say("no-receiver")] : [head.alerts?.join(" / ") ?? say("unknown"), say("alerts")],
     ];
     place.className = "tiles";
-    place.replaceChildren(...found.map(([value, title]) => el("div", {}, typeof value === "string" ? el("b", {}, value) : value, el("span", {}, title))));
+    place.replaceChildren(...found.map(([value, title]) => el("div", { class: value === "-" && "untold" }, typeof value === "string" ? el("b", {}, value) : value, el("span", {}, title))));
   }
 
   tick(live) {
     const now = live.now();
     if (this.moved) put(this.moved, this.movedAt ? say("ago", { age: length(Math.max(0, Math.round(now - this.movedAt))) }) : "-");
+    this.moved?.parentElement.classList.toggle("untold", !this.movedAt);
     if (this.said) put(this.said.since, this.since ? say("since", { at: moment(this.since), age: length(Math.max(0, Math.round(now - this.since))) }) : "");
     if (this.said) put(this.said.countdown, this.until && this.until > now ? say("in", { age: length(Math.round(this.until - now)) }) : "");
     const life = live.picture?.life;
@@ -134,10 +140,10 @@ export class Run {
 
   incidents(place, found, total) {
     const rows = Object.entries(found).reverse().map(([name, item]) => [
-      moment(item.at), name, failure(item), whole(item.step), length(item.detect_s), length(item.restart_s), whole(item.repeated), this.incident(name, item),
+      moment(item.at), name, failure(item), whole(item.step), length(item.detect_s), length(item.restart_s), whole(item.repeated), cost(item), this.incident(name, item),
     ]);
-    const titles = ["at", "start", "state", "step", "detected", "restarted", "repeated", "reason"].map((key) => say(key));
-    const list = (part) => table(titles, part, "sentences", [3, 4, 5, 6], 7);
+    const titles = ["at", "start", "state", "step", "detected", "restarted", "repeated", "lost", "reason"].map((key) => say(key));
+    const list = (part) => table(titles, part, "sentences", [3, 4, 5, 6, 7], 8);
     const note = (key, values) => el("p", { class: "dim" }, say(key, values));
     const older = rows.slice(OPEN_INCIDENTS);
     place.replaceChildren(...[
@@ -183,6 +189,10 @@ export class Run {
   folded(name, count, inside, title = "latest") {
     return el("details", { open: this.open.has(name), ontoggle: (event) => this.open[event.target.open ? "add" : "delete"](name) }, el("summary", {}, say(title, { count: whole(count) })), inside);
   }
+}
+
+function cost(item) {
+  return typeof item.lost_s === "number" ? say(item.lost_known ? "cost" : "cost-at-least", { seconds: item.lost_s.toFixed(1) }) : "-";
 }
 
 // The sentences begin with their time in UTC; the page speaks in the browser's.

@@ -97,7 +97,8 @@ def test_a_fault_a_pause_and_a_resume(place, tmp_path, robot):
         shell.expect(r"\nciuic: failure detected.*SIGKILL.*\n(.*\n)*ciuic: recovered at step \d+.*\n")
         shell.ctrl_c()
         assert shell.exit_code() == 130
-        shell.expect(rf"{run.run_id}: paused(.*\n)+.*Faults: 1(.*\n)+.*Next: .*resume")
+        lost = shell.expect(r"recovered at step .*; ([\d.]+) s lost")[1]
+        shell.expect(rf"{run.run_id}: paused.*\n.*faults: 1   time lost: {lost} s\n.*Next: .*resume")
     stopped = history(run)
     assert stopped.state is RunState.PAUSED
     assert not alive(run)
