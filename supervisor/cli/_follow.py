@@ -142,13 +142,25 @@ class _Follower:
     def run(self) -> int:
         if lost := read_journal(self._run)[1].lost:
             raise ValueError(lost)
+        try:
+            self._until_ended()
+        except (OSError, ValueError):
+            time.sleep(1.0)  # a deletion may not have reached run.toml yet
+            if os.access(self._run.config, os.F_OK):
+                raise
+            self._terminal.say(still_running(self._run))
+            return self._finish(ExitCode.FAILED)
+        view = self._summarize()
+        if view.verdict.failed and not kept_true(self._config):
+            self._failure = judgement(view.observation, view.verdict)
+        return self._finish(exit_code(view.history, self._failure, interrupted=self._answered > 0))
+
+    def _until_ended(self) -> None:
         job = self._config.job
         pause_s = max(0.1 if job.executor == "local" else 0.5, job.nodes / _READS_PER_S)
         observed_at, over = -math.inf, False
         while not over:
-            if not os.access(self._run.config, os.F_OK):
-                self._terminal.say(still_running(self._run))
-                return self._finish(ExitCode.FAILED)
+            self._run.config.stat()
             news = self._read_journal()  # before the logs, which then hold what led to it
             over = ended(self._history)
             if not over and time.monotonic() - observed_at >= max(1.0, 2 * pause_s):
@@ -157,10 +169,6 @@ class _Follower:
             if not over:
                 self._answer_interrupts()
                 time.sleep(pause_s)
-        view = self._summarize()
-        if view.verdict.failed and not kept_true(self._config):
-            self._failure = judgement(view.observation, view.verdict)
-        return self._finish(exit_code(view.history, self._failure, interrupted=self._answered > 0))
 
     def _read_journal(self) -> list[str]:
         """The lines for the new events. What a command has journalled itself, it has also printed."""

@@ -66,7 +66,7 @@ def _until_ended(run: "RunDir") -> Callable[[], bool]:
     from contract.journaling.journal import JournalReader
     from contract.journaling.replay import fold
     from contract.layout import Root
-    from slurm.scheduler.queue import read_beats
+    from contract.protocol.heartbeat import read_beat
     from supervisor.adapters.leadership import current_holder
     from supervisor.core.policy.guards import ended
 
@@ -79,8 +79,8 @@ def _until_ended(run: "RunDir") -> Callable[[], bool]:
         history = fold(journal.new(), history)
         over = ended(history) or not run.config.exists()
         if not over and current_holder(Root(path=run.path.parent)) is None:  # then nobody records the end
-            beats = read_beats(run, history.at[0])
-            over = bool(beats) and all(beat.done_code is not None for beat in beats)
+            paths = list(run.attempt(history.at[0]).beats.glob("*"))
+            over = bool(paths) and all(beat and beat.done_code is not None for beat in map(read_beat, paths))
         return wait(_LOOK_S)
 
     return pause

@@ -161,6 +161,18 @@ def test_it_gives_way_to_a_supervisor_and_takes_over_again(place, tmp_path):
 
 
 @pytest.mark.slow
+def test_a_deleted_root_ends_the_command_after_the_alert(place, robot):
+    with terminal(place, "submit", "--follow", recipe(place, "--save-every", "9999")) as shell:
+        run = only_run(place)
+        wait_for_state(run, "running")
+        subprocess.run(["rm", "-rf", place.root.path], check=False)
+        assert shell.exit_code() == 1
+        shell.expect(f"ciuic cancel {run.run_id}")
+    assert place.ciuic("cancel", run.run_id).returncode == 0
+    assert [text for text in robot.texts() if f"\nciuic cancel {run.run_id}" in text]
+
+
+@pytest.mark.slow
 def test_a_closed_pipe_ends_neither_the_run_nor_its_supervision(place, tmp_path):
     program = "echo one; until [ -e closed ]; do sleep 0.1; done; seq 5000; exit 4"
     command = [CIUIC, "run", "--follow", "--executor=local", "--", "bash", "-c", program]
