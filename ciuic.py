@@ -89,6 +89,8 @@ def main() -> None:
             stream.reconfigure(errors="replace")  # a terminal in GBK or ASCII must not end a command
     try:
         application()(prog_name="ciuic")
+    except KeyboardInterrupt:  # during the imports, before typer handles it
+        sys.exit(130)
     except ModuleNotFoundError as error:
         from contract.installation import EXTRAS, not_installed
         from contract.messages import localize

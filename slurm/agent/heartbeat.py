@@ -1,6 +1,8 @@
 """Writes this node's heartbeat: periodically and after each change, with a rate limit."""
 
+import contextlib
 import os
+import threading
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -18,6 +20,7 @@ from contract.states import AgentPhase
 _LEAST_S = 0.05
 _KEPT_NOTES = 8
 _KEPT_ORDERS = 16
+_LEASE_S = 120.0  # longer than an NFS 4 server waits for a dead client
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,6 +50,8 @@ class Reporter:
     _refused: int = 0
     _milestones: Milestones = field(default_factory=Milestones)
     _notes: list[str] = field(default_factory=list)
+    _last: Beat | None = None  # in the file
+    _writing: threading.Lock = field(default_factory=threading.Lock)
 
     def say(
         self, *, phase: AgentPhase, generation: int, ready_for: int, address: str, port: int, done: int | None
@@ -114,21 +119,40 @@ class Reporter:
         health = {name: facts for name, facts in self.beat.health.items() if name != TIMES}
         if workers or self._milestones.reached:
             health[TIMES] = self._milestones.report(workers, now, time.time() - (time.monotonic() - now))
-        self.beat = replace(
-            self.beat, sequence=self.beat.sequence + 1, workers=workers, usual=usual, health=health
-        )
         self.changed = False
-        self._written_at = now
         try:
-            if self._file is None:
-                self._file = BeatFile(self.path)
-            self._file.write(self.beat)
+            with self._writing:
+                sequence = max(self.beat.sequence, self._last.sequence if self._last else 0) + 1
+                self._last = self.beat = replace(
+                    self.beat, sequence=sequence, workers=workers, usual=usual, health=health
+                )
+                self._written_at = now
+                if self._file is None:
+                    self._file = BeatFile(self.path)
+                self._file.write(self.beat)
         except OSError as error:
             self._refused += 1
             self._notes = [*self._notes, Message("agent.heartbeat_failed", count=self._refused, error=error)][
                 -_KEPT_NOTES:
             ]
             self.beat = replace(self.beat, notes=tuple(self._notes))
+
+    def _repeat_while_blocked(self) -> None:
+        """Repeat the last beat while the agent's loop is blocked, for a limited time. Runs in a daemon thread.
+
+        On NFS 4, a node that has lost power may hold a directory's delegation, which no program can decline. Whoever
+        changes that directory waits until the lease has expired, and must not be taken for lost meanwhile.
+        """
+        while True:
+            time.sleep(self.period_s)
+            with self._writing, contextlib.suppress(OSError):
+                if (
+                    self._file
+                    and self._last
+                    and 2 * self.period_s < time.monotonic() - self._written_at < _LEASE_S
+                ):
+                    self._last = replace(self._last, sequence=self._last.sequence + 1)
+                    self._file.write(self._last)
 
     def _take(self, beat: Beat) -> None:
         self.changed = self.changed or beat != self.beat

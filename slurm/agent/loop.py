@@ -1,11 +1,13 @@
 """The agent's main loop: poll, decide, act, report. The decisions are in `decide`."""
 
 import os
+import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import assert_never
 
+from contract._nfs import _is_nfs4
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.masking import masker
@@ -167,6 +169,10 @@ class Agent:
     def work(self) -> int:
         """Until there is nothing left to do here; the exit code."""
         self._wake.catch_signals()
+        with contained("the heartbeat's thread"):
+            if _is_nfs4(str(self.run.path)):
+                repeat = self._reporter._repeat_while_blocked  # noqa: SLF001
+                threading.Thread(target=repeat, name="heartbeat", daemon=True).start()
         while True:
             now = time.monotonic()
             self._take_in(now)

@@ -8,7 +8,7 @@ from contract.config.sections.job import Job
 from contract.errors import warning
 from contract.messages import Message
 from contract.options import echo
-from slurm.submission._allocation import Allocation, obstacle, read_allocation
+from slurm.submission._allocation import Allocation, _usable, obstacle, read_allocation
 
 SETTING = "job.allocation"
 
@@ -49,7 +49,8 @@ def placed_in(config: RunConfig, allocation: Allocation | None) -> RunConfig:
     job = job.model_copy(update=update)
     if why := obstacle(allocation, job):
         raise ConfigError("--follow", [Problem(where=SETTING, what=why)])
-    echo(Message("allocation.used", job=allocation.job_id, nodes=",".join(allocation.nodes)), err=True)
+    nodes = _usable(allocation, job.exclude)[: job.nodes + job.spare_nodes]
+    echo(Message("allocation.used", job=allocation.job_id, nodes=",".join(nodes)), err=True)
     return config.model_copy(update={"job": job})
 
 

@@ -134,6 +134,8 @@ def submit_run(
     With `follow` the run is returned instead, and nothing is printed to stdout.
     """
     config = without_secrets(config)
+    if follow and sys.stdout.isatty():  # without a terminal, progress bars take their size from these
+        os.environ.update(zip(("COLUMNS", "LINES"), map(str, shutil.get_terminal_size()), strict=True))
     if not dry_run:
         _require_trainer(config)
     warn(config)

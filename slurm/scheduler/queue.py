@@ -22,6 +22,9 @@ from slurm.scheduler.timeouts import Patience, unheard
 from slurm.submission.request import attempt_tag
 
 CANCEL_S = 5.0  # each of its two questions
+_NOT_BY_ITS_OWNER = frozenset(
+    {JobState.ENDING, JobState.ENDED_LIMIT, JobState.ENDED_PREEMPTED, JobState.ENDED_NODE}
+)
 _LEFT_BEHIND = frozenset({processes.Role.CONTROLLER, processes.Role.WORKER})
 
 
@@ -181,13 +184,16 @@ class SlurmQueue:
         if steps is None:
             reason = Message("scheduler.no_response", tool="squeue")
             return JobSeen(state=JobState.UNKNOWN, reason=reason, job_id=job.job_id)
-        if not steps:
+        row = next((row for row in rows if row.job_id == allocation), None)
+        if not steps and row is not None and row.state in {JobState.RUNNING, JobState.HELD}:
             return _as_agents_ended(job, Message("allocation.step_ended", job=allocation))
+        if not steps:  # leaving salloc is a person's cancel, although Slurm calls it completed
+            state = row.state if row and row.state in _NOT_BY_ITS_OWNER else JobState.ENDED_CANCELLED
+            return JobSeen(state=state, reason=Message("allocation.left", job=allocation), job_id=job.job_id)
         used = tuple(dict.fromkeys(node for step in steps for node in step.nodes))
         seen = JobSeen(
             state=JobState.RUNNING, reason="RUNNING", job_id=job.job_id or steps[0].step_id, nodes=used
         )
-        row = next((row for row in rows if row.job_id == allocation), None)
         return replace(seen, state=row.state, reason=row.reason) if row and row.state.alive else seen
 
     def _seen_before(self, job: Job, row: Row | None) -> JobSeen | None:

@@ -5,6 +5,7 @@ import os
 import signal
 import socket
 import time
+from dataclasses import replace
 from functools import partial
 
 import typer
@@ -177,9 +178,10 @@ class _Follower:
             self._history = apply(self._history, event)
             if type(event.body) is ev.Judged:
                 self._failure = event.body
-            if event.seq > self._followed.seq and event.epoch and _is_news(event.body):
+            if event.seq > self._followed.seq and event.epoch and _is_news(event.body) and self._answered < 2:
+                body = replace(event.body, happened_at=0.0)  # its output has only just been shown
                 costed = _in_context(event.body, self._history, counted=steps_recorded(self._history))
-                line = one_line(costed or DESCRIPTIONS[type(event.body)](event.body), _LINE_BYTES)
+                line = one_line(costed or DESCRIPTIONS[type(body)](body), _LINE_BYTES)
                 if isinstance(event.body, ev.AlertFailed):  # at each retry
                     self._say_once(line)
                 else:
@@ -260,19 +262,23 @@ class _Follower:
         view = view_of(read(self._run, now, time.monotonic(), slurm=None), now, supervised=self._supervises)
         if self._output is not None and not self._config.job.command and (trained := self._trained(view)):
             self._terminal.output([trained + "\n"])
-        lost_s = sum(map(_lost_s, view.time.faults)) if view.time.faults else None
+        faults = view.time.faults
+        code = "follow.lost_at_least" if any(item.repeated_s is None for item in faults) else "follow.lost"
         figures = [
             progress_line(_facts(view), lang) if view.step else "",
             Message("follow.faults", count=view.failures) if view.failures else "",
-            "" if lost_s is None else Message("follow.lost", seconds=lost_s),
+            Message(code, seconds=sum(map(_lost_s, faults))) if faults else "",
         ]
         trained_here = view.state is RunState.COMPLETED and not self._config.job.command
         root = _root_option(self._run.path.parent)
         details = f"{ciuic} {'export' if trained_here else 'explain'} {self._run.run_id} {root}".rstrip()
+        advice = recommendation(view, ciuic, root)
+        if view.state.final and code_of(advice) != "view.fix_checkpoint":  # the others name only `resume`
+            advice = recommendation(view, ciuic, f"--follow {root}")
         for line in (
             join([self._run.run_id, one_line(situation(view, lang), 4 * _LINE_BYTES)], "colon"),
             "   ".join(localize(item) for item in figures if item),
-            Message("view.next", text=recommendation(view, ciuic, root) or details),
+            Message("view.next", text=advice or details),
         ):
             if line:
                 self._terminal.say(line)

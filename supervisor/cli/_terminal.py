@@ -11,7 +11,7 @@ from typing import TextIO
 from rich.cells import cell_len, set_cell_size
 
 from contract.masking import strip_escapes
-from contract.messages import localize
+from contract.messages import Message, localize
 
 _CLEAR = "\r\x1b[K"
 _PLAIN_S = 10.0  # into a file or a pipe, progress is written as a line of its own at most so often
@@ -59,11 +59,12 @@ class Terminal:
                 return set_cell_size(text, columns)
         return text
 
-    @staticmethod
-    def _write(stream: TextIO, text: str) -> None:
+    def _write(self, stream: TextIO, text: str) -> None:
         try:
             stream.write(text)
             stream.flush()
         except OSError:  # else the interpreter would fail to flush it at exit, and change the exit code
             with open(os.devnull, "wb") as nowhere:
                 os.dup2(nowhere.fileno(), stream.fileno())
+            if stream is sys.stdout:
+                self.say(Message("follow.output_closed"))

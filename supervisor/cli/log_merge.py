@@ -24,6 +24,8 @@ VERSION: Final = 1
 _LINE = re.compile(r"(\S+Z) g(\d+) r(\S+) \| ")  # as the node agents write it
 _LEVEL = re.compile(r"(DEBUG|INFO|WARNING|ERROR|CRITICAL) ")  # as ciuic's trainer begins its own
 _FILE = re.compile(r"(?P<node>.+)\.log(\.\d+)?\Z")  # rotated ones have a number
+_MOVES_UP = re.compile(r"\x1b\[A$")
+_BAR = re.compile(r"%\||it \[")
 _AT_ONCE = 16 << 20
 
 
@@ -186,7 +188,13 @@ class _ProgramOutput:
         heads = ((_LINE.match(text), text) for _, text in self._logs.new())
         lines = [text[head.end() :] for head, text in heads if head and head[3] != "-"][-self._tail :]
         self._tail = 0
-        return lines
+        # tqdm draws an inner bar as a line break, the bar and a move up. That break ends no line.
+        nested = [_MOVES_UP.search(text) is not None for text in [*lines, self.unfinished()]]
+        return [
+            text
+            for text, inner, outer in zip(lines, nested, nested[1:], strict=False)
+            if not inner and not (outer and (not text.strip() or _BAR.search(text)))
+        ]
 
     def unfinished(self) -> str:
         """The present state of a progress bar, on the first node that has one."""

@@ -13,6 +13,7 @@ from supervisor.core.policy.resuming import _advice, would_start_over
 from supervisor.view.effective_state import kept_true
 from supervisor.view.run_view import RunView
 
+_OWN_ERRORS = frozenset({Cause.TRACEBACK, Cause.UNEXPLAINED})
 _RESUME_ADVICE = {
     "resume.behind": "resume.fix_behind",
     "resume.foreign": "resume.fix_foreign",
@@ -75,9 +76,9 @@ def _next_step(view: RunView, code: str, ciuic: str, run: str) -> str:
     if code == "view.fix" and cause and f"entry_{cause.verdict.entry}" in catalog("label"):
         return Message("view.fix_known", fix=advice(cause.verdict), ciuic=ciuic, run=run)
     if code == "resume.declare" and view.config:
-        return _advice(view.observation, view.history, view.config, ciuic, run) or Message(
-            code, ciuic=ciuic, run=run
-        )
+        how = _advice(view.observation, view.history, view.config, ciuic, run)
+        own = view.state is RunState.FAILED and cause and cause.verdict.cause in _OWN_ERRORS
+        return join([Message("view.fix_first") if own else "", how or Message(code, ciuic=ciuic, run=run)])
     if code == "limits.resume_with":
         subject = subject_of(view.observation.job.reason)
         return Message(code, ciuic=ciuic, run=run, advice=remedy(subject), setting=setting_of(subject))

@@ -127,8 +127,31 @@ def test_the_run_saves_and_pauses_before_its_allocation_ends(field, allocate, tm
     done = run_ciuic("submit", "--follow", path, env=environment, cwd=tmp_path)
     run = only_run(field)
     assert (done.returncode, history(run).state) == (75, "paused"), done.stderr
-    assert [event.body.cause for event in events(run) if isinstance(event.body, ev.Judged)] == ["time-limit"]
     assert history(run).saved_step > 0
+    assert "ciuic resume" in field.robot.texts()[-1].splitlines()[-1]
+    field.cluster.run("scancel", environment["SLURM_JOB_ID"])
+    field.hurry.touch()
+    assert run_ciuic("resume", "--follow", "t", env=field.environment).returncode == 0
+    assert [event.body.cause for event in events(run) if isinstance(event.body, ev.Judged)] == ["time-limit"]
+
+
+@pytest.mark.slow
+def test_leaving_salloc_cancels_the_run(field, tmp_path):
+    path = recipe(field, tmp_path)
+    script = (
+        shlex.join([CIUIC, "submit", "--follow", str(path)])
+        + " & until [ -e leave ]; do sleep 0.1; done; kill $!"
+    )
+    with subprocess.Popen(["salloc", "--nodes=2", "bash", "-c", script], env=field.environment, cwd=tmp_path):
+        try:
+            field.until_step(run := only_run(field), 2)
+        finally:
+            (tmp_path / "leave").touch()
+    done = run_ciuic("wait", env=field.environment)
+    assert (done.returncode, history(run).state, len(history(run).attempts)) == (1, "cancelled", 1), (
+        done.stderr
+    )
+    assert "has ended" in history(run).reason
 
 
 def test_only_follow_uses_the_allocation_and_only_if_the_run_fits(field, allocate, tmp_path):

@@ -1,5 +1,6 @@
 """Faults of machines: a compute node, the file server and the login node."""
 
+import re
 import time
 
 import pytest
@@ -87,3 +88,23 @@ def test_a_job_outlives_a_reboot_of_the_login_node(hosts: Hosts, project: Projec
     assert run.undisturbed()
     verdict, back = run.kill(after[1])
     assert (verdict.cause, back.attempt, back.generation) == (Cause.SIGNAL, 1, 2)
+
+
+def test_a_dead_hosts_directory_delegations_cost_no_healthy_node(hosts: Hosts, project: Project) -> None:
+    project.supervise()
+    run = project.standin("job.sbatch.nodelist=n1,n2")
+    rank, at = run.training()[1], run.newest()
+    folders = f"{project.root}/*/attempts/0001/peers*"
+
+    def delegated() -> bool:
+        hosts.run("n3", f"ls {folders}; sleep 1; ls -l {folders}", user=USER)
+        clients = hosts.run("server", "grep -r . /proc/fs/nfsd/clients")
+        [own] = re.findall(r"(?m)^(\S+)/info:name:.* n3\b", clients)
+        return bool(re.search(rf'{own}/states:.*type: deleg.*"0001/peers"', clients))
+
+    project.until(delegated, "n3's delegation")
+    hosts.power_off("n3")
+    hosts.run(rank["node"], f"kill -KILL {rank['pid']}")
+    verdict, back = run.recovered(at, 300)
+    assert (verdict.cause, back.attempt, back.generation) == (Cause.SIGNAL, 1, 2)
+    assert "did not run for" in project.shell(f"cat {project.root}/*/attempts/0001/logs/*.log")

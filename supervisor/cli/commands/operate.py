@@ -91,6 +91,8 @@ def _cancel_deleted(name: str, root: Path | None, wait_s: float) -> bool:
         return False
     gone = cancel_orphans(place, orphans, wait_s)
     typer.echo(text(f"removal.orphan_{'cancelled' if gone else 'alive'}", run=orphans[0].run.run_id))
+    if gone and orphans[0].run.path.exists():
+        typer.echo(text("removal.remains", path=orphans[0].run.path))
     if not gone:
         raise typer.Exit(1)
     return True
@@ -207,7 +209,7 @@ def _ask(  # noqa: PLR0913 - the options of seven commands
             "resume": partial(resume_run, args=asked),
         }
         send = senders.get(kind, partial(ask, kind=RequestKind(kind), args=asked))
-        outcome = send(place, found, wait_s=wait_s, say=say)
+        outcome = send(place, found, wait_s=wait_s, say=(lambda _: None) if follow else say)
     except ConfigError as error:
         typer.echo(f"{kind}: {error.told(lang)}", err=True)
         raise typer.Exit(ExitCode.CONFIG) from None

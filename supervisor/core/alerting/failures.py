@@ -139,6 +139,19 @@ def stopped_before_start(history: History, config: RunConfig, reason: str) -> Al
     )
 
 
+def _allocation_over(history: History, reason: str) -> AlertQueued:
+    """The run is paused, because the user's allocation cannot take another attempt."""
+    number, title = history.at[0], label("state", RunState.PAUSED)
+    return build_alert(
+        history,
+        key=f"paused:{number}",
+        place=f"a{number:04d}",
+        severity="warning",
+        title=title,
+        lines=[reason],
+    )
+
+
 def recovered_key(found: Recovered) -> str:
     return f"recovered:{found.attempt}.{found.generation}"
 

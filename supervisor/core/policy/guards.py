@@ -57,9 +57,9 @@ def complete(observation: Observation) -> bool:
 
 
 def judged(history: History, observation: Observation) -> bool:
-    """Whether this generation's failure is in the journal already, or its attempt is not, so that it has no place."""
+    """Whether this generation's failure is in the journal already, or has no place there: its attempt never had a job."""
     attempt = history.attempt(observation.attempt)
-    if attempt is None:
+    if attempt is None or attempt.submit_impossible:
         return True
     generation = attempt.generation(observation.generation)
     return generation is not None and generation.failure is not None

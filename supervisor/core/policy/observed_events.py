@@ -22,7 +22,7 @@ from contract.states import Cause, ControlPhase, VerdictKind
 from supervisor.core.detect.causes import cause_in
 from supervisor.core.detect.gpus import faults_of
 from supervisor.core.model._dating import dated
-from supervisor.core.model.context import _kinds, is_training
+from supervisor.core.model.context import _kinds, is_training, runs_mute
 from supervisor.core.model.goodput import _pace_before, resumed_by_user
 from supervisor.core.model.observation import CheckpointLook, Observation
 from supervisor.core.model.snapshots import distrust
@@ -55,6 +55,9 @@ def recovered(history: History, observation: Observation, now: float) -> Recover
     resumed = observation.resume_step if observation.resume_exact else None
     repeated = _repeated(history, resumed, _failures_since(history) or [failure.verdict])
     shown = as_happened(history)
+    generation = shown.generation(*at)
+    if generation and generation.went_at and runs_mute(observation, history):
+        now = min(now, generation.went_at)  # the wait for a sign of progress is no lost time
     found = Recovered(
         attempt=observation.attempt,
         generation=observation.generation,

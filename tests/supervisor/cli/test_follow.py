@@ -7,23 +7,27 @@ import subprocess
 import sys
 
 import pytest
+from tqdm import tqdm
 
 from contract.journaling import events as ev
 from contract.journaling.history import AttemptHistory, History
 from contract.states import RunState
+from slurm.agent.workers.output import NodeLog, WorkerOutput
 from slurm.cli.script_arguments import arranged
 from supervisor.adapters.leadership import current_holder
 from supervisor.adapters.runs import runs_under
 from supervisor.cli import _terminal
 from supervisor.cli._follow import exit_code
+from supervisor.cli.log_merge import _ProgramOutput
 from tests.cli import run_ciuic
+from tests.supervisor.conftest import bare_run
 from tests.supervisor.place import Place, alive, bodies, history, hurt, wait_for_state, wait_for_step
 from tests.terminal import CIUIC, Terminal
 from tests.waiting import wait_for
 
 BAR = """
 import os, sys, time
-print("first line")
+print("first line" if os.environ["COLUMNS"] == "80" else "no width")
 for percent in (10, 50, 100):
     sys.stderr.write(f"\\r{percent:3d}%|" + "#" * percent)
     sys.stderr.flush()
@@ -85,6 +89,7 @@ def test_stdout_and_exit_code_are_the_programs_own(place, program, code):
     assert (done.returncode, done.stdout) == (code, "out\nerr\n"), done.stderr
     assert "ciuic: failure detected" in done.stderr
     assert "no supervisor" not in done.stderr
+    assert ("Next: fix the program's error" in done.stderr) == (code == 3)
     again = place.ciuic("wait")
     assert (again.returncode, again.stdout) == (code, "")
     assert place.ciuic("logs", "-f").stdout.count("| out\n") == 1
@@ -98,7 +103,9 @@ def test_a_fault_a_pause_and_a_resume(place, tmp_path, robot):
         shell.ctrl_c()
         assert shell.exit_code() == 130
         lost = shell.expect(r"recovered at step .*; ([\d.]+) s lost")[1]
-        shell.expect(rf"{run.run_id}: paused.*\n.*faults: 1   time lost: {lost} s\n.*Next: .*resume")
+        shell.expect(
+            rf"{run.run_id}: paused.*\n.*faults: 1   time lost: {lost} s\n.*Next: .*resume \S+ --follow"
+        )
     stopped = history(run)
     assert stopped.state is RunState.PAUSED
     assert not alive(run)
@@ -107,6 +114,7 @@ def test_a_fault_a_pause_and_a_resume(place, tmp_path, robot):
     done = place.ciuic("resume", "--follow", "t")
     assert done.returncode == 0, done.stderr
     assert "failure detected" not in done.stderr
+    assert "no supervisor" not in done.stderr
     assert bodies(run, ev.GenerationResumed)[-1].step == stopped.saved_step
     assert not history(run).outbox
     assert len(robot.texts()) >= 3  # the fault, the recovery and the completion
@@ -122,6 +130,7 @@ def test_a_second_ctrl_c_cancels(place):
         shell.expect("press Ctrl-C again")
         shell.ctrl_c()
         assert shell.exit_code() == 130
+        assert "not done" not in shell.screen()
     assert history(run).state is RunState.CANCELLED
     assert not alive(run)
 
@@ -223,6 +232,19 @@ def failure(*exits, attempt=1):
 def test_only_a_completed_run_exits_with_0(state, judged, code):
     attempt = AttemptHistory(number=1, tag="", reason="", intended_at=0.0)
     assert exit_code(History(state=state, attempts=(attempt,)), judged, interrupted=False) == code
+
+
+def test_nested_bars_leave_only_the_programs_lines(root):
+    run, output = bare_run(root), io.StringIO()
+    for epoch in tqdm(range(2), file=output, mininterval=0):
+        for _ in tqdm(range(3), file=output, leave=False, mininterval=0):
+            pass
+        tqdm.write(f"epoch {epoch}", file=output)
+    log = NodeLog(run.attempt(1).log("0"))
+    pipe = WorkerOutput(log, 1, 0)
+    pipe._feed(output.getvalue().encode())
+    pipe.close_writer(), pipe.close(), log.close()
+    assert [line[:8] for line in _ProgramOutput(run, 1, 0).new()] == ["epoch 0\n", "epoch 1\n", "100%|███"]
 
 
 def test_a_file_gets_a_bar_as_a_line_now_and_then_and_no_line_twice(monkeypatch):

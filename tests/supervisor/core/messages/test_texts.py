@@ -9,7 +9,7 @@ import pytest
 from contract.journaling import events as ev
 from contract.journaling.encoding import KINDS
 from contract.journaling.history import History
-from contract.journaling.replay import fold
+from contract.journaling.replay import apply, fold
 from contract.messages import Message, with_codes
 from contract.states import Cause, JobState, Phase, RunState, VerdictKind
 from supervisor.core.alerting import failures, warnings
@@ -245,6 +245,9 @@ def test_a_program_without_a_page_has_recovered_when_it_runs_on() -> None:
 
     assert recovered(past, mute(61.0), NOW) is not None
     assert recovered(past, mute(5.0), NOW) is None
+    went = ev.GenerationWent(attempt=1, generation=2, members=("n0", "n1"), master="n0", port=1)
+    started = apply(past, ev.Event(seq=99, time=past.open_failure.at + 2, epoch=past.epoch, body=went))
+    assert recovered(started, mute(61.0), NOW).restart_s == 2, "the minute of waiting is not lost"
     saved = ev.CheckpointSeen(step=150, attempt=1, generation=2)
     assert recovered(replace(past, newest_checkpoint=saved), mute(5.0), NOW).step == 150
     assert recovered(replace(past, newest_checkpoint=replace(saved, generation=1)), mute(5.0), NOW) is None
