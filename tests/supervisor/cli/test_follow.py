@@ -244,7 +244,7 @@ def test_nested_bars_leave_only_the_programs_lines(root):
     pipe = WorkerOutput(log, 1, 0)
     pipe._feed(output.getvalue().encode())
     pipe.close_writer(), pipe.close(), log.close()
-    assert [line[:8] for line in _ProgramOutput(run, 1, 0).new()] == ["epoch 0\n", "epoch 1\n", "100%|███"]
+    assert [line[:8] for line in _ProgramOutput(run, 1, 0).new()] == ["epoch 0\n", "epoch 1\n", "100%|###"]
 
 
 def test_a_file_gets_a_bar_as_a_line_now_and_then_and_no_line_twice(monkeypatch):
