@@ -37,6 +37,7 @@ def peers(run: RunDir, nodes: int) -> None:
     """They follow the agent into each generation."""
     place = run.attempt(1)
     summary, names = SummaryFiles(place), tuple(f"n{number}" for number in range(nodes))
+    (place.path / "peers").mkdir(parents=True, exist_ok=True)  # they write summaries without a claim
     for generation in GENERATIONS:
         wait_for(lambda at=generation: (own := read_beat(place.beat("n0"))) and own.generation == at, 600)
         for number in range(1, nodes):
@@ -70,6 +71,8 @@ def agent(run: RunDir, nodes: int) -> dict[str, float]:
                 news._announce(beat, now)
             news.expect(generation * waits, now)
             news.refresh(now, peers_matter=waits)
+            if now - began > 300:
+                sys.exit(f"the simulated nodes did not finish the {name}")
             time.sleep(max(0.01, min(0.1, news.wait_s(now))))
         rates[name] = requests() - before if waits else (requests() - before) / TRAINING_S
         rates[f"{name}_s"] = time.monotonic() - began
