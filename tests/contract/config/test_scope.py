@@ -18,7 +18,7 @@ CHECKOUT = Path(__file__).parents[3]
 INHERITING = {
     "run": "name root steps tokens",
     "job": """executor nodes spare_nodes gpus_per_node ranks_per_node cpus_per_node time_limit_min
-        signal_before_limit_s partition account qos exclude sbatch script inherit_environment warm export
+        signal_before_limit_s partition account allocation qos exclude sbatch script inherit_environment warm export
         environment expand_variables""",
     "node": "interface preflight compare_s metrics_port metrics_address",
     "numerics": "skip_limit spike_factor spike_window embedding_clipping",
