@@ -98,9 +98,9 @@ def test_a_dead_hosts_directory_delegations_cost_no_healthy_node(hosts: Hosts, p
 
     def delegated() -> bool:
         hosts.run("n3", f"ls {folders}; sleep 1; ls -l {folders}", user=USER)
-        clients = hosts.run("server", "grep -r . /proc/fs/nfsd/clients")
+        clients = hosts.run("server", "cd /proc/fs/nfsd/clients; grep -aH . */info */states")
         [own] = re.findall(r"(?m)^(\S+)/info:name:.* n3\b", clients)
-        return bool(re.search(rf'{own}/states:.*type: deleg.*"0001/peers"', clients))
+        return bool(re.search(rf'(?m)^{own}/states:.*type: deleg.*"0001/peers"', clients))
 
     project.until(delegated, "n3's delegation")
     hosts.power_off("n3")

@@ -348,6 +348,8 @@ class Observer:
         if pulse is None:  # if we were awake, it has come while we watched
             pulse = _Pulse(path=path, beat=beat, moved_at=now, seen_to_move=self._awake)
             self._pulses[attempt, name] = pulse
+            if beat is not None:
+                self._learn(beat)
         if beat is not None and (pulse.beat is None or _moved(pulse.beat, beat)):
             if not (pulse.seen_to_move and pulse.beat and pulse.beat.usual == beat.usual):
                 self._learn(beat)

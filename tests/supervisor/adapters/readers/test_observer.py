@@ -205,6 +205,17 @@ def test_usual_times_are_kept_over_generations_and_attempts(run, beats) -> None:
     assert observer.look(CONFIG, _job, 2.0).usual == {"forward": 0.5, "save": 3.0, "load": 2.0}
 
 
+def test_usual_times_are_learned_from_the_first_beat_of_a_node_that_comes_later(run) -> None:
+    observer = Observer(run)
+    observer.look(CONFIG, _job, 1.0)
+    late = BeatFile(run.attempt(1).beat("n5"))
+    for sequence in (1, 2):
+        late.write(_beat(sequence, usual={"forward": 0.5}))
+        found = observer.look(CONFIG, _job, 1.0 + sequence)
+    late.close()
+    assert found.usual == {"forward": 0.5}
+
+
 def test_a_look_writes_nothing(run, beats) -> None:
     beats.write(_beat(1))
     before = sorted((path, path.stat().st_mtime_ns) for path in run.path.rglob("*"))
