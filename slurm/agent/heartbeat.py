@@ -20,7 +20,9 @@ from contract.states import AgentPhase
 _LEAST_S = 0.05
 _KEPT_NOTES = 8
 _KEPT_ORDERS = 16
-_LEASE_S = 120.0  # longer than an NFS 4 server waits for a dead client
+_LEASE_S = (
+    180.0  # twice the default lease: an NFS 4 server revokes a delegation some time after it has expired
+)
 
 
 @dataclass(frozen=True, kw_only=True)

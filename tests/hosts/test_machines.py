@@ -106,5 +106,5 @@ def test_a_dead_hosts_directory_delegations_cost_no_healthy_node(hosts: Hosts, p
     hosts.power_off("n3")
     hosts.run(rank["node"], f"kill -KILL {rank['pid']}")
     verdict, back = run.recovered(at, 300)
-    assert (verdict.cause, back.attempt, back.generation) == (Cause.SIGNAL, 1, 2)
+    assert (verdict.verdict, back.attempt, back.generation) == (VerdictKind.CRASHED, 1, 2)
     assert "did not run for" in project.shell(f"cat {project.root}/*/attempts/0001/logs/*.log")

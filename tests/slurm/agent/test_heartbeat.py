@@ -9,7 +9,7 @@ from contract.protocol.heartbeat import read_beat
 from slurm.agent import heartbeat
 
 
-def test_the_last_beat_is_repeated_for_two_minutes(tmp_path, monkeypatch):
+def test_the_last_beat_is_repeated_for_three_minutes(tmp_path, monkeypatch):
     reporter = heartbeat.Reporter(
         path=tmp_path / "n1", period_s=1.0, beat=heartbeat.first_beat("n1", 1, 1, "n1")
     )
@@ -27,7 +27,7 @@ def test_the_last_beat_is_repeated_for_two_minutes(tmp_path, monkeypatch):
     with pytest.raises(TimeoutError):
         reporter._repeat_while_blocked()
     assert sequences[:5] == [1, 1, 1, 2, 3]
-    assert set(sequences[119:]) == {118}
+    assert set(sequences[179:]) == {178}
     reporter.write((), {}, 200.0)
-    assert read_beat(reporter.path).sequence == 119
+    assert read_beat(reporter.path).sequence == 179
     reporter._file.close()
