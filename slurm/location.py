@@ -92,8 +92,12 @@ def relatives(run: RunDir) -> list[RunDir]:
 
 def _first_name(run: RunDir) -> str:
     """The run id in the journal's first line; empty if that is unreadable."""
+    return _of_first_event(run, "run")
+
+
+def _of_first_event(run: RunDir, key: str) -> str:
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError), run.journal.open("rb") as file:
-        return str(json.loads(file.readline(4096))["run"])
+        return str(json.loads(file.readline(4096))[key])
     return ""
 
 

@@ -15,6 +15,7 @@ from contract.config.sections.job import Job
 from contract.installation import module_command
 from contract.layout import RunDir
 from contract.messages import Message
+from slurm.launched import START_AGENT
 from slurm.sbatch._spares import MEMBERS
 from slurm.sbatch.request import batch_script
 from slurm.scheduler import _steps, squeue
@@ -114,12 +115,8 @@ def step_command(run: RunDir, job: Job, request: Request, attempt: int, allocati
     if job.launch_mode == "once":
         first, task = nodes[:1], _as_batch_step(run, job, attempt, allocation, nodes)
     else:
-        start = f"from slurm.launched import become_agent; become_agent({str(run.path)!r}, {attempt})"
-        python = shlex.split(request.python)
-        first, task = (
-            nodes,
-            [*request.container, *python, "-P", "-c", f"import ciuic; ciuic.pin_packages(); {start}"],
-        )
+        start = f"run_dir, attempt = {str(run.path)!r}, {attempt}{START_AGENT}"
+        first, task = nodes, [*request.container, *shlex.split(request.python), "-P", "-c", start]
     seconds = _until_save_s(allocation, job)
     return [
         *(["timeout", "--foreground", "--signal=USR1", str(seconds)] if seconds else []),

@@ -2,7 +2,6 @@
 
 import contextlib
 import difflib
-import json
 import os
 import re
 import time
@@ -17,6 +16,7 @@ from contract.journaling.journal import JournalReader
 from contract.journaling.replay import fold
 from contract.layout import RUN_ID, Root, RunDir
 from contract.messages import Message, text
+from slurm.location import _of_first_event
 
 _STAMP = re.compile(r"-\d{8}t\d{6}-[0-9a-f]{4}\Z")  # what `submit` puts behind a run's name
 
@@ -120,8 +120,8 @@ def _name_of(run: RunDir) -> str:
 def _created_at(run: RunDir) -> tuple[str, float]:
     """By the time in its id, and within one second or without such an id by its first event."""
     at = 0.0
-    with contextlib.suppress(OSError, ValueError, KeyError, TypeError), run.journal.open("rb") as file:
-        at = float(json.loads(file.readline(4096))["time"])
+    with contextlib.suppress(ValueError):
+        at = float(_of_first_event(run, "time"))
     stamp = _STAMP.search(run.run_id)
     return (stamp[0][1:16] if stamp else time.strftime("%Y%m%dt%H%M%S", time.gmtime(at))), at
 

@@ -39,11 +39,11 @@ def submit_again(case: Case) -> tuple[Action, ...]:
     newest = case.newest
     assert newest is not None
     if newest.submit_impossible:
-        reason = Message("policy.cannot_submit", reason=newest.submit_failure)
-        alert = failures.stopped_before_start(case.history, case.config, reason)
         if code_of(newest.submit_failure) in {"allocation.ended", "allocation.ending"}:
             alert = failures._allocation_over(case.history, newest.submit_failure)  # noqa: SLF001
             return (*case.tell(alert), *case.state(RunState.PAUSED, newest.submit_failure))
+        reason = Message("policy.cannot_submit", reason=newest.submit_failure)
+        alert = failures.stopped_before_start(case.history, case.config, reason)
         return (*case.tell(alert), *case.state(RunState.FAILED, reason))
     tries, failed_at = newest.submit_failures, newest.submit_failed_at
     told: tuple[Action, ...] = ()
