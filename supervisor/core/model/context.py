@@ -217,8 +217,7 @@ def _kinds(observation: Observation) -> list[WorkerBeat]:
 
 def _workers_by_node(observation: Observation) -> dict[str, int]:
     """The nodes that have workers of this generation, and how many."""
-    ours = (pair for pair in observation.agents if pair[1].generation == observation.generation)
-    return {seen.node: len(beat.workers) for seen, beat in ours if beat.workers}
+    return observation._workers_by_node  # noqa: SLF001
 
 
 def _worker_count(observation: Observation) -> int:

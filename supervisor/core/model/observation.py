@@ -237,6 +237,11 @@ class Observation:
         return common_step(self._kinds)
 
     @cached_property
+    def _workers_by_node(self) -> dict[str, int]:
+        ours = (pair for pair in self.agents if pair[1].generation == self.generation)
+        return {seen.node: len(beat.workers) for seen, beat in ours if beat.workers}
+
+    @cached_property
     def _kinds(self) -> list[WorkerBeat]:
         ours = (beat for _, beat in self.agents if beat.generation == self.generation)
         return _distinct(chain.from_iterable(beat.workers for beat in ours))
