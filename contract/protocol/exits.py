@@ -36,6 +36,7 @@ class WorkerExit:
     last_lines: tuple[str, ...] = ()
     source: Source = Source.PROGRAM  # of `step` and `phase`
     stand_in: bool = False  # the command that starts the ranks; `rank` is its node's index
+    unrequested: bool = False  # it has exited with 75 although its agent had no signal to save
 
     @property
     def what(self) -> str:
@@ -109,4 +110,5 @@ def _exit(item: dict[str, Any]) -> WorkerExit:
         last_lines=tuple(str(line) for line in item["last_lines"]),
         source=Source.of(item.get("source", Source.PROGRAM.value)),
         stand_in=bool(item.get("stand_in")),
+        unrequested=bool(item.get("unrequested")),
     )

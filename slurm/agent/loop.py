@@ -19,7 +19,7 @@ from contract.protocol.control import Go, create_go
 from contract.protocol.exits import WorkerExit, write_exits
 from contract.protocol.heartbeat import MISSING_SECRETS, UNFIT
 from contract.protocol.runaway_output import RUNAWAY_OUTPUT
-from contract.states import AgentPhase
+from contract.states import AgentPhase, ExitCode
 from slurm.agent.containment import contained, or_withheld, report_failures
 from slurm.agent.decide import (
     Action,
@@ -456,7 +456,11 @@ class Agent:
 
     def _write_exits(self) -> None:
         self._record_held = False
-        exits = tuple(item.masked(self._log.mask) for item in self._workload.exits)
+        asked = self._wake.save or self._workload.outlook.save_due or self._termination.at is not None
+        exits = tuple(
+            replace(item.masked(self._log.mask), unrequested=item.code == ExitCode.SAVED and not asked)
+            for item in self._workload.exits
+        )
         try:
             write_exits(self.run, self.attempt, self._started, self.me.node, exits)
         except OSError as error:  # a full disk may be what ended them: try again each turn

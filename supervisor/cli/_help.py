@@ -31,6 +31,15 @@ GROUPS = {
     "Set up": ("demo", "init", "doctor", "alert-test", "service", "trainer", "tune"),
     "Investigate": ("diagnose", "dump", "profile", "bench", "replay", "simulate"),
 }
+_PLACEHOLDERS = {
+    r"^([^-].*) <[^|]*>$": r"\1",  # an argument's name is its placeholder
+    r"<(list\[)?(int|float)[^|>]*>": "N",
+    r"<(list\[)?([Pp]ath|file|dir)[^|>]*>": "PATH",
+    r"<(list\[)?str\]?>": "TEXT",
+    r"\[(\[\w+\]…?)\]": r"\1",
+    r"\{([^}]*)\}": r"\1",
+    r"…\.\.\.": "...",
+}
 _LANGUAGE = "ciuic.help_language"
 # A line may end after a space or a Chinese character, but not before closing or after opening punctuation.
 _UNBREAKABLE = re.compile(r"[（“]*(?:\[[一-鿿]+|[!-~]+|\S)[，。；：、？…”）\]]*\s*")
@@ -93,12 +102,29 @@ def _split_language(args: list[str]) -> tuple[str, list[str]]:
 
 class _Context(typer.Context):
     def make_formatter(self) -> HelpFormatter:
+        width = super().make_formatter().width
         if self.meta.get(_LANGUAGE) != "zh":
-            return super().make_formatter()
-        return _ChineseFormatter(getattr(self.command, "commands", {}), super().make_formatter().width)
+            return _Formatter(width=width)
+        return _ChineseFormatter(getattr(self.command, "commands", {}), width)
 
 
-class _ChineseFormatter(HelpFormatter):
+class _Formatter(HelpFormatter):
+    """Shows placeholders where newer versions of typer show Python's types."""
+
+    def write_usage(self, prog: str, args: str = "", prefix: str | None = None) -> None:
+        super().write_usage(prog, _with_placeholders(args), prefix)
+
+    def write_dl(self, rows: Sequence[tuple[str, str]], col_max: int = 30, col_spacing: int = 2) -> None:
+        super().write_dl([(_with_placeholders(name), text) for name, text in rows], col_max, col_spacing)
+
+
+def _with_placeholders(text: str) -> str:
+    for pattern, placeholder in _PLACEHOLDERS.items():
+        text = re.sub(pattern, placeholder, text)
+    return text
+
+
+class _ChineseFormatter(_Formatter):
     """Translates and wraps each text. The base class counts characters, so a backspace turns its wrapping off."""
 
     def __init__(self, commands: dict[str, Any], width: int) -> None:
@@ -106,7 +132,9 @@ class _ChineseFormatter(HelpFormatter):
         self.commands = commands
 
     def write_usage(self, prog: str, args: str = "", prefix: str | None = None) -> None:
-        self.write(_wrap(_rewrite(f"{prefix or 'Usage: '}{prog} {args}"), self.width) + "\n")
+        self.write(
+            _wrap(_rewrite(f"{prefix or 'Usage: '}{prog} {_with_placeholders(args)}"), self.width) + "\n"
+        )
 
     def write_heading(self, heading: str) -> None:
         self.write(f"{translate(heading)}：\n")
@@ -116,6 +144,7 @@ class _ChineseFormatter(HelpFormatter):
         super().write_text("\n\n".join("\b\n" + _wrap(translate(part), width) for part in text.split("\n\n")))
 
     def write_dl(self, rows: Sequence[tuple[str, str]], col_max: int = 30, col_spacing: int = 2) -> None:
+        rows = [(_with_placeholders(name), text) for name, text in rows]
         width = (
             self.width - self.current_indent - min(max(len(row[0]) for row in rows), col_max) - col_spacing
         )

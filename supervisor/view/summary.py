@@ -25,7 +25,10 @@ def situation(view: RunView, lang: str) -> str:
     """The state of a finished run, otherwise the verdict, with its reason."""
     final, verdict = view.state.final, view.verdict
     name = label("state", view.state) if final else verdict_label(verdict.kind, verdict.reason)
-    return _with_reason(name, view.translate(view.reason if final else verdict.reason, lang), lang)
+    reason = view.translate(view.reason if final else verdict.reason, lang)
+    if final and view.reason.startswith(f"{view.state.value} by "):  # the reason names the state
+        return localize(reason, lang)
+    return _with_reason(name, reason, lang)
 
 
 def described(view: RunView, actions: Sequence[Action], lang: str) -> list[str]:

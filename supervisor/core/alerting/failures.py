@@ -20,7 +20,7 @@ from supervisor.core.messages.labels import _cause_label, label
 from supervisor.core.messages.ranks import suspicion
 from supervisor.core.messages.snapshots import _restart_kind
 from supervisor.core.messages.truncate import duration, one_line
-from supervisor.core.model.goodput import _fault_cost, _lost_s, steps_recorded
+from supervisor.core.model.goodput import _fault_cost, _lost_s, resumed_by_user, steps_recorded
 from supervisor.core.model.observation import CheckpointLook
 from supervisor.core.model.snapshots import _cannot_write, distrust
 from supervisor.core.model.status import failed_step
@@ -195,7 +195,12 @@ def completed(
     history: History, step: int, now: float, caveat: str = "", *, doubtful: bool = False
 ) -> AlertQueued:
     """The target is reached, or if `doubtful`, the program has exited with 0 and may not have finished."""
-    faults, seconds = len(history.faults), max(0.0, now - history.created_at)
+    resumes = [attempt.number for attempt in history.attempts if resumed_by_user(attempt)]
+    faults = sum(  # the automatic recoveries
+        not any(fault.failed_attempt < number <= fault.attempt for number in resumes)
+        for fault in history.faults
+    )
+    seconds = max(0.0, now - history.created_at)
     code = "alert.completed" if step > 0 or steps_recorded(history) else "alert.completed_unreported"
     return build_alert(
         history,

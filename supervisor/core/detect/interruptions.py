@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from contract.messages import Message
-from contract.states import Cause, JobState, VerdictKind
+from contract.states import Cause, ExitCode, JobState, VerdictKind
 from supervisor.core.model.context import Look
 from supervisor.core.model.signals import is_stopped
 from supervisor.core.model.verdict import Verdict
@@ -40,12 +40,16 @@ def _others(look: Look) -> list[bool]:
 
 
 def why_saved(look: Look) -> tuple[Cause, str]:
-    """The cause of an exit after a request to save, and its words. A pause is no failure, and has no cause."""
+    """The cause of an exit with 75 or after a request to save, and its words. A pause is no failure, and has no cause."""
     state = look.observation.job.state
     if look.pausing:
         return Cause.NONE, Message("detect.for_pause")
     if state is JobState.ENDED_PREEMPTED or (job_terminated(look) and state is not JobState.ENDED_LIMIT):
         return Cause.PREEMPTED, Message("interruptions.for_preemption")
+    unrequested = {item.unrequested for item in look.observation.exits if item.code == ExitCode.SAVED}
+    signalled = state is JobState.ENDED_LIMIT or any(beat.signal for _, beat in look.observation.agents)
+    if unrequested == {True} and not signalled:
+        return Cause.EARLY_EXIT, Message("detect.for_restart")
     return Cause.TIME_LIMIT, Message("detect.for_time_limit")
 
 

@@ -10,11 +10,11 @@ from supervisor.core.model.context import some
 
 def title(failure: Judged, language: str = "en") -> str:
     """Who failed and why, in a few words."""
-    if failure.verdict != VerdictKind.SAVED:
+    unsaved = failure.limits.get("unsaved")
+    if failure.verdict != VerdictKind.SAVED or (unsaved and failure.cause == Cause.EARLY_EXIT):
         return localize(join([_who(failure), _cause_label(failure.cause, failure.entry)], "colon"), language)
     if failure.cause == Cause.EARLY_EXIT:
         return localize(Message("completion.saved_title"), language)
-    unsaved = failure.limits.get("unsaved")
     if failure.cause == Cause.PREEMPTED:
         return localize(
             Message("interruptions.unsaved_title" if unsaved else "interruptions.saved_title"), language

@@ -88,8 +88,9 @@ def test_the_cost_of_a_start_of_training_and_of_a_recovery_is_the_same_at_any_si
         calls.clear()
 
 
-def test_losing_the_agent_that_writes_the_summary_costs_seconds(tmp_path, monkeypatch):
-    job = Job(tmp_path, 2 * BATCH)
+@pytest.mark.parametrize("size", [2 * BATCH, 6 * BATCH])
+def test_losing_the_agent_that_writes_the_summary_costs_seconds(tmp_path, monkeypatch, size):
+    job = Job(tmp_path, size)
     assert SummaryFiles(job.place).claim()  # and then it loses power
     calls = count_calls(job, monkeypatch)
     job.beat(ready_for=1)

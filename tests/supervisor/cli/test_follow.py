@@ -263,3 +263,12 @@ def test_follow_after_a_scripts_name_stays_the_scripts(tmp_path, capsys):
     assert arranged(["--follow", str(script)], own) == ["--follow", "--", str(script)]
     assert arranged([str(script), "--follow"], own) == ["--", str(script), "--follow"]
     assert "put it before the script's name" in capsys.readouterr().err
+
+
+def test_a_program_that_exits_with_75_by_itself_is_restarted_and_no_time_limit_is_named(place):
+    script = "test -e started && exit 0; touch started; exit 75"
+    done = follow_command(place, "sh", "-c", script, options=["--set=checkpoint.resume=self"])
+    assert done.returncode == 0, done.stderr
+    assert "with code 75, which asks for a restart" in done.stderr
+    assert "time limit" not in done.stderr
+    assert [item.cause for item in bodies(only_run(place), ev.Judged)] == ["early-exit"]

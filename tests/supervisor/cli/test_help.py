@@ -181,3 +181,11 @@ def test_help_loads_little(lang):
     assert max(map(cell_len, result.stdout.splitlines())) <= 80
     assert ("help.zh.toml" in result.stderr) == (lang == "zh")
     assert not re.search(r" (torch|submitit|contract\.config) ", result.stderr)
+
+
+@pytest.mark.parametrize("lang", ["en", "zh"])
+def test_help_shows_placeholders_instead_of_python_types(lang):
+    app = application()
+    pages = "".join(ciuic(*path, "--help", app=app, CIUIC_LANG=lang).stdout for path in COMMANDS)
+    assert re.findall(r"<[\w \[\]]+>|\[\[|\{[A-Z]+\}", pages) == []
+    assert "--nodes N " in pages

@@ -266,6 +266,12 @@ def test_the_timeline_states_a_failure_once(root, printed):
     assert (story.count(cause), story.count("giving up")) == (1, 1)
 
 
+@pytest.mark.parametrize("state", ["paused", "cancelled"])
+def test_a_reason_that_names_the_state_is_not_preceded_by_it(root, printed, state):
+    append(stored_run(root), "state-changed", state=state, reason=f"{state} by li")
+    assert f"Now: {state} by li" in printed(explain)
+
+
 def test_a_pause_does_not_name_a_deleted_checkpoint(root, printed):
     reason = join([Message("request.paused_by", by="li"), Message("request.newest_checkpoint", step=120)])
     append(run := stored_run(root), "state-changed", state="paused", **with_codes({"reason": reason}))

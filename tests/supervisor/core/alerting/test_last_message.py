@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from contract.config.sections.alerts import DingTalk, Feishu, Receiver, Webhook, WeCom
 from contract.journaling import events as ev
 from contract.journaling.encoding import decode, encode
-from contract.journaling.history import History
+from contract.journaling.history import AttemptHistory, History
 from contract.journaling.replay import apply
 from contract.messages import localize
 from contract.states import RunState
@@ -154,3 +154,17 @@ def test_a_message_sent_between_an_ending_and_its_state_shows_the_state_that_fol
         channels.write(run, replace(alert, receivers=addressed(alert, RECEIVERS)))
     boxes = [waiting(run, history, frozenset({RECEIVERS[0].name})) for run, history in channels.runs.items()]
     assert "failed 3 " in next_delivery(boxes, (), RECEIVERS[0], channels.now + 60).text
+
+
+def test_a_manual_resume_is_not_counted_as_a_recovery():
+    attempts = [
+        AttemptHistory(number=number, tag="", reason=reason, intended_at=0.0)
+        for number, reason in enumerate(["ciuic submit", "resumed by li"], 1)
+    ]
+    cost = {"step": 1, "detect_s": 0.0, "restart_s": 1.0, "repeated_steps": 0}
+    faults = [
+        ev.Recovered(attempt=2, generation=number, failed_attempt=number, failed_generation=1, **cost)
+        for number in (1, 2)
+    ]
+    history = History(run="r", attempts=tuple(attempts), faults=tuple(faults))
+    assert "with 1 recovery." in failures.completed(history, 9, 0.0).text["en"]

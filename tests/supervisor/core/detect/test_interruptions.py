@@ -107,6 +107,23 @@ def test_a_save_gets_the_cause_that_slurm_gives(signal, word, since_s, cause) ->
         assert "time limit" not in title(judgement(found.observation, found.verdict)) + found.verdict.reason
 
 
+@pytest.mark.parametrize(
+    ("signal", "word", "second", "cause"),
+    [
+        ("", "COMPLETED", True, Cause.EARLY_EXIT),
+        ("", "COMPLETED", False, Cause.TIME_LIMIT),
+        ("USR1", "COMPLETED", True, Cause.TIME_LIMIT),
+        ("", "TIMEOUT", True, Cause.TIME_LIMIT),
+        ("", "PREEMPTED", True, Cause.PREEMPTED),
+    ],
+)
+def test_an_exit_with_75_is_the_programs_own_only_if_no_node_had_a_signal(
+    signal, word, second, cause
+) -> None:
+    exits = (replace(exit_of(0, 75), unrequested=True), replace(exit_of(1, 75), unrequested=second))
+    assert case(replace(left(signal, word), exits=exits)).verdict.cause is cause
+
+
 def test_a_cancel_during_the_save_ends_the_run() -> None:
     found = case(left("TERM", "CANCELLED"))
     states = decide(found.history, found.observation, found.verdict, found.config, NOW)
