@@ -162,13 +162,15 @@ def test_a_script_of_one_task_runs_in_the_container_of_its_header(project: Proje
         f"os.execv({shutil.which('srun')!r}, [word for word in sys.argv if word not in taken])\n"
     )
     (tools / "srun").chmod(0o755)
-    script = f"#SBATCH --container-image nvcr.io\\#a/b --container-writable --gres=gpu:2\n{TRAIN}\n"
-    project.submit(script, PATH=f"{tools}:{os.environ['PATH']}")
+    header = "#SBATCH --container-image nvcr.io\\#a/b --container-writable --gres=gpu:2"
+    script = f'{header}\nrm "$0"\n{TRAIN}\n'  # as systemd-logind removes the copy in shared memory
+    run = project.submit(script, PATH=f"{tools}:{os.environ['PATH']}")
     os.kill(project.training(1)[0]["pid"], signal.SIGKILL)
     for start in project.starts(2):
         assert json.loads(start["env"]["TAKEN"]) == ["--container-image=nvcr.io#a/b", "--container-writable"]
         assert start["env"]["CUDA_VISIBLE_DEVICES"] == "0,1"
     project.finish()
+    assert history(run).at == (1, 2), "the first restart has succeeded"
 
 
 @slow

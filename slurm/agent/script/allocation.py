@@ -18,6 +18,7 @@ from contract.secrets import concealed_names, reveal
 from slurm.agent.identity import Identity
 from slurm.agent.script.steps import AGENTS_STEP
 from slurm.agent.termination import GRACE
+from slurm.agent.workers.progress_records import _make_user_directory
 from slurm.sbatch import header
 from slurm.sbatch._spares import MEMBERS
 from slurm.sbatch.options import _is_container_option
@@ -126,16 +127,36 @@ def _stored_command(run: RunDir, config: RunConfig, node: str) -> Iterator[list[
     text, path, submission = read_script(run), str(script_copy(run)), read_submission(run)
     options = submission.options if submission else ()
     container = [reveal(str(item), os.environ) for item in options if _is_container_option(item.name)]
-    with (tempfile.NamedTemporaryFile if container else tempfile.TemporaryFile)(dir="/dev/shm") as file:  # noqa: S108
-        if container or concealed_names(text):
+    with contextlib.ExitStack() as stack:
+        if container:
+            path = str(_container_script())
+            stack.callback(Path(path).unlink, missing_ok=True)
+            _write_container_script(run)
+        elif concealed_names(text):
+            file = stack.enter_context(tempfile.TemporaryFile(dir="/dev/shm"))
             file.write(header.encode(reveal(text, os.environ)))
             file.flush()
-            path = file.name if container else f"/proc/{os.getpid()}/fd/{file.fileno()}"
+            path = f"/proc/{os.getpid()}/fd/{file.fileno()}"
         command = list(config.job.command)
         if config.job.script in command:
             command[command.index(config.job.script)] = path
         step = ["srun", f"--nodelist={node}", "--nodes=1", "--ntasks=1", "--overlap", "--whole", *container]
         yield [*step, *command] if container else command
+
+
+def _container_script() -> Path:
+    return _make_user_directory() / f"script-{os.getpid()}"
+
+
+def _write_container_script(run: RunDir) -> None:
+    _container_script().touch(mode=0o600)
+    _container_script().write_bytes(header.encode(reveal(read_script(run), os.environ)))
+
+
+def _restore_container_script(run: RunDir, config: RunConfig) -> None:
+    """After systemd-logind has emptied shared memory, if the command needs that copy."""
+    if str(path := _container_script()) in config.job.command and not path.exists():
+        _write_container_script(run)
 
 
 def _nvidia_gpus() -> int:

@@ -20,6 +20,7 @@ from slurm.agent.containment import contained
 from slurm.agent.identity import Identity
 from slurm.agent.progress.log_lines import LogProgress
 from slurm.agent.script import shim
+from slurm.agent.script.allocation import _restore_container_script
 from slurm.agent.script.failures import StepFailure, StepFailures, reported_failure
 from slurm.agent.script.output import streams
 from slurm.agent.script.steps import StepKiller
@@ -39,6 +40,7 @@ class BatchJob:
     def __init__(
         self, run: RunDir, attempt: int, config: RunConfig, me: Identity, tell: Callable[[str], None]
     ) -> None:
+        self._run = run
         self.save_due = False
         self.flooding = False  # whether the output is beyond its limit
         self._place, self._config, self._me, self._tell = run.attempt(attempt), config, me, tell
@@ -89,6 +91,8 @@ class BatchJob:
         for name in ("SLURM_EXPORT_ENV", "SRUN_EXPORT_ENV"):
             if hook and found.get(name):
                 found[name] = shim.with_exports(found[name], found, hook)
+        with contained("the script's copy"):
+            _restore_container_script(self._run, self._config)
         try:
             found["PATH"] = self._wrappers(hook) + found.get("PATH", os.defpath)
             if self._streams and (errors := self._streams[1]).path:
