@@ -4,7 +4,7 @@ import difflib
 import os
 import re
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
@@ -17,9 +17,13 @@ from contract.config.sections.job import Job
 from contract.errors import located, warning
 from contract.messages import Message, join
 from contract.secrets import conceal_words
+from slurm.sbatch._commands import command_lines
 
 _TRAINER_TOOLS = frozenset({"trl", "swift", "llamafactory-cli"})
-_FRAMEWORK = re.compile(rb"\b(?:Trainer|\w+Trainer|ciuic_progress)\b")
+_PROMPT = re.compile(
+    r"\bread\s+(?:-\w+\s+(?:\d+\s+)?)*-\w*p\s"
+)  # at the end of input it fails without a word
+_FRAMEWORK = re.compile(r"\b(?:Trainer|\w+Trainer|ciuic_progress)\b")
 _SETTING_OF = {
     "time": "time_limit_min",
     "exclude": "exclude",
@@ -41,15 +45,22 @@ def command_warnings(job: Job) -> Iterator[str]:
         found += [located("job.command", Message("launchers.home_literal", word=word)) for word in homes]
     if job.executor == "slurm" and not job.script:
         found += _sbatch_collisions(job)
+    prompts = (number for number, line in command_lines(_shell_script(job)) if _PROMPT.search(line))
+    found += [Message("launchers.prompt", line=number) for number in prompts]
     return map(warning, found)
 
 
 def resume_warnings(config: RunConfig) -> Iterator[str]:
     """For `check`, which cannot know whether the program uses a framework that the start-up hook resumes."""
+    if not config.job.script:
+        yield from _resume_warnings(config, config.job.command)
+
+
+def _resume_warnings(config: RunConfig, words: Sequence[str]) -> Iterator[str]:
     job, checkpoint = config.job, config.checkpoint
-    if not job.command or job.script or checkpoint.resume == "self" or checkpoint.resume_args:
+    if not job.command or checkpoint.resume == "self" or checkpoint.resume_args:
         return
-    settings = settings_in(job.command)
+    settings = settings_in(words)
     known = (item for item in PROGRAMS if item.on_command_line and settings.keys() & item.signs)
     if any(describe(item, settings.get, job.workdir or "/").resumes for item in known):
         return
@@ -64,13 +75,27 @@ def resume_warnings(config: RunConfig) -> Iterator[str]:
 
 
 def _restart_warnings(config: RunConfig) -> Iterator[str]:
-    """For a submission: that a failure would stop the run, unless the script shows a way to resume."""
-    job, text = config.job, b""
+    """For a submission: that a failure would stop the run, unless its scripts show a way to resume."""
+    job = config.job
+    lines = (line for _, line in command_lines(_shell_script(job)))
+    words = [*job.command, *(word.strip("'\"") for line in lines for word in line.split())]
+    texts = (_text_of(job, word) for word in words if word.endswith(".py"))
+    resumes = not _TRAINER_TOOLS.isdisjoint(words) or any(map(_FRAMEWORK.search, texts))
+    if config.checkpoint.without_resume == "stop" and not (config.monitor.hook and resumes):
+        yield from _resume_warnings(config, words)
+
+
+def _shell_script(job: Job) -> str:
+    """The text of the sbatch or shell script that the job runs, if there is one."""
+    name = job.script or _script_of(job) or "".join(job.command[:1])
+    return _text_of(job, name) if job.script or name.endswith(".sh") else ""
+
+
+def _text_of(job: Job, name: str) -> str:
     with suppress(OSError):
-        if (script := Path(job.workdir, _script_of(job))).is_file() and script.suffix == ".py":
-            text = script.read_bytes()
-    if config.checkpoint.without_resume == "stop" and not (config.monitor.hook and _FRAMEWORK.search(text)):
-        yield from resume_warnings(config)
+        if (path := Path(job.workdir, name)).is_file():
+            return path.read_text(encoding="utf-8", errors="replace")
+    return ""
 
 
 def _require_script(job: Job, source: str) -> None:

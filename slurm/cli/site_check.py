@@ -52,9 +52,10 @@ def check_site(config: RunConfig, store: Callable[[RunDir], None], *, source: st
 
 
 def _no_cluster(ask: Patience) -> str:
-    conf = os.environ.get("SLURM_CONF", "")
-    if conf and not os.path.lexists(conf):  # each of Slurm's clients would wait a minute for it
-        return Message("submit.unconfigured", why=Message("submit.conf_missing", path=conf))
+    conf = os.environ.get("SLURM_CONF")
+    if conf is not None and not os.path.lexists(conf):  # each of Slurm's clients would wait a minute for it
+        why = Message("submit.conf_missing", path=conf) if conf else Message("submit.conf_empty")
+        return Message("submit.unconfigured", why=why)
     if len({Path(shutil.which(name) or "").parent for name in ("sbatch", "scontrol")}) > 1:
         return ""  # sbatch may be a wrapper that submits elsewhere
     answer = ask(_PARTITIONS)  # `read_site` gets the same answer without asking again

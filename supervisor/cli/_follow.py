@@ -67,6 +67,7 @@ _QUEUE_S = (5.0, 30.0)  # a job that has not started is looked up in Slurm after
 _READS_PER_S = 200  # of the nodes' logs
 _CANCEL_S = 600.0
 _SIGNAL = 128
+_TRACEBACK = ("Traceback (most recent call last):", '  File "')  # the lines of several ranks may be mixed
 
 
 def from_now(run: RunDir, interrupts: Interrupts | None) -> Followed:
@@ -137,6 +138,7 @@ class _Follower:
         self._failure: ev.Judged | None = None
         self._answered = 0  # interrupts
         self._progress = ""
+        self._in_traceback = False
         self._said: set[str] = set()
         self._queue_at = time.monotonic() + _QUEUE_S[0]
 
@@ -190,11 +192,16 @@ class _Follower:
 
     def _show(self, news: list[str]) -> None:
         if self._output is not None:
-            self._terminal.output(self._output.new())
+            self._terminal.output([line for line in self._output.new() if not self._is_trainer_frame(line)])
         for line in news:
             self._terminal.say(line)
         if self._output is not None:
             self._terminal.draw(self._progress or self._output.unfinished(), whole=bool(self._progress))
+
+    def _is_trainer_frame(self, line: str) -> bool:
+        """Of the built-in trainer's tracebacks only the exception is shown. The log has the frames."""
+        self._in_traceback = line.startswith(_TRACEBACK) or (self._in_traceback and line.startswith("  "))
+        return self._in_traceback and not self._config.job.command
 
     def _observe(self) -> bool:
         """Keep the run supervised, and note its progress and problems. True if it has ended without a record."""

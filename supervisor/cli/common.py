@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 import typer
 
 from contract.messages import code_of, text
+from contract.options import echo
 
 if TYPE_CHECKING:
     from supervisor.view.load import Reading
@@ -72,7 +73,23 @@ def find(root: Path | None, name: str) -> Any:
     try:
         return _find_newest(root_of(root), name)
     except NoSuchRunError as error:
+        _report_deleted(root)
         fail("ciuic", error)
+
+
+def _report_deleted(root: Path | None) -> None:
+    """Slurm is asked only if a job has left files behind, as it does when it goes on writing."""
+    from slurm.scheduler._orphans import find_orphans
+    from supervisor.adapters.runs import root_of
+    from supervisor.service._deleted import still_running
+
+    place = root_of(root)
+    remains = (place.run(path.name) for path in place.path.glob("[!.]*-*t*-????"))
+    orphans = find_orphans(place, slurm=False)
+    if not orphans and any(not os.access(run.config, os.F_OK) for run in remains):
+        orphans = find_orphans(place, slurm=True)
+    for run in dict.fromkeys(item.run for item in orphans):
+        echo(still_running(run), err=True)
 
 
 def unwatched_s(root: Path | None, reading: Any, now: float) -> float | None:

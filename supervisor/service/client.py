@@ -161,7 +161,8 @@ def _ourselves(
 ) -> Outcome:
     """Be the supervisor of this one run until the wish is carried out."""
     say(Message("request.no_supervisor"))
-    world = make_world(leadership, say)
+    logged: list[str] = []  # in one iteration; a refusal is printed without them
+    world = make_world(leadership, logged.append)
     supervision = Supervision(run, world)
     try:
         while time.monotonic() < deadline:
@@ -169,6 +170,10 @@ def _ourselves(
             leadership.beat()
             supervision.tick()
             done = watch.look()
+            if done is not None and not done.ok:
+                logged.clear()
+            while logged:
+                say(logged.pop(0))
             if done is not None and (not done.ok or (watch.at_rest and watch.passed_on)):
                 return watch.outcome(done)
             if done is None and (outcome := watch.meanwhile()):
@@ -181,6 +186,8 @@ def _ourselves(
         world.mail.wait(TIMEOUT_S + 1)
         supervision.release()
         leadership.release()
+        for line in logged:
+            say(line)
 
 
 def _unheard(supervision: Supervision) -> str:

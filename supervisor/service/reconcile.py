@@ -20,7 +20,7 @@ from contract.layout import RunDir
 from contract.messages import Message, code_of
 from contract.messages.compose import because
 from contract.protocol.requests import remove_request
-from contract.states import JobState
+from contract.states import JobState, VerdictKind
 from supervisor.adapters.adoption import LostJob, beginning, displacement
 from supervisor.adapters.copiers import Copiers, LastCopies, made
 from supervisor.adapters.disk import is_disk_error
@@ -386,7 +386,8 @@ class Supervision:
             book.append(judgement(observation, verdict))
         if notices.is_new(book.history, verdict):
             book.append(judgement(observation, verdict))
-        recovered = observed_events.recovered(book.history, observation, now)
+        completed = verdict.kind is VerdictKind.COMPLETED and not book.history.state.final
+        recovered = observed_events.recovered(book.history, observation, now, completed=completed)
         if recovered is not None:
             book.append(recovered)
         config = wished(active.config, book.history, observation)

@@ -76,12 +76,16 @@ def recommendation(view: RunView, ciuic: str, options: str = "") -> str:
 
 def _next_step(view: RunView, code: str, ciuic: str, run: str) -> str:
     cause = view.history.failures[-1] if view.history.failures else view.history.open_failure
-    if code == "view.fix" and cause and f"entry_{cause.verdict.entry}" in catalog("label"):
-        return Message("view.fix_known", fix=advice(cause.verdict), ciuic=ciuic, run=run)
+    fix = ""
+    if cause and (cause.verdict.cause == Cause.IMPORT or f"entry_{cause.verdict.entry}" in catalog("label")):
+        fix = advice(cause.verdict) if view.state is RunState.FAILED else ""
+    if code == "view.fix" and fix:
+        return Message("view.fix_known", fix=fix, ciuic=ciuic, run=run)
     if code == "resume.declare" and view.config:
         how = _advice(view.observation, view.history, view.config, ciuic, run)
         own = view.state is RunState.FAILED and cause and cause.verdict.cause in _OWN_ERRORS
-        return join([Message("view.fix_first") if own else "", how or Message(code, ciuic=ciuic, run=run)])
+        steps = [Message("view.fix_first") if own else "", how or Message(code, ciuic=ciuic, run=run)]
+        return join([fix, join(steps)], "space")
     if code == "limits.resume_with":
         subject = subject_of(view.observation.job.reason)
         return Message(code, ciuic=ciuic, run=run, advice=remedy(subject), setting=setting_of(subject))

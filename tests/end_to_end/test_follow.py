@@ -22,6 +22,17 @@ def test_the_trainer_shows_its_progress_and_saves_on_ctrl_c(corpus, tmp_path):
         first = int(shell.expect(rf"\n{PROGRESS}\Z", 200)[1])
         shell.expect(rf"\n(?!step {first}/){PROGRESS}\Z")
         assert len(re.findall(PROGRESS, shell.screen())) == 1
+        (log,) = tmp_path.glob("runs/*/attempts/*/logs/0.log")
+        with log.open("a") as file:
+            for line in (
+                "Traceback (most recent call last):",
+                '  File "step.py"',
+                "    wait()",
+                "Error: shown",
+            ):
+                file.write(f"2026-01-01T00:00:00.000Z g0001 r0 | {line}\n")
+        shell.expect("Error: shown")
+        assert not re.search(r"Traceback|step\.py|wait\(\)", shell.screen())
         shell.ctrl_c()
         assert shell.exit_code() == 130
         assert int(shell.expect(r"paused.*newest checkpoint: step (\d+)")[1]) > first

@@ -100,9 +100,8 @@ def _decide(worker: Worker, recall: Recall) -> ResumePoint:
     if not created:
         raise RefusedError(f"{path} exists: this generation has been started before (fenced)")
     worker.run.checkpoints.mkdir(exist_ok=True)
-    log.info(
-        "starting from %s%s", point.checkpoint or "step 0", f" in memory ({tier})" if point.snapshot else ""
-    )
+    where = " in a peer's memory" if tier == "peer" else " in memory"
+    log.info("starting from %s%s", point.checkpoint or "step 0", where if point.snapshot else "")
     return point
 
 

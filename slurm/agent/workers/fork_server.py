@@ -13,7 +13,9 @@ import gc
 import importlib
 import json
 import os
+import re
 import selectors
+import shutil
 import signal
 import socket
 import sys
@@ -215,7 +217,15 @@ def _become(command: Sequence[str], environment: Mapping[str, str]) -> None:
     try:
         os.execvpe(command[0], list(command), environment)  # noqa: S606
     except OSError as error:  # it names the last place on PATH that was tried, which nobody has written
-        raise type(error)(error.errno, error.strerror, command[0]) from None
+        error.filename = command[0]
+        program = shutil.which(command[0], path=environment.get("PATH"))
+        with contextlib.suppress(OSError), Path(program or os.devnull).open("rb") as file:
+            interpreter = re.match(rb"#![ \t]*([^ \t\n\0]+)", file.read(256))
+            if interpreter and not os.access(interpreter[1], os.X_OK):
+                error.filename = os.fsdecode(interpreter[1])
+        sys.stderr.write(f"{type(error).__name__}: {error} (cannot start {command[0]})\n")
+        sys.stderr.flush()
+        os._exit(1)
 
 
 def _stay_beside_the_gpu(environment: Mapping[str, str]) -> None:

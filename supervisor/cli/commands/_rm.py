@@ -4,7 +4,7 @@ from typing import Annotated
 
 import typer
 
-from contract.messages import Message, text
+from contract.messages import Message, join, text
 from contract.options import Lang, echo
 from supervisor.cli.common import Where
 
@@ -36,13 +36,15 @@ def rm(
     for name in dict.fromkeys(runs or [run.run_id for run in ended_runs(place)]):
         try:
             run = find_run(place, name)
+            exports = ", ".join(sorted(path.name for path in run.exports.glob("[!.]*")))
             freed.append(remove(run, dry_run=dry_run))
         except (NoSuchRunError, OSError, ValueError) as error:
             typer.echo(f"rm: {plainly(error)}", err=True)
             failed = True
         else:
             code = "removal.would_remove" if dry_run else "removal.removed"
-            echo(Message(code, run=run.run_id, size=byte_count(freed[-1])))
+            said = Message(code, run=run.run_id, size=byte_count(freed[-1]))
+            echo(join([said, exports and Message("removal.exports", names=exports)], "comma"))
     if len(freed) > 1 or not (freed or failed):
         echo(Message("removal.total", count=len(freed), size=byte_count(sum(freed))))
     if failed:

@@ -1,6 +1,5 @@
 """`ciuic status`: the run list, or one run in detail."""
 
-import os
 import time
 from functools import partial
 from pathlib import Path
@@ -9,10 +8,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from contract.messages import text
-from contract.options import Lang, echo
+from contract.options import Lang
 from supervisor.cli.common import (
     Json,
     Where,
+    _report_deleted,
     _root_option,
     find,
     out,
@@ -67,21 +67,6 @@ def status(
         show_runs(*_all_facts(root, slurm, lang=language(lang)), language(lang))
         _report_deleted(root)
     tell_silence(slurm, language(lang))
-
-
-def _report_deleted(root: Path | None) -> None:
-    """Slurm is asked only if a job has left files behind, as it does when it goes on writing."""
-    from slurm.scheduler._orphans import find_orphans
-    from supervisor.adapters.runs import root_of
-    from supervisor.service._deleted import still_running
-
-    place = root_of(root)
-    remains = (place.run(path.name) for path in place.path.glob("[!.]*-*t*-????"))
-    orphans = find_orphans(place, slurm=False)
-    if not orphans and any(not os.access(run.config, os.F_OK) for run in remains):
-        orphans = find_orphans(place, slurm=True)
-    for run in dict.fromkeys(item.run for item in orphans):
-        echo(still_running(run), err=True)
 
 
 def _watch(root: Path | None, name: str, lang: str) -> None:

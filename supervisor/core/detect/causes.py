@@ -27,6 +27,8 @@ _BOILERPLATE = re.compile(
     r"|kernel errors might be asynchronously|You may consider adding `ignore_mismatched_sizes"
     r"|ciuic: ending this process"
 )
+# A progress bar, which may be another rank's. A message may follow it on the same line.
+_BAR = re.compile(r"^.*\d%\|[^|]*\| \S+ \[[^]]*\]")
 _INVALID_FIELD = re.compile(r"(?m)^(\S.*)\n *(\S.*?) [\[(]type=")  # pydantic's
 _NOT_LOADED = re.compile(r"ciuic: stopping before anything is overwritten: .* was not loaded")
 _CUT_BYTES = 1090  # the page keeps the last 1,100 bytes of an exception
@@ -226,7 +228,7 @@ def _last(end: End, said: str = "") -> str:
         if end.exception_type not in text:
             text = f"{end.exception_type}: {text}" if text else end.exception_type
         return one_line(text)
-    return one_line(said or "".join(_telling(end.lines)[-1:]))
+    return one_line(said or _BAR.sub("", "".join(_telling(end.lines)[-1:])))
 
 
 def _gist(text: str) -> str:

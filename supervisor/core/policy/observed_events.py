@@ -21,7 +21,7 @@ from contract.protocol.heartbeat import UNFIT
 from contract.states import Cause, ControlPhase, VerdictKind
 from supervisor.core.detect.causes import cause_in
 from supervisor.core.detect.gpus import faults_of
-from supervisor.core.model._dating import dated
+from supervisor.core.model._dating import dated, happened_at
 from supervisor.core.model.context import _kinds, is_training, runs_mute
 from supervisor.core.model.goodput import _pace_before, resumed_by_user
 from supervisor.core.model.observation import CheckpointLook, Observation
@@ -43,12 +43,15 @@ def news(history: History, observation: Observation) -> tuple[Body, ...]:
     )
 
 
-def recovered(history: History, observation: Observation, now: float) -> Recovered | None:
-    """The recovery from the open failure, once every worker of a later generation has done a new step."""
+def recovered(
+    history: History, observation: Observation, now: float, *, completed: bool = False
+) -> Recovered | None:
+    """The recovery from the open failure, once a later generation has done a new step or `completed` the run."""
     failure, at = history.open_failure, (observation.attempt, observation.generation)
     if failure is None or at != history.at or at <= (failure.verdict.attempt, failure.verdict.generation):
         return None
-    if not _has_taken_over(history, observation) or _has_failed(history):
+    trains = _has_taken_over(history, observation)
+    if not (trains or completed) or _has_failed(history):
         return None
     resumes = [attempt.intended_at for attempt in history.attempts if resumed_by_user(attempt)]
     begun = max([failure.at, *resumes])  # a person's time to think is no restart time
@@ -56,12 +59,15 @@ def recovered(history: History, observation: Observation, now: float) -> Recover
     repeated = _repeated(history, resumed, _failures_since(history) or [failure.verdict])
     shown = as_happened(history)
     generation = shown.generation(*at)
-    if generation and generation.went_at and runs_mute(observation, history):
-        now = min(now, generation.went_at)  # the wait for a sign of progress is no lost time
+    started_at = 0.0
+    if generation and generation.went_at and runs_mute(observation, history) and trains:
+        now = started_at = min(now, generation.went_at)  # the wait for a sign of progress is no lost time
     found = Recovered(
         attempt=observation.attempt,
         generation=observation.generation,
-        step=observation.step or history.saved_step or 0,  # a program without marks tells by its checkpoints
+        step=max(0, observation.step)
+        or history.saved_step
+        or 0,  # a program without marks tells by its checkpoints
         failed_attempt=failure.verdict.attempt,
         failed_generation=failure.verdict.generation,
         detect_s=round((shown.open_failure or failure).verdict.detected_s, 3),
@@ -71,10 +77,13 @@ def recovered(history: History, observation: Observation, now: float) -> Recover
         suspended_s=round(failure.suspended_s, 3),
     )
     found = replace(found, step_s=_pace_before(found, shown) or 0.0)
-    if then := dated(found, history, observation, now).happened_at:
+    then = dated(found, history, observation, now).happened_at
+    if not trains and generation:
+        then = happened_at(found, history, observation, now) or generation.went_at or 0.0
+    if then:
         step = found.step if resumed is None else min(found.step, resumed + 1)
         return replace(found, happened_at=then, step=step, restart_s=round(max(0.0, then - begun), 3))
-    return found
+    return replace(found, happened_at=started_at)
 
 
 def _has_taken_over(history: History, observation: Observation) -> bool:

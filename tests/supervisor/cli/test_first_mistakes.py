@@ -12,7 +12,9 @@ from contract.config.sections.job import Job
 from contract.journaling import events as ev
 from contract.journaling.replay import fold
 from contract.layout import RunDir
-from slurm.cli.command_warnings import _require_script
+from slurm.cli.command_warnings import _require_script, _restart_warnings, command_warnings
+from slurm.cli.script import load_script
+from supervisor.core.alerting.alert import advice
 from supervisor.core.detect.causes import End, explain
 from supervisor.core.policy.resuming import would_start_over
 from tests.cli import run_ciuic
@@ -64,6 +66,7 @@ def test_an_import_error_comes_first_and_the_advised_command_starts_from_the_beg
     assert title.endswith("stopped: import failed")
     assert "ModuleNotFoundError" in first
     assert history(run).reason.startswith(f"{first}; stopped: no known way to resume")
+    assert advice(bodies(run, ev.Judged)[0]) in ask("explain", run).stdout.splitlines()[-1]
     Path("train.py").write_text("")
     advised = ask("explain", run).stdout.splitlines()[-1].partition("ciuic resume")[2]
     done = run_ciuic("resume", *shlex.split(advised))
@@ -78,6 +81,7 @@ def test_a_killed_script_that_was_not_seen_to_train_is_not_started_over():
     assert "checkpoint.without_resume=restart" in ask("explain", run).stdout.splitlines()[-1]
     done = ask("resume", run)
     assert (done.returncode, "might start over" in done.stdout) == (1, True)
+    assert "might start over" not in done.stderr
     assert len(history(run).attempts) == 1
 
 
@@ -109,6 +113,9 @@ def test_a_missing_interpreter_and_a_question_get_their_own_fix():
     }
     for run, fix in fixes.items():
         assert fix in "\n".join(finish(run))
+    log = ask("logs", next(iter(fixes))).stdout
+    assert "'/no/such/venv/bin/python' (cannot start ./train.py)" in log
+    assert "Traceback" not in log
 
 
 POPEN = [
@@ -214,3 +221,55 @@ def test_a_script_that_names_trainer_gets_no_warning_about_restarts():
 def test_lora_is_not_taken_for_a_setting_of_the_architecture(key, advice):
     with pytest.raises(ConfigError, match=advice):
         parse({"model": {key: 8}}, source="recipe", bases=[])
+
+
+@pytest.mark.parametrize(
+    ("line", "warned"),
+    [
+        ('srun python "$@"', True),
+        ("srun python plain.py  # not hf.py", True),
+        ('srun torchrun \\\n "hf.py"', False),
+        ("llamafactory-cli train a.yaml", False),
+    ],
+)
+def test_an_sbatch_script_that_will_not_be_restarted_gets_a_warning(line, warned):
+    Path("plain.py").touch()
+    Path("hf.py").write_text("from transformers import Trainer")
+    Path("job.sbatch").write_text(f"#!/bin/bash\n#SBATCH -t 5\n{line}\n")
+    settings, _ = load_script(Path("job.sbatch"), (), ["plain.py"], ["job.executor=local"])
+    assert ("a failure stops the run" in "".join(_restart_warnings(settings))) == warned
+
+
+@pytest.mark.parametrize(
+    ("line", "warned"),
+    [
+        ('read -p "Go? " x', True),
+        ("read -n 1 -rp Go", True),
+        ("read -r x <list", False),
+        ("# read -p x", False),
+    ],
+)
+def test_a_shell_script_that_prompts_gets_a_warning(line, warned, tmp_path):
+    Path("run.sh").write_text(f"set -e\n{line}\n")
+    job = Job(command=["./run.sh"], workdir=str(tmp_path))
+    assert ("line 2 of the script asks for input" in "".join(command_warnings(job))) == warned
+
+
+def test_an_empty_slurm_conf_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setenv("SLURM_CONF", "")
+    done = with_slurm(tmp_path, monkeypatch, DOWN, DOWN)
+    assert (done.returncode, "SLURM_CONF is empty" in done.stderr) == (78, True)
+
+
+def test_a_local_script_that_calls_srun_is_told_so(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", clients(tmp_path / "bin", srun=NO_CLUSTER.replace("sbatch", "srun")))
+    run, _ = start("sh", "-c", "srun true")
+    assert finish(run)[0].endswith("srun without a configured Slurm")
+    assert "remove srun" in ask("explain", run).stdout.splitlines()[-1]
+
+
+@pytest.mark.parametrize(("rest", "quoted"), [("", ""), ("no more shards", ": no more shards")])
+def test_a_progress_bar_is_not_quoted_as_the_error(rest, quoted):
+    lines = ("loading", f"  4%|#         | 5/120 [00:01<00:32,  3.59it/s]{rest}")
+    found = explain(End(rank=1, node="n", code=7, step=0, phase="", recorded=True, lines=lines))
+    assert found.what == f"failed with exit code 7{quoted}"

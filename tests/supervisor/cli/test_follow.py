@@ -272,3 +272,12 @@ def test_a_program_that_exits_with_75_by_itself_is_restarted_and_no_time_limit_i
     assert "with code 75, which asks for a restart" in done.stderr
     assert "time limit" not in done.stderr
     assert [item.cause for item in bodies(only_run(place), ev.Judged)] == ["early-exit"]
+
+
+def test_a_restart_that_completes_without_showing_a_step_is_a_recovery(place):
+    script = "test -e started && exec sleep 2; touch started; kill -9 $$"
+    done = follow_command(place, "sh", "-c", script, options=["--set=checkpoint.resume=self"])
+    assert (done.returncode, done.stderr.count("ciuic: recovered")) == (0, 1), done.stderr
+    past = history(only_run(place))
+    assert past.faults[0].happened_at < past.state_at - 1, "at the restart, not at the end"
+    assert "with 1 recovery" in bodies(only_run(place), ev.AlertQueued)[-1].text["en"]

@@ -145,9 +145,16 @@ def test_a_deleted_directory_is_reported_and_its_job_can_be_cancelled(place, rob
         lambda: [text for text in robot.texts() if f"ciuic cancel {run.run_id}" in text], what="the alert"
     )
     assert f"ciuic cancel {run.run_id}" in place.ciuic("status").stderr
+    assert f"ciuic cancel {run.run_id}" in place.ciuic("explain", run.run_id).stderr
     done = place.ciuic("cancel", run.run_id[-4:])
     assert done.returncode == 0, done.stderr
     assert not agents(run, 1)
     assert agents(other, 1)
     assert place.ciuic("cancel", other.run_id).returncode == 0
     shutil.rmtree(run.path, ignore_errors=True)
+
+
+def test_rm_names_the_exports_that_go_with_a_run(root, three):
+    (stopped(three[0], "completed").exports / "step-4-bf16").mkdir(parents=True)
+    done = run_ciuic("rm", "--dry-run", OLD, "--root", root.path)
+    assert "including its exported models (step-4-bf16)" in done.stdout
