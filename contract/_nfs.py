@@ -5,13 +5,16 @@ opened. With NFS 4 it may also get a delegation for a file that it opens; if it 
 or removes that file waits until the lease has expired, 90 s by default.
 """
 
+import contextlib
 import fcntl
 import functools
+import itertools
 import os
 import re
 from pathlib import Path
 
 _MOUNTS = Path("/proc/self/mountinfo")
+_MOST_NAMES = 5000
 
 
 def open_shared(path: str | Path, flags: int, mode: int = 0o644) -> int:
@@ -27,10 +30,14 @@ def open_shared(path: str | Path, flags: int, mode: int = 0o644) -> int:
     return descriptor
 
 
-@functools.lru_cache(maxsize=1024)
 def _is_nfs4(directory: str) -> bool:
+    return _is_of_type(directory, b"nfs4")
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_of_type(directory: str, pattern: bytes) -> bool:
     device = os.stat(directory).st_dev  # noqa: PTH116
-    mount = rb"^\d+ \d+ %d:%d .* - nfs4 " % (os.major(device), os.minor(device))
+    mount = rb"^\d+ \d+ %d:%d .* - %s " % (os.major(device), os.minor(device), pattern)
     return re.search(mount, _MOUNTS.read_bytes(), re.MULTILINE) is not None
 
 
@@ -70,3 +77,33 @@ def names(directory: Path) -> list[str]:
     except FileNotFoundError:
         found = os.listdir(directory) if refresh(directory) else []  # noqa: PTH208
     return [name for name in found if not name.startswith(".")]
+
+
+class Listings:
+    """Tells that one of the user's paths is missing without looking it up. Each directory is read once.
+
+    After a failed look-up of ours, the program on this host would miss what another host creates under that name.
+    """
+
+    def __init__(self) -> None:
+        self._names = functools.cache(_writable_listing)
+
+    def lack(self, path: str) -> bool:
+        """False in any doubt, and outside NFS."""
+        directory = "/" if path.startswith("/") else "./"
+        for name in filter(None, path.split("/")):
+            known = None if name.startswith(".") else self._names(directory)  # servers hide `.snapshot`
+            if known is not None and name.casefold() not in known:
+                return True
+            directory += f"{name}/"
+        return False
+
+
+def _writable_listing(directory: str) -> set[str] | None:
+    """The names in a writable directory on NFS; None for any other, and for a very large one."""
+    with contextlib.suppress(OSError, ValueError):
+        if _is_of_type(directory, b"nfs4?") and os.access(directory, os.W_OK):
+            with os.scandir(directory) as entries:
+                found = [entry.name.casefold() for entry in itertools.islice(entries, _MOST_NAMES)]
+            return set(found) if len(found) < _MOST_NAMES else None
+    return None

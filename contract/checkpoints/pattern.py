@@ -4,9 +4,11 @@ import glob
 import os
 import re
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 
 from ciuic_hook.resume.protection import IN_RUN_DIRECTORY
+from contract import _nfs
 
 _WILDCARD = re.compile(r"(\*\*/|\*+|\?|\[!?\]?[^\]]*\])")
 
@@ -33,6 +35,8 @@ class CheckpointPattern:
         pieces = _WILDCARD.split(self.text)
         self._wildcards = re.compile("".join(_expression(piece, index) for index, piece in enumerate(pieces)))
         self._kept = run / IN_RUN_DIRECTORY
+        self._fixed = os.path.normpath(Path(base, *takewhile(lambda part: not glob.has_magic(part), parts)))
+        self._awaited = True  # until that path has been seen
 
     def matches(self) -> list[Match]:
         return self._find(self.text, len(self._marker))
@@ -45,6 +49,9 @@ class CheckpointPattern:
         return [item for item in folders if item.checkpoint.is_dir() and not item.path.exists()]
 
     def _find(self, pattern: str, depth: int, marker: tuple[str, ...] = ()) -> list[Match]:
+        self._awaited = self._awaited and _nfs.Listings().lack(self._fixed)
+        if self._awaited:
+            return []
         paths = sorted(map(Path, glob.iglob(pattern, recursive=True)))  # noqa: PTH207 - it is absolute
         real = {parent: parent.resolve() for parent in {path.parent for path in paths}}
         # Of a folder and the links to it, such as those named after later jobs, only one counts.

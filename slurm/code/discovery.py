@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
+from contract._nfs import Listings
 from slurm.code import words
 from slurm.code.fingerprint import Fingerprints, read_sampled
 from slurm.code.words import Word, names_config, names_output
@@ -43,6 +44,7 @@ class Discovery:
         self._queue: deque[tuple[Path, str]] = deque()
         self._folders: dict[Path, frozenset[str]] = {}  # to search, for these suffixes
         self._exists: dict[str, bool] = {}
+        self._listings = Listings()
         self._interpreters: set[str] = set()
         self._imported: set[tuple[Path, str]] = set()
 
@@ -56,7 +58,7 @@ class Discovery:
                 self._python(text, self._bases[0])
         while self._queue and not self._found.exhausted:
             path, text = self._queue.popleft()
-            if path.suffix == ".py" or "python" in text.partition("\n")[0]:
+            if path.suffix == ".py" or re.match(r"#!.*python", text):
                 self._python(text, path.parent)
             elif path.suffix in CONFIG:
                 self._words(words.of_text(words.expand_shell(text, "", {})), path.parent, config=True)
@@ -184,14 +186,14 @@ class Discovery:
 
     def _folder(self, name: str, here: Path) -> Path | None:
         paths = (os.path.normpath(base / os.path.expanduser(name)) for base in (*self._bases, here))  # noqa: PTH111
-        return next(map(Path, filter(os.path.isdir, paths)), None)
+        return next(map(Path, filter(os.path.isdir, itertools.filterfalse(self._listings.lack, paths))), None)
 
     def _is_file(self, path: Path) -> bool:
         if (name := str(path)) not in self._exists:
             if len(self._exists) >= _MAX_LOOKUPS or self._found.exhausted:
                 self._found.complete = False
                 return False
-            self._exists[name] = os.path.isfile(name)  # noqa: PTH113 - never raises
+            self._exists[name] = not self._listings.lack(name) and os.path.isfile(name)  # noqa: PTH113 - never raises
         return self._exists[name]
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from contract.config import RunConfig, load
 from contract.messages import with_codes
 from slurm.cli.recipe import load_recipe
-from slurm.node._logind import read_logind
+from slurm.node._logind import read_logind, shm_is_private
 from supervisor.doctor._logout import judge_logout
 from supervisor.doctor.collisions import check_collisions
 from supervisor.doctor.connectivity import probe_alerts, probe_copies
@@ -38,7 +38,11 @@ PROBES: dict[str, Probe] = {
     ],
     "machine": lambda _, config: [
         *judge_machine(measure_machine()),
-        *judge_logout(read_logind(), user_service=os.path.exists(_USER_UNIT.path)),  # noqa: PTH110 - never raises
+        *judge_logout(
+            read_logind(),
+            user_service=os.path.exists(_USER_UNIT.path),  # noqa: PTH110 - never raises
+            private_shm=shm_is_private(),
+        ),
         probe_cuda(config),
         probe_gpus(),
     ],

@@ -5,7 +5,7 @@ from slurm.node._logind import Logind
 from supervisor.doctor.finding import Finding, State, ok, skipped
 
 
-def judge_logout(seen: Logind | None, *, user_service: bool) -> list[Finding]:
+def judge_logout(seen: Logind | None, *, user_service: bool, private_shm: bool = False) -> list[Finding]:
     """`user_service`: the supervisor is installed as one, and so needs lingering."""
     if seen is None:
         return [skipped("machine.linger", Message("doctor.no_logind"))]
@@ -21,7 +21,7 @@ def judge_logout(seen: Logind | None, *, user_service: bool) -> list[Finding]:
             why=Message("doctor.linger_why"),
             fix=Message("doctor.linger_fix", user=user),
         )
-    if seen.removes_ipc:
+    if seen.removes_ipc and not private_shm:
         ipc = Finding(
             id=ipc.id,
             state=State.WARN,

@@ -6,13 +6,15 @@ is answered once every other node has written it down: there and back, by this n
 
 import contextlib
 import json
+import os
 import re
 import time
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from contract.files import replace_file
+from contract._nfs import open_shared
+from contract.files import read_bytes
 from contract.messages import Message
 from supervisor.doctor.finding import Finding, State, ok, skipped
 
@@ -85,7 +87,7 @@ def measure_news(
         while time.monotonic() < until:
             files = {number: found for number in others if (found := _read(folder / number)) is not None}
             heard |= files.keys()
-            own.read = {number: found.count for number, found in files.items()}
+            own.read |= {number: found.count for number, found in files.items()}
             answers = [found.read.get(str(step.node), 0) for found in files.values()]
             if not own.done and len(answers) == len(others) and min(answers) >= own.count:
                 # The first answer waits for the last of the nodes to start.
@@ -93,10 +95,10 @@ def measure_news(
                 own.done = len(taken) >= _ROUNDS
                 own.count, asked_at = own.count + 1, time.monotonic()
             if (text := json.dumps(asdict(own)).encode()) != written:
-                replace_file(folder / str(step.node), written := text)
+                _write(folder / str(step.node), written := text)
             # Whoever was heard and is gone had all its answers, and ours among them.
             if own.done and all(
-                files[number].done if number in files else number in heard for number in others
+                files[number].done if number in files else not (folder / number).exists() for number in others
             ):
                 break
             time.sleep(_POLL_S)
@@ -141,8 +143,15 @@ def judge_news(seen: NewsSeen | None) -> Finding:
     )
 
 
+def _write(path: Path, data: bytes) -> None:
+    """In place, as a heartbeat is: each rename would recall the NFS 4 delegations of the directory."""
+    with os.fdopen(open_shared(path, os.O_WRONLY | os.O_CREAT), "wb", buffering=0) as file:
+        file.write(data.ljust(os.fstat(file.fileno()).st_size))
+        os.fsync(file.fileno())
+
+
 def _read(path: Path) -> _File | None:
     try:
-        return _File(**json.loads(path.read_bytes()))
+        return _File(**json.loads(read_bytes(path) or b""))
     except (OSError, ValueError, TypeError):
         return None

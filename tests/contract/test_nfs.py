@@ -3,15 +3,20 @@
 import errno
 import fcntl
 import os
+import time
 from pathlib import Path
 
 import pytest
 
 from contract import _nfs, files
+from contract.checkpoints.pattern import CheckpointPattern
 from contract.layout import RunDir
 from contract.protocol.control import Go, create_go
 from slurm.agent.inbox import News
 from slurm.agent.workers.output import NodeLog
+from slurm.code.discovery import Discovery
+from slurm.code.fingerprint import Fingerprints
+from supervisor.doctor.write_visibility import Step, measure_news
 
 pytestmark = pytest.mark.quick
 
@@ -104,3 +109,29 @@ def test_the_last_lines_of_a_node_log_reach_the_server_without_further_output(tm
     assert on_server[-1].endswith("line 44\n")
     assert len(on_server) <= 4, "not for each line, and not while nothing is written"
     log.close()
+
+
+def test_the_search_for_checkpoints_leaves_no_missing_name_in_the_cache(tmp_path, client, monkeypatch):
+    monkeypatch.setattr(_nfs, "_is_of_type", lambda *_: True)
+    pattern = CheckpointPattern("out/a/step-*/done", r"(\d+)", tmp_path, tmp_path / "run")
+    for path in ("out", "out/a/step-5/done"):
+        assert (pattern.matches(), pattern.unmarked(), client) == ([], [], set())
+        on_another_host(client, lambda path=path: (tmp_path / path).mkdir(parents=True))
+    assert [match.step for match in pattern.matches()] == [5]
+
+
+def test_doctor_sees_a_node_that_starts_later(tmp_path, client, monkeypatch):
+    peer = tmp_path / ".doctor-lag-7" / "1"
+    answer = '{"count": 1, "read": {"0": 99}, "done": true}'
+    monkeypatch.setattr(Path, "read_bytes", lambda path, read=Path.read_bytes: path.stat() and read(path))
+    monkeypatch.setattr(time, "sleep", lambda _: peer.write_text(answer))
+    assert measure_news(tmp_path, Step(name="7", node=0, nodes=2), limit_s=10).silent == ()
+
+
+def test_the_search_for_the_jobs_code_leaves_no_missing_name_in_the_cache(tmp_path, client, monkeypatch):
+    monkeypatch.setattr(_nfs, "_is_of_type", lambda *_: True)
+    (tmp_path / "run.sh").write_text("python Train.py --output_dir out/a\ncd results\n")
+    (tmp_path / "Train.py").write_text("import wandb")
+    discovery = Discovery(Fingerprints(), tmp_path, {})
+    discovery.follow(["bash", "run.sh"])
+    assert ([path.name for path in discovery.scripts], client) == (["run.sh", "Train.py"], set())

@@ -1,12 +1,14 @@
 """Two-node jobs on NFS, and faults of their ranks."""
 
+import re
+
 import pytest
 
 from contract.journaling import events as ev
 from contract.protocol.heartbeat import decode
 from contract.states import Cause, VerdictKind
 from tests.hosts.cluster import Hosts
-from tests.hosts.project import Project
+from tests.hosts.project import LOOP_SETTINGS, Project
 
 
 @pytest.mark.parametrize("version", [3, 4])
@@ -80,3 +82,23 @@ def test_checkpoints_of_a_script_keep_their_step_in_a_new_attempt(project: Proje
     run.until(ev.CheckpointSeen, paused.seq, attempt=2)
     run.training()
     run.assert_checkpoints_have_steps()
+
+
+@pytest.mark.parametrize("project", ["nfs3", "nfs4"], indirect=True)
+def test_doctor_sees_the_writes_of_other_nodes(project: Project) -> None:
+    said = project.shell("srun --nodelist=n1,n3 --mem=600M ciuic doctor", check=False)
+    assert len(re.findall(r"(?i)\bok +storage\.lag", said)) == 2, said
+    assert len(re.findall(r"(?i)\bok +machine\.remove-ipc", said)) == 2, "these jobs have their own /dev/shm"
+    assert project.shell("ls -A runs", guest="server") == ""
+
+
+@pytest.mark.parametrize("project", ["nfs3", "nfs4"], indirect=True)
+def test_the_search_for_checkpoints_does_not_hide_a_directory_that_another_node_makes(
+    project: Project,
+) -> None:
+    script = "#!/bin/bash\n#SBATCH --nodes=2 --mem=600M\nsrun -N1 -n1 --relative=1 mkdir out\ntest -d out\n"
+    project.write("job.sbatch", script)
+    project.supervise()
+    run = project.submit("job.sbatch", *LOOP_SETTINGS)
+    run.until(ev.AttemptEnded)
+    assert run.undisturbed()
