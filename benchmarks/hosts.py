@@ -24,7 +24,7 @@ from contract.journaling import events as ev
 from tests.cluster.site.build import SiteError
 from tests.hosts.build import Image
 from tests.hosts.cluster import CACHE, NODES, PYTHON, SOURCE, Hosts, running
-from tests.hosts.project import project_on
+from tests.hosts.project import Project, project_on
 
 Rows = Iterator[tuple[str, str]]
 WINDOW_S = 30
@@ -86,18 +86,23 @@ def restarts(hosts: Hosts, options: argparse.Namespace) -> Rows:
 
 
 def power_off(hosts: Hosts, options: argparse.Namespace) -> Rows:
-    submitted, stepped = [], []
-    for _ in range(options.tries):
-        hosts.heal()
-        with project_on(hosts, "nfs4") as project:
-            project.supervise()
-            run = project.standin()
-            hosts.power_off(run.training()[1]["node"])
-            verdict = run.until(ev.Judged)
-            submitted.append(run.until(ev.AttemptSubmitted, verdict.seq, 600).time - verdict.time)
-            stepped.append(run.until(ev.Recovered, verdict.seq, 600).time - verdict.time)
-    yield "power-off without a spare, detection to the next submission, s", spread(submitted)
-    yield "power-off without a spare, detection to the next step, s", spread(stepped)
+    for name, disk, submit in (
+        ("recipe", "nfs4", Project.standin),
+        ("sbatch script", "nfs3", Project.script),
+    ):
+        submitted, stepped = [], []
+        for _ in range(options.tries):
+            hosts.heal()
+            with project_on(hosts, disk) as project:
+                project.supervise()
+                run = submit(project)
+                hosts.power_off(run.training()[1]["node"])
+                verdict = run.until(ev.Judged)
+                submitted.append(run.until(ev.AttemptSubmitted, verdict.seq, 600).time - verdict.time)
+                stepped.append(run.until(ev.Recovered, verdict.seq, 600).time - verdict.time)
+        label = f"power-off without a spare, {name} on NFS {disk[-1]}, detection to the next"
+        yield f"{label} submission, s", spread(submitted)
+        yield f"{label} step, s", spread(stepped)
 
 
 def calls(hosts: Hosts, guest: str) -> tuple[int, float]:

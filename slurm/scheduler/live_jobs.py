@@ -11,6 +11,7 @@ from contract.files import lock_is_held
 from contract.layout import RunDir
 from contract.messages import Message
 from contract.protocol.control import read_claim
+from contract.states import JobState
 from slurm import processes
 from slurm.job import JobRecord, _allocation_of, read_job, submission_lock
 from slurm.location import attempt_numbers, submitted_as
@@ -117,7 +118,8 @@ def _in_slurm(run: RunDir, job: Job, rows: list[Row] | str, *, settled: bool) ->
     return [
         LiveJob(job=Job(run=job.run, attempt=job.attempt, job_id=row.job_id), slurm=True, state=row.reason)
         for row in dict.fromkeys([*of_attempt(job, rows), *by_id])
-        if not row.state.ended
+        # A settled attempt's job that is still completing only waits for a lost node.
+        if not row.state.ended and not (settled and row.state is JobState.ENDING)
     ]
 
 

@@ -73,7 +73,8 @@ def _state(run: RunDir) -> RunState:
     with contextlib.suppress(OSError, ValueError):
         if (state := read_journal(run)[1].state).final:
             return state
-        return snapshot(read(run, time.time(), time.monotonic(), slurm=None), time.time()).state or state
+        seen = snapshot(read(run, time.time(), time.monotonic(), slurm=None), time.time()).state
+        return seen if seen and seen is not RunState.UNKNOWN else state
     return RunState.UNKNOWN
 
 

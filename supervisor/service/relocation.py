@@ -45,7 +45,8 @@ def _describe(live: LiveJob, run: RunDir) -> str:
         target = job.job_id or f"--name={job.run.run_id}"
         return Message("cancel.slurm_unknown", job=job.job_id or "?", reason=live.doubt, target=target)
     if live.slurm:
-        return Message("cancel.slurm_job", job=job.job_id, state=live.state)
+        code = "cancel.completing" if live.state.startswith("COMPLETING") else "cancel.slurm_job"
+        return Message(code, job=job.job_id, state=live.state)
     if live.host:
         return Message("cancel.other_host", host=live.host, run=run_arguments(run))
     if live.pids:

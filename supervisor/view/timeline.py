@@ -103,6 +103,8 @@ def _in_context(body: ev.Body, history: History, *, counted: bool) -> str:
 def _exit_was_requested(body: ev.AttemptEnded, history: History) -> bool:
     """Agents that are told to stop exit with a non-zero code, which is then no failure."""
     attempt = history.attempt(body.attempt)
+    if attempt is not None and body.job_state == JobState.GONE:  # or it only waits for a lost node
+        return attempt.cancel is not None
     if attempt is None or body.job_state != JobState.ENDED_FAILED:
         return False
     failed = attempt.newest is not None and attempt.newest.failure is not None

@@ -11,6 +11,7 @@ import pytest
 
 from contract.journaling import events as ev
 from contract.messages import code_of
+from contract.protocol.heartbeat import read_beat
 from tests.cluster.conftest import bodies, events, history, job_id, members
 from tests.cluster.test_scripts import PYTHON, TASK, TRAIN, Project, project, slow, trained
 from tests.ports import free_ports
@@ -190,3 +191,18 @@ def test_work_through_ssh_that_was_never_seen_is_not_finished(project: Project) 
     run = project.submit("\nfor host in $(scontrol show hostnames); do ./ssh $host false & done\nwait\n")
     assert project.field.until_end(run) == "failed"
     assert "through ssh" in history(run).reason
+
+
+def test_the_agent_of_a_cancelled_job_does_not_wait_for_a_step_that_stays_listed(project: Project) -> None:
+    """Slurm lists the step of a dead node for minutes. The next job is submitted once the other agents have left."""
+    tools = project.path / "bin"
+    tools.mkdir()
+    (tools / "squeue").write_text(
+        f'#!/bin/sh\ncase "$*" in *--steps*) echo "$SLURM_JOB_ID.9|$SLURMD_NODENAME";; esac\n'
+        f'exec {shutil.which("squeue")} "$@"\n'
+    )
+    (tools / "squeue").chmod(0o755)
+    run = project.submit(f"\n{TRAIN}\n", PATH=f"{tools}:{os.environ['PATH']}")
+    project.training(1)
+    project.field.ciuic("cancel", run.run_id)
+    assert [read_beat(path).done_code is not None for path in run.attempt(1).beats.iterdir()] == [True]

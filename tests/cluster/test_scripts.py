@@ -385,7 +385,7 @@ echo done
     project.until(lambda: len(trained(run, 20)) == 2, "step 20")
     os.kill(trained(run, 20)[1], signal.SIGKILL)
     project.until(lambda: bodies(run, ev.Recovered), "the recovery")
-    assert history(run).generation(1, 2).warm
+    assert history(run).generation(1, 2).warm, history(run).generation(1, 2).cold
     assert (project.path / "scripts").read_text() == "started\n"
     project.until((project.path / "count-1").exists, "the restart count")
     (project.path / "finish").touch()

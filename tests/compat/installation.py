@@ -6,8 +6,10 @@ The code comes from a stored archive, so the upgrade tests also run in a shallow
 import lzma
 import shutil
 import subprocess
-import sysconfig
 import venv
+from pathlib import Path
+
+import typer
 
 from contract.layout import Root
 from tests.compat.public_names import CHECKOUT, PACKAGES, RELEASED
@@ -25,7 +27,7 @@ class Released:
         subprocess.run(["tar", "-x", "-C", self.tree], input=source(release), check=True)
         venv.create(folder / "venv", symlinks=True)
         (packages,) = folder.glob("venv/lib/*/site-packages")
-        (packages / "released.pth").write_text(f"{self.tree}\n{sysconfig.get_path('purelib')}\n")
+        (packages / "released.pth").write_text(f"{self.tree}\n{Path(typer.__file__).parents[1]}\n")
         self.standin = [str(self.python), "-P", str(self.tree / "tests/standin.py")]
         assert (
             self.run("-c", "import contract.layout as m; print(m.__file__)")

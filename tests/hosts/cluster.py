@@ -87,6 +87,10 @@ class Hosts:
             return not left
 
         wait_for(gone, what=f"the end of {guest}")
+        if (shared := self.state / guest / "ssh").exists():  # its process has overwritten the mark
+            subprocess.run(
+                ["ssh", "-F/dev/null", f"-S{shared}", "-Oexit", guest], capture_output=True, check=False
+            )
 
     def heal(self) -> None:
         """All guests up, the file server running, no job, and all nodes idle."""

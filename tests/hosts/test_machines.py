@@ -13,11 +13,20 @@ from tests.hosts.project import Project
 OUTAGE_S = 60  # several times the silence after which a node counts as lost
 
 
-@pytest.mark.parametrize(("project", "spares"), [("nfs3", 1), ("nfs4", 0)], indirect=["project"])
-def test_a_node_that_loses_power_is_replaced(hosts: Hosts, project: Project, spares: int) -> None:
+@pytest.mark.parametrize(
+    ("project", "program", "spares", "rank"),
+    [
+        ("nfs3", "standin", 1, 1),
+        ("nfs4", "standin", 0, 1),
+        ("nfs3", "script", 0, 1),
+        ("nfs3", "script", 0, 0),
+    ],
+    indirect=["project"],
+)
+def test_a_node_that_loses_power_is_replaced(hosts: Hosts, project: Project, program, spares, rank) -> None:
     project.supervise()
-    run = project.standin(f"job.spare_nodes={spares}")
-    lost, at = run.training()[1]["node"], run.newest()
+    run = getattr(project, program)(f"job.spare_nodes={spares}")
+    lost, at = run.training()[rank]["node"], run.newest()
     hosts.power_off(lost)
     verdict, back = run.recovered(at, 300)
     assert (verdict.verdict, verdict.cause) == (VerdictKind.NODE_LOST, Cause.NODE_FAILURE)
@@ -30,6 +39,9 @@ def test_a_node_that_loses_power_is_replaced(hosts: Hosts, project: Project, spa
         assert run.bodies(ev.AttemptIntended)[-1].exclude == (lost,)
         waited = run.until(ev.AttemptSubmitted, at).time - run.until(ev.Judged, at).time
         assert waited < 30, "the next job waited for Slurm to give up the node"
+        run.ciuic("cancel", "--wait=90")
+        assert "would remove" in run.ciuic("rm", "--dry-run")
+        assert "COMPLETING" in hosts.run("server", "squeue --format=%T"), "the first job waits for its node"
 
 
 def test_a_file_server_outage_restarts_nothing(hosts: Hosts, projects) -> None:

@@ -30,6 +30,7 @@ from slurm.sbatch.options import values
 from slurm.sbatch.request import HIDDEN, STDERR, STDOUT
 from slurm.sbatch.stored import read_script, read_submission
 from slurm.sbatch.warning_signal import WarningSignal, parse_signal
+from slurm.scheduler._steps import STEP_NAME
 
 _POLL_S = 1.0
 
@@ -155,8 +156,9 @@ class BatchJob:
             self._killed = True
             self._killer.start()
 
-    def steps_over(self) -> bool:
-        return self._killer.over
+    def steps_over(self, *, terminated: bool = False) -> bool:
+        """The steps of a `terminated` job of our own are left to Slurm, which lists one with a dead node for minutes."""
+        return self._killer.over or (terminated and STEP_NAME not in os.environ)
 
     def _wrappers(self, hook: str) -> str:
         """Write this start's wrappers of Slurm's commands; the entry for PATH."""

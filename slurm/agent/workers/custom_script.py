@@ -321,7 +321,11 @@ class CustomScript(Workload):
             return False
         left = self._processes.kill_strays(self._crew.server, [rank.process for rank in ranks])
         settled = self._watch is None or self._watch.outcome is not None or not ranks
-        return not left and settled and (self._batch is None or self._batch.steps_over())
+        return (
+            not left
+            and settled
+            and (self._batch is None or self._batch.steps_over(terminated=self._crew.terminated))
+        )
 
     def wind_up(self, code: int) -> None:
         super().wind_up(code)

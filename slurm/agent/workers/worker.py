@@ -1,6 +1,7 @@
 """One worker as its agent sees it: progress record, output and exit."""
 
 import math
+import os
 import signal
 from collections import deque
 from collections.abc import Iterable, Mapping
@@ -154,6 +155,7 @@ class Watched:
         found = self.reading.exception or {}
         if code == -signal.SIGKILL and oom > 0 and not ordered:
             text = f"the kernel was out of memory and killed {oom} process{'es' if oom > 1 else ''} of {node}"
+            text += " (the job's --mem, or the node's memory)" if "SLURM_JOB_ID" in os.environ else ""
             found = {"type": KERNEL_OOM, "text": text}
         self.ended_at = now
         self.exit = WorkerExit(

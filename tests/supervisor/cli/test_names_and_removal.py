@@ -12,8 +12,10 @@ from contract.journaling.journal import Journal
 from contract.layout import Root
 from supervisor.adapters.runs import NoSuchRunError, _find_active, _find_newest, find_run, runs_under
 from tests.cli import run_ciuic
+from tests.slurm.cli.test_commands import clients
 from tests.supervisor.conftest import bare_run, config_of
 from tests.supervisor.place import Place, agents, wait_for_state, wait_for_step
+from tests.supervisor.view.stored import append
 from tests.waiting import wait_for
 
 OLD, NEW, OTHER = "train-20260101t000000-ffff", "train-20260102t000000-1a2b", "tiny-20260103t000000-0c0c"
@@ -158,3 +160,18 @@ def test_rm_names_the_exports_that_go_with_a_run(root, three):
     (stopped(three[0], "completed").exports / "step-4-bf16").mkdir(parents=True)
     done = run_ciuic("rm", "--dry-run", OLD, "--root", root.path)
     assert "including its exported models (step-4-bf16)" in done.stdout
+
+
+@pytest.mark.parametrize(("ended", "code"), [(True, 0), (False, 1)])
+def test_rm_does_not_wait_for_a_job_that_was_given_up_with_its_lost_node(
+    root, tmp_path, monkeypatch, ended, code
+):
+    run = bare_run(root, OLD, config_of(job={"executor": "slurm", "command": ["true"]}))
+    append(run, "attempt-submitted", attempt=1, job_id="9")
+    if ended:
+        append(run, "attempt-ended", attempt=1, job_state="gone", reason="")
+    append(run, "state-changed", state="cancelled", reason="")
+    row = f"echo '9|COMPLETING|None|n2|{OLD}|ciuic:{OLD}:a0001'"
+    monkeypatch.setenv("PATH", clients(tmp_path / "bin", squeue=row))
+    done = run_ciuic("rm", OLD, "--root", root.path)
+    assert (done.returncode, "marked them down" in done.stderr) == (code, not ended), done.stderr
