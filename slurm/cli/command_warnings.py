@@ -47,7 +47,18 @@ def command_warnings(job: Job) -> Iterator[str]:
         found += _sbatch_collisions(job)
     prompts = (number for number, line in command_lines(_shell_script(job)) if _PROMPT.search(line))
     found += [Message("launchers.prompt", line=number) for number in prompts]
-    return map(warning, found)
+    return map(warning, [*found, *_line_endings(job)])
+
+
+def _line_endings(job: Job) -> Iterator[str]:
+    """Python itself accepts those of Windows."""
+    name = script if (script := _script_of(job)).endswith(".sh") else "".join(job.command[:1])
+    with suppress(OSError):
+        if not job.script and (path := Path(job.workdir, name)).is_file():
+            with path.open("rb") as file:
+                first = file.readline(256)
+            if first.endswith(b"\r\n"):
+                yield Message("launchers.windows_line_endings", path=name)
 
 
 def resume_warnings(config: RunConfig) -> Iterator[str]:

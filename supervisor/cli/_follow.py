@@ -175,11 +175,14 @@ class _Follower:
 
     def _read_journal(self) -> list[str]:
         """The lines for the new events. What a command has journalled itself, it has also printed."""
-        news = []
+        news: list[str] = []
         for event in self._journal.new():
             self._history = apply(self._history, event)
             if type(event.body) is ev.Judged:
                 self._failure = event.body
+            restarted = isinstance(event.body, ev.GenerationWent) and self._history.open_failure
+            if restarted and event.seq > self._followed.seq and not steps_recorded(self._history):
+                news.append(Message("follow.restarted"))
             if event.seq > self._followed.seq and event.epoch and _is_news(event.body) and self._answered < 2:
                 body = replace(event.body, happened_at=0.0)  # its output has only just been shown
                 costed = _in_context(event.body, self._history, counted=steps_recorded(self._history))

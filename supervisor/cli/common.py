@@ -71,10 +71,13 @@ def find(root: Path | None, name: str) -> Any:
     from supervisor.adapters.runs import NoSuchRunError, _find_newest, root_of
 
     try:
-        return _find_newest(root_of(root), name)
+        run = _find_newest(root_of(root), name)
     except NoSuchRunError as error:
         _report_deleted(root)
         fail("ciuic", error)
+    if not name:  # the newest run may be a deleted one
+        _report_deleted(root)
+    return run
 
 
 def _report_deleted(root: Path | None) -> None:

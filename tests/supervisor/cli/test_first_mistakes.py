@@ -273,3 +273,12 @@ def test_a_progress_bar_is_not_quoted_as_the_error(rest, quoted):
     lines = ("loading", f"  4%|#         | 5/120 [00:01<00:32,  3.59it/s]{rest}")
     found = explain(End(rank=1, node="n", code=7, step=0, phase="", recorded=True, lines=lines))
     assert found.what == f"failed with exit code 7{quoted}"
+
+
+@pytest.mark.parametrize(
+    ("command", "warned"), [("./a.sh", True), ("bash a.sh", True), ("./a.py", True), ("python a.py", False)]
+)
+def test_windows_line_endings_are_named_where_they_break_the_start(command, warned, tmp_path):
+    Path(command.split()[-1]).write_bytes(b"#!/usr/bin/env any\r\n")
+    job = Job(command=command.split(), workdir=str(tmp_path))
+    assert ("dos2unix" in "".join(command_warnings(job))) == warned

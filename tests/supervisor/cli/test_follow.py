@@ -278,6 +278,7 @@ def test_a_restart_that_completes_without_showing_a_step_is_a_recovery(place):
     script = "test -e started && exec sleep 2; touch started; kill -9 $$"
     done = follow_command(place, "sh", "-c", script, options=["--set=checkpoint.resume=self"])
     assert (done.returncode, done.stderr.count("ciuic: recovered")) == (0, 1), done.stderr
+    assert done.stderr.count("ciuic: restarted") == 1
     past = history(only_run(place))
     assert past.faults[0].happened_at < past.state_at - 1, "at the restart, not at the end"
     assert "with 1 recovery" in bodies(only_run(place), ev.AlertQueued)[-1].text["en"]

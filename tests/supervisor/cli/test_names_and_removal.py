@@ -147,6 +147,7 @@ def test_a_deleted_directory_is_reported_and_its_job_can_be_cancelled(place, rob
         lambda: [text for text in robot.texts() if f"ciuic cancel {run.run_id}" in text], what="the alert"
     )
     assert f"ciuic cancel {run.run_id}" in place.ciuic("status").stderr
+    assert f"ciuic cancel {run.run_id}" in place.ciuic("explain").stderr
     assert f"ciuic cancel {run.run_id}" in place.ciuic("explain", run.run_id).stderr
     done = place.ciuic("cancel", run.run_id[-4:])
     assert done.returncode == 0, done.stderr
