@@ -199,7 +199,7 @@ def test_a_closed_pipe_ends_neither_the_run_nor_its_supervision(place, tmp_path)
 def test_a_run_that_no_supervisor_manages_ends_too(place, code):
     done = follow_command(place, "bash", "-c", f"exit {code}", options=["--set=supervisor.observe_only=true"])
     assert done.returncode == code, done.stderr
-    assert not alive(only_run(place)) or code
+    wait_for(lambda: code or not alive(only_run(place)), what="the exit of the agent, after its last record")
 
 
 def test_logs_follow_ends_with_a_run_that_has_no_supervisor(place):
