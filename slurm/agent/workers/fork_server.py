@@ -199,11 +199,15 @@ def become_worker(order: Mapping[str, Any], descriptors: Sequence[int], parent: 
             os.chdir(order["directory"])
         if order["command"]:
             signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # a shell cannot undo an ignored signal
-            _become(order["command"], environment)
-        _resize_thread_pool(environment)
-        os.environ.clear()
-        os.environ.update(environment)
-        code = _call(order["entry"])
+            try:
+                _become(order["command"], environment)
+            except OSError as error:
+                sys.stderr.write(f"{type(error).__name__}: {error} (cannot start {order['command'][0]})\n")
+        else:
+            _resize_thread_pool(environment)
+            os.environ.clear()
+            os.environ.update(environment)
+            code = _call(order["entry"])
     except BaseException:  # the process edge: nothing may return into the loop of the parent
         traceback.print_exc()
     finally:
@@ -223,9 +227,7 @@ def _become(command: Sequence[str], environment: Mapping[str, str]) -> None:
             interpreter = re.match(rb"#![ \t]*([^ \t\n\0]+)", file.read(256))
             if interpreter and not os.access(interpreter[1], os.X_OK):
                 error.filename = os.fsdecode(interpreter[1])
-        sys.stderr.write(f"{type(error).__name__}: {error} (cannot start {command[0]})\n")
-        sys.stderr.flush()
-        os._exit(1)
+        raise
 
 
 def _stay_beside_the_gpu(environment: Mapping[str, str]) -> None:
