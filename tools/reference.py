@@ -33,12 +33,12 @@ _RETRY = {
 _HEADS = {
     "en": (
         "# Failure catalogue",
-        "The failures that `ciuic diagnose`, `explain` and alerts recognise, by cause. “Retry” says whether restarting without changes can help; the supervisor applies its [restart policy](operators.md#restart-policy).",
+        "The failures that `ciuic diagnose`, `explain` and alerts recognise, by cause. “Retry” says whether restarting without changes can help; the supervisor applies its [restart policy](reference/restarts.md#restart-policy).",
         "| Signatures | Retry | What to do |",
     ),
     "zh": (
         "# 故障目录",
-        "`ciuic diagnose`、`explain` 和告警能识别的故障，按原因分类。“重试”表示不做修改直接重启是否可能有效；看护进程按[重启策略](operators.md#重启策略)处理。",
+        "`ciuic diagnose`、`explain` 和告警能识别的故障，按原因分类。“重试”表示不做修改直接重启是否可能有效；看护进程按[重启策略](reference/restarts.md#重启策略)处理。",
         "| 特征 | 重试 | 处理建议 |",
     ),
 }

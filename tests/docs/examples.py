@@ -6,29 +6,30 @@ from tests.docs.pages import GUIDES, block, blocks
 
 # On a stored run, in test_examples.py.
 CHEAP = (
-    r"--version|status|explain|logs|report|replay|checkpoints"
+    r"--version|(status|explain)(?! tiny)|logs|report|replay|checkpoints|diagnose|tune$"
     r"|rm --ended --dry-run|check (configs/tiny(?!.*hf_config)|job.toml)|(submit|run) .*--dry-run"
 )
 SLOW = r"simulate|bench read|trainer fit"
-# With real jobs, in test_walkthroughs.py.
+# With real jobs, in test_walkthroughs.py and test_tutorial.py.
 WALKTHROUGHS = {
+    "tutorial": "".join(blocks("docs/en/tutorial.md")),
     "existing job": block("README.md", "ciuic run"),
     "local job": block("docs/en/warm-restart.md", "ciuic run"),
     "fine-tuning": block("README.md", "prepare-data"),
     "slurm": block("README.md", "tiny-slurm")
     .replace("make submit CONFIG=", "ciuic submit --follow ")
     .replace(" FOLLOW=1", ""),
-    "recipe": block("docs/en/custom-script.md", "job.toml"),
+    "recipe": block("docs/en/script-recipe.md", "job.toml"),
     "init": block("docs/en/install.md", "ciuic init"),
     "pre-training": block("docs/en/training.md", "ciuic submit"),
     "dashboard": blocks("docs/en/monitoring.md")[0],
     "profile": block("docs/en/performance.md", "ciuic profile"),
+    "live commands": block("docs/en/operators.md", "ciuic set") + block("docs/en/hangs.md", "ciuic dump"),
     "reshard": block("docs/en/checkpoints.md", "ciuic resume"),
     "published model": block("docs/en/models.md", "hf_config"),
 }
 NOT_RUN = {
-    r"demo|doctor$|service install|supervise$": "other tests run it, with their own options",
-    r"run --executor local": "a walkthrough runs it with --follow",
+    r"demo|doctor$|service install|supervise --metrics-port": "other tests run it, with their own options",
     r"trainer build-ops": "changes the installation",
     r"submit (--set \S+ |--follow )?job.sbatch|run (--nodes|--set)|(doctor --config|submit) CONFIG": "needs the reader's job",
     r"trainer prepare-data data/(web|ads|books|code)": "needs the reader's data",

@@ -9,7 +9,7 @@ import typer
 from ciuic import application
 
 ROOT = Path(__file__).resolve().parents[2]
-GUIDES = ["README.md", *sorted(f"docs/en/{path.name}" for path in ROOT.glob("docs/en/*.md"))]
+GUIDES = ["README.md", *sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("docs/en/**/*.md"))]
 PAGES = {
     str(path.relative_to(ROOT)): path.read_text(encoding="utf-8")
     for path in sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])

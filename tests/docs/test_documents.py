@@ -35,8 +35,12 @@ def test_links_and_anchors_resolve():
         assert not anchor or anchor in anchors(target), (page, link, anchor)
 
 
-def test_the_readme_links_every_guide():
-    assert set(GUIDES[1:]) <= set(re.findall(r"\]\(([^)#]+)", PAGES["README.md"]))
+def test_the_index_links_every_page():
+    pages = {page.removeprefix("docs/en/") for page in GUIDES[1:]} - {"index.md"}
+    for language, readme in (("en", "README.md"), ("zh", "README.zh-CN.md")):
+        index = f"docs/{language}/index.md"
+        assert f"]({index})" in PAGES[readme]
+        assert not pages - set(re.findall(r"\]\(([^)#]+)", PAGES[index])), index
 
 
 def test_repository_paths_exist():
@@ -112,7 +116,7 @@ def test_both_languages_have_the_same_structure_and_code():
 
 def test_the_tables_list_exactly_the_verdicts_and_causes():
     for language in ("en", "zh"):
-        *_, verdicts, causes = PAGES[f"docs/{language}/troubleshooting.md"].split("\n## ")
+        *_, verdicts, causes = PAGES[f"docs/{language}/reference/diagnosis.md"].split("\n## ")
         for table, values in ((verdicts, VerdictKind), (causes, Cause)):
             first_column = "".join(re.findall(r"\n\|[^|]+", table))
             assert set(re.findall(r"`(.+?)`", first_column)) == set(values)

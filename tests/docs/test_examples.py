@@ -24,8 +24,8 @@ def succeeds(line, capsys):
 def project(checkout, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(checkout / "cache"))
     shutil.copytree(ROOT / "tests/data/written-before/0.1.0", checkout / "runs" / RUN)
-    (checkout / "job.toml").write_text(block("docs/en/custom-script.md", "[job]", "toml"))
-    (checkout / "train.py").write_text(block("docs/en/custom-script.md", "StopFlag", "python"))
+    (checkout / "job.toml").write_text(block("docs/en/script-recipe.md", "[job]", "toml"))
+    (checkout / "train.py").write_text(block("docs/en/script-recipe.md", "StopFlag", "python"))
 
 
 @pytest.mark.parametrize(
@@ -35,6 +35,7 @@ def test_commands_succeed(pattern, capsys, checkout):
     logs = checkout / "runs" / RUN / "attempts/0001/logs"
     logs.mkdir(exist_ok=True)
     (logs / "0.log").write_text("stored runs have no logs\n")
+    (checkout / "slurm-1001.out").write_text("ModuleNotFoundError: No module named 'flash_attn'\n")
     for line in commands(pattern):
         succeeds(line, capsys)
 

@@ -24,7 +24,7 @@ from tests.supervisor.place import wait_for_state
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("checkout")]
-CUSTOM = "docs/en/custom-script.md"
+CUSTOM = "docs/en/script-recipe.md"
 TRAINER = """
 import os, signal
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
@@ -82,6 +82,7 @@ def test_a_run_is_watched_profiled_and_resharded():
             assert dashboard.getresponse().status == 200
         execute(WALKTHROUGHS["profile"], run.run_id)
         assert list(run.attempt(1).profiles.iterdir())
+        execute(WALKTHROUGHS["live commands"], run.run_id)
         execute(WALKTHROUGHS["reshard"], run.run_id)
         paused_at = max(merged(run))
         wait_for(lambda: max(merged(run)) > paused_at, 300)
