@@ -31,6 +31,10 @@ _Tokenizer = Annotated[
 ]
 _CapMb = Annotated[float, typer.Option(help="Maximum megabytes of text to read; 0 reads all.")]
 _Validation = Annotated[float, typer.Option(help="Share of the data that is held out; 0 for none.")]
+_ValidationSource = Annotated[
+    list[Path] | None,
+    typer.Option(help="Like --source, but held out and never trained on; replaces --validation. Repeatable."),
+]
 _JsonOutput = Annotated[bool, typer.Option("--json", help="Print the index and the summary as JSON.")]
 _TextField = Annotated[str, typer.Option(help="Read this field of each record as plain text; a.b if nested.")]
 _Field = Annotated[
@@ -78,6 +82,7 @@ def prepare_data(  # noqa: PLR0913, PLR0917 — options of a command
     max_length: _MaxLength = 0,
     workers: _Workers = 0,
     field: _Field = None,
+    validation_source: _ValidationSource = None,
 ) -> None:
     """Turn text or conversations into token shards. The same command continues after an interruption."""
     require_modules("numpy", "tokenizers")
@@ -100,6 +105,7 @@ def prepare_data(  # noqa: PLR0913, PLR0917 — options of a command
         max_length=max_length,
         workers=workers,
         fields=tuple(field or ()),
+        validation_sources=tuple(validation_source or ()),
     )
     _prepare_and_report(sources, target, recipe, options, json_output)
 

@@ -45,6 +45,7 @@ class Skip(StrEnum):
     DUPLICATE = "prepare.skip_duplicate"
     NOT_CONVERSATIONS = "prepare.skip_not_conversations"
     EVALUATION = "prepare.skip_evaluation"
+    TRAINING = "prepare.skip_training"
     PACKED_COPY = "prepare.skip_packed_copy"
 
 
@@ -72,26 +73,47 @@ def source_files(sources: Sequence[Path]) -> list[tuple[str, Path]]:
 class Inventory:
     """The `files` to read in order, the `skipped` ones with reasons, and whether they hold `conversations`.
 
-    Folders in `exclude` (the output) are not searched.
+    Folders in `exclude` (the output) are not searched. The files of the `validation` sources are `held_out`, and are
+    not among `files` even if a source contains them.
     """
 
-    def __init__(self, sources: Sequence[Path], reader: Reader, exclude: Sequence[Path] = ()) -> None:
+    def __init__(
+        self,
+        sources: Sequence[Path],
+        reader: Reader,
+        exclude: Sequence[Path] = (),
+        validation: Sequence[Path] = (),
+    ) -> None:
         self._reader = replace(reader, encodings={})  # shares `unused`; skipped files report no encoding
         self._exclude = {path.resolve() for path in exclude}
         self.skipped: dict[str, Skip] = {}
         self.conversations = False
+        self._held: set[object] = set()
+        self.held_out = self._collect(validation, _EVALUATION)
+        self._held = {key for file in self.held_out for key in _identities(file)}
+        held_conversations, self.conversations = self.conversations, False
+        self.files = self._collect(sources, _TRAINING)
+        if self.held_out and self.files and held_conversations != self.conversations:
+            raise PrepareError(Message("prepare.validation_kind"))
+        for file in (*self.files, *self.held_out):  # left out of a folder, but also given by name
+            if self.skipped.get(str(file)) in {Skip.EVALUATION, Skip.TRAINING, Skip.PACKED_COPY}:
+                del self.skipped[str(file)]
+
+    def _collect(self, sources: Sequence[Path], wanted: re.Pattern[str]) -> list[SourceFile]:
         unique: dict[tuple[Path, str], SourceFile] = {}
         for source in sources:
-            for file in self._expand(Path(os.path.expanduser(source))):  # noqa: PTH111 - keeps "~$name"
+            for file in self._expand(Path(os.path.expanduser(source)), wanted):  # noqa: PTH111 - keeps "~$name"
                 first = unique.setdefault((file.path.absolute(), file.member), file)
                 if first is not file and file.format is not Format.MEGATRON:
                     self.skipped[str(file)] = Skip.DUPLICATE
-        for file in unique.values():  # left out of a folder, but also given by name
-            if self.skipped.get(str(file)) in {Skip.EVALUATION, Skip.PACKED_COPY}:
-                del self.skipped[str(file)]
-        self.files = sorted(unique.values(), key=lambda file: (file.name, file.path))
+        files = [
+            file for file in unique.values() if not self._held or self._held.isdisjoint(_identities(file))
+        ]
+        if unique and not files:
+            raise PrepareError(Message("prepare.all_held_out"))
+        return sorted(files, key=lambda file: (file.name, file.path))
 
-    def _expand(self, source: Path) -> list[SourceFile]:
+    def _expand(self, source: Path, wanted: re.Pattern[str]) -> list[SourceFile]:
         if source == standard_library():
             return [
                 SourceFile(name=name, path=path, size=path.stat().st_size, format=Format.STDLIB)
@@ -114,18 +136,18 @@ class Inventory:
         if self.skipped.get(str(source)) is Skip.UNSUPPORTED:
             raise PrepareError(Message("prepare.unsupported_file", file=source))
         files = [file for file in files if file.format is not Format.UNKNOWN]
-        return self._select(self._for_training(files) if source.exists() else files)
+        return self._select(self._of_split(files, wanted) if source.exists() else files)
 
-    def _for_training(self, files: list[SourceFile]) -> list[SourceFile]:
-        """Without the evaluation splits and compressed copies in a published data set."""
+    def _of_split(self, files: list[SourceFile], wanted: re.Pattern[str]) -> list[SourceFile]:
+        """Without the other splits and the compressed copies in a published data set."""
         names = {file.name for file in files}
         splits = {file: _split(file.member or file.name) for file in files if not file.is_text}
-        has_training = _TRAINING in splits.values()
+        has_wanted = wanted in splits.values()
         left_out = {}
         for file, split in splits.items():
             stem, suffix = os.path.splitext(file.name)  # noqa: PTH122 - keeps the folder
-            if has_training and split is _EVALUATION:
-                left_out[str(file)] = Skip.EVALUATION
+            if has_wanted and split not in (None, wanted):
+                left_out[str(file)] = Skip.EVALUATION if split is _EVALUATION else Skip.TRAINING
             elif suffix.lower() in COMPRESSION_SUFFIXES and stem in names:
                 left_out[str(file)] = Skip.PACKED_COPY
         self.skipped |= left_out
@@ -215,6 +237,13 @@ class Inventory:
         elif self.conversations:
             self.skipped[str(file)] = Skip.NOT_CONVERSATIONS
         return str(file) not in self.skipped
+
+
+def _identities(file: SourceFile) -> tuple[object, object]:
+    """What a file shares with its links, and with a compressed copy beside it."""
+    status, path = file.path.stat(), file.path.parent.resolve() / file.path.name / file.member
+    unpacked = path.with_suffix("") if path.suffix.lower() in COMPRESSION_SUFFIXES else path
+    return (status.st_dev, status.st_ino, file.member), unpacked
 
 
 def _matches(source: Path) -> list[Path]:

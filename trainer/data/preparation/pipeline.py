@@ -58,9 +58,16 @@ def run(
     check_settings(recipe, options)
     recipe, published = resolve_tokenizer(recipe, options)
     reader = Reader(text_field=options.text_field, fields=options.roles, encoding=options.encoding)
-    inventory = Inventory(sources, reader, exclude=(target, workspace.partial_folder(target)))
+    inventory = Inventory(
+        sources,
+        reader,
+        exclude=(target, workspace.partial_folder(target)),
+        validation=options.validation_sources,
+    )
+    if options.validation_sources:
+        recipe = replace(recipe, validation_share=0.0)
     encoder = _published_encoder(inventory, published, options)
-    plan = Plan(inventory.files, reader, recipe)
+    plan = Plan(inventory.files, reader, recipe, inventory.held_out)
     fingerprint = _fingerprint(plan.scan(progress), published, options)
     outcome = Outcome(
         index={}, files=len(plan.files), skipped=inventory.skipped, unused_fields=sorted(reader.unused)
@@ -83,13 +90,18 @@ def _published_encoder(
     inventory: Inventory, published: PublishedTokenizer | None, options: Options
 ) -> Encoder | None:
     """Check that the sources and the tokenizer fit together."""
-    if not inventory.files:
+    if not inventory.files or (options.validation_sources and not inventory.held_out):
         skipped = [
             Message("prepare.skipped_file", path=path, reason=Message(reason.value))
             for path, reason in inventory.skipped.items()
         ]
-        raise PrepareError(join([Message("prepare.nothing_to_train"), *skipped[:10]], "lines"))
-    if not options.tokenizer and any(file.format is Format.MEGATRON for file in inventory.files):
+        empty = (
+            Message("prepare.nothing_to_validate") if inventory.files else Message("prepare.nothing_to_train")
+        )
+        raise PrepareError(join([empty, *skipped[:10]], "lines"))
+    if not options.tokenizer and any(
+        file.format is Format.MEGATRON for file in (*inventory.files, *inventory.held_out)
+    ):
         raise PrepareError(Message("prepare.megatron_tokenizer"))
     if options.fields and not inventory.conversations:
         raise PrepareError(Message("prepare.field_without_records"))
@@ -169,6 +181,10 @@ class _Job:
         held = np.fromiter(
             map(self._plan.holds_out, range(state.records, state.records + len(lengths))), bool
         )
+        if encoded.end.file < self._plan.validation_files:
+            held[:] = True
+        elif self._plan.validation_files and not state.splits["validation"].records:
+            raise self._with_notes(Message("prepare.nothing_to_validate"))
         for name, chosen in (("train", ~held), ("validation", held)):
             self._writers[name].append(encoded.tokens[np.repeat(chosen, lengths)], lengths[chosen])
         for note, where in encoded.notes:
@@ -183,13 +199,16 @@ class _Job:
         for writer in self._writers.values():
             writer.sync()
 
+    def _with_notes(self, problem: str) -> PrepareError:
+        reasons = (describe_note(name, note) for name, note in self._state.notes.items())
+        return PrepareError(join([problem, *reasons], "lines"))
+
     def index(self) -> dict[str, Any]:
         state = self._state
         try:
-            require_enough(state.records, self._share)
+            require_enough(state.records if self._share else state.splits["train"].records, self._share)
         except PrepareError as error:
-            reasons = (describe_note(name, note) for name, note in state.notes.items())
-            raise PrepareError(join([str(error), *reasons], "lines")) from None
+            raise self._with_notes(str(error)) from None
         conversations = {"version": CONVERSATIONS_VERSION, "kind": CONVERSATIONS}
         report = {
             "layouts": state.layouts,

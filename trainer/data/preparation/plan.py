@@ -4,7 +4,7 @@ import json
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass
-from itertools import islice
+from itertools import chain, groupby, islice
 from typing import NamedTuple
 
 import xxhash
@@ -51,23 +51,33 @@ class Plan:
     """Plain text is listed first and split by size. Records can be too many to list, and are split by count.
 
     With a cap, files are taken in the order of a hash of their names, so that the part is a mixture of the whole.
+    `validation` files are held out whole, outside the cap. They come first, so that an error in them costs little.
     """
 
-    def __init__(self, files: Sequence[SourceFile], reader: Reader, recipe: Recipe) -> None:
+    def __init__(
+        self,
+        files: Sequence[SourceFile],
+        reader: Reader,
+        recipe: Recipe,
+        validation: Sequence[SourceFile] = (),
+    ) -> None:
         self.reader, self._recipe, self._cap = reader, recipe, recipe.cap_bytes
         self.files = sorted(files, key=lambda file: by_hash(file.name)) if self._cap else list(files)
-        self._plain = all(file.is_text for file in files)
+        self._plain = all(file.is_text for file in (*files, *validation))
         self._limits: dict[SourceFile, int] = {}
         self._held: set[int] = set()
         if self._cap:
             self._limits = {self.files[end.file]: end.records for _, end in self.records()}
             self.files, self._cap = sorted(self._limits, key=lambda file: f"{file.name}#"), 0
+        self.files[:0] = validation
+        self.validation_files = len(validation)
         self.size = sum(file.size for file in self.files)
 
     def scan(self, progress: Progress) -> str:
         """Read the input once and return its fingerprint. Must precede `holds_out`."""
         contents = self._scan_text(progress) if self._plain else self._scan_files(progress)
-        return text_fingerprint(contents, self._recipe)
+        boundary = [("validation files", str(self.validation_files))] if self.validation_files else []
+        return text_fingerprint(chain(boundary, contents), self._recipe)
 
     def _scan_text(self, progress: Progress) -> Iterator[tuple[str, str]]:
         names, sizes = [], []
@@ -108,15 +118,21 @@ class Plan:
             done, skip = done + file.size, 0
 
     def batches(self, start: Position) -> Generator[Batch, None, None]:
+        """No batch has records of both validation and training files."""
+        for _, part in groupby(self.records(start), lambda item: item[1].file < self.validation_files):
+            yield from self._batches(part)
+
+    def _batches(self, part: Iterable[tuple[Record, Position]]) -> Iterator[Batch]:
         records, size = [], 0
-        for record, end in self.records(start):
+        for record, end in part:
             records.append(record)
             size += len(record.value) + _RECORD_OVERHEAD
             if size >= BATCH_CHARACTERS:
                 yield Batch(records=records, end=end._replace(done=end.done + self.reader.position))
                 records, size = [], 0
         if records:
-            yield Batch(records=records, end=end._replace(done=self.size))
+            done = end.done if end.file < self.validation_files else self.size
+            yield Batch(records=records, end=end._replace(done=done))
 
 
 def _byte_size(record: Record) -> int:

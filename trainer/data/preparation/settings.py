@@ -2,6 +2,7 @@
 
 import codecs
 from dataclasses import dataclass
+from pathlib import Path
 
 from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError
@@ -29,6 +30,7 @@ class Options:
     """How sources are read and tokenized; the fields match the options of `prepare-data`.
 
     `tokenizer` is a folder, a tokenizer.json or a hub name, and takes precedence over the recipe.
+    `validation_sources` are held out in place of the recipe's share.
     """
 
     tokenizer: str = ""
@@ -39,6 +41,7 @@ class Options:
     max_length: int = 0
     workers: int = 0
     fields: tuple[str, ...] = ()  # ROLE=KEY
+    validation_sources: tuple[Path, ...] = ()
 
     @property
     def roles(self) -> tuple[tuple[str, str], ...]:

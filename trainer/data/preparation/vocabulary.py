@@ -8,7 +8,7 @@ from contract import files
 from contract.config.sections.data import INDEX, TOKENIZER, data_problem
 from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError
-from trainer.data.preparation.plan import Plan, Progress
+from trainer.data.preparation.plan import Plan, Position, Progress
 from trainer.data.preparation.published import SETTINGS, PublishedTokenizer, load_published
 from trainer.data.preparation.settings import Options, Recipe
 from trainer.data.tokenizer import BpeTokenizer, ByteTokenizer
@@ -67,7 +67,7 @@ def _training_sample(plan: Plan, progress: Progress) -> Iterator[str]:
     size, stride = 0, 1
     texts = (
         (record.value, end)
-        for record, end in plan.records()
+        for record, end in plan.records(Position(file=plan.validation_files))
         if isinstance(record.value, str) and record.value
     )
     for number, (text, end) in enumerate(texts):

@@ -257,6 +257,10 @@ def test_megatron_tokens_are_imported_unchanged(tmp_path, code, dtype, name):
     index = prepared(tmp_path / "out", source, *option, "--validation", 0.1)
     assert (tokens(tmp_path / "out"), tokens(tmp_path / "out", "validation")) == ([5, 6, 7, 2], [280, 9])
     assert index["notes"]["no_end_token"]["count"] == 1
+    text = write(tmp_path / "a.txt", "hello")
+    assert "--tokenizer" in refused(tmp_path / "held", text, "--validation-source", source)
+    prepared(tmp_path / "held", text, *option, "--validation-source", source)
+    assert tokens(tmp_path / "held", "validation") == ids.tolist()
     write(data, (ids * 10).tobytes())
     assert "web.bin:2: token id 2800" in refused(tmp_path / "bad", source, *option)
     write(data, ids[:-1].tobytes())
