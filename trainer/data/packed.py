@@ -14,7 +14,8 @@ class Packed:
     """A micro-batch of packed samples. Indices and counts are computed on the host, so no pass waits for the device.
 
     `inputs`, `positions` and `records` have shape (samples, length); `records` numbers the records through the whole
-    micro-batch, 0 is padding. `rows` are the flat indices of the supervised positions, `labels` their labels. The
+    micro-batch, 0 is padding. `rows` are the flat indices of the supervised positions, `labels` their labels.
+    `bounds` are the flat indices at which positions restart, then the end; `longest` is their largest distance. The
     `ahead_` fields are the same for multi-token prediction, over (samples, length - 1).
     """
 
@@ -29,6 +30,9 @@ class Packed:
     record_count: int
     useful: int
     supervised: int
+    bounds: torch.Tensor | None = None
+    ahead_bounds: torch.Tensor | None = None
+    longest: int = 0
 
     @classmethod
     def of(cls, samples: torch.Tensor) -> Self:
@@ -51,6 +55,9 @@ class Packed:
             record_count=int(counts.sum()),
             useful=int((records > 0).sum()),
             supervised=int((labels != IGNORED).sum()),
+            bounds=_bounds(positions),
+            ahead_bounds=_bounds(positions[:, :-1]),
+            longest=int(positions.max()) + 1,
         )
 
     def fully_supervised(self) -> Self:
@@ -73,6 +80,11 @@ class Packed:
         return replace(
             self, **{name: move(value) for name, value in values.items() if torch.is_tensor(value)}
         )
+
+
+def _bounds(positions: torch.Tensor) -> torch.Tensor:
+    starts = (positions.flatten() == 0).nonzero().flatten()
+    return torch.cat([starts, starts.new_tensor([positions.numel()])]).int()
 
 
 def _supervised(labels: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:

@@ -36,7 +36,8 @@ def preferred_kernels(device: torch.device) -> Iterator[None]:
 def separate_records() -> Iterator[None]:
     """Around a forward pass: attention does not cross a place where the position ids restart at 0.
 
-    transformers builds the mask. Its own search for the boundaries is replaced because it waits for the device.
+    transformers builds the mask, unless the model uses the kernel in `_varlen`. Its own search for the boundaries is
+    replaced because it waits for the device.
     """
     before = masking_utils.find_packed_sequence_indices
     masking_utils.find_packed_sequence_indices = lambda positions: (positions == 0).cumsum(-1)

@@ -15,6 +15,7 @@ from transformers.models.deepseek_v3.modeling_deepseek_v3 import (
     DeepseekV3RMSNorm,
 )
 
+from trainer.modeling._varlen import Segments
 from trainer.modeling.head import select_rows, summed_cross_entropy
 
 
@@ -69,16 +70,22 @@ class AheadDeepseekV3(DeepseekV3ForCausalLM):  # type: ignore[misc]
         if ahead is None or input_ids is None:
             return super().forward(input_ids=input_ids, **named)
         positions = named.get("position_ids")
-        state = self.model(input_ids=input_ids, position_ids=positions, use_cache=False).last_hidden_state
+        state = self.model(
+            input_ids=input_ids, position_ids=positions, segments=named.get("segments"), use_cache=False
+        ).last_hidden_state
         logits = self.lm_head(state)
-        further = self._further(input_ids[:, 1:], state, positions)
+        further = self._further(input_ids[:, 1:], state, positions, named.get("ahead_segments"))
         if ahead_rows is not None:
             further = select_rows(further, ahead_rows)
         self.ahead_loss = summed_cross_entropy(self.lm_head, further, ahead)
         return MoeCausalLMOutputWithPast(logits=logits)
 
     def _further(
-        self, tokens: torch.Tensor, state: torch.Tensor, positions: torch.Tensor | None
+        self,
+        tokens: torch.Tensor,
+        state: torch.Tensor,
+        positions: torch.Tensor | None,
+        segments: Segments | None,
     ) -> torch.Tensor:
         embedded = self.model.embed_tokens(tokens)
         if positions is None:
@@ -97,6 +104,7 @@ class AheadDeepseekV3(DeepseekV3ForCausalLM):  # type: ignore[misc]
             embedded,
             state[:, :-1],
             attention_mask=mask,
+            segments=segments,
             position_ids=places,
             position_embeddings=self.model.rotary_emb(embedded, places),
         )

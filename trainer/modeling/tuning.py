@@ -11,6 +11,7 @@ from transformers import masking_utils
 from contract.config import RunConfig
 from contract.config.sections.memory import Memory
 from contract.models.fp8_share import fp8_summary
+from trainer.modeling._varlen import VARLEN
 from trainer.modeling.attention import head_sizes, kernel_for
 from trainer.modeling.build import EXPERTS
 from trainer.modeling.compilation import CompiledLayers
@@ -109,8 +110,10 @@ def check_levers(engine: Any, config: RunConfig, *, packed: bool = False) -> Non
     if config.deepspeed.expert_parallel > 1:
         experts = f"{experts} divided over {config.deepspeed.expert_parallel} ranks"
     memory, attention = config.memory, settings._attn_implementation  # noqa: SLF001
-    # V4's attention has sinks, which torch's kernels do not know: transformers computes it by itself.
-    kernel = kernel_for(settings, engine.device, dtype, packed=packed) if attention != "eager" else None
+    if attention == VARLEN:
+        kernel = SDPBackend.FLASH_ATTENTION
+    else:  # V4's attention has sinks, which torch's kernels do not know: transformers computes it by itself.
+        kernel = kernel_for(settings, engine.device, dtype, packed=packed) if attention != "eager" else None
     if engine.device.type == "cuda" and kernel == SDPBackend.MATH:
         log.warning(
             "no fast attention kernel takes heads of %d and %d here: memory grows with the square of the length",

@@ -5,7 +5,7 @@ import threading
 
 import torch
 
-from tests.gpu.simulated import collectives, kernels, runtime, tensors
+from tests.gpu.simulated import collectives, flash, kernels, runtime, tensors
 from tests.gpu.simulated.dispatch import DeviceRules
 
 
@@ -15,6 +15,7 @@ def install():
     runtime.install()
     tensors.install()
     kernels.install()
+    flash.install()
     collectives.install()
     DeviceRules().__enter__()
     _follow_threads()
