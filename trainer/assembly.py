@@ -30,6 +30,7 @@ from trainer.evaluate import Evaluation
 from trainer.live_settings import HotSettings
 from trainer.loop import Training
 from trainer.metrics import Metrics
+from trainer.modeling._varlen import use_varlen
 from trainer.modeling.build import architecture, build_model, started_architecture
 from trainer.modeling.hf_weights import Published
 from trainer.modeling.moe_balance import Routers
@@ -104,6 +105,8 @@ def assemble(
     watch = Watch(limit=guard.norm_limit)
     engine = build_engine(config, given.settings, model, layout, watch)
     groups = groups_of(engine.module, config.model.layers, layout)
+    if is_packed(reader):
+        use_varlen(engine.module, engine.device)
     check_levers(engine, config, packed=is_packed(reader))
     rates = Rates(course_of(config), groups)
     control = batch_control(config, worker, ranks, page)

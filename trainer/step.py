@@ -15,6 +15,7 @@ from trainer.batch.clock import Clock
 from trainer.data.batches import Window
 from trainer.data.packed import Packed
 from trainer.engine import gradient_norm, loss_scale
+from trainer.modeling._varlen import segment_arguments
 from trainer.modeling.attention import separate_records
 from trainer.modeling.head import ChunkedHead, only_rows
 from trainer.modeling.moe_balance import Load, Routers
@@ -101,11 +102,14 @@ def summed_loss(engine: Any, batch: torch.Tensor | Packed) -> torch.Tensor:
         ahead = {"ahead": batch[:, 2:]} if predicts_ahead else {}
         return _forward(engine, batch[:, 1:], input_ids=batch[:, :-1], **ahead)
     ahead = {"ahead": batch.ahead_labels, "ahead_rows": batch.ahead_rows} if predicts_ahead else {}
+    segments = segment_arguments(module, batch, ahead=predicts_ahead)
     with separate_records(), only_rows(module.lm_head, batch.rows):
-        return _forward(engine, batch.labels, input_ids=batch.inputs, position_ids=batch.positions, **ahead)
+        return _forward(
+            engine, batch.labels, input_ids=batch.inputs, position_ids=batch.positions, **ahead, **segments
+        )
 
 
-def _forward(engine: Any, labels: torch.Tensor, **inputs: torch.Tensor) -> torch.Tensor:
+def _forward(engine: Any, labels: torch.Tensor, **inputs: Any) -> torch.Tensor:
     head = engine.module.lm_head
     if isinstance(head, ChunkedHead):
         with head.towards(labels):

@@ -109,7 +109,9 @@ def _measured(config: RunConfig, limit: int, *, alone: bool) -> dict[str, Any]:
     from trainer.batch.plan import configured
     from trainer.batch.stand_in import StandIn
     from trainer.data.batches import Batches
+    from trainer.data.corpora import is_packed
     from trainer.engine import build_engine
+    from trainer.modeling._varlen import use_varlen
     from trainer.modeling.attention import preferred_kernels
     from trainer.modeling.moe_balance import Routers
     from trainer.modeling.sparse_indexer import Indexers
@@ -134,6 +136,8 @@ def _measured(config: RunConfig, limit: int, *, alone: bool) -> dict[str, Any]:
     watch = Watch()
     layout = Layout.BY_MATRIX if config.optimizer.name == "muon" else Layout.BY_LAYER
     engine = build_engine(config, given.settings, model, layout, watch)
+    if is_packed(given.reader):
+        use_varlen(engine.module, engine.device)
     data = Batches(
         given.reader, Sampler(samples=given.reader.samples, seed=0), rank=worker.rank, device=ranks.device
     )
