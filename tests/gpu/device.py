@@ -12,6 +12,7 @@ ENVIRONMENT = {
     "PYTHONPATH": os.pathsep.join([str(Path(__file__).parent / "simulated" / "site"), str(REPOSITORY)]),
     "DS_ACCELERATOR": "cuda",
 }
+MIXED = "same device"  # in the error for tensors on two devices
 VARIABLE = "CIUIC_TEST_DEVICE"
 
 
@@ -22,6 +23,7 @@ class Device:
     simulated: bool = True
     count: int = 8
     has_fp8: bool = True
+    has_flash: bool = True
 
     @property
     def ranks(self):

@@ -15,7 +15,7 @@ from benchmarks.gpu import numerics
 from contract.cuda_version import judge_cuda, measure_cuda
 from tests.gpu.device import ENVIRONMENT, REPOSITORY, VARIABLE, Device
 
-TESTS = ("tests/gpu/test_recipes.py", "tests/gpu/test_recovery.py")
+TESTS = ("tests/gpu/test_recipes.py", "tests/gpu/test_recovery.py", "tests/gpu/test_varlen.py")
 FP8_CASES = ("fp16", "fp8 + ZeRO 3", "ciuic, tuned", numerics.TUNED_FP8)
 BENCHMARK_S = 330
 PROBE = """
@@ -160,7 +160,10 @@ def main():
     facts = probe(ENVIRONMENT if given.simulated else {})
     given.report.parent.mkdir(parents=True, exist_ok=True)
     device = Device(
-        simulated=given.simulated, count=facts["GPUs"], has_fp8=facts["compute capability"] >= [8, 9]
+        simulated=given.simulated,
+        count=facts["GPUs"],
+        has_fp8=facts["compute capability"] >= [8, 9],
+        has_flash=facts["compute capability"] >= [8, 0],
     )
     results = run_tests(device, given.selection)
     measured, rows = run_benchmark(device)

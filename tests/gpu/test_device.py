@@ -1,37 +1,11 @@
 """The simulated device refuses what CUDA refuses. Each check runs in a rank forked on it."""
 
-import inspect
-import textwrap
-
 import pytest
 
-from tests.gpu.device import TRACE, Trace
+from tests.gpu.device import MIXED, TRACE, Trace
 from tests.gpu.simulated.trace import record
 
 pytestmark = pytest.mark.train
-MIXED = "same device"
-PROGRAM = """
-import os, traceback, pytest, torch, torch.distributed as dist
-MIXED = {mixed!r}
-{source}
-try:
-    check(torch, dist, *{arguments!r})
-except BaseException:
-    traceback.print_exc()
-    os._exit(1)
-os._exit(0)
-"""
-
-
-@pytest.fixture
-def on_device(gpu_bench):
-    def execute(check, *arguments):
-        source = textwrap.dedent(inspect.getsource(check))
-        run = gpu_bench(world_size=1)
-        run.train(CIUIC_TEST_BEFORE=PROGRAM.format(mixed=MIXED, source=source, arguments=arguments))
-        return run.trace()
-
-    return execute
 
 
 def test_mixed_devices_are_refused(on_device):

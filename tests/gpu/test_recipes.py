@@ -35,6 +35,9 @@ def test_trains_evaluates_saves_and_resumes(gpu_bench, corpus, tmp_path, name):
     assert [line["step"] for line in first] == list(range(1, STEPS + 1))
     assert all(math.isfinite(line["loss"]) for line in first)
     assert validation[-1] < validation[0]
+    assert ("attention varlen (flash)" in trained.text()) == (
+        name.startswith("finetune") and DEVICE.has_flash
+    )
 
     run.train(CIUIC_MAX_STEP=str(SAVED))
     assert [line["loss"] for line in run.steps(2)] == same_losses([line["loss"] for line in first[SAVED:]])

@@ -61,7 +61,13 @@ def test_the_whole_command_on_one_simulated_device(tmp_path):
     done = make_test_gpu(f"--simulated --report {tmp_path}/report.md", CUDA_VISIBLE_DEVICES="0")
     assert done.returncode == 0, done.stdout + done.stderr
     text = (tmp_path / "report.md").read_text()
-    for case in ("resumes[roce-16nodes]", "resumes[fp8-zero3.json]", "a freeze", "benchmark: fp8 + ZeRO 3"):
+    for case in (
+        "resumes[roce-16nodes]",
+        "resumes[fp8-zero3.json]",
+        "a freeze",
+        "the mask",
+        "benchmark: fp8 + ZeRO 3",
+    ):
         assert f"{case} | passed |" in text
     assert "- GPU: Simulated CUDA device" in text
     assert "tokens/s" not in text

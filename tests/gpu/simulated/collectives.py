@@ -27,7 +27,11 @@ def check(name, args, blocks):
         raise RuntimeError(
             f"No backend type associated with device type cpu (a host tensor in NCCL's {name})"
         )
-    trace.record(backend, name.strip("_"))
+    trace.record(backend, name.strip("_"), bytes=max(map(_bytes, args)))
+
+
+def _bytes(argument):
+    return sum(map(_bytes, argument)) if isinstance(argument, list) else getattr(argument, "nbytes", 0)
 
 
 def install():

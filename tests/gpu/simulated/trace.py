@@ -22,13 +22,13 @@ peaks = {"device_bytes": 0, "host_bytes": 0}  # of live tensors, since the proce
 _position = {"step": 0, "phase": "start"}
 
 
-def record(kind, name):
+def record(kind, name, **details):
     if folder := os.environ.get(TRACE):
         who = {
             "rank": int(os.environ.get("RANK", "0")),
             "generation": int(os.environ.get("CIUIC_GENERATION", "0")),
         }
-        event = {"kind": kind, "name": name, "site": site(), **who, **_position, **peaks}
+        event = {"kind": kind, "name": name, "site": site(), **who, **_position, **peaks, **details}
         with (Path(folder) / f"{os.getpid()}.jsonl").open("a") as file:
             file.write(json.dumps({"at": time.monotonic_ns(), **event}) + "\n")
 
