@@ -38,5 +38,5 @@ class SnapshotClient(Client):
         return Search(found=found, problem=reply["problem"])
 
     def open(self, snapshot: Located, file: str) -> int:
-        """A descriptor of a verified copy of the file, fetched once per node if need be. It is never written again."""
+        """A descriptor of a verified copy of the file, fetched once per node if need be. Unchanged while open or mapped."""
         return self.open_file(snapshot.name, file, snapshot.holders.get(file, ()))

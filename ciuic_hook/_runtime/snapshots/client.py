@@ -100,7 +100,7 @@ class Client:
         return self._ask("find", **{"bounds": {}, "skip_windows": [], **criteria})[0]
 
     def open_file(self, name: str, file: str, holders: Sequence[str]) -> int:
-        """A descriptor of a verified copy of the file, fetched once per node if need be. It is never written again."""
+        """A descriptor of a verified copy of the file, fetched once per node if need be. Unchanged while open or mapped."""
         return self._ask("open", name=name, file=file, holders=holders)[1][0]
 
     def switch_off(self, reason: str) -> None:

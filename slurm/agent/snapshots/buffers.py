@@ -1,9 +1,11 @@
 """Memory files, their checksums and their transfer. They are never mapped here, or they would count twice in RSS."""
 
 import ctypes
+import fcntl
 import mmap
 import os
 import select
+import signal
 import socket
 import threading
 from collections.abc import Callable, Iterator
@@ -37,6 +39,9 @@ class Buffer:
             self.descriptor = _libc.syscall(_SYS_MEMFD_CREATE[os.uname().machine], label, _MFD_CLOEXEC)
         if self.descriptor < 0:
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        created = self.descriptor  # leases do not count this one as open
+        self.descriptor = os.open(f"/proc/self/fd/{created}", os.O_RDWR)
+        os.close(created)
 
     def __del__(self) -> None:
         if self.descriptor >= 0:
@@ -45,6 +50,23 @@ class Buffer:
     @property
     def size(self) -> int:
         return os.fstat(self.descriptor).st_size
+
+    def _for_reader(self) -> "Buffer":
+        """The same file, opened again: `_has_readers` cannot see those who share this descriptor."""
+        reader = Buffer.__new__(Buffer)
+        reader.descriptor = os.open(f"/proc/self/fd/{self.descriptor}", os.O_RDONLY)
+        return reader
+
+    def _has_readers(self) -> bool:
+        """The kernel grants a write lease only if nobody else has the file open or mapped. True without leases."""
+        try:
+            # An open during the lease would send SIGIO, which is fatal.
+            fcntl.fcntl(self.descriptor, fcntl.F_SETSIG, signal.SIGURG)
+            fcntl.fcntl(self.descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+            fcntl.fcntl(self.descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+        except OSError:
+            return True
+        return False
 
     def allocate(self, size: int, moved: Moved) -> None:
         """Grow to at least this size. The pages are taken now, so that a later write cannot fail with SIGBUS."""

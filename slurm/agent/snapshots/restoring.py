@@ -41,7 +41,7 @@ class Restoring:
         copy = self._local_copy(request)
         if copy.rank == request["rank"]:
             copy.borrowed = False
-        return Reply(buffers=[copy.buffer])
+        return Reply(buffers=[copy.buffer._for_reader()])  # noqa: SLF001
 
     def _local_copy(self, request: Fields) -> Copy:
         name, file, reasons = request["name"], request["file"], []
@@ -138,7 +138,7 @@ class Restoring:
             if checksums != reply["checksums"]:
                 raise SnapshotError(Message("snapshot_server.transfer_damaged", node=node))
             copy = Copy(buffer=buffer, rank=part.rank, size=size, part=part, checksums=checksums, lent=True)
-            copy.verified, copy.borrowed = self._state.plan.generation, True
+            copy.verified, copy.borrowed, copy.busy = self._state.plan.generation, True, False
             self._state.store.adopt(part, file, copy)
         return copy
 

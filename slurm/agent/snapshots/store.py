@@ -2,6 +2,7 @@
 
 import re
 import threading
+import weakref
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
@@ -20,7 +21,7 @@ _FILE = re.compile(r"\w[\w.+%-]{0,229}", re.ASCII)
 class Copy:
     """One file of a snapshot. It counts once it has a `part`, and `checksums` by then.
 
-    `busy`: it is being written, hashed or replicated. `lent`: somebody may read it at any time from now on.
+    `busy`: it is being written, hashed or replicated. `lent`: a thread or a worker may still read it.
     `verified`: the generation in which its content was last compared with the checksums.
     `borrowed`: it was fetched for a load, and belongs to no rank of this node.
     """
@@ -127,7 +128,7 @@ class Store:
             held.parts[part.rank], held.copies[file] = part, copy
 
     def lend(self, name: str, file: str) -> Copy | None:
-        """A complete copy that is not known to be damaged. Its buffer is never written again."""
+        """A complete copy that is not known to be damaged. Its buffer is not reused while the caller holds the copy."""
         with self._lock:
             copy = self._snapshots.get(name, _Snapshot()).copies.get(file)
             if copy is None or copy.part is None or copy.damaged:
@@ -190,9 +191,15 @@ class Store:
         return self._free.pop(file)[0] if file in self._free else Buffer(file)
 
     def _recycle(self, name: str) -> None:
-        for file, copy in self._snapshots.pop(name).copies.items():
-            if not copy.lent and not copy.busy:
-                self._free[file] = (copy.buffer, name)
+        idle = [
+            (file, copy.buffer, weakref.ref(copy) if copy.lent else None)
+            for file, copy in self._snapshots.pop(name).copies.items()
+            if not copy.busy
+        ]
+        for file, buffer, lent in idle:
+            # In this order: a thread opens the file for a worker before it drops the copy.
+            if lent is None or (lent() is None and not buffer._has_readers()):  # noqa: SLF001
+                self._free[file] = (buffer, name)
 
     def _remove(self, name: str, doomed: Callable[[Copy], bool]) -> None:
         held = self._snapshots[name]

@@ -1,5 +1,7 @@
 """Taking snapshots on real servers, and finding them again after ranks and nodes are lost."""
 
+import ctypes
+import mmap
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -11,8 +13,9 @@ from contract.layout import checkpoint_name
 from contract.messages import code_of
 from contract.snapshots import client as client_module
 from contract.snapshots.client import SnapshotClient, SnapshotError
-from contract.snapshots.records import Search, Tier
+from contract.snapshots.records import Part, Search, Tier
 from contract.snapshots.report import Mode
+from slurm.agent.snapshots.store import Store
 from tests.slurm.agent.snapshots.ranks import content, file_of, fill, manifest_of, mark, read
 from tests.waiting import freeze, wait_for
 
@@ -46,7 +49,7 @@ def test_a_commit_counts_without_waiting_for_the_seal(nodes, generation):
     assert not servers.run.snapshot_key.exists()
 
 
-def test_buffers_are_reused_except_those_that_were_opened(nodes, generation):
+def test_buffers_are_reused_except_those_that_are_open(nodes, generation):
     servers = nodes(2)
     first = generation(servers, 1)
     first.take(1, 2)
@@ -60,6 +63,45 @@ def test_buffers_are_reused_except_those_that_were_opened(nodes, generation):
         second.take(6, 7, 8, 9)
         assert opened.read() == content(5, 1)
     assert len(servers.files("0")) == len(servers.files("1")) == 4
+
+
+@pytest.mark.parametrize("members", [("0", "1"), ("0", "2")], ids=["own", "fetched"])
+def test_a_restored_buffer_is_reused(nodes, generation, members):
+    servers = nodes(3)
+    generation(servers, 1, ("0", "1")).take(1, 2)
+    second = generation(servers, 2, members)
+    with os.fdopen(second.clients[1].open(second.resume().found, file_of(1)), "rb") as opened:
+        restored = os.fstat(opened.fileno()).st_ino
+    second.take(3)
+    with os.fdopen(second.begin(4, 1), "rb") as written:
+        assert os.fstat(written.fileno()).st_ino == restored
+
+
+def test_a_restored_buffer_is_not_reused_while_it_is_mapped_without_a_descriptor(nodes, generation):
+    servers = nodes(1)
+    generation(servers, 1).take(1, 2)
+    second = generation(servers, 2)
+    descriptor = second.clients[0].open(second.resume().found, file_of(0))
+    libc, size = ctypes.CDLL(None), ctypes.c_size_t(second.size)
+    libc.mmap.restype = ctypes.c_void_p
+    with open(f"/proc/self/fd/{descriptor}", "rb") as file:  # as torch does; Python's mmap keeps a descriptor
+        address = libc.mmap(None, size, mmap.PROT_READ, mmap.MAP_PRIVATE, file.fileno(), ctypes.c_long(0))
+    os.close(descriptor)
+    second.take(3, 4, 5)
+    assert ctypes.string_at(address, second.size) == content(2, 0)
+    libc.munmap(ctypes.c_void_p(address), size)
+
+
+@pytest.mark.parametrize("reading", [False, True])
+def test_a_buffer_is_not_reused_while_the_server_reads_it(reading):
+    store, old, new = Store(), checkpoint_name(1, 1, 1), checkpoint_name(2, 1, 1)
+    part = Part(name=old, rank=0, node="0", files=("file",), manifest=manifest_of(1, 1, 1))
+    store.complete(part, store.reserve(old, 0, {"file": 1}, keep="", replica=False))
+    copy = store.lend(old, "file")
+    buffer, copy.busy = copy.buffer, False
+    if not reading:
+        del copy
+    assert (store.reserve(new, 0, {"file": 1}, keep="", replica=False)["file"].buffer is buffer) != reading
 
 
 def test_ranks_shift_onto_replicas_and_the_spare_fetches_its_part(nodes, generation):
