@@ -16,7 +16,6 @@ import sys
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import cache
 from typing import Any
 
 from ciuic_hook._runtime.snapshots.arena import ALIGNMENT, Arena, Device, Tensor, identity
@@ -51,37 +50,59 @@ class _Storage:
     size: int
 
 
-class _Pickler(pickle.Pickler):
-    """Pickles as `torch.save` does, with a record of its own for each tensor, and collects the tensors."""
+class _Preamble(pickle.Pickler):
+    """The start of a pickle: what rebuilds each record's tensor. The rest refers to it through pickle's memo.
 
-    def __init__(self, file: io.BytesIO) -> None:
+    Only this part needs `persistent_id`, which costs a call for every object, and it changes only with the records.
+    """
+
+    def __init__(self, tensors: list[Tensor]) -> None:
         import torch
 
+        file = io.BytesIO()
         super().__init__(file, protocol=torch.serialization.DEFAULT_PROTOCOL)
-        self._torch = torch
-        self.tensors: list[Tensor] = []
-        self._storages: dict[object, _Storage] = {}
+        self._storage_type = torch.UntypedStorage
+        self.arguments = [
+            (_Storage(number, each.nbytes), 0, (*each.shape,), _strides(each.shape), False, None, each.dtype)
+            for number, each in enumerate(tensors)
+        ]
+        self.dump(self.arguments)
+        self.data = file.getvalue().removesuffix(pickle.STOP)
 
     def persistent_id(self, value: Any) -> Any:
         if type(value) is _Storage:
-            return ("storage", self._torch.UntypedStorage, str(value.number), "cpu", value.size)
+            return ("storage", self._storage_type, str(value.number), "cpu", value.size)
         return None
 
+
+class _Pickler(pickle.Pickler):
+    """Pickles a state for `torch.load`, and collects its tensors. `data` is valid if the preamble describes those."""
+
+    def __init__(self, state: Any, preamble: _Preamble) -> None:
+        import torch
+
+        file = io.BytesIO()
+        super().__init__(file, protocol=torch.serialization.DEFAULT_PROTOCOL)
+        self.memo, self._arguments = preamble.memo, preamble.arguments  # the memo is copied
+        self._rebuild = torch._utils._rebuild_tensor_v3  # noqa: SLF001
+        self._plain = (torch.Tensor, torch.nn.Parameter)
+        self._refused = (torch.Tensor, torch.TypedStorage, torch.UntypedStorage)
+        self.tensors: list[Tensor] = []
+        self._numbers: dict[object, int] = {}
+        self.dump(state)
+        self.data = preamble.data + file.getvalue()[2:]  # without a second protocol mark
+
     def reducer_override(self, value: Any) -> Any:
-        torch = self._torch
-        if not isinstance(value, (torch.Tensor, torch.TypedStorage, torch.UntypedStorage)):
+        if type(value) not in self._plain:
+            if issubclass(type(value), self._refused):
+                raise TypeError(f"a snapshot cannot hold a {type(value).__name__}")
             return NotImplemented
-        if not isinstance(value, torch.Tensor) or type(value) not in (torch.Tensor, torch.nn.Parameter):
-            raise TypeError(f"a snapshot cannot hold a {type(value).__name__}")
-        storage = self._storages.setdefault(identity(value), _Storage(len(self.tensors), value.nbytes))
-        if storage.number == len(self.tensors):  # tied weights stay tied
+        number = self._numbers.setdefault(identity(value), len(self.tensors))
+        if number == len(self.tensors):  # tied weights stay tied
             self.tensors.append(value.detach())
-        shape = tuple(value.shape)
-        arguments: Any = (storage, 0, shape, _strides(shape), False, None, value.dtype)
-        return torch._utils._rebuild_tensor_v3, arguments  # noqa: SLF001
+        return self._rebuild, self._arguments[number] if number < len(self._arguments) else ()
 
 
-@cache
 def _strides(shape: tuple[int, ...]) -> tuple[int, ...]:
     strides, stride = [], 1
     for length in reversed(shape):
@@ -193,6 +214,7 @@ class Image:
     def __init__(self, device: Device) -> None:
         self._device = device
         self._records: Records | None = None
+        self._preamble = _Preamble([])
         self._mappings: dict[int, _Mapping] = {}  # by inode, the last used last
         self._tensors: list[Tensor] = []
         self._tail = b""
@@ -210,14 +232,14 @@ class Image:
                 self.release()
                 known = self._records = _FlatRecords(state)
             return known.size
-        file = io.BytesIO()
-        pickler = _Pickler(file)
-        pickler.dump(state)
-        self._tensors = pickler.tensors
-        if self._records is None or not self._records.fit(self._tensors):
+        pickler = _Pickler(state, self._preamble)
+        if self._records is None or not self._records.fit(pickler.tensors):
             self.release()
-            self._records = Records(self._tensors)
-        self._tail = self._records.tail(file.getvalue())
+            self._records, self._preamble = Records(pickler.tensors), _Preamble(pickler.tensors)
+            pickler = _Pickler(state, self._preamble)
+            if not self._records.fit(pickler.tensors):
+                raise ValueError("the state has other tensors each time it is pickled")
+        self._tensors, self._tail = pickler.tensors, self._records.tail(pickler.data)
         return self._records.size + len(self._tail)
 
     def has_mapped(self, descriptor: int) -> bool:

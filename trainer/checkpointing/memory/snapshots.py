@@ -3,7 +3,8 @@
 import logging
 import time
 from collections.abc import Callable, Mapping
-from functools import cache
+from contextlib import nullcontext
+from functools import cache, cached_property
 from pathlib import PurePath
 from typing import Any
 
@@ -16,6 +17,7 @@ from contract.layout import checkpoint_name
 from contract.protocol.progress_record import WorkerPage
 from contract.snapshots.client import SnapshotClient
 from contract.snapshots.records import encode_manifest
+from trainer.checkpointing.memory._zero3 import PartitionedState
 from trainer.runtime.distributed import Ranks
 
 log = logging.getLogger(__name__)
@@ -45,6 +47,8 @@ def _remember_structure(engine: Any) -> None:
         methods.append("_get_zero_frozen_param_attributes")
     for name in methods:
         setattr(engine, name, cache(getattr(engine, name)))
+    if groups := getattr(engine.optimizer, "_zero3_partition_group_metadata", None):
+        engine.optimizer._zero3_partition_group_metadata = cache(groups)  # noqa: SLF001
 
 
 class Snapshots(SnapshotWriter):
@@ -68,16 +72,26 @@ class Snapshots(SnapshotWriter):
 
         def collect() -> State:
             # A forward pass may change buffers, and needs the memory of the clones that DeepSpeed makes of experts.
-            experts, buffers = [file for file in files if "_expert_" in file], self._engine.module.buffers()
+            experts = [file for file in files if "_expert_" in file]
+            buffers = (buffer for owner in self._buffer_owners for buffer in owner.buffers(recurse=False))
             return State(encode_manifest(manifest), {**files, **own_files()}, experts, buffers)
 
         self.store(name, collect if sound else None, started=started)
+
+    @cached_property
+    def _buffer_owners(self) -> list[Any]:
+        return [module for module in self._engine.module.modules() if list(module.buffers(recurse=False))]
+
+    @cached_property
+    def _partitioned(self) -> PartitionedState | None:
+        return PartitionedState(self._engine) if self._engine.zero_optimization_stage() == 3 else None
 
     def _engine_files(self, name: str) -> dict[str, Any]:
         engine, collector = self._engine, _Collector()
         writer, engine.checkpoint_engine = engine.checkpoint_engine, collector
         try:
-            engine.save_checkpoint("memory", tag=name, save_latest=False)
+            with self._partitioned.installed() if self._partitioned else nullcontext():
+                engine.save_checkpoint("memory", tag=name, save_latest=False)
         finally:
             engine.checkpoint_engine = writer
         return collector.files

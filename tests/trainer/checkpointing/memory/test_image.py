@@ -69,6 +69,28 @@ def test_a_state_that_grows_or_shrinks_gets_new_records(tmp_path):
         assert same(torch.load(path), state)
 
 
+@pytest.mark.parametrize("weights_only", [False, True])
+def test_nothing_of_an_earlier_state_is_kept(tmp_path, weights_only):
+    image, path, one, other = Image(CPU), tmp_path / "file", torch.rand(2, 3), torch.rand(2, 3)
+    state = {"groups": [{"lr": 0}]}
+    for tensors in ([one, one, other], [other, one, one], [one.t(), other], [one.t(), (9 * other).int()]):
+        state["tensors"] = tensors
+        state["groups"][0]["lr"] += 1
+        fill(image, path, state)
+        assert same(torch.load(path, weights_only=weights_only), state)
+
+
+def test_a_state_that_changes_while_it_is_pickled_is_refused():
+    sizes = iter((1, 2))
+
+    class Growing:
+        def __reduce__(self):
+            return list, ([torch.ones(next(sizes))],)
+
+    with pytest.raises(ValueError, match="other tensors"):
+        Image(CPU).describe({"a": Growing()})
+
+
 def test_the_archive_is_one_that_other_tools_can_list(tmp_path):
     fill(Image(CPU), tmp_path / "file", {"a": torch.ones(3)})
     with zipfile.ZipFile(tmp_path / "file") as archive:

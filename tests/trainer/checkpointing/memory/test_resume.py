@@ -70,6 +70,48 @@ def synchronizing(self):
     synchronize(self)
 Transfer._copy, Transfer.wait, streams.Event.synchronize = copying, waiting, synchronizing
 """
+# Each snapshot's files equal those of DeepSpeed's unchanged save, also when a module replaces its buffers.
+COMPARED = """
+from trainer.checkpointing.memory.snapshots import _Collector
+from ciuic_hook._runtime.snapshots.capture import replaced
+from tests.trainer.checkpointing.memory.test_image import same
+engine_files = Snapshots._engine_files
+def uncached(owner):
+    return {name: each.__wrapped__ for name, each in vars(owner).items() if hasattr(each, "cache_info")}
+def compared(self, name):
+    engine, zero, stock = self._engine, self._engine.optimizer, _Collector()
+    for module in engine.module.modules():
+        for key, buffer in module.named_buffers(recurse=False):
+            setattr(module, key, buffer.clone())
+    with replaced(zero, _partition_all_parameters=None):
+        files = engine_files(self, name)
+    with replaced(engine, checkpoint_engine=stock, **uncached(engine)), replaced(zero, **uncached(zero)):
+        engine.save_checkpoint("memory", tag=name, save_latest=False)
+    assert len(files) == 2 and same(files, stock.files)
+    ours, theirs = (next(iter(each.values()))["module"] for each in (files, stock.files))
+    assert ours._metadata == theirs._metadata
+    return files
+Snapshots._engine_files = compared
+"""
+# The second snapshot after a restore is written into the files that were restored.
+REUSED = """
+from ciuic_hook._runtime.snapshots.client import Client
+Training.train = train
+gc.disable()
+restored, begun, ask = set(), [], Client._ask
+def asking(self, operation, **fields):
+    reply, descriptors = ask(self, operation, **fields)
+    inodes = {os.fstat(each).st_ino for each in descriptors}
+    if operation == "open":
+        restored.update(inodes)
+    elif operation == "begin":
+        begun.append(inodes)
+        if len(begun) == 2 and not (restored and restored <= inodes):
+            print("not reused:", restored, inodes, flush=True)
+            os._exit(1)
+    return reply, descriptors
+Client._ask = asking
+"""
 BF16, FP32 = {"dtype": "bf16"}, {"dtype": "fp32"}
 
 
@@ -159,6 +201,25 @@ def test_on_a_gpu_the_copy_runs_beside_the_next_passes(gpu_bench, stage, dtype):
         assert where(generation(run, servers, ["0", "1"])) == ("memory", 2)
     assert_undisturbed(run, calm)
     assert not run.trace().count("hazard")
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        {},
+        pytest.param({"expert_parallel": 2}, marks=slow),
+        pytest.param({"offload_optimizer": True}, marks=slow),
+    ],
+)
+def test_zero3_snapshots_equal_deepspeeds_save_and_reuse_restored_buffers(bench, more):
+    sections = {"deepspeed": {"zero_stage": 3, **more}, "precision": FP32, "run": {"steps": 5}}
+    sections |= {"batch": {"global_batch_size": 4}, "data": {"evaluate_interval_steps": 0}}
+    calm, run = made(bench, "calm", **sections), made(bench, **sections)
+    calm.train()
+    with Servers(run.run, 2) as servers:
+        generation(run, servers, ["0", "1"], COMPARED + AFTER.format(step=2))
+        assert where(generation(run, servers, ["0", "1"], REUSED)) == ("memory", 2)
+    assert_undisturbed(run, calm)
 
 
 @slow
