@@ -3,6 +3,7 @@
 import math
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import astuple, dataclass
 from typing import Any
 
@@ -116,7 +117,7 @@ def _forward(engine: Any, labels: torch.Tensor, **inputs: Any) -> torch.Tensor:
             chunked: torch.Tensor = engine(**inputs, use_cache=False).logits
         return chunked
     logits = engine(**inputs, use_cache=False).logits
-    with record_function(PART + "loss"):
+    with record_function(PART + "loss") if torch.autograd._profiler_enabled() else nullcontext():  # noqa: SLF001
         return torch.nn.functional.cross_entropy(
             logits.float().flatten(0, 1), labels.flatten(), reduction="sum"
         )
@@ -241,7 +242,7 @@ def _accumulate(
     """
     page, clock, routers = instruments.page, instruments.clock, instruments.routers
     sums = torch.zeros(_LOSSES, dtype=torch.float64, device=device)
-    weight, auxiliary = weights
+    own, (weight, auxiliary) = sums[0], weights
     for number, on_host in enumerate(window.micro_batches):
         page.mark(step=step, phase=Phase.FORWARD, micro_step=number)
         clock.mark()
@@ -253,7 +254,7 @@ def _accumulate(
         indexed = instruments.indexers.loss(None if packed is None else packed.records)
         clock.mark()
         page.mark(step=step, phase=Phase.BACKWARD, micro_step=number)
-        sums[0] += loss.detach()
+        own.add_(loss.detach())
         if balance is not None:
             sums[1] += balance.detach()
             loss = loss + auxiliary * balance
@@ -263,9 +264,9 @@ def _accumulate(
         if indexed is not None:
             sums[3] += indexed.detach()
             loss = loss + auxiliary * indexed
-        engine.backward(
-            loss * torch.where(torch.isfinite(loss.detach()), weight, math.nan), scale_wrt_gas=False
-        )
+        value = loss.detach()
+        factor = (value - value).add_(weight)  # NaN unless the loss is finite
+        engine.backward(loss * factor, scale_wrt_gas=False)
         clock.mark()
     return [float(each) for each in sums.tolist()]
 

@@ -56,6 +56,7 @@ class Routers:
             )
         experts: int = max((router.num_experts for router in self._routers), default=0)
         self._counts = torch.zeros(len(self._routers), experts, dtype=torch.int64, device=device)
+        self._rows, self._ones = self._counts.unbind(), self._counts.new_ones(0)
         self._logits: list[torch.Tensor] = []
         self._watching = False
         self._packed: Packed | None = None
@@ -81,13 +82,15 @@ class Routers:
 
     def _count(self) -> None:
         """Add what the routers chose in the pass that has just ended."""
-        for counts, router in zip(self._counts, self._routers, strict=True):
+        for counts, router in zip(self._rows, self._routers, strict=True):
             if router.routed is None:
                 continue
             logits, chosen = router.routed
             places = chosen.flatten()
             if self._packed is None:
-                counted = torch.ones_like(places)
+                if self._ones.shape != places.shape:
+                    self._ones = torch.ones_like(places)
+                counted = self._ones
             else:
                 useful = _records_of(self._packed, chosen) > 0
                 counted = useful.unsqueeze(1).expand(-1, chosen.shape[-1]).flatten().long()
@@ -120,7 +123,7 @@ class Routers:
 
     def _clear(self) -> None:
         for router in self._routers:
-            router.routed = None
+            vars(router)["routed"] = None  # a module's own setattr is slow
 
     def balance_loss(self, sequences: int) -> torch.Tensor | None:
         """The balance loss of the pass just watched, summed over its tokens; None where none is asked for.
@@ -151,7 +154,8 @@ class Routers:
         """
         if not self._routers:
             return None
-        dist.all_reduce(self._counts)
+        if dist.get_world_size() > 1:
+            dist.all_reduce(self._counts)
         if applied and self._speed:
             counts = self._counts.float()
             steps = self._speed * torch.sign(counts.mean(dim=1, keepdim=True) - counts)
