@@ -17,6 +17,7 @@ from contract.shapes.split import passes
 from trainer import ops
 from trainer.modeling.build import check_router_bias
 from trainer.modeling.zero3_release import free_released_weights
+from trainer.optim import _used_parameters
 from trainer.optim.grad_clip import Watch, guard_plain_step, guard_zero_step, limit_embedding
 from trainer.optim.muon import Muon, Part
 from trainer.optim.param_groups import Layout, for_optimizer, groups_of
@@ -151,6 +152,7 @@ def build_engine(
     except (AssertionError, ValueError, DeepSpeedConfigError) as error:  # on all ranks alike
         raise ConfigError(f"[deepspeed] these settings do not go together for DeepSpeed: {error}") from error
     optimizer = engine.basic_optimizer
+    _used_parameters.install()
     clear_padding(engine)
     if isinstance(optimizer, Muon):
         optimizer.meet(
