@@ -8,6 +8,7 @@ import mmap
 import os
 import signal
 import sys
+import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -38,12 +39,15 @@ def timed(work: Callable[[], object]) -> float:
 
 
 def masters(engine: Any) -> list[torch.Tensor]:
+    if engine.zero_optimization_stage() == 3:
+        return list(engine.optimizer.fp32_partitioned_groups_flat)
     return [master for group in inner_optimizer(engine).param_groups for master in group["params"]]
 
 
 def state_of(engine: Any) -> dict[str, torch.Tensor]:
     """The tensors of a checkpoint: the weights, and this rank's master weights and Adam's moments."""
-    state = dict(engine.module.state_dict())
+    whole = engine.zero_optimization_stage() < 3  # else the weights are restored from the master weights
+    state = dict(engine.module.state_dict() if whole else engine.module.named_buffers())
     for index, master in enumerate(masters(engine)):
         state[f"master.{index}"] = master.detach()
         state |= {f"{name}.{index}": inner_optimizer(engine).state[master][name] for name in MOMENTS}
@@ -66,6 +70,16 @@ def plain_copy(size: int) -> dict[str, float]:
         "touched_s": median(timed(lambda: target.copy_(source)) for _ in range(5)),
         "fresh_s": median(_into_fresh(source) for _ in range(3)),
     }
+
+
+def stock_save(engine: Any) -> float:
+    """Seconds for DeepSpeed's own save into shared memory, without what the trainer caches for it."""
+    for owner in (engine, engine.optimizer):
+        for name in [name for name, value in vars(owner).items() if hasattr(value, "cache_info")]:
+            delattr(owner, name)
+    engine.checkpoint_engine = TorchCheckpointEngine()
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+        return median(timed(lambda: engine.save_checkpoint(folder)) for _ in range(7))
 
 
 def fresh_like(tensor: torch.Tensor) -> torch.Tensor:
@@ -207,6 +221,8 @@ class Probe:
             "saved": self.saved,
             **plain_copy(size),
         }
+        if engine.zero_optimization_stage() == 3:
+            figures |= {"tensors": len(list(engine.module.parameters())), "stock_s": stock_save(engine)}
         with self.path.open("a") as file:
             file.write(json.dumps(figures) + "\n")
         while True:

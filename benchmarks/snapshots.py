@@ -1,7 +1,8 @@
-"""What in-memory checkpoints cost: stall and restore for a state of over 1 GB.
+"""What in-memory checkpoints cost: stall and restore for a state of over 1 GB, and the fixed cost of many tensors.
 
     python -P benchmarks/snapshots.py --dlrover VENV   # VENV has dlrover; rewrites the tables in docs/benchmarks.md
     python -P benchmarks/snapshots.py --tries 1 --only torch --no-write
+    python -P benchmarks/snapshots.py --tries 1 --only "ZeRO 3"   # only the fixed cost
 
 Every row is a real run of the built-in trainer under an agent and a supervisor. snapshot_probe.py times its snapshots,
 or puts a peer's in their place. A rank is then killed, and the next generation's restore is timed in its new process.
@@ -40,6 +41,18 @@ LARGE = (
     "batch.micro_batch_size=1",
     "batch.sequence_length=64",
 )
+NARROW = (
+    *(f"model.{name}=8" for name in ("hidden_size", "intermediate_size", "q_lora_rank", "kv_lora_rank")),
+    *(f"model.{name}_head_dim=4" for name in ("qk_nope", "qk_rope", "v")),
+    "model.attention_heads=1",
+    "deepspeed.zero_stage=3",
+    # Else DeepSpeed searches the whole model for each module's next use: minutes in the second step.
+    "deepspeed.inline={zero_optimization={stage3_max_reuse_distance=0}}",
+    "batch.global_batch_size=1",
+    "batch.micro_batch_size=1",
+    "batch.sequence_length=8",
+)
+DEPTHS = (94, 250)  # layers of 12 tensors; the first gives about as many as Llama 3 405B has
 INTERVAL = 2  # steps between snapshots; what the background work needs beyond that counts as stall
 WARM_UP, SAVES = 2, 4  # snapshots in each generation: the first two allocate the two buffers
 SAVER = """
@@ -61,6 +74,7 @@ class Case:
     way: str = "ciuic"
     venv: Path | None = None
     replicated: bool = False  # two nodes, of which one is lost each time
+    saves: int = SAVES
 
 
 def cases(dlrover: Path | None) -> list[Case]:
@@ -96,7 +110,7 @@ def dlrover_saver(venv: Path, folder: Path) -> Iterator[None]:
 def probe_of(case: Case, folder: Path) -> dict[str, str]:
     code = f"sys.path.append({str(runs.packages(case.venv))!r}); " if case.venv else ""
     code += "import trainer.preload; from benchmarks.snapshot_probe import install; "
-    code += f"install({case.way!r}, {str(folder)!r}, {SAVES}, {INTERVAL})"
+    code += f"install({case.way!r}, {str(folder)!r}, {case.saves}, {INTERVAL})"
     return {"trainer.preload": code}
 
 
@@ -157,6 +171,28 @@ def stall_table(lines: list[str], command: str) -> str:
     return "\n".join([*head, *lines])
 
 
+def fixed_row(layers: int, folder: Path, tries: int, saves: int = 10) -> str:
+    model = (*NARROW, f"model.layers={layers}", f"model.dense_layers={layers}")
+    found = measure(Case(name="ciuic", saves=saves), folder, tries, model)
+    stalls = [1e3 * seconds for item in found for seconds in item["stalls"][WARM_UP:]]
+    stock = 1e3 * median(item["stock_s"] for item in found)
+    return (
+        f"| {found[0]['tensors']:,} | {found[0]['size'] / 1e6:.1f} MB "
+        f"| {median(stalls):.1f} ms ({min(stalls):.1f} to {max(stalls):.1f}) "
+        f"| {stock:.0f} ms | {median(stalls) / stock:.3f} |"
+    )
+
+
+def fixed_table(lines: list[str], command: str) -> str:
+    head = [
+        f"`{command}` on {WHERE}: one rank; medians, with the range.",
+        "",
+        "| parameter tensors | state | stall | DeepSpeed's save to `/dev/shm` | stall / save |",
+        "|---|---|---|---|---|",
+    ]
+    return "\n".join([*head, *lines])
+
+
 def shown(line: str) -> str:
     print(line, flush=True)
     return line
@@ -178,6 +214,11 @@ def main() -> None:
         for index, case in enumerate(cases(options.dlrover))
         if options.only in case.name
     ]
+    fixed = [
+        shown(fixed_row(layers, scratch / f"fixed-{layers}", options.tries))
+        for layers in DEPTHS
+        if options.only in f"ZeRO 3, {layers} layers"
+    ]
     if options.no_write:
         return
     command = "python -P benchmarks/snapshots.py"
@@ -185,6 +226,9 @@ def main() -> None:
         peer = " --dlrover VENV" if options.dlrover else ""
         text = stall_table(stalls, f"{command} --tries {options.tries}{peer}")
         put("snapshots", text)
+    if fixed:
+        text = fixed_table(fixed, f'{command} --tries {options.tries} --only "ZeRO 3"')
+        put("snapshots-fixed", text, "snapshots")
     shutil.rmtree(scratch, ignore_errors=True)
 
 

@@ -1,35 +1,43 @@
 """What the training loop costs beside a bare DeepSpeed loop and Hugging Face's Trainer: same model, data, batch, JSON.
 
-    python -P benchmarks/training.py [--tries 3] [--steps 40]      # writes its table into docs/benchmarks.md
+    python -P benchmarks/training.py [--tries 16] [--steps 24]      # writes its table into docs/benchmarks.md
 
-Each arm is a process of its own with one thread; arms alternate, forwards and backwards. Overheads are
-processor time of a null model (300 tiny parameters, next to no work), by difference from the bare loop of the same
-run: a ratio of real steps would drown in what else the machine does. What else it does can only add processor time
-(caches that others emptied), so the cheapest quarter of the steps and the best of the tries stand for the loop.
+The machine's speed drifts by more than the loops differ. So all loops exist at once, each in a process with one thread,
+and take turns of one step on the same core, in random order. A second bare loop is the control. Processes differ too,
+so each try has new ones, and the intervals are taken over the tries.
 """
 
 import argparse
-import itertools
-import json
+import gc
+import multiprocessing
 import os
+import random
 import resource
 import socket
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
 
 from benchmarks.document import put
 
 ROOT = Path(__file__).resolve().parents[1]
-ARMS = ("bare", "ciuic", "trainer")
-NAMES = {"bare": "bare DeepSpeed loop", "ciuic": "ciuic", "trainer": "Hugging Face Trainer"}
+NAMES = {
+    "bare": "bare DeepSpeed loop",
+    "control": "the same again (control)",
+    "ciuic": "ciuic",
+    "counted": "bare loop with ciuic's parameter count",
+    "trainer": "Hugging Face Trainer",
+}
+WARM_UP = 2  # steps after the first
+NULL_TRIES = 4  # its short steps vary little
 MICRO_STEPS, SAMPLES, LENGTH = 4, 2, 64
 
 
@@ -80,35 +88,45 @@ def null_model(config: Any) -> Any:
     return Null()
 
 
-class Marks:
-    """Processor and wall time after each optimizer step, and its loss."""
+class Step(NamedTuple):
+    wall_s: float
+    cpu_s: float  # of all threads, also outside the turn
+    loss: float
+    peak_mb: float
 
-    def __init__(self) -> None:
-        self.rows: list[tuple[float, float, float]] = []
+
+Try = dict[str, list[Step]]  # by arm
+
+
+class Marks:
+    """Reports each step, and waits for the next turn."""
+
+    def __init__(self, pipe: Connection) -> None:
+        self.pipe = pipe
+        self.wall, self.cpu = time.perf_counter(), time.process_time()
 
     def mark(self, loss: float) -> None:
         """A step is over."""
-        self.rows.append((time.process_time(), time.perf_counter(), loss))
-
-    def found(self, tokens: int) -> dict[str, Any]:
-        """Over the last three quarters: of processor time the lower quartile, of wall time the median."""
-        rows = self.rows[len(self.rows) // 4 :]
-        pairs = list(itertools.pairwise(rows))
-        return {
-            "cpu_ms": statistics.quantiles((1000 * (late[0] - early[0]) for early, late in pairs), n=4)[0],
-            "tokens_per_s": tokens / statistics.median(late[1] - early[1] for early, late in pairs),
-            "peak_mb": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024,
-            "losses": [row[2] for row in self.rows[:8]],
-        }
+        wall, cpu = time.perf_counter(), time.process_time()
+        peak_mb = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
+        self.pipe.send((wall - self.wall, cpu - self.cpu, loss, peak_mb))
+        self.pipe.recv()
+        self.wall, self.cpu = time.perf_counter(), cpu
 
 
-def run_arm(arm: str, case: str, data: Path, steps: int) -> dict[str, Any]:
+def run_arm(arm: str, case: str, config: Any, pipe: Connection, other_end: Connection) -> None:
     """In the arm's own process."""
-    from trainer import preload  # noqa: F401 - first: quiet imports, no device claimed
+    other_end.close()
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # Trainer prints its log
+    os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        os.environ["MASTER_PORT"] = str(free.getsockname()[1])
+    if arm == "counted":
+        from trainer.optim._used_parameters import install
 
-    config, marks = config_of(data, steps, case), Marks()
-    {"bare": bare, "ciuic": ours, "trainer": hugging_face}[arm](config, case, marks)
-    return marks.found(config.batch.global_batch_size * config.batch.sequence_length)
+        install()
+    {"ciuic": ours, "trainer": hugging_face}.get(arm, bare)(config, case, Marks(pipe))
 
 
 def ours(config: Any, case: str, marks: Marks) -> None:
@@ -264,106 +282,122 @@ def hugging_face(config: Any, case: str, marks: Marks) -> None:
             raise SystemExit("this Trainer has ignored the DeepSpeed JSON: nothing to compare")
 
 
-def child(arm: str, case: str, data: Path, steps: int) -> dict[str, Any]:
-    """One arm, measured in a process of its own."""
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
-    environment = {
-        **os.environ,
-        "DS_ACCELERATOR": "cpu",
-        "OMP_NUM_THREADS": "1",
-        "PYTHONPATH": str(ROOT),
-        "PYTHONHASHSEED": "0",
-        "RANK": "0",
-        "WORLD_SIZE": "1",
-        "LOCAL_RANK": "0",
-        "MASTER_ADDR": "127.0.0.1",
-        "MASTER_PORT": str(port),
-        "HF_HUB_OFFLINE": "1",
-    }
-    command = [sys.executable, "-P", __file__, "--arm", arm, "--case", case, "--data", str(data)]
-    done = subprocess.run(
-        [*command, "--steps", str(steps)],
-        env=environment,
-        capture_output=True,
-        text=True,
-        timeout=600,
-        check=False,
+@contextmanager
+def started(arm: str, case: str, config: Any) -> Iterator[Callable[[], Step]]:
+    """A function that gives this arm a turn."""
+    here, there = multiprocessing.Pipe()
+    process = multiprocessing.get_context("fork").Process(
+        target=run_arm, args=(arm, case, config, there, here)
     )
-    if done.returncode:
-        raise SystemExit(f"{arm} ({case}) ended with {done.returncode}:\n{done.stderr[-3000:]}")
-    found: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
-    return found
+    process.start()
+    there.close()
+
+    def turn() -> Step:
+        here.send(None)
+        return Step(*here.recv())
+
+    try:
+        here.recv()  # the first step, which includes the start
+        yield turn
+    finally:
+        process.kill()
+        process.join()
 
 
-def measure(arms: Sequence[str], data: Path, tries: int, steps: int) -> dict[str, dict[str, list[Any]]]:
-    """All arms, forwards and backwards in turn; refuses arms that did not train alike."""
-    found: dict[str, dict[str, list[Any]]] = {case: {arm: [] for arm in arms} for case in ("null", "real")}
-    for case, kept in found.items():
-        for number in range(tries):
-            for arm in arms if number % 2 == 0 else reversed(arms):
-                kept[arm].append(child(arm, case, data, steps * (4 if case == "null" else 1)))
-                print(
-                    case, arm, {key: its for key, its in kept[arm][-1].items() if key != "losses"}, flush=True
-                )
-        for arm in arms:
-            pairs = zip(kept[arm][0]["losses"], kept["bare"][0]["losses"], strict=True)
-            # Routers choose: in the real model the last bits of a sum grow to some thousandths within eight steps.
-            near = 1e-3 if case == "null" else 1e-2
-            if any(abs(mine - theirs) > near * theirs for mine, theirs in pairs):
-                raise SystemExit(
-                    f"{case}: {arm} has other losses than the bare loop: {kept[arm][0]['losses']}"
-                )
-    return found
+def one_try(arms: Sequence[str], case: str, data: Path, steps: int) -> Try:
+    """Refuses arms that did not train alike."""
+    config = config_of(data, 1 + WARM_UP + steps, case)
+    found: Try = {arm: [] for arm in arms}
+    with ExitStack() as stack:
+        turns = {
+            arm: stack.enter_context(started(arm, case, config)) for arm in random.sample(arms, len(arms))
+        }
+        for _ in range(WARM_UP + steps):
+            for arm in random.sample(arms, len(arms)):
+                found[arm].append(turns[arm]())
+    # Routers choose: in the real model the last bits of a sum grow to some thousandths within eight steps.
+    near = 1e-3 if case == "null" else 1e-2
+    for arm, own in found.items():
+        for mine, base in zip(own[:7], found["bare"], strict=False):
+            if not abs(mine.loss - base.loss) <= near * base.loss:
+                raise SystemExit(f"{case}: {arm} has the loss {mine.loss}, the bare loop {base.loss}")
+    return {arm: own[WARM_UP:] for arm, own in found.items()}
 
 
-def table(found: dict[str, dict[str, list[Any]]], command: str) -> str:
+def interval(values: Sequence[float], form: str) -> str:
+    """The mean, with its 95 % interval if there are at least four values."""
+    mean, freedom = statistics.fmean(values), len(values) - 1
+    if freedom < 3:
+        return f"{mean:{form}}"
+    student = 1.96 + 2.372 / freedom + 2.823 / freedom**2 + 2.556 / freedom**3  # Cornish-Fisher expansion
+    half = student * statistics.stdev(values) / len(values) ** 0.5
+    return f"{mean:{form}} ({mean - half:{form}} to {mean + half:{form}})"
+
+
+def row(arm: str, real: list[Try], null: list[Try]) -> str:
+    def paired(tries: list[Try], compare: Callable[[Step, Step], float]) -> list[float]:
+        return [statistics.median(map(compare, each[arm], each["bare"])) for each in tries]
+
+    def total_s(steps: list[Step]) -> float:
+        return sum(step.wall_s for step in steps)
+
+    cells = (
+        NAMES[arm],
+        interval([total_s(each["bare"]) / total_s(each[arm]) for each in real], ".3f"),
+        interval(paired(real, lambda own, base: base.wall_s / own.wall_s), ".3f"),
+        *(
+            interval(paired(tries, lambda own, base: 1e3 * (own.cpu_s - base.cpu_s)), "+.2f")
+            for tries in (real, null)
+        ),
+        f"{statistics.median(each[arm][-1].peak_mb - each['bare'][-1].peak_mb for each in real):+.0f} MB",
+    )
+    return f"| {' | '.join(cells)} |"
+
+
+def table(real: list[Try], null: list[Try], command: str) -> str:
     """Markdown."""
+    step_ms = 1e3 * statistics.median(step.wall_s for each in real for step in each["bare"])
     lines = [
         (
             f"`{command}` on {os.cpu_count()} cores: the `tiny` preset in float32, ZeRO 1, one rank with one thread, "
-            f"{MICRO_STEPS} micro-batches a step; medians over {len(found['null']['bare'])} tries; the overhead is "
-            "the difference from the bare loop in CPU time with a model that computes almost nothing, best try of each."
+            f"{MICRO_STEPS} micro-batches of {SAMPLES * LENGTH} tokens a step. All figures compare with the "
+            f"{NAMES['bare']}, whose step takes {step_ms:.0f} ms: means of the tries, with 95 % confidence intervals."
         ),
         "",
-        "| loop | overhead per micro-batch | relative tokens/s | relative CPU time per step | peak memory |",
-        "|---|---|---|---|---|",
+        (
+            "| loop | throughput, all steps | throughput, median step | added CPU time per step, ms "
+            "| the same with an empty model, ms | added peak memory |"
+        ),
+        "|---|---|---|---|---|---|",
     ]
-    for arm, rows in found["real"].items():
-        mine, base = (min(item["cpu_ms"] for item in found["null"][name]) for name in (arm, "bare"))
-        overhead = (mine - base) / MICRO_STEPS
-        pairs = list(zip(rows, found["real"]["bare"], strict=True))
-        speed = statistics.median(mine["tokens_per_s"] / base["tokens_per_s"] for mine, base in pairs)
-        work = statistics.median(mine["cpu_ms"] / base["cpu_ms"] for mine, base in pairs)
-        peak = statistics.median(mine["peak_mb"] for mine in rows)
-        lines.append(f"| {NAMES[arm]} | {overhead:+.2f} ms | {speed:.2f} | {work:.2f} | {peak:.0f} MB |")
-    return "\n".join(lines)
+    return "\n".join([*lines, *(row(arm, real, null) for arm in real[0] if arm != "bare")])
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Measure and write; with --arm: be one arm."""
+    """Measure and write."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--tries", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=40)
-    parser.add_argument("--arm", choices=ARMS)
-    parser.add_argument("--case", choices=("null", "real"), default="real")
-    parser.add_argument("--data", type=Path)
+    parser.add_argument("--tries", type=int, default=16, help="sets of new processes")
+    parser.add_argument("--steps", type=int, default=24, help="timed steps of each loop in a try")
+    parser.add_argument("--no-trainer", action="store_true", help="leave out Hugging Face's Trainer")
     parser.add_argument("--dry", action="store_true", help="print the table, leave docs/benchmarks.md alone")
     given = parser.parse_args(arguments)
-    if given.arm:
-        found = run_arm(given.arm, given.case, given.data, given.steps)
-        print("\n" + json.dumps(found), flush=True)
-        os._exit(0)  # no orderly end of process groups that nobody shares
+    os.environ |= {"DS_ACCELERATOR": "cpu", "OMP_NUM_THREADS": "1", "MASTER_ADDR": "127.0.0.1"}
+    os.environ |= {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    from trainer import preload  # once for all arms
     from trainer.data.prepare import Recipe, prepare
 
+    arms = [arm for arm in NAMES if arm != "trainer" or not given.no_trainer]
+    if "trainer" in arms:
+        _ = preload.transformers.Trainer
+    gc.freeze()
     with tempfile.TemporaryDirectory() as folder:
+        tempfile.tempdir = folder  # the arms are killed, and remove nothing
         data = Path(folder) / "tokens"
         prepare([ROOT / "trainer"], data, Recipe(vocab_size=0, validation_share=0.1))
-        text = table(
-            measure(ARMS, data, given.tries, given.steps),
-            f"python -P benchmarks/training.py --tries {given.tries} --steps {given.steps}",
-        )
+        real = [one_try(arms, "real", data, given.steps) for _ in range(given.tries)]
+        null = [one_try(arms, "null", data, given.steps) for _ in range(min(given.tries, NULL_TRIES))]
+    command = f"python -P benchmarks/training.py --tries {given.tries} --steps {given.steps}"
+    text = table(real, null, command + " --no-trainer" * given.no_trainer)
     print(text)
     if not given.dry:
         put("training", text)

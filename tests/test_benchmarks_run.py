@@ -17,6 +17,7 @@ ROOT = Path(__file__).resolve().parents[1]
     ("command", "row"),
     [
         ("training.py --tries 1 --steps 8 --dry", "| Hugging Face Trainer |"),
+        ("snapshots.py --tries 1 --only 94 --no-write", "| 1,131 |"),
         ("staging.py --megabytes 50 --samples 20 --no-write", "| p99 of 20 reads |"),
         (f"hook.py --turns 10 --python {os.path.relpath(sys.executable, ROOT)} --no-write", "| a rank |"),
         ("measurement.py --tries 1 --no-write", "| profiled step / unprofiled step |"),
