@@ -13,6 +13,7 @@ from contract.models.size import head_size
 
 FP32 = 4
 _INDEX = 8  # bytes of an int64
+_INDEXER_QUERIES = 256  # of a sample, that the trainer scores against all keys at a time for V3.2's loss
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,6 +63,8 @@ class Network:
         found = [Block(weights=(table,), saved=mask)]
         for layer in range(model.layers):
             found += self._layer(layer)
+        if model.family == "deepseek_v32":
+            found.append(self._indexer_targets(found))
         found.append(self._norm(self._hidden))
         head = Block(borrowed=table) if tied else Block(weights=(table,))
         if model.mtp_loss_weight:
@@ -84,6 +87,8 @@ class Network:
         if layer == model.layers:
             blocks.insert(0, self._prediction_input())
         recomputed = {"none": False, "half": layer % 2 == 0, "all": True}[self._config.memory.recompute]
+        if recomputed and model.family == "deepseek_v32":
+            blocks.insert(2, Block(working=self._indexer_selection()))
         return (replace(block, layer=layer, recomputed=recomputed) for block in blocks)
 
     def _norm_bytes(self, size: int) -> int:
@@ -199,14 +204,33 @@ class Network:
             saved=self._tokens * 3 * self._norm_bytes(hidden),
         )
 
-    def _indexer_losses(self) -> Block:
-        """V3.2 scores all pairs of tokens for each indexer head, in float32, for all layers before the backward pass."""
+    def _indexer_selection(self) -> int:
+        """To select tokens, transformers scores all pairs for each indexer head at once, in float32."""
+        heads, size = self._model.index_heads, self._model.index_head_dim
+        copied = size if self._config.batch.micro_batch_size > 1 else 0  # the keys, for each query
+        scores = FP32 * self._length * (heads + max(heads, copied))
+        return self._tokens * (scores + (FP32 + self.width) * heads * size)
+
+    def _chunk_scores(self, heads: int) -> int:
+        queries = self._config.batch.micro_batch_size * min(_INDEXER_QUERIES, self._length)
+        return FP32 * queries * heads * self._length
+
+    def _indexer_targets(self, blocks: list[Block]) -> Block:
+        """What V3.2's forward pass keeps of all layers for the indexers' loss, and needs to find it in the last one."""
         model = self._model
-        pairs = FP32 * model.index_heads * self._length
-        keys = FP32 * model.index_head_dim * self._length  # the product repeats the keys for each query
-        chosen = min(model.index_topk, self._length) * (_INDEX + 2 * FP32 + 2)
-        rest = FP32 * (self._length + model.index_heads * model.index_head_dim) + chosen
+        chosen = min(model.index_topk, self._length) * (2 * FP32 + 1)  # position, attention weight, mask
+        recomputed = len({block.layer for block in blocks if block.recomputed})  # others save these anyway
+        inputs = self.width * (self._hidden + model.q_lora_rank)
+        copies = 2 * FP32 * model.attention_heads * (model.qk_nope_head_dim + model.qk_rope_head_dim)
+        weights = self._tokens * copies + 2 * self._chunk_scores(model.attention_heads)
+        attention = self._latent_attention().saved if blocks[-1].recomputed else 0
         return Block(
-            saved=model.layers * self._tokens * (pairs + keys + rest),
-            working=self._tokens * (pairs + max(pairs, keys)),
+            saved=self._tokens * (model.layers * chosen + recomputed * inputs),
+            working=attention + max(self._indexer_selection(), weights),
         )
+
+    def _indexer_losses(self) -> Block:
+        """Saves the indexers' queries, keys and head weights. One chunk's scores are recomputed, with two gradients."""
+        heads, size = self._model.index_heads, self._model.index_head_dim
+        each = self.width * (heads + 1) * size + FP32 * (heads + size)
+        return Block(saved=self._model.layers * self._tokens * each, working=3 * self._chunk_scores(heads))

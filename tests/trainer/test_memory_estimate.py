@@ -18,6 +18,7 @@ V3 = {
 }  # fmt: skip
 WIDE = V3 | {"hidden_size": 256, "moe_intermediate_size": 128, "routed_experts": 16, "layers": 4}
 V2 = V3 | {"family": "deepseek_v2", "q_lora_rank": 0, "shared_experts": 2, "balance_loss_weight": 0.001}
+V32 = V3 | {"family": "deepseek_v32", "index_topk": 512, "index_heads": 16, "index_head_dim": 32}
 LLAMA = {
     "model_type": "llama", "vocab_size": 512, "hidden_size": 128, "intermediate_size": 448, "num_hidden_layers": 3,
     "num_attention_heads": 8, "num_key_value_heads": 2, "max_position_embeddings": 4096,
@@ -69,6 +70,11 @@ CASES = {
     "activations-fp8": case(V3, micro=4, length=256, precision=FP8),
     "activations-experts": case(V2, micro=4, length=256, deepspeed={"expert_parallel": 2}),
     "activations-v32": case(V3 | {"family": "deepseek_v32", "index_topk": 64}, micro=2, length=256),
+    "long-v32": case(V32, ranks=1, length=1024, memory={"recompute": "all"}),
+    "batched-v32": case(V32, ranks=1, micro=2, length=512, memory={"recompute": "half"}),
+    "deep-v32": case(
+        V32 | {"layers": 12, "index_heads": 4}, stage=3, length=512, zero=SHARDED, memory={"recompute": "all"}
+    ),
     "logits": case(V3 | {"vocab_size": 8192}, micro=2, length=256),
     "logits-chunks": case(QWEN2, micro=2, length=256, memory={"loss_chunk_tokens": 128}),
     "mixed-qwen3-half": case(

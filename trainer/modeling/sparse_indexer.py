@@ -14,13 +14,14 @@ from functools import partial
 from typing import Any
 
 import torch
+from torch.utils.checkpoint import checkpoint
 from transformers import AttentionInterface, AttentionMaskInterface
 from transformers.masking_utils import sdpa_mask
 
 from contract.config.sections.model import Model
+from contract.memory.blocks import _INDEXER_QUERIES
 
 INDEXED = "indexed_sdpa"
-_AT_ONCE = 256  # queries whose weights over all keys are there at the same time
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -112,7 +113,7 @@ def indexed_attention(
     )
     if getattr(module, "watched", False):
         seen = may_see.expand(chosen.shape[0], -1, -1).gather(-1, chosen)
-        module.look(given_weights(query, key, chosen, seen, scaling), chosen, seen)
+        module.look(given_weights(query, key, chosen, seen, scaling), indices, seen)
     found = torch.nn.functional.scaled_dot_product_attention(
         query, key, value, attn_mask=allowed.unsqueeze(1), dropout_p=dropout, scale=scaling
     )
@@ -131,8 +132,8 @@ def given_weights(
     `query`, `key`: (samples, heads, length, size).
     """
     query, key, portions = query.detach().float(), key.detach().float(), []
-    for at in range(0, query.shape[2], _AT_ONCE):
-        part = slice(at, at + _AT_ONCE)
+    for at in range(0, query.shape[2], _INDEXER_QUERIES):
+        part = slice(at, at + _INDEXER_QUERIES)
         scores = query[:, :, part] @ key.transpose(-1, -2) * scaling
         among = chosen[:, part].unsqueeze(1).expand(-1, query.shape[1], -1, -1)
         scores = scores.gather(-1, among).masked_fill(~seen[:, part].unsqueeze(1), -math.inf)
@@ -141,12 +142,23 @@ def given_weights(
 
 
 def distance(look: Look, records: torch.Tensor | None = None) -> torch.Tensor:
-    """Kullback-Leibler distance from what the attention gave to what the indexer thought, summed over the tokens."""
-    scores = thoughts(look.indexer, *look.given).gather(-1, look.chosen)
-    thought = scores.masked_fill(~look.seen, -math.inf).log_softmax(dim=-1)
-    lost = look.weights * (look.weights.clamp_min(1e-12).log() - thought)
-    counted = look.seen if records is None else look.seen & (records > 0).unsqueeze(-1)
-    return torch.where(counted, lost, 0.0).sum()
+    """Kullback-Leibler distance from what the attention gave to what the indexer thought, summed over the tokens.
+
+    The scores of all token pairs exist for one chunk of queries at a time; the backward pass recomputes them.
+    """
+    query, key, heads = _projections(look.indexer, *look.given)
+    chunked = (query, heads, look.chosen, look.weights, look.seen)
+    of_chunk = partial(checkpoint, _token_distances, use_reentrant=False, preserve_rng_state=False)
+    chunks = zip(*(each.split(_INDEXER_QUERIES, dim=1) for each in chunked), strict=True)
+    lost = torch.cat([of_chunk(look.indexer.softmax_scale, key, *chunk) for chunk in chunks], dim=1)
+    return (lost if records is None else torch.where(records > 0, lost, 0.0)).sum()
+
+
+def _token_distances(scale: float, key: torch.Tensor, *chunk: torch.Tensor) -> torch.Tensor:
+    query, heads, chosen, weights, seen = chunk
+    scores = _scores(query, key, heads, scale).gather(-1, chosen.long())
+    predicted = scores.masked_fill(~seen, -math.inf).log_softmax(dim=-1)
+    return torch.where(seen, weights * (weights.clamp_min(1e-12).log() - predicted), 0.0).sum(dim=-1)
 
 
 def thoughts(
@@ -156,6 +168,19 @@ def thoughts(
 
     The report's equation 1, as transformers computes it.
     """
+    return _scores(*_projections(indexer, states, queries, cosines, sines), indexer.softmax_scale)
+
+
+def _scores(query: torch.Tensor, key: torch.Tensor, heads: torch.Tensor, scale: float) -> torch.Tensor:
+    # One product for all queries and heads: broadcasting would copy the keys for each query.
+    products = (query.float().flatten(1, 2) @ key.transpose(-1, -2)).unflatten(1, query.shape[1:3])
+    return (heads.unsqueeze(-2) @ torch.relu(products * scale)).squeeze(-2)
+
+
+def _projections(
+    indexer: Any, states: torch.Tensor, queries: torch.Tensor, cosines: torch.Tensor, sines: torch.Tensor
+) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+    """An indexer's queries, and in float32 its keys and the weights of its heads."""
     # Here and not above: runs of other families need not wait for it.
     from transformers.models.deepseek_v32.modeling_deepseek_v32 import apply_rotary_pos_emb
 
@@ -166,10 +191,9 @@ def thoughts(
     query_turned, key_turned = apply_rotary_pos_emb(
         query[..., :rotated], key[..., :rotated], cosines, sines, unsqueeze_dim=2
     )
-    query = torch.cat([query_turned, query[..., rotated:]], dim=-1).float()
+    query = torch.cat([query_turned, query[..., rotated:]], dim=-1)
     key = torch.cat([key_turned, key[..., rotated:]], dim=-1).squeeze(2).float()
-    alike = torch.relu(query @ key.transpose(-1, -2).unsqueeze(1) * indexer.softmax_scale)
     weights = (
         indexer.weights_proj(states.to(indexer.weights_proj.weight.dtype)).float() * indexer.n_heads**-0.5
     )
-    return (weights.unsqueeze(-2) @ alike).squeeze(-2)
+    return query, key, weights

@@ -106,6 +106,28 @@ def test_the_indexers_loss_is_the_reports():
     assert float(indexers.loss().detach()) == pytest.approx(wanted, rel=1e-4)
 
 
+@pytest.mark.parametrize("chunk", [5, LENGTH])
+def test_the_loss_in_chunks_has_the_gradient_of_the_whole_and_saves_no_scores(monkeypatch, chunk):
+    monkeypatch.setattr("trainer.modeling.sparse_indexer._INDEXER_QUERIES", chunk)
+    ours, length = sparse_network(), LENGTH - 1  # unlike every other dimension
+    indexers, records = Indexers(ours, SPARSE), torch.arange(length) < torch.tensor([[length], [17]])
+    with indexers.watching():
+        ours(input_ids=tokens()[:, :length], use_cache=False)
+    wanted = 0
+    for look in indexers._looks:
+        scores = thoughts(look.indexer, *look.given).gather(-1, look.chosen).masked_fill(~look.seen, -1e9)
+        each = torch.nn.functional.kl_div(scores.log_softmax(-1), look.weights, reduction="none")
+        wanted += each[records].sum() / SPARSE.layers
+    saved = []
+    with torch.autograd.graph.saved_tensors_hooks(lambda t: saved.append(t.shape) or t, lambda t: t):
+        found = indexers.loss(records.long())
+    assert saved
+    assert not [shape for shape in saved if shape[-1:] == (length,) and len(shape) > 2]
+    torch.testing.assert_close(found, wanted, rtol=1e-4, atol=1e-6)
+    weights = [p for name, p in ours.named_parameters() if ".indexer." in name]
+    torch.testing.assert_close(torch.autograd.grad(found, weights), torch.autograd.grad(wanted, weights))
+
+
 @pytest.mark.parametrize("recompute", [False, True])
 def test_the_indexers_learn_from_their_loss_alone_and_nothing_else_does(recompute):
     ours = sparse_network()
