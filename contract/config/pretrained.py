@@ -213,7 +213,8 @@ def _read(path: Path, *, weights: bool) -> tuple[dict[str, Any], list[str]]:
         return {}, [Message("models.other_task", path=path, name=name)]
     problems: list[str] = []
     if weights and _quantised(found):
-        problems.append(Message("models.quantized", path=path.parent))
+        v4 = family_of(found) == "deepseek_v4"
+        problems.append(Message("models.quantized_v4" if v4 else "models.quantized", path=path.parent))
     # The weights of a hub snapshot are fetched at submission.
     if weights and not hub.cache_of(path.parent) and (problem := weights_problem(path.parent)):
         problems.append(problem)

@@ -3,6 +3,7 @@
 import hashlib
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -138,7 +139,7 @@ def build_model(
 
     Not `filled`, its weights are whatever the memory held: for a checkpoint that has them all. A processor makes some
     two hundred million random numbers a second, so those of a large network would hold up each start by minutes.
-    `published`: weights to take instead of random ones, where it has them.
+    `published`: weights to take instead of random ones, where it has them. Under ZeRO 3 each rank reads its part.
     `built` is called after each module: that is the progress of a start that takes long.
     In float32. With `divided`, DeepSpeed's JSON under ZeRO 3, every rank keeps its part of each weight alone, in the
     format of the run: no rank ever has more of the whole than one module's own parameters. All ranks must call it then.
@@ -148,7 +149,7 @@ def build_model(
     if published is not None:
         published.check(model)
     division = Division(model, divided) if divided is not None else None
-    filled = filled and (division is None or division.leads)
+    draws = filled and (division is None or division.leads)
     with torch.no_grad(), threaded(), nullcontext() if division is None else division.batch():
         for name, module in model.named_modules():
             if module is tied:  # gets the embedding's weight below
@@ -156,17 +157,23 @@ def build_model(
             torch.default_generator.manual_seed(_seed(seed, name))
             module.to_empty(device="cpu", recurse=False) if division is None else division.open(module)
             taken = _taken(name, module, published)
-            for parameter in module.parameters(recurse=False) if not filled else taken.values():
+            for parameter in module.parameters(recurse=False) if not draws else taken.values():
                 parameter._is_hf_initialized = True  # noqa: SLF001 - transformers' own word for it
             model._initialize_weights(module)  # noqa: SLF001 - as transformers itself, module by module
             if hasattr(module, "tid2eid"):
                 torch.default_generator.manual_seed(_seed(seed, name))  # whatever was drawn before, or not
                 _spread(module)
+            readers = {}
             for full, value in taken.items():
-                if published is not None and (filled or not isinstance(value, torch.nn.Parameter)):
+                is_weight = isinstance(value, torch.nn.Parameter)
+                if published is None or (is_weight and not filled):
+                    continue
+                if is_weight and division is not None:
+                    readers[value] = partial(published.fill, full)
+                else:
                     published.fill(full, value)
             if division is not None:
-                division.close(module)
+                division.close(module, readers)
             built()
     model.tie_weights()
     torch.manual_seed(seed)

@@ -4,21 +4,23 @@ DeepSeek publishes V3 and later ones in fp8, with a scale for each block of weig
 """
 
 import logging
-import pickle
+import math
+import operator
 import re
-import zipfile
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from functools import partial
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors import SafetensorError, safe_open
 
+from contract.messages import Message
 from contract.models.folder import CONFIG, read_object, weight_files, weights_problem
+from trainer.modeling._weight_files import Entry, entries
 from trainer.reshape.hub import parts
-from trainer.runtime.errors import ConfigError
+from trainer.runtime.channel import Channel
+from trainer.runtime.errors import ConfigError, TrainerError
 
 log = logging.getLogger(__name__)
 
@@ -26,44 +28,42 @@ _SCALE = "_scale_inv"
 _EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
 
 
-@dataclass(frozen=True, kw_only=True)
-class _Entry:
-    """A tensor in a weight file."""
-
-    shape: tuple[int, ...]
-    read: Callable[[], torch.Tensor]
-
-
-def _entries(path: Path) -> dict[str, _Entry]:
-    """The tensors of a safetensors or PyTorch file, which is memory-mapped. Pickled code is never run."""
+@contextmanager
+def _failing_together(ranks: Channel) -> Iterator[None]:
+    """Raise one rank's error on all ranks, which would otherwise wait for it in their next collective."""
+    failure = None
     try:
-        if path.suffix == ".safetensors":
-            file: Any = safe_open(path, framework="pt")
-            return {
-                name: _Entry(
-                    shape=tuple(file.get_slice(name).get_shape()), read=partial(file.get_tensor, name)
-                )
-                for name in file.offset_keys()
-            }
-        tensors = torch.load(path, map_location="cpu", weights_only=True, mmap=zipfile.is_zipfile(path))
-        return {name: _Entry(shape=tuple(value.shape), read=value.detach) for name, value in tensors.items()}
-    except (pickle.UnpicklingError, AttributeError, LookupError, EOFError) as error:
-        raise ConfigError(f"[model] init_from: {path} is damaged or holds more than plain tensors") from error
-    except (OSError, ValueError, RuntimeError, SafetensorError) as error:
-        raise ConfigError(f"[model] init_from: {path} cannot be loaded: {error}") from error
+        yield
+    except TrainerError as error:
+        if ranks.size == 1:
+            raise
+        text = Message("models.on_rank", rank=ranks.rank, host=socket.gethostname(), what=error.args[0])
+        failure = type(error)(str(text))
+    if ranks.sums(failure is not None)[0]:
+        raise ranks.from_leader(next(filter(None, ranks.to_leader(failure)), None))
 
 
 class Published:
-    """The tensors of a directory. Nothing is read but their names and shapes until a weight is filled."""
+    """The tensors of a directory. Nothing is read but their names and shapes until a weight is filled.
 
-    def __init__(self, directory: Path) -> None:
+    With `ranks`, all of them must construct it and call `check` and `fill` in the same order.
+    """
+
+    def __init__(self, directory: Path, ranks: Channel | None = None) -> None:
         """Raises ConfigError: a file cannot be read."""
-        self.directory = directory
+        self.directory, self._ranks = directory, ranks or Channel(0, 1)
+        with _failing_together(self._ranks):
+            self._open(directory)
+        with _failing_together(self._ranks):  # a file with an optional layer may be missing on one node
+            if len(self._files) != self._ranks.from_leader(len(self._files)):
+                raise ConfigError(Message("models.folders_differ", path=directory))
+
+    def _open(self, directory: Path) -> None:
         if problem := weights_problem(directory):
             raise ConfigError(f"[model] init_from: {problem}; every node must be able to read this folder")
-        self._files: dict[str, _Entry] = {}
+        self._files: dict[str, Entry] = {}
         for path in weight_files(directory):
-            self._files |= _entries(path)
+            self._files |= entries(path)
         try:
             settings = read_object(directory / CONFIG)
         except (OSError, ValueError) as error:
@@ -81,6 +81,10 @@ class Published:
         Raises:
             ConfigError: some are not.
         """
+        with _failing_together(self._ranks):
+            self._check(model)
+
+    def _check(self, model: torch.nn.Module) -> None:
         wanted = model.state_dict()
         if model.config.tie_word_embeddings:
             del wanted[_HEAD]
@@ -107,15 +111,31 @@ class Published:
             listed = ", ".join(left[:6])
             log.warning("%s: %d tensors are not used by the model: %s", self.directory, len(left), listed)
 
-    def fill(self, name: str, target: torch.Tensor) -> None:
-        """Put the weight of this name into `target`, in the format that `target` has."""
-        for part, place in parts(name, tuple(target.shape)):
-            target[place].copy_(self._read(part))
+    def fill(self, name: str, target: torch.Tensor, elements: range | None = None) -> None:
+        """Put the weight of this name into `target`, in the format that `target` has.
+
+        With `elements`, positions in the flattened weight, only the rows that hold them are read and written.
+        """
+        elements = range(target.numel()) if elements is None else elements
+        offset = 0
+        with _failing_together(self._ranks):
+            for part, place in parts(name, tuple(target.shape)):
+                length, *row = self._files[part].shape
+                width = math.prod(row) or 1
+                first = max(0, (elements.start - offset) // width)
+                last = min(length, -((offset - elements.stop) // width))
+                if first < last:
+                    target[place][first:last].copy_(self._read(part, first, last))
+                offset += length * width
 
     def _tie(self) -> None:
-        """Keep a tied weight under the embedding's name. Files have it under either name or both."""
+        """Keep a tied weight under the embedding's name. If the files have both, each rank compares its share."""
         head = self._files.pop(_HEAD, None)
-        if head is not None and not torch.equal(self._files.setdefault(_EMBEDDING, head).read(), head.read()):
+        if head is None or (embedding := self._files.setdefault(_EMBEDDING, head)) is head:
+            return
+        share = -(-max(head.shape, default=0) // self._ranks.size)
+        rows = slice(self._ranks.rank * share, (self._ranks.rank + 1) * share)
+        if head.shape != embedding.shape or not torch.equal(embedding.read(rows), head.read(rows)):
             raise ConfigError(
                 f"[model] init_from: the embedding and the output head in {self.directory} differ; set "
                 "tie_word_embeddings to false in its config.json"
@@ -132,14 +152,19 @@ class Published:
                     yield name
                     break
 
-    def _read(self, name: str) -> torch.Tensor:
-        value: torch.Tensor = self._files[name].read()
-        if name + _SCALE not in self._files:
+    def _read(self, name: str, first: int, last: int) -> torch.Tensor:
+        """These rows of a tensor, dequantized."""
+        entry, scales = self._files[name], self._files.get(name + _SCALE)
+        value = entry.read(slice(first, last))
+        if scales is None:
             return value
-        scale = self._files[name + _SCALE].read().float()
-        for dimension, size in enumerate(self._block):
-            scale = scale.repeat_interleave(size, dimension).narrow(dimension, 0, value.shape[dimension])
-        return value.float().mul_(scale)
+        height, width = self._block
+        blocks = [-(-size // block) for size, block in zip(entry.shape, self._block, strict=False)]
+        if len(scales.shape) != 2 or any(map(operator.lt, scales.shape, blocks)):
+            raise ConfigError(Message("models.block_scales", path=self.directory, name=name))
+        scale = scales.read(slice(first // height, -(-last // height))).float()
+        scale = scale.repeat_interleave(width, 1)[:, : value.shape[1]].repeat_interleave(height, 0)
+        return value.to(torch.float32, copy=True).mul_(scale.narrow(0, first % height, last - first))
 
 
 def _further(model: torch.nn.Module) -> str:

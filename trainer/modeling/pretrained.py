@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 import transformers
+from safetensors import SafetensorError
 
 from contract import files
 from contract.config.pretrained import config_file, differences, shape_in
@@ -68,7 +69,7 @@ def load_weights(directory: Path, config: Any) -> torch.nn.Module:
             local_files_only=True,
             output_loading_info=True,
         )
-    except (OSError, ValueError, RuntimeError) as error:
+    except (OSError, ValueError, RuntimeError, SafetensorError) as error:
         raise ConfigError(f"[model] init_from: {directory} cannot be loaded: {error}") from error
     wrong = sorted({*told["missing_keys"], *(key[0] for key in told["mismatched_keys"])})
     if wrong:

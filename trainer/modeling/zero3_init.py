@@ -8,6 +8,7 @@ import deepspeed
 import torch
 
 _FORMATS = {"bf16": torch.bfloat16, "fp16": torch.float16}
+_Reader = Callable[[torch.Tensor, range], None]  # fills these positions of a whole weight
 
 
 class _Owner(torch.nn.Module):  # type: ignore[misc]
@@ -56,8 +57,11 @@ class Division:
         for name, buffer in module.named_buffers(recurse=False):
             setattr(module, name, torch.empty_like(buffer, device="cpu"))
 
-    def close(self, module: torch.nn.Module) -> None:
-        """Leave this rank its part of the parameters, and the buffers on its device. All ranks must call it."""
+    def close(self, module: torch.nn.Module, readers: Mapping[torch.Tensor, _Reader] | None = None) -> None:
+        """Leave this rank its part of the parameters, and the buffers on its device. All ranks must call it.
+
+        Each rank reads its own part of the parameters in `readers`. The others come from the leading rank.
+        """
         # The engine does not move a model that is sharded already, and `zero.Init` moves only parameters.
         for name, buffer in module.named_buffers(recurse=False):
             setattr(module, name, buffer.to(self._device))
@@ -65,15 +69,30 @@ class Division:
         whole = [
             parameter for parameter in module.parameters(recurse=False) if not hasattr(parameter, "ds_id")
         ]
-        if not whole:
-            return
-        at = 0
+        at, broadcast = 0, []
         for parameter in whole:
             place = self._formatted.narrow(0, at, parameter.numel()).view(parameter.shape)
             at += parameter.numel()
-            parameter.data = place.copy_(parameter)
-        with self._zero:
-            _Owner(whole)
+            if readers and parameter in readers:
+                parameter.data = place
+                self._read_shard(parameter, readers[parameter])
+            else:
+                parameter.data = place.copy_(parameter)
+                broadcast.append(parameter)
+        if broadcast:
+            with self._zero:
+                _Owner(broadcast)
+
+    def _read_shard(self, parameter: Any, read: _Reader) -> None:
+        """Shard as `zero.Init` does, but without moving the whole weight to the device and broadcasting it."""
+        self._zero._convert_to_deepspeed_param(parameter)  # noqa: SLF001 - every public way broadcasts
+        padded = parameter.numel() + -parameter.numel() % parameter.ds_process_group.size()
+        # With `zero_hpz_partition_size`, a rank also holds a larger shard within a smaller group.
+        for group in filter(None, (parameter.ds_process_group, parameter.ds_zero_param_process_group)):
+            size = padded // group.size()
+            read(parameter.data, range(group.rank() * size, (group.rank() + 1) * size))
+        parameter.partition()
+        parameter.data = parameter.data.to(self._device)  # empty by now
 
 
 def shard(model: torch.nn.Module, settings: Mapping[str, Any], done: Callable[[], None]) -> None:
