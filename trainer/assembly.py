@@ -32,7 +32,7 @@ from trainer.loop import Training
 from trainer.metrics import Metrics
 from trainer.modeling._varlen import use_varlen
 from trainer.modeling.build import architecture, build_model, started_architecture
-from trainer.modeling.hf_weights import Published
+from trainer.modeling.hf_weights import Published, _failing_together
 from trainer.modeling.moe_balance import Routers
 from trainer.modeling.precision import check_precision, in_precision
 from trainer.modeling.pretrained import load_weights, record_start, start_settings
@@ -98,7 +98,9 @@ def assemble(
     sampler = order_of(config, reader, windows)
     page.mark(step=point.progress.step, phase=Phase.START, micro_step=1)
     checkpoints = Checkpoints(config, worker, ranks, page)
-    model = in_precision(thrifty(_network(given, worker, point, page), config.memory), config.precision)
+    model = in_precision(
+        thrifty(_network(given, worker, ranks, point, page), config.memory), config.precision
+    )
     model = compiled(model, wanted=config.model.compile_layers)
     layout = checkpoints.layout(point)
     guard = Guard(config.numerics)
@@ -184,7 +186,9 @@ def _tracking(config: RunConfig, worker: Worker, *, resumed_at: int) -> Tracking
     )
 
 
-def _network(given: Plan, worker: Worker, point: ResumePoint, page: WorkerPage) -> torch.nn.Module:
+def _network(
+    given: Plan, worker: Worker, ranks: Ranks, point: ResumePoint, page: WorkerPage
+) -> torch.nn.Module:
     """The network: new, or at the first start of a run that asks for it with Hugging Face weights."""
     wanted = given.config.model
     if worker.leads and not point.checkpoint and (wanted.init_from or wanted.hf_config):
@@ -193,7 +197,8 @@ def _network(given: Plan, worker: Worker, point: ResumePoint, page: WorkerPage) 
     divided = given.settings["zero_optimization"]["stage"] == 3
     built = partial(page.enter, Phase.START)
     if begins and wanted.family == "deepseek_v4":  # published under other names, which transformers knows
-        model = load_weights(Path(wanted.init_from), given.shape)
+        with _failing_together(ranks):
+            model = load_weights(Path(wanted.init_from), given.shape)
         if divided:
             shard(model, given.settings, built)
         return model
@@ -203,7 +208,7 @@ def _network(given: Plan, worker: Worker, point: ResumePoint, page: WorkerPage) 
         divided=given.settings if divided else None,
         # A changed network may have weights that the checkpoint knows nothing of.
         filled=not point.checkpoint or given.config.checkpoint.model_change == "allow",
-        published=Published(Path(wanted.init_from)) if begins else None,
+        published=Published(Path(wanted.init_from), ranks) if begins else None,
         built=built,
     )
 
