@@ -131,6 +131,8 @@ def _load_file(
     path: Path, options: list[str] | None, arguments: list[str] | None, overrides: list[str] | None
 ) -> "tuple[RunConfig, Callable[[RunDir], None]]":
     """A recipe or a script, and the function that stores the files that its run needs."""
+    from contract.config import ConfigError
+    from slurm.cli.memory import _v4_problem
     from slurm.cli.recipe import load_recipe
     from slurm.cli.script import load_script
     from slurm.cli.submission import refusing, warn_of_setting
@@ -140,6 +142,8 @@ def _load_file(
             return load_script(path, options or (), arguments or (), overrides or ())
     with refusing():
         loaded = load_recipe(path, overrides or (), warn_of_setting)
+        if problem := _v4_problem(loaded):
+            raise ConfigError(str(path), [problem])
     if options or arguments:
         raise typer.BadParameter(localize(Message("run_command.recipe_takes_no_arguments", recipe=path)))
     return loaded, lambda _: None

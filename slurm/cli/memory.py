@@ -3,10 +3,11 @@
 import os
 from collections.abc import Iterator
 
-from contract.config import RunConfig
+from contract.config import Problem, RunConfig
 from contract.config.sections.job import Job
 from contract.errors import warning
 from contract.memory.advice import savings
+from contract.memory.blocks import FP32
 from contract.memory.capacity import GIB, USABLE_GPU, Capacity, named_gpu, requested_memory
 from contract.memory.estimate import Estimate, ModelFacts, Unknown, estimate_memory, read_model_facts
 from contract.messages import Message, join
@@ -16,6 +17,7 @@ from slurm.cli.shapes import shape_lines, shape_warnings
 from slurm.node.gpu_health import visible
 
 _ASSUMED_GIB = 80
+_LARGEST_NODE = 4096 * GIB
 _NVML_S = 5.0
 
 
@@ -97,6 +99,22 @@ class MemoryReport:
                     source=host.source,
                 )
             )
+
+
+def _v4_problem(config: RunConfig) -> Problem | None:
+    """DeepSeek-V4 has no estimate. Refuse it if the routed experts alone exceed a node's memory at the start."""
+    model, job = config.model, config.job
+    sharded = config.deepspeed.zero_stage == 3 and not model.init_from
+    if job.command or model.family != "deepseek_v4" or sharded:
+        return None
+    each = FP32 * 3 * model.layers * model.routed_experts * model.hidden_size * model.moe_intermediate_size
+    need = each * (job.ranks_per_node if job.executor == "slurm" else job.world_size)
+    host = requested_memory(job) if job.executor == "slurm" else _this_machine()
+    assumed = (_LARGEST_NODE, Message("memory.largest_node"))
+    size, source = (host.size, host.source) if host and host.size else assumed
+    what = Message("memory.v4_whole", rank=each / GIB, need=need / GIB, size=size / GIB, source=source)
+    where = "model.init_from" if model.init_from else "model.hf_config"
+    return Problem(where=where, what=what) if need > size else None
 
 
 def _gpu_capacity(job: Job) -> Capacity:
