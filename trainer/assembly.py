@@ -12,10 +12,13 @@ import torch
 from contract.config import RunConfig
 from contract.data.staged import VARIABLE
 from contract.layout import RunDir
+from contract.protocol._integrity import Report
 from contract.protocol.progress_record import WorkerPage
 from contract.protocol.stop import StopFlag
 from contract.schedule import course_of
 from contract.states import Phase
+from trainer._integrity.cross_check import CrossCheck
+from trainer._integrity.replay import Replay
 from trainer.batch.control import BatchControl, remember_oom, too_large_before
 from trainer.batch.measure import Nothing, gauge_of
 from trainer.batch.reduced import reduced_size
@@ -112,7 +115,12 @@ def assemble(
     check_levers(engine, config, packed=is_packed(reader))
     rates = Rates(course_of(config), groups)
     control = batch_control(config, worker, ranks, page)
-    checkpoints.attach(engine, {"rates": rates, "guard": guard, "batch": control}, skip_windows=windows)
+    reports: list[Report] = []
+    check = CrossCheck(config, engine, ranks, reports.append, step=point.progress.step)
+    replays = config.numerics.replay and config.numerics.on_nan != "stop"
+    checkpoints.attach(
+        engine, {"rates": rates, "guard": guard, "batch": control, "cross_check": check}, skip_windows=windows
+    )
     progress = checkpoints.load(engine, point, groups)
     control.respect(
         ranks.from_leader(
@@ -136,15 +144,7 @@ def assemble(
         evaluation=Evaluation(config, given.held_out, ranks) if given.held_out else None,
         checkpoints=checkpoints,
         cadence=_cadence(config, worker, point),
-        metrics=Metrics(
-            worker.run,
-            attempt=worker.attempt,
-            generation=worker.generation,
-            active=worker.leads,
-            device=page.device,
-            tracking=_tracking(config, worker, resumed_at=progress.step),
-            epoch_tokens=config.run.epoch_samples * config.batch.sequence_length,
-        ),
+        metrics=_metrics(config, worker, page, reports, resumed_at=progress.step),
         page=page,
         stop=stop,
         orders=orders,
@@ -158,11 +158,28 @@ def assemble(
             profiler=profiler,
         ),
         profiler=profiler,
+        replay=Replay(config, engine, ranks, reports.append) if replays else None,
+        cross_check=check,
         snapshots=Snapshots(
             config.checkpoint, engine, ranks, page, resumed=point.checkpoint if point.snapshot else ""
         ),
     )
     return training, progress
+
+
+def _metrics(
+    config: RunConfig, worker: Worker, page: WorkerPage, reports: list[Report], *, resumed_at: int
+) -> Metrics:
+    return Metrics(
+        worker.run,
+        attempt=worker.attempt,
+        generation=worker.generation,
+        active=worker.leads,
+        device=page.device,
+        tracking=_tracking(config, worker, resumed_at=resumed_at),
+        reports=reports,
+        epoch_tokens=config.run.epoch_samples * config.batch.sequence_length,
+    )
 
 
 def _cadence(config: RunConfig, worker: Worker, point: ResumePoint) -> Cadence:

@@ -18,7 +18,13 @@ from trainer import ops
 from trainer.modeling.build import check_router_bias
 from trainer.modeling.zero3_release import free_released_weights
 from trainer.optim import _used_parameters
-from trainer.optim.grad_clip import Watch, guard_plain_step, guard_zero_step, limit_embedding
+from trainer.optim.grad_clip import (
+    Watch,
+    _overflow_huge_norms,
+    guard_plain_step,
+    guard_zero_step,
+    limit_embedding,
+)
 from trainer.optim.muon import Muon, Part
 from trainer.optim.param_groups import Layout, for_optimizer, groups_of
 from trainer.optim.reduction import communication_dtype, safe_overlap
@@ -161,6 +167,7 @@ def build_engine(
             {p.name: Part(start=p.start, count=p.count, offset=p.offset) for p in places(engine)},
             engine.device,
         )
+    _overflow_huge_norms(engine.optimizer)
     if config.numerics.spike_factor and not plain:
         guard_zero_step(engine.optimizer, watch)
     if config.numerics.embedding_clipping:

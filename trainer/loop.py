@@ -14,6 +14,8 @@ from contract.data.sampling import Taken
 from contract.protocol.progress_record import WorkerPage
 from contract.protocol.stop import StopFlag
 from contract.states import ExitCode, Phase
+from trainer._integrity.cross_check import CrossCheck
+from trainer._integrity.replay import Replay
 from trainer.batch.clock import Clock, clock_for
 from trainer.batch.control import BatchControl
 from trainer.checkpointing.interval import Cadence
@@ -33,7 +35,7 @@ from trainer.optim.step_guard import Guard, where
 from trainer.profiling.capture import Profiler
 from trainer.runtime.control import Orders
 from trainer.runtime.distributed import Ranks
-from trainer.runtime.errors import NoMemoryError, TrainerError
+from trainer.runtime.errors import NoMemoryError, NumericsError, TrainerError
 from trainer.runtime.progress import Progress
 from trainer.step import Instruments, Outcome, Wishes, refuse_broken_weights, take_step
 
@@ -71,6 +73,8 @@ class Training:
     hot: HotSettings
     profiler: Profiler
     snapshots: Snapshots | None = None
+    replay: Replay | None = None
+    cross_check: CrossCheck | None = None
 
     @cached_property
     def _session(self) -> Session:
@@ -83,8 +87,10 @@ class Training:
         try:
             with compiler.marking(self.page) if compiler else nullcontext():
                 code = self._train(progress, compiler)
-        except TrainerError:  # agreed by all ranks: a save in flight can still come to its end
+        except TrainerError as error:  # agreed by all ranks: a save in flight can still come to its end
             self.checkpoints.drain()
+            if self.replay and isinstance(error, NumericsError):
+                raise self.replay.explained(error, sound=self.watch.sound) from None
             raise
         self.profiler.close()
         return code
@@ -104,6 +110,8 @@ class Training:
             seconds = time.perf_counter() - started
             forward_s, worked_s = clock.take()
             self.control.observe(forward_s=forward_s, worked_s=worked_s, seconds=seconds)
+            if self.cross_check:
+                self.cross_check.observe(seconds)
             val_loss = self.evaluate(progress)
             self.cadence.evaluated(val_loss)
             if compiler:
@@ -146,35 +154,39 @@ class Training:
             window = self.batches.window(progress.position, plan)
             tokens = progress.tokens + plan.global_batch * self.config.batch.sequence_length
             rates = self.rates.write(self.engine, tokens, self.control.rate_factor() * self.hot.rate_factor)
+            wishes = replace(
+                self.checkpoints.wishes(),
+                stop=self.stop.requested,
+                save=ordered,
+                due=due,
+                redo=self.control.adaptive,
+                news=self.hot.wanted(),
+            )
+            take = partial(self._take, progress.step, clock, wishes)
+            window_of = partial(self.batches.window, progress.position, plan)
             try:
-                outcome = take_step(
-                    self.engine,
-                    window,
-                    self.ranks,
-                    Instruments(
-                        page=self.page,
-                        watch=self.watch,
-                        clock=clock,
-                        routers=self.routers,
-                        indexers=self.indexers,
-                        ahead_weight=self.config.model.mtp_loss_weight,
-                        before_update=self._session.before_update,
-                    ),
-                    step=progress.step,
-                    wishes=replace(
-                        self.checkpoints.wishes(),
-                        stop=self.stop.requested,
-                        save=ordered,
-                        due=due,
-                        redo=self.control.adaptive,
-                        news=self.hot.wanted(),
-                    ),
+                outcome = (
+                    self.replay.run(take, window, window_of, progress.step) if self.replay else take(window)
                 )
             except NoMemoryError as error:
                 self.control.out_of_memory(error)
                 clock.take()
             else:
                 return window, rates, outcome
+
+    def _take(self, step: int, clock: Clock, wishes: Wishes, window: Window) -> Outcome:
+        check = self.cross_check
+        instruments = Instruments(
+            page=self.page,
+            watch=self.watch,
+            clock=clock,
+            routers=self.routers,
+            indexers=self.indexers,
+            ahead_weight=self.config.model.mtp_loss_weight,
+            before_update=self._session.before_update,
+            verify=partial(check.run_if_due, step + 1, self.control.plan.micro_steps) if check else None,
+        )
+        return take_step(self.engine, window, self.ranks, instruments, step=step, wishes=wishes)
 
     def snapshot(self, progress: Progress, *, loss: float, saving: bool) -> None:
         """Copy this step's state into the agent's memory. `saving`: a checkpoint of it is about to be written."""

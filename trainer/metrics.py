@@ -11,6 +11,7 @@ from typing import Any, Self
 from contract.data.sampling import Taken
 from contract.layout import RunDir
 from contract.messages import with_codes
+from contract.protocol._integrity import ROW_KEY, Report
 from trainer.batch.plan import Plan
 from trainer.runtime.progress import Progress
 from trainer.step import Outcome
@@ -34,10 +35,12 @@ class Metrics:
         device: Callable[[], Mapping[str, Any]],
         tracking: Tracking | None = None,
         epoch_tokens: int = 0,
+        reports: list[Report] | None = None,
     ) -> None:
         """`device`: the newest figures of this rank's GPU, as the node agent gives them; empty without one.
 
         `epoch_tokens`: the tokens of one epoch; 0 leaves `epoch` out of the lines.
+        `reports`: where replays and cross-checks put their findings for the next line.
         """
         self._epoch_tokens = epoch_tokens
         self._device = device
@@ -46,6 +49,7 @@ class Metrics:
         self._tracking = tracking
         self._waiting = b""  # what a file system that refused has not taken yet
         self._refused = False
+        self._reports = [] if reports is None else reports
         if active:
             path = run.metrics_of(attempt, generation)
             path.parent.mkdir(exist_ok=True)
@@ -111,11 +115,18 @@ class Metrics:
             line |= with_codes({"batch_change": changed})
         if val_loss is not None:
             line["val_loss"] = _number(val_loss)
-        line |= self._device_figures()
+        line |= self._device_figures() | self._findings()
         self._waiting += json.dumps(line).encode() + b"\n"
         self._try(self._write_waiting)
         if self._tracking is not None:
             self._tracking.write(line)
+
+    def _findings(self) -> dict[str, str]:
+        for report in self._reports:
+            log.warning("%s", report.describe())
+        found = {ROW_KEY: " ".join(map(str, self._reports))} if self._reports else {}
+        self._reports.clear()
+        return found
 
     def _data_figures(self, progress: Progress, outcome: Outcome) -> dict[str, float]:
         named = {

@@ -57,7 +57,10 @@ class Wishes:
 
 @dataclass(frozen=True, kw_only=True)
 class Instruments:
-    """What watches a step from inside. `before_update` runs between the passes and the update, and may add wishes."""
+    """What watches a step from inside. `before_update` runs between the passes and the update, and may add wishes.
+
+    `verify` runs after it, if the loss is finite.
+    """
 
     page: WorkerPage
     watch: Watch
@@ -66,6 +69,7 @@ class Instruments:
     indexers: Indexers
     ahead_weight: float = 0.0
     before_update: Callable[[Wishes], Wishes] | None = None
+    verify: Callable[["Instruments"], None] | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,6 +94,7 @@ class Outcome:
     load: Load | None = None
     useful_tokens: int | None = None
     supervised_tokens: int | None = None
+    own_loss: float = 0.0  # the sum over this rank's samples
 
 
 def summed_loss(engine: Any, batch: torch.Tensor | Packed) -> torch.Tensor:
@@ -175,6 +180,8 @@ def take_step(
     )
     if shorts:
         _begin_again(engine, ranks, short)
+    if instruments.verify and math.isfinite(summed):
+        instruments.verify(instruments)
     scale = loss_scale(engine)
     try:
         fault = _update(engine, watch)
@@ -185,6 +192,7 @@ def take_step(
         fault = Fault(kind=FaultKind.NOT_FINITE, text=text)
     return Outcome(
         loss=summed / labels,
+        own_loss=sums[0],
         grad_norm=gradient_norm(engine),
         tokens=int(tokens),
         agreed=Wishes(*(number > 0 for number in told)),

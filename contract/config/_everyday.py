@@ -16,7 +16,7 @@ EVERYDAY = {
     "batch": ("global_batch_size", "micro_batch_size", "sequence_length"),
     "precision": ("dtype",),
     "memory": ("recompute", "loss_chunk_tokens"),
-    "numerics": ("on_nan",),
+    "numerics": ("on_nan", "cross_check"),
     "deepspeed": ("zero_stage", "config"),
     "checkpoint": ("interval_steps", "memory", "keep_last", "foreign_glob", "resume", "resume_args"),
     "mirror": ("endpoint",),

@@ -12,7 +12,7 @@ from dataclasses import MISSING, asdict, fields
 from typing import Any, get_args, get_origin
 
 from contract.journaling import events as ev
-from contract.journaling.events import _ColdRestart
+from contract.journaling.events import _ColdRestart, _Finding
 from contract.masking import sanitize_json
 from contract.messages import restore_codes, with_codes
 
@@ -48,6 +48,7 @@ KINDS: Mapping[str, type[ev.Body]] = {
     "resume-method-found": ev.ResumeMethodFound,
     "save-failed": ev.SaveFailed,
     "node-left-out": ev.NodeLeftOut,
+    "finding": _Finding,
     "batch-changed": ev.BatchChanged,
     "state-changed": ev.StateChanged,
     "bounds-set": ev.BoundsSet,

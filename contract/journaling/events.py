@@ -316,6 +316,19 @@ class NodeLeftOut(Body):
 
 
 @dataclass(frozen=True, kw_only=True)
+class _Finding(Body):
+    """The result of a replay or a cross-check after which training went on. `nodes`: those that it points to."""
+
+    attempt: int
+    generation: int
+    step: int
+    result: str
+    reason: str
+    nodes: tuple[str, ...] = ()
+    ends_replay: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
 class BatchChanged(Body):
     """At this step the generation took another batch plan; the reason is the trainer's."""
 

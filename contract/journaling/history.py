@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from contract.journaling import events as ev
+from contract.journaling.events import _Finding
 from contract.journaling.outbox import AlertState
 from contract.states import RunState
 
@@ -163,6 +164,11 @@ class History:
     saves_failing: bool = False  # no checkpoint has been seen since
     saves_failing_since: float = 0.0  # since when, or when the last such time began
     left_out: tuple[tuple[float, ev.NodeLeftOut], ...] = ()  # when, and which: the newest
+    findings: tuple[
+        tuple[float, _Finding], ...
+    ] = ()  # of replays and cross-checks, with their times: the newest
+    replayed: ev.Judged | None = None  # the newest failure for wrong results, until its replay has passed
+    first_saved: int = 0  # the step of the first checkpoint that was seen
     min_step: int = 0
     max_step: int = -1
     skip_windows: tuple[tuple[int, int], ...] = ()

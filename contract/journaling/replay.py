@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 from contract.journaling import events as ev
 from contract.journaling import outbox
-from contract.journaling.events import _ColdRestart
+from contract.journaling.events import _ColdRestart, _Finding
 from contract.journaling.history import AttemptHistory, Failure, GenerationHistory, History, Notice
 from contract.journaling.outbox import DIGEST, LASTING
 from contract.protocol.profile import SLOW
@@ -277,8 +277,10 @@ def _judged(history: History, body: ev.Judged, at: float) -> History:
             item if item.failure else _with(item, failure=body, failed_at=at, failed_warm_start=excused)
         ),
     )
+    excused = excused or bool(body.limits.get("recurred"))  # a failed replay is part of the failure before it
     return _with(
         history,
+        replayed=body if "replay" in body.limits else history.replayed,
         failures=history.failures if excused else (*history.failures, failure)[-1000:],
         open_failure=history.open_failure or failure,
     )
@@ -367,6 +369,7 @@ def _checkpoint_seen(history: History, body: ev.CheckpointSeen, at: float) -> Hi
         checkpoint_at=at,
         highest_saved=highest,
         failures=kept,
+        first_saved=history.first_saved if history.min_step else body.step,
         min_step=max(history.min_step, 1),
         saves_failing=False,
     )
@@ -387,6 +390,11 @@ def _save_failed(history: History, body: ev.SaveFailed, at: float) -> History:
 
 def _left_out(history: History, body: ev.NodeLeftOut, at: float) -> History:
     return _with(history, left_out=(*history.left_out, (at, body))[-_KEPT_LEFT_OUT:])
+
+
+def _finding(history: History, body: _Finding, at: float) -> History:
+    replayed = None if body.ends_replay else history.replayed
+    return _with(history, findings=(*history.findings, (at, body))[-_KEPT_LEFT_OUT:], replayed=replayed)
 
 
 def _batch_changed(history: History, body: ev.BatchChanged, at: float) -> History:
@@ -417,7 +425,9 @@ def _state_changed(history: History, body: ev.StateChanged, at: float) -> Histor
         state_happened_at=body.happened_at,
     )
     if history.state is RunState.PENDING:  # resumed by a person: a new budget, and alerts speak again
-        history = _with(_incident_over(history), failures=(), notices={}, open_keys=frozenset())
+        history = _with(
+            _incident_over(history), failures=(), replayed=None, notices={}, open_keys=frozenset()
+        )
     return history
 
 
@@ -571,6 +581,7 @@ _RULES: Mapping[type[ev.Body], Callable[[History, Any, float], History]] = Mappi
         ev.ResumeMethodFound: _resume_method_found,
         ev.SaveFailed: _save_failed,
         ev.NodeLeftOut: _left_out,
+        _Finding: _finding,
         ev.BatchChanged: _batch_changed,
         ev.StateChanged: _state_changed,
         ev.BoundsSet: _bounds_set,

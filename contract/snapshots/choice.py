@@ -58,11 +58,10 @@ class Criteria:
         manifest = part.manifest
         writer = (manifest.attempt, manifest.generation)
         rules = Rules(self.before, self.bounds.min_step, self.bounds.max_step, self.resumes)
-        return (
-            self.since <= writer
-            and rules.allow(manifest.step, writer)
-            and set(self.skip_windows) <= set(manifest.skip_windows)
-        )
+        lacking = set(self.skip_windows) - set(manifest.skip_windows)
+        # A snapshot may lack a window that it has not reached. Position 0 means that it is not recorded.
+        ahead = all(0 < manifest.position <= start for start, _ in lacking)
+        return self.since <= writer and rules.allow(manifest.step, writer) and ahead
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -115,6 +115,8 @@ class Hands:
             case do.SetBounds():
                 self.say(
                     Message("daemon.skipping", reason=action.reason, windows=str(list(action.skip_windows)))
+                    if action.skip_windows != self.history.skip_windows
+                    else action.reason
                 )
                 self.book.append(
                     ev.BoundsSet(

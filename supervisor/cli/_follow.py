@@ -14,6 +14,7 @@ from contract.config import read_resolved
 from contract.config._receivers import set_in
 from contract.errors import plainly
 from contract.journaling import events as ev
+from contract.journaling.events import _Finding
 from contract.journaling.history import History
 from contract.journaling.journal import JournalReader
 from contract.journaling.replay import apply
@@ -56,6 +57,7 @@ _REPORTED = (
     ev.NoticeOver,
     ev.SaveFailed,
     ev.NodeLeftOut,
+    _Finding,
     ev.AttemptSubmitted,
     ev.SubmitFailed,
     ev.AlertFailed,

@@ -147,8 +147,7 @@ def _next(view: RunView) -> Pair:
 def _problems(view: RunView, lang: str) -> Iterator[str]:
     if view.disk_problem:
         yield text("disk.status", lang, problem=view.disk_problem)
-    if view.output_problem:
-        yield view.translate(view.output_problem, lang)
+    yield from (view.translate(line, lang) for line in (view.output_problem, view._finding) if line)  # noqa: SLF001
     yield from (view.translate(problem, lang) for problem in view.snapshot_problems)
     if view.reduced:
         yield text("shapes.size", lang, reduced=view.translate(view.reduced["reason"], lang))

@@ -135,6 +135,8 @@ class Scenario(Part):
     """Time (s) after the standstill until the save can be resumed from (written in the background)."""
     memory: Memory = Field(default_factory=Memory)
     detect: Detect = Field(default_factory=Detect)
+    cross_check_s: Annotated[float, Field(ge=0, le=1e6)] = 0.0
+    """Time of one cross-check; 0: none. At its automatic interval, it limits the work that a corruption voids."""
     restart: Duration = Law(first=30.0)
     """Restart in place: order, new workers, process groups, first step."""
     start: Duration = Law(name="lognormal", first=180.0, second=0.5)

@@ -8,6 +8,7 @@ from typing import assert_never
 
 from contract.journaling.events import FlushOrdered
 from contract.messages import code_of
+from contract.protocol._integrity import CHECK_SHARE
 from contract.snapshots.records import Tier
 from contract.states import JobState, RunState
 from supervisor.core.detect.stall import stalled_before
@@ -120,7 +121,9 @@ class World:
         trained_s, stalled = self._stall_within(length)
         self._planned_in_s -= trained_s + stalled.seconds
         self._spend(Loss.STALL, stalled.seconds)
-        self._pass(trained_s, keeps_all=not (fails or stalled.kill))
+        checks_s = trained_s * CHECK_SHARE if self.scenario.cross_check_s else 0.0
+        self._spend(Loss.DETECTION, checks_s)
+        self._pass(trained_s - checks_s, keeps_all=not (fails or stalled.kill))
         if self._over:
             return None
         if stalled.kill:
@@ -240,6 +243,8 @@ class World:
                 seconds += self.scenario.node_timeout
         else:
             seconds = law.draw(self._streams["detect"])
+        if fault.kind is Kind.SDC and self.scenario.cross_check_s:  # all since the last check is void
+            seconds = min(seconds, self.scenario.cross_check_s / CHECK_SHARE)
         if fault.kind is Kind.SLOW:  # the others wait for it, and still get somewhere
             self._spend(Loss.SLOW, seconds * self.scenario.slow_share)
         else:

@@ -21,6 +21,7 @@ _MESSAGES = frozenset(
         "save_problem",
         "disk_problem",
         "output_problem",
+        "finding",
         "journal_problems",
     }
 )
@@ -170,6 +171,7 @@ class RunRow(Summary):
     save_problem: str | None
     disk_problem: str | None
     output_problem: str | None
+    finding: NotRequired[str | None]
     watched: bool
     observe_only: bool
     unknown_settings: list[str]

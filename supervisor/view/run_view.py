@@ -10,6 +10,7 @@ from contract.journaling.events import Event
 from contract.journaling.history import History
 from contract.journaling.replay import fold
 from contract.messages import Message, code_of, join
+from contract.protocol._integrity import Kind
 from contract.protocol.runaway_output import runaway_output
 from contract.states import JobState, RunState, Source, VerdictKind
 from supervisor.adapters.disk import disk_problem
@@ -258,6 +259,14 @@ class RunView:
     def save_problem(self) -> str | None:
         failure = self.history.save_failure
         return failure.reason if failure and self.history.saves_failing and not self.state.final else None
+
+    @property
+    def _finding(self) -> str | None:
+        """The newest result of a replay or a cross-check. Wrong results that were trained on come first, and stay."""
+        found = [body for _, body in self.history.findings]
+        lasting = [body for body in found if body.result in {Kind.MISMATCH, Kind.NO_MAJORITY}]
+        shown = lasting or [body for body in found if body.attempt == self.history.at[0]]
+        return shown[-1].reason if shown else None
 
     @property
     def output_problem(self) -> str | None:

@@ -68,6 +68,7 @@ def run_row(view: RunView) -> RunRow:
         "journal_problems": list(view.history.damaged),
         "queue_problem": {"since": queue[0], "reason": queue[1]} if queue else None,
         "save_problem": view.save_problem,
+        "finding": view._finding,  # noqa: SLF001
         "disk_problem": view.disk_problem or None,
         "output_problem": view.output_problem,
         "watched": config is None or config.metadata.watched,

@@ -1,15 +1,19 @@
-"""Data that makes the loss NaN, with the real trainer and a real supervisor: rolled back, jumped, never met again."""
+"""Bad data and bad devices, with the real trainer and a real supervisor."""
 
+import json
+from itertools import product
 from pathlib import Path
 
 import pytest
 
-from contract.journaling.events import BoundsSet, GenerationResumed, Judged
+from contract.journaling.events import BoundsSet, GenerationResumed, GenerationWent, Judged, _Finding
 from contract.layout import RunDir
 from contract.protocol.control import read_control
 from contract.protocol.metrics import merged
 from tests.end_to_end.conftest import Scene, bodies, hit
 from tests.end_to_end.small import injected
+from tests.matrix import cases
+from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(300)]
 
@@ -17,11 +21,9 @@ STEPS, BATCH = 30, 16
 BAD = (10 * BATCH, 11 * BATCH)  # the data of step 11
 SETTINGS = (
     f"run.steps={STEPS}",
-    f'job.environment.POISONED="{BAD[0]},{BAD[1]}"',
     "checkpoint.interval_steps=4",
     "checkpoint.memory_interval_steps=1",
     "data.evaluate_interval_steps=0",
-    "supervisor.in_place_limit=20",
     'schedule={kind="constant"}',
 )
 
@@ -30,22 +32,37 @@ def positions(run: RunDir) -> list[tuple[int, int]]:
     return [tuple(row["positions"]) for row in merged(run).values()]
 
 
+def fault(kind: str, where: str, folder: Path, step: int = 11) -> tuple[str, str]:
+    value = json.dumps(f"{kind} {step} {where} {folder / 'fault'}")
+    return f"job.environment.FAULT={value}", injected("paced, faults", folder)
+
+
+def of_kind(run: RunDir, kind: type) -> list:
+    return [body for body in bodies(run) if type(body) is kind]
+
+
+def answers(run: RunDir) -> list[str]:
+    return [body.limits.get("replay", body.cause) for body in of_kind(run, Judged)]
+
+
+def alerted(scene: Scene, words: str) -> None:
+    wait_for(lambda: any(words in text for text in scene.robot.texts()), 90, scene.robot.texts)
+
+
 def test_a_nan_rolls_back_and_its_data_is_jumped_for_good(scene: Scene, tmp_path: Path) -> None:
-    run = scene.submit(*SETTINGS, injected("poisoned", tmp_path))
+    run = scene.submit(*SETTINGS, *fault("poison", "RANK=1", tmp_path))
     scene.supervise()
     hit(run, 1, lambda found: found.step >= 20)  # long after: a resume of another kind
     assert scene.wait_for_end(run) == "completed", scene.story(run)
 
-    told = bodies(run)
-    judged = [body for body in told if isinstance(body, Judged)]
-    assert [body.cause for body in judged] == ["nan", "signal"], scene.story(run)
+    judged = of_kind(run, Judged)
+    assert answers(run) == ["again", "data", "signal"], scene.story(run)
     assert "rank 1" in judged[0].reason
-    bounds = [body for body in told if isinstance(body, BoundsSet)]
-    assert [(body.max_step, body.skip_windows) for body in bounds] == [(8, (BAD,))]
-    resumed = [body.step for body in told if isinstance(body, GenerationResumed)]
-    assert resumed[:2] == [0, 8]
-    assert resumed[2] >= judged[1].step - 1
-    assert [body.tier for body in told if isinstance(body, GenerationResumed)][:2] == ["", "disk"]
+    assert [(body.max_step, body.skip_windows) for body in of_kind(run, BoundsSet)] == [(-1, (BAD,))]
+    resumed = [(body.step, body.tier) for body in of_kind(run, GenerationResumed)]
+    assert resumed[:2] == [(0, ""), (8, "disk")]
+    assert resumed[2] in {(9, "memory"), (10, "memory")}
+    assert resumed[3][0] >= judged[2].step - 1
     control = read_control(run)
     assert control is not None
     assert control.skip_windows == (BAD,)
@@ -53,3 +70,65 @@ def test_a_nan_rolls_back_and_its_data_is_jumped_for_good(scene: Scene, tmp_path
     wanted = [(step * BATCH, (step + 1) * BATCH) for step in range(STEPS + 1) if step != 10]
     assert positions(run) == wanted
     assert all(row["loss"] is not None for row in merged(run).values())
+    alerted(scene, "结论：数据问题")
+
+
+def on_nodes(stage: int, nodes: int, spares: int) -> tuple[str, ...]:
+    shape = (f"job.nodes={nodes}", "job.ranks_per_node=1", f"job.spare_nodes={spares}")
+    batch = (f"batch.global_batch_size={8 * nodes}", "run.steps=16")
+    return (*SETTINGS, *shape, *batch, f"deepspeed.zero_stage={stage}", 'alerts.wecom.language="en"')
+
+
+# Fault: the supervisor's answers, its findings, whether the node stays, and the verdict in the alert.
+VERDICTS = {
+    "flip": ([], ["transient"], True, "verdict: transient fault"),
+    "flip-weight": (["again"], ["transient"], True, "verdict: transient fault"),
+    "nan": (["again", "spare"], ["node"], False, "verdict: faulty node"),
+    "poison": (["spare", "data"], [], False, "verdict: the data"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("stage", "kind"), list(product([1, 2, 3], VERDICTS)))
+def test_only_a_failure_that_follows_the_data_skips_it(scene: Scene, tmp_path: Path, stage, kind) -> None:
+    run = scene.submit(*on_nodes(stage, 2, 1), *fault(kind, "CIUIC_NODE=1", tmp_path))
+    scene.supervise()
+    assert scene.wait_for_end(run) == "completed", scene.story(run)
+    steps, results, stays, verdict = VERDICTS[kind]
+    assert answers(run) == steps, scene.story(run)
+    assert [(body.result, body.nodes) for body in of_kind(run, _Finding)] == [(r, ("1",)) for r in results]
+    assert ("1" in of_kind(run, GenerationWent)[-1].members) == stays
+    assert (BAD not in positions(run)) == (kind == "poison")
+    alerted(scene, verdict)
+
+
+@pytest.mark.parametrize(("stage", "begins"), cases([(1, 11), (2, 11), (3, 11), (2, 1)], default=[(2, 11)]))
+def test_a_node_with_wrong_results_is_replaced_and_its_steps_are_redone(
+    scene: Scene, tmp_path: Path, stage, begins
+) -> None:
+    checks = (
+        'numerics.cross_check="replace"',
+        "numerics.cross_check_interval_steps=7",
+        "checkpoint.keep_last=2",
+    )
+    run = scene.submit(*on_nodes(stage, 3, 1), *checks, *fault("wrong", "CIUIC_NODE=1", tmp_path, begins))
+    scene.supervise()
+    assert scene.wait_for_end(run, 240) == "completed", scene.story(run)
+    assert answers(run) == ["mismatch"], scene.story(run)
+    assert of_kind(run, GenerationWent)[-1].members == ("0", "2", "3")
+    assert [body.step for body in of_kind(run, GenerationResumed)] == [0, 4 if begins > 7 else 0]
+    assert positions(run) == [(step * 24, (step + 1) * 24) for step in range(16)]
+    alerted(scene, "rank 1 (node 1) twice computed other results")
+
+
+@pytest.mark.slow
+def test_by_default_wrong_results_are_alerted_once_and_shown_by_status(scene: Scene, tmp_path: Path) -> None:
+    checks = "numerics.cross_check_interval_steps=2"
+    run = scene.submit(*on_nodes(2, 3, 0), checks, *fault("wrong", "CIUIC_NODE=2", tmp_path))
+    scene.supervise()
+    assert scene.wait_for_end(run) == "completed", scene.story(run)
+    assert (answers(run), [body.nodes for body in of_kind(run, _Finding)]) == ([], [("2",)])
+    alerted(scene, "Steps after 10 are not verified")
+    assert "第 10 步之后的训练未经验证" in "".join(
+        scene.ciuic("status", run.run_id, "--lang", "zh").stdout.splitlines()
+    )

@@ -14,7 +14,7 @@ from supervisor.view.load import read_journal
 from tests.end_to_end.baseline import undisturbed_losses
 from tests.end_to_end.conftest import Scene, beats, bodies, hit, losses, wait_for_worker
 from tests.end_to_end.small import injected
-from tests.end_to_end.test_numerics import BAD, BATCH, positions
+from tests.end_to_end.test_numerics import BAD, BATCH, fault, positions
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(300)]
@@ -94,11 +94,11 @@ def fold_until(run: RunDir, index: int):
 def test_a_nan_before_the_first_checkpoint_starts_over_despite_snapshots(
     scene: Scene, tmp_path: Path
 ) -> None:
-    poisoned = (f'job.environment.POISONED="{BAD[0]},{BAD[1]}"', injected("poisoned", tmp_path))
+    poisoned = fault("poison", "RANK=1", tmp_path)
     run = scene.submit(*SETTINGS, *poisoned, "run.steps=14", "checkpoint.interval_steps=1000")
     scene.supervise()
     assert scene.wait_for_end(run) == "completed", scene.story(run)
-    assert resumes(run) == [(0, "", ""), (0, "", "recovery.after_divergence")]
+    assert resumes(run)[:2] == [(0, "", ""), (0, "", "recovery.after_divergence")]
     assert "from the beginning; snapshots not used" in alert_with(scene, "restart in place")
     assert positions(run) == [(step * BATCH, (step + 1) * BATCH) for step in range(15) if step != 10]
 

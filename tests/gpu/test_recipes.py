@@ -24,7 +24,10 @@ def same_losses(expected):
     "name", cases([*RECIPES, *DEEPSPEED_FILES], default=["h100-1node", "fp16-zero2.json"])
 )
 def test_trains_evaluates_saves_and_resumes(gpu_bench, corpus, tmp_path, name):
-    config = load(*scaled_down(name, tmp_path, corpus))
+    recipe, settings = scaled_down(name, tmp_path, corpus)
+    config = load(
+        recipe, [*settings, f"numerics.cross_check_interval_steps={SAVED + 1}"]
+    )  # not after the resume
     if config.precision.dtype == "fp8" and not DEVICE.has_fp8:
         pytest.skip("FP8 needs compute capability 8.9")
     run = gpu_bench(world_size=DEVICE.ranks)
@@ -34,6 +37,7 @@ def test_trains_evaluates_saves_and_resumes(gpu_bench, corpus, tmp_path, name):
     validation = [line["val_loss"] for line in first if "val_loss" in line]
     assert [line["step"] for line in first] == list(range(1, STEPS + 1))
     assert all(math.isfinite(line["loss"]) for line in first)
+    assert DEVICE.ranks == 1 or "cross-check passed" in trained.text(), trained.text()
     assert validation[-1] < validation[0]
     assert ("attention varlen (flash)" in trained.text()) == (
         name.startswith("finetune") and DEVICE.has_flash

@@ -27,7 +27,7 @@ def poisoned(engine, batch):
     loss = plain(engine, batch)
     if os.environ["RANK"] == "1" and loss.requires_grad:
         calls += 1
-        if calls == {call}:
+        if calls >= {call}:
             {what}
     return loss
 step.summed_loss = poisoned

@@ -87,6 +87,7 @@ class Checkpoints:
         self._job: Background[Saved] | None = None
         self._proven = False  # a save has been written whole: its longest standstill says what is usual here
         self._stuck_told = False
+        self._verified: int | None = None
         self._constant: dict[str, Any] = {}  # of a rank's own state
         self._loaded: dict[str, Any] = {}  # a rank's own state at the resume point, until it is restored
 
@@ -163,6 +164,10 @@ class Checkpoints:
         self._take_over(engine, progress, name)
         log.info("%s: training was blocked for %.2f s", name, time.perf_counter() - started)
         content = self.manifest(progress, loss=loss, val_loss=val_loss)
+        # Retention keeps what a resume from this checkpoint would roll back to after a failed cross-check.
+        self._verified = (
+            self._kept["cross_check"].state().get("verified") if "cross_check" in self._kept else None
+        )
         self._job = Background(partial(self._write, name, content))
         if must or not self._wanted.background:
             self._wait()
@@ -264,7 +269,8 @@ class Checkpoints:
             return Saved(name=name, error=str(error), fenced=True)
         except OSError as error:
             return self._given_up(name, [f"manifest: {error}"])
-        pruned = prune(run, rule_of(self._wanted), at=(self._worker.attempt, self._worker.generation))
+        keep = replace(rule_of(self._wanted), verified=self._verified)
+        pruned = prune(run, keep, at=(self._worker.attempt, self._worker.generation))
         if pruned.problem:
             log.warning("old checkpoints could not be removed: %s", pruned.problem)
         seconds = time.perf_counter() - started

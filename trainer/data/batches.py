@@ -52,8 +52,8 @@ class Batches:
         self._next: Background[Window] | None = None
         self._next_is: tuple[int, Plan] | None = None
 
-    def window(self, position: int, plan: Plan) -> Window:
-        """This rank's part of the step that starts at this sampler position and is cut like this.
+    def window(self, position: int, plan: Plan, rank: int | None = None) -> Window:
+        """This rank's part, or that of `rank`, of the step that starts at this sampler position and is cut like this.
 
         Raises:
             OSError: its samples cannot be read.
@@ -61,6 +61,8 @@ class Batches:
         ahead, expected = self._next, self._next_is == (position, plan)
         if ahead is not None:
             ahead.wait()  # one at a time reads
+        if rank is not None:
+            return self._read(position, plan, plan.portions(rank))
         found = (
             self._read(position, plan)
             if ahead is None or not expected
@@ -77,12 +79,12 @@ class Batches:
         except OSError:  # a moment ago; now is another try
             return self._read(position, plan)
 
-    def _read(self, position: int, plan: Plan) -> Window:
+    def _read(self, position: int, plan: Plan, portions: tuple[range, ...] = ()) -> Window:
         if plan != self._plan:
             self._plan, self._portions = plan, plan.portions(self._rank)
         taken = self._sampler.take(position, plan.global_batch)
         micro_batches = []
-        for portion in self._portions:
+        for portion in portions or self._portions:
             numbers = [self._sampler.sample(taken.positions[at]) for at in portion]
             micro_batches.append(self._ready(micro_batch(stack(self._reader, numbers))))
         return Window(micro_batches=tuple(micro_batches), taken=taken)

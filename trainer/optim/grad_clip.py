@@ -15,6 +15,7 @@ from trainer.runtime.errors import ConfigError
 
 # Where the ZeRO optimizers keep the float32 weights of this rank, by the name of the attribute.
 _MASTERS = ("single_partition_of_fp32_groups", "fp32_partitioned_groups_flat", "fp32_groups_flat_partition")
+_HUGE = 1e15  # counts as infinite: a flipped exponent bit gives such values, and clipping would hide them
 
 
 @dataclass
@@ -34,8 +35,8 @@ class Watch:
 
     def passes(self, norm: float) -> bool:
         """Whether the update may happen. Remembers a finite norm that is too large."""
-        self.spike = norm if math.isfinite(norm) and norm > self.limit() else 0.0
-        return math.isfinite(norm) and not self.spike
+        self.spike = norm if self.limit() < norm < _HUGE else 0.0
+        return abs(norm) < _HUGE and not self.spike
 
 
 def guard_plain_step(optimizer: torch.optim.Optimizer, watch: Watch) -> None:
@@ -88,6 +89,18 @@ def guard_zero_step(zero: Any, watch: Watch) -> None:
         raise ConfigError(
             f"[numerics] spike_factor: {type(zero).__name__} of this DeepSpeed cannot be guarded"
         )
+
+
+def _overflow_huge_norms(zero: Any) -> None:
+    """ZeRO may compute the norm in float64, where a flipped bit does not overflow. This does not wait for the device."""
+
+    def capped(norm: Any) -> torch.Tensor:
+        return torch.as_tensor(norm).masked_fill(torch.as_tensor(norm >= _HUGE * zero.loss_scale), math.inf)
+
+    if whole := getattr(zero, "scaled_global_norm", None):
+        zero.scaled_global_norm = lambda *arguments, **named: capped(whole(*arguments, **named))
+    elif groups := getattr(zero, "_get_norm_groups", None):
+        zero._get_norm_groups = lambda: list(map(capped, groups()))  # noqa: SLF001
 
 
 def _guard_bf16_step(zero: Any, watch: Watch) -> None:
@@ -169,15 +182,19 @@ def _shrink(gradients: list[torch.Tensor], limit: float, *, divided: bool) -> No
             gradient.mul_(factor)
 
 
+def _master_weights(engine: Any) -> list[torch.Tensor]:
+    masters = next(
+        (getattr(engine.optimizer, name) for name in _MASTERS if hasattr(engine.optimizer, name)), None
+    )
+    return list(engine.module.parameters() if masters is None else masters)
+
+
 def weights_are_finite(engine: Any) -> bool:
     """Whether this rank's float32 weights are: one pass over them, and one number to the host.
 
     Under ZeRO each rank looks at its own part; somebody must bring the answers together.
     """
-    masters = next(
-        (getattr(engine.optimizer, name) for name in _MASTERS if hasattr(engine.optimizer, name)), None
-    )
-    tensors = list(engine.module.parameters()) if masters is None else masters
+    tensors = _master_weights(engine)
     with torch.no_grad():
         # A sum is not finite when a term is not; finite weights of a usable size do not add up to infinity.
         sums = [tensor.sum(dtype=torch.float32) for tensor in tensors if tensor.numel()]

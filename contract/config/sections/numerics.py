@@ -17,9 +17,19 @@ class Numerics(Section):
         Literal["roll-back", "skip", "lower-scale", "stop", "alert"], TRAINER.only("skip", "lower-scale")
     ] = "roll-back"
     """Action on a non-finite loss or gradient on any rank. roll-back: restart from the latest earlier checkpoint
-    and skip the step's data. skip: drop the update on all ranks. lower-scale (fp16): also halve the loss scale.
+    and skip the step's data if a replay fails too. skip: drop the update on all ranks. lower-scale (fp16): also halve the loss scale.
     stop: end the run and alert. Non-finite parameters always roll back or stop. A custom script whose weights are not
     finite is restarted from its last finite checkpoint, unless this is stop, or alert, which only sends alerts."""
+    replay: bool = True
+    """Repeat a step with NaN or infinity before its data is skipped, to find out whether a device caused it."""
+    watch_gradients: bool = False
+    """Check each weight's gradient before it is reduced, so that a one-time fault in it can be traced to its rank.
+    It costs one more read of all gradients per micro-batch."""
+    cross_check: Literal["alert", "replace", "off"] = "alert"
+    """Action when a rank computes other results than the majority for the same small batch. replace: continue without
+    its node, from the last verified checkpoint."""
+    cross_check_interval_steps: int = Field(default=0, ge=0)
+    """Steps between cross-checks; 0 spaces them so that they take 0.25 % of the time."""
     skip_limit: int = Field(default=8, ge=1)
     """Consecutive skipped steps after which training exits; on_nan = "roll-back" then rolls back, the others stop."""
     roll_back_limit: Annotated[int, ALL] = Field(default=4, ge=1)

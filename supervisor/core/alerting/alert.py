@@ -19,6 +19,7 @@ from supervisor.core.messages.labels import label
 from supervisor.core.messages.legacy import translate
 from supervisor.core.messages.truncate import cut, one_line, truncation_note
 from supervisor.core.model._capabilities import Capability, presumed
+from supervisor.core.model._replay import blames_node
 from supervisor.diagnose.live import known_entry
 
 LINE_BYTES = 800  # so that one line does not displace the others
@@ -85,6 +86,6 @@ def advice(failure: Judged, language: str = "en") -> str:
     if failure.cause == Cause.GPU_OOM and failure.limits.get("phase") == Phase.EVALUATE.word:
         return localize(Message("alert.fix_evaluation_memory"), language)
     entry = known_entry(failure.entry)
-    if entry is not None and failure.cause != Cause.NAN:  # for which our own settings say more
+    if entry and (failure.cause != Cause.NAN or blames_node(failure)):  # for NaN, our settings say more
         return localize(bilingual(entry.en, entry.zh), language)
     return localize(label("fix", failure.cause), language)

@@ -20,6 +20,8 @@ from supervisor.core.messages.labels import _cause_label, label
 from supervisor.core.messages.ranks import suspicion
 from supervisor.core.messages.snapshots import _restart_kind
 from supervisor.core.messages.truncate import duration, one_line
+from supervisor.core.model._replay import answer_of, blames_node
+from supervisor.core.model.context import some
 from supervisor.core.model.goodput import _fault_cost, _lost_s, resumed_by_user, steps_recorded
 from supervisor.core.model.observation import CheckpointLook
 from supervisor.core.model.snapshots import _cannot_write, distrust
@@ -60,6 +62,8 @@ def failed(
     way = "observe" if config.supervisor.observe_only else way
     observed, saved = way == "observe", checkpoint.step if checkpoint else 0
     origin, origin_known = _origin(config, checkpoint)
+    if "verified" in failure.limits:
+        origin, origin_known = Message("integrity.from_verified", step=failure.limits["verified"]), False
     if (snapshot := restart.snapshot) is not None:
         code = "recovery.from_flush" if way == "attempt" else "recovery.from_snapshot"
         origin, saved = Message(code, step=snapshot, otherwise=origin), snapshot
@@ -84,7 +88,7 @@ def failed(
     ]
     found = build_alert(
         history,
-        key=f"failure:{failure.cause}",
+        key=f"failure:{failure.cause}:{answer_of(failure)}".removesuffix(":"),
         place=f"a{failure.attempt:04d}-g{failure.generation:04d}",
         severity="info" if failure.cause in _PLANNED else "warning",
         title=failures.title(failure),
@@ -94,6 +98,8 @@ def failed(
 
 
 def _to_do(failure: Judged) -> str:
+    if blames_node(failure):
+        return Message("integrity.advice_replaced", nodes=some(failure.nodes))
     return Message("alert.check_space" if _cannot_write(failure) else "alert.no_action_needed")
 
 
@@ -296,7 +302,12 @@ def _passed_over(history: History, found: Recovered) -> list[str]:
     if (newest.attempt, newest.generation) >= (found.attempt, found.generation):
         return []  # written since
     failure = _failure_of(history, found)
-    if failure is None or failure.verdict == VerdictKind.DIVERGED or failure.cause == Cause.NAN:
+    if (
+        failure is None
+        or failure.verdict == VerdictKind.DIVERGED
+        or failure.cause == Cause.NAN
+        or answer_of(failure)
+    ):
         return []  # back on purpose: what the newest holds is no better than its numbers
     if newest.stamp:
         return [Message("alert.own_checkpoint_unusable", step=newest.step, resumed=resumed)]
@@ -322,7 +333,7 @@ def _last_line(failure: Judged) -> str:
     """The suspect's last output, unless the reason quotes it; several lines if the cause is unknown."""
     said = [one_line(line, 400) for line in _telling(failure.lines)]
     output = "\n".join(said[-4:] if failure.cause == Cause.UNEXPLAINED else said[-1:])
-    return "" if output in failure.reason else Message("alert.last_line", output=output)
+    return "" if output in failure.reason or answer_of(failure) else Message("alert.last_line", output=output)
 
 
 def _evidence(history: History, config: RunConfig, failure: Judged) -> str:

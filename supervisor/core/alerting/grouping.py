@@ -154,7 +154,7 @@ def _causes(entries: Sequence[Entry]) -> dict[str, set[str]]:
     for entry in entries:
         kind, _, cause = entry.state.alert.key.partition(":")
         if kind == "failure":
-            found.setdefault(cause, set()).add(entry.run)
+            found.setdefault(cause.partition(":")[0], set()).add(entry.run)
     return dict(sorted(found.items(), key=lambda item: -len(item[1])))
 
 

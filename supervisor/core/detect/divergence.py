@@ -8,6 +8,7 @@ from contract.messages import Message, join
 from contract.states import Cause, VerdictKind
 from supervisor.core.detect._non_finite import finding_in
 from supervisor.core.messages.legacy import sample_window
+from supervisor.core.model._replay import Answer, answer_of
 from supervisor.core.model.context import Look, progress
 from supervisor.core.model.metrics_window import Numbers
 from supervisor.core.model.verdict import Verdict
@@ -58,7 +59,7 @@ def jumped_window(failure: Judged, config: RunConfig) -> tuple[int, int] | None:
     rolls_back = failure.cause == Cause.NAN and config.numerics.on_nan == "roll-back"
     if failure.verdict == VerdictKind.DIVERGED:
         rolls_back = rule_for(Cause(failure.cause), config) == "rollback"
-    return window_of(failure) if rolls_back else None
+    return window_of(failure) if rolls_back and answer_of(failure) in {"", Answer.DATA} else None
 
 
 def window_of(failure: Judged) -> tuple[int, int] | None:

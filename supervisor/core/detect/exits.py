@@ -8,6 +8,7 @@ from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import WorkerBeat
 from contract.states import Cause, ExitCode, JobState, Phase, Source, VerdictKind
 from supervisor.core.detect._completion import checked
+from supervisor.core.detect._integrity import with_evidence
 from supervisor.core.detect._non_finite import explained
 from supervisor.core.detect.causes import End, explain, explain_roughly, from_outside
 from supervisor.core.detect.interruptions import job_terminated, why_saved
@@ -292,7 +293,7 @@ def _crashed(look: Look, failed: list[End]) -> Verdict:
             **({} if exact else {"step_known": end.step_known or step > 0}),
         },
     )
-    return verdict if exact else explained(verdict, end)
+    return with_evidence(look, verdict, end) if exact else explained(verdict, end)
 
 
 def _crash_reason(end: End, what: str, cause: str, *, evident: bool) -> str:

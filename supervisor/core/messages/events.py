@@ -6,7 +6,7 @@ from types import MappingProxyType
 from typing import Any
 
 from contract.journaling import events as ev
-from contract.journaling.events import _ColdRestart
+from contract.journaling.events import _ColdRestart, _Finding
 from contract.messages import Message, join, localize
 from contract.messages.compose import aside, because, bilingual
 from contract.protocol.live_settings import told
@@ -194,6 +194,7 @@ DESCRIPTIONS: Mapping[type[ev.Body], Callable[[Any], str]] = MappingProxyType(
             "event.save_failed", cause=_cause(body.cause), reason=body.reason
         ),
         ev.NodeLeftOut: _from_fields("event.node_excluded"),
+        _Finding: lambda body: body.reason,
         ev.BatchChanged: _from_fields("event.batch"),
         ev.StateChanged: lambda body: because(
             Message("event.state", state=label("state", body.state)), body.reason

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from contract.messages import restore_codes
+from contract.protocol._integrity import ROW_KEY, Report
 
 _ROWS = 160  # steps whose numbers are kept
 _LEAST_ROWS = 48  # before them there is no curve to leave
@@ -47,6 +48,7 @@ class Row:
     plan: tuple[Any, ...] = ()
     change: str = ""  # why the batch plan changed at this step
     steps: int | None = None  # in a sample of a custom script's progress: the steps since the sample before
+    reports: str = ""  # of replays and cross-checks
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -111,6 +113,7 @@ class CurveLook:
     changes: tuple[Change, ...] = ()
     tokens_per_s: float = math.nan
     sampled: bool = False  # the agent wrote the rows from what it saw, not the program
+    reports: tuple[tuple[int, int, str], ...] = ()  # the newest, each with its attempt and generation
 
 
 def row_from(value: Mapping[str, Any], at: tuple[int, int]) -> Row:
@@ -133,6 +136,7 @@ def row_from(value: Mapping[str, Any], at: tuple[int, int]) -> Row:
         scale=_number(value.get("loss_scale")),
         plan=tuple(value.get(key) for key in ("global_batch", "micro_steps", "ranks")),
         change=str(restore_codes(value)["batch_change"]) if "batch_change" in value else "",
+        reports=str(value.get(ROW_KEY, "")),
         steps=value["steps"] if isinstance(value.get("steps"), int) else None,
     )
 
@@ -163,6 +167,7 @@ class Curve:
         self._tokens = math.nan
         self._cold = _WARM_ROWS
         self._changes: deque[Change] = deque(maxlen=_CHANGES)
+        self._reports: deque[tuple[int, int, str]] = deque(maxlen=_CHANGES)
 
     def add(self, row: Row) -> None:
         """One more step. Of a step that two generations have, the later one counts."""
@@ -182,6 +187,7 @@ class Curve:
         if row.change:
             change = Change(attempt=row.attempt, generation=row.generation, step=row.step, reason=row.change)
             self._changes.append(change)
+        self._reports.extend((row.attempt, row.generation, str(r)) for r in Report.find_all(row.reports))
         self._add_pace(row)
 
     def _add_pace(self, row: Row) -> None:
@@ -227,6 +233,7 @@ class Curve:
             pace=self._pace((newest.attempt, newest.generation), slow_s),
             numbers=_numbers(self._rows, sigma, least_scale) if self._rows else None,
             changes=tuple(self._changes),
+            reports=tuple(self._reports),
             tokens_per_s=_median([row.tokens / row.seconds for row in self._newest if row.seconds > 0]),
             sampled=newest.steps is not None,
         )

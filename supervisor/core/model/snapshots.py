@@ -12,6 +12,7 @@ from contract.messages import Message, code_of
 from contract.snapshots.records import Tier
 from contract.snapshots.report import Mode
 from contract.states import Cause, VerdictKind
+from supervisor.core.model._replay import Answer, answer_of, is_confirmed
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.reduced import shape_failed
 from supervisor.core.model.signals import STOPPED
@@ -159,6 +160,10 @@ def _corrupt(history: History, generation: GenerationHistory) -> str:
     failure, at = generation.failure, generation.failed_at
     if failure is None or at is None:
         return ""
+    if is_confirmed(failure):
+        return ""
+    if answer_of(failure) == Answer.MISMATCH:
+        return Message("integrity.not_verified")
     diverging = any(
         notice.seen.verdict == VerdictKind.DIVERGING
         and notice.at <= at

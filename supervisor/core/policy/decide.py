@@ -28,6 +28,7 @@ from supervisor.core.model.observation import Observation
 from supervisor.core.model.snapshots import degraded
 from supervisor.core.model.verdict import Verdict
 from supervisor.core.policy import replication, resuming, stalls
+from supervisor.core.policy._integrity import alert_findings
 from supervisor.core.policy._non_finite import gets_all_clear, warn_of_non_finite
 from supervisor.core.policy._warm import go_warm_or_cold
 from supervisor.core.policy.case import Case
@@ -38,6 +39,7 @@ from supervisor.core.policy.commands.silences import heard
 from supervisor.core.policy.dumps import dump_as_asked
 from supervisor.core.policy.nodes.spares import manage_spares, reason_may_change
 from supervisor.core.policy.restart import answer_failure, submit_again, submit_next
+from supervisor.core.policy.rollback import _to_verified
 from supervisor.core.policy.terminate import clean_up, close
 
 _SUSPENDED_S = 600.0  # a suspension is reported after so long
@@ -76,10 +78,17 @@ def _plan(case: Case) -> tuple[Action, ...]:
     """First match wins."""
     if case.history.state.final:
         return (*clean_up(case), *answer_final(case), *replication.tell(case))
+    found = (*alert_findings(case), *(_to_verified(case, case.failure) if case.failure else ()))
     over = _over(case)
     if over is not None:
-        return over
-    answers = (*refuse_impossible(case), *dump_as_asked(case), *set_as_asked(case), *profile_as_asked(case))
+        return (*found, *over)
+    answers = (
+        *found,
+        *refuse_impossible(case),
+        *dump_as_asked(case),
+        *set_as_asked(case),
+        *profile_as_asked(case),
+    )
     stopping = stop_as_asked(case)
     if stopping is not None:
         return (*answers, *warn_of_non_finite(case), *stopping)

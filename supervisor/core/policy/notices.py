@@ -5,6 +5,7 @@ from contract.journaling.events import Body, NoticeOver
 from contract.journaling.history import History, Notice
 from contract.messages import Message
 from contract.states import Cause, VerdictKind
+from supervisor.core.detect._integrity import findings
 from supervisor.core.detect._non_finite import KEY, finding_in, has_passed
 from supervisor.core.detect.divergence import is_over
 from supervisor.core.detect.silence import silence_over
@@ -23,8 +24,9 @@ def is_new(history: History, verdict: Verdict) -> bool:
 
 
 def over(history: History, observation: Observation, config: RunConfig) -> tuple[Body, ...]:
-    """The ends of notices that this look shows. What cannot be measured ends nothing."""
+    """The ends of notices that this look shows, and the results of replays. What cannot be measured ends nothing."""
     return (
+        *findings(history, observation, config),
         *stalls.ended(history, observation, config),
         *_silence_over(history, observation, config),
         *_finite_again(history, observation),

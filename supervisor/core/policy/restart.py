@@ -13,6 +13,7 @@ from supervisor.core.model.observation import Neighbour
 from supervisor.core.model.snapshots import restart_step
 from supervisor.core.model.verdict import Stop
 from supervisor.core.policy import resuming, storm
+from supervisor.core.policy._integrity import stop_without_replacement
 from supervisor.core.policy.budget import backoff, jittered, restart_at
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.commands.requests import newest_checkpoint
@@ -82,6 +83,7 @@ def _new_attempt(case: Case, failure: Judged) -> tuple[Action, ...]:
 def answer_failure(case: Case, failure: Judged) -> tuple[Action, ...]:
     """The newest generation has failed: stop, or restart in place, or end the job for a new attempt."""
     stop = stop_or_go(case.history, failure, case.config) or out_of_gpus(case)
+    stop = stop or stop_without_replacement(case, failure)
     if stop:
         return evidence_first(case, failure) or flush_first(case) or _give_up(case, failure, stop)
     if stopping := resuming.stop_without_method(case, failure):
@@ -167,7 +169,7 @@ def _when_due(case: Case, failure: Judged, action: Submit | Prepare) -> tuple[Ac
 
 def _give_up(case: Case, failure: Judged, stop: Stop) -> tuple[Action, ...]:
     recorded = can(case.observation, case.config, Capability.RESUME_RECORD)
-    saved = newest_checkpoint(case.observation) if recorded else ""
+    saved = newest_checkpoint(case.observation) if recorded and "verified" not in failure.limits else ""
     reason = stop.en
     if KEY in failure.limits:
         saved = last_finite(case.observation.resume)

@@ -8,6 +8,7 @@ from contract.states import Cause, VerdictKind
 from supervisor.core.detect._non_finite import KEY
 from supervisor.core.detect.divergence import jumped_window, rule_for, window_of
 from supervisor.core.messages.labels import label
+from supervisor.core.model._replay import Answer, answer_of, is_confirmed
 from supervisor.core.model._warm import failed_warm_start
 from supervisor.core.model.actions import SetBounds
 from supervisor.core.model.reduced import shape_failed
@@ -39,7 +40,7 @@ def stop_or_go(history: History, failure: Judged, config: RunConfig) -> Stop | N
         limit = max(policy.same_failure_limit, config.numerics.roll_back_limit)
         return stop_reason(history, failure, policy.model_copy(update={"same_failure_limit": limit}))
     if failure.cause == Cause.NAN and window_of(failure) is not None:
-        if config.numerics.on_nan in _ENDS:
+        if config.numerics.on_nan in _ENDS and answer_of(failure) in {"", Answer.DATA}:
             return Stop.of(Message(_ENDS[config.numerics.on_nan]), failure.reason)
         # The same step again, but with other data: it is a proof against the model only after some tries.
         limit = max(policy.same_failure_limit, config.numerics.roll_back_limit)
@@ -59,7 +60,7 @@ def roll_back(case: Case, failure: Judged) -> tuple[SetBounds, ...]:
     return (
         SetBounds(
             min_step=history.min_step,
-            max_step=before if found is not None else -1,
+            max_step=-1 if found is None or is_confirmed(failure) else before,
             skip_windows=joined((*history.skip_windows, window)),
             reason=failure.reason,
         ),
@@ -79,6 +80,18 @@ def _only_back(case: Case, failure: Judged) -> tuple[SetBounds, ...]:
             reason=failure.reason,
         ),
     )
+
+
+def _to_verified(case: Case, failure: Judged) -> tuple[SetBounds, ...]:
+    """After a failed cross-check, no later start may use a state that came after the last verified step."""
+    history, verified = case.history, failure.limits.get("verified")
+    if verified is None:
+        return ()
+    least = history.min_step if history.first_saved <= verified else 0
+    bounds = SetBounds(
+        min_step=least, max_step=verified, skip_windows=history.skip_windows, reason=failure.reason
+    )
+    return () if (history.min_step, history.max_step) == (least, verified) else (bounds,)
 
 
 def joined(windows: tuple[tuple[int, int], ...]) -> tuple[tuple[int, int], ...]:

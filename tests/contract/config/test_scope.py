@@ -21,7 +21,8 @@ INHERITING = {
         signal_before_limit_s partition account allocation qos exclude sbatch script inherit_environment warm export
         environment expand_variables""",
     "node": "interface preflight compare_s metrics_port metrics_address",
-    "numerics": "skip_limit spike_factor spike_window embedding_clipping",
+    "numerics": "skip_limit spike_factor spike_window embedding_clipping replay watch_gradients cross_check "
+    "cross_check_interval_steps",
     "checkpoint": """interval_steps interval_minutes auto_least_minutes auto_most_minutes mtbf_hours background
         while_saving on_error keep_last model_change keep_every_steps keep_best""",
     "monitor": """beat_s start_s compile_s load_s first_step_s step_s evaluate_s save_s hang_factor hang_floor_s

@@ -1,5 +1,6 @@
 """The choice of a snapshot, for every state of two snapshots with two ranks and two copies each."""
 
+from dataclasses import replace
 from itertools import product
 
 import pytest
@@ -89,3 +90,10 @@ def test_a_torn_snapshot_is_no_problem_if_the_disk_has_the_one_before():
 def test_other_members_mean_the_peer_tier(members):
     inventories = dict.fromkeys(NODES, holding([part(1, 0), part(1, 1)]))
     assert choose(inventories, ANY, members).found.tier is Tier.PEER
+
+
+@pytest.mark.parametrize(("position", "allowed"), [(48, True), (56, True), (57, False), (64, False)])
+def test_a_new_window_rules_out_only_snapshots_that_trained_on_it(position, allowed):
+    taken = part(7, 0, 1)
+    taken = replace(taken, manifest=replace(taken.manifest, position=position))
+    assert Criteria(before=(1, 2), skip_windows=[(56, 64)]).allow(taken) == allowed

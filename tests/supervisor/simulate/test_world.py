@@ -361,3 +361,11 @@ def test_a_law_is_itself():
 def test_many_spares():
     assert forms.spares_needed(600) == pytest.approx(600 + 2.33 * math.sqrt(600), abs=3)
     assert DAY_S == 86_400
+
+
+@pytest.mark.parametrize(("check_s", "void_s"), [(0, 3600), (1, 400), (100, 3600)])
+def test_cross_checks_take_their_share_and_shorten_a_corruption(check_s, void_s):
+    trace = [{"at_s": 1000, "kind": "sdc"}]
+    result = simulate(scenario(nodes=4, days=1, trace=trace, cross_check_s=check_s), replicas=1, seed=1)
+    checks_s = 0.0025 * (86_400 - void_s) if check_s else 0
+    assert facts(result)["losses"]["detection"] == pytest.approx(void_s + checks_s, abs=2)

@@ -254,8 +254,9 @@ def test_v4_trains_and_goes_on_as_if_nothing_had_been(bench, tmp_path, dtype):
         schedule={"kind": "constant", "warmup": 0},
         optimizer={"lr": 0.003},
         checkpoint={"interval_steps": 2},
+        numerics={"cross_check_interval_steps": 3},
     )
-    run.train()
+    assert "cross-check passed" in run.train().text()
     lines = run.steps(1)
     assert lines[-1]["loss"] < lines[0]["loss"]
     assert len(lines[0]["router_violation"]) == 2, (

@@ -49,7 +49,7 @@ def settings(dtype, stage, **numerics):
         "deepspeed": {"zero_stage": stage},
         "model": {"layers": 1, "dense_layers": 0},
         "schedule": STEADY,
-        "numerics": numerics,
+        "numerics": {"replay": False, **numerics},  # these faults strike once, so a replay would undo them
         "data": {"evaluate_interval_steps": 0},
     }
 

@@ -6,11 +6,14 @@ it did counts until it is too old, and two failures on one node count only where
 
 import math
 from collections.abc import Iterator
+from operator import itemgetter
 
 from contract.config import RunConfig
 from contract.journaling.events import Judged
 from contract.journaling.history import History
+from contract.protocol._integrity import Kind
 from contract.states import Cause, VerdictKind
+from supervisor.core.model._replay import blames_node
 from supervisor.core.model.verdict import Suspect
 from supervisor.diagnose.catalogue import Tier
 from supervisor.diagnose.live import known_entry
@@ -21,12 +24,18 @@ _CHANCE = 0.1  # so many nodes of a job may come under suspicion by chance alone
 _MACHINE_LIKE = frozenset(
     {Cause.GPU_ERROR, Cause.GPU_HARDWARE, Cause.SIGNAL, Cause.HANG, Cause.NETWORK, Cause.FILESYSTEM}
 )
+_AS_FAILURE: dict[str, VerdictKind] = {
+    Kind.TRANSIENT: VerdictKind.CRASHED,
+    Kind.MISMATCH_ONCE: VerdictKind.CRASHED,
+    Kind.NODE: VerdictKind.NODE_LOST,
+    Kind.MISMATCH: VerdictKind.NODE_LOST,
+}
 
 
 def node_is_gone(failure: Judged) -> bool:
     """Whether the failure itself took its nodes away, or they could not even start."""
     given_up = {VerdictKind.NODE_LOST, VerdictKind.TOO_SLOW}
-    return failure.verdict in given_up or failure.cause == Cause.LAUNCH
+    return failure.verdict in given_up or failure.cause == Cause.LAUNCH or blames_node(failure)
 
 
 def suspects(history: History, config: RunConfig, now: float) -> dict[str, Suspect]:
@@ -35,7 +44,7 @@ def suspects(history: History, config: RunConfig, now: float) -> dict[str, Suspe
     excluded_since = now - config.supervisor.exclude_hours * _HOUR_S
     found: dict[str, Suspect] = {}
     counted: dict[str, list[tuple[float, Judged]]] = {}
-    for at, failure in _failures(history, since):
+    for at, failure in sorted([*_failures(history, since), *_findings(history, since)], key=itemgetter(0)):
         # A lack of memory may end a node's agent too, through no fault of the node.
         at_once = (node_is_gone(failure) and failure.cause != Cause.HOST_OOM) or _names_the_machine(failure)
         if at_once and at >= excluded_since:
@@ -67,6 +76,17 @@ def _failures(history: History, since: float) -> Iterator[tuple[float, Judged]]:
         for generation in attempt.generations:
             if generation.failure is not None and (generation.failed_at or 0.0) >= since:
                 yield generation.failed_at or 0.0, generation.failure
+
+
+def _findings(history: History, since: float) -> Iterator[tuple[float, Judged]]:
+    """Wrong results count like the failures that they would otherwise have become."""
+    for at, body in history.findings:
+        if at >= since and body.result in _AS_FAILURE:
+            verdict, cause = _AS_FAILURE[body.result], Cause.GPU_HARDWARE
+            shared = {
+                name: getattr(body, name) for name in ("attempt", "generation", "step", "reason", "nodes")
+            }
+            yield at, Judged(verdict=verdict, cause=cause, signature="", **shared)
 
 
 def _without_progress(history: History) -> dict[str, list[tuple[float, Judged]]]:

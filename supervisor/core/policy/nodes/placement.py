@@ -8,6 +8,7 @@ from contract.protocol.heartbeat import Beat
 from contract.states import AgentPhase, Cause, JobState, VerdictKind
 from supervisor.core.detect.gpus import describe
 from supervisor.core.messages.labels import label
+from supervisor.core.model._replay import Answer, answer_of, faulty_nodes
 from supervisor.core.model.context import silent_limit_s
 from supervisor.core.model.observation import NodeSeen
 from supervisor.core.model.verdict import Stop
@@ -30,7 +31,8 @@ def members_in_place(case: Case, failure: Judged) -> tuple[str, ...]:
     if len(usable) < _needed(case) and awaited(case, failure):
         return ()
     host = _batch_host(case)
-    ranking = sorted(usable, key=lambda node: node != host and node in case.suspects)
+    tested = failure.limits["origin"] if answer_of(failure) == Answer.SPARE else ()
+    ranking = sorted(usable, key=lambda node: (node in tested, node != host and node in case.suspects))
     chosen = set(ranking[: _size(case, len(usable))])
     return tuple(node for node in usable if node in chosen) if not host or host in chosen else ()
 
@@ -209,6 +211,7 @@ def _fit(case: Case, failure: Judged) -> set[str]:
 def _unspoilt(case: Case, failure: Judged) -> list[NodeSeen]:
     """Nodes with an agent of this attempt against which nothing speaks, but perhaps that their beat is late."""
     gone = set(failure.nodes) if node_is_gone(failure) else set()
+    gone |= faulty_nodes(case.history, failure.attempt)
     # An agent may live on where Slurm has taken the node out of the job: nothing new starts there.
     ours = set(case.observation.job.nodes if case.job_state is JobState.RUNNING else ())
     return [

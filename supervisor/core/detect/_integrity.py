@@ -1,0 +1,163 @@
+"""Whether the data or a node made the built-in trainer fail, and which replay would tell if that is still open."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from contract.config import RunConfig
+from contract.journaling.events import Judged, _Finding
+from contract.journaling.history import History
+from contract.messages import Message, join
+from contract.protocol._integrity import Kind, Report
+from contract.states import Cause, ExitCode
+from supervisor.core.detect.causes import End
+from supervisor.core.messages.legacy import sample_window
+from supervisor.core.model._replay import KEY, Answer, answer_of, faulty_nodes, open_replay
+from supervisor.core.model.context import Look, some
+from supervisor.core.model.observation import Observation
+from supervisor.core.model.verdict import Verdict
+
+_ONCE_PER_ATTEMPT = frozenset(Kind) - {Kind.TRANSIENT, Kind.MISMATCH_ONCE}
+
+
+def next_answer(before: str, evidence: Kind, *, same_data: bool, moved: bool, spare: bool) -> Answer:
+    """The answer to NaN that an immediate repetition has not cured.
+
+    `before`: the previous answer, "" at the first failure. `same_data`: it failed on the same samples then.
+    `moved`: the nodes on which it first appeared then have been replaced. `spare`: this time's can be.
+    """
+    if not before or (moved and not same_data):
+        # Damaged weights can look like anything else, and only a restart on the same nodes tells them from a bad node.
+        return Answer.SPARE if spare and evidence is Kind.FOLLOWS_DATA else Answer.AGAIN
+    if moved:
+        return Answer.DATA
+    if spare and before == Answer.AGAIN:
+        return Answer.SPARE
+    if evidence is Kind.FOLLOWS_RANK:
+        return Answer.NODE
+    return Answer.DATA if same_data else Answer.AGAIN
+
+
+def with_evidence(look: Look, verdict: Verdict, end: End) -> Verdict:
+    """The verdict on a crash, made exact if the trainer has reported what it found out about its results."""
+    reports = Report.find_all(end.exception_text) if end.code == ExitCode.NUMERICS else ()
+    if not reports:
+        return verdict
+    report, window = reports[-1], sample_window((end.exception_text,))
+    nodes = _nodes(report, look.members, look.config.job.ranks_per_node)
+    if report.kind is Kind.MISMATCH:
+        return replace(
+            verdict,
+            reason=report.describe(some(nodes)),
+            cause=Cause.GPU_HARDWARE,
+            entry="ciuic-wrong-results",
+            suspects=report.ranks,
+            nodes=nodes,
+            signature="",
+            limits={**verdict.limits, KEY: Answer.MISMATCH, "verified": report.verified},
+        )
+    dropping = look.config.numerics.on_nan != "roll-back"
+    if window is None or (dropping and report.kind not in {Kind.FOLLOWS_RANK, Kind.IN_WEIGHTS}):
+        return verdict
+    return _after_nan(look, verdict, report, nodes, window)
+
+
+def _after_nan(
+    look: Look, verdict: Verdict, report: Report, nodes: tuple[str, ...], window: tuple[int, int]
+) -> Verdict:
+    samples = {"first_sample": window[0], "end_sample": window[1]}
+    last, before = look.history.replayed, open_replay(look.history)
+    if last and (last.attempt, last.generation) == (look.observation.attempt, look.observation.generation):
+        return replace(
+            verdict, reason=last.reason, suspects=last.suspects, nodes=last.nodes, limits=last.limits
+        )
+    before = before if before and report.step <= before.limits["failed_step"] else None
+    moved = before is not None and _moved(before, look.members)
+    answer = next_answer(
+        answer_of(before) if before else "",
+        report.kind,
+        same_data=before is not None and before.limits["first_sample"] == window[0],
+        moved=moved,
+        spare=0 < len(nodes) <= _spares(look),
+    )
+    if last and (answer_of(last), last.step, report.kind) == (Answer.DATA, verdict.step, Kind.FOLLOWS_DATA):
+        answer = Answer.DATA  # the next samples, on weights that a replay has just confirmed
+    untested = not moved and report.kind is not Kind.FOLLOWS_DATA and len(report.ranks) <= 1
+    why = f"{answer}_untested" if answer is Answer.DATA and untested else answer
+    what = Message("detect.in_samples", what=report.describe(some(nodes)), **samples)
+    recurred = before is not None and answer not in {Answer.AGAIN, answer_of(before)}
+    facts = {"evidence": report.kind, "origin": list(nodes), "failed_step": report.step, "recurred": recurred}
+    return replace(
+        verdict,
+        reason=join([what, Message(f"integrity.answer_{why}", nodes=some(nodes))]),
+        entry="ciuic-wrong-results" if answer is Answer.NODE else verdict.entry,
+        suspects=report.ranks,
+        nodes=nodes if answer is Answer.NODE else (),
+        signature=f"{Cause.NAN}|{KEY}",
+        limits={**verdict.limits, **samples, **facts, KEY: answer},
+    )
+
+
+def findings(history: History, observation: Observation, config: RunConfig) -> tuple[_Finding, ...]:
+    """Journal events for what the trainer has found while it went on, and for a replay that has passed."""
+    curve = observation.curve
+    known = [body for _, body in history.findings]
+    old = len(known)
+    for attempt, number, text in curve.reports if curve else ():
+        at, (report,) = (attempt, number), Report.find_all(text)
+        generation = history.generation(*at)
+        if generation is None or not generation.members:
+            continue
+        new = _finding(at, report, _nodes(report, generation.members, config.job.ranks_per_node))
+        if not any(_is_same(new, body) for body in known):
+            known.append(new)
+    return (*known[old:], *_passed(history, observation))
+
+
+def _is_same(new: _Finding, old: _Finding) -> bool:
+    same_time = new.result in _ONCE_PER_ATTEMPT or (new.generation, new.step) == (old.generation, old.step)
+    return same_time and (new.attempt, new.result, new.nodes) == (old.attempt, old.result, old.nodes)
+
+
+def _passed(history: History, observation: Observation) -> tuple[_Finding, ...]:
+    failure, curve, saved = open_replay(history), observation.curve, observation.checkpoint
+    if failure is None or curve is None:
+        return ()
+    at, step = (curve.attempt, curve.generation), failure.limits["failed_step"]
+    generation = history.generation(*at)
+    # A step's weights are checked after its metrics are written: before the next step, and before a save.
+    passed = curve.step > step or (curve.step == step and saved is not None and saved.step == step)
+    if not passed or generation is None or at <= (failure.attempt, failure.generation):
+        return ()
+    # What has also failed on another node was in the state, and is no proof against the first one.
+    located = failure.limits["evidence"] != Kind.FOLLOWS_DATA
+    proven = located and answer_of(failure) == Answer.SPARE and _moved(failure, generation.members)
+    report = Report(Kind.NODE if proven else Kind.TRANSIENT, step, failure.suspects)
+    return (replace(_finding(at, report, tuple(failure.limits["origin"])), ends_replay=True),)
+
+
+def _moved(failure: Judged, members: Sequence[str]) -> bool:
+    return bool(failure.limits["origin"]) and set(failure.limits["origin"]).isdisjoint(members)
+
+
+def _spares(look: Look) -> int:
+    used = look.member_set | faulty_nodes(look.history, look.observation.attempt)
+    return sum(
+        seen.node not in used and beat.done_code is None and not beat.gpu_faults and seen.alive is not False
+        for seen, beat in look.observation.agents
+    )
+
+
+def _nodes(report: Report, members: Sequence[str], per_node: int) -> tuple[str, ...]:
+    """The nodes that a report points to. NaN that appears on several at once points to none, unless it was traced."""
+    indexes = sorted({rank // per_node for rank in report.ranks})
+    nodes = tuple(members[index] for index in indexes if index < len(members))
+    if len(members) == 1:
+        return tuple(members)
+    return nodes if len(nodes) == 1 or report.kind in {Kind.FOLLOWS_RANK, Kind.MISMATCH} else ()
+
+
+def _finding(at: tuple[int, int], report: Report, nodes: tuple[str, ...]) -> _Finding:
+    reason = report.describe(some(nodes))
+    return _Finding(
+        attempt=at[0], generation=at[1], step=report.step, result=report.kind, nodes=nodes, reason=reason
+    )

@@ -1,0 +1,153 @@
+"""Repeats a step whose loss or gradient is not finite, to find out whether the data or a device caused it.
+
+A failed step leaves the weights unchanged, so it is first repeated as it was. If it fails again, the ranks exchange
+their samples for a third try, which is never applied. The supervisor continues with restarts.
+"""
+
+import logging
+import math
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+
+from contract.config import RunConfig
+from contract.protocol._integrity import MAX_RANKS, Kind, Report
+from trainer._integrity.voting import trace
+from trainer.checkpointing.rng import random_state, restore_random_state
+from trainer.data.batches import Window
+from trainer.optim.grad_clip import _HUGE, _master_weights
+from trainer.optim.step_guard import FaultKind, where
+from trainer.runtime.distributed import Ranks
+from trainer.runtime.errors import NumericsError
+from trainer.step import Outcome
+
+log = logging.getLogger(__name__)
+
+
+class Replay:
+    """Runs each step, and repeats one that fails. Every rank must make the same calls."""
+
+    def __init__(
+        self, config: RunConfig, engine: Any, ranks: Ranks, report: Callable[[Report], None]
+    ) -> None:
+        self._engine, self._ranks, self._report = engine, ranks, report
+        per_node = config.job.ranks_per_node
+        self._shift = per_node if ranks.size > per_node else 1
+        self._evidence: Report | None = None
+        self._step, self._spike = 0, False
+        # Sharded experts are left out: their gradients come from other ranks' samples.
+        named = [
+            (n, p)
+            for n, p in engine.module.named_parameters()
+            if p.requires_grad and getattr(p, "allreduce", True)
+        ]
+        self._parameters = [parameter for _, parameter in named]
+        # Local gradient norms of the current try. The first layer's norm weight depends on the whole backward pass.
+        self._backward: list[torch.Tensor] = []
+        self._gradients: list[torch.Tensor] = []
+        for parameter in [p for name, p in named if "input_layernorm" in name][:1]:
+            parameter.register_hook(partial(_record, self._backward))
+        for parameter in self._parameters if config.numerics.watch_gradients else ():
+            parameter.register_hook(partial(_record, self._gradients))
+
+    def run(
+        self, take: Callable[[Window], Outcome], window: Window, window_of: Callable[[int], Window], step: int
+    ) -> Outcome:
+        """The outcome of the step that follows `step`. `window_of` reads another rank's samples.
+
+        Raises:
+            NumericsError: on all ranks, if the failure must not be handled by dropping the step.
+        """
+        ranks, random = self._ranks, random_state(self._ranks.device)
+        scaler = getattr(getattr(self._engine.optimizer, "loss_scaler", None), "__dict__", {})
+        scaling, self._evidence, self._step = dict(scaler), None, step + 1
+        self._backward.clear()
+        self._gradients.clear()
+        outcome = take(window)
+        self._spike = outcome.fault is not None and outcome.fault.kind is FaultKind.SPIKE
+        if not _failed(outcome):
+            return outcome
+
+        def repeat(samples: Window, state: dict[str, Any], *, discard: bool) -> Outcome:
+            restore_random_state(state, ranks.device)
+            scaler.update(scaling)
+            with self._watching(discard=discard):
+                return take(samples)
+
+        assert outcome.fault is not None
+        text = where(outcome.fault.text, step, window.taken.start, window.taken.end)
+        log.warning("%s; repeating the step", text)
+        origin = self._origin(outcome)
+        outcome = repeat(window, random, discard=False)
+        if not _failed(outcome):
+            self._report(Report(Kind.TRANSIENT, step + 1, origin))
+            return outcome
+        damaged = self._damaged()
+        kind, origin = (Kind.IN_WEIGHTS, damaged) if damaged else (Kind.UNTRACED, self._origin(outcome))
+        if not damaged and 0 < len(origin) < ranks.size:
+            after, source = random_state(ranks.device), (ranks.rank + self._shift) % ranks.size
+            theirs = ranks.gather(random if ranks.rank in origin else None)[source]
+            failed = self._origin(repeat(window_of(source), theirs or random, discard=True))
+            kind = trace(origin, [(rank - self._shift) % ranks.size for rank in origin], failed)
+            restore_random_state(after, ranks.device)
+        self._evidence = Report(kind, step + 1, origin)
+        if kind in {Kind.FOLLOWS_RANK, Kind.IN_WEIGHTS}:
+            raise NumericsError(text)
+        return outcome
+
+    def explained(self, error: NumericsError, *, sound: bool) -> NumericsError:
+        """The error with the evidence for the supervisor. `sound`: whether this rank's weights are finite."""
+        if self._spike or Report.find_all(str(error)):
+            return error
+        if broken := self._first_of([not sound]):
+            return NumericsError(f"{error} {Report(Kind.IN_WEIGHTS, self._step, broken)}")
+        return NumericsError(f"{error} {self._evidence or Report(Kind.UNTRACED, self._step, self._origin())}")
+
+    @contextmanager
+    def _watching(self, *, discard: bool) -> Iterator[None]:
+        """Record every gradient. To `discard` a try, they then become NaN, for which DeepSpeed drops the update."""
+        self._backward.clear()
+        self._gradients.clear()
+        with ExitStack() as hooks:
+            for parameter in self._parameters:
+                hooks.enter_context(parameter.register_hook(partial(_record, self._gradients)))
+                if discard:
+                    hooks.enter_context(parameter.register_hook(lambda gradient: gradient * math.nan))
+            yield
+
+    def _origin(self, outcome: Outcome | None = None) -> tuple[int, ...]:
+        """The ranks on which the last try went wrong earliest, before gradients were exchanged."""
+        loss = outcome is not None and not math.isfinite(outcome.own_loss)
+        return self._first_of([loss, _any_huge(self._backward), _any_huge(self._gradients)])
+
+    def _damaged(self) -> tuple[int, ...]:
+        """The ranks whose master weights, or else whose working copies, hold an impossible value."""
+        working = (getattr(p, "ds_tensor", p) for p in self._engine.module.parameters())
+        return self._first_of([_any_huge(_master_weights(self._engine)), _any_huge(working)])
+
+    def _first_of(self, signs: list[bool]) -> tuple[int, ...]:
+        """The ranks with the first sign that any rank has; none if they are too many to be its origin."""
+        for column in zip(*self._ranks.gather(signs), strict=True):
+            if found := tuple(rank for rank, sign in enumerate(column) if sign):
+                return found if len(found) <= MAX_RANKS else ()
+        return ()
+
+
+def _failed(outcome: Outcome) -> bool:
+    return outcome.fault is not None and outcome.fault.kind is FaultKind.NOT_FINITE
+
+
+def _largest(tensor: torch.Tensor) -> torch.Tensor:
+    found: torch.Tensor = torch.linalg.vector_norm(tensor.detach(), math.inf)
+    return found
+
+
+def _record(norms: list[torch.Tensor], gradient: torch.Tensor) -> None:
+    norms.append(_largest(gradient))
+
+
+def _any_huge(tensors: Iterable[torch.Tensor]) -> bool:
+    return not all(float(_largest(tensor)) < _HUGE for tensor in tensors if tensor.numel())
