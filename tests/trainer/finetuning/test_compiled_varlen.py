@@ -11,7 +11,7 @@ from trainer.modeling.tuning import compiled
 
 
 @pytest.mark.filterwarnings("ignore:The .grad attribute", "ignore:Dynamo detected a call")
-@pytest.mark.parametrize("backend", cases(["eager", "inductor"], default=["eager"]))
+@pytest.mark.parametrize("backend", cases(["eager", "aot_eager"], default=["eager"]))
 def test_one_graph_serves_any_number_and_length_of_records(monkeypatch, caplog, backend):
     graphs, compile_ = [], torch.compile
 
