@@ -32,7 +32,7 @@ NOT_RUN = {
     r"demo|doctor$|service install|supervise --metrics-port": "other tests run it, with their own options",
     r"trainer build-ops": "changes the installation",
     r"submit (--set \S+ |--follow )?job.sbatch|run (--nodes|--set)|(doctor --config|submit) CONFIG": "needs the reader's job",
-    r"trainer prepare-data data/(web|ads|books|code)": "needs the reader's data",
+    r"trainer prepare-data data/(web|ads|books|code|split)": "needs the reader's data",
     r".*r1-(distill-)?qwen-7b|export RUN --out my-model": "needs a 7B model and eight GPUs",
     r"resume RUN --set run.epochs": "needs a long fine-tuning run",
     r"supervise .*--page-host 0.0.0.0": "listens beyond localhost",
