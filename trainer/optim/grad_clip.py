@@ -198,4 +198,4 @@ def weights_are_finite(engine: Any) -> bool:
     with torch.no_grad():
         # A sum is not finite when a term is not; finite weights of a usable size do not add up to infinity.
         sums = [tensor.sum(dtype=torch.float32) for tensor in tensors if tensor.numel()]
-        return all(map(math.isfinite, torch.stack(sums).tolist())) if sums else True
+        return all(abs(total) < _HUGE for total in torch.stack(sums).tolist()) if sums else True

@@ -121,17 +121,20 @@ def broken(engine):
     if steps == 4 and os.environ["RANK"] == "1":
         for name in ("single_partition_of_fp32_groups", "fp32_partitioned_groups_flat"):
             for tensor in getattr(engine.optimizer, name, [])[:1]:
-                tensor.data[0] = float("nan")
+                tensor.data[0] = float(os.environ["VALUE"])
     return look(engine)
 loop.weights_are_finite = broken
 """
 
 
 @pytest.mark.train
-@pytest.mark.parametrize(("stage", "interval"), cases(product([2, 3], [1, 3]), default=[(2, 3), (3, 1)]))
-def test_weights_that_are_not_finite_neither_train_on_nor_last(bench, stage, interval):
+@pytest.mark.parametrize(
+    ("stage", "interval", "value"),
+    cases(product([2, 3], [1, 3], ["nan", "7e36"]), default=[(2, 3, "nan"), (3, 1, "7e36")]),
+)
+def test_weights_that_are_not_finite_neither_train_on_nor_last(bench, stage, interval, value):
     run = bench(**settings("bf16", stage, on_nan="skip"), checkpoint={"interval_steps": interval})
-    generation = run.start(CIUIC_TEST_BEFORE=BROKEN_WEIGHTS)
+    generation = run.start(CIUIC_TEST_BEFORE=BROKEN_WEIGHTS, VALUE=value)
     assert generation.codes() == [65, 65], generation.text()
     for page in generation.pages:
         told = page.read().exception["text"]
