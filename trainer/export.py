@@ -29,6 +29,7 @@ from contract.models.folder import TOKENIZER_FILES
 from contract.models.inference import inference_files
 from trainer.modeling.build import config_class, model_class
 from trainer.optim.param_groups import Layout, counted_by
+from trainer.reshape._serving import serving_settings, serving_tensors
 from trainer.reshape.change import compare
 from trainer.reshape.hub import hub_tensors, sync_all, write_weights
 from trainer.reshape.stored import Stored, open_stored
@@ -84,7 +85,7 @@ def export(run: RunDir, *, step: int, target: Path | None, dtype: str) -> Export
     shutil.rmtree(aside, ignore_errors=True)  # of one that was killed
     try:
         aside.mkdir()
-        size = write_weights(aside, hub_tensors(stored, DTYPES[dtype]))
+        size = write_weights(aside, serving_tensors(hub_tensors(stored, DTYPES[dtype]), settings))
         tokenizer, extra = _write_inference_files(run, settings, aside)
         (aside / "config.json").write_text(json.dumps(settings | extra, indent=1) + "\n")
         sync_all(aside)
@@ -140,7 +141,7 @@ def _settings(own: dict[str, Any], stored: Stored) -> dict[str, Any]:
     change = compare(stored.shapes, {name: tuple(p.shape) for name, p in model.named_parameters()})
     if not change.none:
         raise ReadError(Message("export.model_mismatch", why=change.sentence()))
-    settings: dict[str, Any] = config.to_dict()
+    settings = serving_settings(config.to_dict())
     for key in ("_name_or_path", "auto_map"):  # the publisher's Python files are not exported
         settings.pop(key, None)
     if "num_nextn_predict_layers" in settings:
