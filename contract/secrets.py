@@ -41,7 +41,7 @@ _EXAMINED = 512  # characters of a value that decide whether it is a credential
 _LOGIN = re.compile(r"\b(?:wandb|swanlab)[ \0]+login[ \0]+(?:-[\w-]+[ \0]+)*[\"']?(?P<key>\w[\w-]{19,})")
 _CERTAIN = re.compile(
     r"(?:SECRETS?|PASSWORD|PASSWD|PASSPHRASE|CREDENTIALS?|APIKEY|WEBHOOK|_JWT|APPRISE_URLS?)_"
-    r"|_(?:API|ACCESS|PRIVATE|AUTH|HUB|HF|WANDB|BEARER)_?(?:KEY|TOKEN)_|^_TOKEN_$"
+    r"|_(?:API|ACCESS|PRIVATE|CUSTOMER|AUTH|HUB|HF|WANDB|BEARER)_?(?:KEY|TOKEN)_|^_TOKEN_$"
 )
 _LIKELY = re.compile(r"TOKEN_|_(?:KEY|PASS|PWD|PAT|AUTH|AUTHORIZATION|COOKIE|SK|AK)_")
 # Tokens of a vocabulary, and keys of a record.

@@ -2,8 +2,10 @@
 
 import contextlib
 import re
+from base64 import b64encode
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from contract.config.sections.copies import Service
@@ -13,7 +15,8 @@ from contract.installation import not_installed
 from contract.messages import Message, code_of, join
 
 _KEY = "AWS_ACCESS_KEY_ID"
-CREDENTIALS = (_KEY, "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
+_CUSTOMER_KEY = "AWS_SSE_CUSTOMER_KEY_BASE64"
+CREDENTIALS = (_KEY, "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", _CUSTOMER_KEY)
 """Names of the variables that hold what must appear nowhere."""
 _REASON = re.compile(r"<Code>([^<]{1,100})</Code>(?:\s*<Message>([^<]{0,300})</Message>)?")
 _STATUS = re.compile(r"status code: (\d{3})")
@@ -45,14 +48,28 @@ class Bucket:
                 Trouble.CREDENTIALS,
                 Message("storage.no_credentials", key=_KEY),
             )
+        if settings.encryption == "sse-c" and not re.fullmatch(
+            r"[A-Za-z0-9+/]{43}=", environment.get(_CUSTOMER_KEY, "")
+        ):
+            raise StoreError(Trouble.CREDENTIALS, Message("storage.no_customer_key", key=_CUSTOMER_KEY))
         try:
             import obstore  # noqa: PLC0415 - an extra: only who uses a store needs it
             from obstore.store import S3Store as Client  # noqa: PLC0415
         except ImportError as error:
             raise StoreError(Trouble.LIBRARY, join([error, not_installed("obstore")])) from None
         self.library: Any = obstore
+        self._connect = partial(Client, name, **_options(name, settings), **_identity(environment))
         with self.told():
-            self.client: Any = Client(name, **_options(name, settings), **_identity(environment))
+            self.client: Any = self._connect()
+
+    def _verifying_client(self, md5: str) -> Any:
+        """A client for one upload with a Content-MD5 header: obstore has no headers per request."""
+        if "access_key_id" not in self._connect.keywords:
+            return self.client  # a new one would fetch its role again; Amazon verifies the signed SHA-256
+        headers = {"Content-MD5": b64encode(bytes.fromhex(md5)).decode()}
+        return self._connect(
+            client_options=self._connect.keywords["client_options"] | {"default_headers": headers}
+        )
 
     def get(self, key: str) -> bytes | None:
         """The object, None when it is not there."""
@@ -104,7 +121,11 @@ def _options(bucket: str, settings: Service) -> dict[str, Any]:
     if settings.endpoint:
         scheme, _, host = settings.endpoint.partition("://")
         options["endpoint"] = f"{scheme}://{bucket}.{host}" if hosted else settings.endpoint
-    return options
+    encryption = {
+        "aws_server_side_encryption": settings.encryption,
+        "aws_sse_kms_key_id": settings.kms_key_id,
+    }
+    return options | {name: value for name, value in encryption.items() if value}
 
 
 def _identity(environment: Environment) -> dict[str, Any]:

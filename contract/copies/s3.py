@@ -2,12 +2,14 @@
 
 A shard of several pieces becomes `NAME.piece-00000`, `.piece-00001` …: `cat` of them in order is the shard. Each is
 one signed PUT, which the server checks against the signature's SHA-256 and we against the MD5 that it answers.
+With SSE-KMS or SSE-C that answer is no MD5. Once reading an object back has shown this, the server is given the MD5
+to verify, and keeps it as metadata for a resumed upload.
 """
 
 import hashlib
 import re
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from contract.checkpoints.manifest import NAME, Shard
@@ -18,6 +20,7 @@ from contract.layout import parse_checkpoint_name
 from contract.messages import Message
 
 _MD5 = re.compile(r'"?([0-9a-f]{32})"?\Z')
+_RECORDED = "ciuic-md5"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,10 +29,12 @@ class S3Held:
 
     base: str
     objects: Mapping[str, tuple[int, str]]
+    recorded_md5: Callable[[str], str] = field(default=lambda _: "", compare=False, repr=False)
 
     def has(self, piece: Piece, data: bytes) -> bool:
-        size, md5 = self.objects.get(self.base + key_of(piece), (-1, ""))
-        return size == len(data) and md5 in {"", _md5(data)}
+        key = self.base + key_of(piece)
+        size, md5 = self.objects.get(key, (-1, ""))
+        return size == len(data) and (md5 in {"", ours := _md5(data)} or self.recorded_md5(key) == ours)
 
     def flaws(self, shards: Sequence[Shard]) -> str:
         for piece in (piece for shard in shards for piece in pieces(shard)):
@@ -58,6 +63,7 @@ class S3Store:
         self._base = f"{prefix}/{run_id}/" if prefix else f"{run_id}/"
         self.where = f"s3://{bucket}/{self._base}"
         self._bucket = Bucket(bucket, self.where, settings, environment)
+        self._opaque_etags = False
         self._library, self._client, self._told = (
             self._bucket.library,
             self._bucket.client,
@@ -89,7 +95,7 @@ class S3Store:
                 for item in page:
                     md5 = _MD5.match(item["e_tag"] or "")
                     found[item["path"]] = (item["size"], md5[1] if md5 else "")
-        return S3Held(base=base, objects=found)
+        return S3Held(base=base, objects=found, recorded_md5=self._recorded_md5)
 
     def write(self, name: str, piece: Piece, data: bytes) -> None:
         self._put(f"{self._base}{name}/{key_of(piece)}", data)
@@ -116,12 +122,23 @@ class S3Store:
     def _first_page(self, path: str) -> list[Any]:
         return next(iter(self._client.list(path.rstrip("/") + "/", chunk_size=1)), [])
 
-    def _put(self, key: str, data: bytes) -> None:
+    def _recorded_md5(self, key: str) -> str:
         with self._told():
+            return str(self._client.get(key, options={"head": True}).attributes.get(_RECORDED, ""))
+
+    def _put(self, key: str, data: bytes) -> None:
+        md5 = _md5(data)
+        with self._told():
+            if self._opaque_etags:
+                client = self._bucket._verifying_client(md5)  # noqa: SLF001
+                self._library.put(client, key, data, use_multipart=False, attributes={_RECORDED: md5})
+                return
             answer = self._library.put(self._client, key, data, use_multipart=False)
         told = _MD5.match(answer["e_tag"] or "")
-        if told and told[1] != _md5(data):
-            raise StoreError(Trouble.CORRUPT, Message("storage.upload_corrupt", key=key))
+        if told and told[1] != md5:
+            if self._bucket.get(key) != data:
+                raise StoreError(Trouble.CORRUPT, Message("storage.upload_corrupt", key=key))
+            self._opaque_etags = True
 
 
 def _md5(data: bytes) -> str:

@@ -37,11 +37,18 @@ class Service(Section):
     """Bucket addressing style: `virtual-host` for OSS and COS, `path` for MinIO and Ceph."""
     request_timeout_s: Annotated[float, Field(ge=1, le=3600)] = 60.0
     """Timeout after which a request is retried. A request transfers at most 32 MiB."""
+    encryption: Literal["", "AES256", "aws:kms", "aws:kms:dsse", "sse-c"] = ""
+    """Server-side encryption to request; "" uses the bucket's default. `sse-c` takes its key from
+    AWS_SSE_CUSTOMER_KEY_BASE64."""
+    kms_key_id: str = ""
+    """ID, alias or ARN of the key for `aws:kms` and `aws:kms:dsse`; "" uses the service's default key."""
 
     def contradictions(self) -> list[str]:
         if self.endpoint and not _ADDRESS.match(self.endpoint):
             # Not echoed: whoever writes a key into an address must not find it in a log.
             return [located("endpoint", Message("config.endpoint_format"))]
+        if self.kms_key_id and not self.encryption.startswith("aws:kms"):
+            return [located("kms_key_id", Message("storage.needs_kms"))]
         return []
 
 
