@@ -1,4 +1,4 @@
-"""Model names on the Hugging Face hub, resolved to folders in its local cache.
+"""Model names on the Hugging Face hub or ModelScope, resolved to folders in the local cache.
 
 The folder is the snapshot of one commit. A run stores that path, so every restart reads the same revision and compute
 nodes need no network.
@@ -7,7 +7,8 @@ nodes need no network.
 import os
 import re
 from collections.abc import Sequence
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
 from contract.messages import Message
@@ -20,6 +21,8 @@ from contract.models.folder import (
     weights_problem,
 )
 
+_MODELSCOPE = "modelscope:"
+_NO_XET = "HF_HUB_DISABLE_XET"
 _NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}(@\w[\w./-]{0,95})?", re.ASCII)
 _SNAPSHOT = re.compile(r"(?P<cache>.*)/models--(?P<repository>[^/]+)/snapshots/[0-9a-f]{40}")
 _SMALL_FILES = (
@@ -35,7 +38,9 @@ class HubError(ValueError):
 
 
 def is_name(text: str, bases: Sequence[Path] = (Path(),)) -> bool:
-    """Whether this is a hub name (`owner/model` or `owner/model@revision`) and not a path below one of `bases`."""
+    """Whether this is a hub name (`[modelscope:]owner/model[@revision]`) and not a path below one of `bases`."""
+    if text.startswith(_MODELSCOPE):
+        return True
     if not _NAME.fullmatch(text) or text.endswith(".json"):
         return False
     return not any(os.path.lexists(base / text) for base in bases)
@@ -47,7 +52,9 @@ def resolve(name: str, *, weights: bool) -> Path:
     Raises:
         HubError: there is no such folder, and the hub or its cache cannot supply the model.
     """
-    if is_name(name):
+    if name.startswith(_MODELSCOPE):
+        folder = _modelscope_snapshot(name)
+    elif is_name(name):
         repository, _, revision = name.partition("@")
         folder = _snapshot(repository, revision or "main")
     else:
@@ -74,24 +81,43 @@ def fetch_weights(folder: Path) -> None:
     found = _SNAPSHOT.fullmatch(str(folder))
     if not found or not weights_problem(folder):
         return
+    from contract.config import _modelscope  # noqa: PLC0415
+
     repository = found["repository"].replace("--", "/")
+    modelscope = (folder / _modelscope.LISTING).exists()
     for weight_format in WEIGHT_FORMATS:
         try:
             names = [*_SMALL_FILES, *shard_names(folder, weight_format)]
-            _download(repository, folder.name, names, cache=found["cache"], progress=True)
+            if modelscope:
+                _modelscope.download(folder, names, progress=True)
+            else:
+                _download(repository, folder.name, names, cache=found["cache"], progress=True)
         except Exception as error:  # the client's transports share no base class for their errors
-            raise HubError(Message("models.download_failed", name=repository, why=_advice(error))) from error
+            why = _advice(error, modelscope=modelscope)
+            raise HubError(Message("models.download_failed", name=repository, why=why)) from error
         if not weights_problem(folder):
             return
     raise HubError(weights_problem(folder))
+
+
+def _modelscope_snapshot(name: str) -> Path:
+    from contract.config import _modelscope  # noqa: PLC0415
+
+    if not (found := _NAME.fullmatch(name.removeprefix(_MODELSCOPE).lstrip("/"))):
+        raise HubError(Message("models.invalid_name", name=name))
+    repository, _, revision = found[0].partition("@")
+    try:
+        return _modelscope.snapshot(repository, revision or "master", _SMALL_FILES)
+    except Exception as error:  # also an answer of another form, such as a proxy's login page
+        raise HubError(
+            Message("models.fetch_failed", name=name, why=_advice(error, modelscope=True))
+        ) from error
 
 
 def _snapshot(repository: str, revision: str) -> Path:
     import huggingface_hub as client  # noqa: PLC0415 - slow, and most commands need no hub
 
     try:
-        # The download's own first request has no timeout, and a firewall may drop packets silently.
-        client.HfApi().model_info(repository, revision=revision, timeout=client.constants.HF_HUB_ETAG_TIMEOUT)
         return _download(repository, revision, _SMALL_FILES, cache=None, progress=False)
     except Exception as error:  # as in fetch_weights
         cached = None
@@ -105,26 +131,47 @@ def _snapshot(repository: str, revision: str) -> Path:
 def _download(
     repository: str, revision: str, names: Sequence[str], *, cache: str | None, progress: bool
 ) -> Path:
-    from huggingface_hub import snapshot_download  # noqa: PLC0415
-    from huggingface_hub.utils.tqdm import disable_progress_bars  # noqa: PLC0415
+    from huggingface_hub import HfApi, constants, snapshot_download, utils  # noqa: PLC0415
 
-    with nullcontext() if progress else disable_progress_bars():
-        return Path(
-            snapshot_download(repository, revision=revision, allow_patterns=list(names), cache_dir=cache)
-        )
+    if constants.HF_HUB_OFFLINE:  # older clients would send the next request anyway
+        raise ConnectionError
+    # The download's own first request has no timeout, and a firewall may drop packets silently.
+    HfApi().model_info(repository, revision=revision, timeout=constants.HF_HUB_ETAG_TIMEOUT)
+    fetch = partial(
+        snapshot_download, repository, revision=revision, allow_patterns=list(names), cache_dir=cache
+    )
+    with ExitStack() as stack:
+        if not progress and not utils.are_progress_bars_disabled():
+            utils.disable_progress_bars()
+            stack.callback(utils.enable_progress_bars)
+        # Xet downloads bypass a mirror, and the client never falls back to plain HTTP.
+        if constants.ENDPOINT == "https://huggingface.co" or _NO_XET in os.environ:
+            with suppress(Exception):
+                return Path(fetch())
+        for settings in (os.environ, vars(constants)):  # which of them counts depends on the client's version
+            if _NO_XET in settings:
+                stack.callback(settings.update, {_NO_XET: settings[_NO_XET]})
+            else:
+                stack.callback(settings.pop, _NO_XET)
+            settings[_NO_XET] = "1"
+        return Path(fetch())
 
 
-def _advice(error: Exception) -> str:
+def _advice(error: Exception, *, modelscope: bool = False) -> str:
     """The cause and its remedy. The client's own text is left out: its URLs can hold credentials."""
-    from huggingface_hub import is_offline_mode  # noqa: PLC0415
-    from huggingface_hub.errors import HFValidationError  # noqa: PLC0415
+    from huggingface_hub import constants, utils  # noqa: PLC0415
+
+    from contract.config._modelscope import ChecksumError  # noqa: PLC0415
 
     responses = (getattr(cause, "response", None) for cause in (error, error.__cause__))
     status = next((response.status_code for response in responses if response is not None), 0)
-    if status in {401, 403, 404} or isinstance(error, HFValidationError):
-        return Message("models.hub_denied")
-    if isinstance(error, OSError) and error.strerror:
+    if status in {401, 403, 404} or isinstance(error, utils.HFValidationError):
+        return Message("models.modelscope_denied" if modelscope else "models.hub_denied")
+    if isinstance(error, ChecksumError):
+        return Message("models.download_corrupt", name=str(error))
+    if isinstance(error, OSError) and isinstance(error.errno, int) and error.strerror:
         return Message("models.hub_cache", why=error.strerror)
-    if is_offline_mode():
+    if constants.HF_HUB_OFFLINE:
         return Message("models.hub_offline")
-    return Message("models.hub_unreachable", why=type(error.__cause__ or error).__name__)
+    why = type(error.__cause__ or error).__name__
+    return Message("models.modelscope_unreachable" if modelscope else "models.hub_unreachable", why=why)

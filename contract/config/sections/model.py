@@ -103,8 +103,9 @@ class Model(Section):
     attention: each token attends to the index_topk earlier tokens that an indexer selects. V4 and the dense families
     (llama, qwen2, qwen3) take their architecture from a config.json (hf_config or init_from)."""
     init_from: str = ""
-    """The model to start from: a folder in Hugging Face format, or a hub name (owner/model or owner/model@revision)
-    that `submit` downloads. Its config.json sets the architecture. Not read again on resume."""
+    """The model to start from: a folder in Hugging Face format, or a hub name (owner/model or owner/model@revision,
+    after `modelscope:` for ModelScope) that `submit` downloads. Its config.json sets the architecture.
+    Not read again on resume."""
 
     vocab_size: int = Field(default=0, ge=0)
     """Rows of the embedding. 0 takes the vocabulary of the prepared data; set it to leave room for later tokens."""

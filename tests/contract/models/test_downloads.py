@@ -2,12 +2,13 @@
 
 import hashlib
 import json
+import os
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
-from huggingface_hub import constants
+from huggingface_hub import _snapshot_download, constants, file_download, hf_api
 
 from contract.config import hub, read_resolved
 from slurm.submission.container import inside
@@ -26,13 +27,18 @@ class Handler(BaseHTTPRequestHandler):
             self.send_error(self.server.status or 404)
             return
         kind, revision, *file = rest.split("/")
+        if kind == "xet-read-token":
+            self.server.xet_requests += 1
+            self.send_error(404)
+            return
         commit = list(self.server.commits)[-1] if revision == "main" else revision
         files = self.server.commits[commit]
         tree = [
             {"type": "file", "path": name, "size": len(body), "oid": digest(body)}
             for name, body in files.items()
         ]
-        listing = tree if kind == "tree" else {"id": NAME, "sha": commit}
+        about = {"id": NAME, "sha": commit, "private": False, "downloads": 0, "likes": 0, "tags": []}
+        listing = tree if kind == "tree" else about | {"siblings": [{"rfilename": name} for name in files]}
         body = files[file[0]] if kind == "resolve" else json.dumps(listing).encode()
         self.send_response(200)
         for key, value in {
@@ -41,6 +47,11 @@ class Handler(BaseHTTPRequestHandler):
             "X-Repo-Commit": commit,
         }.items():
             self.send_header(key, value)
+        if file == ["model.safetensors"]:  # a mirror passes these on, but does not serve Xet
+            self.send_header("X-Xet-Hash", "c" * 64)
+            self.send_header(
+                "X-Xet-Refresh-Route", f"{constants.ENDPOINT}/api/models/{NAME}/xet-read-token/{commit}"
+            )
         self.end_headers()
         self.wfile.write(body if self.command == "GET" else b"")
 
@@ -61,7 +72,7 @@ def server(tmp_path, monkeypatch):
     files = {path.name: path.read_bytes() for path in write_model(tmp_path / "model").iterdir()}
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         server.commits = {FIRST: files | {"pytorch_model.bin": b"older", "modeling.py": b"code"}}
-        server.status = 0
+        server.status = server.xet_requests = 0
         address = f"http://127.0.0.1:{server.server_port}"
         settings = {
             "HUGGINGFACE_CO_URL_TEMPLATE": constants.HUGGINGFACE_CO_URL_TEMPLATE.replace(
@@ -72,9 +83,18 @@ def server(tmp_path, monkeypatch):
             "HF_HUB_OFFLINE": False,
             "HF_HUB_DISABLE_IMPLICIT_TOKEN": True,
             "HF_HUB_DISABLE_TELEMETRY": True,
+            "HF_HUB_DISABLE_XET": False,
         }
-        for name, value in settings.items():
-            monkeypatch.setattr(constants, name, value)
+        monkeypatch.delenv("HF_HUB_DISABLE_XET", raising=False)
+        monkeypatch.setenv("HF_XET_CACHE", str(tmp_path / "xet"))
+        for module in (
+            constants,
+            file_download,
+            hf_api,
+            _snapshot_download,
+        ):  # older clients copy the constants
+            for name in settings.keys() & vars(module):
+                monkeypatch.setattr(module, name, settings[name])
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server
         server.shutdown()
@@ -137,3 +157,18 @@ def test_a_folder_takes_precedence_and_an_unknown_name_is_explained(server, tmp_
     assert Coded("models.hub_denied") in parts(refusal(tmp_path, model={"init_from": "owner/typo"}))
     with pytest.raises(hub.HubError, match="neither a folder nor a hub name"):
         hub.resolve("./owner/typo", weights=False)
+
+
+@pytest.mark.parametrize("disable", [None, "0"])
+def test_xet_is_not_used_behind_a_mirror_unless_asked_for_and_falls_back_to_http(
+    server, monkeypatch, disable
+):
+    pytest.importorskip("hf_xet")
+    if disable:
+        monkeypatch.setenv("HF_HUB_DISABLE_XET", disable)
+    assert (hub.resolve(NAME, weights=True) / "model.safetensors").read_bytes() == b"weights"
+    assert bool(server.xet_requests) == bool(disable)
+    assert (os.environ.get("HF_HUB_DISABLE_XET"), getattr(constants, "HF_HUB_DISABLE_XET", False)) == (
+        disable,
+        False,
+    )
