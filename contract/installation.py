@@ -1,6 +1,7 @@
 """This installation of ciuic: its child processes, optional dependencies and compiled operators."""
 
 import os
+import re
 import shlex
 import shutil
 import sys
@@ -21,6 +22,8 @@ EXTRAS = {
     "tensorboard": "trackers",
     "apprise": "apprise",
 }
+# Older releases fail during training; with DeepSpeed 0.19.3, that looks like a NaN in the data.
+_MINIMUM = {"deepspeed": "0.19.5", "transformers": "5.24"}
 
 
 def module_command(module: str, *arguments: object) -> list[str]:
@@ -47,12 +50,29 @@ def not_installed(module: str) -> str:
 
 
 def missing_extra(*modules: str, search: Sequence[str] = ()) -> str:
-    """The message for the first module that is neither importable nor in a `search` folder; else empty."""
+    """The message for the first module that is too old, or neither importable nor in a `search` folder; else empty."""
     for module in modules:
         specs = (find_spec(module), PathFinder.find_spec(module, search))
         if not any(spec and spec.origin for spec in specs):  # a mere folder named deepspeed has no origin
             return not_installed(module)
+        if module in _MINIMUM and (problem := _too_old(module, search)):
+            return problem
     return ""
+
+
+def _too_old(module: str, search: Sequence[str]) -> str:
+    from importlib.metadata import distributions  # noqa: PLC0415 - slow to import
+
+    version = next((found.version for found in distributions(name=module, path=[*search, *sys.path])), "")
+    minimum = _MINIMUM[module]
+    if not version or _release(version) >= _release(minimum):
+        return ""
+    command = pip_command("install", f"{module}>={minimum}")
+    return Message("install.too_old", module=module, version=version, minimum=minimum, command=command)
+
+
+def _release(version: str) -> tuple[int, ...]:
+    return tuple(int(part) for part in re.findall(r"\d+", version.partition("+")[0])[:3])
 
 
 def operators_directory() -> Path:

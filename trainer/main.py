@@ -15,12 +15,13 @@ from pathlib import Path
 import trainer.compat.stale_fork  # noqa: F401 - must precede our other imports
 
 # isort: split
+from contract.installation import TRAINER_MODULES, missing_extra
 from contract.protocol.progress_record import WorkerPage, page_from_environment
 from contract.protocol.stop import StopFlag
 from contract.states import ExitCode, Phase
 from trainer.runtime.config import read_config, wanted_accelerator
 from trainer.runtime.debug_dump import offer_evidence
-from trainer.runtime.errors import TrainerError
+from trainer.runtime.errors import ConfigError, TrainerError
 from trainer.runtime.log import configure
 from trainer.runtime.stop import install
 from trainer.runtime.worker import Worker, worker_from_environment
@@ -72,6 +73,8 @@ def _run(worker: Worker, line: Arguments, page: WorkerPage, stop: StopFlag) -> E
     """Build everything, train, and close the communicators in an agreed end."""
     page.mark(step=0, phase=Phase.START)
     config = read_config(worker, line.config)
+    if problem := missing_extra(*TRAINER_MODULES):
+        raise ConfigError(problem)
     # Read when DeepSpeed is imported; in a forked worker that has happened, with the agent's choice.
     os.environ.setdefault("DS_ACCELERATOR", wanted_accelerator(config))
     from trainer import preload  # noqa: F401 - the imports, which a forked worker has behind it

@@ -10,7 +10,7 @@ from importlib import metadata
 from pathlib import Path
 
 from contract.config import RunConfig
-from contract.installation import install_command, operators_directory
+from contract.installation import _release, install_command, operators_directory
 from contract.messages import Message
 from supervisor.doctor.finding import Finding, State, ok, skipped
 
@@ -98,7 +98,7 @@ def _package(name: str, seen: PackagesSeen, *, foreign: bool) -> Finding:
             why=Message("doctor.package_missing_why"),
             fix=Message("doctor.package_missing_fix", command=install_command("train")),
         )
-    if least and _numbers(version) < _numbers(least):
+    if least and _release(version) < _release(least):
         return Finding(
             id=f"packages.{name}",
             state=State.WARN,
@@ -125,7 +125,3 @@ def _operators(seen: PackagesSeen, *, offloads: bool) -> Finding:
         why=Message("doctor.operator_why"),
         fix="ciuic trainer build-ops",
     )
-
-
-def _numbers(version: str) -> tuple[int, ...]:
-    return tuple(int(part) for part in re.findall(r"\d+", version.partition("+")[0])[:3])

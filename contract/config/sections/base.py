@@ -9,7 +9,12 @@ class Section(BaseModel):
     """One table of run.toml: frozen, no unknown keys, no null (TOML has none: 0 or "" means "not set")."""
 
     model_config: ClassVar[ConfigDict] = ConfigDict(
-        frozen=True, extra="forbid", strict=True, use_attribute_docstrings=True, allow_inf_nan=False
+        frozen=True,
+        extra="forbid",
+        strict=True,
+        use_attribute_docstrings=True,
+        allow_inf_nan=False,
+        protected_namespaces=(),  # pydantic before 2.10 warns about `model_change`
     )
 
     def __setstate__(self, state: dict[Any, Any]) -> None:

@@ -13,6 +13,8 @@ from typing import Any
 from contract.installation import module_command
 from contract.messages import Message
 
+# Values of nvml.h that nvidia-ml-py before 12.570 has no names for.
+_RECOVERY_ACTION, _LINK_RECOVERY_FAILED, _LINK_INACTIVE = 230, 214, 0
 # What NVML calls the repair that it wants (field NVML_FI_DEV_GET_GPU_RECOVERY_ACTION).
 _ACTIONS = {
     0: "none",
@@ -122,10 +124,10 @@ def nvlinks(nvml: Any, number: int) -> dict[str, list[int | None]]:
         if not count:
             return {}
         states = _fields(nvml, handle, nvml.NVML_FI_DEV_NVLINK_GET_STATE, count)
-        failures = _fields(nvml, handle, nvml.NVML_FI_DEV_NVLINK_COUNT_LINK_RECOVERY_FAILED_EVENTS, count)
+        failures = _fields(nvml, handle, _LINK_RECOVERY_FAILED, count)
     except nvml.NVMLError:
         return {}
-    up = [None if state is None else int(state != nvml.NVML_NVLINK_STATE_INACTIVE) for state in states]
+    up = [None if state is None else int(state != _LINK_INACTIVE) for state in states]
     return {"nvlink_up": up, "nvlink_failures": failures}
 
 
@@ -140,7 +142,7 @@ def _slowdowns(mask: int) -> list[str]:
 
 
 def _action(nvml: Any, handle: Any) -> str:
-    [field] = nvml.nvmlDeviceGetFieldValues(handle, [nvml.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION])
+    [field] = nvml.nvmlDeviceGetFieldValues(handle, [_RECOVERY_ACTION])
     if field.nvmlReturn != nvml.NVML_SUCCESS:
         raise nvml.NVMLError(field.nvmlReturn)
     number = int(field.value.uiVal)
