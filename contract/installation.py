@@ -22,8 +22,9 @@ EXTRAS = {
     "tensorboard": "trackers",
     "apprise": "apprise",
 }
-# Older releases fail during training; with DeepSpeed 0.19.3, that looks like a NaN in the data.
-_MINIMUM = {"deepspeed": "0.19.5", "transformers": "5.24"}
+# Older releases fail during training. DeepSpeed 0.19.3 reports a false NaN, and up to 0.19.7 its
+# BF16_Optimizer has no overflow check.
+_MINIMUM = {"deepspeed": "0.19.8", "transformers": "5.24"}
 
 
 def module_command(module: str, *arguments: object) -> list[str]:

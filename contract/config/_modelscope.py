@@ -89,7 +89,7 @@ def _fetch(listing: dict[str, Any], name: str, blob: Path, *, progress: bool) ->
             f"{listing['repository']}/repo", start, Revision=listing["revision"], FilePath=name
         ) as reply:
             start = file.truncate(start if reply.status_code == 206 else 0)
-            with tqdm(
+            with tqdm(  # type: ignore[no-untyped-call]
                 desc=name, initial=start, total=size, unit="B", unit_scale=True, disable=not progress
             ) as bar:
                 for chunk in reply.iter_content(1 << 20):

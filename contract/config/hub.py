@@ -131,7 +131,12 @@ def _snapshot(repository: str, revision: str) -> Path:
 def _download(
     repository: str, revision: str, names: Sequence[str], *, cache: str | None, progress: bool
 ) -> Path:
-    from huggingface_hub import HfApi, constants, snapshot_download, utils  # noqa: PLC0415
+    from huggingface_hub import HfApi, constants, snapshot_download  # noqa: PLC0415
+    from huggingface_hub.utils.tqdm import (  # noqa: PLC0415
+        are_progress_bars_disabled,
+        disable_progress_bars,
+        enable_progress_bars,
+    )
 
     if constants.HF_HUB_OFFLINE:  # older clients would send the next request anyway
         raise ConnectionError
@@ -141,9 +146,9 @@ def _download(
         snapshot_download, repository, revision=revision, allow_patterns=list(names), cache_dir=cache
     )
     with ExitStack() as stack:
-        if not progress and not utils.are_progress_bars_disabled():
-            utils.disable_progress_bars()
-            stack.callback(utils.enable_progress_bars)
+        if not progress and not are_progress_bars_disabled():
+            disable_progress_bars()
+            stack.callback(enable_progress_bars)
         # Xet downloads bypass a mirror, and the client never falls back to plain HTTP.
         if constants.ENDPOINT == "https://huggingface.co" or _NO_XET in os.environ:
             with suppress(Exception):
@@ -165,7 +170,7 @@ def _advice(error: Exception, *, modelscope: bool = False) -> str:
 
     responses = (getattr(cause, "response", None) for cause in (error, error.__cause__))
     status = next((response.status_code for response in responses if response is not None), 0)
-    if status in {401, 403, 404} or isinstance(error, utils.HFValidationError):
+    if status in {401, 403, 404} or isinstance(error, utils.HFValidationError):  # type: ignore[attr-defined]
         return Message("models.modelscope_denied" if modelscope else "models.hub_denied")
     if isinstance(error, ChecksumError):
         return Message("models.download_corrupt", name=str(error))
