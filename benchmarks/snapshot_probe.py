@@ -170,6 +170,7 @@ class Probe:
         self.folder, self.saves = folder, saves
         self.spent: Counter[str] = Counter()
         self.marks: list[float] = []  # the stall so far, at the start of each snapshot
+        self.cpu_marks: list[float] = []
         self.restored = self.saved = 0  # digests
         self.peer: Distributed | Flash | None = None
 
@@ -182,11 +183,12 @@ class Probe:
         plain = getattr(owner, name)
 
         def wrapper(*arguments: Any, **options: Any) -> Any:
-            started = time.perf_counter()
+            started, cpu = time.perf_counter(), time.process_time()
             try:
                 return plain(*arguments, **options)
             finally:
                 self.spent[figure] += time.perf_counter() - started
+                self.spent[f"{figure} cpu"] += time.process_time() - cpu
 
         setattr(owner, name, wrapper)
 
@@ -203,6 +205,7 @@ class Probe:
             if self.peer is not None:
                 self.peer.finish()
             self.marks.append(self.spent["stall"])
+            self.cpu_marks.append(self.spent["stall cpu"])
             if len(self.marks) > self.saves:
                 self.report(training.engine)
             self.saved = digest(training.engine)
@@ -216,6 +219,7 @@ class Probe:
             "size": size,
             "threads": torch.get_num_threads(),
             "stalls": [after - before for before, after in pairwise(self.marks)],
+            "cpu": [after - before for before, after in pairwise(self.cpu_marks)],
             "restore_s": self.spent["restore"],
             "restored": self.restored,
             "saved": self.saved,

@@ -2,7 +2,7 @@
 
     python -P benchmarks/snapshots.py --dlrover VENV   # VENV has dlrover; rewrites the tables in docs/benchmarks.md
     python -P benchmarks/snapshots.py --tries 1 --only torch --no-write
-    python -P benchmarks/snapshots.py --tries 1 --only "ZeRO 3"   # only the fixed cost
+    python -P benchmarks/snapshots.py --tries 0 --only "ZeRO 3"   # only the fixed cost, without a restore
 
 Every row is a real run of the built-in trainer under an agent and a supervisor. snapshot_probe.py times its snapshots,
 or puts a peer's in their place. A rank is then killed, and the next generation's restore is timed in its new process.
@@ -52,7 +52,7 @@ NARROW = (
     "batch.micro_batch_size=1",
     "batch.sequence_length=8",
 )
-DEPTHS = (94, 250)  # layers of 12 tensors; the first gives about as many as Llama 3 405B has
+DEPTHS = (94, 170)  # layers of 12 tensors; the first gives about as many as Llama 3 405B has
 INTERVAL = 2  # steps between snapshots; what the background work needs beyond that counts as stall
 WARM_UP, SAVES = 2, 4  # snapshots in each generation: the first two allocate the two buffers
 SAVER = """
@@ -175,11 +175,12 @@ def fixed_row(layers: int, folder: Path, tries: int, saves: int = 10) -> str:
     model = (*NARROW, f"model.layers={layers}", f"model.dense_layers={layers}")
     found = measure(Case(name="ciuic", saves=saves), folder, tries, model)
     stalls = [1e3 * seconds for item in found for seconds in item["stalls"][WARM_UP:]]
+    cpu = median(1e3 * seconds for item in found for seconds in item["cpu"][WARM_UP:])
     stock = 1e3 * median(item["stock_s"] for item in found)
     return (
         f"| {found[0]['tensors']:,} | {found[0]['size'] / 1e6:.1f} MB "
         f"| {median(stalls):.1f} ms ({min(stalls):.1f} to {max(stalls):.1f}) "
-        f"| {stock:.0f} ms | {median(stalls) / stock:.3f} |"
+        f"| {cpu:.1f} ms | {stock:.0f} ms | {median(stalls) / stock:.3f} |"
     )
 
 
@@ -187,8 +188,8 @@ def fixed_table(lines: list[str], command: str) -> str:
     head = [
         f"`{command}` on {WHERE}: one rank; medians, with the range.",
         "",
-        "| parameter tensors | state | stall | DeepSpeed's save to `/dev/shm` | stall / save |",
-        "|---|---|---|---|---|",
+        "| parameter tensors | state | stall | its CPU time | DeepSpeed's save to `/dev/shm` | stall / save |",
+        "|---|---|---|---|---|---|",
     ]
     return "\n".join([*head, *lines])
 

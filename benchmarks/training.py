@@ -1,6 +1,6 @@
 """What the training loop costs beside a bare DeepSpeed loop and Hugging Face's Trainer: same model, data, batch, JSON.
 
-    python -P benchmarks/training.py [--tries 16] [--steps 24]      # writes its table into docs/benchmarks.md
+    python -P benchmarks/training.py [--tries 14] [--steps 24]      # writes its table into docs/benchmarks.md
 
 The machine's speed drifts by more than the loops differ. So all loops exist at once, each in a process with one thread,
 and take turns of one step on the same core, in random order. A second bare loop is the control. Processes differ too,
@@ -376,7 +376,7 @@ def table(real: list[Try], null: list[Try], command: str) -> str:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Measure and write."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--tries", type=int, default=16, help="sets of new processes")
+    parser.add_argument("--tries", type=int, default=14, help="sets of new processes")
     parser.add_argument("--steps", type=int, default=24, help="timed steps of each loop in a try")
     parser.add_argument("--no-trainer", action="store_true", help="leave out Hugging Face's Trainer")
     parser.add_argument("--dry", action="store_true", help="print the table, leave docs/benchmarks.md alone")
