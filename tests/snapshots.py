@@ -133,6 +133,8 @@ def memory_files(pid: int, file: str = "") -> list[Path]:
     for path in Path(f"/proc/{pid}/fd").iterdir():
         try:
             target = str(path.readlink())
+            if not path.lstat().st_mode & 0o200:  # a second, read-only descriptor on its way to a rank
+                continue
         except FileNotFoundError:
             continue
         if target.startswith(f"/memfd:ciuic-snapshot:{file} " if file else "/memfd:ciuic-snapshot:"):

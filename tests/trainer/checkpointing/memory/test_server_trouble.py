@@ -30,6 +30,7 @@ def taken(tmp_path, monkeypatch):
             monkeypatch.setenv(name, value)
         monkeypatch.setattr("trainer.checkpointing.memory.snapshots._remember_structure", lambda _: None)
         engine = SimpleNamespace(module=torch.nn.Identity(), checkpoint_engine=None)
+        engine.zero_optimization_stage = lambda: 0
         engine.save_checkpoint = lambda *_, **__: None
         ranks = SimpleNamespace(rank=0, device=torch.device("cpu"))
         snapshots = Snapshots(
