@@ -50,8 +50,8 @@ def snapshot(repository: str, revision: str, names: Sequence[str]) -> Path:
         files.replace_file(folder / LISTING, json.dumps(listing).encode())
         download(folder, names, progress=False)
         files.replace_file(reference, folder.name.encode())
-    except Exception:
-        if not reference.exists():
+    except Exception as error:
+        if isinstance(error, ChecksumError) or not reference.exists():
             raise
     return cache / "snapshots" / reference.read_text()
 

@@ -102,10 +102,10 @@ class MemoryReport:
 
 
 def _v4_problem(config: RunConfig) -> Problem | None:
-    """DeepSeek-V4 has no estimate. Refuse it if the routed experts alone exceed a node's memory at the start."""
+    """DeepSeek-V4 has no estimate. Refuse it if the routed experts alone exceed the memory of a GPU, or of a node at the start."""
     model, job = config.model, config.job
     sharded = config.deepspeed.zero_stage == 3 and not model.init_from
-    if job.command or model.family != "deepseek_v4" or sharded:
+    if job.command or model.family != "deepseek_v4":
         return None
     each = FP32 * 3 * model.layers * model.routed_experts * model.hidden_size * model.moe_intermediate_size
     need = each * (job.ranks_per_node if job.executor == "slurm" else job.world_size)
@@ -114,7 +114,14 @@ def _v4_problem(config: RunConfig) -> Problem | None:
     size, source = (host.size, host.source) if host and host.size else assumed
     what = Message("memory.v4_whole", rank=each / GIB, need=need / GIB, size=size / GIB, source=source)
     where = "model.init_from" if model.init_from else "model.hf_config"
-    return Problem(where=where, what=what) if need > size else None
+    if need > size and not sharded:
+        return Problem(where=where, what=what)
+    state = 3 * each / job.world_size  # master weights, gradients and at least one moment
+    gpu = _gpu_capacity(job) if job.gpus_per_node and not config.deepspeed.offload_optimizer else None
+    if gpu and gpu.size and state > gpu.size:
+        what = Message("memory.v4_state", need=state / GIB, size=gpu.size / GIB, source=gpu.source)
+        return Problem(where=where, what=what)
+    return None
 
 
 def _gpu_capacity(job: Job) -> Capacity:

@@ -150,3 +150,14 @@ def test_prepare_data_takes_the_tokenizer(server, tmp_path):
     prepared(tmp_path / "local", source, "--tokenizer", tmp_path / "model")
     assert tokens(tmp_path / "named") == tokens(tmp_path / "local") != []
     assert (WEIGHTS, 0) not in server.sent
+
+
+def test_a_corrupt_new_revision_does_not_fall_back_to_the_cached_one(server, monkeypatch):
+    weights()
+    server.files["config.json"] += b" "
+    answer = Handler.answer
+    monkeypatch.setattr(
+        Handler, "answer", lambda self, status, body, *_: answer(self, status, body.rstrip(b" "))
+    )
+    with pytest.raises(hub.HubError, match=r"config\.json"):
+        weights()

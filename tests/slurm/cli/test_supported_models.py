@@ -126,3 +126,9 @@ def test_v4_is_accepted_if_it_is_small_or_built_in_shards(recipe, layers, key):
     done = run_ciuic("check", recipe(V4 | {"num_hidden_layers": layers}, key=key))
     assert done.returncode == 0, done.stderr
     assert "no estimate for deepseek_v4" in done.stdout
+
+
+def test_v4_is_refused_if_its_shards_exceed_the_gpus(recipe):
+    done = run_ciuic("check", recipe(V4, gpus=8, key="hf_config"))
+    assert done.returncode == ExitCode.CONFIG
+    assert "387.0 GiB per GPU; limit: 80.0 GiB" in done.stderr
