@@ -163,16 +163,20 @@ class Training:
                 news=self.hot.wanted(),
             )
             take = partial(self._take, progress.step, clock, wishes)
-            window_of = partial(self.batches.window, progress.position, plan)
             try:
                 outcome = (
-                    self.replay.run(take, window, window_of, progress.step) if self.replay else take(window)
+                    self.replay.run(take, window, self._window_of, progress.step)
+                    if self.replay
+                    else take(window)
                 )
             except NoMemoryError as error:
                 self.control.out_of_memory(error)
                 clock.take()
             else:
                 return window, rates, outcome
+
+    def _window_of(self, position: int, rank: int) -> Window:
+        return self.batches.window(position, self.control.plan, rank)
 
     def _take(self, step: int, clock: Clock, wishes: Wishes, window: Window) -> Outcome:
         check = self.cross_check

@@ -17,6 +17,7 @@ class Kind(StrEnum):
     FOLLOWS_DATA = "follows-data"
     FOLLOWS_RANK = "follows-rank"
     IN_WEIGHTS = "in-weights"
+    ANY_DATA = "any-data"  # samples that passed before fail too
     UNTRACED = "untraced"
     # NaN that a replay has not reproduced.
     TRANSIENT = "transient"

@@ -167,7 +167,7 @@ def problem_lines(facts: Facts, lang: str) -> list[str]:
         [because(text("output.title", lang), facts["output_problem"])] if facts.get("output_problem") else []
     )
     saves = [text("view.save_problem", lang, why=facts["save_problem"])] if facts.get("save_problem") else []
-    saves += [facts["finding"]] if facts.get("finding") else []
+    saves += [facts["finding"]] if (facts.get("finding") or "") not in (facts.get("reason") or "") else []
     return disk + saves + [localize(line, lang) for line in flood] + size + queue_lines(facts, lang)
 
 

@@ -10,7 +10,6 @@ from contract.journaling.events import Event
 from contract.journaling.history import History
 from contract.journaling.replay import fold
 from contract.messages import Message, code_of, join
-from contract.protocol._integrity import Kind
 from contract.protocol.runaway_output import runaway_output
 from contract.states import JobState, RunState, Source, VerdictKind
 from supervisor.adapters.disk import disk_problem
@@ -19,6 +18,7 @@ from supervisor.core.messages.legacy import failures_of, translate
 from supervisor.core.messages.snapshots import degradation
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model._capabilities import Capability, can
+from supervisor.core.model._replay import unrepaired
 from supervisor.core.model.actions import Action
 from supervisor.core.model.goodput import (
     LostTime,
@@ -263,10 +263,10 @@ class RunView:
     @property
     def _finding(self) -> str | None:
         """The newest result of a replay or a cross-check. Wrong results that were trained on come first, and stay."""
-        found = [body for _, body in self.history.findings]
-        lasting = [body for body in found if body.result in {Kind.MISMATCH, Kind.NO_MAJORITY}]
-        shown = lasting or [body for body in found if body.attempt == self.history.at[0]]
-        return shown[-1].reason if shown else None
+        found = (
+            body.reason for _, body in reversed(self.history.findings) if body.attempt == self.history.at[0]
+        )
+        return unrepaired(self.history) or next(found, None)
 
     @property
     def output_problem(self) -> str | None:

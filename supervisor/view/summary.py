@@ -8,6 +8,7 @@ from contract.slurm_reasons import never_clears, remedy, setting_of, subject_of
 from contract.states import Cause, JobState, RunState, VerdictKind
 from supervisor.core.alerting.alert import _verifiable, advice
 from supervisor.core.messages.labels import label, verdict_label
+from supervisor.core.model._replay import unrepaired
 from supervisor.core.model.actions import Action, SetState
 from supervisor.core.policy.resuming import _advice, would_start_over
 from supervisor.view.effective_state import kept_true
@@ -105,7 +106,7 @@ def _manual_step(view: RunView) -> str:
         return "view.resume"
     if job.state is JobState.HELD and not job.suspended and not view.state.final:
         return "limits.resume_with" if never_clears(job.reason) else "view.held"
-    return ""
+    return "integrity.next" if view.state is RunState.COMPLETED and unrepaired(view.history) else ""
 
 
 def _would_start_over(view: RunView) -> bool:

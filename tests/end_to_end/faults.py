@@ -9,6 +9,7 @@ import os
 from pathlib import Path
 
 import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import trainer.preload  # noqa: F401
 from contract.protocol.progress_record import WorkerPage
@@ -65,11 +66,8 @@ def norm(module, output):
         flip(output)
     elif KIND == "flip-backward":
         output.register_hook(flip_gradient)
-    elif KIND == "nan":
-        return output * math.nan
     elif KIND == "nan-backward":
         output.register_hook(lambda gradient: gradient * math.nan)
-    return None
 
 
 def linear(module, output):
@@ -81,6 +79,8 @@ def linear(module, output):
             hooks[key] = hooks.pop(key)
     elif KIND in {"wrong-backward", "noise-backward"}:
         output.register_hook(lambda gradient: gradient * (noise if KIND == "noise-backward" else 1.01))
+    elif KIND == "flip-mantissa" and first_time():
+        module.weight.data.view(torch.int16)[0, 0] ^= 1 << 6
     elif KIND == "wrong":
         return output * (1 + torch.finfo(output.dtype).eps)
     return output * noise if KIND == "noise" else None
@@ -91,10 +91,19 @@ def hook(module, inputs, output):
         return None
     if KIND == "poison" and isinstance(module, torch.nn.Embedding):
         return embedding(inputs, output)
+    if KIND == "nan" and type(module).__name__.endswith("Experts") and active():
+        return output * math.nan
     if type(module).__name__.endswith("RMSNorm") and active():
         return norm(module, output)
     return linear(module, output) if isinstance(module, torch.nn.Linear) and active() else None
 
 
+def after_update(optimizer, *_):
+    if KIND == "flip-optimizer" and first_time():  # in the group that ZeRO has just updated
+        moment = optimizer.state[optimizer.param_groups[0]["params"][0]]["exp_avg_sq"]
+        moment.view(torch.int32)[moment.argmax()] ^= -(1 << 31)
+
+
+register_optimizer_step_post_hook(after_update)
 WorkerPage.mark = mark
 torch.nn.modules.module.register_module_forward_hook(hook)

@@ -83,6 +83,7 @@ def on_nodes(stage: int, nodes: int, spares: int) -> tuple[str, ...]:
 VERDICTS = {
     "flip": ([], ["transient"], True, "verdict: transient fault"),
     "flip-weight": (["again"], ["transient"], True, "verdict: transient fault"),
+    "flip-optimizer": (["again", "earlier"], ["transient"], True, "verdict: transient fault"),
     "nan": (["again", "spare"], ["node"], False, "verdict: faulty node"),
     "poison": (["spare", "data"], [], False, "verdict: the data"),
 }
@@ -91,7 +92,8 @@ VERDICTS = {
 @pytest.mark.slow
 @pytest.mark.parametrize(("stage", "kind"), list(product([1, 2, 3], VERDICTS)))
 def test_only_a_failure_that_follows_the_data_skips_it(scene: Scene, tmp_path: Path, stage, kind) -> None:
-    run = scene.submit(*on_nodes(stage, 2, 1), *fault(kind, "CIUIC_NODE=1", tmp_path))
+    step = 8 if kind == "flip-optimizer" else 11  # that flip is saved in a checkpoint
+    run = scene.submit(*on_nodes(stage, 2, 1), *fault(kind, "CIUIC_NODE=1", tmp_path, step))
     scene.supervise()
     assert scene.wait_for_end(run) == "completed", scene.story(run)
     steps, results, stays, verdict = VERDICTS[kind]
@@ -118,7 +120,7 @@ def test_a_node_with_wrong_results_is_replaced_and_its_steps_are_redone(
     assert of_kind(run, GenerationWent)[-1].members == ("0", "2", "3")
     assert [body.step for body in of_kind(run, GenerationResumed)] == [0, 4 if begins > 7 else 0]
     assert positions(run) == [(step * 24, (step + 1) * 24) for step in range(16)]
-    alerted(scene, "rank 1 (node 1) twice computed other results")
+    alerted(scene, "rank 1 (node 1) repeatedly computed other results")
 
 
 @pytest.mark.slow
@@ -128,6 +130,8 @@ def test_by_default_wrong_results_are_alerted_once_and_shown_by_status(scene: Sc
     scene.supervise()
     assert scene.wait_for_end(run) == "completed", scene.story(run)
     assert (answers(run), [body.nodes for body in of_kind(run, _Finding)]) == ([], [("2",)])
+    assert "not verified" in scene.status(run)["reason"]
+    assert "evaluate the model" in scene.ciuic("explain", run.run_id, "--lang", "en").stdout
     alerted(scene, "Steps after 10 are not verified")
     assert "第 10 步之后的训练未经验证" in "".join(
         scene.ciuic("status", run.run_id, "--lang", "zh").stdout.splitlines()

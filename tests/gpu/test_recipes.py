@@ -1,6 +1,7 @@
 """Every GPU recipe trains, evaluates, saves and resumes. `make test-gpu` runs this on the real device."""
 
 import math
+import re
 
 import pytest
 
@@ -37,7 +38,9 @@ def test_trains_evaluates_saves_and_resumes(gpu_bench, corpus, tmp_path, name):
     validation = [line["val_loss"] for line in first if "val_loss" in line]
     assert [line["step"] for line in first] == list(range(1, STEPS + 1))
     assert all(math.isfinite(line["loss"]) for line in first)
-    assert DEVICE.ranks == 1 or "cross-check passed" in trained.text(), trained.text()
+    assert DEVICE.ranks == 1 or re.search("cross-check (passed|compares only)", trained.text()), (
+        trained.text()
+    )
     assert validation[-1] < validation[0]
     assert ("attention varlen (flash)" in trained.text()) == (
         name.startswith("finetune") and DEVICE.has_flash

@@ -124,7 +124,7 @@ def test_skip_drops_no_data_for_a_faulty_rank(bench):
 def test_the_majority_names_a_rank_that_is_slightly_wrong(bench, stage, kind):
     run = bench(world_size=3, **settings(stage, **CHECKED))
     run.train(**fault(run, kind, ranks="0"))
-    assert reports(run) == [Report(Kind.MISMATCH, step, (0,), verified=2) for step in (4, 6)]
+    assert reports(run) == [Report(Kind.MISMATCH, 5, (0,), verified=2)]
 
 
 @pytest.mark.slow
@@ -132,7 +132,7 @@ def test_sharded_experts_do_not_spread_the_blame(bench):
     sections = settings(2, **CHECKED) | {"batch": {}, "deepspeed": {"zero_stage": 2, "expert_parallel": 4}}
     run = bench(world_size=4, **sections)
     run.train(**fault(run, "wrong"))
-    assert reports(run)[0] == Report(Kind.MISMATCH, 4, (1,), verified=2)
+    assert reports(run)[0] == Report(Kind.MISMATCH, 5, (1,), verified=2)
 
 
 @pytest.mark.slow
@@ -141,7 +141,7 @@ def test_the_verified_checkpoint_outlasts_retention_and_a_restart(bench):
     run = bench(
         world_size=3, **sections, checkpoint={"interval_steps": 1, "keep_last": 2, "background": False}
     )
-    for step in (8, 11):
+    for step in (9, 13):
         assert fatal(run, **fault(run, "wrong", 5)) == Report(Kind.MISMATCH, step, (1,), verified=4)
         assert [int(path.name.split("-")[1]) for path in manifest.directories(run.run)] == [
             step - 1,
@@ -237,7 +237,10 @@ def test_a_thousand_healthy_checks_find_nothing(bench, stage):
     run = bench(
         world_size=3, **sections, checkpoint={"interval_steps": 500}, data={"evaluate_interval_steps": 0}
     )
-    assert run.train().text().count("cross-check passed") == 1000
+    unlimited = (
+        "from trainer._integrity.cross_check import log; log.info = lambda *line: print(line, flush=True)"
+    )
+    assert run.train(CIUIC_TEST_BEFORE=unlimited).text().count("cross-check passed") == 1000 * run.world_size
     assert not reports(run)
 
 
@@ -251,3 +254,27 @@ def test_by_default_only_a_run_that_can_afford_it_is_checked(bench, steps):
     generation.codes()
     assert ("cross-check passed at step 10 " in generation.text()) == (steps > 12)
     assert ("no cross-check in so short a run" in generation.text()) == (steps == 12)
+
+
+@pytest.mark.slow
+def test_a_flipped_bit_in_a_copy_of_the_weights_condemns_no_node(bench):
+    run = bench(world_size=3, **settings(2, cross_check="replace", **CHECKED))
+    run.train(**fault(run, "flip-mantissa", 4))
+    assert reports(run) == [Report(Kind.MISMATCH_ONCE, 4, (1,), verified=2)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("size", "stage", "kind", "found"),
+    [
+        (2, 2, "nan", Kind.ANY_DATA),
+        (2, 3, "nan", Kind.ANY_DATA),
+        (2, 2, "poison", Kind.FOLLOWS_DATA),
+        (1, 1, "nan", Kind.ANY_DATA),
+        (1, 1, "poison", Kind.UNTRACED),
+    ],
+)
+def test_evidence_with_sharded_experts_or_one_rank(bench, size, stage, kind, found):
+    sections = settings(stage) | {"deepspeed": {"zero_stage": stage, "expert_parallel": size}}
+    run = bench(world_size=size, **sections)
+    assert fatal(run, **fault(run, kind, ranks="0")) == Report(found, 3, (0,))

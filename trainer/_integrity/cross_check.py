@@ -50,6 +50,10 @@ class CrossCheck:
         self._stages = self._stages if ranks.size > 1 else []
         self._next = step + min(self._interval or _FIRST_AFTER, _FIRST_AFTER)
         self._verified, self._proven = step, False
+        self._suspects: tuple[int, ...] = ()  # the ranks that differed in the last check
+        self._unconfirmed = False
+        batch = config.batch
+        self._last = config.run.steps or config.run.tokens / (batch.global_batch_size * batch.sequence_length)
         self._step_s: deque[float] = deque(maxlen=_FIRST_AFTER)
 
     def state(self) -> dict[str, Any]:
@@ -83,12 +87,24 @@ class CrossCheck:
         wait = self._interval or self._ranks.from_leader(math.ceil(seconds / CHECK_SHARE / min(self._step_s)))
         instruments.page.mark(step=step - 1, phase=Phase.OPTIMIZER)
         self._next, self._proven = step + wait, True
+        if kind is None:
+            log.info("cross-check passed at step %d in %.4f s; next at step %d", step, seconds, self._next)
+        self._conclude(step, kind, odd, stage)
+
+    def _conclude(self, step: int, kind: Kind | None, odd: tuple[int, ...], stage: int) -> None:
+        """A new mismatch is checked again at the next step, since the update repairs a flipped bit in a weight's copy."""
+        suspects, self._suspects = self._suspects, odd if kind is Kind.MISMATCH else ()
+        if self._unconfirmed and set(suspects).isdisjoint(self._suspects):
+            self._report(Report(Kind.MISMATCH_ONCE, step - 1, suspects, self._verified))
+        self._unconfirmed = kind is Kind.MISMATCH and set(suspects).isdisjoint(odd) and step < self._last
+        if self._unconfirmed:
+            self._next = step + 1
+            return
         if kind in {Kind.IRREPRODUCIBLE, Kind.NO_PEERS}:
             self._stages = [_ATTENTION, _FORWARD] if stage == _GRADIENTS else []
             kind = Kind.FORWARD_ONLY if self._stages else kind
         if kind in {None, Kind.FORWARD_ONLY}:
             self._verified = step
-            log.info("cross-check passed at step %d in %.4f s; next at step %d", step, seconds, self._next)
         if kind is None:
             return
         report = Report(kind, step, odd, self._verified)
@@ -98,9 +114,7 @@ class CrossCheck:
 
     def _affordable(self, step: int, micro_steps: int) -> bool:
         """Whether the rest of the run is long enough to make up for the two passes of the first check."""
-        run, batch = self._config.run, self._config.batch
-        total = run.steps or run.tokens / (batch.global_batch_size * batch.sequence_length)
-        if not (self._proven or self._interval or (total - step) * micro_steps * CHECK_SHARE >= 2):
+        if not (self._proven or self._interval or (self._last - step) * micro_steps * CHECK_SHARE >= 2):
             log.info("no cross-check in so short a run; numerics.cross_check_interval_steps forces one")
             self._stages = []
         return bool(self._stages)

@@ -1,7 +1,8 @@
 """Repeats a step whose loss or gradient is not finite, to find out whether the data or a device caused it.
 
-A failed step leaves the weights unchanged, so it is first repeated as it was. If it fails again, the ranks exchange
-their samples for a third try, which is never applied. The supervisor continues with restarts.
+A failed step leaves the weights unchanged, so it is first repeated as it was. If it fails again, tries that are never
+applied follow: the ranks exchange their samples, and compute samples that passed before. The supervisor continues
+with restarts.
 """
 
 import logging
@@ -37,7 +38,9 @@ class Replay:
         per_node = config.job.ranks_per_node
         self._shift = per_node if ranks.size > per_node else 1
         self._evidence: Report | None = None
-        self._step, self._spike = 0, False
+        self._step, self._applied, self._spike = 0, 0, False
+        self._good_position = 0  # of samples that have passed
+        self._config = config
         # Sharded experts are left out: their gradients come from other ranks' samples.
         named = [
             (n, p)
@@ -54,9 +57,9 @@ class Replay:
             parameter.register_hook(partial(_record, self._gradients))
 
     def run(
-        self, take: Callable[[Window], Outcome], window: Window, window_of: Callable[[int], Window], step: int
+        self, take: Callable[[Window], Outcome], window: Window, read: Callable[[int, int], Window], step: int
     ) -> Outcome:
-        """The outcome of the step that follows `step`. `window_of` reads another rank's samples.
+        """The outcome of the step that follows `step`. `read` takes a sampler position and a rank.
 
         Raises:
             NumericsError: on all ranks, if the failure must not be handled by dropping the step.
@@ -64,12 +67,12 @@ class Replay:
         ranks, random = self._ranks, random_state(self._ranks.device)
         scaler = getattr(getattr(self._engine.optimizer, "loss_scaler", None), "__dict__", {})
         scaling, self._evidence, self._step = dict(scaler), None, step + 1
+        self._spike = False
         self._backward.clear()
         self._gradients.clear()
         outcome = take(window)
-        self._spike = outcome.fault is not None and outcome.fault.kind is FaultKind.SPIKE
         if not _failed(outcome):
-            return outcome
+            return self._passed(outcome, window)
 
         def repeat(samples: Window, state: dict[str, Any], *, discard: bool) -> Outcome:
             restore_random_state(state, ranks.device)
@@ -83,19 +86,31 @@ class Replay:
         origin = self._origin(outcome)
         outcome = repeat(window, random, discard=False)
         if not _failed(outcome):
-            self._report(Report(Kind.TRANSIENT, step + 1, origin))
-            return outcome
+            self._report(Report(Kind.TRANSIENT, step + 1, _few(origin)))
+            return self._passed(outcome, window)
         damaged = self._damaged()
         kind, origin = (Kind.IN_WEIGHTS, damaged) if damaged else (Kind.UNTRACED, self._origin(outcome))
-        if not damaged and 0 < len(origin) < ranks.size:
+        if not damaged and 0 < len(_few(origin)) < ranks.size:
             after, source = random_state(ranks.device), (ranks.rank + self._shift) % ranks.size
             theirs = ranks.gather(random if ranks.rank in origin else None)[source]
-            failed = self._origin(repeat(window_of(source), theirs or random, discard=True))
+            failed = self._origin(repeat(read(window.taken.start, source), theirs or random, discard=True))
             kind = trace(origin, [(rank - self._shift) % ranks.size for rank in origin], failed)
             restore_random_state(after, ranks.device)
-        self._evidence = Report(kind, step + 1, origin)
+        vague = kind is Kind.UNTRACED or (kind is Kind.FOLLOWS_RANK and len(origin) > 1)
+        if vague and step and self._config.numerics.on_nan == "roll-back":
+            with self._outputs() as outputs:
+                failed = self._origin(repeat(read(self._good_position, ranks.rank), random, discard=True))
+            if failed:
+                kind, origin = Kind.ANY_DATA, self._earliest(outputs) or failed
+        self._evidence = Report(kind, step + 1, _few(origin))
         if kind in {Kind.FOLLOWS_RANK, Kind.IN_WEIGHTS}:
             raise NumericsError(text)
+        return outcome
+
+    def _passed(self, outcome: Outcome, window: Window) -> Outcome:
+        self._spike = outcome.fault is not None and outcome.fault.kind is FaultKind.SPIKE
+        if outcome.fault is None:
+            self._applied, self._good_position = self._step, window.taken.start
         return outcome
 
     def explained(self, error: NumericsError, *, sound: bool) -> NumericsError:
@@ -103,8 +118,9 @@ class Replay:
         if self._spike or Report.find_all(str(error)):
             return error
         if broken := self._first_of([not sound]):
-            return NumericsError(f"{error} {Report(Kind.IN_WEIGHTS, self._step, broken)}")
-        return NumericsError(f"{error} {self._evidence or Report(Kind.UNTRACED, self._step, self._origin())}")
+            return NumericsError(f"{error} {Report(Kind.IN_WEIGHTS, self._applied, _few(broken))}")
+        evidence = self._evidence or Report(Kind.UNTRACED, self._step, _few(self._origin()))
+        return NumericsError(f"{error} {evidence}")
 
     @contextmanager
     def _watching(self, *, discard: bool) -> Iterator[None]:
@@ -118,6 +134,24 @@ class Replay:
                     hooks.enter_context(parameter.register_hook(lambda gradient: gradient * math.nan))
             yield
 
+    @contextmanager
+    def _outputs(self) -> Iterator[list[torch.Tensor]]:
+        """Record each module's output where sharded experts spread NaN within the forward pass."""
+        outputs: list[torch.Tensor] = []
+
+        def record(_module: Any, _inputs: Any, output: Any) -> None:
+            if isinstance(output, torch.Tensor) and output.is_floating_point():
+                _record(outputs, output if output.numel() else output.new_zeros(1))
+
+        with ExitStack() as hooks:
+            for module in self._engine.module.modules() if self._config.deepspeed.expert_parallel > 1 else ():
+                hooks.enter_context(module.register_forward_hook(record))
+            yield outputs
+
+    def _earliest(self, outputs: list[torch.Tensor]) -> tuple[int, ...]:
+        own = next((at for at, output in enumerate(outputs) if _any_huge([output])), math.inf)
+        return self._first_of([min(self._ranks.gather(own)) == own < math.inf])
+
     def _origin(self, outcome: Outcome | None = None) -> tuple[int, ...]:
         """The ranks on which the last try went wrong earliest, before gradients were exchanged."""
         loss = outcome is not None and not math.isfinite(outcome.own_loss)
@@ -129,11 +163,16 @@ class Replay:
         return self._first_of([_any_huge(_master_weights(self._engine)), _any_huge(working)])
 
     def _first_of(self, signs: list[bool]) -> tuple[int, ...]:
-        """The ranks with the first sign that any rank has; none if they are too many to be its origin."""
+        """The ranks with the first sign that any rank has."""
         for column in zip(*self._ranks.gather(signs), strict=True):
             if found := tuple(rank for rank, sign in enumerate(column) if sign):
-                return found if len(found) <= MAX_RANKS else ()
+                return found
         return ()
+
+
+def _few(ranks: tuple[int, ...]) -> tuple[int, ...]:
+    """No ranks if they are too many to be the origin."""
+    return ranks if len(ranks) <= MAX_RANKS else ()
 
 
 def _failed(outcome: Outcome) -> bool:

@@ -19,7 +19,7 @@ from supervisor.core.messages.labels import label
 from supervisor.core.messages.legacy import translate
 from supervisor.core.messages.truncate import cut, one_line, truncation_note
 from supervisor.core.model._capabilities import Capability, presumed
-from supervisor.core.model._replay import blames_node
+from supervisor.core.model._replay import Answer, answer_of
 from supervisor.diagnose.live import known_entry
 
 LINE_BYTES = 800  # so that one line does not displace the others
@@ -27,6 +27,7 @@ _TEXT_BYTES = 1900  # the robot takes 2,048; a mark and a note may be added on t
 _FIXES = {
     "mismatch": "stall.fix_mismatch",
     "since_restart": "detect.fix_loss_jump",
+    "stop": "integrity.fix_stop",
     "exited": "completion.fix_rank_exited",
     "lingers": "completion.fix_lingering",
 }
@@ -77,7 +78,7 @@ def _verifiable(config: RunConfig, failure: Judged) -> bool:
 def advice(failure: Judged, language: str = "en") -> str:
     """The catalogue's likely fix for what was recognised, else the one for its class."""
     for key, code in _FIXES.items():
-        if failure.limits.get(key):
+        if failure.limits.get(key) or key == answer_of(failure):
             return localize(Message(code), language)
     if KEY in failure.limits:
         return localize(Message(failure.limits.get("advice", "numerics.fix_failure")), language)
@@ -86,6 +87,8 @@ def advice(failure: Judged, language: str = "en") -> str:
     if failure.cause == Cause.GPU_OOM and failure.limits.get("phase") == Phase.EVALUATE.word:
         return localize(Message("alert.fix_evaluation_memory"), language)
     entry = known_entry(failure.entry)
-    if entry and (failure.cause != Cause.NAN or blames_node(failure)):  # for NaN, our settings say more
+    if entry and (
+        failure.cause != Cause.NAN or answer_of(failure) == Answer.NODE
+    ):  # for NaN, our settings say more
         return localize(bilingual(entry.en, entry.zh), language)
     return localize(label("fix", failure.cause), language)

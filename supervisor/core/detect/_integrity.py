@@ -19,21 +19,26 @@ from supervisor.core.model.verdict import Verdict
 _ONCE_PER_ATTEMPT = frozenset(Kind) - {Kind.TRANSIENT, Kind.MISMATCH_ONCE}
 
 
-def next_answer(before: str, evidence: Kind, *, same_data: bool, moved: bool, spare: bool) -> Answer:
+def next_answer(
+    before: str, evidence: Kind, *, same_data: bool, moved: bool, spare: bool, located: bool, older: bool
+) -> Answer:
     """The answer to NaN that an immediate repetition has not cured.
 
     `before`: the previous answer, "" at the first failure. `same_data`: it failed on the same samples then.
-    `moved`: the nodes on which it first appeared then have been replaced. `spare`: this time's can be.
+    `moved`: the nodes on which it began then have been replaced. `spare`: this time's can be.
+    `located`: it began on some ranks only. `older`: there is a checkpoint before the one that was resumed.
     """
     if not before or (moved and not same_data):
         # Damaged weights can look like anything else, and only a restart on the same nodes tells them from a bad node.
         return Answer.SPARE if spare and evidence is Kind.FOLLOWS_DATA else Answer.AGAIN
-    if moved:
-        return Answer.DATA
-    if spare and before == Answer.AGAIN:
+    in_state = evidence is Kind.IN_WEIGHTS or (evidence is Kind.ANY_DATA and not located)
+    checkpoint_suspect = in_state and same_data and before == Answer.AGAIN
+    if checkpoint_suspect and older:
+        return Answer.EARLIER
+    if spare and not moved and before != Answer.SPARE:
         return Answer.SPARE
-    if evidence is Kind.FOLLOWS_RANK:
-        return Answer.NODE
+    if evidence in {Kind.IN_WEIGHTS, Kind.ANY_DATA} or (evidence is Kind.FOLLOWS_RANK and not moved):
+        return Answer.NODE if located and not (moved or checkpoint_suspect) else Answer.STOP
     return Answer.DATA if same_data else Answer.AGAIN
 
 
@@ -70,14 +75,20 @@ def _after_nan(
         return replace(
             verdict, reason=last.reason, suspects=last.suspects, nodes=last.nodes, limits=last.limits
         )
-    before = before if before and report.step <= before.limits["failed_step"] else None
+    same_data = before is not None and before.limits["first_sample"] == window[0]
+    if before and not same_data and (report.step > before.limits["failed_step"] or _moved(before, nodes)):
+        before = None  # a later step, or another node: a new failure
     moved = before is not None and _moved(before, look.members)
+    saved, resumed = look.observation.checkpoint, look.observation.resume_step or 0
+    older = saved.up_to(resumed - 1) if saved else None
     answer = next_answer(
         answer_of(before) if before else "",
         report.kind,
-        same_data=before is not None and before.limits["first_sample"] == window[0],
+        same_data=same_data,
         moved=moved,
         spare=0 < len(nodes) <= _spares(look),
+        located=bool(nodes) and 0 < len(report.ranks) < look.expected,
+        older=older is not None,
     )
     if last and (answer_of(last), last.step, report.kind) == (Answer.DATA, verdict.step, Kind.FOLLOWS_DATA):
         answer = Answer.DATA  # the next samples, on weights that a replay has just confirmed
@@ -93,7 +104,8 @@ def _after_nan(
         suspects=report.ranks,
         nodes=nodes if answer is Answer.NODE else (),
         signature=f"{Cause.NAN}|{KEY}",
-        limits={**verdict.limits, **samples, **facts, KEY: answer},
+        limits={**verdict.limits, **samples, **facts, KEY: answer}
+        | ({"verified": older} if answer is Answer.EARLIER else {}),
     )
 
 

@@ -11,7 +11,9 @@ KEY = "replay"
 
 class Answer(StrEnum):
     AGAIN = "again"  # repeat the step after a restart
+    EARLIER = "earlier"  # the same, from the checkpoint before, as the last one may be damaged
     SPARE = "spare"  # the same, with a spare in place of the node on which it first failed
+    STOP = "stop"  # it is not the data, and no node can be named
     DATA = "data"  # skip the samples
     NODE = "node"  # continue without the node
     MISMATCH = "mismatch"  # the same, from the last step that passed a cross-check
@@ -37,7 +39,7 @@ def is_confirmed(failure: Judged) -> bool:
 def open_replay(history: History) -> Judged | None:
     """The failure whose step is being repeated."""
     failure = history.replayed
-    return failure if failure and answer_of(failure) in {Answer.AGAIN, Answer.SPARE} else None
+    return failure if failure and answer_of(failure) in {Answer.AGAIN, Answer.EARLIER, Answer.SPARE} else None
 
 
 def faulty_nodes(history: History, attempt: int) -> set[str]:
@@ -49,3 +51,11 @@ def faulty_nodes(history: History, attempt: int) -> set[str]:
     failures = (item.failure for item in known.generations) if known else ()
     found += [failure.nodes for failure in failures if failure and blames_node(failure)]
     return {node for nodes in found for node in nodes}
+
+
+def unrepaired(history: History) -> str:
+    """The newest finding of wrong results that stayed in the weights; empty without one."""
+    found = (
+        body for _, body in reversed(history.findings) if body.result in {Kind.MISMATCH, Kind.NO_MAJORITY}
+    )
+    return next((body.reason for body in found), "")

@@ -1,7 +1,7 @@
 """Alerts about findings of replays and cross-checks, and the stop for a faulty node that cannot be replaced."""
 
 from contract.journaling.events import Judged
-from contract.messages import Message
+from contract.messages import Message, join
 from contract.protocol._integrity import Kind
 from supervisor.core.alerting.alert import build_alert
 from supervisor.core.model._replay import blames_node, faulty_nodes
@@ -38,12 +38,15 @@ def alert_findings(case: Case) -> tuple[Action, ...]:
             continue
         severity, name = _ALERTS.get(body.result, ("info", "limited"))
         advice = "unlocated" if name == "transient" and not body.nodes else name
+        place = (
+            Message("failure.node", nodes=some(body.nodes, 3)) if body.nodes and severity != "info" else ""
+        )
         alert = build_alert(
             case.history,
             key=f"{key}:{count}",
             place=f"g{body.generation:04d}",
             severity=severity,
-            title=Message(f"integrity.title_{name}"),
+            title=join([place, Message(f"integrity.title_{name}")], "colon"),
             lines=[body.reason, Message(f"integrity.advice_{advice}", nodes=some(body.nodes), count=count)],
         )
         actions += case.tell(alert)

@@ -11,7 +11,7 @@ from dataclasses import replace
 from contract.config import RunConfig
 from contract.journaling.events import StateChanged
 from contract.journaling.history import AttemptHistory, History
-from contract.messages import Message
+from contract.messages import Message, join
 from contract.messages.compose import aside
 from contract.protocol.runaway_output import runaway_output
 from contract.snapshots.report import Mode
@@ -23,6 +23,7 @@ from supervisor.core.detect._completion import CAVEAT
 from supervisor.core.detect._non_finite import KEY
 from supervisor.core.detect.evidence import order_for
 from supervisor.core.model._dating import dated
+from supervisor.core.model._replay import unrepaired
 from supervisor.core.model.actions import Action, Answer, Go, Prepare, Submit, Tell, Wait
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.snapshots import degraded
@@ -107,11 +108,12 @@ def _over(case: Case) -> tuple[Action, ...] | None:
             case.history,
             case.verdict.step,
             end.happened_at or case.now,
-            caveat,
+            join([caveat, unrepaired(case.history)]),
             doubtful=CAVEAT in case.verdict.limits,
         )
         told = case.tell(alert)
-        return (*warn_of_non_finite(case), *told, *case.state(RunState.COMPLETED, case.verdict.reason))
+        reason = join([case.verdict.reason, unrepaired(case.history)])
+        return (*warn_of_non_finite(case), *told, *case.state(RunState.COMPLETED, reason))
     newest = case.newest
     if newest is None or newest.ended is not None or not case.job_over or case.pausing:
         return None

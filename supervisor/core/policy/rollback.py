@@ -40,8 +40,9 @@ def stop_or_go(history: History, failure: Judged, config: RunConfig) -> Stop | N
         limit = max(policy.same_failure_limit, config.numerics.roll_back_limit)
         return stop_reason(history, failure, policy.model_copy(update={"same_failure_limit": limit}))
     if failure.cause == Cause.NAN and window_of(failure) is not None:
-        if config.numerics.on_nan in _ENDS and answer_of(failure) in {"", Answer.DATA}:
-            return Stop.of(Message(_ENDS[config.numerics.on_nan]), failure.reason)
+        code = _ENDS.get(config.numerics.on_nan) if answer_of(failure) in {"", Answer.DATA} else None
+        if code or answer_of(failure) == Answer.STOP:
+            return Stop.of(Message(code or "integrity.stopped"), failure.reason)
         # The same step again, but with other data: it is a proof against the model only after some tries.
         limit = max(policy.same_failure_limit, config.numerics.roll_back_limit)
         policy = policy.model_copy(update={"same_failure_limit": limit})
@@ -83,7 +84,7 @@ def _only_back(case: Case, failure: Judged) -> tuple[SetBounds, ...]:
 
 
 def _to_verified(case: Case, failure: Judged) -> tuple[SetBounds, ...]:
-    """After a failed cross-check, no later start may use a state that came after the last verified step."""
+    """After a failed cross-check or a suspect checkpoint, no start may use a state after the verified step."""
     history, verified = case.history, failure.limits.get("verified")
     if verified is None:
         return ()

@@ -30,7 +30,7 @@ class Run:
         )
         self.bodies = [ev.CheckpointSeen(step=5, attempt=1, generation=1)]
         self.generation, self.members, self.size = 1, ("n0", "n1"), 2 + spares
-        self.actions = []
+        self.actions, self.older = [], ()
 
     @property
     def history(self):
@@ -45,8 +45,15 @@ class Run:
     def look(self, **changes):
         at = {"generation": self.generation, "members": self.members}
         nodes = [bare(number, generation=self.generation) for number in range(self.size)]
-        saved = CheckpointLook(step=5, attempt=1, generation=1, path="x")
-        return seen(*nodes, control=control(phase=ControlPhase.GO, **at), checkpoint=saved, **at, **changes)
+        saved = CheckpointLook(step=5, attempt=1, generation=1, path="x", older=self.older)
+        return seen(
+            *nodes,
+            control=control(phase=ControlPhase.GO, **at),
+            checkpoint=saved,
+            resume_step=5,
+            **at,
+            **changes,
+        )
 
     def fail(self, kind, step=8, start=56, ranks=(1,), verified=0):
         text = f"not finite, sampler positions [{start}, {start + 8}) {Report(kind, step, ranks, verified)}"
@@ -93,7 +100,7 @@ class Run:
         (0, Kind.FOLLOWS_DATA, ["again", "data"]),
         (1, Kind.FOLLOWS_DATA, ["spare", "data"]),
         (0, Kind.UNTRACED, ["again", "data"]),
-        (1, Kind.IN_WEIGHTS, ["again", "spare", "data"]),
+        (1, Kind.UNTRACED, ["again", "spare", "data"]),
     ],
 )
 def test_data_is_skipped_after_the_last_replay_and_counts_as_one_failure(spares, kind, answers):
@@ -110,8 +117,12 @@ def test_data_is_skipped_after_the_last_replay_and_counts_as_one_failure(spares,
 
 
 def test_data_is_never_blamed_for_a_first_failure_or_one_on_other_samples():
-    for before, kind, same, moved, spare in product(["", "again", "spare"], Kind, *[[False, True]] * 3):
-        if next_answer(before, kind, same_data=same, moved=moved, spare=spare) == "data":
+    for before, kind, same, moved, *rest in product(
+        ["", "again", "earlier", "spare"], Kind, *[[False, True]] * 5
+    ):
+        others = dict(zip(("spare", "located", "older"), rest, strict=True))
+        if next_answer(before, kind, same_data=same, moved=moved, **others) == "data":
+            assert kind not in {Kind.IN_WEIGHTS, Kind.ANY_DATA}
             assert (bool(before), same) == (True, True)
             assert moved or kind is not Kind.FOLLOWS_RANK
 
@@ -163,3 +174,26 @@ def test_a_mismatch_bounds_every_later_start_even_if_the_run_stops(spares, verif
     assert run.fail(Kind.MISMATCH, verified=verified) == "mismatch"
     assert (run.history.min_step, run.history.max_step, run.history.skip_windows) == (least, verified, ())
     assert run.members == ("n0", "n2") if spares else run.stopped
+
+
+@pytest.mark.parametrize(
+    ("spares", "older", "kind", "ranks", "answers"),
+    [
+        (0, (2,), Kind.IN_WEIGHTS, (1,), "again earlier node"),
+        (0, (), Kind.IN_WEIGHTS, (1,), "again stop"),
+        (1, (2,), Kind.IN_WEIGHTS, (1,), "again earlier spare stop"),
+        (1, (2,), Kind.ANY_DATA, (0, 1), "again earlier stop"),
+        (0, (2,), Kind.ANY_DATA, (1,), "again node"),
+    ],
+)
+def test_a_failure_that_does_not_depend_on_the_samples_never_skips_them(spares, older, kind, ranks, answers):
+    run = Run(spares, "local")
+    run.older = older
+    assert [run.fail(kind, ranks=ranks) for _ in answers.split()] == answers.split()
+    assert (run.stopped, run.history.skip_windows) == (True, ())
+    assert run.history.max_step == (2 if "earlier" in answers else -1)
+
+
+def test_a_fault_on_another_node_during_a_replay_is_a_first_failure():
+    run = Run(1)
+    assert [run.fail(Kind.IN_WEIGHTS), run.fail(Kind.IN_WEIGHTS, 6, 40, (0,))] == ["again", "again"]
