@@ -1,6 +1,7 @@
 """Faults of a device or of the data, injected into torch's modules. FAULT is `KIND STEP VARIABLE=VALUE FILE`.
 
 The fault begins at STEP, in the rank whose environment has that value. FILE remembers it across restarts.
+`NODE_OF=1` means the node that had rank 1 first, since any node may start as the spare.
 """
 
 import json
@@ -27,6 +28,11 @@ def mark(self, **progress):
 
 def active():
     name, _, values = WHERE.partition("=")
+    if name == "NODE_OF":
+        marker = MEMORY.with_name(f"faulty-{os.environ['CIUIC_NODE']}")
+        if (os.environ["RANK"], os.environ["CIUIC_GENERATION"]) == (values, "1"):
+            marker.touch()
+        return step >= int(STEP) and marker.exists()
     return step >= int(STEP) and os.environ[name] in values.split(",")
 
 

@@ -93,13 +93,14 @@ VERDICTS = {
 @pytest.mark.parametrize(("stage", "kind"), list(product([1, 2, 3], VERDICTS)))
 def test_only_a_failure_that_follows_the_data_skips_it(scene: Scene, tmp_path: Path, stage, kind) -> None:
     step = 8 if kind == "flip-optimizer" else 11  # that flip is saved in a checkpoint
-    run = scene.submit(*on_nodes(stage, 2, 1), *fault(kind, "CIUIC_NODE=1", tmp_path, step))
+    run = scene.submit(*on_nodes(stage, 2, 1), *fault(kind, "NODE_OF=1", tmp_path, step))
     scene.supervise()
     assert scene.wait_for_end(run) == "completed", scene.story(run)
     steps, results, stays, verdict = VERDICTS[kind]
+    node = of_kind(run, GenerationWent)[0].members[1]
     assert answers(run) == steps, scene.story(run)
-    assert [(body.result, body.nodes) for body in of_kind(run, _Finding)] == [(r, ("1",)) for r in results]
-    assert ("1" in of_kind(run, GenerationWent)[-1].members) == stays
+    assert [(body.result, body.nodes) for body in of_kind(run, _Finding)] == [(r, (node,)) for r in results]
+    assert (node in of_kind(run, GenerationWent)[-1].members) == stays
     assert (BAD not in positions(run)) == (kind == "poison")
     alerted(scene, verdict)
 
@@ -113,14 +114,15 @@ def test_a_node_with_wrong_results_is_replaced_and_its_steps_are_redone(
         "numerics.cross_check_interval_steps=7",
         "checkpoint.keep_last=2",
     )
-    run = scene.submit(*on_nodes(stage, 3, 1), *checks, *fault("wrong", "CIUIC_NODE=1", tmp_path, begins))
+    run = scene.submit(*on_nodes(stage, 3, 1), *checks, *fault("wrong", "NODE_OF=1", tmp_path, begins))
     scene.supervise()
     assert scene.wait_for_end(run, 240) == "completed", scene.story(run)
     assert answers(run) == ["mismatch"], scene.story(run)
-    assert of_kind(run, GenerationWent)[-1].members == ("0", "2", "3")
+    node = of_kind(run, GenerationWent)[0].members[1]
+    assert set(of_kind(run, GenerationWent)[-1].members) == set("0123") - {node}
     assert [body.step for body in of_kind(run, GenerationResumed)] == [0, 4 if begins > 7 else 0]
     assert positions(run) == [(step * 24, (step + 1) * 24) for step in range(16)]
-    alerted(scene, "rank 1 (node 1) repeatedly computed other results")
+    alerted(scene, f"rank 1 (node {node}) repeatedly computed other results")
 
 
 @pytest.mark.slow
@@ -131,7 +133,7 @@ def test_by_default_wrong_results_are_alerted_once_and_shown_by_status(scene: Sc
     assert scene.wait_for_end(run) == "completed", scene.story(run)
     assert (answers(run), [body.nodes for body in of_kind(run, _Finding)]) == ([], [("2",)])
     assert "not verified" in scene.status(run)["reason"]
-    assert "evaluate the model" in scene.ciuic("explain", run.run_id, "--lang", "en").stdout
+    assert "evaluate the model" in scene.ciuic("status", run.run_id, "--lang", "en").stdout
     alerted(scene, "Steps after 10 are not verified")
     assert "第 10 步之后的训练未经验证" in "".join(
         scene.ciuic("status", run.run_id, "--lang", "zh").stdout.splitlines()

@@ -139,7 +139,9 @@ class Replay:
         """Record each module's output where sharded experts spread NaN within the forward pass."""
         outputs: list[torch.Tensor] = []
 
-        def record(_module: Any, _inputs: Any, output: Any) -> None:
+        def record(module: Any, inputs: Any, output: Any) -> None:
+            if type(module).__name__.endswith("Experts"):  # rows beyond their tokens are uninitialized
+                output = output[: int(inputs[1].sum())]
             if isinstance(output, torch.Tensor) and output.is_floating_point():
                 _record(outputs, output if output.numel() else output.new_zeros(1))
 
