@@ -33,7 +33,8 @@ def test_a_kill_in_mid_snapshot_leaves_the_previous_one(nodes, generation):
     search = second.resume()
     assert (search.found.tier, search.problem) == (Tier.MEMORY, "")
     assert search.found.manifest == manifest_of(3, 1, 4, facts={"loss": 1.5})
-    assert second.find(newer_than=3) == second.find(windows=[(5, 9)]) == Search()
+    assert second.find(newer_than=3) == second.find(windows=[(2, 9)]) == Search()
+    assert second.find(windows=[(3, 9)]).found.name == search.found.name  # it has not read those samples
     second.write(4, 0)
     assert generation(servers, 3, per_node=2).resume().found.name == search.found.name
     files.create_json(servers.run.attempt(1).resume(3), {"step": 2})
