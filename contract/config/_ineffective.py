@@ -21,6 +21,14 @@ def ineffective_warnings(config: RunConfig, among: Container[str] | None = None)
     return [located(", ".join(dict.fromkeys(names)), Message(f"scope.{program}"))] if names else []
 
 
+def majority_warnings(config: RunConfig) -> list[str]:
+    """A cross-check can name a node only with a majority of ranks."""
+    ranks = config.job.world_size
+    if config.job.command or config.numerics.cross_check != "replace" or ranks >= 3:
+        return []
+    return [located("numerics.cross_check", Message("integrity.too_few_ranks", ranks=ranks))]
+
+
 def without_dropped(config: RunConfig) -> RunConfig:
     """With the defaults in place of the ineffective settings that must not be stored."""
     for section, key, scope in list(_ineffective(config)):

@@ -13,7 +13,7 @@ import tomli_w
 from pydantic import BaseModel, ValidationError
 
 from contract.config import hub
-from contract.config._ineffective import ineffective_warnings, without_dropped
+from contract.config._ineffective import ineffective_warnings, majority_warnings, without_dropped
 from contract.config.deepspeed_json.apply import translate
 from contract.config.epochs import replace_length, with_epochs
 from contract.config.launchers import with_launch_mode
@@ -136,7 +136,7 @@ def parse(
     except LimitError as error:
         raise ConfigError(source, [Problem(where="file", what=str(error))]) from error
     config, problems, broken = _validated(_with_whole_warmup(value, bases, only), bases)
-    unused = [] if only else ineffective_warnings(config)
+    unused = [] if only else ineffective_warnings(config) + majority_warnings(config)
     translation = translate(_anchored(config if "job" in broken else without_dropped(config), bases))
     config, found = translation.config, translation.problems
     if not config.job.command:

@@ -168,6 +168,8 @@ def problem_lines(facts: Facts, lang: str) -> list[str]:
     )
     saves = [text("view.save_problem", lang, why=facts["save_problem"])] if facts.get("save_problem") else []
     saves += [facts["finding"]] if (facts.get("finding") or "") not in (facts.get("reason") or "") else []
+    if windows := [f"[{start}, {end})" for start, end in facts.get("skipped_samples", ())]:
+        saves.append(text("event.skipped", lang, windows=one_line(", ".join(windows), 200)))
     return disk + saves + [localize(line, lang) for line in flood] + size + queue_lines(facts, lang)
 
 

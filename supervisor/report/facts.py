@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from contract.journaling import events as ev
 from contract.journaling._happened import fault_time, time_of
+from contract.journaling.events import _Finding
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from supervisor.core.model.goodput import FaultCost, _lost_s, failed_starts
 from supervisor.core.model.status import failed_step
@@ -209,10 +210,15 @@ def suspensions(history: History, events: Sequence[ev.Event]) -> list[Suspension
 
 
 def _notices(events: Sequence[ev.Event]) -> list[Notice]:
-    return [
+    found: list[Notice] = [
         {"at": at, "verdict": body.verdict, "cause": body.cause, "step": body.step, "reason": body.reason}
         for at, body in of_kind(events, ev.Noticed)
     ]
+    found += [
+        {"at": at, "verdict": body.result, "cause": "integrity", "step": body.step, "reason": body.reason}
+        for at, body in of_kind(events, _Finding)
+    ]
+    return sorted(found, key=lambda notice: notice["at"])
 
 
 def of_kind(events: Iterable[ev.Event], kind: type[ev.Body]) -> Iterable[tuple[float, Any]]:

@@ -8,7 +8,7 @@ from importlib.resources import files
 from pathlib import PurePath
 from typing import Any
 
-from contract.messages import localize, text
+from contract.messages import Message, localize, text
 from contract.schedule import INNER
 from contract.states import RunState
 from supervisor.core.messages.labels import label
@@ -345,6 +345,8 @@ def _notices(facts: Facts, language: str) -> Markup:
 
 def _subject(verdict: str, cause: str) -> str:
     """A stall has the cause `hang`, which it has not proved to be."""
+    if cause == "integrity":
+        return Message("integrity.subject")
     return label("verdict", verdict) if verdict == "stalled" else label("cause", cause)
 
 

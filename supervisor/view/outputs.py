@@ -172,6 +172,7 @@ class RunRow(Summary):
     disk_problem: str | None
     output_problem: str | None
     finding: NotRequired[str | None]
+    skipped_samples: NotRequired[list[list[int]]]
     watched: bool
     observe_only: bool
     unknown_settings: list[str]

@@ -69,6 +69,7 @@ def run_row(view: RunView) -> RunRow:
         "queue_problem": {"since": queue[0], "reason": queue[1]} if queue else None,
         "save_problem": view.save_problem,
         "finding": view._finding,  # noqa: SLF001
+        "skipped_samples": [list(window) for window in view.history.skip_windows],
         "disk_problem": view.disk_problem or None,
         "output_problem": view.output_problem,
         "watched": config is None or config.metadata.watched,

@@ -71,6 +71,7 @@ def test_a_nan_rolls_back_and_its_data_is_jumped_for_good(scene: Scene, tmp_path
     assert positions(run) == wanted
     assert all(row["loss"] is not None for row in merged(run).values())
     alerted(scene, "结论：数据问题")
+    assert "samples skipped: [160, 176)" in scene.ciuic("status", run.run_id, "--lang", "en").stdout
 
 
 def on_nodes(stage: int, nodes: int, spares: int) -> tuple[str, ...]:
@@ -135,6 +136,9 @@ def test_by_default_wrong_results_are_alerted_once_and_shown_by_status(scene: Sc
     assert "not verified" in scene.status(run)["reason"]
     assert "evaluate the model" in scene.ciuic("status", run.run_id, "--lang", "en").stdout
     alerted(scene, "Steps after 10 are not verified")
+    assert "Steps after 10 are not verified" in scene.ciuic("export", run.run_id, "--lang", "en").stderr
+    notices = json.loads(scene.ciuic("report", run.run_id, "--json").stdout)["notices"]
+    assert [item["verdict"] for item in notices if item["cause"] == "integrity"] == ["mismatch"]
     assert "第 10 步之后的训练未经验证" in "".join(
         scene.ciuic("status", run.run_id, "--lang", "zh").stdout.splitlines()
     )

@@ -3,6 +3,7 @@
 import json
 import os
 import subprocess
+from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
@@ -39,8 +40,11 @@ def export(
     The result loads with `AutoModelForCausalLM.from_pretrained`.
     """
     require_modules(*TRAINER_MODULES)
+    from contract.journaling.journal import JournalReader
+    from contract.journaling.replay import fold
     from contract.language import language
     from supervisor.adapters.runs import NoSuchRunError, _find_newest, root_of
+    from supervisor.core.model._replay import unrepaired
     from supervisor.view.outputs import ExportOutput
 
     try:
@@ -62,6 +66,9 @@ def export(
     if done.returncode or not lines:
         raise typer.Exit(done.returncode or 1)
     facts: ExportOutput = json.loads(lines[-1])
+    with suppress(OSError):
+        if finding := unrepaired(fold(JournalReader(found.journal).new())):
+            typer.echo(text("integrity.exported", language(lang), finding=finding), err=True)
     if as_json:
         typer.echo(json.dumps(facts, ensure_ascii=False))
         return

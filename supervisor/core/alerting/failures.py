@@ -20,7 +20,7 @@ from supervisor.core.messages.labels import _cause_label, label
 from supervisor.core.messages.ranks import suspicion
 from supervisor.core.messages.snapshots import _restart_kind
 from supervisor.core.messages.truncate import duration, one_line
-from supervisor.core.model._replay import answer_of, blames_node
+from supervisor.core.model._replay import answer_of, blames_node, open_replay
 from supervisor.core.model.context import some
 from supervisor.core.model.goodput import _fault_cost, _lost_s, resumed_by_user, steps_recorded
 from supervisor.core.model.observation import CheckpointLook
@@ -175,6 +175,7 @@ def recovered(history: History, found: Recovered) -> AlertQueued:
     failure = _failure_of(history, found)
     known = found.repeated_known and (found.repeated_steps or steps_recorded(history))
     generation = history.generation(found.attempt, found.generation)
+    replay = open_replay(history)
     code = "alert.recovered" if known else "alert.recovered_unreported"
     return build_alert(
         history,
@@ -189,6 +190,7 @@ def recovered(history: History, found: Recovered) -> AlertQueued:
             waits and Message("timeline.not_counted", waits=waits),
             "" if known else Message("resume.repeats_unknown"),
             _resumed_from(history, found),
+            Message("integrity.pending", step=replay.limits["failed_step"]) if replay else "",
             _restart_kind(generation.warm, generation.cold) if generation else "",
             _size(generation.reduced if generation else ""),
             *_passed_over(history, found),

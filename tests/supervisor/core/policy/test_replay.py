@@ -8,6 +8,7 @@ from contract.journaling import events as ev
 from contract.journaling.encoding import decode, encode
 from contract.protocol._integrity import Kind, Report
 from contract.states import ControlPhase, RunState
+from supervisor.core.alerting.failures import recovered
 from supervisor.core.detect._integrity import findings, next_answer
 from supervisor.core.detect.judge import judge
 from supervisor.core.model import actions as do
@@ -197,3 +198,13 @@ def test_a_failure_that_does_not_depend_on_the_samples_never_skips_them(spares, 
 def test_a_fault_on_another_node_during_a_replay_is_a_first_failure():
     run = Run(1)
     assert [run.fail(Kind.IN_WEIGHTS), run.fail(Kind.IN_WEIGHTS, 6, 40, (0,))] == ["again", "again"]
+
+
+def test_the_recovery_alert_says_that_the_verdict_is_still_open():
+    run = Run()
+    run.fail(Kind.UNTRACED)
+    at = {"attempt": 1, "generation": 2, "failed_attempt": 1, "failed_generation": 1}
+    recovery = ev.Recovered(**at, step=6, detect_s=1, restart_s=1, repeated_steps=2)
+    assert "The verdict on step 8 follows" in recovered(run.history, recovery).text["en"]
+    run.train(9)
+    assert "verdict" not in recovered(run.history, recovery).text["en"]
