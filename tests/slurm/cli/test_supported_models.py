@@ -1,4 +1,4 @@
-"""`check` shows that every model in the table of docs/en/models.md fits the hardware that is stated there."""
+"""`check` shows that every model in the table of docs/en/reference/models.md fits the hardware that is stated there."""
 
 import json
 import re
@@ -16,7 +16,7 @@ from contract.states import ExitCode
 from slurm.cli.memory import MemoryReport
 from tests.cli import run_ciuic
 
-PAGE = Path(__file__).parents[3] / "docs/en/models.md"
+PAGE = Path(__file__).parents[3] / "docs/en/reference/models.md"
 TABLE = PAGE.read_text().partition("## Supported models")[2].partition("\n#")[0]
 ROWS = [line.strip("| ").split(" | ") for line in TABLE.splitlines() if line.startswith("|")][2:]
 
