@@ -17,7 +17,7 @@ class Kind(StrEnum):
     FOLLOWS_DATA = "follows-data"
     FOLLOWS_RANK = "follows-rank"
     IN_WEIGHTS = "in-weights"
-    ANY_DATA = "any-data"  # samples that passed before fail too
+    ANY_DATA = "any-data"  # the samples of another step fail too
     UNTRACED = "untraced"
     # NaN that a replay has not reproduced.
     TRANSIENT = "transient"
@@ -34,6 +34,10 @@ class Kind(StrEnum):
 _REPORT = re.compile(
     rf"\[({'|'.join(Kind)}) step=(\d{{1,18}}) ranks=((?:\d{{1,9}},)*\d{{0,9}})(?: verified=(\d{{1,18}}))?\]"
 )
+
+
+# Evidence against dropping a step, whatever `numerics.on_nan` says.
+NOT_THE_DATA = frozenset({Kind.FOLLOWS_RANK, Kind.IN_WEIGHTS, Kind.ANY_DATA})
 
 
 @dataclass(frozen=True)

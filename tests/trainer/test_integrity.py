@@ -274,7 +274,14 @@ def test_a_flipped_bit_in_a_copy_of_the_weights_condemns_no_node(bench):
         (1, 1, "poison", Kind.UNTRACED),
     ],
 )
-def test_evidence_with_sharded_experts_or_one_rank(bench, size, stage, kind, found):
+@pytest.mark.parametrize("step", [1, 3])
+def test_evidence_with_sharded_experts_or_one_rank(bench, size, stage, kind, found, step):
     sections = settings(stage) | {"deepspeed": {"zero_stage": stage, "expert_parallel": size}}
     run = bench(world_size=size, **sections)
-    assert fatal(run, **fault(run, kind, ranks="0")) == Report(found, 3, (0,))
+    assert fatal(run, **fault(run, kind, step, ranks="0")) == Report(found, step, (0,))
+
+
+@pytest.mark.slow
+def test_steps_are_not_dropped_for_a_faulty_rank_behind_sharded_experts(bench):
+    run = bench(**settings(2, on_nan="skip") | {"deepspeed": {"zero_stage": 2, "expert_parallel": 2}})
+    assert fatal(run, **fault(run, "nan")) == Report(Kind.ANY_DATA, 3, (1,))

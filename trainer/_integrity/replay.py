@@ -1,7 +1,7 @@
 """Repeats a step whose loss or gradient is not finite, to find out whether the data or a device caused it.
 
 A failed step leaves the weights unchanged, so it is first repeated as it was. If it fails again, tries that are never
-applied follow: the ranks exchange their samples, and compute samples that passed before. The supervisor continues
+applied follow: the ranks exchange their samples, and compute those of another step. The supervisor continues
 with restarts.
 """
 
@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from contract.config import RunConfig
-from contract.protocol._integrity import MAX_RANKS, Kind, Report
+from contract.protocol._integrity import MAX_RANKS, NOT_THE_DATA, Kind, Report
 from trainer._integrity.voting import trace
 from trainer.checkpointing.rng import random_state, restore_random_state
 from trainer.data.batches import Window
@@ -40,7 +40,7 @@ class Replay:
         self._evidence: Report | None = None
         self._step, self._applied, self._spike = 0, 0, False
         self._good_position = 0  # of samples that have passed
-        self._config = config
+        self._config, self._rolls_back = config, config.numerics.on_nan == "roll-back"
         # Sharded experts are left out: their gradients come from other ranks' samples.
         named = [
             (n, p)
@@ -97,13 +97,16 @@ class Replay:
             kind = trace(origin, [(rank - self._shift) % ranks.size for rank in origin], failed)
             restore_random_state(after, ranks.device)
         vague = kind is Kind.UNTRACED or (kind is Kind.FOLLOWS_RANK and len(origin) > 1)
-        if vague and step and self._config.numerics.on_nan == "roll-back":
+        if vague and (self._rolls_back or self._config.deepspeed.expert_parallel > 1):
+            # Before any samples have passed, distant ones serve: bad samples often have bad neighbours.
+            other = self._good_position if step else window.taken.end * 16
             with self._outputs() as outputs:
-                failed = self._origin(repeat(read(self._good_position, ranks.rank), random, discard=True))
-            if failed:
-                kind, origin = Kind.ANY_DATA, self._earliest(outputs) or failed
+                failed = self._origin(repeat(read(other, ranks.rank), random, discard=True))
+            earliest = self._earliest(outputs)
+            if failed and (self._rolls_back or 0 < len(_few(earliest)) < ranks.size):
+                kind, origin = Kind.ANY_DATA, earliest or failed
         self._evidence = Report(kind, step + 1, _few(origin))
-        if kind in {Kind.FOLLOWS_RANK, Kind.IN_WEIGHTS}:
+        if kind in NOT_THE_DATA:
             raise NumericsError(text)
         return outcome
 
@@ -120,7 +123,8 @@ class Replay:
         if broken := self._first_of([not sound]):
             return NumericsError(f"{error} {Report(Kind.IN_WEIGHTS, self._applied, _few(broken))}")
         evidence = self._evidence or Report(Kind.UNTRACED, self._step, _few(self._origin()))
-        return NumericsError(f"{error} {evidence}")
+        needed = self._rolls_back or evidence.kind in NOT_THE_DATA
+        return NumericsError(f"{error} {evidence}") if needed else error
 
     @contextmanager
     def _watching(self, *, discard: bool) -> Iterator[None]:

@@ -20,7 +20,7 @@ from supervisor.core.messages.labels import _cause_label, label
 from supervisor.core.messages.ranks import suspicion
 from supervisor.core.messages.snapshots import _restart_kind
 from supervisor.core.messages.truncate import duration, one_line
-from supervisor.core.model._replay import answer_of, blames_node, open_replay
+from supervisor.core.model._replay import Answer, answer_of, blames_node, open_replay
 from supervisor.core.model.context import some
 from supervisor.core.model.goodput import _fault_cost, _lost_s, resumed_by_user, steps_recorded
 from supervisor.core.model.observation import CheckpointLook
@@ -86,9 +86,10 @@ def failed(
         Message("alert.intervene") if observed else _to_do(failure),
         location(history, config, failure),
     ]
+    skipped = failure.limits["first_sample"] if answer_of(failure) == Answer.DATA else ""
     found = build_alert(
         history,
-        key=f"failure:{failure.cause}:{answer_of(failure)}".removesuffix(":"),
+        key=f"failure:{failure.cause}:{answer_of(failure)}{skipped}".removesuffix(":"),
         place=f"a{failure.attempt:04d}-g{failure.generation:04d}",
         severity="info" if failure.cause in _PLANNED else "warning",
         title=failures.title(failure),

@@ -7,7 +7,7 @@ from contract.config import RunConfig
 from contract.journaling.events import Judged, _Finding
 from contract.journaling.history import History
 from contract.messages import Message, join
-from contract.protocol._integrity import Kind, Report
+from contract.protocol._integrity import NOT_THE_DATA, Kind, Report
 from contract.states import Cause, ExitCode
 from supervisor.core.detect.causes import End
 from supervisor.core.messages.legacy import sample_window
@@ -61,7 +61,7 @@ def with_evidence(look: Look, verdict: Verdict, end: End) -> Verdict:
             limits={**verdict.limits, KEY: Answer.MISMATCH, "verified": report.verified},
         )
     dropping = look.config.numerics.on_nan != "roll-back"
-    if window is None or (dropping and report.kind not in {Kind.FOLLOWS_RANK, Kind.IN_WEIGHTS}):
+    if window is None or (dropping and report.kind not in NOT_THE_DATA):
         return verdict
     return _after_nan(look, verdict, report, nodes, window)
 

@@ -208,3 +208,14 @@ def test_the_recovery_alert_says_that_the_verdict_is_still_open():
     assert "The verdict on step 8 follows" in recovered(run.history, recovery).text["en"]
     run.train(9)
     assert "verdict" not in recovered(run.history, recovery).text["en"]
+
+
+def test_a_rank_that_fails_on_any_data_is_replaced_even_if_steps_may_be_dropped():
+    run = Run(1, on_nan="skip")
+    assert [run.fail(Kind.ANY_DATA) for _ in range(2)] == ["again", "spare"]
+
+
+def test_each_skip_of_one_incident_is_alerted():
+    run = Run()
+    assert [run.fail(Kind.FOLLOWS_DATA, start=start) for start in (56, 56, 64)] == ["again", "data", "data"]
+    assert any("[64, 72)" in body.text["en"] for body in run.bodies if isinstance(body, ev.AlertQueued))
