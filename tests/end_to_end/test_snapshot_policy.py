@@ -10,6 +10,7 @@ from contract.journaling import events as ev
 from contract.journaling.replay import fold
 from contract.layout import RunDir
 from contract.messages import code_of
+from contract.protocol.metrics import row_of
 from supervisor.view.load import read_journal
 from tests.end_to_end.baseline import undisturbed_losses
 from tests.end_to_end.conftest import Scene, beats, bodies, hit, losses, wait_for_worker
@@ -77,7 +78,9 @@ def test_without_a_spare_the_snapshot_is_flushed_for_the_next_attempt(scene: Sce
 
     (failure,), flushed = of_kind(run, ev.Judged), of_kind(run, ev.CheckpointSeen)[0]
     assert flushed.flushed
-    assert failure.step - 2 <= flushed.step <= failure.step + 1
+    # The failure's step comes from a heartbeat, which can be several steps old.
+    reached = row_of(run.metrics_of(1, 1).read_bytes().splitlines()[-1])["step"]
+    assert max(failure.step, reached) - 2 <= flushed.step <= reached
     assert resumes(run) == [(0, "", ""), (flushed.step, "disk", "")]
     told = bodies(run)
     assert len(fold_until(run, told.index(flushed)).failures) == 1, "the budget is not reset"
