@@ -19,7 +19,7 @@ from contract.states import Phase
 from supervisor.adapters.leadership import Holder
 from supervisor.cli.sparkline import Trend, sparkline
 from supervisor.core.messages import snapshots
-from supervisor.core.messages.events import user
+from supervisor.core.messages.events import _skipped_samples, user
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.legacy import translate
 from supervisor.core.messages.snapshots import _restart_kind
@@ -168,8 +168,8 @@ def problem_lines(facts: Facts, lang: str) -> list[str]:
     )
     saves = [text("view.save_problem", lang, why=facts["save_problem"])] if facts.get("save_problem") else []
     saves += [facts["finding"]] if (facts.get("finding") or "") not in (facts.get("reason") or "") else []
-    if windows := [f"[{start}, {end})" for start, end in facts.get("skipped_samples", ())]:
-        saves.append(text("event.skipped", lang, windows=one_line(", ".join(windows), 200)))
+    if skipped := _skipped_samples(facts.get("skipped_samples", ())):
+        saves.append(one_line(localize(skipped, lang)))
     return disk + saves + [localize(line, lang) for line in flood] + size + queue_lines(facts, lang)
 
 

@@ -1,6 +1,6 @@
 """Journal events as messages."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from types import MappingProxyType
 from typing import Any
@@ -124,9 +124,12 @@ def _profile(body: ev.ProfileKept) -> str:
 
 def _bounds(body: ev.BoundsSet) -> str:
     bounds = Message("event.bounds", lower=body.min_step, upper=body.max_step if body.max_step >= 0 else "∞")
-    windows = ", ".join(f"[{start}, {end})" for start, end in body.skip_windows)
-    skipped = windows and Message("event.skipped", windows=windows)
-    return because(join([bounds, skipped], "comma"), body.reason)
+    return because(join([bounds, _skipped_samples(body.skip_windows)], "comma"), body.reason)
+
+
+def _skipped_samples(windows: Iterable[tuple[int, int]]) -> str:
+    listed = ", ".join(f"[{start}, {end})" for start, end in windows)
+    return listed and Message("event.skipped", windows=listed)
 
 
 def _settings(body: ev.SettingsChanged) -> str:
