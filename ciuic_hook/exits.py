@@ -15,7 +15,7 @@ from ciuic_hook.record import exit_path, read_record, write_record
 from ciuic_progress import Phase
 
 if TYPE_CHECKING:
-    from ciuic_hook.rank import Rank
+    from ciuic_hook._rank_state import Rank
 
 
 def watch(rank: Rank) -> None:

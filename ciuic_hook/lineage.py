@@ -19,6 +19,19 @@ _STEP_DAEMON = "slurmstepd"
 _CONTAINER_STARTERS = ("starter", "starter-suid")  # Apptainer stays as the parent of its command
 
 
+class _Origin:
+    """The process in which the hook started. `pid` is 0 while the hook reports nothing."""
+
+    pid = 0
+    spawned = False
+
+    def is_child(self) -> bool:
+        return self.spawned or os.getpid() != self.pid
+
+
+_origin = _Origin()
+
+
 def _read(pid: int, name: str) -> str:
     try:
         with open(f"/proc/{pid}/{name}", "rb") as file:

@@ -1,4 +1,4 @@
-"""Registers this process as a rank, and holds its record and progress page.
+"""Registers this process as a rank.
 
 A registration is provisional until the process joins a process group or trains. A provisional rank whose
 descendant registers was only a wrapper or a launcher, and its record is removed.
@@ -7,23 +7,22 @@ descendant registers was only a wrapper or a launcher, and its record is removed
 from __future__ import annotations
 
 import contextlib
-import faulthandler
 import os
-import signal
 import sys
-import threading
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from ciuic_hook import exits, lineage, startup
+from ciuic_hook import exits, lineage
 from ciuic_hook._programs import MANAGED_BY
+from ciuic_hook._rank_state import Page as Page  # noqa: PLC0414 - released here
+from ciuic_hook._rank_state import Rank as Rank  # noqa: PLC0414
+from ciuic_hook.lineage import _origin
 from ciuic_hook.log import attempt
-from ciuic_hook.record import RankRecord, Source, read_record, record_path, write_record
-from ciuic_progress import _COUNTER, _PID, VARIABLE, Phase, WorkerPage
+from ciuic_hook.record import RankRecord, read_record, record_path
+from ciuic_progress import VARIABLE, Phase, WorkerPage
 
 _PR_SET_PTRACER = 0x59616D61
-_STACKS = ".stacks"
 # Rank, local rank and world size, as torch's launchers, Open MPI, Intel MPI and srun name them.
 _TORCH = ("RANK", "LOCAL_RANK", "WORLD_SIZE")
 _MPI = (
@@ -31,67 +30,6 @@ _MPI = (
     ("PMI_RANK", "MPI_LOCALRANKID", "PMI_SIZE"),
 )
 _SLURM = ("SLURM_PROCID", "SLURM_LOCALID", "SLURM_STEP_NUM_TASKS")
-
-
-class Page(WorkerPage):
-    """What only the hook needs. The base class may come from a project's older copy of `ciuic_progress`."""
-
-    def tick(self) -> None:
-        """Count as progress, with step and phase unchanged."""
-        self._ints[_COUNTER] += 1
-
-    @property
-    def counter(self) -> int:
-        return self._ints[_COUNTER]
-
-    @property
-    def pid(self) -> int:
-        """The process that has called `started`, which the hook never does."""
-        return self._ints[_PID]
-
-
-class Rank:
-    """This process as the agent sees it."""
-
-    def __init__(self, record: RankRecord) -> None:
-        self.record, self.page = record, Page(Path(record.page))
-        self._directory, self._node = lineage.directory(), lineage.node()
-        self.path = record_path(self._directory, self._node, record.pid)
-        self.raised = (0, Phase.UNKNOWN)  # the id of the exception that has ended a training, and its phase
-        self._stacks: int | None = None
-        self._lock = threading.RLock()
-
-    def write(self) -> None:
-        write_record(self._directory, self._node, self.record)
-
-    def update(self, **changes: Any) -> None:
-        """Change the record. One that a descendant has removed returns only with a confirmation."""
-        with self._lock:
-            before, self.record = self.record, replace(self.record, **changes)
-            if self.record != before and (self.record.confirmed or os.path.exists(self.path)):
-                self.write()
-
-    def reports_itself(self) -> bool:
-        """Whether the program marks the page, so that the hook must not."""
-        if self.record.source is not Source.PROGRAM and self.page.pid == self.record.pid:
-            self.update(source=Source.PROGRAM)  # through a copy of ciuic_progress that predates the hook
-        return self.record.source is Source.PROGRAM
-
-    def offer_stacks(self) -> None:
-        """Write stacks on the signal of `contract.protocol.evidence`, unless the program handles that itself."""
-        if signal.getsignal(signal.SIGUSR2) not in (signal.SIG_DFL, signal.SIG_IGN):
-            return
-        if self._stacks is None:
-            self._stacks = os.open(self.record.page + _STACKS, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        faulthandler.unregister(signal.SIGUSR2)  # else `register` assumes that its handler is still in place
-        faulthandler.register(signal.SIGUSR2, file=self._stacks, all_threads=True)
-
-    def check_stack_signal(self) -> None:
-        """Withdraw the offer once the program handles the signal: submitit, for one, would requeue the job."""
-        if self._stacks is not None and callable(signal.getsignal(signal.SIGUSR2)):
-            self._stacks = None
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(self.record.page + _STACKS)
 
 
 _current: Rank | None = None
@@ -171,7 +109,7 @@ def _number(name: str, default: int) -> int:
 
 def _numbers(*, sibling: bool) -> dict[str, int]:
     """Rank, local rank and world size, as far as they are known before the rendezvous."""
-    if startup.is_child() and "multiprocessing" in sys.modules:
+    if _origin.is_child() and "multiprocessing" in sys.modules:
         number = sys.modules["multiprocessing"].current_process().name.rpartition("-")[2]
         local = int(number) - 1 if number.isdecimal() else 0
         local = local if spawn_index is None else spawn_index
@@ -190,7 +128,7 @@ def _numbers(*, sibling: bool) -> dict[str, int]:
 def _inherited_page(record: RankRecord, *, sibling: bool) -> str:
     """The page that the agent made, if no launcher stands between the agent and this process."""
     path = os.environ.get(VARIABLE, "")
-    launched = sibling or startup.is_child() or lineage.below_launcher() or lineage.below_srun()
+    launched = sibling or _origin.is_child() or lineage.below_launcher() or lineage.below_srun()
     if (
         launched
         or record.managed

@@ -10,6 +10,7 @@ import sys
 from ciuic_hook import lineage
 from ciuic_hook._warm import process as warm_process
 from ciuic_hook.imports import after_import
+from ciuic_hook.lineage import _origin
 from ciuic_hook.log import attempt, note
 
 TYPE_CHECKING = False
@@ -49,8 +50,6 @@ _PROCESSES = {
     "torch.utils.file_baton": "adapters.build_locks.instrument",
 }
 
-_pid = 0  # of the process in which the hook started; a forked child has another
-_spawned = False
 _unreported = False  # the agent cannot see this process, which still resumes and watches for NaN
 _environment: dict[str, str] = {}
 _warm: warm_process.Process | None = None
@@ -59,8 +58,8 @@ _each_start: list[Callable[[], object]] = []
 
 def start() -> None:
     """Called by `sitecustomize`."""
-    global _pid, _spawned, _unreported  # noqa: PLW0603
-    if _pid or not lineage.directory() or lineage.is_ciuic():
+    global _unreported  # noqa: PLW0603
+    if _origin.pid or not lineage.directory() or lineage.is_ciuic():
         return
     _unreported = not os.path.isdir(lineage.directory()) or not lineage.node()
     if not _unreported and lineage.has_private_pids():
@@ -69,7 +68,7 @@ def start() -> None:
     _await_frameworks()
     if _unreported:
         return
-    _pid, _spawned = os.getpid(), lineage.is_multiprocessing_child()
+    _origin.pid, _origin.spawned = os.getpid(), lineage.is_multiprocessing_child()
     _environment.update(os.environ)
     _watch_children()
     _watch_exceptions()
@@ -77,7 +76,7 @@ def start() -> None:
     _await_frameworks(_PROCESSES)
     if "CIUIC_SIGTERM_DELAY_S" in os.environ:
         attempt("saving on preemption", lambda: after_import("signal", _load("preemption").instrument))
-    if _spawned or lineage.is_launcher(_pid):
+    if _origin.spawned or lineage.is_launcher(_origin.pid):
         return
     if lineage.started_by_launcher() or lineage.started_by_srun():
         register()
@@ -96,8 +95,7 @@ def _prepare_warm_restart() -> None:
 
 def _moved(restarted: bool) -> None:
     """The program goes on in a fork. `restarted`: in a new generation."""
-    global _pid  # noqa: PLW0603
-    _pid = os.getpid()
+    _origin.pid = os.getpid()
     if _current() is not None:
         from ciuic_hook.rank import _after_fork
 
@@ -147,7 +145,7 @@ class _Adapter:
 
 def is_child() -> bool:
     """Whether this process was forked, or started by `multiprocessing`."""
-    return _spawned or os.getpid() != _pid
+    return _origin.is_child()
 
 
 def changed(variable: str) -> bool:
@@ -182,7 +180,7 @@ def page_for_program() -> str | None:
 
     Empty in a helper of a rank; None if the hook is not active.
     """
-    if not _pid:
+    if not _origin.pid:
         return None
     rank = register(source=_load("record").Source.PROGRAM)
     if rank is not None:
@@ -225,7 +223,7 @@ def _end_soon(error: BaseException) -> None:
 def _report(error: BaseException) -> None:
     """A rank may fail before anything has shown that it is one. A script's helper command may fail harmlessly."""
     rank = current()
-    if rank is None and not is_child() and not lineage.is_launcher(_pid) and _is_only_process():
+    if rank is None and not is_child() and not lineage.is_launcher(_origin.pid) and _is_only_process():
         rank = register()
     if rank is not None:
         _load("exits").report_exception(rank, error)

@@ -77,7 +77,7 @@ def _run(worker: Worker, line: Arguments, page: WorkerPage, stop: StopFlag) -> E
         raise ConfigError(problem)
     # Read when DeepSpeed is imported; in a forked worker that has happened, with the agent's choice.
     os.environ.setdefault("DS_ACCELERATOR", wanted_accelerator(config))
-    from trainer import preload  # noqa: F401 - the imports, which a forked worker has behind it
+    from trainer import _libraries  # noqa: F401 - already imported in a forked worker
     from trainer.assembly import assemble, plan
     from trainer.modeling.attention import preferred_kernels
     from trainer.runtime.distributed import Ranks

@@ -19,6 +19,7 @@ from ciuic_hook import startup
 from ciuic_hook._progress import step_on
 from ciuic_hook._runtime.readback import Readback, capturing, readable
 from ciuic_hook._runtime.weights import Weights, is_sharded, step_counter
+from ciuic_hook.lineage import _origin
 from ciuic_hook.log import _exit_now, attempt
 from ciuic_hook.record import Source
 from ciuic_progress import ExitCode
@@ -278,7 +279,7 @@ class Watch:
 
     def _stop(self) -> None:
         rank = startup.current()
-        if self.stops and (rank is not None or not startup._pid):  # noqa: SLF001 - never a rank's helper
+        if self.stops and (rank is not None or not _origin.pid):  # never a rank's helper
             step = self._report["step"]
             text = "the weights are not finite" + (f" since step {step}" if step else "")
             if rank is not None:
