@@ -18,7 +18,7 @@ from contract.protocol._peers import SummaryFiles
 from contract.protocol.control import Control, Go, create_go, write_control
 from contract.protocol.heartbeat import Beat, BeatFile, WorkerBeat, encode, read_beat
 from contract.states import AgentPhase, ControlPhase
-from slurm.agent.inbox import News
+from slurm.agent._inbox import Inbox
 from tests.waiting import wait_for
 
 TRAINING_S = 20
@@ -58,7 +58,7 @@ def requests() -> int:
 
 def agent(run: RunDir, nodes: int) -> dict[str, float]:
     """The requests of a start and of a recovery, those of a second of training, and how long each phase took."""
-    news, file = News(run, 1, local=False, tell=print, agents=nodes), BeatFile(run.attempt(1).beat("n0"))
+    news, file = Inbox(run, 1, local=False, tell=print, agents=nodes), BeatFile(run.attempt(1).beat("n0"))
     rates, sequence, written_at = {}, 0, 0.0
 
     def phase(name: str, generation: int, over) -> None:
@@ -68,7 +68,7 @@ def agent(run: RunDir, nodes: int) -> dict[str, float]:
             if now - written_at >= 1 or now - began < 0.01:
                 sequence, written_at = sequence + 1, now
                 file.write(beat := beat_of(0, generation, sequence))
-                news._announce(beat, now)
+                news.announce(beat, now)
             news.expect(generation * waits, now)
             news.refresh(now, peers_matter=waits)
             if now - began > 300:

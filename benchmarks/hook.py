@@ -25,7 +25,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.document import put
 from ciuic_hook.record import read_records
-from slurm.agent.workers.progress_module import install_hook, with_hook
+from slurm.agent._custom.progress_module import install_hook, with_hook
 
 FRAMEWORKS = {
     "transformers": "Trainer",

@@ -7,7 +7,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import find_spec
 from types import ModuleType
 
-from contract.compat.aliases import FALLBACKS, MODULES
+from contract.compat.aliases import _RENAMED, FALLBACKS, MODULES
 
 
 class _AliasLoader(SourceFileLoader):
@@ -18,11 +18,16 @@ class _AliasLoader(SourceFileLoader):
 
 
 class _FallbackLoader(SourceFileLoader):
-    """Loads a module as usual and lets it look up its superseded names on demand."""
+    """Loads a module as usual, and adds its renamed names. Superseded ones are looked up on demand."""
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        vars(module)["__getattr__"] = self._superseded
+        names = vars(module)
+        for released, current, methods in _RENAMED.get(self.name, ()):
+            names[released] = names[current]
+            _alias_methods(names[current], methods)
+        if self.name in FALLBACKS:
+            names["__getattr__"] = self._superseded
 
     def _superseded(self, name: str) -> object:
         if name == "__all__":  # for `import *`
@@ -31,6 +36,20 @@ class _FallbackLoader(SourceFileLoader):
         if not name.startswith("_") and hasattr(fallback := import_module(FALLBACKS[self.name]), name):
             return getattr(fallback, name)
         raise AttributeError(f"module {self.name!r} has no attribute {name!r}")
+
+
+def _alias_methods(owner: type, methods: dict[str, str]) -> None:
+    """Make methods callable by their released names, and let a subclass override them by those."""
+
+    def follow_overrides(subclass: type, /, **options: object) -> None:
+        super(owner, subclass).__init_subclass__(**options)  # type: ignore[arg-type]
+        for released, current in methods.items():
+            if getattr(subclass, released) is not getattr(owner, released):
+                setattr(subclass, current, getattr(subclass, released))
+
+    for released, current in methods.items():
+        setattr(owner, released, getattr(owner, current))
+    owner.__init_subclass__ = classmethod(follow_overrides)  # type: ignore[assignment, method-assign]
 
 
 # PyYAML dumps only exact strings, and 0.1.0 returned those where there are messages now.
@@ -56,7 +75,11 @@ class _Finder:
             alias = ModuleSpec(name, _AliasLoader(name, current.origin), origin=current.origin)
             alias.submodule_search_locations = current.submodule_search_locations
             return alias
-        if name in FALLBACKS and (spec := PathFinder.find_spec(name, path)) and spec.origin:
+        if (
+            (name in FALLBACKS or name in _RENAMED)
+            and (spec := PathFinder.find_spec(name, path))
+            and spec.origin
+        ):
             spec.loader = _FallbackLoader(name, spec.origin)
             return spec
         if (

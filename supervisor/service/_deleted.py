@@ -13,7 +13,7 @@ from supervisor.adapters.journal import MemoryJournal
 from supervisor.adapters.runs import _match_ids
 from supervisor.core.alerting.alert import build_alert
 from supervisor.core.policy.terminate import FORCE_S
-from supervisor.notify.dispatcher import Mail
+from supervisor.notify._dispatcher import AlertDispatcher
 from supervisor.service.full_disk import _tell
 
 _POLL_S = 1.0
@@ -27,7 +27,7 @@ def still_running(run: RunDir) -> str:
 class DeletedRuns:
     """Their alerts, which are queued in memory as there is no journal any more."""
 
-    def __init__(self, mail: Mail, clock: Callable[[], float], say: Callable[[str], None]) -> None:
+    def __init__(self, mail: AlertDispatcher, clock: Callable[[], float], say: Callable[[str], None]) -> None:
         self._mail, self._clock, self._say = mail, clock, say
         self.pending: list[tuple[MemoryJournal, RunConfig]] = []
 

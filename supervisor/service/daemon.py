@@ -18,8 +18,8 @@ from supervisor.adapters.leadership import AnyLeadership, OvertakenError
 from supervisor.adapters.queues import Queues
 from supervisor.adapters.runs import runs_under
 from supervisor.core.messages.labels import label
+from supervisor.notify._dispatcher import AlertDispatcher
 from supervisor.notify.deadman import Ping
-from supervisor.notify.dispatcher import Mail
 from supervisor.notify.http import TIMEOUT_S
 from supervisor.service._deleted import DeletedRuns
 from supervisor.service.reconcile import Supervision, World
@@ -40,7 +40,7 @@ _GC_OBJECTS = 200_000
 _PATIENCE_S = 1.0  # a round that takes longer keeps nobody waiting
 _TELL_LATE_S = 5.0
 _UNPACED_S = 1.0  # rounds once a second cost so little that nobody need slow down
-_SLOWEST_S = 4.0  # the longest wait for that; after five seconds eyes count as shut (adapters/rundir.py)
+_SLOWEST_S = 4.0  # the longest wait for that; after five seconds, readers/rundir.py assumes a suspension
 _SHARE = 0.1  # of a core, at most: with more to look at, rounds come less often
 _PROBE_S = 0.1  # between rounds, one run is probed for a killed worker so often
 _PROBED_NODES = 1024  # of all runs; from here on, polling is load enough for the file system
@@ -342,7 +342,7 @@ def make_world(
     clocks: Clocks = Clocks(),
 ) -> World:
     """What the supervisions of one process share."""
-    mail = Mail(os.environ, say)
+    mail = AlertDispatcher(os.environ, say)
     return World(
         leadership=leadership,
         queues=Queues(clocks.monotonic),

@@ -20,7 +20,7 @@ from supervisor.core.alerting import full_disk
 from supervisor.core.alerting.outbox import addressed
 from supervisor.core.detect.judge import judge
 from supervisor.core.model.observation import JobLook
-from supervisor.notify.dispatcher import Mail
+from supervisor.notify._dispatcher import AlertDispatcher
 from supervisor.view.snapshot import Shown
 
 _PROBE_S = 10.0
@@ -39,7 +39,7 @@ class DiskWatch:
     """One run's disk. `clock`: UTC seconds."""
 
     def __init__(
-        self, run: RunDir, mail: Mail, clock: Callable[[], float], monotonic: Callable[[], float]
+        self, run: RunDir, mail: AlertDispatcher, clock: Callable[[], float], monotonic: Callable[[], float]
     ) -> None:
         self._run, self._mail, self._clock, self._monotonic = run, mail, clock, monotonic
         self._outage: _Outage | None = None

@@ -11,7 +11,7 @@ from supervisor.core.model.actions import Action
 from supervisor.core.model.goodput import reached_step
 from supervisor.core.model.signals import knows_step, signal_of
 from supervisor.core.model.status import failed_step
-from supervisor.notify.dispatcher import held_back
+from supervisor.notify._dispatcher import held_back
 from supervisor.view.outputs import (
     Alerts,
     Attempt,

@@ -12,7 +12,7 @@ import pytest
 
 from ciuic_hook.record import read_records
 from ciuic_progress import WorkerPage
-from slurm.agent.workers.progress_module import install_hook, with_hook
+from slurm.agent._custom.progress_module import install_hook, with_hook
 from tests.cleanup import processes_with
 from tests.waiting import wait_for
 

@@ -13,8 +13,8 @@ from ciuic_hook._warm import protocol
 from ciuic_hook.lineage import _restart_path
 from ciuic_hook.record import read_records
 from ciuic_hook.resume.entries import EntryReader, _program
-from slurm.agent.workers._warm_restart import order
-from slurm.agent.workers.progress_module import install_hook
+from slurm.agent._custom.progress_module import install_hook
+from slurm.agent._custom.warm_restart import order
 from slurm.process_tree import current, descendants, read_table
 from tests.ciuic_hook.conftest import HookedJob
 from tests.waiting import wait_for

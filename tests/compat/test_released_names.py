@@ -3,6 +3,7 @@
 import importlib
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -104,3 +105,19 @@ def test_a_patch_through_a_released_path_reaches_the_running_code(monkeypatch):
 def test_a_released_module_runs_as_a_program():
     command = [sys.executable, "-P", "-m", "supervisor.demo.robot", "--help"]
     assert "usage:" in subprocess.run(command, capture_output=True, text=True, check=True).stdout
+
+
+def test_a_subclass_overrides_a_renamed_method_by_its_released_name():
+    from slurm.agent.crew import Crew, Program
+    from slurm.agent.workers.workload import Workload
+
+    class Logged(Crew):
+        def hear(self):
+            return ["overridden", *super().hear()]
+
+        def _reap(self):  # not this test run's children
+            return ["inherited"]
+
+    group = Logged(node="n1", program=Program(command=()), environment={}, clock=float, tell=print)
+    workload = Workload(group, None, SimpleNamespace(poll=list))
+    assert workload.poll(0.0, 1, {}, signalled=False) == ["overridden", "inherited"]

@@ -12,7 +12,7 @@ from contract import _nfs, files
 from contract.checkpoints.pattern import CheckpointPattern
 from contract.layout import RunDir
 from contract.protocol.control import Go, create_go
-from slurm.agent.inbox import News
+from slurm.agent._inbox import Inbox
 from slurm.agent.workers.output import NodeLog
 from slurm.code.discovery import Discovery
 from slurm.code.fingerprint import Fingerprints
@@ -73,7 +73,7 @@ def test_a_name_that_was_missing_is_found_once_it_exists(tmp_path, client, name,
 def test_an_agent_that_asked_too_early_sees_the_start_file(tmp_path, client):
     run = RunDir(path=tmp_path / "run")
     run.attempt(1).path.mkdir(parents=True)
-    news = News(run, 1, local=False, tell=pytest.fail)
+    news = Inbox(run, 1, local=False, tell=pytest.fail)
     news.refresh(0.0, peers_matter=False)
     go = Go(attempt=1, generation=1, members=("n0", "n1"), master="n0", port=1)
     on_another_host(client, lambda: create_go(run, go))

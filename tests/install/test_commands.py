@@ -13,7 +13,7 @@ from contract.config import load
 from contract.installation import missing_extra, operators_directory
 from contract.layout import Root
 from contract.messages import code_of
-from slurm.agent.workers.group import Program
+from slurm.agent.workers._group import Program
 from supervisor.demo import scenario
 from supervisor.demo.display import Display
 from supervisor.demo.scenario import write_recipe

@@ -22,7 +22,7 @@ ARGUMENTS = ["--resume={checkpoint}"]
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
     monkeypatch.setattr(scanner, "_QUIET_S", 0.0)
-    monkeypatch.setattr("slurm.agent.workers.resume._SCAN_S", 0.01)
+    monkeypatch.setattr("slurm.agent._custom.resume._SCAN_S", 0.01)
 
 
 def weights(step: int) -> bytes:

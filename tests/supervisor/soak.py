@@ -42,7 +42,7 @@ from slurm.job import write_job
 from slurm.scheduler.find import Finding, Found
 from slurm.scheduler.queue import JobSeen
 from slurm.submission.submit import SubmitFailed, Submitted
-from supervisor.adapters import executor
+from supervisor.adapters import _executor as executor
 from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.leadership import Leadership, take
 from supervisor.adapters.queues import Queues

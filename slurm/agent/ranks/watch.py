@@ -33,7 +33,7 @@ from slurm.agent.ranks.survey import Survey
 from slurm.agent.ranks.tracker import Rank, RankTracker, source_of
 from slurm.agent.ranks.transcript import Transcript
 from slurm.agent.script.job import BatchJob
-from slurm.agent.workers.group import Crew
+from slurm.agent.workers._group import WorkerGroup
 from slurm.agent.workers.job_processes import JobProcesses
 from slurm.agent.workers.launch import Launch
 from slurm.agent.workers.worker import Watched, Worker, _capabilities
@@ -56,7 +56,7 @@ class ScriptWatch:
 
     def __init__(
         self,
-        crew: Crew,
+        crew: WorkerGroup,
         processes: JobProcesses,
         config: RunConfig,
         launch: Launch,
@@ -82,7 +82,7 @@ class ScriptWatch:
         self._command_exit = CommandExit(self._transcript, self.tracker, batch, launch, once=once)
         self.numerics, self._stops_on_nan = NumericsTracker(), not alerts_only(config)
         self._output = OutputProgress(config.monitor.log_pattern, now, self.numerics)
-        self._crew, self._launch, self._batch, self._started_at = crew, launch, batch, now
+        self._group, self._launch, self._batch, self._started_at = crew, launch, batch, now
         self._environments: dict[int, Mapping[str, str]] = {}  # by local rank, like the next two
         self._records: dict[int, RankRecord] = {}
         self._taken: set[int] = set()
@@ -116,13 +116,13 @@ class ScriptWatch:
     @property
     def outlook(self) -> Outlook:
         if not self.launched:
-            return Outlook(alive=len(self._crew.alive), codes=tuple(item.code for item in self.exits))
+            return Outlook(alive=len(self._group.alive), codes=tuple(item.code for item in self.exits))
         if self.outcome is not None:
             return Outlook(
                 codes=(ExitCode.FINISHED if self.outcome == ExitCode.FINISHED else ExitCode.SAVED,)
             )
         if self.failed:
-            return Outlook(alive=len(self.tracker.running) + len(self._crew.alive), codes=(ExitCode.FAILED,))
+            return Outlook(alive=len(self.tracker.running) + len(self._group.alive), codes=(ExitCode.FAILED,))
         follows = not (self.commands or self.unsettled or self.saving or self._command_exit.doubtful)
         return Outlook(alive=len(self.tracker.ranks) if follows else 1, follows=follows)
 
@@ -313,7 +313,7 @@ class ScriptWatch:
         new = [rank for rank in new if not rank._managed]  # noqa: SLF001
         failed_at = min((item.ended_s for item in self.exits if not item.ordered), default=now)
         if self.failed and not self.must_end and any(now - rank.process.age_s > failed_at for rank in new):
-            self._crew.tell(Message("ranks.restarted_by_launcher"))
+            self._group.tell(Message("ranks.restarted_by_launcher"))
             self.must_end = True
 
     def _survey(self, now: float) -> list[Rank]:
@@ -359,7 +359,7 @@ class ScriptWatch:
         """Several commands on this node each run a launcher."""
         self._become_launched()
         text = Message("ranks.started_twice", count=len(self.commands), launcher=launcher)
-        self._crew.tell(text)
+        self._group.tell(text)
         found = self._command_exit.record(ExitCode.CONFIG, now)
         self.exits.append(
             replace(found, exception_type="ConfigError", exception_text=str(text), last_lines=())
@@ -383,9 +383,9 @@ class ScriptWatch:
         record = self._records.get(worker.local_rank)
         if record is None or record.keeper != worker.pid or worker.inner or record.exit_code is None:
             return
-        ordered = self.killed or (self._crew.terminated and record.exit_code == -signal.SIGTERM)
+        ordered = self.killed or (self._group.terminated and record.exit_code == -signal.SIGTERM)
         if self.killed or record.exit_code not in {*WELL, UNSAVED}:
-            worker.source, oom = source_of(record, worker), self._crew.memory.killed()
+            worker.source, oom = source_of(record, worker), self._group.memory.killed()
             worker.ended(code=record.exit_code, ordered=ordered, node=self._launch.node, now=now, oom=oom)
 
     def _take_worker_exits(self, now: float) -> None:
@@ -415,14 +415,14 @@ class ScriptWatch:
         if self.commands and len(own) == len(self.commands):
             self.tracker.outlived(now)
         endings = self.tracker.endings({**self._transcript.codes, **own}, self.signalled)
-        killed = self.killed or self._crew.terminated
+        killed = self.killed or self._group.terminated
         times = {item.pid: item.at for item in endings}
         for item in settle(endings, now, failed=self.failed, saving=self.saving or self.saved, killed=killed):
             self._take_rank_exit(item, times[item.pid], now)
 
     def _take_rank_exit(self, item: Settled, at: float, now: float) -> None:
         rank = self.tracker.retire(item.pid, item.code, now)
-        node, oom = self._launch.node, self._crew.memory.killed()
+        node, oom = self._launch.node, self._group.memory.killed()
         found = rank.worker.ended(code=item.code, ordered=item.ordered, node=node, now=at, oom=oom)
         if not self.tracker.ranks:
             self._output.finish()
@@ -445,12 +445,19 @@ class ScriptWatch:
             self.failed |= not item.ordered
 
     def _take_command_exit(self, now: float) -> None:
-        if self.killed and self.commands and not (self.exits or self.tracker.ranks or self._crew.alive):
+        if self.killed and self.commands and not (self.exits or self.tracker.ranks or self._group.alive):
             self.exits.append(replace(self._command_exit.record(-signal.SIGKILL, now), ordered=True))
-        if self.failed or self.unsettled or self.saving or self.saved or self.killed or self._crew.terminated:
+        if (
+            self.failed
+            or self.unsettled
+            or self.saving
+            or self.saved
+            or self.killed
+            or self._group.terminated
+        ):
             return
         if self.script_saves:
-            if not self._crew.alive:
+            if not self._group.alive:
                 self.finish(ExitCode.SAVED, now)
             return
         verdict = self._command_exit.judge(self.commands, self.peers, now)
@@ -464,7 +471,7 @@ class ScriptWatch:
             )
         if verdict.code in WELL:
             if self.tracker.running:
-                self._crew.tell(Message("ranks.left_behind", count=len(self.tracker.running)))
+                self._group.tell(Message("ranks.left_behind", count=len(self.tracker.running)))
             self.finish(verdict.code, now)
         elif verdict.code is not None:
             self.failed = True

@@ -14,6 +14,7 @@ from contract.protocol.control import OrderKind
 from contract.snapshots.records import SOCKET_VARIABLE
 from contract.snapshots.report import SNAPSHOTS, Mode, SnapshotReport
 from contract.snapshots.wire import Fields
+from slurm.agent._network import Link
 from slurm.agent.containment import contained
 from slurm.agent.decide import Action, Leave, Situation, Wait
 from slurm.agent.heartbeat import Reporter
@@ -22,7 +23,6 @@ from slurm.agent.snapshots.plan import Plan, Settings
 from slurm.agent.snapshots.process import ServerProcess, _listen
 from slurm.agent.snapshots.rules import flush_due, must_go, plan_of
 from slurm.agent.startup.common_network import towards
-from slurm.agent.startup.network import Link
 
 _SILENCE_S = 30.0  # the server reports several times a second
 _STALL_S = 180.0  # of a flush; longer than the servers wait for each other

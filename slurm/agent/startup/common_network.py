@@ -8,7 +8,7 @@ from typing import Any
 
 from contract.messages import Message, join
 from contract.messages.compose import because
-from slurm.agent.startup.network import Link
+from slurm.agent._network import Link
 from slurm.node.machine import Network
 from slurm.node.network.addresses import read_addresses
 from slurm.node.network.agree import Agreement, agree

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from contract.messages import Message
-from slurm.agent.startup.network import Link
+from slurm.agent._network import Link
 from slurm.node.machine import Network
 from slurm.node.network.probe import Measured, throughput
 

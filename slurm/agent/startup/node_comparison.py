@@ -17,10 +17,10 @@ from contract.config import RunConfig
 from contract.installation import module_command
 from contract.layout import AttemptDir
 from contract.messages import Message, join, restore_codes, with_codes
+from slurm.agent._network import Link
 from slurm.agent.child import Child
 from slurm.agent.identity import Identity
 from slurm.agent.startup.common_network import towards
-from slurm.agent.startup.network import Link
 from slurm.agent.workers.environment import network_variables
 from slurm.agent.workers.fork_server import MASTER_FD
 from slurm.node.pairing import Findings, judge_missing, judge_report

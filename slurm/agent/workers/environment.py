@@ -14,7 +14,7 @@ from contract.protocol.control import Control
 from contract.protocol.evidence import NCCL
 from contract.shapes.split import MICRO_BATCH_VARIABLE
 from contract.snapshots.records import DISK_ONLY_VARIABLE
-from slurm.agent.startup.network import Link
+from slurm.agent._network import Link
 from slurm.node import affinity
 
 NCCL_LOGGING = {"NCCL_DEBUG": "WARN"}  # without it NCCL does not say which link it is retrying

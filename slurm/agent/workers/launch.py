@@ -9,9 +9,9 @@ from pathlib import Path
 from contract.config import RunConfig
 from contract.messages import Message
 from contract.protocol.control import Control, Go
-from slurm.agent.startup.network import Link
+from slurm.agent._network import Link
+from slurm.agent.workers._group import WorkerGroup
 from slurm.agent.workers.environment import Placement, worker_environment
-from slurm.agent.workers.group import Crew
 from slurm.agent.workers.output import NodeLog, WorkerOutput
 from slurm.agent.workers.worker import new_worker
 from slurm.node.affinity import beside_gpus, of_workers, parsed
@@ -74,7 +74,7 @@ def told_of(cpus: Sequence[str]) -> str:
     return Message("agent.not_pinned")
 
 
-def start_workers(crew: Crew, launch: Launch, listener: socket.socket | None, now: float) -> None:
+def start_workers(crew: WorkerGroup, launch: Launch, listener: socket.socket | None, now: float) -> None:
     """Start all of them. Rank 0 takes over the listening socket, or finds its port free."""
     heads = launch.go.members[0] == launch.node
     hand_over = heads and crew.program.takes_socket and listener is not None

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import Beat
 from slurm.agent.heartbeat import Report
+from slurm.agent.workers._group import WorkerGroup
 from slurm.agent.workers.code_recorder import CodeRecorder
-from slurm.agent.workers.group import Crew
 from slurm.agent.workers.job_processes import JobProcesses
 from slurm.agent.workers.launch import Launch, start_workers
 from slurm.agent.workers.worker import Watched, _capabilities
@@ -31,25 +31,25 @@ class Workload:
     `parked`: the heartbeat's offer of a warm restart, while one is under way. `cold`: why the last one was impossible.
     """
 
-    def __init__(self, crew: Crew, processes: JobProcesses, code: CodeRecorder) -> None:
+    def __init__(self, crew: WorkerGroup, processes: JobProcesses, code: CodeRecorder) -> None:
         self.changed = False
         self.parked: tuple[int, ...] = ()
         self.cold = ""
         self.grace = False  # Slurm preempts the job, and has sent SIGTERM to its steps
-        self._crew, self._processes, self._code = crew, processes, code
+        self._group, self._processes, self._code = crew, processes, code
 
     @property
     def exits(self) -> tuple[WorkerExit, ...]:
-        return self._crew.exits
+        return self._group.exits
 
     @property
     def watched(self) -> Sequence[Watched]:
         """The live workers of the heartbeat."""
-        return self._crew.alive
+        return self._group.alive
 
     @property
     def outlook(self) -> Outlook:
-        return Outlook(alive=len(self._crew.alive), codes=tuple(item.code for item in self.exits))
+        return Outlook(alive=len(self._group.alive), codes=tuple(item.code for item in self.exits))
 
     @property
     def hurried(self) -> bool:
@@ -62,13 +62,15 @@ class Workload:
         return True
 
     def start(self, launch: Launch, listener: socket.socket | None, now: float) -> None:
-        start_workers(self._crew, launch, listener, now)
+        start_workers(self._group, launch, listener, now)
         self._record_code(launch)
 
     def _record_code(self, launch: Launch) -> None:
         if launch.go.members[0] == launch.node:
-            server = f"{launch.go.attempt}:{launch.node}:{self._crew.server}" if self._crew.preloaded else ""
-            self._code.start(launch.go.generation, self._crew.environment, server)
+            server = (
+                f"{launch.go.attempt}:{launch.node}:{self._group.server}" if self._group.preloaded else ""
+            )
+            self._code.start(launch.go.generation, self._group.environment, server)
 
     def poll(
         self, now: float, generation: int, peers: Mapping[str, Beat], *, signalled: bool
@@ -76,10 +78,10 @@ class Workload:
         """Take in what has happened, and return the new exits. `signalled`: the time limit is near."""
         del generation, peers, signalled
         self._code.poll()
-        for worker in self._crew.workers.values():
+        for worker in self._group.workers.values():
             worker.output.drain()
             self.changed |= worker.alive and worker.look(now)
-        return self._crew.hear()
+        return self._group.poll()
 
     def _reinstall(self) -> None:
         """What the agent had put into shared memory for the program has been removed."""
@@ -92,7 +94,7 @@ class Workload:
     def ask_to_save(self, now: float, *, pause: bool) -> None:
         """Called every turn while the request stands."""
         del pause
-        self._crew.ask_to_save(now)
+        self._group.ask_to_save(now)
 
     def writing(self, now: float) -> bool:
         """Whether ending the workers now would tear a checkpoint."""
@@ -100,11 +102,13 @@ class Workload:
         return False
 
     def report(self, now: float) -> Report:
-        return Report(workers=self._crew.beats(now), capabilities=_capabilities(self._crew.workers.values()))
+        return Report(
+            workers=self._group.beats(now), capabilities=_capabilities(self._group.workers.values())
+        )
 
     def usual(self) -> dict[str, float]:
         """Phase → longest wait of any worker here."""
-        return self._crew.usual()
+        return self._group.usual()
 
     def end(self, *, warm_for: int = 0) -> None:
         """Kill every process of the generation; `over` tells when they are gone.
@@ -112,10 +116,10 @@ class Workload:
         `warm_for`: the next generation, if it may keep the processes that can restart its ranks.
         """
         del warm_for
-        self._crew.end()
+        self._group.end()
 
     def over(self) -> bool:
-        return self._crew.over() and not self._processes.kill_strays(self._crew.server)
+        return self._group.over() and not self._processes.kill_strays(self._group.server)
 
     def wind_up(self, code: int) -> None:
         """The processes are gone, and the agent is about to write its last heartbeat."""
@@ -124,7 +128,7 @@ class Workload:
 
     def clear(self) -> None:
         """Forget a generation that is over."""
-        self._crew.clear()
+        self._group.clear()
 
     def close(self) -> None:
         """The agent leaves."""

@@ -1,6 +1,6 @@
 """`python slow_exit.py CASE`: end a worker whose exit is held back, on a made-up clock. Prints what happened.
 
-A process of its own, because a Crew reaps every child of its process.
+A process of its own, because a WorkerGroup reaps every child of its process.
 """
 
 import ctypes
@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 
 from contract.messages import code_of
-from slurm.agent.workers.group import Crew, Program
+from slurm.agent.workers._group import Program, WorkerGroup
 from slurm.agent.workers.output import NodeLog, WorkerOutput
 from slurm.agent.workers.worker import new_worker
 from tests.waiting import wait_for
@@ -31,11 +31,13 @@ def main(case):
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     clock, told, servers = [0.0], [], []
     program = Program(command=("sleep", "600"))
-    crew = Crew(node="n", program=program, environment=os.environ, clock=lambda: clock[0], tell=told.append)
+    crew = WorkerGroup(
+        node="n", program=program, environment=os.environ, clock=lambda: clock[0], tell=told.append
+    )
 
     def turn():
-        crew.hear()
-        crew.warm_up()
+        crew.poll()
+        crew.start_server()
         if crew._warm.pid not in servers:
             servers.append(crew._warm.pid)
         return crew.over()

@@ -23,12 +23,12 @@ LIKE_CONDA = "import os, signal\n" + "".join(
 PATIENT = """
 import sys
 if "slurm.agent" in sys.orig_argv:
-    from slurm.agent.diagnostics import collector_client
+    from slurm.agent.diagnostics import _collector_client as collector_client
     collector_client.DEEP_S = 60.0  # a loaded machine needs longer than a recovery may wait
 """
 # Each of these raises in the agent, and the part that reports it.
 FAULTS = {
-    "diagnostics.collector_client:_spawn": "evidence",
+    "diagnostics._collector_client:_spawn": "evidence",
     "diagnostics.gpu_monitor_client:GpuMonitor._read": "GPU monitor",
     "diagnostics.exporter_client:Child": "metrics exporter",
     "workers.activity:Effort.look": "activity",

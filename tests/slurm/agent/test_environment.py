@@ -10,9 +10,9 @@ import pytest
 from contract.config import RunConfig
 from contract.protocol.control import Control
 from contract.states import ControlPhase
+from slurm.agent._custom.command_environment import for_once
+from slurm.agent._network import Link, choose_link, hold_port
 from slurm.agent.identity import identify
-from slurm.agent.startup.network import Link, choose_link, hold_port
-from slurm.agent.workers.command_environment import for_once
 from slurm.agent.workers.environment import Placement, base_environment, visible_devices, worker_environment
 from slurm.submission.submit import submitter_environment
 from tests.slurm.conftest import config_of

@@ -19,8 +19,9 @@ from contract.messages import Message
 from contract.protocol.control import Control, Order, OrderKind
 from contract.protocol.evidence import NCCL, read_evidence
 from contract.states import ControlPhase
+from slurm.agent.diagnostics import _collector_client as collector_client
 from slurm.agent.diagnostics import collector as collect
-from slurm.agent.diagnostics import collector_client, devices, flight_recorder, stacks
+from slurm.agent.diagnostics import devices, flight_recorder, stacks
 from tests.slurm.conftest import alive, config_of
 from tests.waiting import freeze, wait_for
 
@@ -339,12 +340,12 @@ def test_a_collector_that_never_ends_holds_the_restart_for_three_seconds(process
     stuck = processes.start(["sleep", "infinity"], start_new_session=True)
     monkeypatch.setattr(collector_client, "_spawn", lambda *_: stuck.pid)
     attempt = RunDir(path=tmp_path).attempt(1)
-    collector = collector_client.Evidence(
+    collector = collector_client.EvidenceCollector(
         collector_client.Place(attempt=attempt, number=1, node="0", gpus=False, environment={})
     )
     collector._start(tmp_path, (), 1, 100.0, why="a hang", deep=True, orders=("o-1",))
-    assert (collector.turn(102.9), collector.holds(102.9)) == ((), True)
-    assert (collector.turn(103.0), collector.holds(103.0)) == (("o-1",), False)
+    assert (collector.poll(102.9), collector.delays_kill(102.9)) == ((), True)
+    assert (collector.poll(103.0), collector.delays_kill(103.0)) == (("o-1",), False)
     assert stuck.wait(60) == -signal.SIGKILL
 
 
@@ -357,13 +358,15 @@ def test_a_dump_has_longer_but_holds_a_restart_no_longer(processes, monkeypatch,
         lambda _: (collector_client.Subject(rank=0, pid=1, page="", phase="", step=0),),
     )
     attempt = RunDir(path=tmp_path).attempt(1)
-    collector = collector_client.Evidence(
+    collector = collector_client.EvidenceCollector(
         collector_client.Place(attempt=attempt, number=1, node="0", gpus=False, environment={})
     )
     order = Order(id="stall-0001", kind=OrderKind.DUMP)
-    collector.obey(Control(attempt=1, generation=1, phase=ControlPhase.GO, orders=(order,)), (), 1, 100.0)
-    assert (collector.turn(105.0), collector.holds(105.0)) == ((), True)
-    assert collector.turn(108.0) == ("stall-0001",)
+    collector.run_commands(
+        Control(attempt=1, generation=1, phase=ControlPhase.GO, orders=(order,)), (), 1, 100.0
+    )
+    assert (collector.poll(105.0), collector.delays_kill(105.0)) == ((), True)
+    assert collector.poll(108.0) == ("stall-0001",)
 
 
 @pytest.mark.parametrize("gpus", [False, True])
@@ -374,16 +377,16 @@ def test_a_prompt_restart_waits_for_the_look_at_survivors(processes, monkeypatch
     survivor = collector_client.Subject(rank=0, pid=1, page="", phase="", step=0)
     monkeypatch.setattr(collector_client, "_subjects", lambda _: (survivor,))
     attempt = RunDir(path=tmp_path).attempt(1)
-    collector = collector_client.Evidence(
+    collector = collector_client.EvidenceCollector(
         collector_client.Place(attempt=attempt, number=1, node="0", gpus=gpus, environment={})
     )
     collector.crashed(1, 100.0)
     for now in (100.1, 100.4, 100.9):
-        collector.glance((), 1, now)
-        assert collector.holds(now)
+        collector.collect_after_crash((), 1, now)
+        assert collector.delays_kill(now)
     assert len(spawned) == 1
-    assert not collector.holds(101.0), "a collector that is stuck"
+    assert not collector.delays_kill(101.0), "a collector that is stuck"
     slow.kill()
     slow.wait()
-    collector.turn(100.95)
-    assert not collector.holds(100.95), "a collector that is done"
+    collector.poll(100.95)
+    assert not collector.delays_kill(100.95), "a collector that is done"

@@ -5,7 +5,7 @@ import pytest
 from contract.layout import RunDir
 from contract.protocol.control import Control, write_control
 from contract.states import ControlPhase
-from slurm.agent import inbox
+from slurm.agent import _inbox as inbox
 from slurm.agent.decide import Stage, awaited
 from tests.slurm.agent.test_decide import at
 
@@ -17,7 +17,7 @@ def reads(tmp_path, monkeypatch):
     """The moments at which an agent that sleeps as it is told checks control.json."""
 
     def simulate(seconds: float, expected, agents: int = 2) -> list[float]:
-        news = inbox.News(RunDir(path=tmp_path), 1, local=False, tell=pytest.fail, agents=agents)
+        news = inbox.Inbox(RunDir(path=tmp_path), 1, local=False, tell=pytest.fail, agents=agents)
         now, moments = 0.0, []
         monkeypatch.setattr(news, "_control_stamp", lambda: moments.append(now))
         while now < seconds:
@@ -61,7 +61,7 @@ def test_awaiting_an_order_does_not_read_the_peers_more_often(tmp_path, monkeypa
     listed = []
     monkeypatch.setattr(inbox.PeerView, "poll", lambda _, now, urgent: listed.append(now))
     run = RunDir(path=tmp_path)
-    news = inbox.News(run, 1, local=False, tell=pytest.fail)
+    news = inbox.Inbox(run, 1, local=False, tell=pytest.fail)
     news.refresh(0.0, peers_matter=True)
     news.expect(1, 0.0)
     write_control(run, Control(attempt=1, generation=2, phase=ControlPhase.PREPARE))

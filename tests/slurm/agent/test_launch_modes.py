@@ -8,9 +8,9 @@ import sys
 import pytest
 
 from contract.config.sections.job import Job
-from slurm.agent.workers.command_environment import for_rank
+from slurm.agent._custom.command_environment import for_rank
+from slurm.agent._custom.setup_lines import with_setup
 from slurm.agent.workers.environment import Placement
-from slurm.agent.workers.setup_lines import with_setup
 from tests.slurm.agent.launchers import exits_of
 from tests.slurm.conftest import config_of
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from slurm.agent._custom import hook_shell
 from slurm.agent.script import shim
-from slurm.agent.workers import hook_shell
 
 
 def passed(folder: Path, line: str, *, usage: str = "--container-env") -> str:

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from contract.messages import Message
+from slurm.agent._network import Link
 from slurm.agent.startup.common_network import gone, idle_hcas
-from slurm.agent.startup.network import Link
 from slurm.cli.tune import _choice
 from slurm.node.machine import Place, natural
 from slurm.node.network.addresses import kernel_addresses, parse_recorded

@@ -13,9 +13,9 @@ import pytest
 from contract.layout import AttemptDir
 from contract.messages import Message
 from contract.protocol.control import read_go
+from slurm.agent._network import Link, hold_port
 from slurm.agent.identity import Identity
 from slurm.agent.startup import node_comparison
-from slurm.agent.startup.network import Link, hold_port
 from slurm.agent.startup.node_comparison import Comparison
 from slurm.node.pairing import Pair, blamed, judge, judge_missing, read
 from tests.processes import Processes

@@ -15,7 +15,7 @@ from supervisor.adapters.leadership import take
 from supervisor.cli.tables import alert_notes
 from supervisor.core.alerting.outbox import addressed
 from supervisor.demo.webhook_server import Answer
-from supervisor.notify.dispatcher import Mail, held_back
+from supervisor.notify._dispatcher import AlertDispatcher, held_back
 from tests.matrix import cases
 from tests.supervisor.conftest import bare_run, config_of
 from tests.supervisor.robots import DingTalkRobot, FeishuRobot, JsonServer
@@ -47,7 +47,7 @@ class Office:
 
     def open(self) -> None:
         """As after a start: everything in memory is new."""
-        self.mail = Mail(self.environment, self.lines.append)
+        self.mail = AlertDispatcher(self.environment, self.lines.append)
         self.book = JournalWriter(
             self.run, clock=lambda: self.now, epoch=self.leadership.epoch, guard=self.leadership.check
         )
@@ -202,7 +202,7 @@ class Building:
         self.open()
 
     def open(self) -> None:
-        self.mail = Mail(self.environment, self.lines.append)
+        self.mail = AlertDispatcher(self.environment, self.lines.append)
         self.books = [
             JournalWriter(
                 run, clock=lambda: self.now, epoch=self.leadership.epoch, guard=self.leadership.check

@@ -12,11 +12,11 @@ from contract.protocol.control import Control, Order, OrderKind
 from contract.snapshots.client import SnapshotClient
 from contract.snapshots.report import Mode, snapshot_report
 from contract.states import ControlPhase
+from slurm.agent._network import Link
 from slurm.agent.decide import TERMINATED, Leave, Situation, Stage, Wait
 from slurm.agent.heartbeat import Reporter, first_beat
 from slurm.agent.snapshots.keeper import Snapshots
 from slurm.agent.snapshots.plan import Settings
-from slurm.agent.startup.network import Link
 from tests.slurm.agent.snapshots.ranks import fill, manifest_of
 from tests.waiting import freeze, wait_for
 

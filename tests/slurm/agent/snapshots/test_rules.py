@@ -11,7 +11,7 @@ from contract.states import ControlPhase
 from slurm.agent.decide import Situation, Stage, decide
 from slurm.agent.heartbeat import first_beat
 from slurm.agent.snapshots.rules import flush_due, plan_of
-from slurm.agent.workers.control import Handover
+from slurm.agent.workers._commands import CommandForwarder
 
 GO = Control(attempt=1, generation=2, phase=ControlPhase.GO, members=("a", "b"), master="m", port=1)
 TRAINING = Situation(
@@ -70,5 +70,5 @@ def test_a_flush_order_is_not_for_rank_0():
     pages = []
     first = SimpleNamespace(page=SimpleNamespace(give_orders=pages.append))
     orders = (Order(id="f", kind=OrderKind.FLUSH), Order(id="c", kind=OrderKind.CHECKPOINT))
-    assert Handover().give(replace(GO, orders=orders), first, GO.at) == (("c",), "")
+    assert CommandForwarder().give(replace(GO, orders=orders), first, GO.at) == (("c",), "")
     assert [order["id"] for order in pages[0]["orders"]] == ["c"]

@@ -10,7 +10,7 @@ from contract.protocol.control import OrderKind, read_control
 from contract.protocol.heartbeat import BeatFile
 from contract.snapshots.report import SNAPSHOTS, SnapshotReport
 from slurm.scheduler.queue import LocalQueue
-from supervisor.adapters.executor import Hands
+from supervisor.adapters._executor import ActionExecutor
 from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.readers.flush import read_flush_results
 from supervisor.adapters.readers.rundir import Observer
@@ -29,21 +29,23 @@ def supervisor(run, *bodies: ev.Body):
     with closing(JournalWriter(run, clock=time.time, epoch=1, guard=lambda: None)) as book:
         for body in bodies:
             book.append(body)
-        yield Hands(book=book, config=CONFIG, queue=LocalQueue(), clock=time.monotonic, say=lambda _: None)
+        yield ActionExecutor(
+            book=book, config=CONFIG, queue=LocalQueue(), clock=time.monotonic, say=lambda _: None
+        )
 
 
 def test_disk_only_outlives_the_supervisor_and_ends_with_its_generation(root) -> None:
     run = bare_run(root)
     with supervisor(run, *BEGUN[1:], failure(cause="nan", nodes=())) as hands:
-        hands.carry_out(PREPARE)
+        hands.execute(PREPARE)
     assert read_control(run).disk_only
     run.control.unlink()
     with supervisor(run) as hands:
-        hands.carry_out(GO)
+        hands.execute(GO)
     assert read_control(run).disk_only
     resumed = ev.GenerationResumed(attempt=1, generation=2, step=0)
     with supervisor(run, resumed, failure(generation=2, cause="signal", signature="", nodes=())) as hands:
-        hands.carry_out(do.Prepare(attempt=1, generation=3, members=("n0",), reason=""))
+        hands.execute(do.Prepare(attempt=1, generation=3, members=("n0",), reason=""))
     assert not read_control(run).disk_only
 
 
@@ -51,7 +53,7 @@ def test_a_flush_is_idle_only_while_no_byte_is_written(root) -> None:
     run = bare_run(root)
     observer = Observer(run)
     with supervisor(run, *BEGUN[1:]) as hands, closing(BeatFile(run.attempt(1).beat("n0"))) as beats:
-        hands.carry_out(GO)
+        hands.execute(GO)
 
         def idle_s(now: int, written: int) -> float:
             beats.write(_beat(now, health={SNAPSHOTS: SnapshotReport(flushed_bytes=written).encode()}))
@@ -59,7 +61,7 @@ def test_a_flush_is_idle_only_while_no_byte_is_written(root) -> None:
 
         assert [idle_s(100, 0), idle_s(103, 0)] == [0, 0]
         for _ in range(2):
-            hands.carry_out(do.Flush(attempt=1, order="flush-g0002", reason=""))
+            hands.execute(do.Flush(attempt=1, order="flush-g0002", reason=""))
         assert [(item.id, item.kind) for item in read_control(run).orders] == [
             ("flush-g0002", OrderKind.FLUSH)
         ]
@@ -70,7 +72,7 @@ def test_a_flush_is_idle_only_while_no_byte_is_written(root) -> None:
 def test_the_tier_and_the_fallback_come_from_the_resume_record(root) -> None:
     run = bare_run(root)
     with supervisor(run, *BEGUN[1:]) as hands:
-        hands.carry_out(GO)
+        hands.execute(GO)
     run.attempt(1).path.mkdir()
     record = {"step": 5, "tier": "disk", "fallback": Message("recovery.not_flushed")}
     create_json(run.attempt(1).resume(2), with_codes(record))
@@ -81,7 +83,7 @@ def test_the_tier_and_the_fallback_come_from_the_resume_record(root) -> None:
 def test_the_result_of_the_last_flush_is_observed(root) -> None:
     run = bare_run(root)
     with supervisor(run, *BEGUN[1:]) as hands:
-        hands.carry_out(GO)
+        hands.execute(GO)
     place, message = run.attempt(1), Message("snapshot_server.flush_failed", reason="disk full")
     place.flush_claim(1).parent.mkdir(parents=True)
     for number, failed in ((1, False), (2, True)):

@@ -15,14 +15,14 @@ from slurm.agent._peers import PATIENCE_S, PeerView
 LOCAL_S = 0.1
 CLUSTER_S = 1.0  # thousands of agents ask the same file server
 _SHORTEST_S = 0.02
-_READS_PER_S = 2000  # of all agents of a job that await an order
+_READS_PER_S = 2000  # of all agents of a job that await a command
 _SHARE = 0.1  # of the time for which something has been awaited
 _REOPEN_S = 10.0  # a directory's time of change may be too coarse to show that control.json was replaced
 _SUPERVISOR_S = 2.0
 
 
 @dataclass(kw_only=True)
-class _Pace:
+class _PollSchedule:
     """When to read a file again: often while a change is awaited, then less and less."""
 
     shortest_s: float
@@ -37,8 +37,11 @@ class _Pace:
         return self.read_at + interval - now
 
 
-class News:
-    """The newest of each, read at intervals. What cannot be read keeps its old value: unknown is not a change."""
+class Inbox:
+    """Polls the files through which the supervisor and other agents reach this one.
+
+    A file that cannot be read keeps its last value.
+    """
 
     def __init__(
         self,
@@ -56,10 +59,10 @@ class News:
         self._view = PeerView(run.attempt(attempt), attempt, agents)
         self.peers: dict[str, Beat] = self._view.beats
         self.supervisor_moved_at = 0.0
-        self._run, self._attempt, self._tell = run, attempt, tell
+        self._run, self._attempt, self._notify = run, attempt, tell
         shortest_s, longest_s = max(_SHORTEST_S, agents / _READS_PER_S), LOCAL_S if local else CLUSTER_S
-        self._orders = _Pace(shortest_s=shortest_s, longest_s=longest_s)
-        self._summary = _Pace(shortest_s=max(LOCAL_S, shortest_s), longest_s=longest_s)
+        self._commands = _PollSchedule(shortest_s=shortest_s, longest_s=longest_s)
+        self._summary = _PollSchedule(shortest_s=max(LOCAL_S, shortest_s), longest_s=longest_s)
         self._awaited = 0
         self._stamp: tuple[int, int] | None = None
         self._supervisor_beat = Root(path=run.path.parent).supervisor(os.getuid()).beat
@@ -69,19 +72,19 @@ class News:
         self._problem = ""
 
     def expect(self, generation: int, now: float) -> None:
-        """An order about this generation is awaited (0: none): orders are read often at first, then less and less."""
+        """Await a command about this generation (0: none): poll often at first, then less and less."""
         if generation != self._awaited:
-            self._awaited, self._orders.awaited_at = generation, now if generation else None
+            self._awaited, self._commands.awaited_at = generation, now if generation else None
 
     def wait_s(self, now: float) -> float:
-        """Seconds until the orders are to be read again."""
-        return self._orders.wait_s(now)
+        """Seconds until the commands are to be read again."""
+        return self._commands.wait_s(now)
 
     def refresh(self, now: float, *, peers_matter: bool) -> None:
         """Read what is due."""
         if self.wait_s(now) <= 0:
-            self._orders.read_at = now
-            self._try(lambda: self._read_orders(now))
+            self._commands.read_at = now
+            self._try(lambda: self._read_commands(now))
         if not (peers_matter or self._view.unpublished):
             self._summary.awaited_at = None
         elif self._summary.awaited_at is None:
@@ -92,8 +95,8 @@ class News:
             self._supervisor_at = now
             self._try(lambda: self._read_supervisor(now))
 
-    def _announce(self, beat: Beat, now: float, *, last: bool = False) -> None:
-        """Let the peers know what this heartbeat tells them. After the `last` one, wait until they can."""
+    def announce(self, beat: Beat, now: float, *, last: bool = False) -> None:
+        """Publish this heartbeat in the peers' summary. For the `last` one, wait until it is there."""
         if self._view.announce(beat):
             self._summary.awaited_at = now
             self._read_peers(now, urgent=False)
@@ -101,12 +104,12 @@ class News:
             time.sleep(self._summary.shortest_s)
             self._read_peers(time.monotonic(), urgent=False)
 
-    def _read_orders(self, now: float) -> None:
+    def _read_commands(self, now: float) -> None:
         stamp = self._control_stamp()
         if stamp != self._stamp or now - self._opened_at >= (LOCAL_S if self._awaited else _REOPEN_S):
             found = read_control(self._run)
             self._stamp, self._opened_at = stamp, now
-            # A stale answer of the file system must not take an order back.
+            # A stale answer of the file system must not take a command back.
             if found is not None and (self.control is None or found.at >= self.control.at):
                 self.control = found
         if self.go is None and (self.control is None or self.control.at <= (self._attempt, 1)):
@@ -138,4 +141,4 @@ class News:
             problem = getattr(error, "strerror", None) or str(error)  # without the name of a temporary file
             if problem != self._problem:
                 self._problem = problem
-                self._tell(Message("agent.unreadable", error=error))
+                self._notify(Message("agent.unreadable", error=error))

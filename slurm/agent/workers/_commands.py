@@ -5,22 +5,22 @@ from typing import Any
 from contract.protocol.control import Control, OrderKind
 from slurm.agent.workers.worker import Watched
 
-_ON_PAGE = 4  # the newest: all that control.json keeps do not fit rank 0's page
+_MOST_COMMANDS = 4  # the newest: all that control.json keeps do not fit the progress record
 
 
-class Handover:
-    """Remembers what rank 0 has on its page, and in which generation each order was given: once is enough."""
+class CommandForwarder:
+    """Forwards each command to rank 0 in one generation only, so that a restart does not repeat it."""
 
     def __init__(self) -> None:
-        self._given: dict[str, int] = {}
-        self._on_page: tuple[int, Any] = (0, None)
+        self._forwarded_in: dict[str, int] = {}
+        self._written: tuple[int, Any] = (0, None)
 
-    def give(
+    def forward(
         self, control: Control | None, first: Watched, at: tuple[int, int]
     ) -> tuple[tuple[str, ...], str]:
-        """The orders that rank 0 has got by now, and why it could not get them ("" when it did).
+        """Returns the ids of the commands that were handled, and the error if writing them failed.
 
-        `at`: attempt and generation of the workers; orders for others are not theirs.
+        `at`: attempt and generation of the workers; commands for others are ignored.
         """
         if control is None or control.at != at:
             return (), ""
@@ -29,12 +29,12 @@ class Handover:
             {"id": order.id, "kind": order.kind, **order.args}
             for order in control.orders
             if order.kind not in {*OrderKind.looks(), OrderKind.FLUSH}
-            and self._given.setdefault(order.id, generation) == generation
-        ][-_ON_PAGE:]
+            and self._forwarded_in.setdefault(order.id, generation) == generation
+        ][-_MOST_COMMANDS:]
         wanted = (generation, {"hot": dict(control.hot), "orders": orders})
-        if wanted == self._on_page or not (orders or control.hot):
+        if wanted == self._written or not (orders or control.hot):
             return (), ""
-        self._on_page = wanted
+        self._written = wanted
         given = tuple(order["id"] for order in orders)
         try:
             first.page.give_orders(wanted[1])

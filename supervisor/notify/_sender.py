@@ -8,7 +8,7 @@ from supervisor.notify.http import Answer
 
 
 @dataclass(frozen=True, kw_only=True)
-class Parcel:
+class Delivery:
     """A message on its way. `parts`: (run, receiver) → alerts that it carries; their journals get the outcome."""
 
     parts: dict[tuple[str, str], tuple[str, ...]]
@@ -16,46 +16,48 @@ class Parcel:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Receipt:
+class DeliveryResult:
+    """The receiver's answer to a delivery."""
+
     parts: dict[tuple[str, str], tuple[str, ...]]
     answer: Answer
 
 
-class Courier:
-    """One message in flight; the outcome waits until it is collected."""
+class Sender:
+    """Sends a message in the background, and keeps the result until it is collected."""
 
     def __init__(self) -> None:
         self._thread: threading.Thread | None = None
-        self._parcel: Parcel | None = None
+        self._delivery: Delivery | None = None
         self._answer: Answer | None = None
 
     @property
     def busy(self) -> bool:
         """Whether a message is on its way, or its outcome not collected yet."""
-        return self._parcel is not None
+        return self._delivery is not None
 
-    def take(self, parcel: Parcel) -> None:
+    def start(self, parcel: Delivery) -> None:
         """Start to deliver. The caller has journalled the try, and `busy` was false."""
-        assert self._parcel is None
-        self._parcel, self._answer = parcel, None
-        self._thread = threading.Thread(target=self._carry, args=(parcel,), name="courier", daemon=True)
+        assert self._delivery is None
+        self._delivery, self._answer = parcel, None
+        self._thread = threading.Thread(target=self._send, args=(parcel,), name="sender", daemon=True)
         self._thread.start()
 
-    def collect(self) -> Receipt | None:
+    def collect(self) -> DeliveryResult | None:
         """The outcome of the message in flight, once, when there is one."""
-        if self._parcel is None or self._answer is None:
+        if self._delivery is None or self._answer is None:
             return None
-        receipt = Receipt(parts=self._parcel.parts, answer=self._answer)
-        self._parcel = self._answer = self._thread = None
-        return receipt
+        result = DeliveryResult(parts=self._delivery.parts, answer=self._answer)
+        self._delivery = self._answer = self._thread = None
+        return result
 
     def wait(self, timeout_s: float) -> None:
         """Let the message in flight arrive (before the end of the process)."""
         if self._thread is not None:
             self._thread.join(timeout_s)
 
-    def _carry(self, parcel: Parcel) -> None:
+    def _send(self, parcel: Delivery) -> None:
         try:
             self._answer = parcel.send()
-        except Exception as error:  # a thread that dies silently would keep the courier busy for ever
+        except Exception as error:  # a thread that dies silently would keep the sender busy for ever
             self._answer = Answer(errcode=None, status=0, reason=type(error).__name__)

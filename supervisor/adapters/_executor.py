@@ -1,6 +1,6 @@
-"""Carries out what was decided: the intent into the journal, then the effect, then the outcome.
+"""Executes the policy's actions: journals the intent, causes the effect, then journals the outcome.
 
-Every effect may meet a world in which it has happened already (we were killed in between): doing it again is harmless.
+Each action is idempotent, because the supervisor may be killed between these steps and repeat it.
 """
 
 from collections.abc import Callable
@@ -37,15 +37,18 @@ from supervisor.core.model.actions import _StartCold
 from supervisor.core.model.snapshots import distrust
 from supervisor.core.policy.nodes.placement import affordable
 
-_KEPT_ORDERS = 16
-_AGAIN_S = 10.0  # between two identical orders for the queue
-_ASK_S = 5.0  # a round waits no longer for an answer of Slurm; the next one asks again
-_LOOK_AGAIN_S = 5.0  # between two questions about a submission in doubt
+_KEPT_COMMANDS = 16
+_RETRY_S = 10.0  # between two identical requests to the scheduler
+_SLURM_TIMEOUT_S = 5.0  # the next iteration asks again
+_LOOKUP_INTERVAL_S = 5.0  # for a submission whose outcome is unknown
 
 
 @dataclass(kw_only=True)
-class Hands:
-    """The hands of the supervision of one run. `clock` is monotonic; `say` takes lines for the log."""
+class ActionExecutor:
+    """Applies actions to one run: to its journal (`book`), its control.json and its job.
+
+    `clock` is monotonic; `say` receives log lines.
+    """
 
     book: JournalWriter
     config: RunConfig
@@ -54,29 +57,30 @@ class Hands:
     say: Callable[[str], None]
     _done_at: dict[str, float] = field(default_factory=dict)
     _absent: dict[int, float] = field(default_factory=dict)  # attempt → when it was looked for in vain first
-    _refused: set[int] = field(
-        default_factory=set
-    )  # attempts whose last submission was refused without a doubt
+    _refused: set[int] = field(default_factory=set)  # attempts whose last submission was rejected
+    _unheard: do.Cancel | None = None  # not yet confirmed by the scheduler
 
-    _unheard: do.Cancel | None = None  # what the queue must be asked for again
+    @property
+    def _journal(self) -> JournalWriter:
+        return self.book
 
     @property
     def history(self) -> History:
-        return self.book.history
+        return self._journal.history
 
-    def carry_out(self, action: do.Action) -> None:
-        """One action. Raises OSError when the world does not let it happen; the next tick finds out and repeats."""
+    def execute(self, action: do.Action) -> None:
+        """Raises OSError if the action fails; the next iteration decides again."""
         match action:
             case _StartCold():
                 self._start_cold(action)
             case do.Submit() | do.Prepare() | do.Go() | do.SaveAndLeave() | do.Cancel() | do.TakeEvidence():
-                self._touch_the_job(action)
+                self._act_on_job(action)
             case do.CloseAttempt() | do.SetBounds() | do.SetState() | do.Answer() | do.Tell():
-                self._write_down(action)
+                self._record(action)
             case do.Reconfigure():
-                self.config = reconfigure(self.book, action.request, self.say) or self.config
+                self.config = reconfigure(self._journal, action.request, self.say) or self.config
             case do.PassOn():
-                self._pass_on(action)
+                self._forward(action)
             case do.Flush():
                 self._flush(action)
             case do.DropSpares():
@@ -86,12 +90,12 @@ class Hands:
             case _:
                 assert_never(action)
 
-    def again(self) -> None:
-        """What the queue did not hear when it was asked."""
+    def retry_cancel(self) -> None:
+        """Repeat a cancellation that the scheduler has not confirmed."""
         if self._unheard is not None:
             self._cancel(self._unheard)
 
-    def _touch_the_job(
+    def _act_on_job(
         self, action: do.Submit | do.Prepare | do.Go | do.SaveAndLeave | do.Cancel | do.TakeEvidence
     ) -> None:
         match action:
@@ -108,7 +112,7 @@ class Hands:
             case do.TakeEvidence():
                 self._take_evidence(action)
 
-    def _write_down(self, action: do.CloseAttempt | do.SetBounds | do.SetState | do.Answer | do.Tell) -> None:
+    def _record(self, action: do.CloseAttempt | do.SetBounds | do.SetState | do.Answer | do.Tell) -> None:
         match action:
             case do.CloseAttempt():
                 self._close(action)
@@ -118,7 +122,7 @@ class Hands:
                     if action.skip_windows != self.history.skip_windows
                     else action.reason
                 )
-                self.book.append(
+                self._journal.append(
                     ev.BoundsSet(
                         min_step=action.min_step,
                         max_step=action.max_step,
@@ -128,13 +132,13 @@ class Hands:
                 )
             case do.SetState():
                 self.say(because(Message("event.state", state=label("state", action.state)), action.reason))
-                self.book.append(ev.StateChanged(state=action.state, reason=action.reason))
+                self._journal.append(ev.StateChanged(state=action.state, reason=action.reason))
             case do.Answer():
-                answer(self.book, action, self.say)
+                answer(self._journal, action, self.say)
             case do.Tell():
                 if all(state.alert.id != action.alert.id for state in self.history.outbox.values()):
                     receivers = addressed(action.alert, in_effect(self.config.alerts.receivers))
-                    self.book.append(replace(action.alert, receivers=receivers))
+                    self._journal.append(replace(action.alert, receivers=receivers))
 
     def _submit(self, action: do.Submit) -> None:
         known = self.history.attempt(action.attempt)
@@ -147,40 +151,40 @@ class Hands:
             raise RuntimeError(
                 Message("daemon.previous_attempt_open", attempt=action.attempt, previous=still[0])
             )
-        if known is not None and not self._surely_absent(action.attempt):
+        if known is not None and not self._confirm_absent(action.attempt):
             return
         if known is None:
-            self._forgotten_must_be_over(action.attempt)
-        exclude = self._affordable(action.exclude)
+            self._check_unrecorded_attempts(action.attempt)
+        exclude = self._limit_exclusions(action.exclude)
         if known is None:
-            tag = attempt_tag(self.book.run.run_id, action.attempt)
-            self.book.append(
+            tag = attempt_tag(self._journal.run.run_id, action.attempt)
+            self._journal.append(
                 ev.AttemptIntended(attempt=action.attempt, tag=tag, reason=action.reason, exclude=exclude)
             )
-        self._write(Control(attempt=action.attempt, generation=1, phase=ControlPhase.PREPARE))
+        self._write_control(Control(attempt=action.attempt, generation=1, phase=ControlPhase.PREPARE))
         self.say(because(Message("event.submitting", attempt=action.attempt), action.reason))
-        self.book.guard()
+        self._journal.guard()
         self._refused.discard(action.attempt)
         self._absent.pop(action.attempt, None)
-        answer = submit_attempt(self.book.run, self.config, action.attempt, exclude)
+        answer = submit_attempt(self._journal.run, self.config, action.attempt, exclude)
         if isinstance(answer, Submitted):
-            self.book.append(ev.AttemptSubmitted(attempt=action.attempt, job_id=answer.job_id))
+            self._journal.append(ev.AttemptSubmitted(attempt=action.attempt, job_id=answer.job_id))
             return
         self.say(Message("event.rejected", attempt=action.attempt, reason=answer.reason))
         if answer.doubtful:
-            self._surely_absent(action.attempt)
+            self._confirm_absent(action.attempt)
             known = self.history.attempt(action.attempt)
             if known is not None and known.submitted_at is not None:  # it had got in: adopted
                 return
         else:
             self._refused.add(action.attempt)
-        self.book.append(
+        self._journal.append(
             ev.SubmitFailed(attempt=action.attempt, reason=answer.reason, permanent=answer.permanent)
         )
 
-    def _forgotten_must_be_over(self, number: int) -> None:
+    def _check_unrecorded_attempts(self, number: int) -> None:
         """A journal that was restored or damaged may not know an attempt whose job still runs (rule 5)."""
-        run = self.book.run
+        run = self._journal.run
         if (used := highest_used(run)) >= number:
             raise RuntimeError(Message("daemon.directory_in_use", attempt=number, used=used))
         forgotten = [item for item in range(1, used + 1) if self.history.attempt(item) is None]
@@ -201,12 +205,12 @@ class Hands:
             names = ", ".join(str(item) for item in forgotten)
             self.say(Message("daemon.unrecorded_attempts", attempts=names))
 
-    def _affordable(self, exclude: tuple[str, ...]) -> tuple[str, ...]:
+    def _limit_exclusions(self, exclude: tuple[str, ...]) -> tuple[str, ...]:
         """The exclusions without nodes that are gone (sbatch would refuse them) and without more than the job can spare."""
         if not exclude:
             return ()
         job = self.config.job
-        rows = list_nodes(partition=job.partition, ask=Patience(_ASK_S))
+        rows = list_nodes(partition=job.partition, ask=Patience(_SLURM_TIMEOUT_S))
         if rows is None:  # then sbatch will hardly answer either
             return exclude
         usable = frozenset(name for name, row in rows.items() if row.usable and name not in job.exclude)
@@ -217,35 +221,35 @@ class Hands:
             self.say(Message("daemon.not_excluded", nodes=dropped, share=share, count=len(rows)))
         return kept
 
-    def _surely_absent(self, attempt: int) -> bool:
+    def _confirm_absent(self, attempt: int) -> bool:
         """Whether no job of this attempt exists. One that does is adopted; in doubt we ask again later."""
-        if not self._due(f"find {attempt}", _LOOK_AGAIN_S):
+        if not self._due(f"find {attempt}", _LOOKUP_INTERVAL_S):
             return False
-        found = find_attempt(self.book.run, attempt, Patience(_ASK_S))
+        found = find_attempt(self._journal.run, attempt, Patience(_SLURM_TIMEOUT_S))
         if found.finding is Finding.ABSENT:
-            if not self._certainly(attempt):
+            if not self._absence_is_certain(attempt):
                 return False
             del self._done_at[f"find {attempt}"]
             return True
         if found.finding is Finding.FOUND:
             self.say(Message("daemon.adopted", attempt=attempt, job=found.job_id or "unknown"))
-            self.book.append(ev.AttemptSubmitted(attempt=attempt, job_id=found.job_id, adopted=True))
+            self._journal.append(ev.AttemptSubmitted(attempt=attempt, job_id=found.job_id, adopted=True))
         else:
             self.say(Message("daemon.submission_unknown", attempt=attempt, reason=found.reason))
         return False
 
-    def _certainly(self, attempt: int) -> bool:
+    def _absence_is_certain(self, attempt: int) -> bool:
         """Whether one "not there" is enough. What Slurm was just asked to take may show itself a moment later."""
         if self.config.job.executor == "local" or attempt in self._refused:
             return True
-        return self.clock() - self._absent.setdefault(attempt, self.clock()) >= _LOOK_AGAIN_S
+        return self.clock() - self._absent.setdefault(attempt, self.clock()) >= _LOOKUP_INTERVAL_S
 
     def _drop_spares(self, action: do.DropSpares) -> None:
         """Slurm refuses this for a job that has started meanwhile, which is as good."""
         job, nodes = job_id_of(self.history, action.attempt), self.config.job.nodes
-        self.book.guard()
+        self._journal.guard()
         self.say(action.reason)
-        ask = Patience(_ASK_S)
+        ask = Patience(_SLURM_TIMEOUT_S)
         answer = ask(["scontrol", "update", f"JobId={job}", f"NumNodes={nodes}-{nodes}"])
         if unheard(answer):
             raise OSError(ask.silent)
@@ -266,7 +270,7 @@ class Hands:
                     reason=action.reason,
                 )
             )
-            self.book.append(
+            self._journal.append(
                 ev.GenerationIntended(
                     attempt=action.attempt,
                     generation=action.generation,
@@ -276,7 +280,7 @@ class Hands:
                     micro_batch=action.micro_batch,
                 )
             )
-        self._write(
+        self._write_control(
             Control(
                 attempt=action.attempt,
                 generation=action.generation,
@@ -285,21 +289,21 @@ class Hands:
             ),
             *([Order(id=action.evidence, kind=OrderKind.EVIDENCE)] if action.evidence else []),
         )
-        self._ask_the_scheduler(action.attempt, action.generation - 1)
+        self._handle_failed_nodes(action.attempt, action.generation - 1)
 
     def _start_cold(self, action: _StartCold) -> None:
         known = self.history.generation(action.attempt, action.generation)
         if known is None or not known.cold:
-            self.book.append(
+            self._journal.append(
                 _ColdRestart(attempt=action.attempt, generation=action.generation, reason=action.reason)
             )
-        if (current := read_control(self.book.run)) is not None:
-            self._write(current)
+        if (current := read_control(self._journal.run)) is not None:
+            self._write_control(current)
 
     def _go(self, action: do.Go) -> None:
         known = self.history.generation(action.attempt, action.generation)
         if known is None or known.went_at is None:
-            self.book.append(
+            self._journal.append(
                 ev.GenerationWent(
                     attempt=action.attempt,
                     generation=action.generation,
@@ -309,7 +313,7 @@ class Hands:
                     warm=action.warm,
                 )
             )
-        self._write(
+        self._write_control(
             Control(
                 attempt=action.attempt,
                 generation=action.generation,
@@ -321,24 +325,24 @@ class Hands:
         )
 
     def _take_evidence(self, action: do.TakeEvidence) -> None:
-        current = read_control(self.book.run)
+        current = read_control(self._journal.run)
         if current is None or current.attempt != action.attempt:
             return
         self.say(Message("daemon.dumping", reason=action.reason))
-        self._write(current, Order(id=action.order, kind=action.kind))
+        self._write_control(current, Order(id=action.order, kind=action.kind))
         if action.kind is OrderKind.EVIDENCE:
-            self._ask_the_scheduler(action.attempt, current.generation)
+            self._handle_failed_nodes(action.attempt, current.generation)
 
     def _flush(self, action: do.Flush) -> None:
-        current = read_control(self.book.run)
+        current = read_control(self._journal.run)
         if current is None or current.attempt != action.attempt:
             return
         self.say(Message("recovery.flush"))
-        self.book.append(ev.FlushOrdered(attempt=action.attempt))
-        self._write(current, Order(id=action.order, kind=OrderKind.FLUSH))
+        self._journal.append(ev.FlushOrdered(attempt=action.attempt))
+        self._write_control(current, Order(id=action.order, kind=OrderKind.FLUSH))
 
-    def _pass_on(self, action: do.PassOn) -> None:
-        current = read_control(self.book.run)
+    def _forward(self, action: do.PassOn) -> None:
+        current = read_control(self._journal.run)
         if current is None or current.attempt != action.attempt:
             return
         self.say(Message("daemon.forwarding", command=action.kind or "settings", reason=action.reason))
@@ -346,7 +350,7 @@ class Hands:
         if action.kind == OrderKind.PROFILE:
             args = {"steps": action.steps, "ranks": list(action.ranks)}
             if action.order not in self.history.profiles_asked:
-                self.book.append(
+                self._journal.append(
                     ev.ProfileAsked(
                         order=action.order,
                         attempt=current.attempt,
@@ -357,30 +361,30 @@ class Hands:
                     )
                 )
         orders = [Order(id=action.order, kind=action.kind, args=args)] if action.order else []
-        self._write(current, *orders)
+        self._write_control(current, *orders)
 
-    def _ask_the_scheduler(self, attempt: int, generation: int) -> None:
-        """What Slurm says of the nodes of a failure, kept beside the agents' evidence. Nobody waits for it."""
+    def _handle_failed_nodes(self, attempt: int, generation: int) -> None:
+        """In the background, store Slurm's state of the failed nodes as evidence, and release lost ones."""
         known = self.history.generation(attempt, generation)
         failure = known.failure if known else None
         if failure is None or not failure.nodes or self.config.job.executor == "local":
             return
-        path = self.book.run.attempt(attempt).evidence(generation) / "scheduler.txt"
+        path = self._journal.run.attempt(attempt).evidence(generation) / "scheduler.txt"
         Thread(target=keep_facts, args=(failure.nodes, path), daemon=True).start()
         if failure.verdict == VerdictKind.NODE_LOST:
             lost = (
                 job_id_of(self.history, attempt),
                 failure.nodes,
-                self.book.run.attempt(attempt).submission,
+                self._journal.run.attempt(attempt).submission,
             )
             Thread(target=release_nodes, args=lost, daemon=True).start()
 
     def _save_and_leave(self, action: do.SaveAndLeave) -> None:
-        current = read_control(self.book.run)
+        current = read_control(self._journal.run)
         if current is None or current.attempt != action.attempt or current.phase is ControlPhase.SAVE:
             return
         self.say(Message("daemon.pausing", attempt=action.attempt, reason=action.reason))
-        self._write(replace(current, phase=ControlPhase.SAVE))
+        self._write_control(replace(current, phase=ControlPhase.SAVE))
 
     def _cancel(self, action: do.Cancel) -> None:
         attempt = self.history.attempt(action.attempt)
@@ -388,14 +392,14 @@ class Hands:
             self._unheard = None
             return
         if attempt.cancel is None:
-            self.book.append(ev.CancelIntended(attempt=action.attempt, reason=action.reason))
+            self._journal.append(ev.CancelIntended(attempt=action.attempt, reason=action.reason))
         if not self._due(f"cancel {action.attempt} {action.force}"):
             return
         if action != self._unheard:
             code = "daemon.killing" if action.force else "event.cancelling"
             self.say(because(Message(code, attempt=action.attempt), action.reason))
-        self.book.guard()
-        job = Job(run=self.book.run, attempt=action.attempt, job_id=attempt.job_id)
+        self._journal.guard()
+        job = Job(run=self._journal.run, attempt=action.attempt, job_id=attempt.job_id)
         heard = self.queue.cancel(job, force=action.force)
         if not heard and action != self._unheard:
             self.say(Message("daemon.cancel_unconfirmed", attempt=action.attempt))
@@ -404,14 +408,14 @@ class Hands:
     def _close(self, action: do.CloseAttempt) -> None:
         attempt = self.history.attempt(action.attempt)
         if attempt is not None and attempt.ended is None:
-            self.book.append(
+            self._journal.append(
                 ev.AttemptEnded(attempt=action.attempt, job_state=action.job_state, reason=action.reason)
             )
 
-    def _write(self, control: Control, *orders: Order) -> None:
+    def _write_control(self, control: Control, *orders: Order) -> None:
         """Replace control.json, with the resume bounds of the history and what was set while running."""
         try:
-            current = read_control(self.book.run)
+            current = read_control(self._journal.run)
         except ValueError:  # damaged; what we write now is whole again
             current = None
         generation = self.history.generation(*control.at)
@@ -424,13 +428,15 @@ class Hands:
             disk_only=bool(distrust(self.history, control.at)),
             warm=is_warm(self.history, self.config, control.at),
             hot=dict(self.history.hot),
-            orders=_with(current.orders if current and current.attempt == control.attempt else (), orders),
+            orders=_merge_commands(
+                current.orders if current and current.attempt == control.attempt else (), orders
+            ),
         )
         if current != wanted:
-            self.book.guard()
-            write_control(self.book.run, wanted)
+            self._journal.guard()
+            write_control(self._journal.run, wanted)
 
-    def _due(self, what: str, after_s: float = _AGAIN_S) -> bool:
+    def _due(self, what: str, after_s: float = _RETRY_S) -> bool:
         now = self.clock()
         last = self._done_at.get(what)
         if last is not None and now - last < after_s:
@@ -439,9 +445,9 @@ class Hands:
         return True
 
 
-def _with(orders: tuple[Order, ...], more: tuple[Order, ...]) -> tuple[Order, ...]:
-    """The newest orders, each once."""
-    return tuple({order.id: order for order in (*orders, *more)}.values())[-_KEPT_ORDERS:]
+def _merge_commands(orders: tuple[Order, ...], more: tuple[Order, ...]) -> tuple[Order, ...]:
+    """The newest commands, each once."""
+    return tuple({order.id: order for order in (*orders, *more)}.values())[-_KEPT_COMMANDS:]
 
 
 def _recorded_id(run: RunDir, attempt: int) -> str:

@@ -7,7 +7,7 @@ from pathlib import Path
 from ciuic_hook.lineage import AGENT_PREFIX
 from contract import files
 from contract.installation import HOME
-from slurm.agent.workers import hook_shell
+from slurm.agent._custom import hook_shell
 
 _FILE = "ciuic_progress.py"
 

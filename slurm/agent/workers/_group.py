@@ -15,14 +15,12 @@ from slurm.agent.workers.fork_client import Ended, Exited, Lost, Pong, Ready, St
 from slurm.agent.workers.oom import MemoryWatch
 from slurm.agent.workers.worker import Worker
 
-_END_PATIENCE_S = (
-    5.0  # a warm process that is silent so long is killed, and the kernel ends what it has forked
-)
+_SERVER_TIMEOUT_S = 5.0  # a fork server that is silent so long is killed, and the kernel ends its workers
 
 
 @dataclass(frozen=True, kw_only=True)
 class Program:
-    """What a worker runs: `entry` in a fork of the warm process that has `preload` imported, else `command`."""
+    """What a worker runs: `entry` in a child of the fork server, which has `preload` imported, else `command`."""
 
     command: tuple[str, ...]
     entry: str = ""
@@ -45,8 +43,11 @@ def program_of(config: RunConfig) -> Program:
 
 
 @dataclass(kw_only=True)
-class Crew:
-    """All workers of the node in one generation; a worker's number is its local rank."""
+class WorkerGroup:
+    """Runs one generation's workers on this node, through a fork server that outlives them.
+
+    `workers` is keyed by local rank. `tell` receives messages for the log and the heartbeat.
+    """
 
     node: str
     program: Program
@@ -78,7 +79,7 @@ class Crew:
 
     @property
     def hopeless(self) -> bool:
-        """The warm process died twice before it could take an order."""
+        """The fork server died twice before it could take a request."""
         return self._failed_starts > 1
 
     @property
@@ -90,7 +91,7 @@ class Crew:
         return tuple(worker.exit for worker in self.workers.values() if worker.exit)
 
     def beats(self, now: float) -> tuple[WorkerBeat, ...]:
-        """Every worker's line of the beat."""
+        """Every worker's entry in the heartbeat."""
         self.memory.mark(now)
         return tuple(worker.beat(now) for worker in self.workers.values())
 
@@ -104,7 +105,7 @@ class Crew:
 
     @property
     def descriptor(self) -> int | None:
-        """The socket to wait on, None while there is no warm process."""
+        """The socket to wait on, None while there is no fork server."""
         return None if self._warm is None else self._warm.socket.fileno()
 
     @property
@@ -112,8 +113,8 @@ class Crew:
         """The fork server's pid, 0 while there is none."""
         return 0 if self._warm is None else self._warm.pid
 
-    def warm_up(self) -> None:
-        """Have a warm process; a second one, after a death during its imports, does without them."""
+    def start_server(self) -> None:
+        """Start the fork server unless it runs. After one has died during its imports, the next skips them."""
         if self._warm is None:
             module = "" if self._failed_starts else self.program.preload
             self._warm = WarmProcess(self.environment, module)
@@ -164,7 +165,7 @@ class Crew:
         """Whether no worker is left. A killed one may take long to exit, which no second kill would shorten."""
         if self._ending_since is None:
             return not self.alive
-        if self._parent is not None and self.clock() - self._pinged_at > _END_PATIENCE_S:
+        if self._parent is not None and self.clock() - self._pinged_at > _SERVER_TIMEOUT_S:
             if not self._answered:
                 self.tell(Message("agent.fork_server_stuck"))
                 self._parent.kill()
@@ -187,8 +188,8 @@ class Crew:
             worker.close()
         self.workers.clear()
 
-    def hear(self) -> list[WorkerExit]:
-        """Take in what has happened; the exits that are new."""
+    def poll(self) -> list[WorkerExit]:
+        """Process the fork server's events, and return the new exits."""
         found: list[WorkerExit] = []
         for event in self._warm.events() if self._warm is not None else []:
             match event:
@@ -205,10 +206,10 @@ class Crew:
                 case Ended():
                     self._answered, self._descendants = True, False
                 case Lost():
-                    found += self._lost_warm()
+                    found += self._server_lost()
         return found + self._reap()
 
-    def _lost_warm(self) -> list[WorkerExit]:
+    def _server_lost(self) -> list[WorkerExit]:
         """The kernel kills its workers, and they become our children, if we know of them."""
         assert self._warm is not None
         if not self._warm.ready:
@@ -221,7 +222,7 @@ class Crew:
         return [self._ended(worker, code=-signal.SIGKILL, ordered=False) for worker in unknown]
 
     def _reap(self) -> list[WorkerExit]:
-        """Our own children: the warm process, and what dead processes of ours have left to us."""
+        """Reap the agent's own children: the fork server, and orphans that it has adopted."""
         found = []
         with contextlib.suppress(ChildProcessError):
             while (seen := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is not None:

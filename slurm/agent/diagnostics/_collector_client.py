@@ -1,4 +1,4 @@
-"""The agent's side of evidence: start the collector in time, wait for it no longer than it is worth, then let go."""
+"""Starts the process that collects stack traces and device state, and limits how long a restart waits for it."""
 
 import contextlib
 import os
@@ -20,10 +20,8 @@ from slurm.agent.workers.worker import Watched
 DEEP_S = 3.0  # what a recovery from a hang may wait for
 DUMP_S = 15.0  # training goes on meanwhile, and may keep every core busy
 GLANCE_S = 2.0  # how long the collector has after a crash
-_SURVIVORS_AFTER_S = 0.3  # most die of the same crash sooner, or are ended: then a look would only cost
-_SURVIVORS_KEPT_S = (
-    1.0  # from the crash, at most: however soon the restart is ordered, they are looked at first
-)
+_SURVIVORS_AFTER_S = 0.3  # most die of the same crash sooner, or are ended
+_SURVIVORS_KEPT_S = 1.0  # how long after a crash a restart may wait for the survivors' stacks
 _HOLD_AFTER_CRASH_S = 0.15  # beyond that, for a collector that is as good as done
 _PART = "evidence"
 
@@ -47,22 +45,22 @@ class Place:
     environment: Mapping[str, str]
 
 
-class Evidence:
-    """At most one collector at a time. Orders that come meanwhile wait for the next turn."""
+class EvidenceCollector:
+    """Collects evidence on command and after a crash. One collection runs at a time; later commands wait."""
 
     def __init__(self, place: Place) -> None:
         self._place = place
         self._running: _Running | None = None
         self._done: set[str] = set()
-        self._crashed: tuple[int, float] | None = None  # generation, and when it was heard of
-        self._glanced = 0  # generation whose crash was looked at
+        self._crashed: tuple[int, float] | None = None  # generation, and when it was noticed
+        self._collected = 0  # generation whose crash evidence was collected
         self._hold_until: float | None = None
         self._kept_until = float("-inf")
 
-    def obey(
+    def run_commands(
         self, control: Control | None, workers: Iterable[Watched], generation: int, now: float
     ) -> list[str]:
-        """Start what control.json orders; the orders that are done without a look (nothing runs here, or it failed)."""
+        """Start a collection that control.json requests. Returns its id if no worker runs or it failed to start."""
         if control is None or control.attempt != self._place.number:
             return []
         due = [
@@ -94,14 +92,14 @@ class Evidence:
         return [order.id]
 
     def crashed(self, generation: int, now: float) -> None:
-        """A worker has failed: `glance` has something to look for."""
-        if self._glanced != generation and self._crashed is None:
+        """Note that a worker has failed, for `collect_after_crash`."""
+        if self._collected != generation and self._crashed is None:
             self._crashed = (generation, now)
             self._kept_until = now + _SURVIVORS_KEPT_S
 
     @contained(_PART)
-    def glance(self, workers: Iterable[Watched], generation: int, now: float) -> None:
-        """What do those do who have outlived a crash? Once a generation; devices are looked at in any case."""
+    def collect_after_crash(self, workers: Iterable[Watched], generation: int, now: float) -> None:
+        """Collect the surviving workers' stacks and the state of the GPUs, once per generation."""
         if self._crashed is None or self._running is not None:
             return
         # One that has raised an exception is on its way out, and its traceback says where it was.
@@ -111,12 +109,12 @@ class Evidence:
         due, self._crashed = self._crashed[0] == generation, None
         if not due or not (subjects or self._place.gpus):
             return
-        self._glanced = generation
+        self._collected = generation
         directory = self._place.attempt.evidence(generation)
         self._start(directory, subjects, generation, now, why="a worker failed", deep=False, orders=())
 
-    def turn(self, now: float) -> tuple[str, ...]:
-        """Orders that have been carried out since the last turn, or given up."""
+    def poll(self, now: float) -> tuple[str, ...]:
+        """The ids of the commands that have completed or timed out since the last call."""
         running = self._running
         if running is None or (_lives(running.pid) and now < running.deadline):
             return ()
@@ -126,13 +124,13 @@ class Evidence:
         self._done.update(running.orders)
         return running.orders
 
-    def holds(self, now: float) -> bool:
+    def delays_kill(self, now: float) -> bool:
         """Whether the end of the workers should wait for the collector. Bounded, from the first time of asking."""
         if self._running is None:
             return self._crashed is not None and now < self._kept_until
         if self._running.deep:
             self._running.deadline = min(self._running.deadline, now + DEEP_S)
-            return True  # `turn` ends it
+            return True  # `poll` ends it
         if self._hold_until is None:
             self._hold_until = max(now + _HOLD_AFTER_CRASH_S, self._kept_until)
         return now < self._hold_until

@@ -1,6 +1,6 @@
 """Delivers the queued alerts of all runs of one supervisor.
 
-Runs that fail together are told of in one message, so that a robot's minute and its readers are shared fairly.
+Alerts of runs that fail together go into one message, because they share each receiver's rate limit.
 """
 
 import time
@@ -19,80 +19,83 @@ from supervisor.adapters.leadership import OvertakenError
 from supervisor.core.alerting.outbox import Deliver, Waiting, next_delivery, waiting
 from supervisor.core.alerting.providers import Fate, classify
 from supervisor.core.model.actions import Wait
+from supervisor.notify._sender import Delivery, DeliveryResult, Sender
 from supervisor.notify.http import Letter
-from supervisor.notify.sender import Courier, Parcel, Receipt
 from supervisor.notify.webhooks import Robot, robot_for, scrub_keys
 
 _KEPT_S = 3600.0
 
 
 @dataclass(kw_only=True)
-class _Window:
-    """One robot, whoever uses it. `sent_at`: times of the newest messages, over all runs."""
+class _Channel:
+    """One receiver, shared by all runs. `sent_at` holds the times of recent messages, for its rate limit."""
 
     receiver: Receiver
-    courier: Courier = field(default_factory=Courier)
+    sender: Sender = field(default_factory=Sender)
     sent_at: set[float] = field(default_factory=set)
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Desk:
-    """One run in care."""
+class _RunOutbox:
+    """The journal that holds a managed run's alerts, and their receivers."""
 
-    book: EventLog
+    journal: EventLog
     receivers: tuple[Receiver, ...]
 
 
-class Mail:
-    """`environment` holds the keys; they are read at each use and kept nowhere."""
+class AlertDispatcher:
+    """Sends the alerts that runs have queued in their journals, and journals each try and its outcome.
+
+    The keys are read from `environment` at each use. `say` receives log lines; a `book` is a run's journal.
+    """
 
     def __init__(self, environment: Mapping[str, str], say: Callable[[str], None]) -> None:
         self._environment = environment
         self._language = spoken()  # here, because other threads do not see --lang
-        self._say = say
-        self._said: set[str] = set()
-        self._windows: dict[tuple[str, str], _Window] = {}
-        self._desks: dict[str, _Desk] = {}
+        self._log = say
+        self._logged: set[str] = set()
+        self._channels: dict[tuple[str, str], _Channel] = {}
+        self._runs: dict[str, _RunOutbox] = {}
         self._receivers: dict[str, Receiver] = {}
 
     def join(self, book: EventLog, receivers: Sequence[Receiver]) -> None:
-        """From now on this run's outbox is delivered. Tries of earlier supervisors count in the robots' minutes too."""
-        known = self._desks.get(book.run.run_id)
-        if known is not None and known.book is book:
+        """Register a run. Tries of earlier supervisors count towards the rate limits."""
+        known = self._runs.get(book.run.run_id)
+        if known is not None and known.journal is book:
             return
         receivers = in_effect(receivers, self._environment, self._language)
-        self._desks[book.run.run_id] = _Desk(book=book, receivers=receivers)
+        self._runs[book.run.run_id] = _RunOutbox(journal=book, receivers=receivers)
         for number, receiver in enumerate(receivers):
             self._receivers[receiver.name] = receiver
-            window = self._window(receiver)
+            channel = self._channel(receiver)
             names = {receiver.name, ""} if number == 0 else {receiver.name}
-            window.sent_at |= {at for name, at in book.history.sent_at if name in names}
+            channel.sent_at |= {at for name, at in book.history.sent_at if name in names}
 
     def leave(self, run_id: str) -> None:
         """The run's journal is closed: what is still on its way counts as unanswered."""
-        self._desks.pop(run_id, None)
+        self._runs.pop(run_id, None)
 
     @property
     def busy(self) -> bool:
         """Whether a message is on its way."""
-        return any(window.courier.busy for window in self._windows.values())
+        return any(channel.sender.busy for channel in self._channels.values())
 
     def wait(self, timeout_s: float) -> None:
         """Let what is on its way arrive (before the end of the process), and record it."""
         deadline = time.monotonic() + timeout_s
-        for window in self._windows.values():
-            window.courier.wait(max(0.0, deadline - time.monotonic()))
+        for channel in self._channels.values():
+            channel.sender.wait(max(0.0, deadline - time.monotonic()))
         self.collect()
 
     def held(self, book: EventLog, receivers: Sequence[Receiver], now: float) -> bool:
-        """Whether all that this run has to tell is held back by quiet hours or a silence (or it has nothing)."""
+        """Whether each pending alert of this run, if any, is muted by quiet hours or a silence."""
         receivers = in_effect(receivers, self._environment, self._language)
         for receiver in receivers:
             mine = waiting(book.run.run_id, book.history, names_of(receivers, receiver))
             if mine is None:
                 continue
-            coming = next_delivery([mine], (), receiver, now)
-            if not isinstance(coming, Wait) or code_of(coming.reason) != "notify.muted":
+            planned = next_delivery([mine], (), receiver, now)
+            if not isinstance(planned, Wait) or code_of(planned.reason) != "notify.muted":
                 return False
         return True
 
@@ -102,61 +105,63 @@ class Mail:
 
     def collect(self) -> None:
         """Record the outcome of every message that has arrived or failed."""
-        for window in self._windows.values():
-            receipt = window.courier.collect()
-            if receipt is not None:
-                self._record(window.receiver, receipt)
+        for channel in self._channels.values():
+            result = channel.sender.collect()
+            if result is not None:
+                self._record(channel.receiver, result)
 
     def deliver(self, book: EventLog, receivers: Sequence[Receiver], now: float) -> None:
-        """Record what came back; send the next message of each robot of this run, if one is due and none on its way."""
+        """Record finished deliveries, then send the next due message to each idle receiver of this run."""
         self.join(book, receivers)
         self.collect()
         if not book.history.outbox:
             return
-        self._give_up(book, self._desks[book.run.run_id])
+        self._drop_undeliverable(book, self._runs[book.run.run_id])
         for receiver in in_effect(receivers, self._environment, self._language):
-            robot = robot_for(receiver, self._environment)
-            window = self._window(receiver)
-            if robot.problem or window.courier.busy:
+            bot = robot_for(receiver, self._environment)
+            channel = self._channel(receiver)
+            if bot.problem or channel.sender.busy:
                 continue
-            window.sent_at = {at for at in window.sent_at if now - at < _KEPT_S}
-            alone = len(self._desks) < 2
-            coming = next_delivery(self._boxes(receiver), sorted(window.sent_at), receiver, now, alone=alone)
-            if isinstance(coming, Deliver):
-                self._carry(window, coming, robot, now)
+            channel.sent_at = {at for at in channel.sent_at if now - at < _KEPT_S}
+            alone = len(self._runs) < 2
+            planned = next_delivery(
+                self._pending(receiver), sorted(channel.sent_at), receiver, now, alone=alone
+            )
+            if isinstance(planned, Deliver):
+                self._send(channel, planned, bot, now)
 
-    def _boxes(self, receiver: Receiver) -> list[Waiting]:
-        """What all runs have for this robot."""
+    def _pending(self, receiver: Receiver) -> list[Waiting]:
+        """The alerts of all runs for this receiver."""
         found = []
-        for run_id, desk in self._desks.items():
-            history = desk.book.history
-            if history.outbox and (box := waiting(run_id, history, names_of(desk.receivers, receiver))):
-                found.append(replace(box, root=str(desk.book.run.path.absolute().parent)))
+        for run_id, run in self._runs.items():
+            history = run.journal.history
+            if history.outbox and (box := waiting(run_id, history, names_of(run.receivers, receiver))):
+                found.append(replace(box, root=str(run.journal.run.path.absolute().parent)))
         return found
 
-    def _carry(self, window: _Window, coming: Deliver, robot: Robot, now: float) -> None:
+    def _send(self, channel: _Channel, planned: Deliver, bot: Robot, now: float) -> None:
         """First the intent in each journal, then the effect. A run whose journal does not take it waits."""
         parts = {
             (run_id, receiver): ids
-            for (run_id, receiver), ids in coming.parts.items()
+            for (run_id, receiver), ids in planned.parts.items()
             if self._write(run_id, ev.AlertTried(id=ids[0], also=ids[1:], receiver=receiver, at=now))
         }
         if not parts:
             return
-        window.sent_at.add(now)
-        letter = Letter(
-            text=coming.text,
-            mentions=coming.mentions,
-            title=coming.title,
-            severity=coming.severity,
-            runs=tuple(dict.fromkeys(run for run, _ in coming.parts)),
-            maybe_duplicate=coming.maybe_duplicate,
+        channel.sent_at.add(now)
+        message = Letter(
+            text=planned.text,
+            mentions=planned.mentions,
+            title=planned.title,
+            severity=planned.severity,
+            runs=tuple(dict.fromkeys(run for run, _ in planned.parts)),
+            maybe_duplicate=planned.maybe_duplicate,
         )
-        window.courier.take(Parcel(parts=parts, send=lambda: robot.send(letter)))
+        channel.sender.start(Delivery(parts=parts, send=lambda: bot.send(message)))
 
-    def _record(self, receiver: Receiver, receipt: Receipt) -> None:
-        answer = receipt.answer
-        for (run_id, name), ids in receipt.parts.items():
+    def _record(self, receiver: Receiver, result: DeliveryResult) -> None:
+        answer = result.answer
+        for (run_id, name), ids in result.parts.items():
             fate = classify(
                 answer.errcode,
                 answer.status,
@@ -166,7 +171,7 @@ class Mail:
             )
             if fate is Fate.SENT:
                 self._write(run_id, ev.AlertDelivered(id=ids[0], also=ids[1:], receiver=name))
-                self._said.discard(receiver.name)
+                self._logged.discard(receiver.name)
                 continue
             failed = ev.AlertFailed(
                 id=ids[0],
@@ -177,68 +182,68 @@ class Mail:
                 permanent=fate is Fate.DROP,
             )
             self._write(run_id, failed)
-            self._say_once(
+            self._log_once(
                 receiver.name,
                 Message("notify.undelivered", run=run_id, receiver=receiver.name, reason=answer.reason),
             )
 
     def _tries(self, run_id: str, ids: tuple[str, ...]) -> int:
-        desk = self._desks.get(run_id)
-        outbox = desk.book.history.outbox.values() if desk else ()
+        run = self._runs.get(run_id)
+        outbox = run.journal.history.outbox.values() if run else ()
         return max((state.tries for state in outbox if state.alert.id in ids), default=1)
 
     def _write(self, run_id: str, body: ev.Body) -> bool:
-        """Into the run's journal. One that cannot be written is its own tick's trouble, not the other runs'."""
-        desk = self._desks.get(run_id)
-        if desk is None:
+        """Append to the run's journal. If that fails, the run is unregistered and the others continue."""
+        run = self._runs.get(run_id)
+        if run is None:
             return False
         try:
-            desk.book.append(body)
+            run.journal.append(body)
         except OvertakenError:
             raise
         except Exception as error:  # whatever it is: the message concerns others too
-            self._say(Message("notify.outbox_failed", run=run_id, type=type(error).__name__, error=error))
+            self._log(Message("notify.outbox_failed", run=run_id, type=type(error).__name__, error=error))
             self.leave(run_id)
             return False
         return True
 
-    def _give_up(self, book: EventLog, desk: _Desk) -> None:
-        """What can never leave (no key, no such robot any more) is recorded as such: nothing piles up."""
-        problems = {item.name: robot_for(item, self._environment).problem for item in desk.receivers}
+    def _drop_undeliverable(self, book: EventLog, run: _RunOutbox) -> None:
+        """Record a permanent failure for alerts whose receiver has no key or no longer exists."""
+        problems = {item.name: robot_for(item, self._environment).problem for item in run.receivers}
         for state in list(book.history.outbox.values()):
-            name = state.receiver or (desk.receivers[0].name if desk.receivers else "")
+            name = state.receiver or (run.receivers[0].name if run.receivers else "")
             missing = (
                 Message("notify.unknown_receiver", name=name) if name else Message("notify.no_receivers")
             )
             if problem := problems.get(name, missing):
                 reason = aside(Message("notify.not_configured"), problem)
-                self._say_once(name, reason)
+                self._log_once(name, reason)
                 book.append(
                     ev.AlertFailed(
                         id=state.alert.id, receiver=state.receiver, errcode=0, reason=reason, permanent=True
                     )
                 )
 
-    def _window(self, receiver: Receiver) -> _Window:
-        return self._windows.setdefault(_robot_key(receiver), _Window(receiver=receiver))
+    def _channel(self, receiver: Receiver) -> _Channel:
+        return self._channels.setdefault(_channel_key(receiver), _Channel(receiver=receiver))
 
-    def _say_once(self, key: str, text: str) -> None:
+    def _log_once(self, key: str, text: str) -> None:
         """Until a delivery works again."""
-        if key not in self._said:
-            self._said.add(key)
-            self._say(text)
+        if key not in self._logged:
+            self._logged.add(key)
+            self._log(text)
 
 
 def names_of(receivers: Sequence[Receiver], robot: Receiver) -> frozenset[str]:
-    """Under which names a run's outbox holds what is for this robot; "" (older versions) is the first one."""
-    found = [number for number, item in enumerate(receivers) if _robot_key(item) == _robot_key(robot)]
+    """Under which names a run's outbox holds the alerts for this receiver; "" (older versions) is the first one."""
+    found = [number for number, item in enumerate(receivers) if _channel_key(item) == _channel_key(robot)]
     return frozenset({receivers[number].name for number in found} | ({""} if 0 in found else set()))
 
 
 def held_back(history: History, receivers: Sequence[Receiver], now: float) -> Wait | None:
-    """Until when something that this run has to tell is held back, and why; None: nothing is for more than a while.
+    """Until when and why an alert of this run is delayed; None for no more than a short delay.
 
-    From this run's journal alone: what other runs have told through the same robot is not in it.
+    From this run's journal alone: what other runs have sent to the same receiver is not in it.
     """
     # Which variables the supervisor has is not known here; a receiver that is off has nothing waiting.
     named = {receiver.name for receiver in receivers}
@@ -247,11 +252,11 @@ def held_back(history: History, receivers: Sequence[Receiver], now: float) -> Wa
         names = names_of(receivers, receiver)
         mine = waiting(history.run, history, names)
         sent = sorted(at for name, at in history.sent_at if name in names)
-        coming = next_delivery([mine], sent, in_effect([receiver], {})[0], now) if mine else None
-        if isinstance(coming, Wait) and coming.reason:
-            return coming
+        planned = next_delivery([mine], sent, in_effect([receiver], {})[0], now) if mine else None
+        if isinstance(planned, Wait) and planned.reason:
+            return planned
     return None
 
 
-def _robot_key(receiver: Receiver) -> tuple[str, str]:
+def _channel_key(receiver: Receiver) -> tuple[str, str]:
     return (receiver.base_url, receiver.name)

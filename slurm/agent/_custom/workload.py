@@ -16,6 +16,11 @@ from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import Beat
 from contract.secrets import reveal
 from contract.states import ExitCode
+from slurm.agent._custom import command_environment
+from slurm.agent._custom.progress_module import install_hook, supply, with_hook
+from slurm.agent._custom.resume import CheckpointKeeper, Resume, prepare_resume
+from slurm.agent._custom.setup_lines import with_setup
+from slurm.agent._custom.warm_restart import WarmRestart, obstacle, order, ranks_of
 from slurm.agent.containment import contained
 from slurm.agent.heartbeat import Report
 from slurm.agent.identity import Identity
@@ -26,18 +31,13 @@ from slurm.agent.ranks.save_request import SaveRequest
 from slurm.agent.ranks.watch import ScriptWatch
 from slurm.agent.script._requeue import JobIdLinks, restart_variables
 from slurm.agent.script.job import BatchJob, _continue_batch_job
-from slurm.agent.workers import command_environment
-from slurm.agent.workers._warm_restart import WarmRestart, obstacle, order, ranks_of
+from slurm.agent.workers._group import WorkerGroup
 from slurm.agent.workers.code_recorder import CodeRecorder
 from slurm.agent.workers.environment import Placement, worker_environment
-from slurm.agent.workers.group import Crew
 from slurm.agent.workers.job_processes import JobProcesses
 from slurm.agent.workers.launch import Launch, place_of
 from slurm.agent.workers.output import WorkerOutput, _continue_output
-from slurm.agent.workers.progress_module import install_hook, supply, with_hook
 from slurm.agent.workers.progress_records import hook_directory, keep_page_directory, remove_hook
-from slurm.agent.workers.resume import CheckpointKeeper, Resume, prepare_resume
-from slurm.agent.workers.setup_lines import with_setup
 from slurm.agent.workers.worker import Watched, new_worker
 from slurm.agent.workers.workload import Outlook, Workload
 from slurm.process_tree import read_process
@@ -50,7 +50,7 @@ class CustomScript(Workload):
 
     def __init__(
         self,
-        crew: Crew,
+        crew: WorkerGroup,
         processes: JobProcesses,
         run: RunDir,
         attempt: int,
@@ -107,7 +107,7 @@ class CustomScript(Workload):
         return self._keeper.ready
 
     def _arguments_change(self, generation: int) -> bool:
-        if not self._config.checkpoint.resume_args or not self._crew.workers:
+        if not self._config.checkpoint.resume_args or not self._group.workers:
             return False
         return prepare_resume(self._run, self._config, self._attempt, generation).arguments != self._arguments
 
@@ -116,7 +116,7 @@ class CustomScript(Workload):
             listener.close()  # the program binds the port itself
         job, generation = self._config.job, launch.go.generation
         self._install_hook()
-        self._watch = ScriptWatch(self._crew, self._processes, self._config, launch, self._batch, now)
+        self._watch = ScriptWatch(self._group, self._processes, self._config, launch, self._batch, now)
         self._save = SaveRequest(self._watch, self._batch, released=not job.inherit_environment)
         self._curve = LossCurve(
             self._run.metrics_of(self._attempt, generation), launch.go.members, launch.node
@@ -150,11 +150,11 @@ class CustomScript(Workload):
         """Watch the commands of the last generation in this one."""
         if self._batch is not None:
             _continue_batch_job(self._batch, launch.pages)
-        for local_rank, old in self._crew.workers.items():
+        for local_rank, old in self._group.workers.items():
             place = place_of(launch, local_rank)
             _continue_output(old.output, place.generation)
             worker = new_worker(Path(place.page), old.output, rank=old.rank, local_rank=local_rank, now=now)
-            self._crew.workers[local_rank], worker.pid = worker, old.pid
+            self._group.workers[local_rank], worker.pid = worker, old.pid
             old.page.close()
             watch.add_command(worker, self._environment(launch, place))
             if old.exit is not None and read_process(old.pid) is None:  # since this node was ready
@@ -186,12 +186,12 @@ class CustomScript(Workload):
         )
         watch.add_command(worker, environment)
         streams = self._batch.descriptors if self._batch else None
-        self._crew.start(
+        self._group.start(
             worker, environment, master=None, command=command, directory=job.workdir, streams=streams
         )
 
     def _environment(self, launch: Launch, place: Placement) -> dict[str, str]:
-        job, base = self._config.job, self._crew.environment
+        job, base = self._config.job, self._group.environment
         if job.launch_mode == "once":
             return command_environment.for_once(self._config, os.environ, base, place, local=self._me.local)
         worker = worker_environment(base, place, launch.control, launch.link)
@@ -207,7 +207,7 @@ class CustomScript(Workload):
             install_hook(self._hook)
         except OSError as error:
             self._hook = None
-            self._crew.tell(Message("ranks.hook_failed", error=error))
+            self._group.tell(Message("ranks.hook_failed", error=error))
 
     def _reinstall(self) -> None:
         if self._prepared:
@@ -219,7 +219,7 @@ class CustomScript(Workload):
         try:
             return supply(folder, environment), str(folder)
         except OSError as error:  # the script may not need it
-            self._crew.tell(Message("install.progress_module_failed", error=error))
+            self._group.tell(Message("install.progress_module_failed", error=error))
             return environment, ""
 
     def poll(
@@ -274,7 +274,7 @@ class CustomScript(Workload):
     def report(self, now: float) -> Report:
         if self._watch is None:
             return Report(launched=self._config.job.launch_mode != "rank")
-        self._crew.memory.mark(now)
+        self._group.memory.mark(now)
         return self._watch.report(now, self._save.held if self._save else ())
 
     def usual(self) -> dict[str, float]:
@@ -316,15 +316,15 @@ class CustomScript(Workload):
             held = warm.held()
             if warm.cold:
                 self._go_cold(warm.cold)
-            return held and not ranks and not (self._watch and not self._watch.launched and self._crew.alive)
-        if not self._crew.over():
+            return held and not ranks and not (self._watch and not self._watch.launched and self._group.alive)
+        if not self._group.over():
             return False
-        left = self._processes.kill_strays(self._crew.server, [rank.process for rank in ranks])
+        left = self._processes.kill_strays(self._group.server, [rank.process for rank in ranks])
         settled = self._watch is None or self._watch.outcome is not None or not ranks
         return (
             not left
             and settled
-            and (self._batch is None or self._batch.steps_over(terminated=self._crew.terminated))
+            and (self._batch is None or self._batch.steps_over(terminated=self._group.terminated))
         )
 
     def wind_up(self, code: int) -> None:
@@ -346,7 +346,7 @@ class CustomScript(Workload):
 
 
 def workload_of(
-    crew: Crew, run: RunDir, attempt: int, config: RunConfig, me: Identity, snapshot_socket: str = ""
+    crew: WorkerGroup, run: RunDir, attempt: int, config: RunConfig, me: Identity, snapshot_socket: str = ""
 ) -> Workload:
     """The custom script if the job has a command, and otherwise the built-in trainer."""
     processes = JobProcesses(run, attempt, me)

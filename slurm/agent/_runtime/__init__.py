@@ -1,0 +1,1 @@
+"""The stateful parts of the agent's loop. Each owns its state and publishes its share of the heartbeat."""

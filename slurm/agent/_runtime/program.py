@@ -1,0 +1,180 @@
+"""The training program on this node, across generations."""
+
+import os
+import socket
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+from contract.config import RunConfig
+from contract.layout import RunDir
+from contract.messages import Message
+from contract.protocol._peers import SAVE_DUE
+from contract.protocol.control import Control, Go
+from contract.protocol.heartbeat import Beat
+from slurm.agent._custom.workload import workload_of
+from slurm.agent._network import Link
+from slurm.agent._runtime.exits import ExitRecorder
+from slurm.agent._runtime.reporting import NodeReporter
+from slurm.agent._runtime.services import NodeServices
+from slurm.agent.containment import contained
+from slurm.agent.heartbeat import Report
+from slurm.agent.identity import Identity
+from slurm.agent.termination import Termination
+from slurm.agent.wakeup import Wake
+from slurm.agent.workers._commands import CommandForwarder
+from slurm.agent.workers._group import WorkerGroup, program_of
+from slurm.agent.workers._kept_files import KeptFiles
+from slurm.agent.workers.launch import Launch, cpus_of, threads_of, told_of
+from slurm.agent.workers.progress_records import make_page_directory, page_directory, remove_pages
+
+_RECENT_OUTPUT_S = 10.0
+
+
+class ProgramRunner:
+    """Starts the workload, passes signals and commands to it, and records its exits and evidence."""
+
+    def __init__(
+        self,
+        run: RunDir,
+        attempt: int,
+        config: RunConfig,
+        me: Identity,
+        *,
+        signals: Wake,
+        services: NodeServices,
+        reporter: NodeReporter,
+    ) -> None:
+        self._run, self._attempt, self._config, self._node = run, attempt, config, me.node
+        self._signals, self._evidence, self._reporter = signals, services.evidence, reporter
+        self.termination = Termination(run.attempt(attempt), me)
+        self.group = WorkerGroup(
+            node=me.node,
+            program=program_of(config),
+            environment=services.environment,
+            clock=time.monotonic,
+            tell=reporter.notify,
+        )
+        self._shared_memory = KeptFiles(run, attempt, me.node)
+        self.workload = workload_of(self.group, run, attempt, config, me, services.snapshots.script_socket)
+        self._exits = ExitRecorder(
+            run=run,
+            attempt=attempt,
+            node=me.node,
+            workload=self.workload,
+            services=services,
+            reporter=reporter,
+            save_requested=lambda: (
+                signals.save or self.workload.outlook.save_due or self.termination.at is not None
+            ),
+        )
+        self._commands = CommandForwarder()
+        self._generation = 0  # of the workers, which lags behind the agent's during a restart
+        self._cpus = cpus_of(config, services.environment)
+        if self._cpus:
+            reporter.log(told_of(self._cpus))
+        remove_pages(run, me.node)
+
+    @property
+    def _terminated(self) -> bool:
+        """Whether the job's processes have been signalled to end, and not to save."""
+        return self.termination.final or (self.termination.at is not None and not self.workload.grace)
+
+    def start(
+        self, go: Go, control: Control | None, link: Link, listener: socket.socket | None, now: float
+    ) -> None:
+        self._generation, job = go.generation, self._config.job
+        launch = Launch(
+            go=go,
+            control=control,
+            run_dir=self._run.path,
+            node=self._node,
+            ranks_per_node=job.ranks_per_node if job.launch_mode == "rank" else 1,
+            pages=make_page_directory(self._run, self._attempt, go.generation),
+            link=link,
+            log=self._reporter.node_log,
+            cpus=self._cpus,
+            threads=threads_of(self._config, os.environ, self._cpus),
+        )
+        self.workload.start(launch, listener, now)
+
+    def poll(self, now: float, generation: int, peers: Mapping[str, Beat]) -> None:
+        """Read Slurm's signals, and the workers' output, progress and exits."""
+        self.termination.poll(now, self._signals, peers)
+        self.group.terminated = self._terminated
+        with contained("shared memory"):
+            if self._shared_memory.restore(now, self.workload._reinstall):  # noqa: SLF001
+                self._reporter.notify(Message("agent.shared_memory_removed"))
+        exits = self.workload.poll(now, generation, peers, signalled=self._signals.save)
+        self._exits.record(exits, self._generation)
+
+    def collect_evidence(self, now: float, generation: int, control: Control | None) -> None:
+        """Start a collection after a crash or on command, before anything kills the workers."""
+        evidence, workers = self._evidence, self.workload.watched
+        if generation == self._generation:
+            evidence.collect_after_crash(workers, generation, now)
+        control = None if self._signals.terminated else control
+        self._reporter.heartbeat.orders_done(
+            [*evidence.poll(now), *evidence.run_commands(control, workers, self._generation, now)]
+        )
+
+    def delays_kill(self, now: float) -> bool:
+        """Whether killing the workers must wait for their evidence, or for a checkpoint that they are writing."""
+        if self._terminated:
+            return False
+        return (bool(self.workload.watched) and self._evidence.delays_kill(now)) or self.workload.writing(now)
+
+    def set_grace(self, grace: bool) -> None:
+        """Note whether SIGTERM has begun a preemption's grace time, in which the workers may save."""
+        if grace and not self.workload.grace:
+            self._reporter.notify(Message("interruptions.grace"))
+        self.workload.grace = grace
+
+    def forward_commands(self, control: Control | None) -> None:
+        first = next((worker for worker in self.workload.watched if worker.rank == 0), None)
+        if first is None:
+            return
+        done, error = self._commands.forward(control, first, (self._attempt, self._generation))
+        if error:
+            self._reporter.notify(Message("agent.commands_failed", error=error))
+        self._reporter.heartbeat.orders_done(done)
+
+    def publish(self) -> None:
+        heartbeat = self._reporter.heartbeat
+        heartbeat.signalled(self.termination.signal)
+        heartbeat.changed |= self.workload.changed
+        self.workload.changed = False
+        if self._signals.save and self.workload.outlook.save_due:
+            heartbeat.health(SAVE_DUE, {"signal": "USR1"})
+
+    def report(self, generation: int, now: float) -> Report:
+        """Without an older generation's workers, whose exits would look like a new failure."""
+        empty = Report(launched=self._config.job.launch_mode != "rank")
+        report = self.workload.report(now) if generation == self._generation else empty
+        return replace(report, parked=self.workload.parked)
+
+    def descriptors(self, now: float) -> Iterator[int]:
+        """What wakes the loop: the fork server, and the workers' output.
+
+        A launcher's lines are already in order, so they wait for the next iteration unless there are many.
+        """
+        if self.group.descriptor is not None:
+            yield self.group.descriptor
+        for worker in self.group.workers.values():
+            if worker.output.open and (not worker.stand_in or now - worker.output.loud_at < _RECENT_OUTPUT_S):
+                yield worker.output.reader
+
+    def clear(self, next_generation: int) -> None:
+        """Forget the workers, once all have ended."""
+        self._exits.finish()
+        self.workload.clear()
+        remove_pages(self._run, self._node, but=page_directory(self._run, self._attempt, next_generation))
+
+    def finish(self, code: int) -> None:
+        """Complete the records before the agent's last heartbeat."""
+        self.workload.wind_up(code)
+        self._exits.finish()
+
+    def close(self) -> None:
+        self.workload.close()
+        remove_pages(self._run, self._node)

@@ -1,0 +1,61 @@
+"""The agent's two outputs: the node's log and its heartbeat."""
+
+import os
+import threading
+from collections.abc import Mapping
+from dataclasses import replace
+
+from contract._nfs import _is_nfs4
+from contract.config import RunConfig
+from contract.layout import RunDir
+from contract.masking import masker
+from contract.messages.compose import edited
+from contract.protocol.runaway_output import RUNAWAY_OUTPUT
+from slurm.agent.containment import contained, or_withheld, report_failures
+from slurm.agent.heartbeat import Report, Reporter, first_beat
+from slurm.agent.identity import Identity
+from slurm.agent.workers.output import NodeLog
+
+
+class NodeReporter:
+    """Writes the log and the heartbeat, with secrets masked. Log lines are labelled with `generation`."""
+
+    def __init__(self, run: RunDir, attempt: int, config: RunConfig, me: Identity) -> None:
+        self._run, place = run, run.attempt(attempt)
+        self.generation = 1
+        self.node_log = NodeLog(place.log(me.node), config.monitor.log_mb_per_hour)
+        environment = {**os.environ, **config.job.environment_on(os.environ)}
+        self.mask = self.node_log.mask = or_withheld(masker(environment, config.job.export))
+        beat = first_beat(me.node, attempt, 1, me.host)
+        if not me.local and config.job.launch_mode != "once":
+            beat = replace(beat, task=me.index)
+        self.heartbeat = Reporter(path=place.beat(me.node), period_s=config.monitor.beat_s, beat=beat)
+
+    @contained("the heartbeat's thread")
+    def start(self) -> None:
+        """On NFS 4, keep the heartbeat going while the loop is blocked."""
+        if _is_nfs4(str(self._run.path)):
+            repeat = self.heartbeat._repeat_while_blocked  # noqa: SLF001
+            threading.Thread(target=repeat, name="heartbeat", daemon=True).start()
+
+    def log(self, text: str) -> None:
+        self.node_log.add(self.generation, None, text)
+
+    def notify(self, text: str) -> None:
+        """Log the text, and pass it to the supervisor in the heartbeat."""
+        self.log(text)
+        self.heartbeat.note(edited(text, self.mask))
+
+    def publish(self) -> None:
+        """Add contained errors and a log that grows too fast to the next heartbeat."""
+        report_failures(self.notify)
+        if self.node_log.limit.exceeded:
+            facts = {"omitted_bytes": self.node_log.limit.omitted, "files": self.node_log.own_files}
+            self.heartbeat.health(RUNAWAY_OUTPUT, facts)
+
+    def write_heartbeat(self, report: Report, usual: Mapping[str, float], now: float) -> None:
+        workers = tuple(
+            replace(item, save_error=self.mask(item.save_error)) if item.save_error else item
+            for item in report.workers
+        )
+        self.heartbeat.send(replace(report, workers=workers), usual, now)

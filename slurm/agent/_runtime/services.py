@@ -1,0 +1,81 @@
+"""The helper processes that an agent runs beside the workers."""
+
+import os
+
+from contract.config import RunConfig
+from contract.layout import RunDir
+from contract.messages import Message
+from contract.protocol.heartbeat import MISSING_SECRETS
+from slurm.agent._runtime.reporting import NodeReporter
+from slurm.agent.diagnostics._collector_client import EvidenceCollector, Place
+from slurm.agent.diagnostics.exporter_client import Measuring
+from slurm.agent.diagnostics.gpu_monitor_client import GpuMonitor
+from slurm.agent.identity import Identity
+from slurm.agent.snapshots.keeper import Snapshots, settings_of
+from slurm.agent.startup.preflight import Preflight
+from slurm.agent.startup.staging import Staging
+from slurm.agent.workers.environment import base_environment
+from slurm.submission.environment import missing_secrets
+
+
+class NodeServices:
+    """Runs data staging, the snapshot server, health checks, the metrics exporter and the evidence collector.
+
+    `environment` is what all workers of the node start with; it points them to the staged data and the server.
+    """
+
+    def __init__(
+        self, run: RunDir, attempt: int, config: RunConfig, me: Identity, reporter: NodeReporter
+    ) -> None:
+        place, job, notify = run.attempt(attempt), config.job, reporter.notify
+        self._reporter = reporter
+        self._staging = Staging(run, config, {**os.environ, **job.environment_on(os.environ)}, notify)
+        self.snapshots = Snapshots(
+            settings_of(run, attempt, config, me), reporter.heartbeat, notify, reporter.mask
+        )
+        base = base_environment(os.environ, config, me.index, local=me.local, stage=self._staging.stage)
+        self.environment = environment = base | self.snapshots.variables
+        self._exporter = Measuring(run, attempt, config, me, notify)
+        self.preflight = Preflight(place.path, config, me, environment, notify)
+        gpus = job.gpus_per_node > 0
+        self.gpus = GpuMonitor(
+            environment["CUDA_VISIBLE_DEVICES"] if gpus else "",
+            notify,
+            pending_remap_fails=config.node.preflight and not me.local,
+        )
+        self.evidence = EvidenceCollector(
+            Place(attempt=place, number=attempt, node=me.node, gpus=gpus, environment=environment)
+        )
+        self._report_unset_variables(run, config)
+
+    def _report_unset_variables(self, run: RunDir, config: RunConfig) -> None:
+        notify = self._reporter.notify
+        if unset := [name for name in config.job.export if name not in self.environment]:
+            notify(Message("agent.export_unset", names=", ".join(unset)))
+        if unset := config.job.undefined_on(self.environment):
+            notify(Message("agent.variable_unset", names=", ".join(unset)))
+        if unset := missing_secrets(run, os.environ):
+            notify(Message("run_command.secrets_missing", names=", ".join(unset), count=len(unset)))
+            self._reporter.heartbeat.health(MISSING_SECRETS, {"names": unset[:20]})
+
+    @property
+    def checks_complete(self) -> bool:
+        return self.preflight.over and not self.gpus.checking
+
+    def advance(self, now: float) -> None:
+        """Start the helpers that are due, and collect their results."""
+        self._exporter.look(now)
+        self.preflight.look(now)
+        self._staging.look(now)
+
+    def publish(self, now: float) -> None:
+        heartbeat = self._reporter.heartbeat
+        if self.preflight.health:
+            heartbeat.health("preflight", self.preflight.health)
+        if self._staging.health:
+            heartbeat.health("stage", self._staging.health)
+        heartbeat.gpu_faults(self.gpus.faults(now))
+
+    def close(self) -> None:
+        for service in (self._exporter, self._staging, self.snapshots, self.preflight, self.gpus):
+            service.end()

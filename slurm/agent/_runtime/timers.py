@@ -1,0 +1,32 @@
+"""How long an agent has been waiting. Pure."""
+
+_SUSPENDED_S = 5.0  # between two iterations: longer than any of the loop's own work takes
+
+
+class WaitTimers:
+    """Measures the waits that `decide` limits, without the time in which the agent was stopped or blocked."""
+
+    def __init__(self, now: float) -> None:
+        self._now = self._busy_at = now
+        self._first_done_at: dict[int, float] = {}  # by generation
+
+    def advance(self, now: float) -> float:
+        """Begin an iteration. Returns for how long the agent was suspended before it, or 0."""
+        gap, self._now = now - self._now, now
+        if gap <= _SUSPENDED_S:
+            return 0.0
+        self._busy_at += gap
+        self._first_done_at = {generation: at + gap for generation, at in self._first_done_at.items()}
+        return gap
+
+    def idle_s(self, *, busy: bool) -> float:
+        """Time since the node was last busy."""
+        if busy:
+            self._busy_at = self._now
+        return self._now - self._busy_at
+
+    def since_done_s(self, generation: int, *, done: bool) -> float:
+        """Time since the first agent was done in this generation; 0 before that."""
+        if done:
+            self._first_done_at.setdefault(generation, self._now)
+        return self._now - self._first_done_at.get(generation, self._now)
