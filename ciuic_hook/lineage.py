@@ -32,7 +32,7 @@ class _Origin:
 _origin = _Origin()
 
 
-def _read(pid: int, name: str) -> str:
+def _read(pid: int | str, name: str) -> str:
     try:
         with open(f"/proc/{pid}/{name}", "rb") as file:
             return os.fsdecode(file.read())
@@ -40,11 +40,16 @@ def _read(pid: int, name: str) -> str:
         return ""
 
 
+def _read_stat(task: int | str) -> tuple[str, list[str]]:
+    """The name in /proc/TASK/stat, which may hold any character, and the fields from the third on. Empty if gone."""
+    head, _, tail = _read(task, "stat").rpartition(")")
+    return head.partition("(")[2], tail.split()
+
+
 def status(pid: int) -> tuple[str, int, int]:
     """Name, parent and start time of a process; an empty name if it is gone."""
-    head, _, tail = _read(pid, "stat").rpartition(")")
-    fields = tail.split()
-    return (head.partition("(")[2], int(fields[1]), int(fields[19])) if fields else ("", 0, 0)
+    name, fields = _read_stat(pid)
+    return (name, int(fields[1]), int(fields[19])) if fields else ("", 0, 0)
 
 
 def ancestors() -> list[tuple[int, str]]:

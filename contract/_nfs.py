@@ -10,10 +10,10 @@ import fcntl
 import functools
 import itertools
 import os
-import re
 from pathlib import Path
 
-_MOUNTS = Path("/proc/self/mountinfo")
+from contract._mounts import parse_mounts, read_mountinfo
+
 _MOST_NAMES = 5000
 
 
@@ -31,14 +31,13 @@ def open_shared(path: str | Path, flags: int, mode: int = 0o644) -> int:
 
 
 def _is_nfs4(directory: str) -> bool:
-    return _is_of_type(directory, b"nfs4")
+    return _is_of_type(directory, "nfs4")
 
 
 @functools.lru_cache(maxsize=1024)
-def _is_of_type(directory: str, pattern: bytes) -> bool:
+def _is_of_type(directory: str, *kinds: str) -> bool:
     device = os.stat(directory).st_dev  # noqa: PTH116
-    mount = rb"^\d+ \d+ %d:%d .* - %s " % (os.major(device), os.minor(device), pattern)
-    return re.search(mount, _MOUNTS.read_bytes(), re.MULTILINE) is not None
+    return any(mount.device == device and mount.kind in kinds for mount in parse_mounts(read_mountinfo()))
 
 
 def refresh(directory: Path) -> bool:
@@ -102,7 +101,7 @@ class Listings:
 def _writable_listing(directory: str) -> set[str] | None:
     """The names in a writable directory on NFS; None for any other, and for a very large one."""
     with contextlib.suppress(OSError, ValueError):
-        if _is_of_type(directory, b"nfs4?") and os.access(directory, os.W_OK):
+        if _is_of_type(directory, "nfs", "nfs4") and os.access(directory, os.W_OK):
             with os.scandir(directory) as entries:
                 found = [entry.name.casefold() for entry in itertools.islice(entries, _MOST_NAMES)]
             return set(found) if len(found) < _MOST_NAMES else None

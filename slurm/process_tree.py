@@ -1,4 +1,4 @@
-"""Reads this machine's processes from /proc and signals them. Standard library only: the fork server imports it."""
+"""Reads this machine's processes from /proc and signals them. No third-party imports: the fork server imports it."""
 
 import contextlib
 import os
@@ -7,6 +7,8 @@ import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+
+from ciuic_hook.lineage import _read_stat
 
 _EXIT_STATUS = 49  # index of field 52 among the fields that follow the name
 _OOM_SCORE = 300  # counts like 30 % of the memory limit, which is more than an agent uses
@@ -27,6 +29,7 @@ class Process:
     started: int = 0
     status: int = 0  # of a zombie, as from waitpid; 0 also where it may not be read
     cpu_s: float = field(default=0.0, compare=False)
+    reaped_cpu_s: float = field(default=0.0, compare=False)  # of the children that it has waited for
 
     @property
     def alive(self) -> bool:
@@ -43,8 +46,7 @@ Table = Mapping[int, Process]
 
 def read_process(pid: int) -> Process | None:
     """None if it is gone."""
-    head, _, tail = _read(pid, "stat").rpartition(")")
-    fields = tail.split()
+    name, fields = _read_stat(pid)
     if not fields:
         return None
     return Process(
@@ -52,13 +54,19 @@ def read_process(pid: int) -> Process | None:
         parent=int(fields[1]),
         group=int(fields[2]),
         session=int(fields[3]),
-        name=head.partition("(")[2],
+        name=os.fsencode(name).decode(errors="replace"),
         state=fields[0],
         threads=int(fields[17]),
         started=int(fields[19]),
         cpu_s=(int(fields[11]) + int(fields[12])) / _TICKS,
+        reaped_cpu_s=(int(fields[13]) + int(fields[14])) / _TICKS,
         status=int(fields[_EXIT_STATUS]) if len(fields) > _EXIT_STATUS else 0,
     )
+
+
+def _thread_state(thread: int) -> str:
+    """The kernel's letter for one thread, "" if it is gone. A pid is the id of the main thread."""
+    return next(iter(_read_stat(f"{thread}/task/{thread}")[1]), "")
 
 
 def current(process: Process) -> Process | None:

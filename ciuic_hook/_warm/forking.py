@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterator
 
 from ciuic_hook import lineage
 from ciuic_hook._warm.protocol import _reason
+from ciuic_hook.lineage import _read_stat
 
 _PR_SET_PDEATHSIG, _PR_SET_NAME, _PR_SET_CHILD_SUBREAPER = 1, 15, 36
 _HARMLESS_THREADS = frozenset({"jemalloc_bg_thd"})  # pyarrow's; it only returns unused memory
@@ -85,10 +86,9 @@ def flush_output() -> None:
 
 def rename(name: str) -> Callable[[], None]:
     """Show this name in `ps`, so that only the rank looks like the program. Returns what undoes it."""
-    with open("/proc/self/stat", "rb") as file:
-        head, _, tail = file.read().rpartition(b")")
-    first, end = map(int, tail.split()[_ARGUMENTS] or (0, 0))
-    before = head.partition(b"(")[2], ctypes.string_at(first, end - first) if first else b""
+    current, fields = _read_stat("self")
+    first, end = map(int, fields[_ARGUMENTS] or (0, 0))
+    before = os.fsencode(current), ctypes.string_at(first, end - first) if first else b""
 
     def show(short: bytes, arguments: bytes) -> None:
         _libc.prctl(_PR_SET_NAME, short, 0, 0, 0)

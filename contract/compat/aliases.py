@@ -336,7 +336,7 @@ FALLBACKS: dict[str, str] = {
     "supervisor.core.alerting.alert": "supervisor.compat.core_alerts",
     "supervisor.core.alerting.outbox": "supervisor.compat.core_alerts",
     "supervisor.core.messages.truncate": "supervisor.compat.core_alerts",
-    "supervisor.notify._dispatcher": "supervisor.compat.core_alerts",
+    "supervisor.notify.dispatcher": "supervisor.compat.core_alerts",
     "supervisor.adapters.journal": "supervisor.compat.core_messages",
     "supervisor.core.detect.causes": "supervisor.compat.core_messages",
     "supervisor.core.detect.evidence": "supervisor.compat.core_messages",

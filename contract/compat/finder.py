@@ -9,6 +9,8 @@ from types import ModuleType
 
 from contract.compat.aliases import _RENAMED, FALLBACKS, MODULES
 
+_FALLBACKS = {MODULES.get(module, module): fallback for module, fallback in FALLBACKS.items()}
+
 
 class _AliasLoader(SourceFileLoader):
     """Imports the current module under a released name. `python -m` gets its code from the base class."""
@@ -26,14 +28,14 @@ class _FallbackLoader(SourceFileLoader):
         for released, current, methods in _RENAMED.get(self.name, ()):
             names[released] = names[current]
             _alias_methods(names[current], methods)
-        if self.name in FALLBACKS:
+        if self.name in _FALLBACKS:
             names["__getattr__"] = self._superseded
 
     def _superseded(self, name: str) -> object:
         if name == "__all__":  # for `import *`
-            names = {**vars(import_module(FALLBACKS[self.name])), **vars(sys.modules[self.name])}
+            names = {**vars(import_module(_FALLBACKS[self.name])), **vars(sys.modules[self.name])}
             return [public for public in names if not public.startswith("_")]
-        if not name.startswith("_") and hasattr(fallback := import_module(FALLBACKS[self.name]), name):
+        if not name.startswith("_") and hasattr(fallback := import_module(_FALLBACKS[self.name]), name):
             return getattr(fallback, name)
         raise AttributeError(f"module {self.name!r} has no attribute {name!r}")
 
@@ -76,7 +78,7 @@ class _Finder:
             alias.submodule_search_locations = current.submodule_search_locations
             return alias
         if (
-            (name in FALLBACKS or name in _RENAMED)
+            (name in _FALLBACKS or name in _RENAMED)
             and (spec := PathFinder.find_spec(name, path))
             and spec.origin
         ):

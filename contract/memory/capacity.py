@@ -5,13 +5,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from contract.config.sections.job import Job
+from contract.memory._request import bytes_per_node
 
 GIB = 1 << 30
 USABLE_GPU = 0.9  # the rest of a GPU is left for the CUDA context, NCCL and fragmentation
-_MIB = 1 << 20
-_UNITS = {"k": 1 << 10, "": _MIB, "m": _MIB, "g": GIB, "t": 1 << 40}
 HOST_OPTIONS = ("mem", "mem-per-cpu", "mem-per-gpu")
-HOST_AMOUNT = re.compile(r"(\d+)([kmgt]?)b?", re.IGNORECASE)
+HOST_AMOUNT = re.compile(r"(\d+)([kmgt]?)b?", re.IGNORECASE)  # sbatch accepts fewer sizes than Slurm prints
 _GPU_OPTIONS = ("gres", "gpus-per-node", "gpus", "gpus-per-task", "constraint")
 # Nominal sizes in GiB; the first is taken unless the name has another.
 _GPUS: Mapping[str, tuple[int, ...]] = {
@@ -51,9 +50,7 @@ def requested_memory(job: Job) -> Capacity | None:
     name = next((name for name in HOST_OPTIONS if name in options), None)
     if name is None:
         return None
-    amount = HOST_AMOUNT.fullmatch(options[name].strip().lower())
-    count = {"mem": 1, "mem-per-cpu": job.cpus_per_node, "mem-per-gpu": job.gpus_per_node}[name]
-    size = int(amount[1]) * _UNITS[amount[2]] * count if amount else 0
+    size = bytes_per_node({name: options[name]}, cpus=job.cpus_per_node, gpus=job.gpus_per_node)
     return Capacity(size=size or None, source=f"--{name}={options[name]}")
 
 

@@ -1,18 +1,17 @@
 """The least that a job asks of Slurm, read from its sbatch options. Pure."""
 
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
 from contract.config.recipe.values import coerce
 from contract.config.sections.job import Job
+from contract.memory._request import bytes_per_node, size_bytes
 from contract.memory.capacity import HOST_OPTIONS
 from slurm.sbatch.options import values
 from slurm.sbatch.request import Attempt, command_options, script_options
 from slurm.sbatch.resources import job_settings
 from slurm.sbatch.stored import Submission
 
-_MIB = {"k": 1 / 1024, "": 1, "m": 1, "g": 1 << 10, "t": 1 << 20, "p": 1 << 30}
 _CPU_OPTIONS = ("cpus-per-task", "cpus-per-gpu", "mincpus")
 
 
@@ -76,8 +75,7 @@ def minutes_of(text: str) -> int:
 
 def amount_of(text: str) -> int:
     """A count, or a size in MiB; 0 if it is neither."""
-    found = re.fullmatch(r"(\d{1,15}(?:\.\d{1,9})?)([kmgtp]?)b?", text.strip().lower())
-    return int(float(found[1]) * _MIB[found[2]]) if found else 0
+    return size_bytes(text) >> 20
 
 
 def _from_options(options: Mapping[str, str]) -> Demand:
@@ -95,7 +93,7 @@ def _from_options(options: Mapping[str, str]) -> Demand:
         nodes=derived["nodes"],
         minutes=minutes_of(options.get("time-min") or options.get("time", "")),
         cpus=cpus,
-        memory=max(number("mem"), number("mem-per-cpu") * cpus, number("mem-per-gpu") * gpus),
+        memory=bytes_per_node(options, cpus=cpus, gpus=gpus) >> 20,
         gpus=gpus,
         all_cpus=0 if shared else number("ntasks") * per_task,
         all_gpus=amount_of(options.get("gpus", "").rpartition(":")[2]),

@@ -8,8 +8,11 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
+from contract._mounts import mount_holding, read_mountinfo
+
 _FOLDERS = ("etc", "run", "usr/local/lib", "usr/lib")  # in falling precedence
 _LAST_SYSTEM_UID = 999  # RemoveIPC spares root and system users
+_SHM = "/dev/shm"  # noqa: S108
 _ASK_S = 2.0
 _TRUE = frozenset({"1", "yes", "y", "true", "t", "on"})
 
@@ -48,12 +51,8 @@ def read_logind(user: str = "", root: Path = Path("/")) -> Logind | None:
 
 def shm_is_private(proc: Path = Path("/proc")) -> bool:
     """Whether this job has a /dev/shm of its own, which logind cannot reach, as with Slurm's job_container/tmpfs."""
-    mount = re.compile(rb"(?m)^\d+ \d+ (\S+) \S+ /dev/shm ")
-    try:
-        ours, hosts = (mount.findall((proc / pid / "mountinfo").read_bytes())[-1:] for pid in ("self", "1"))
-    except OSError:
-        return False
-    return ours != hosts
+    ours, hosts = (mount_holding(_SHM, read_mountinfo(proc / pid / "mountinfo")) for pid in ("self", "1"))
+    return ours is not None and hosts is not None and ours.device != hosts.device
 
 
 def _running() -> str:

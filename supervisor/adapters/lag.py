@@ -7,6 +7,8 @@ node that is lost once a minute. Until it is measured, a network file system is 
 from dataclasses import dataclass
 from pathlib import Path
 
+from contract._mounts import mount_holding, read_mountinfo
+
 _NETWORK = frozenset(
     {
         "nfs",
@@ -88,20 +90,8 @@ class Mount:
 
 def mount_of(place: Path) -> Mount:
     """The mount that this path lies in."""
-    best, mount = "", Mount()
-    try:
-        mounts = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace").splitlines()
-        here = f"{place.resolve()}/"
-    except OSError:
-        return mount
-    for line in mounts:
-        before, _, after = line.partition(" - ")
-        fields, source = before.split(), after.split()
-        point = fields[4].rstrip("/") + "/"
-        if here.startswith(point) and len(point) >= len(best):
-            options = (*fields[5].split(","), *(source[2].split(",") if len(source) > 2 else ()))
-            best, mount = point, Mount(kind=source[0], options=options)
-    return mount
+    mount = mount_holding(place, read_mountinfo())
+    return Mount(kind=mount.kind, options=mount.options) if mount else Mount()
 
 
 def is_network_kind(kind: str) -> bool:

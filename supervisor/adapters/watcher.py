@@ -13,10 +13,10 @@ from watchdog.events import (
 from watchdog.observers import Observer as Events
 from watchdog.observers.api import BaseObserver, ObservedWatch
 
+from contract._mounts import read_mountinfo
 from supervisor.adapters.mounts import file_system_of, is_shared
 
 _MOST = 32  # each costs two threads and one of the 128 inotify instances of a user; the others are polled
-_MOUNTS = Path("/proc/self/mountinfo")
 
 
 class Watched(FileSystemEventHandler):
@@ -45,7 +45,7 @@ class Watcher:
 
     def watch(self, directory: Path) -> Watched | None:
         """None: poll it, for other hosts may write there, or the kernel has no more watches to give."""
-        if len(self._watches) >= _MOST or is_shared(file_system_of(directory, _mounts())):
+        if len(self._watches) >= _MOST or is_shared(file_system_of(directory, read_mountinfo())):
             return None
         watched = Watched()
         kinds: list[type[FileSystemEvent]] = [FileCreatedEvent, FileModifiedEvent, FileMovedEvent]
@@ -70,10 +70,3 @@ class Watcher:
             self._events.join()
             self._events = None
         self._watches.clear()
-
-
-def _mounts() -> str:
-    try:
-        return _MOUNTS.read_text(encoding="utf-8", errors="surrogateescape")
-    except OSError:
-        return ""

@@ -8,6 +8,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from contract._log_formats import launchers
 from contract.states import Cause
 from supervisor.diagnose.catalogue import Tier
 from supervisor.diagnose.file_names import attempt_in_name
@@ -17,7 +18,7 @@ _KILLED_S = 900.0  # no job outlasts the order to end it by this long
 _JOB_KILLED = re.compile(
     r"\* JOB \S+ ON \S+ CANCELLED AT [\d-]+T\d\d"
 )  # another job or hour: another attempt
-_AGENT_REPORT = re.compile(r" (\d+) \S*elastic/multiprocessing/api\.py:\d+\] failed \(exitcode")
+_AGENT_REPORT = re.compile(r" (\d+) \S*elastic/multiprocessing/api\.py:\d+\] " + launchers.TORCHRUN_FAILED)
 _BEFORE_TRAINING = frozenset({Cause.IMPORT, Cause.CONFIG})
 
 

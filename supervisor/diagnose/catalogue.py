@@ -14,6 +14,7 @@ from importlib import resources
 from types import MappingProxyType
 from typing import Any
 
+from contract._log_formats import launchers
 from contract.states import Cause
 
 FILES = (
@@ -245,7 +246,9 @@ def _entry(raw: Mapping[str, Any], fixes: Mapping[str, Any], where: str) -> Entr
             generic=raw.get("generic", False),
             proof=raw.get("proof", False),
             keys=tuple(raw["keys"]),
-            patterns=tuple(re.compile(pattern, re.IGNORECASE) for pattern in raw["patterns"]),
+            patterns=tuple(
+                re.compile(launchers.BY_NAME.get(text, text), re.IGNORECASE) for text in raw["patterns"]
+            ),
             unless=_compiled(raw.get("unless")),
             within=_compiled(raw.get("within")),
             zh=words.get("zh", "") if silent else words["zh"],

@@ -5,29 +5,18 @@ import signal
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from contract._log_formats import launchers
 from contract.states import Cause
 from supervisor.diagnose.catalogue import Catalogue, Entry
 from supervisor.diagnose.findings import Event
 from supervisor.diagnose.timestamps import Stamp, find_stamp
 
-_WORDS = {
-    "killed": signal.SIGKILL,
-    "terminated": signal.SIGTERM,
-    "aborted": signal.SIGABRT,
+_WORDS = launchers.SIGNALS | {
     "abort": signal.SIGABRT,
-    "segmentation fault": signal.SIGSEGV,
-    "bus error": signal.SIGBUS,
-    "floating point exception": signal.SIGFPE,
-    "illegal instruction": signal.SIGILL,
-    "trace/breakpoint trap": signal.SIGTRAP,
     "已杀死": signal.SIGKILL,
     "已放弃": signal.SIGABRT,
     "段错误": signal.SIGSEGV,
     "总线错误": signal.SIGBUS,
-    "hangup": signal.SIGHUP,
-    "interrupt": signal.SIGINT,
-    "user defined signal 1": signal.SIGUSR1,
-    "user defined signal 2": signal.SIGUSR2,
 }
 # Signals that a launcher sends to the others once one has failed.
 _PASSED_ON = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGPIPE, signal.SIGCONT})
@@ -37,8 +26,8 @@ _NEGATED = frozenset({signal.SIGKILL, signal.SIGSEGV, signal.SIGABRT, signal.SIG
 
 # Tables of launchers name the process in the rows above its exit code.
 _WHO = re.compile(
-    r"\brank +: *(?P<rank>\d+) \(local_rank: *(?P<local>\d+)\)"
-    r"|Process name: \[\[\d+,\d+\],(?P<of_openmpi>\d+)\]|= +RANK (?P<of_hydra>\d+) PID"
+    launchers.TORCHRUN_RANK
+    + r"|Process name: \[\[\d+,\d+\],(?P<of_openmpi>\d+)\]|= +RANK (?P<of_hydra>\d+) PID"
 )
 _HOST = re.compile(r"\bhost +: *(\S+)|RUNNING AT (\S+)")
 _WHEN = re.compile(r"\btime +: *(\S+)")
@@ -68,7 +57,7 @@ def who_ended(before: str) -> Who:
         rank=next((int(rank) for rank in ranks if rank), None),
         local=int(who["local"]) if who and who["local"] else None,
         host=next((name for name in host.groups() if name), "") if host else "",
-        first="Root Cause" in before[-500:],
+        first=launchers.TORCHRUN_ROOT_CAUSE in before[-500:],
         when=find_stamp(when[1]) if (when := _WHEN.search(rows)) else None,
     )
 

@@ -2,16 +2,15 @@
 
 import re
 
+from contract._log_formats.steps import BAR_COUNTS, STEP
 from supervisor.diagnose.prefilter import Places
 
 _STEP = re.compile(
-    rb"(?<![a-z_])(?:(?:global|train|training|current|optimizer|update)[_ ]?)?(?:step|iteration|iter|itr)s?(?:[=:/ \[(]|\xef\xbc\x9a){1,12}(\d+)"
-    rb"|(?<![a-z])epoch[=: \[(]{1,3}(\d+(?:\.\d+)?)"
-    rb"|saved step-0*(\d+)"
-    rb"|['\"]loss['\"]: ([\d.]+)"
-    rb"|[| ](\d+)/\d+ \[\d\d:\d\d"
+    STEP.encode() + rb"|(?<![a-z])epoch[=: \[(]{1,3}(?P<epoch>\d+(?:\.\d+)?)"
+    rb"|saved step-0*(?P<saved>\d+)"
+    rb"|['\"]loss['\"]: (?P<loss>[\d.]+)"
+    rb"|[| ](?=\d+/\d+ )" + BAR_COUNTS.encode()
 )
-_LOSS_ALONE = 4
 _FINITE_LOSS = re.compile(rb"loss['\"]?[=: |]{1,4}\d")
 _BAD_LOSS = re.compile(rb"(?:loss|norm)['\"]?[=: |]{1,4}-?(?:nan|inf)")
 _NOT_STEPS = re.compile(
@@ -37,7 +36,7 @@ class Progress:
         self.healthy = 0
         self.generation = 0
         self.last = b""
-        self._high: dict[int, float] = {}
+        self._high: dict[str, float] = {}
 
     @property
     def complete(self) -> bool:
@@ -70,9 +69,9 @@ class Progress:
             self._one(found, _GENERATION.search(line), healthy)
 
     def _one(self, found: re.Match[bytes], own: re.Match[bytes] | None, healthy: bool) -> None:
-        kind = (found.lastindex or 1) - 1
+        kind = "done" if found["done"] else str(found.lastgroup)
         high = self._high.get(kind, -1.0)
-        number = high + 1 if kind == _LOSS_ALONE - 1 else float(found[kind + 1])
+        number = high + 1 if kind == "loss" else float(found[kind])
         if high < number or number < high - _LAG:
             self.count += 1
             self.healthy += healthy

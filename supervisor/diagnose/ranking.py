@@ -11,6 +11,7 @@ import signal
 from collections.abc import Sequence
 from itertools import groupby, pairwise
 
+from contract._log_formats.steps import BAR
 from contract.states import Cause
 from supervisor.diagnose.attempts import split_off_earlier, superseded_files
 from supervisor.diagnose.blame import blame_node, lost_peer, suspect_rank, why_named
@@ -20,7 +21,7 @@ from supervisor.diagnose.survival import buried_kill, split_off_survived
 from supervisor.diagnose.verdict import Diagnosis, Ignored, Line, Why
 
 _MOST_IGNORED = 6
-_BAR = re.compile(r"(?P<done>\d+)/(?P<total>\d+) \[[\d:]+<[\d:?]+, +(?:(?P<step_s>\d+)\.\d+s/it)?")
+_BAR = re.compile(BAR)
 _ABANDONED_S = 3600.0
 _OVERDUE_STEPS = 20
 _BUFFERED_S = 86_400.0  # printed lines may wait in a buffer for hours, a progress bar never does
@@ -93,9 +94,10 @@ def _without_failure(
 def _abandoned(scan: FileScan, idle_s: float) -> bool:
     """Whether the log breaks off in mid-training and its next line is long overdue."""
     bar = _BAR.search(scan.last[-1][1]) if scan.last else None
-    if bar is None or bar["done"] == bar["total"]:
+    if bar is None or not bar["total"].isdecimal() or bar["done"] == bar["total"]:
         return bool(scan.trained) and idle_s > _BUFFERED_S
-    return idle_s > max(_ABANDONED_S, _OVERDUE_STEPS * float(bar["step_s"] or 0))
+    step_s = int(bar["speed"] or 0) if bar["rate"].startswith("s/") else 0
+    return idle_s > max(_ABANDONED_S, _OVERDUE_STEPS * step_s)
 
 
 def _never_started(events: Sequence[Event], scans: Sequence[FileScan]) -> Event | None:

@@ -15,6 +15,7 @@ import contract
 from contract.installation import module_command
 from contract.language import spoken
 from contract.messages import Message, restore_codes
+from slurm.process_tree import _thread_state
 from supervisor.doctor.finding import Finding, State
 
 LIMIT_S = 40.0
@@ -116,9 +117,8 @@ def _unfinished(id_: str) -> Finding:
 
 def _is_runnable(pid: int) -> bool:
     """Whether the process or a descendant is on a CPU or waits for one, rather than for a file or an answer."""
-    task = Path(f"/proc/{pid}/task/{pid}")
+    children = Path(f"/proc/{pid}/task/{pid}/children")
     try:
-        state = (task / "stat").read_bytes().rpartition(b")")[2].split()[:1]
-        return state == [b"R"] or any(map(_is_runnable, map(int, (task / "children").read_bytes().split())))
+        return _thread_state(pid) == "R" or any(map(_is_runnable, map(int, children.read_bytes().split())))
     except OSError:
         return False

@@ -93,7 +93,8 @@ def test_an_alias_hides_no_current_module():
         return path.with_suffix(".py").exists() or (path / "__init__.py").exists()
 
     assert [old for old in MODULES if exists(old)] == []
-    missing = [new for new in [*MODULES.values(), *FALLBACKS, *FALLBACKS.values()] if not exists(new)]
+    owners = [MODULES.get(module, module) for module in FALLBACKS]
+    missing = [new for new in [*MODULES.values(), *owners, *FALLBACKS.values()] if not exists(new)]
     assert not missing, "these have moved: point every alias of them at the new module"
 
 
@@ -109,6 +110,7 @@ def test_a_released_module_runs_as_a_program():
 
 def test_a_subclass_overrides_a_renamed_method_by_its_released_name():
     from slurm.agent.crew import Crew, Program
+
     from slurm.agent.workers.workload import Workload
 
     class Logged(Crew):

@@ -14,6 +14,7 @@ from ciuic_hook.resume.protection import stamp, stamps
 from contract._nfs import open_shared
 from contract.checkpoints._marker import MarkedPattern
 from contract.checkpoints.pattern import CheckpointPattern, Match
+from slurm.process_tree import read_process
 
 _LOGS = (".log", ".out", ".err", ".jsonl", ".csv", ".wandb")
 _QUIET_S = 0.5
@@ -187,7 +188,4 @@ def _writers(paths: list[str]) -> set[int]:
 
 
 def _lives(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
-    except OSError:
-        return False
+    return (process := read_process(pid)) is not None and process.alive

@@ -22,6 +22,7 @@ from contract.messages import Message
 from contract.protocol.evidence import STACKS, Frame, NodeEvidence, Thread, WorkerEvidence, write_evidence
 from slurm.agent.diagnostics import devices, flight_recorder, stacks
 from slurm.agent.workers.fork_server import die_with_parent
+from slurm.process_tree import _thread_state
 
 _STACKS_S = 1.0
 _NATIVE_S = 3.0  # the worker is paused meanwhile
@@ -187,11 +188,7 @@ def _left(deadline: float) -> float:
 
 def os_state(pid: int) -> str:
     """The kernel's letter for the process, "" when it is gone."""
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return ""
-    return stat.rpartition(")")[2].split()[0]
+    return _thread_state(pid)
 
 
 def _text(found: WorkerEvidence, more: str, lines: Sequence[str]) -> str:

@@ -4,13 +4,13 @@ import math
 import re
 from dataclasses import dataclass
 
+from contract._log_formats.steps import current_step
 from slurm.agent.progress.bars import NUMBER
 from slurm.agent.progress.log_lines import _ESCAPE
 
 _VALUE = rf"""['"]?\s{{0,4}}[=:\s]\s{{0,12}}['"]?(?:tensor\(|Array\()?({NUMBER})(?:inity)?(?![a-z_])"""
 _LOSS = re.compile(rf"(?:(?<![\w/.-])(?:train(?:ing)?[_/])?loss|损失){_VALUE}", re.IGNORECASE | re.ASCII)
 _NORM = re.compile(rf"(?<![\w-])(?:grad(?:ient)?[_ -]?norm|gnorm){_VALUE}", re.IGNORECASE)
-_STEP = re.compile(r"""(?<![a-z])(?:step|iter(?:ation)?)['"]?[=:\s\[]{1,12}(\d{1,12})""", re.IGNORECASE)
 _COUNTER = re.compile(
     r"""(?<![a-z])(?:epoch|batch|update)['"]?[=:\s\[]{1,12}\d|第 ?\d|\[ {0,8}\d{1,12}/\d""", re.IGNORECASE
 )
@@ -36,9 +36,9 @@ def numbers_in(line: str) -> Numbers | None:
     line = _ESCAPE.sub("", line).replace("：", ":").replace("\xa0", " ")
     other = _NOT_TRAINING.search(line)
     losses = [float(item[1]) for item in _LOSS.finditer(line) if not other or item.start() < other.start()]
-    norm, step = _NORM.search(line), _STEP.search(line)
+    norm, step = _NORM.search(line), current_step(line)
     if not losses and not norm:
         return None
     loss = next(filter(math.isfinite, losses), next(iter(losses), None))
-    counted = bool(step or _COUNTER.search(line))
-    return Numbers(int(step[1]) if step else None, loss, float(norm[1]) if norm else None, counted)
+    counted = step is not None or bool(_COUNTER.search(line))
+    return Numbers(step, loss, float(norm[1]) if norm else None, counted)

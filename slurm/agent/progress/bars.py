@@ -4,14 +4,10 @@ import re
 from dataclasses import dataclass
 
 from ciuic_hook import _programs
+from contract._log_formats.steps import BAR
 
 NUMBER = _programs.NUMBER
-_COUNT = r"\d{1,12}(?:\.\d{1,3})?[kMG]?"
-_BAR = re.compile(
-    rf"\d%\|[^|]{{0,400}}\| {{0,12}}(?P<done>{_COUNT})/(?P<total>{_COUNT}) "
-    r"\[(?P<elapsed>\d{1,6}(?::\d\d){1,2})<[\d:?]{1,12}, {1,8}(?:\?|[\d.]{1,12}[kM]?)"
-    r"(?P<rate>[^,\]]{1,24})(?P<postfix>[^\]]{0,600})"
-)
+_BAR = re.compile(r"\d%\|[^|]{0,400}\| {0,12}" + BAR)
 _SCALES = {"k": 10**3, "M": 10**6, "G": 10**9}
 _STEP_RATE = re.compile(r" ?(?:s/ ?)?(?:it|iters?|steps?|batch(?:es)?|updates?)(?:/s)?")
 # What srun --label, torchrun --tee and pdsh put before a line.

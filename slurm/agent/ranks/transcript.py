@@ -5,16 +5,17 @@ import signal
 from collections import deque
 from dataclasses import dataclass
 
+from contract._log_formats import launchers
 from slurm.agent.workers.output import KEPT_LINES
 
 _PREFIX = re.compile(
     r"(?:\s*\d{1,6}: |\[[\w.-]{1,64}\]:)?\[rank(\d{1,6})\]:"
 )  # also after srun's or tee's label
-_REPORT = re.compile(r"elastic.*(?:Sending process \d|failed \(exitcode)|sigkill_handler\]")
-_FAILED = re.compile(r"failed \(exitcode: (?P<code>-?\d{1,4})\) local_rank: \d+ \(pid: (?P<pid>\d{1,9})\)")
-_SUMMARY_RANK = re.compile(r" rank +: (\d{1,6}) \(local_rank: \d+\)")
-_SUMMARY_CODE = re.compile(r" exitcode +: (?P<code>-?\d{1,4}) \(pid: (?P<pid>\d{1,9})\)")
-_DEEPSPEED = re.compile(r"sigkill_handler\] .* exits with return code = (-?\d{1,4})")
+_REPORT = re.compile(rf"elastic.*(?:Sending process \d|{launchers.TORCHRUN_FAILED})|sigkill_handler\]")
+_FAILED = re.compile(launchers.TORCHRUN_FAILED)
+_SUMMARY_RANK = re.compile(launchers.TORCHRUN_RANK)
+_SUMMARY_CODE = re.compile(launchers.TORCHRUN_EXIT)
+_DEEPSPEED = re.compile(launchers.DEEPSPEED_EXIT)
 _SIGNALS = {
     signal.strsignal(number): number
     for number in (
@@ -76,16 +77,16 @@ class Transcript:
             self._keep(int(found[1]), -_SIGNALS[found[2]])
         if not self._in_report:
             return
-        if found := _FAILED.search(line):
+        if (found := _FAILED.search(line)) and found["pid"]:
             self._keep(int(found["pid"]), int(found["code"]))
             self.blame = self.blame or Blame(code=int(found["code"]), pid=int(found["pid"]))
         elif found := _DEEPSPEED.search(line):
-            self.blame = self.blame or Blame(code=int(found[1]))
-        elif "Root Cause (first observed failure)" in line:
+            self.blame = self.blame or Blame(code=int(found["code"]))
+        elif launchers.TORCHRUN_ROOT_CAUSE in line:
             self._in_root_cause = True
         elif found := _SUMMARY_RANK.search(line):
-            self._rank = int(found[1])
-        elif found := _SUMMARY_CODE.search(line):
+            self._rank = int(found["rank"])
+        elif (found := _SUMMARY_CODE.search(line)) and found["pid"]:
             pid, code = int(found["pid"]), int(found["code"])
             self._keep(pid, code)
             if self._in_root_cause and (self.blame is None or self.blame.pid == pid):

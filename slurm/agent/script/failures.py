@@ -11,13 +11,10 @@ import signal
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from contract._log_formats import launchers
 from contract.states import ExitCode
 
-_REPORT = re.compile(r"srun: error: (?P<node>\S+): tasks? (?P<task>\d{1,9})[\d,-]*: (?P<what>.+)")
-_EXIT = re.compile(r"Exited with exit code (\d{1,9})")
-_SIGNALS = {signal.strsignal(number): int(number) for number in signal.Signals} | {
-    "Out Of Memory": int(signal.SIGKILL)
-}
+_REPORT, _EXIT, _OOM = map(re.compile, (launchers.SRUN_TASK + ".+", launchers.SRUN_EXIT, launchers.SRUN_OOM))
 _TOLERATED = re.compile(
     r"\bsrun\s(?P<before>[^\n]*?)\|\|\s*(?:true\b|:(?!\S)|:[;)])"
     r"|\b(?:if|while|until)\s+(?:!\s+)?srun\s(?P<tested>[^\n;]*)"
@@ -50,10 +47,11 @@ def reported_failure(line: str) -> StepFailure | None:
     found = _REPORT.search(line)
     if found is None:
         return None
-    exited = _EXIT.match(found["what"])
-    number = _SIGNALS.get(found["what"].removesuffix(" (core dumped)"))
-    code = int(exited[1]) if exited else -number if number else int(ExitCode.FAILED)
-    return StepFailure(code=code, task=int(found["task"]), node=found["node"], text=found[0])
+    if exited := _EXIT.match(found[0]):
+        code = int(exited["code"] or -launchers.SIGNALS[exited["signal"].lower()])
+    else:
+        code = -signal.SIGKILL if _OOM.match(found[0]) else int(ExitCode.FAILED)
+    return StepFailure(code=code, task=int(found["first_task"]), node=found["node"], text=found[0])
 
 
 class StepFailures:

@@ -8,6 +8,7 @@ from dataclasses import asdict
 
 from contract.config import RunConfig
 from contract.layout import RunDir
+from contract.memory._request import bytes_per_node
 from contract.messages import Message, restore_codes, with_codes
 from contract.messages.compose import clip, edited
 from contract.protocol.control import OrderKind
@@ -65,9 +66,9 @@ def requested_bytes(environment: Mapping[str, str]) -> int:
         value = environment.get(name, "")
         return int(value) if value.isdecimal() else 0
 
-    per_cpu = number("SLURM_MEM_PER_CPU") * number("SLURM_CPUS_ON_NODE")
-    per_gpu = number("SLURM_MEM_PER_GPU") * number("SLURM_GPUS_ON_NODE")
-    return (number("SLURM_MEM_PER_NODE") or per_cpu or per_gpu) << 20
+    units = {"mem": "NODE", "mem-per-cpu": "CPU", "mem-per-gpu": "GPU"}
+    options = {option: environment.get(f"SLURM_MEM_PER_{unit}", "") for option, unit in units.items()}
+    return bytes_per_node(options, cpus=number("SLURM_CPUS_ON_NODE"), gpus=number("SLURM_GPUS_ON_NODE"))
 
 
 class Snapshots:

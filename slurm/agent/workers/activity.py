@@ -1,12 +1,11 @@
 """What a worker's process does while its counter stands still: CPU time and bytes, from /proc."""
 
-import os
 from dataclasses import dataclass
 from pathlib import Path
 
 from slurm.agent.workers.work_signs import WorkSigns
+from slurm.process_tree import read_process
 
-_TICKS = os.sysconf("SC_CLK_TCK")
 _SOME_BYTES = 64 * 1024  # between two looks; less is chatter
 _TELLING_S = 0.5  # a shorter time says nothing about CPU use: the kernel counts in hundredths
 
@@ -41,7 +40,8 @@ class Effort:
 
     def look(self, pid: int, counter: int, now: float) -> Doing:
         """What it does now. `now`: the agent's monotonic clock."""
-        state, cpu_s = _stat(pid)
+        process = read_process(pid)
+        state, cpu_s = (process.state, process.cpu_s) if process else ("", 0.0)
         if not state:
             return Doing()
         moved = _bytes_moved(pid)
@@ -68,16 +68,6 @@ class Effort:
         if self._stopped is None or self._stopped[1] != cpu_s:
             self._stopped = (now, cpu_s)
         return round(now - self._stopped[0], 3)
-
-
-def _stat(pid: int) -> tuple[str, float]:
-    """The kernel's letter and CPU seconds used, ("", 0) when the process is gone."""
-    try:
-        text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return "", 0.0
-    fields = text.rpartition(")")[2].split()
-    return fields[0], (int(fields[11]) + int(fields[12])) / _TICKS
 
 
 def _bytes_moved(pid: int) -> int | None:

@@ -4,13 +4,13 @@ Compilers and data loaders work in child processes, and a wait for storage uses 
 """
 
 import contextlib
-import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-_TICKS = os.sysconf("SC_CLK_TCK")
+from slurm.process_tree import _thread_state, read_process
+
 _FIRST_S = 2.0  # reading every thread's state is too dear for the gaps of normal training
 _LEAST_S, _MOST_S = 1.0, 5.0  # between two samples; it grows with the standstill
 _MOST_PROCESSES = 64
@@ -59,14 +59,15 @@ def _worked(before: _Sample, after: _Sample) -> bool:
 
 
 def _sample(pid: int, now: float) -> _Sample:
-    ticks = read = written = 0
+    cpu_s, read, written = 0.0, 0, 0
     blocked = False
     for process, threads in _tree(pid):
-        ticks += sum(map(int, _stat(process)[11:15]))
+        if found := read_process(int(process.name)):
+            cpu_s += found.cpu_s + found.reaped_cpu_s
         counts = dict(line.split(": ") for line in _text(process / "io").splitlines())
         read, written = read + int(counts.get("rchar", 0)), written + int(counts.get("wchar", 0))
         blocked = blocked or any(map(_waits_for_storage, threads))
-    return _Sample(at=now, cpu_s=ticks / _TICKS, read=read, written=written, blocked=blocked)
+    return _Sample(at=now, cpu_s=cpu_s, read=read, written=written, blocked=blocked)
 
 
 def _tree(pid: int) -> Iterator[tuple[Path, list[Path]]]:
@@ -82,11 +83,7 @@ def _tree(pid: int) -> Iterator[tuple[Path, list[Path]]]:
 
 
 def _waits_for_storage(thread: Path) -> bool:
-    return _stat(thread)[:1] in (["D"], ["I"]) or _STORAGE_WAIT.match(_text(thread / "wchan")) is not None
-
-
-def _stat(directory: Path) -> list[str]:
-    return _text(directory / "stat").rpartition(")")[2].split()
+    return _thread_state(int(thread.name)) in {"D", "I"} or bool(_STORAGE_WAIT.match(_text(thread / "wchan")))
 
 
 def _text(path: Path) -> str:

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable
 
+from contract._log_formats import launchers
 from contract.states import Cause
 from supervisor.core.messages.truncate import one_line
 from supervisor.diagnose.live import diagnose_lines
@@ -18,14 +19,14 @@ _SLURM = re.compile(
 )
 # They say that something ended, or began.
 _ROUTINE = re.compile(
-    r"^srun: (?:error: \S+: tasks? |Terminating |launch/slurm: _step_signal)|^submitit INFO"
+    rf"^{launchers.SRUN_TASK}|^srun: (?:Terminating |launch/slurm: _step_signal)|^submitit INFO"
 )
 _CANCELLED = re.compile(r"\*\*\* (?:STEP|JOB) \S+ ON \S+ CANCELLED AT")
-_TASK_ENDED = re.compile(r"^srun: error: \S+: tasks? ")
+_TASK_ENDED = re.compile(launchers.SRUN_TASK)
 _NO_REASON = frozenset({Cause.NONE, Cause.UNEXPLAINED, Cause.SIGNAL})  # that something ended, not why
 # srun knows a node that it misses by its place in the job only.
 _LOST = re.compile(r"Node failure on (\S+)")
-_TASK_OOM = re.compile(r"^srun: error: (\S+): tasks? [\d,-]+: Out Of Memory")
+_TASK_OOM = re.compile(launchers.SRUN_OOM)
 _STEP_OOM = re.compile(r"error: Detected [1-9]\d* oom[-_]kill event")
 _NUMBERED = re.compile(r"missing step on node (\d+)")
 
@@ -55,7 +56,7 @@ def explain_job(lines: tuple[str, ...], answered: frozenset[str] = frozenset()) 
 def _without_echoes(lines: tuple[str, ...]) -> tuple[str, ...]:
     """Tasks that end after Slurm has cancelled their step, killed at last because they were slow, explain nothing."""
     first = next((place for place, line in enumerate(lines) if _CANCELLED.search(line)), len(lines))
-    return (*lines[:first], *(line for line in lines[first:] if not _TASK_ENDED.search(line)))
+    return (*lines[:first], *(line for line in lines[first:] if not _TASK_ENDED.match(line)))
 
 
 def node_by_number(lines: tuple[str, ...], nodes: tuple[str, ...]) -> tuple[str, ...]:
@@ -67,5 +68,5 @@ def node_by_number(lines: tuple[str, ...], nodes: tuple[str, ...]) -> tuple[str,
 
 def _out_of_memory(node: str, job_lines: Iterable[str], own_lines: Iterable[str]) -> str:
     """Slurm's line that says that memory ran out on this node. `own_lines`: the output of its agent's task."""
-    named = (line for line in job_lines if (found := _TASK_OOM.match(line)) and found[1] == node)
+    named = (line for line in job_lines if (found := _TASK_OOM.match(line)) and found["node"] == node)
     return one_line(next(named, "") or next(filter(_STEP_OOM.search, own_lines), ""))

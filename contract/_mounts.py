@@ -1,0 +1,47 @@
+"""Parses /proc/PID/mountinfo."""
+
+import os
+import re
+from dataclasses import dataclass
+from pathlib import Path
+
+_OWN = Path("/proc/self/mountinfo")
+_LINE = re.compile(r"^\d+ \d+ (\d+):(\d+) [^ \n]+ ([^ \n]+) (\S+).*? - (\S+) ?[^ \n]* ?(.*)", re.MULTILINE)
+_OCTAL = re.compile(r"\\([0-7]{3})")
+
+
+@dataclass(frozen=True, kw_only=True)
+class MountEntry:
+    """One mounted file system. `device` is the `st_dev` of its files."""
+
+    device: int
+    point: str
+    kind: str
+    options: tuple[str, ...]
+
+
+def read_mountinfo(path: Path = _OWN) -> str:
+    """Empty if it cannot be read."""
+    try:
+        return os.fsdecode(path.read_bytes())
+    except OSError:
+        return ""
+
+
+def parse_mounts(mountinfo: str) -> list[MountEntry]:
+    return [
+        MountEntry(
+            device=os.makedev(int(major), int(minor)),
+            point=_OCTAL.sub(lambda found: chr(int(found[1], 8)), point),
+            kind=kind,
+            options=tuple(filter(None, f"{options},{more}".split(","))),
+        )
+        for major, minor, point, options, kind, more in _LINE.findall(mountinfo)
+    ]
+
+
+def mount_holding(path: str | Path, mountinfo: str) -> MountEntry | None:
+    """The innermost mount above the path. Of two at one point, the later hides the earlier."""
+    real = os.path.realpath(path) + "/"
+    above = [item for item in parse_mounts(mountinfo) if real.startswith(item.point.rstrip("/") + "/")]
+    return max(reversed(above), key=lambda item: len(item.point), default=None)

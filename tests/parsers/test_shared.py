@@ -1,0 +1,85 @@
+"""The users of a shared parser read the same input alike."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from ciuic_hook import lineage
+from slurm.agent.checkpoints.scanner import _lives
+from slurm.agent.progress._numbers import numbers_in
+from slurm.agent.progress.bars import read_bar
+from slurm.agent.script.failures import reported_failure
+from slurm.process_tree import read_process
+from supervisor.adapters import lag
+from supervisor.adapters.mounts import file_system_of
+from supervisor.diagnose.live import diagnose_lines
+from supervisor.diagnose.progress import Progress
+
+
+def steps_counted(lines):
+    progress, text = Progress(), "\n".join(lines).lower().encode()
+    progress.take(text, 0, len(text))
+    return progress.count
+
+
+def test_a_process_name_may_hold_brackets_and_half_a_character():
+    script = r"open('/proc/self/comm', 'wb', 0).write(b'a) Z (\xe8\xae'); print(flush=True); open(0).read()"
+    with subprocess.Popen(
+        [sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as child:
+        child.stdout.readline()
+        found = read_process(child.pid)
+        assert found.name == "a) Z (\ufffd"
+        assert lineage.status(child.pid)[1:] == (found.parent, found.started)
+        assert _lives(child.pid)
+    assert not _lives(child.pid)
+
+
+@pytest.mark.parametrize("source", ["server:/x", ""])
+@pytest.mark.parametrize("name", ["team data", "训练\u3000数据", "a - b"])
+def test_a_mount_point_may_hold_spaces(monkeypatch, name, source):
+    point = "/mnt/" + name.replace(" ", r"\040")
+    mountinfo = (
+        "22 1 8:1 / / rw - ext4 /dev/sda1 rw\n"
+        f"30 22 0:40 / {point} rw - autofs systemd-1 rw\n"
+        f"31 30 0:41 / {point} rw shared:7 - nfs4 {source} vers=4.2,noac\n"
+    )
+    monkeypatch.setattr(lag, "read_mountinfo", lambda: mountinfo)
+    runs = Path("/mnt", name, "runs")
+    assert lag.mount_of(runs) == lag.Mount(kind="nfs4", options=("rw", "vers=4.2", "noac"))
+    assert file_system_of(runs, mountinfo) == "nfs4"
+    assert file_system_of(Path(f"/mnt/{name}2"), mountinfo) == "ext4"
+
+
+@pytest.mark.parametrize("elapsed", ["59:59", "1:00:00", "13:38:02", "240:00:00"])
+@pytest.mark.parametrize("name", ["", "Steps:"])
+def test_a_bar_counts_however_long_it_has_run(name, elapsed):
+    lines = [f"{name}  10%|#    | {step}/9000 [{elapsed}<9:00:00,  4.00s/it]" for step in (900, 901, 902)]
+    assert [read_bar(line).done for line in lines] == [900, 901, 902]
+    assert steps_counted(lines) == 3
+
+
+@pytest.mark.parametrize(
+    "form", ["Step [N/90]", '{"step": N,', "global_step=N", "iter：N", "max_iter=90 itr N"]
+)
+def test_a_step_line(form):
+    lines = [form.replace("N", str(step)) + " loss: 2.5" for step in (0, 1, 1, 2)]
+    assert [numbers_in(line).step for line in lines] == [0, 1, 1, 2]
+    assert steps_counted(lines) == 3
+
+
+def test_a_total_is_not_the_current_step():
+    assert numbers_in("total steps: 900 | cur_step=7 | loss=nan").step == 7
+
+
+@pytest.mark.parametrize(
+    ("ending", "code", "entry"),
+    [("Killed", -9, "exit-killed"), ("Bad system call (core dumped)", -31, "exit-crashed")],
+)
+def test_a_task_that_a_signal_has_ended(ending, code, entry):
+    line = f"srun: error: gpu-3: tasks 4-6,9: {ending}"
+    failure = reported_failure(line)
+    assert (failure.node, failure.task, failure.code) == ("gpu-3", 4, code)
+    assert diagnose_lines((line,)).entry.name == entry
