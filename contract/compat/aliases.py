@@ -330,7 +330,7 @@ MODULES |= {
     if (child := released.replace("supervisor.page.", "supervisor.dashboard.")) != current
 }
 
-# Current module -> the module that supplies the released names which it no longer defines.
+# Module, by a released name -> the module that supplies the released names which it no longer defines.
 FALLBACKS: dict[str, str] = {
     "supervisor.demo.display": "supervisor.compat.demo",
     "supervisor.core.alerting.alert": "supervisor.compat.core_alerts",

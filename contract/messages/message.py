@@ -1,7 +1,7 @@
 """`Message` and its catalog.
 
 The code `detect.node_lost` names the table `[node_lost]` of `catalog/detect.toml`. A table has the `str.format`
-templates `en` and `zh`, and optionally `en_one` and `zh_one`, which replace them when the argument `count` is 1.
+templates `en` and `zh`, and optionally `en_one` and `zh_one`, which replace them when `count`, or else `steps`, is 1.
 """
 
 import tomllib
@@ -101,7 +101,8 @@ def _render(code: str, args: Mapping[str, Any], lang: str) -> str:
     entry = catalog(namespace)[name]
     if code.startswith(_JOIN):
         return entry[lang].join(localize(part, lang) for part in args["parts"])
-    template = entry.get(f"{lang}_one", entry[lang]) if args.get("count") == 1 else entry[lang]
+    count = args.get("count", args.get("steps"))
+    template = entry.get(f"{lang}_one", entry[lang]) if count == 1 else entry[lang]
     return template.format_map({name: localize(value, lang) for name, value in args.items()})
 
 

@@ -148,7 +148,7 @@ def test_the_failure_alert_and_the_open_fault_count_from_the_snapshot() -> None:
     past, found = history(*story(KILL)), look(holder(0, step=56), holder(1, step=56))
     text = alert_of(act(past, found))
     assert "snapshot in memory (about step 56) or, failing that, from the checkpoint of step 50" in text
-    assert "about 1 steps to repeat" in text
+    assert "about 1 step to repeat" in text
     assert lost_time(past, found, NOW).open_fault.fault.repeated_steps == 1
     assert step_of(past, found) == 56
 
