@@ -1,9 +1,11 @@
-"""Who started this process. Every Python process of a job asks, so this imports nothing."""
+"""Who started this process. Every Python process of a job asks, so this imports no library."""
 
 from __future__ import annotations
 
 import os
 import sys
+
+from ciuic_hook._proc import read_file, read_stat
 
 FOLDER = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 AGENT_PREFIX = "agent-"  # FOLDER/agent-PID holds the name of that agent's Slurm node
@@ -32,23 +34,9 @@ class _Origin:
 _origin = _Origin()
 
 
-def _read(pid: int | str, name: str) -> str:
-    try:
-        with open(f"/proc/{pid}/{name}", "rb") as file:
-            return os.fsdecode(file.read())
-    except OSError:
-        return ""
-
-
-def _read_stat(task: int | str) -> tuple[str, list[str]]:
-    """The name in /proc/TASK/stat, which may hold any character, and the fields from the third on. Empty if gone."""
-    head, _, tail = _read(task, "stat").rpartition(")")
-    return head.partition("(")[2], tail.split()
-
-
 def status(pid: int) -> tuple[str, int, int]:
     """Name, parent and start time of a process; an empty name if it is gone."""
-    name, fields = _read_stat(pid)
+    name, fields = read_stat(pid)
     return (name, int(fields[1]), int(fields[19])) if fields else ("", 0, 0)
 
 
@@ -64,7 +52,7 @@ def ancestors() -> list[tuple[int, str]]:
 
 def program(pid: int) -> str:
     """The script's file name or the module that a Python process runs; "-c" for code on the command line."""
-    words = iter(_read(pid, "cmdline").split("\0")[1:])
+    words = iter(read_file(pid, "cmdline").split("\0")[1:])
     for word in words:
         if not word.startswith("-"):
             return os.path.basename(word)
@@ -88,12 +76,12 @@ def is_launcher(pid: int) -> bool:
 
 def is_multiprocessing_child() -> bool:
     """Started by the spawn or forkserver method, or a helper of those."""
-    return "\0-c\0from multiprocessing." in _read(os.getpid(), "cmdline")
+    return "\0-c\0from multiprocessing." in read_file(os.getpid(), "cmdline")
 
 
 def _set_by_parent(name: str) -> bool:
     """Whether the variable has a value that the parent was not started with."""
-    inherited = _read(os.getppid(), "environ").split("\0")
+    inherited = read_file(os.getppid(), "environ").split("\0")
     if os.environ.get(OWNER_VARIABLE) == str(os.getppid()) and not any("=" in item for item in inherited):
         return False  # a rank whose process title has overwritten them
     return name in os.environ and f"{name}={os.environ[name]}" not in inherited

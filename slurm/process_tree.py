@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ciuic_hook.lineage import _read_stat
+from ciuic_hook._proc import read_stat
 
 _EXIT_STATUS = 49  # index of field 52 among the fields that follow the name
 _OOM_SCORE = 300  # counts like 30 % of the memory limit, which is more than an agent uses
@@ -46,7 +46,7 @@ Table = Mapping[int, Process]
 
 def read_process(pid: int) -> Process | None:
     """None if it is gone."""
-    name, fields = _read_stat(pid)
+    name, fields = read_stat(pid)
     if not fields:
         return None
     return Process(
@@ -66,7 +66,7 @@ def read_process(pid: int) -> Process | None:
 
 def _thread_state(thread: int) -> str:
     """The kernel's letter for one thread, "" if it is gone. A pid is the id of the main thread."""
-    return next(iter(_read_stat(f"{thread}/task/{thread}")[1]), "")
+    return next(iter(read_stat(f"{thread}/task/{thread}")[1]), "")
 
 
 def current(process: Process) -> Process | None:

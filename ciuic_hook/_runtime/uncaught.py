@@ -6,7 +6,7 @@ import os
 import sys
 import time
 
-from ciuic_hook import lineage
+from ciuic_hook._proc import read_file
 from ciuic_hook.exits import _reached_the_top
 from ciuic_hook.log import _exit_now
 
@@ -31,5 +31,5 @@ def end_process() -> None:
 
 
 def _bytes_written() -> int:
-    counts = lineage._read(os.getpid(), "io").split()  # noqa: SLF001
+    counts = read_file(os.getpid(), "io").split()
     return int(counts[3]) if counts else 0

@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable, Collection, Iterator
 
 from ciuic_hook import lineage
+from ciuic_hook._proc import read_stat
 from ciuic_hook._warm.protocol import _reason
-from ciuic_hook.lineage import _read_stat
 
 _PR_SET_PDEATHSIG, _PR_SET_NAME, _PR_SET_CHILD_SUBREAPER = 1, 15, 36
 _HARMLESS_THREADS = frozenset({"jemalloc_bg_thd"})  # pyarrow's; it only returns unused memory
@@ -86,7 +86,7 @@ def flush_output() -> None:
 
 def rename(name: str) -> Callable[[], None]:
     """Show this name in `ps`, so that only the rank looks like the program. Returns what undoes it."""
-    current, fields = _read_stat("self")
+    current, fields = read_stat("self")
     first, end = map(int, fields[_ARGUMENTS] or (0, 0))
     before = os.fsencode(current), ctypes.string_at(first, end - first) if first else b""
 

@@ -70,13 +70,31 @@ def test_a_step_line(form):
     assert steps_counted(lines) == 3
 
 
-def test_a_total_is_not_the_current_step():
-    assert numbers_in("total steps: 900 | cur_step=7 | loss=nan").step == 7
+@pytest.mark.parametrize(
+    ("line", "step"),
+    [
+        ("total steps: 900 | cur_step=7 | loss=nan", 7),
+        ("total_step: 7, loss: nan, s/iter: 1.2", 7),
+        ("time_per_step=3 step=7.0 loss=nan", 7),
+        ("[ft_step_1000] epoch 1 batch 7 loss nan", None),
+        ("epoch 1 | loss nan | 35 ms/step (1200 tok/s)", None),
+    ],
+)
+def test_a_total_a_rate_or_a_name_is_not_the_current_step(line, step):
+    assert numbers_in(line).step == step
+
+
+def test_a_timing_does_not_hide_the_step():
+    assert steps_counted(f'{{"timing/step": 10.53, "step": {step}, "loss": 2.5}}' for step in range(9)) == 9
 
 
 @pytest.mark.parametrize(
     ("ending", "code", "entry"),
-    [("Killed", -9, "exit-killed"), ("Bad system call (core dumped)", -31, "exit-crashed")],
+    [
+        ("Killed", -9, "exit-killed"),
+        ("Broken pipe", -13, "error-line"),
+        ("Bad system call (core dumped)", -31, "exit-crashed"),
+    ],
 )
 def test_a_task_that_a_signal_has_ended(ending, code, entry):
     line = f"srun: error: gpu-3: tasks 4-6,9: {ending}"
