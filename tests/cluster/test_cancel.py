@@ -34,7 +34,8 @@ def test_a_job_without_a_journal(field, supervised):
 
 def test_a_copy_leaves_the_job_and_a_renamed_run_ends_it(field):
     run = training(field)
-    shutil.copytree(run.path, field.root.path / "bak", ignore=shutil.ignore_patterns(".*", "step-*"))
+    changing = shutil.ignore_patterns(".*", "step-*", "peers*")  # files that the running job removes
+    shutil.copytree(run.path, field.root.path / "bak", ignore=changing)
     run.path.rename(field.root.path / "renamed")
     field.supervise()
     assert run_ciuic("cancel", "bak", env=field.environment).returncode == 1

@@ -47,7 +47,8 @@ def test_ciuic_works_in_a_job_whose_copy_of_the_hook_is_a_released_one(tmp_path,
     shutil.copy(tmp_path / "ciuic_hook/chain.py", tmp_path / "sitecustomize.py")
     job = {"PYTHONPATH": str(tmp_path), "CIUIC_RANKS": str(tmp_path), "CIUIC_NODE": "n", "CIUIC_HOOK": hook}
     program = (
-        "import contract.checkpoints.manifest, contract.protocol._capabilities, contract.snapshots.client"
+        "import contract.checkpoints.manifest, contract.protocol._capabilities, contract.snapshots.client;"
+        "import contract.config, contract.journaling.replay, contract.protocol.metrics, slurm.submit"
     )
     for arguments in (["-c", program], ["-m", "ciuic", "status", "--root", tmp_path]):
         command = [sys.executable, "-P", *arguments]
