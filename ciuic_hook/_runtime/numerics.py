@@ -284,7 +284,7 @@ class Watch:
             text = "the weights are not finite" + (f" since step {step}" if step else "")
             if rank is not None:
                 rank.page.exception("NumericsError", text)
-            _exit_now(ExitCode.NUMERICS, f"stopping before they are saved: {text}")
+            _exit_now(ExitCode.NUMERICS, f"stopping before the next save: {text}")
 
     def _confirm(self) -> bool:
         """Waits for the device. The earlier check may have read memory that another stream was reusing."""

@@ -26,6 +26,7 @@ def rm(
     """
     del lang
     from contract.errors import plainly
+    from contract.language import spoken
     from supervisor.adapters.runs import NoSuchRunError, find_run, root_of
     from supervisor.cli.tables import byte_count
     from supervisor.service._removal import ended_runs, remove
@@ -39,7 +40,7 @@ def rm(
             exports = ", ".join(sorted(path.name for path in run.exports.glob("[!.]*")))
             freed.append(remove(run, dry_run=dry_run))
         except (NoSuchRunError, OSError, ValueError) as error:
-            typer.echo(f"rm: {plainly(error)}", err=True)
+            typer.echo(f"rm: {plainly(error, spoken())}", err=True)
             failed = True
         else:
             code = "removal.would_remove" if dry_run else "removal.removed"

@@ -115,6 +115,7 @@ def test_rm_takes_no_guess_and_no_paused_or_active_run(root, three):
         assert done.returncode != 0
         assert said in done.stderr
         assert len(runs_under(root)) == 3
+    assert "删除" in run_ciuic("rm", "tiny", "--lang", "zh", "--root", root.path).stderr
     assert run_ciuic("rm", "--ended", "--root", root.path).returncode == 0
     assert runs_under(root) == [three[2], three[1]]
 
