@@ -19,7 +19,8 @@ class Terminal:
         termios.tcsetwinsize(slave, (24, columns))
         os.set_blocking(self._master, False)
         self.process = subprocess.Popen(
-            ["setsid", "--ctty", *map(str, command)],
+            # A test run in the background or under nohup ignores the signals of a terminal.
+            ["env", "--default-signal=HUP,INT,QUIT", "setsid", "--ctty", *map(str, command)],
             stdin=slave,
             stdout=slave,
             stderr=slave,

@@ -27,6 +27,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # run by hand, with -P
 
+from ciuic_hook import lineage
 from tests.cluster import accounting
 from tests.cluster.accounting import Accounting
 from tests.ports import free_ports
@@ -336,8 +337,10 @@ class Cluster:
         # All at once, as a power cut: srun's watcher cancels the whole step if it sees srun die, so all stop first.
         found = list(self._processes_of(node))
         pids = dict.fromkeys([*filter(None, map(_step_daemon, found)), *found])
-        for number in (signal.SIGSTOP, signal.SIGKILL):
-            for pid in pids:
+        # Children die first: the kernel continues a stopped process group that loses its parent.
+        newest_first = sorted(pids, key=lambda pid: (lineage.status(pid)[2], pid), reverse=True)
+        for number, order in ((signal.SIGSTOP, pids), (signal.SIGKILL, newest_first)):
+            for pid in order:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, number)
 
