@@ -77,6 +77,12 @@ def pin() -> None:
 
 def initialize(package: ModuleSpec) -> None:
     """Outside ciuic's processes: install the aliases of released modules and give way to the project."""
+    # An editable install of 0.1.0 does not list these.
+    sys.meta_path.append(_Installation("ciuic_hook", "ciuic_progress"))
+    if package.name == "contract" and not _is_ours(
+        "ciuic_hook", hook := import_module("ciuic_hook").__path__[0]
+    ):
+        import_module("contract.compat._older_hook").isolate(hook)
     contract = find_spec("contract")
     if contract and _is_ours("contract", contract.origin):
         import_module("contract.compat.finder").install()
@@ -87,12 +93,6 @@ def initialize(package: ModuleSpec) -> None:
         folder for folder in folders if os.path.isdir(folder) and not os.path.exists(f"{folder}/__init__.py")
     ]
     sys.meta_path.insert(0, _Project())
-    # An editable install of 0.1.0 does not list these.
-    sys.meta_path.append(_Installation("ciuic_hook", "ciuic_progress"))
-    # A job that outlives an upgrade has its copy of the hook first on the path, without the newer modules.
-    hook, ours = import_module("ciuic_hook").__path__, os.path.join(_HOME, "ciuic_hook")
-    if ours not in hook:
-        hook.append(ours)
 
 
 if __name__ == "__main__":

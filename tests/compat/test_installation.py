@@ -9,6 +9,8 @@ from io import BytesIO
 
 import pytest
 
+from slurm.agent._custom.progress_module import install_hook
+from tests.compat import public_names
 from tests.compat.installation import source
 from tests.compat.public_names import CHECKOUT, RELEASED, RELEASES
 
@@ -38,19 +40,51 @@ def test_the_frozen_schemas_equal_those_in_the_archive():
     }
 
 
-@pytest.mark.parametrize("hook", ["1", "0"])
-def test_ciuic_works_in_a_job_whose_copy_of_the_hook_is_a_released_one(tmp_path, hook):
+IN_A_JOB = """
+import os, runpy, sys
+import supervisor.operate
+from supervisor.adapters.readers import saves
+
+names = runpy.run_path(sys.argv[1])
+for package in sys.argv[2:]:
+    assert not (broken := list(names["broken"](names["released"]("04f725d", package)))), broken
+from ciuic_hook.resume import entries
+
+assert entries.__file__.startswith(os.environ["PYTHONPATH"])
+assert saves._trusted([]) == []
+print("shared" if saves.Entry is entries.Entry else "separate")
+"""
+
+
+def in_job(folder, *arguments, hook="1"):
+    job = {"PYTHONPATH": str(folder), "CIUIC_RANKS": str(folder), "CIUIC_NODE": "n", "CIUIC_HOOK": hook}
+    command = [sys.executable, "-P", *arguments]
+    done = subprocess.run(command, env=os.environ | job, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.splitlines()
+
+
+@pytest.mark.parametrize(
+    ("hook", "packages"),
+    [
+        ("1", "contract slurm supervisor"),
+        ("0", "contract slurm supervisor"),
+        pytest.param("1", "trainer", marks=pytest.mark.slow),
+    ],
+)
+def test_ciuic_works_in_a_job_whose_copy_of_the_hook_is_a_released_one(tmp_path, hook, packages):
     for name, content in contents(source("04f725d")).items():
         if name.startswith(("ciuic_hook/", "ciuic_progress")):
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / name).write_bytes(content)
     shutil.copy(tmp_path / "ciuic_hook/chain.py", tmp_path / "sitecustomize.py")
-    job = {"PYTHONPATH": str(tmp_path), "CIUIC_RANKS": str(tmp_path), "CIUIC_NODE": "n", "CIUIC_HOOK": hook}
-    program = (
-        "import contract.checkpoints.manifest, contract.protocol._capabilities, contract.snapshots.client;"
-        "import contract.config, contract.journaling.replay, contract.protocol.metrics, slurm.submit"
+    assert (
+        in_job(tmp_path, "-c", IN_A_JOB, public_names.__file__, *packages.split(), hook=hook)[-1]
+        == "separate"
     )
-    for arguments in (["-c", program], ["-m", "ciuic", "status", "--root", tmp_path]):
-        command = [sys.executable, "-P", *arguments]
-        done = subprocess.run(command, env=os.environ | job, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr
+    in_job(tmp_path, "-m", "ciuic", "status", "--root", tmp_path, hook=hook)
+
+
+def test_a_current_copy_of_the_hook_is_shared_with_ciuics_packages(tmp_path):
+    install_hook(tmp_path)
+    assert in_job(tmp_path, "-c", IN_A_JOB, public_names.__file__) == ["shared"]
