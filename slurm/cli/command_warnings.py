@@ -24,6 +24,7 @@ _PROMPT = re.compile(
     r"\bread\s+(?:-\w+\s+(?:\d+\s+)?)*-\w*p\s"
 )  # at the end of input it fails without a word
 _FRAMEWORK = re.compile(r"\b(?:Trainer|\w+Trainer|ciuic_progress)\b")
+_SAVING_LIBRARY = re.compile(rf"{_FRAMEWORK.pattern}|\b(?:accelerate|deepspeed|distributed\.checkpoint)\b")
 _SETTING_OF = {
     "time": "time_limit_min",
     "exclude": "exclude",
@@ -69,17 +70,21 @@ def resume_warnings(config: RunConfig) -> Iterator[str]:
 
 def _resume_warnings(config: RunConfig, words: Sequence[str]) -> Iterator[str]:
     job, checkpoint = config.job, config.checkpoint
-    if not job.command or checkpoint.resume == "self" or checkpoint.resume_args:
+    if not job.command or checkpoint.resume == "self" or (checkpoint.resume_args and checkpoint.foreign_glob):
         return
     settings = settings_in(words)
     known = (item for item in PROGRAMS if item.on_command_line and settings.keys() & item.signs)
-    if any(describe(item, settings.get, job.workdir or "/").resumes for item in known):
+    found = (describe(item, settings.get, job.workdir or "/") for item in known)
+    if any(item.resumes or (item.folder and checkpoint.resume_args) for item in found):
         return
     launcher = launcher_of(job)
     if config.monitor.hook and launcher and launcher.name in _TRAINER_TOOLS:
         return
-    who = Message("launchers.unless_framework" if config.monitor.hook else "launchers.without_hook")
-    if checkpoint.without_resume == "stop":
+    unless = "launchers.unless_saves_seen" if checkpoint.resume_args else "launchers.unless_framework"
+    who = Message(unless if config.monitor.hook else "launchers.without_hook")
+    if checkpoint.resume_args:
+        yield warning(located("checkpoint", Message("launchers.no_pattern", condition=who)))
+    elif checkpoint.without_resume == "stop":
         yield warning(located("checkpoint", Message("launchers.no_resume_stop", condition=who)))
     else:
         yield warning(located("checkpoint", Message("launchers.no_resume_restart", condition=who)))
@@ -91,7 +96,8 @@ def _restart_warnings(config: RunConfig) -> Iterator[str]:
     lines = (line for _, line in command_lines(_shell_script(job)))
     words = [*job.command, *(word.strip("'\"") for line in lines for word in line.split())]
     texts = (_text_of(job, word) for word in words if word.endswith(".py"))
-    resumes = not _TRAINER_TOOLS.isdisjoint(words) or any(map(_FRAMEWORK.search, texts))
+    sign = _SAVING_LIBRARY if config.checkpoint.resume_args else _FRAMEWORK
+    resumes = not _TRAINER_TOOLS.isdisjoint(words) or any(map(sign.search, texts))
     if config.checkpoint.without_resume == "stop" and not (config.monitor.hook and resumes):
         yield from _resume_warnings(config, words)
 

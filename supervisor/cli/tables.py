@@ -15,7 +15,7 @@ from rich.text import Text
 
 from contract.messages import Message, join, localize, text
 from contract.messages.compose import aside, because
-from contract.states import Phase
+from contract.states import Phase, Source
 from supervisor.adapters.leadership import Holder
 from supervisor.cli.sparkline import Trend, sparkline
 from supervisor.core.messages import snapshots
@@ -75,7 +75,7 @@ def _run(facts: Facts, trend: Trend | None, lang: str, unwatched_s: float | None
         Text(f"{text('view.reason', lang)}{_colon(lang)}{facts['reason']}"),
     ]
     if advice:
-        parts.append(Text(text("view.next", lang, text=advice), style="bold"))
+        parts += [Text(line, style="bold") for line in text("view.next", lang, text=advice).splitlines()]
     parts.append(Text(progress_line(facts, lang)))
     parts += map(Text, _custom_script_lines(facts, lang))
     parts += map(Text, _snapshot_lines(facts, lang))
@@ -136,7 +136,9 @@ def _custom_script_lines(facts: Facts, lang: str) -> list[str]:
     otherwise = label("withoutresume", facts["without_resume"]) if facts["without_resume"] else ""
     how = join([label("resume", facts["resume"] or ""), otherwise])
     signals = signals_line(facts["signals"], saves=bool(facts["newest_checkpoint"]))
-    return [localize(signals, lang), text("signals.resume", lang, how=how)]
+    # Signals without a step number leave no trace after a normal exit.
+    unknown = facts["state"] == "completed" and facts["signals"] == [Source.PROCESS]
+    return [*(() if unknown else (localize(signals, lang),)), text("signals.resume", lang, how=how)]
 
 
 def _snapshot_lines(facts: Facts, lang: str) -> list[str]:
@@ -148,6 +150,10 @@ def _snapshot_lines(facts: Facts, lang: str) -> list[str]:
         said = snapshots.resumed(found["step"], found["tier"], found["fallback"], found["restored_from"])
         kind = _restart_kind(found.get("warm", False), found.get("cold"))
         lines += [localize(line, lang) for line in (said, kind) if line]
+    elif facts.get("custom_script"):  # it may not report the step that it resumes from
+        newest = (item for attempt in facts["attempts"][-1:] for item in attempt["generations"][-1:])
+        kinds = (_restart_kind(item.get("warm", False), item.get("cold")) for item in newest)
+        lines += [localize(kind, lang) for kind in kinds if kind]
     return lines
 
 

@@ -282,3 +282,20 @@ def test_windows_line_endings_are_named_where_they_break_the_start(command, warn
     Path(command.split()[-1]).write_bytes(b"#!/usr/bin/env any\r\n")
     job = Job(command=command.split(), workdir=str(tmp_path))
     assert ("dos2unix" in "".join(command_warnings(job))) == warned
+
+
+@pytest.mark.parametrize(
+    ("program", "checkpoint", "warned"),
+    [
+        ("import torch", {}, True),
+        ("import torch", {"foreign_glob": "out/step-*"}, False),
+        ("from accelerate import Accelerator", {}, False),
+        ("import torch.distributed.checkpoint as dcp", {}, False),
+    ],
+)
+def test_resume_arguments_that_would_find_no_checkpoint_get_a_warning(program, checkpoint, warned):
+    Path("train.py").write_text(program)
+    job = {"command": ["python", "train.py"], "workdir": str(Path.cwd())}
+    checkpoint = {"resume_args": ["--resume", "{checkpoint}"], "without_resume": "stop", **checkpoint}
+    settings = parse({"job": job, "checkpoint": checkpoint}, source="recipe", bases=[])
+    assert ["without foreign_glob" in line for line in _restart_warnings(settings)] == [True] * warned

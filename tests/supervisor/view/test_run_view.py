@@ -26,6 +26,7 @@ from supervisor.adapters.readers.checkpoints import CheckpointReader
 from supervisor.cli.commands.explain import explain
 from supervisor.cli.commands.report import report
 from supervisor.cli.commands.status import status
+from supervisor.cli.tables import show_run
 from supervisor.core.model.actions import Wait
 from supervisor.core.model.verdict import Verdict
 from supervisor.dashboard.publisher import Painter
@@ -442,3 +443,24 @@ def test_status_names_signals_and_the_way_to_resume(root, printed):
     assert (facts["signals"], facts["resume"], facts["step"]) == (["activity"], "none", None)
     assert [(item["rank"], item["step_known"]) for item in facts["ranks"]] == [(4, False), (5, False)]
     assert "Resumes: no known way; after a failure the command is run again" in printed(status)
+
+
+@pytest.fixture
+def script_facts(root, printed):
+    launch(stored_run(root), Source.LOG)
+    return check("status", printed(status, as_json=True)) | {"signals": [Source.LOG]}
+
+
+def test_a_suggested_command_ends_its_line(script_facts, capsys):
+    show_run(script_facts, None, "en", None, "Run:\nciuic resume demo\nThen wait.")
+    assert "ciuic resume demo" in capsys.readouterr().out.splitlines()
+
+
+def test_a_finished_program_without_steps_shows_its_restart_and_no_guess_at_its_signals(script_facts, capsys):
+    script_facts["attempts"][-1]["generations"][-1]["cold"] = "other arguments"
+    show_run(
+        script_facts | {"state": "completed", "signals": [Source.PROCESS], "resumed": None}, None, "en", None
+    )
+    shown = capsys.readouterr().out
+    assert "cold restart: other arguments" in shown
+    assert "Signals" not in shown
