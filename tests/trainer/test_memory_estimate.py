@@ -104,7 +104,8 @@ CASES = {
     "mixed-muon-3": case(
         QWEN3 | {"hidden_size": 256}, stage=3, zero=SHARDED, optimizer={"name": "muon"}, deepspeed=OFFLOAD
     ),
-    "mixed-conversations": case(LLAMA, micro=2, length=512, conversations=True),
+    # The variable-length kernel refuses this head size, so the mask that the estimate assumes is used.
+    "mixed-conversations": case(LLAMA | {"head_dim": 20}, micro=2, length=512, conversations=True),
 }
 
 
@@ -129,3 +130,16 @@ def test_the_estimate_is_within_a_fifth_of_the_peak(gpu_bench, tmp_path, name):
     run.train()
     measured = max(run.trace().peak(rank=rank) for rank in range(run.world_size))
     assert estimate.device.total == pytest.approx(measured, rel=0.2)
+
+
+@pytest.mark.slow
+def test_the_variable_length_kernel_needs_as_little_as_text_and_less_than_the_estimate(
+    gpu_bench, tmp_path, monkeypatch
+):
+    run = run_of(gpu_bench, tmp_path, case(LLAMA, micro=2, length=512, conversations=True))
+    config = read_resolved(run.run.config)
+    run.train()
+    measured = max(run.trace().peak(rank=rank) for rank in range(run.world_size))
+    assert measured < estimate_memory(config).device.total
+    monkeypatch.setattr("contract.memory.estimate.has_local_conversations", lambda _: False)
+    assert estimate_memory(config).device.total == pytest.approx(measured, rel=0.2)
