@@ -20,7 +20,7 @@ CONFIGS = Path(__file__).parents[3] / "configs"
 SMALL = [
     "job.executor=local", "job.gpus_per_node=0", "job.ranks_per_node=2", "batch.global_batch_size=4",
     "batch.sequence_length=160", "memory.loss_chunk_tokens=32", "optimizer.lr=3e-3", "schedule.warmup=2",
-    "checkpoint.interval_steps=4", "data.evaluate_interval_steps=4",
+    "checkpoint.interval_steps=4", "data.evaluate_interval_steps=4", "batch.micro_batch_size=1",
 ]  # fmt: skip
 
 
