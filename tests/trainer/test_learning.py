@@ -7,22 +7,22 @@ from pathlib import Path
 import pytest
 
 from contract import config as configuration
+from tests.corpus import prepared
 
 pytestmark = pytest.mark.train
 
 ROOT = Path(__file__).resolve().parents[2]
 GOLDEN = ROOT / "tests" / "data" / "learning-curve.json"
 STEPS, EVERY = 60, 10
-# The corpus is the standard library of the Python that prepared it, so versions differ a little.
-BAND = 0.04  # between seeds it is 0.02
+BAND = 0.02
 
 
 @pytest.mark.slow
-def test_the_demo_learns_as_it_always_did(bench):
+def test_the_demo_learns_as_it_always_did(bench, tmp_path):
     recipe = configuration.load(ROOT / "configs" / "tiny-local.toml")
-    if not recipe.data.path or not (Path(recipe.data.path) / "index.json").exists():
-        pytest.skip(f"{recipe.data.path} is not prepared: make setup does it")
     taken = recipe.model_dump(mode="json")
+    # The demo's own corpus is the standard library, which differs between installations of Python.
+    taken["data"]["path"] = str(prepared(tmp_path, vocab_size=1024))
     run = bench(
         shape=taken["model"],
         **{key: taken[key] for key in ("data", "batch", "optimizer", "deepspeed", "precision")},
