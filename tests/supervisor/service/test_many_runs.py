@@ -1,5 +1,6 @@
 """Many runs under one supervisor: one that does not answer delays no other, and a tick costs what has changed."""
 
+import fcntl
 import os
 import signal
 from pathlib import Path
@@ -124,6 +125,10 @@ def test_a_tick_costs_what_changed_and_not_what_was(root) -> None:
     log.write_bytes(b"2026-01-01T00:00:00.000Z g0001 r0 | step 1: loss 2.0\n" * 40_000)
     with log.open("ab") as file:
         file.truncate(3 << 30)
+    # An agent's lock keeps this attempt running. Otherwise the ticks would search /proc for a new job's agents.
+    run.attempt(1).alive.mkdir()
+    agent = (run.attempt(1).alive / "n1").open("w")
+    fcntl.flock(agent, fcntl.LOCK_EX)
     leadership = take(root)
     world = make_world(leadership, print)
     supervision = Supervision(run, world)
@@ -139,7 +144,9 @@ def test_a_tick_costs_what_changed_and_not_what_was(root) -> None:
                 file.write(b"2026-01-01T00:00:00.000Z g0001 r0 | step %d: loss 2.0\n" % number)
         assert sorted(costs)[10] < 64_000, costs
         assert max(costs[1:]) < 1_000_000, costs
+        assert not run.attempt(2).path.exists()
     finally:
+        agent.close()
         supervision.release()
         world.watcher.close()
         leadership.release()
