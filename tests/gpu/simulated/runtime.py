@@ -90,4 +90,6 @@ def install():
         setattr(torch.cuda, name, member)
     torch.cuda.nvtx.range_push = torch.cuda.nvtx.range_pop = nothing
     torch.cuda.nccl.version = lambda: (2, 29, 7)
+    # As in the CPU build. In a CUDA build, torch.accelerator would call the real driver.
+    torch._C._accelerator_getAccelerator = lambda: None
     trace.follow_progress()
