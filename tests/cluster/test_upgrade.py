@@ -1,6 +1,7 @@
 """Jobs that a release queued, started and supervised are adopted and recovered by this version."""
 
 import json
+import os
 import signal
 import subprocess
 from itertools import product
@@ -11,7 +12,6 @@ import tomli_w
 from contract.journaling import events as ev
 from contract.states import JobState
 from tests.cluster.conftest import bodies, history, hit, job_id, losses, newest
-from tests.cluster.site.cluster import INSIDE
 from tests.compat.installation import Released
 from tests.compat.public_names import RELEASES
 from tests.compat.stored_runs import restore
@@ -42,7 +42,7 @@ def recovers(field, run, number):
     ("release", "upgrade"), cases(product(RELEASES, ["in place", "beside"]), default=[("0.1.0", "in place")])
 )
 def test_a_running_and_a_queued_job_are_adopted(field, tmp_path, release, upgrade):
-    if INSIDE and release == "0.1.0":
+    if release == "0.1.0" and not (hasattr(os, "memfd_create") and hasattr(os, "pidfd_open")):
         pytest.skip("release 0.1.0 does not work under conda's Python")
     released = Released(tmp_path, release)
     running, queued = submit(field, released), submit(field, released, sbatch={"begin": "now+1hour"})

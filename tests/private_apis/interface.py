@@ -43,6 +43,8 @@ def _signature(value, name):
         return str(value.default._schema).partition(name)[2]
     if (value.__doc__ or "").startswith(f"{name}("):  # pybind11
         return value.__doc__.splitlines()[0].removeprefix(name)
+    if inspect.isbuiltin(value):  # Python 3.13 makes up a signature for some of them
+        return "builtin"
     try:
         return f"({', '.join(inspect.signature(value).parameters)})"
     except ValueError:
