@@ -174,6 +174,7 @@ def shape(*discipline, place=(), device="ib0"):
 @pytest.mark.netns
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("ip"), reason="needs root and iproute2")
+@pytest.mark.alone  # a virtual link's bandwidth depends on the free CPU time
 @pytest.mark.parametrize("kind", ["slow", "lossy", "wrong"])
 def test_an_ill_node_among_four(spaces, kind):
     programs = {}
@@ -193,6 +194,7 @@ def test_an_ill_node_among_four(spaces, kind):
 @pytest.mark.netns
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("ip"), reason="needs root and iproute2")
+@pytest.mark.alone  # a virtual link's bandwidth depends on the free CPU time
 def test_agents_leave_the_ill_node_out_and_the_spare_takes_its_place(spaces, tmp_path):
     """One node is slow, so that its agent leaves before the start; the log says why."""
     shape("rate", "60mbit", "burst", "128k", "latency", "4s", place=("-n", spaces[2]))
