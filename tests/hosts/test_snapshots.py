@@ -45,14 +45,15 @@ def test_a_spare_resumes_from_a_peers_snapshot(hosts: Hosts, project: Project, s
     run = submit(project)
     run.until(ev.StateChanged, seconds=START_S, state="running")
     before, at = past(10), run.newest()
-    assert [rank["node"] for rank in before["ranks"]] == ["n1", "n2"]
+    first, lost = (rank["node"] for rank in before["ranks"])
+    (spare,) = {"n1", "n2", "n3"} - {first, lost}  # a node that is late at the start becomes the spare
     assert run.undisturbed()
-    hosts.power_off("n2")
+    hosts.power_off(lost)
     verdict, back = run.recovered(at, START_S)
-    assert (verdict.cause, verdict.nodes) == (Cause.NODE_FAILURE, ("n2",))
+    assert (verdict.cause, verdict.nodes) == (Cause.NODE_FAILURE, (lost,))
     assert (back.attempt, back.generation) == (1, 2)
     resumed = run.until(ev.GenerationResumed, at, generation=2).body
     assert (resumed.tier, resumed.fallback) == ("peer", "")
     assert resumed.step >= before["snapshots"]["step"]
     assert back.repeated_steps <= 2
-    assert [rank["node"] for rank in past(resumed.step + 5)["ranks"]] == ["n1", "n3"]
+    assert [rank["node"] for rank in past(resumed.step + 5)["ranks"]] == [first, spare]
