@@ -72,7 +72,8 @@ def test_a_run_that_failed_and_recovered_is_counted(place) -> None:
     recovered = bodies(run, ev.Recovered)[0]
     assert found["ciuic_run_recovery_seconds_sum", name] == recovered.restart_s
     assert found["ciuic_run_step", name] > 10, "of the generation after the failure"
-    assert found["ciuic_supervisor_tick_duration_seconds_count",] > 10
+    ticks = ("ciuic_supervisor_tick_duration_seconds_count",)
+    wait_for(lambda: samples(scrape(port))[ticks] > max(10, found[ticks]), what="the tick count to grow")
     assert found["ciuic_run_target_step", name] == 400
     if shutil.which("promtool"):
         done = subprocess.run(
