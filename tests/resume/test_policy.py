@@ -10,6 +10,7 @@ from contract.messages import Message, code_of
 from contract.protocol.requests import Request, RequestKind
 from contract.states import ControlPhase, JobState, Phase, RunState, Source
 from supervisor.core.alerting import failures
+from supervisor.core.detect.judge import judge
 from supervisor.core.model import actions as do
 from supervisor.core.model.context import is_training
 from supervisor.core.model.observation import CheckpointLook, CheckpointNote, JobLook, ResumeFacts
@@ -191,6 +192,16 @@ def test_the_hooks_record_of_a_resume_is_no_recovery_before_a_step(source):
     assert is_training(loading, replace(past, state=RunState.RUNNING)), (
         "a script may go on after its training"
     )
+
+
+def test_a_checkpoint_before_the_first_reported_step_does_not_hide_the_loading_time():
+    past = fold(events(failure(), went(2), at=NOW - 50), history())
+    resumed = ev.GenerationResumed(attempt=1, generation=2, step=30)
+    past = replace(fold(events(resumed, saved(40, 2), at=NOW - 10), past), state=RunState.RECOVERING)
+    unreported = {"source": Source.PROCESS, "step": 0, "phase": Phase.UNKNOWN}
+    observation = running(2, facts=ResumeFacts(framework="loop"), resume_step=30, **unreported)
+    assert observed_events.recovered(past, observation, NOW).restart_s == pytest.approx(40, abs=1)
+    assert code_of(judge(observation, past, config(), NOW).reason) == "signals.starting"
 
 
 def test_a_record_that_comes_after_the_first_steps_adds_the_source_of_the_resume():

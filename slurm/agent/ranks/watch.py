@@ -88,6 +88,7 @@ class ScriptWatch:
         self._taken: set[int] = set()
         self._searched = self.survey.table
         self._furthest = (0, Source.PROCESS)
+        self._first_steps: dict[int, set[int]] = {}  # by rank
         self._training = TrainingWatch(self._output.training or LoggedTraining())
         self.remote = RemoteWork(now)
         self.training = Training(live=True)
@@ -185,8 +186,13 @@ class ScriptWatch:
         news = self.tracker.watch(now)
         self.tracker.forget(now)
         self._output.assign(self.workers, now)
-        for position in (worker.position for worker in self.workers):
-            if position.step:
+        for worker in self.workers:
+            if (position := worker.position).step:
+                # The resume step and the next one end a restart, and a program may report no phase with them.
+                steps = self._first_steps.setdefault(worker.rank, set())
+                if len(steps) < 2 and position.step not in steps:
+                    steps.add(position.step)
+                    news = True
                 self._furthest = max(
                     self._furthest, (position.step, position.source), key=lambda item: item[0]
                 )

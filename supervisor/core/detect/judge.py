@@ -249,6 +249,8 @@ def _running(look: Look) -> Verdict:
     counted = look.generation is not None and look.generation.resume_step is not None
     if look.step_known or (counted and not count):
         reason = Message("signals.after_training", running=_who_runs(look))
+    elif look.observation.resume and look.observation.resume.framework:  # a save overtook the heartbeat
+        reason = Message("signals.starting", running=_who_runs(look))
     elif count:
         reason = Message("detect.no_progress_reports", count=count)
     else:

@@ -61,7 +61,8 @@ def recovered(
     generation = shown.generation(*at)
     started_at = 0.0
     if generation and generation.went_at and runs_mute(observation, history) and trains:
-        now = started_at = min(now, generation.went_at)  # the wait for a sign of progress is no lost time
+        # The wait for a sign of progress is no lost time, but the loading before a known resume is.
+        now = started_at = min(now, generation.resumed_at or generation.went_at)
     found = Recovered(
         attempt=observation.attempt,
         generation=observation.generation,

@@ -165,3 +165,28 @@ def test_the_callers_secrets_reach_neither_log_nor_exit_record(start, monkeypatc
     assert exits_of(trial)[0].last_lines == ("got ***",)
     wait_for(lambda: "got ***" in trial.log())
     assert secret not in trial.log()
+
+
+RESUMED = """
+import os, sys, time, ciuic_progress
+page = ciuic_progress.page_from_environment() if sys.argv[2] == "api" else None
+for step in (40, 41):
+    while not os.path.exists(f"{sys.argv[1]}/step-{step}"):
+        time.sleep(0.02)
+    if sys.argv[2] == "log":
+        print(f"at {step}", flush=True)
+    else:
+        page.mark(step=step, phase=ciuic_progress.Phase.UNKNOWN)
+time.sleep(120)
+"""
+
+
+@pytest.mark.parametrize("launch", ["rank", "once"])
+@pytest.mark.parametrize("reports", ["log", "api"])
+def test_the_first_steps_do_not_wait_for_the_periodic_heartbeat(start, tmp_path, launch, reports):
+    monitor = {"beat_s": 60, "node_silent_s": 600, "log_pattern": r"at (?P<step>\d+)"}
+    command = [sys.executable, "-c", RESUMED, str(tmp_path), reports]
+    trial = start(config_of(command=command, job={"launch": launch, "ranks_per_node": 1}, monitor=monitor))
+    for step in (40, 41):
+        (tmp_path / f"step-{step}").touch()
+        wait_for(lambda step=step: (one := trial.worker(0)) and one.step == step, 30, trial.log)
