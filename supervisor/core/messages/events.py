@@ -87,10 +87,11 @@ def other_waits(queue_s: float, suspended_s: float) -> str:
 
 
 def _judged(body: ev.Judged) -> str:
+    verdict, cause = label("verdict", body.verdict), _cause(body.cause, body.entry)
     return Message(
         "event.judged_late" if body.happened_at else "event.judged",
-        verdict=label("verdict", body.verdict),
-        cause=_cause(body.cause, body.entry),
+        verdict=verdict,
+        cause=body.cause if localize(cause, "zh") == localize(verdict, "zh") else cause,
         reason=body.reason,
     )
 

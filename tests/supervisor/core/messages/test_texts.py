@@ -10,7 +10,7 @@ from contract.journaling import events as ev
 from contract.journaling.encoding import KINDS
 from contract.journaling.history import History
 from contract.journaling.replay import apply, fold
-from contract.messages import Message, with_codes
+from contract.messages import Message, localize, with_codes
 from contract.states import Cause, JobState, Phase, RunState, VerdictKind
 from supervisor.core.alerting import failures, warnings
 from supervisor.core.detect.causes import End, explain, normalised
@@ -562,6 +562,19 @@ def test_the_story_tells_every_kind_in_both_languages() -> None:
     silent = {"AlertTried", "AlertDelivered"}
     kinds = {kind for kind in KINDS.values() if kind.__name__ not in silent}
     assert set(DESCRIPTIONS) | {ev.AlertQueued} == kinds
+
+
+@pytest.mark.parametrize(
+    ("verdict", "cause", "shown"),
+    [
+        ("hung", "hang", "卡住（hang）"),
+        ("node-lost", "node-failure", "节点失联（node-failure）"),
+        ("crashed", "signal", "（进程被信号杀死）"),
+    ],
+)
+def test_a_cause_does_not_repeat_the_verdict(verdict, cause, shown):
+    body = ev.Judged(attempt=1, generation=1, verdict=verdict, cause=cause, reason="x", step=1, signature="")
+    assert shown in localize(DESCRIPTIONS[ev.Judged](body), "zh")
 
 
 def _queued(**changes) -> ev.AlertQueued:
