@@ -111,6 +111,9 @@ class ProgramRunner:
     def collect_evidence(self, now: float, generation: int, control: Control | None) -> None:
         """Start a collection after a crash or on command, before anything kills the workers."""
         evidence, workers = self._evidence, self.workload.watched
+        if evidence.collecting:
+            for worker in workers:
+                worker.effort._discount_dump()  # noqa: SLF001
         if generation == self._generation:
             evidence.collect_after_crash(workers, generation, now)
         control = None if self._signals.terminated else control

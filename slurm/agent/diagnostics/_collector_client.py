@@ -57,6 +57,10 @@ class EvidenceCollector:
         self._hold_until: float | None = None
         self._kept_until = float("-inf")
 
+    @property
+    def collecting(self) -> bool:
+        return self._running is not None
+
     def run_commands(
         self, control: Control | None, workers: Iterable[Watched], generation: int, now: float
     ) -> list[str]:

@@ -60,6 +60,11 @@ class Effort:
             stopped_s=self._stopped_s(state, cpu_s, now),
         )
 
+    def _discount_dump(self) -> None:
+        """An idle process writes its stacks and flight recorder on our request, which is no sign of work."""
+        if self._signs and self._signs._discount_dump():  # noqa: SLF001
+            self._bytes = None
+
     def _stopped_s(self, state: str, cpu_s: float, now: float) -> float | None:
         """A profiler stops a process again and again, and it runs in between."""
         if state not in {"T", "t"}:

@@ -6,7 +6,7 @@ Compilers and data loaders work in child processes, and a wait for storage uses 
 import contextlib
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from slurm.process_tree import _thread_state, read_process
@@ -37,13 +37,20 @@ class WorkSigns:
     def __init__(self, since: float) -> None:
         self._since = self._active_at = since
         self._last: _Sample | None = None
-        self._compared = False
+        self._compared = self._dumped = False
+
+    def _discount_dump(self) -> bool:
+        """Take the I/O up to the next sample for a stack dump's. False, and no effect, unless it has only been idle."""
+        self._dumped = self._compared and self._active_at == self._since
+        return self._dumped
 
     def inactive_s(self, pid: int, now: float) -> float | None:
         """Seconds from the last sign of work to the newest sample; None before there are two samples."""
         still, last = now - self._since, self._last
         if still >= _FIRST_S and (last is None or now - last.at >= min(_MOST_S, max(_LEAST_S, still / 10))):
             self._last, self._compared = _sample(pid, now), last is not None
+            if last is not None and self._dumped:
+                last, self._dumped = replace(last, read=self._last.read, written=self._last.written), False
             if self._last.blocked or (last is not None and _worked(last, self._last)):
                 self._active_at = now
         return round(self._last.at - self._active_at, 1) if self._last and self._compared else None

@@ -390,3 +390,32 @@ def test_a_prompt_restart_waits_for_the_look_at_survivors(processes, monkeypatch
     slow.wait()
     collector.poll(100.95)
     assert not collector.delays_kill(100.95), "a collector that is done"
+
+
+DUMPS = """
+import os, time, ciuic_progress, torch, torch.distributed as dist
+from trainer.runtime.debug_dump import offer_evidence
+offer_evidence()
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+for _ in range(100):
+    dist.all_reduce(torch.ones(1))
+ciuic_progress.page_from_environment().mark(step=1, phase=ciuic_progress.Phase.FORWARD)
+while {reads}:
+    os.read(os.open("/dev/zero", os.O_RDONLY), 512)
+    time.sleep(0.2)
+time.sleep(600)
+"""
+
+
+@pytest.mark.parametrize("reads", [False, True])
+def test_a_dump_neither_counts_as_work_nor_hides_it(start, reads):
+    command = [sys.executable, "-c", DUMPS.format(reads=reads)]
+    trial = start(config_of(command=command, job={"ranks_per_node": 1}))
+    trial.at_step(0, 1)
+    wait_for(lambda: trial.worker(0).inactive_s is not None, what="two samples")
+    trial.order(ControlPhase.PREPARE, orders=(Order(id="o-1", kind=OrderKind.DUMP),))
+    wait_for(lambda: "o-1" in trial.beat("0").orders_done, what="the dump")
+    dumped_s = trial.worker(0).idle_s
+    worker = wait_for(lambda: (one := trial.worker(0)).idle_s > dumped_s + 3 and one, what="later samples")
+    inactive_s = min(worker.inactive_s, worker.quiet_s)
+    assert inactive_s == 0 if reads else inactive_s > worker.idle_s - 3, worker
