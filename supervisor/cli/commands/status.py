@@ -1,5 +1,6 @@
 """`ciuic status`: the run list, or one run in detail."""
 
+import shlex
 import time
 from functools import partial
 from pathlib import Path
@@ -110,7 +111,10 @@ def _details(
     view = view_for(root, reading, now)
     facts = rendered(status_output(view), partial(view.translate, lang=lang))
     age = unwatched_s(root, reading, now) if reading.events else None
-    return facts, read_trend(reading.run), lang, age, recommendation(view, command_name(), _root_option(root))
+    advice = recommendation(view, command_name(), _root_option(root))
+    if not advice and age is not None and view.verdict.failed and not view.state.final:
+        advice = text("view.start_supervisor", lang, ciuic=command_name(), root=shlex.quote(str(root)))
+    return facts, read_trend(reading.run), lang, age, advice
 
 
 def _all_facts(

@@ -105,6 +105,20 @@ def test_one_node_whose_beat_is_old_does_not_train(run) -> None:
     assert has(verdict.reason, "detect.heartbeat_unconfirmed", nodes="n1")
 
 
+def test_status_of_an_unsupervised_crash_names_the_command(run):
+    def status():
+        result = copy_context().run(
+            CliRunner().invoke, application(), ["status", str(run.path), "--lang", "en"]
+        )
+        assert result.exit_code == 0
+        return " ".join(result.output.split())
+
+    assert "Next:" not in status()
+    _crashed(run)
+    assert "Next: nothing handles this failure" in status()
+    assert "supervise --root" in status()
+
+
 def test_a_crash_that_nobody_answers_says_what_a_supervisor_would_do(run) -> None:
     _crashed(run)
     reading = _reading(run)
