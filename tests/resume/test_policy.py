@@ -12,7 +12,7 @@ from contract.states import ControlPhase, JobState, Phase, RunState, Source
 from supervisor.core.alerting import failures
 from supervisor.core.detect.judge import judge
 from supervisor.core.model import actions as do
-from supervisor.core.model.context import is_training
+from supervisor.core.model.context import is_training, with_recorded_resume
 from supervisor.core.model.observation import CheckpointLook, CheckpointNote, JobLook, ResumeFacts
 from supervisor.core.policy import observed_events, resuming
 from supervisor.core.policy.budget import stop_reason
@@ -207,6 +207,8 @@ def test_a_checkpoint_before_the_first_reported_step_does_not_hide_the_loading_t
 def test_a_record_that_comes_after_the_first_steps_adds_the_source_of_the_resume():
     past = history(went(1), ev.GenerationResumed(attempt=1, generation=1, step=32, exact=False))
     observation = replace(running(facts=ResumeFacts(), resume_step=30), resume_tier="memory")
+    assert with_recorded_resume(replace(observation, resume_tier=""), past, config()).resume_step == 32
+    observation = with_recorded_resume(observation, past, config())
     (event,) = observed_events.news(past, observation)
     assert (event.step, event.tier, event.exact) == (30, "memory", True)
     assert not observed_events.news(fold(events(event), past), observation)

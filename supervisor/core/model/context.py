@@ -204,6 +204,7 @@ def with_recorded_resume(observation: Observation, history: History, config: Run
     if (
         recorded
         and recorded.resume_step is not None
+        and not observation.resume_tier  # the hook's record corrects a step that was seen before it
         and not can(observation, config, Capability.RESUME_RECORD)
     ):
         return replace(observation, resume_step=recorded.resume_step)
