@@ -117,7 +117,7 @@ def decode(data: bytes) -> Manifest:
         raise ManifestError(
             Message("manifest.format_version", found=repr(value.get("version")), known=VERSION)
         )
-    if value["version"] != 1 and value.get("xxh3") != _own_digest(value):
+    if (value["version"] != 1 or "xxh3" in value) and value.get("xxh3") != _own_digest(value):
         raise ManifestError(Message("manifest.own_checksum"))
     shards = value.get("shards")
     if not isinstance(shards, list) or not shards:

@@ -236,6 +236,12 @@ def test_a_manifest_with_one_place_changed_is_never_a_crash_and_never_an_invalid
             assert digest_file(whole / shard.path) == shard.xxh3
 
 
+@pytest.mark.parametrize("version", [1, 1.0, True])
+def test_a_changed_version_does_not_turn_the_checksum_off(whole, version):
+    (whole / NAME).write_text(json.dumps(json.loads(_as_written(whole)) | {"version": version}))
+    assert not examine(whole, deep=True).valid
+
+
 @given(st.integers(0, 10_000), st.integers(0, 7), st.integers(0, 10_000))
 def test_a_bit_turned_or_an_end_cut_off_is_seen(whole: Path, at: int, bit: int, length: int) -> None:
     data = bytearray(_as_written(whole))
