@@ -35,8 +35,8 @@ def judge_numbers(look: Look) -> Verdict | None:
     if curve is None or curve.numbers is None or (curve.attempt, curve.generation) != at:
         return None
     for cause, describe in _CLASSES:
-        # The agents' own report says more, and comes with the heartbeat of that step.
-        awaited = curve.sampled and look.observation.step <= curve.numbers.last_good
+        # The agents' own report says more. A heartbeat may show a step before its loss is known.
+        awaited = curve.sampled and look.observation.step <= curve.numbers.last_good + 1
         if cause is Cause.NAN and (awaited or finding_in(look.observation) is not None):
             continue
         rule = rule_for(cause, look.config)

@@ -228,6 +228,11 @@ def by_curve(curve: Curve) -> VerdictKind:
     return verdict(*nodes, curve=look, settings=config(on_loss_spike="stop")).kind
 
 
+@pytest.mark.parametrize(("step", "kind"), [(10, VerdictKind.HEALTHY), (9, VerdictKind.DIVERGING)])
+def test_a_sampled_nan_waits_for_a_heartbeat_after_its_step(step, kind):
+    assert by_curve(sampled([(step - 1, 1.0, 2.0), (1, 1.0, float("nan"))])) is kind
+
+
 def test_a_sampled_curve_alerts_of_real_changes_only() -> None:
     usual = [(1, 1.0, 2.0), (1, 1.0, None), (1, 2.0, None), (1, 1.0, None), (1, 2.0, None)] * 100
     assert (
