@@ -35,6 +35,7 @@ from contract.checkpoints.manifest import directories, examine
 from contract.layout import RunDir
 from contract.protocol.control import read_control
 from contract.protocol.progress_record import WorkerPage
+from contract.states import ControlPhase
 from slurm.agent.workers.progress_records import pages_of
 from slurm.scheduler.queue import read_beats
 
@@ -175,7 +176,7 @@ class Killer:
 
     def kill(self, kill: Kill) -> Hit:
         if kill.aim == "restore":  # that of the next generation, not of a survivor of the last kill
-            self.launched.until(lambda: read_control(self.run).at > self.ended, "the next generation")
+            self.launched.until(self._restarted, "the next generation", 0.005)
         else:
             self.train(kill.steps)
         if not kill.aim:
@@ -191,6 +192,11 @@ class Killer:
         if kill.victim != "server":
             self.ended = hit.generation
         return hit
+
+    def _restarted(self) -> bool:
+        """While a restart in place is prepared, the old generation's ranks may still be alive."""
+        control = read_control(self.run)
+        return control.at > self.ended and (control.phase is ControlPhase.GO or control.generation == 1)
 
     def _strike(self, kill: Kill, seen: int) -> Hit | None:
         generation = read_control(self.run).at
