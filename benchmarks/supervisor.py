@@ -53,7 +53,7 @@ ROWS = {
     "200 runs, one node × 8 ranks each": (200, 1, 0),
 }
 LARGEST = "one run, 2,048 nodes × 8 ranks"
-RELEASE = "04f725d"
+RELEASE = "04f725d"  # the first 0.2.0.dev0 release
 LOG_MB = 32
 NOTE = (
     "Run directories on a local disk, all runs healthy; medians. Ticks are spaced out when they would take more than"
@@ -298,7 +298,7 @@ def against_release(ticks: int) -> str:
     ours, theirs = map(statistics.median, seconds.values())
     return (
         f"Three alternating runs of 2,048 nodes × 8 ranks: a tick takes {ours:.3f} s, which is {ours / theirs:.2f} of"
-        f" the {theirs:.3f} s of commit {RELEASE}."
+        f" the {theirs:.3f} s of the first 0.2.0.dev0 release."
     )
 
 
