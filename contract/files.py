@@ -1,4 +1,4 @@
-"""The one module of the contract that does I/O: the few ways in which shared files are written and read.
+"""Helpers that write and read the files that several hosts share.
 
 Writers fsync, because on a network file system others see data only then. Readers open afresh each time.
 """
