@@ -14,6 +14,7 @@ from tests.processes import Processes
 from tests.storage import Proxy, program, server
 
 pytest_plugins = ["tests.scheduling"]
+pytest.register_assert_rewrite("tests.harness")
 
 # Thread pools spin while they wait, which takes the CPU from the other workers' tests.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -119,6 +120,15 @@ def place(tmp_path):
         made = Place(tmp_path, robot)
         yield made
         made.close()
+
+
+@pytest.fixture
+def harness(tmp_path):
+    """For a test that injects faults into a real run."""
+    from tests.harness.harness import Harness
+
+    with Harness(tmp_path) as made:
+        yield made
 
 
 @pytest.fixture

@@ -31,6 +31,8 @@ come from the environment variable STANDIN_ARGS (`[job] environment`), which are
 Ranks are tied together as in a collective: rank 0 listens on MASTER_ADDR:MASTER_PORT, every step is a round trip of
 all ranks. A dead rank fails the others ("Connection closed by peer", exit 1); a stopped one stops them all.
 
+Under tests/harness, it has gates in the phases "start", "step" and "save" (between the shards and the manifest).
+
 One step consumes one sampler position. Loss and state follow from the positions seen so far, so a recovered run
 has bitwise the losses of an undisturbed one: `expected_losses` computes them.
 """
@@ -54,6 +56,14 @@ from contract.checkpoints.manifest import Bounds, Manifest, Shard, candidates, d
 from contract.layout import RunDir
 from contract.protocol.progress_record import page_from_environment
 from contract.states import ExitCode, Phase
+
+try:
+    from gate import reach
+except ImportError:  # only tests/harness provides it
+
+    def reach(*_) -> None:
+        pass
+
 
 SEED = 0x9E3779B97F4A7C15
 MASK = (1 << 64) - 1
@@ -220,6 +230,7 @@ class Standin:
         if self.options.child:
             subprocess.Popen(["sleep", "600"])
         time.sleep(self.options.start_time)
+        reach(0, "start")
         first = (self.attempt, self.generation) == (1, 1)
         if first and (self.rank == self.options.absent_once or (self.options.deaf_once and self.rank == 0)):
             time.sleep(3600)
@@ -296,6 +307,7 @@ class Standin:
     def _one_step(self) -> float:
         step = self.step + 1
         self.page.mark(step=self.step, phase=Phase.DATA)
+        reach(self.step)
         self.position = next_position(self.position, self.skip)
         self._misbehave(step)
         self._suffer(step, in_data=True)
@@ -380,6 +392,7 @@ class Standin:
             file.flush()
             os.fsync(file.fileno())
         time.sleep(self.options.save_time)
+        reach(self.step, "save")
         self.group.round(None, lambda _: self._publish(place, loss))
         self.saved_at = self.step
         self.page.mark(step=self.step, phase=Phase.SAVE)

@@ -8,6 +8,9 @@ from pathlib import Path
 import lightning
 import torch
 
+sys.path.append(str(Path(__file__).parent))
+import gate
+
 WANTED = set(sys.argv[1:])
 
 
@@ -22,6 +25,7 @@ class Regression(lightning.LightningModule):
         self.scale = 1 + self.current_epoch
 
     def training_step(self, batch, index):
+        gate.reach(self.global_step)
         if self.global_rank == 0 and os.environ.get("DIE") == str(self.global_step):
             os.kill(os.getpid(), signal.SIGKILL)
         loss = self.layers(batch).square().mean() * self.scale

@@ -10,6 +10,9 @@ import torch
 
 import ciuic_progress
 
+sys.path.append(str(Path(__file__).parent))
+import gate
+
 WANTED = set(sys.argv[1:])
 rank = int(os.environ.get("RANK", "0"))
 device = "cuda" if "cuda" in WANTED else "cpu"
@@ -67,6 +70,7 @@ state = ciuic_progress.keep(
 if "peek" in WANTED:
     next(iter(loader))
 for step in state.steps(24):
+    gate.reach(step)
     if os.environ.get("PAUSE") == str(step):
         os.kill(os.getpid(), signal.SIGUSR1)
     loss = model((next(batches) if "own" in WANTED else state.batch()).to(device)).square().mean()

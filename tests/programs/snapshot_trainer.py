@@ -10,12 +10,16 @@ import torch
 import transformers
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
+sys.path.append(str(Path(__file__).parent))
+import gate
+
 WANTED = set(sys.argv[1:])
 FIRST = os.environ.get("RANK", "0") == "0"
 
 
 class Events(TrainerCallback):
     def on_step_begin(self, _args, state, _control, **_):
+        gate.reach(state.global_step)
         if FIRST and os.environ.get("DIE") == str(state.global_step):
             if "cuda" in WANTED:  # its copy is finished before the next update
                 return

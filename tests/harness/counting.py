@@ -1,0 +1,24 @@
+"""`python counting.py FOLDER ARGUMENT...` is the `ciuic` command. It adds a byte to FOLDER/RUN_ID after each iteration.
+
+The supervisor's own counter cannot serve as a barrier: it also moves in passes that leave a run out.
+"""
+
+import sys
+from pathlib import Path
+
+import ciuic
+from supervisor.service.reconcile import Supervision
+
+FOLDER = Path(sys.argv.pop(1))
+plain_tick = Supervision.tick
+
+
+def tick(self):
+    plain_tick(self)
+    if self.looked:
+        with (FOLDER / self.run.run_id).open("a") as file:
+            file.write(".")
+
+
+Supervision.tick = tick
+ciuic.main()

@@ -1,0 +1,164 @@
+"""The harness of fault tests: a user's project, a root with its supervisor, and a webhook bot on loopback.
+
+    harness.add("snapshot_loop.py")
+    gate = harness.gate(7)
+    run = harness.run(sys.executable, "train.py")
+    harness.supervise()
+    run.wait_at(gate)
+    gate.kill()
+    run.wait_for_end()
+
+`python` names the interpreter of another installation, such as that of `tests.compat.installation.Released`.
+"""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import uuid
+from pathlib import Path
+
+from contract.layout import Root, RunDir
+from supervisor.demo.webhook_server import Robot
+from tests.cli import run_ciuic
+from tests.harness.gates import Gate
+from tests.harness.run import Run
+from tests.ports import NO_PROVIDERS
+
+PROGRAMS = Path(__file__).parents[1] / "programs"
+STANDIN = PROGRAMS.with_name("standin.py")
+TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc_per_node=2")
+SETTINGS = (
+    "job.executor=local",
+    "monitor.beat_s=0.2",
+    "monitor.hang_floor_s=300",  # a rank at a gate is no hang, unless the test lowers this
+    "supervisor.tick_s=0.1",
+    "supervisor.queue_s=1",
+    "supervisor.backoff_s=0",
+    "alerts.wecom.language=en",
+)
+
+
+class Harness:
+    """A context manager. It ends the runs and supervisors that it has started."""
+
+    def __init__(self, folder: Path, project="project"):
+        self.folder, self.project, self.root = folder, folder / project, Root(path=folder / "runs")
+        self._iterations, self._log = folder / "iterations", folder / "supervisor.log"
+        for path in (self.project, self.root.path, self._iterations):
+            path.mkdir(parents=True, exist_ok=True)
+        shutil.copy(PROGRAMS / "gate.py", self.project)
+        self.bot = Robot(key=str(uuid.uuid4()))
+        self.variables: dict[str, str] = {}  # added to the environment of all that starts from now on
+        self.supervisors: list[subprocess.Popen] = []
+        self._gates: list[Gate] = []
+        self._runs: list[Run] = []
+
+    # The program
+
+    def add(self, program: str | Path, name="train.py") -> None:
+        """Copy a file of tests/programs, or any other, into the project."""
+        shutil.copy(PROGRAMS / program, self.project / name)
+
+    def gate(self, step: int, phase="step", **only) -> Gate:
+        """Create it before the program can get there. `only`: a `rank`, `attempt` or `generation`."""
+        self._gates.append(Gate(self.project, step, phase, **only))
+        return self._gates[-1]
+
+    def control(self, *command) -> Path:
+        """Run the project's code to its end without ciuic and without gates, in a new folder, and return that."""
+        folder = self.folder / "control"
+        folder.mkdir()
+        for path in self.project.glob("*.py"):
+            shutil.copy(path, folder)
+        done = subprocess.run(
+            command, cwd=folder, env=self._user_environment(), capture_output=True, text=True, check=False
+        )
+        assert done.returncode == 0, done.stderr[-3000:]
+        return folder
+
+    # ciuic
+
+    def run(self, *command, settings=(), python=None) -> Run:
+        """`ciuic run` in the project."""
+        return self._start("run", *self._options(settings), "--", *command, python=python)
+
+    def submit(self, recipe: Path, *settings: str, python=None) -> Run:
+        """`ciuic submit` of a recipe or an sbatch script."""
+        return self._start("submit", *self._options(settings), recipe, python=python)
+
+    def train(self, recipe: Path, *settings: str, python=None) -> Run:
+        """`submit` for the built-in trainer, with a gate in each phase of its progress record."""
+        self.add("gate_trainer.py", "sitecustomize.py")
+        gated = f"job.environment.PYTHONPATH={json.dumps(str(self.project))}"
+        return self.submit(recipe, gated, *settings, python=python)
+
+    def adopt(self, directory: RunDir) -> Run:
+        """A run that was put into the root in another way."""
+        self._runs.append(Run(self, directory))
+        return self._runs[-1]
+
+    def supervise(self, *options: str) -> subprocess.Popen:
+        counting = Path(__file__).with_name("counting.py")
+        command = [sys.executable, "-P", counting, self._iterations, "supervise", *options]
+        with self._log.open("a") as log:
+            self.supervisors.append(
+                subprocess.Popen(
+                    command, env=self.environment(), stdout=log, stderr=log, start_new_session=True
+                )
+            )
+        return self.supervisors[-1]
+
+    def iterations(self, run_id: str) -> int:
+        """How often supervisors have observed this run and done all that was due."""
+        path = self._iterations / run_id
+        return path.stat().st_size if path.exists() else 0
+
+    def ciuic(self, *arguments, check=True, python=None) -> subprocess.CompletedProcess[str]:
+        """Any command, in the project and to its end."""
+        place = {"env": self.environment(), "cwd": self.project}
+        if python is None:
+            done = run_ciuic(*arguments, **place)
+        else:
+            command = [python, "-P", "-m", "ciuic", *arguments]
+            done = subprocess.run(command, **place, capture_output=True, text=True, check=False)
+        assert done.returncode == 0 or not check, done.stdout + done.stderr
+        return done
+
+    def environment(self) -> dict[str, str]:
+        ours = {"CIUIC_ROOT": str(self.root.path), "CIUIC_WECOM_KEY": self.bot.key, **NO_PROVIDERS}
+        return ours | self._user_environment()
+
+    def _user_environment(self) -> dict[str, str]:
+        """A program imports the modules beside it, which the Makefile's PYTHONSAFEPATH would forbid."""
+        dropped = ("CIUIC_", "PYTHONSAFEPATH", "LC_", "LANGUAGE", *NO_PROVIDERS)
+        kept = {name: value for name, value in os.environ.items() if not name.startswith(dropped)}
+        return kept | {"LANG": "C.UTF-8"} | self.variables
+
+    def _options(self, settings) -> list[str]:
+        every = (*SETTINGS, f"alerts.wecom.base_url={self.bot.url}", *settings)
+        return [f"--set={item}" for item in {item.partition("=")[0]: item for item in every}.values()]
+
+    def _start(self, *arguments, python) -> Run:
+        return self.adopt(self.root.run(self.ciuic(*arguments, python=python).stdout.split()[-1]))
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_) -> None:
+        with self.bot:
+            for run in self._runs:
+                print(run.describe())  # pytest shows it if the test has failed
+            for process in self.supervisors:
+                process.kill()
+                process.wait()
+            print(self._log.read_text()[-3000:] if self.supervisors else "")
+            for gate in self._gates:
+                gate.open()
+            for run in self._runs:
+                if run.directory.journal.exists() and not run.history().state.final:
+                    self.ciuic("cancel", run.id, check=False)
+        key = self.bot.key.encode()
+        leaks = [path for path in self.folder.rglob("*") if path.is_file() and key in path.read_bytes()]
+        assert not leaks, f"the bot's key is in {leaks}"

@@ -1,0 +1,125 @@
+"""One run under test: what ciuic has recorded of it, and barriers after which that record is current."""
+
+import json
+
+from contract.journaling.journal import JournalReader
+from contract.journaling.replay import fold
+from contract.layout import RunDir
+from contract.protocol.control import read_control
+from contract.protocol.heartbeat import read_beat
+from contract.protocol.metrics import merged
+from contract.snapshots.report import snapshot_report
+from slurm.process_tree import read_process
+from tests.harness.gates import Gate
+from tests.waiting import wait_for
+
+
+class Run:
+    def __init__(self, harness, directory: RunDir):
+        self.directory, self.id = directory, directory.run_id
+        self._harness = harness
+
+    # The record
+
+    def events(self, kind=object) -> list:
+        """The journal's events of this class."""
+        found = JournalReader(self.directory.journal).new()
+        return [event.body for event in found if isinstance(event.body, kind)]
+
+    def history(self):
+        return fold(JournalReader(self.directory.journal).new())
+
+    def heartbeats(self) -> list:
+        """Those of the newest attempt."""
+        return list(self._heartbeats().values())
+
+    def _heartbeats(self) -> dict:
+        control = read_control(self.directory)
+        paths = self.directory.attempt(control.attempt).beats.glob("*") if control else ()
+        return {path: _read_whole(path) for path in paths if path.stat().st_size}
+
+    def losses(self) -> dict[int, float]:
+        return {step: row["loss"] for step, row in merged(self.directory).items() if "loss" in row}
+
+    def status(self) -> dict:
+        return json.loads(self._harness.ciuic("status", self.id, "--json").stdout)
+
+    def describe(self) -> str:
+        """The end of the journal and of each log."""
+        lines = [str(event)[:300] for event in self.events()[-30:]]
+        for path in sorted(self.directory.attempts.glob("*/logs/*")):
+            lines += [f"--- {path}", path.read_text(errors="replace")[-3000:]]
+        return "\n".join(lines)
+
+    # Barriers
+
+    def wait_at(self, gate: Gate, ranks=1) -> None:
+        """Until so many ranks are held at the gate, their heartbeats show its step, and the run has settled."""
+        self.wait(lambda: len(gate.arrivals()) >= ranks, f"{ranks} ranks at {gate}")
+        held = {item.pid for item in gate.arrivals()[-ranks:]}
+
+        def reported():
+            workers = (item for beat in self.heartbeats() for item in beat.workers)
+            return held <= {item.pid for item in workers if item.step >= gate.step}
+
+        if gate.step:  # before its first step, a rank may be unknown to its agent
+            self.wait(reported, f"a heartbeat of each rank at {gate}")
+        self.settle()
+
+    def settle(self) -> None:
+        """Until each running agent has polled and reported, and a running supervisor has then acted on that.
+
+        The next heartbeat or iteration may have read its input already, so this waits for the one after it.
+        """
+        before = self._heartbeats()
+
+        def reported():
+            return all(
+                not _runs(old.pid) or _read_whole(path).sequence >= old.sequence + 2
+                for path, old in before.items()
+            )
+
+        wait_for(reported, what="a new heartbeat of each agent")
+        harness, iterations = self._harness, self._harness.iterations(self.id)
+        wait_for(
+            lambda: (
+                harness.iterations(self.id) >= iterations + 2
+                or not any(_runs(process.pid) for process in harness.supervisors)
+            ),
+            what="a whole iteration of the supervisor",
+        )
+
+    def wait_for_snapshot(self, step: int) -> None:
+        """Until every node with ranks holds it. Snapshot servers report on their own schedule."""
+
+        def held():
+            reports = [snapshot_report(beat) for beat in self.heartbeats() if beat.workers]
+            return reports and all(item and item.step >= step for item in reports)
+
+        self.wait(held, f"the snapshot of step {step}")
+        self.settle()
+
+    def wait_for_end(self, state="completed", seconds=200) -> None:
+        history = wait_for(lambda: (found := self.history()).state.final and found, seconds, f"state {state}")
+        assert history.state == state, history.reason
+
+    def wait(self, condition, what: str, seconds=200):
+        """The first true value of `condition`. Fails at once if the run ends without one."""
+
+        def check():
+            history = self.history()
+            found = condition()
+            assert found or not history.state.final, f"{history.state} ({history.reason}) without {what}"
+            return found
+
+        return wait_for(check, seconds, what)
+
+
+def _read_whole(path):
+    """A heartbeat is rewritten in place, so a read can be torn."""
+    return wait_for(lambda: read_beat(path), what=f"a whole heartbeat in {path}")
+
+
+def _runs(pid: int) -> bool:
+    process = read_process(pid)
+    return process is not None and process.alive and process.state not in {"T", "t"}
