@@ -76,7 +76,7 @@ def test_a_running_and_a_queued_job_are_adopted(field, tmp_path, release, upgrad
 
 @pytest.mark.train
 def test_a_stored_sbatch_run_continues_from_its_protected_checkpoint(field, tmp_path, monkeypatch):
-    run, project = restore("trainer", field.root.path, tmp_path, field.robot.url)
+    run, project = restore("04f725d", "trainer", field.root.path, tmp_path, field.robot.url)
     (project / "out/checkpoint-26/optimizer.pt").unlink()
     secrets = {"HF_TOKEN": "value-from-the-shell", "WANDB_API_KEY": "value-from-the-script"}
     with (project / "train.py").open("a") as program:

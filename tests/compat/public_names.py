@@ -13,7 +13,8 @@ from pathlib import Path
 
 PACKAGES = ("contract", "slurm", "supervisor", "trainer")
 STANDALONE = ("ciuic_hook", "ciuic_progress")  # users' environments get these without the rest
-RELEASES = {"0.1.0": "7a8e1b5", "04f725d": "04f725d"}  # name -> commit
+RELEASES = {"0.1.0": "7a8e1b5", "04f725d": "04f725d", "74934fb4": "74934fb4"}  # name -> commit
+WITH_HOOK = list(RELEASES)[1:]
 RELEASED = Path(__file__).parents[1] / "data/released"
 CHECKOUT = Path(__file__).parents[2]
 NEVER_STARRED = {"contract.snapshots.client.SILENCE_S"}  # released, but not in its module's `__all__`

@@ -1,5 +1,6 @@
 """The stored archives and schemas are those of the released commits."""
 
+import filecmp
 import os
 import shutil
 import subprocess
@@ -12,7 +13,7 @@ import pytest
 from slurm.agent._custom.progress_module import install_hook
 from tests.compat import public_names
 from tests.compat.installation import source
-from tests.compat.public_names import CHECKOUT, RELEASED, RELEASES
+from tests.compat.public_names import CHECKOUT, RELEASED, RELEASES, WITH_HOOK
 
 
 def contents(archive):
@@ -32,9 +33,10 @@ def test_the_archive_equals_the_commit(release, commit):
     assert stored == contents(done.stdout)
 
 
-def test_the_frozen_schemas_equal_those_in_the_archive():
-    archive = contents(source("04f725d"))
-    folder = RELEASED / "schemas-04f725d"
+@pytest.mark.parametrize("release", WITH_HOOK)
+def test_the_frozen_schemas_equal_those_in_the_archive(release):
+    archive = contents(source(release))
+    folder = RELEASED / f"schemas-{release}"
     assert {f"supervisor/schemas/{path.name}": path.read_bytes() for path in folder.iterdir()} == {
         name: content for name, content in archive.items() if name.startswith("supervisor/schemas/")
     }
@@ -46,8 +48,8 @@ import supervisor.operate
 from supervisor.adapters.readers import saves
 
 names = runpy.run_path(sys.argv[1])
-for package in sys.argv[2:]:
-    assert not (broken := list(names["broken"](names["released"]("04f725d", package)))), broken
+for package in sys.argv[3:]:
+    assert not (broken := list(names["broken"](names["released"](sys.argv[2], package)))), broken
 from ciuic_hook.resume import entries
 
 assert entries.__file__.startswith(os.environ["PYTHONPATH"])
@@ -72,16 +74,17 @@ def in_job(folder, *arguments, hook="1"):
         pytest.param("1", "trainer", marks=pytest.mark.slow),
     ],
 )
-def test_ciuic_works_in_a_job_whose_copy_of_the_hook_is_a_released_one(tmp_path, hook, packages):
-    for name, content in contents(source("04f725d")).items():
+@pytest.mark.parametrize("release", WITH_HOOK)
+def test_ciuic_works_in_a_job_whose_copy_of_the_hook_is_a_released_one(tmp_path, release, hook, packages):
+    for name, content in contents(source(release)).items():
         if name.startswith(("ciuic_hook/", "ciuic_progress")):
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / name).write_bytes(content)
     shutil.copy(tmp_path / "ciuic_hook/chain.py", tmp_path / "sitecustomize.py")
-    assert (
-        in_job(tmp_path, "-c", IN_A_JOB, public_names.__file__, *packages.split(), hook=hook)[-1]
-        == "separate"
-    )
+    names = [path.relative_to(CHECKOUT) for path in CHECKOUT.glob("ciuic_hook/**/*.py")]
+    unchanged = filecmp.cmpfiles(CHECKOUT, tmp_path, names, shallow=False)[0] == names
+    found = in_job(tmp_path, "-c", IN_A_JOB, public_names.__file__, release, *packages.split(), hook=hook)
+    assert found[-1] == ("shared" if unchanged else "separate")
     in_job(tmp_path, "-m", "ciuic", "status", "--root", tmp_path, hook=hook)
 
 

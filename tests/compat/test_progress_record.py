@@ -10,13 +10,14 @@ import pytest
 
 import ciuic_progress
 from tests.compat.installation import source
+from tests.compat.public_names import WITH_HOOK
 
 
-@pytest.fixture
-def released(monkeypatch):
+@pytest.fixture(params=WITH_HOOK)
+def released(request, monkeypatch):
     module = ModuleType("released_progress")
     monkeypatch.setitem(sys.modules, module.__name__, module)
-    with tarfile.open(fileobj=BytesIO(source("04f725d"))) as tar:
+    with tarfile.open(fileobj=BytesIO(source(request.param))) as tar:
         exec(tar.extractfile("ciuic_progress.py").read(), vars(module))
     return module
 

@@ -1,4 +1,4 @@
-"""The runs that commit 04f725d stored are read whole. tests/{cluster,end_to_end}/test_upgrade.py continue them."""
+"""The runs that releases stored are read whole. tests/{cluster,end_to_end}/test_upgrade.py continue them."""
 
 import json
 
@@ -14,13 +14,21 @@ from tests.supervisor.place import wait_for_state
 from tests.supervisor.schemas import check
 
 
-@pytest.mark.parametrize(("name", "step"), [("trainer", 26), ("pattern", 30), ("finetune", 28)])
-def test_no_record_is_skipped_and_the_commands_report_the_run(place, tmp_path, name, step):
-    run, _ = restore(name, place.root.path, tmp_path, place.robot.url)
+@pytest.mark.parametrize(
+    ("release", "name", "step"),
+    [
+        ("04f725d", "trainer", 26),
+        ("04f725d", "pattern", 30),
+        ("04f725d", "finetune", 28),
+        *(("74934fb4", name, 15) for name in ("trainer", "keep", "lightning", "builtin")),
+    ],
+)
+def test_no_record_is_skipped_and_the_commands_report_the_run(place, tmp_path, release, name, step):
+    run, _ = restore(release, name, place.root.path, tmp_path, place.robot.url)
     assert None not in map(decode, run.journal.read_bytes().splitlines())
     assert read_resolved(run.config).passed_over == ()
     saves = sorted(run.saves.glob("*"))
-    assert bool(saves) == (name != "finetune")
+    assert bool(saves) == (name not in {"finetune", "builtin"})
     for path, entry in zip(saves, EntryReader(str(run.saves)).read(), strict=True):
         stored = json.loads(path.read_text())
         assert {key: getattr(entry, key) for key in stored} == stored
@@ -37,7 +45,7 @@ def test_no_record_is_skipped_and_the_commands_report_the_run(place, tmp_path, n
 
 @pytest.mark.parametrize("store", cases(["run", "beside", "inside"], default=["run", "beside"]))
 def test_a_checkpoint_that_a_pattern_found_is_restored_from_its_protected_copy(place, tmp_path, store):
-    run, project = restore("pattern", place.root.path, tmp_path, place.robot.url)
+    run, project = restore("04f725d", "pattern", place.root.path, tmp_path, place.robot.url)
     if store != "run":  # where it is kept if the output is on another file system
         parent = project.parent if store == "beside" else project
         (run.path / "protected").rename(parent / f".ciuic-{run.run_id}")

@@ -35,7 +35,8 @@ def test_no_recipe_spends_a_step_at_a_rate_of_zero(recipe):
 
 
 @pytest.mark.parametrize(
-    ("release", "recipe", "idle_steps"), [("0.1.0", "tiny-local", 0), ("04f725d", "finetune-local", 2)]
+    ("release", "recipe", "idle_steps"),
+    [("0.1.0", "tiny-local", 0), ("04f725d", "finetune-local", 2), ("74934fb4", "finetune-local", 0)],
 )
 def test_a_run_of_a_released_recipe_keeps_its_rates(tmp_path, release, recipe, idle_steps):
     released, stored = Released(tmp_path, release), tmp_path / "run.toml"

@@ -1,101 +1,160 @@
 """Training that a release has started recovers and continues after an upgrade."""
 
 import json
-import os
 import shutil
-import signal
-import subprocess
+import sys
+from itertools import product
 from pathlib import Path
 
 import pytest
 
-from contract.journaling.events import AttemptSubmitted, CheckpointSeen, GenerationResumed, Judged, Recovered
-from contract.layout import Root
+from contract.journaling.events import AttemptSubmitted, GenerationResumed, Judged, Recovered
 from tests.compat.installation import Released
-from tests.compat.public_names import RELEASES
-from tests.compat.stored_runs import STORED, restore
+from tests.compat.public_names import RELEASES, WITH_HOOK
+from tests.compat.stored_runs import logged_losses, restore
 from tests.end_to_end.baseline import undisturbed_losses
-from tests.end_to_end.conftest import beats, bodies, hit, losses, wait_for_worker
-from tests.end_to_end.small import small
-from tests.waiting import wait_for
+from tests.end_to_end.small import SMALL
+from tests.harness.harness import TORCHRUN, Harness
+from tests.matrix import cases
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(600)]
-FORK_SERVERS = {"0.1.0": "slurm.agent.spawner", "04f725d": "slurm.agent.workers.fork_server"}
+SCRIPTS = ("trainer", "keep", "lightning")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("upgrade", ["in place", "beside"])
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_killed_rank_resumes_with_the_same_losses(scene, warm, tmp_path, release, upgrade):
+def test_a_killed_rank_resumes_with_the_same_losses(harness, corpus, warm, tmp_path, release, upgrade):
     released = Released(tmp_path, release)
-    run = released.submit(
-        released.tree / "configs/tiny-local.toml",
-        scene.root,
-        *small(scene.corpus, tmp_path),
-        "run.steps=60",
-        "checkpoint.interval_steps=8",
-        f"alerts.wecom.base_url={json.dumps(scene.robot.url)}",
-        env=scene.environment,
-    )
-    scene.runs.append(run.run_id)
-    killed = hit(run, 1, lambda worker: worker.step >= 20)
+    first, second = harness.gate(20, generation=1), harness.gate(22, generation=2)
+    settings = (*SMALL, f"data.path={corpus}", "run.steps=30", "checkpoint.interval_steps=8")
+    run = harness.train(released.tree / "configs/tiny-local.toml", *settings, python=released.python)
+    run.wait_at(first, ranks=2)
+    first.kill(rank=1)
     if upgrade == "in place":
         released.upgrade_in_place()
-    scene.supervise()
-    restarted = wait_for_worker(run, 1, lambda worker: worker.pid != killed.pid and worker.step > 0)
-    forked = FORK_SERVERS[release] in Path(f"/proc/{restarted.pid}/cmdline").read_text()
+    harness.supervise()
+    run.wait_at(second, ranks=2)
+    fork_server = "slurm.agent.spawner" if release == "0.1.0" else "slurm.agent.workers.fork_server"
+    forked = fork_server in Path(f"/proc/{second.pid(1)}/cmdline").read_text()
     stale = (release, upgrade) == ("0.1.0", "in place")  # its fork server has not imported `trainer.main`
     assert forked != stale, "a worker runs the modules of one version only"
+    second.open()
 
-    assert scene.wait_for_end(run) == "completed", scene.story(run)
-    kinds = [type(body) for body in bodies(run)]
-    assert [kinds.count(kind) for kind in (AttemptSubmitted, Judged, Recovered)] == [1, 1, 1], scene.story(
-        run
-    )
-    assert losses(run) == undisturbed_losses(run, warm, tmp_path)
+    run.wait_for_end()
+    assert [len(run.events(kind)) for kind in (AttemptSubmitted, Judged, Recovered)] == [1, 1, 1]
+    assert run.losses() == undisturbed_losses(run.directory, warm, tmp_path)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("upgrade", ["in place", "beside"])
-def test_a_trainer_script_under_a_released_agent_and_hook_recovers(scene, tmp_path, upgrade):
-    released = Released(tmp_path, "04f725d")
-    shutil.copy(STORED / "trainer/train.py", tmp_path)
-    (tmp_path / "hold-14").touch()
-    torchrun = [released.python, "-m", "torch.distributed.run", "--standalone", "--nproc_per_node=2"]
-    options = ["--executor=local", f"--set=alerts.wecom.base_url={scene.robot.url}"]
-    command = [released.python, "-P", "-m", "ciuic", "run", *options, "--", *torchrun, "train.py"]
-    printed = subprocess.check_output(command, env=scene.environment, cwd=tmp_path, text=True)
-    scene.runs.append(printed.split()[-1])
-    run = Root(path=scene.root).run(scene.runs[0])
-
-    def held():
-        return [item for beat in beats(run) for item in beat.workers if (item.rank, item.step) == (1, 14)]
-
-    def steps(kind):
-        return [body.step for body in bodies(run) if isinstance(body, kind)]
-
-    (victim,) = wait_for(held, 200, lambda: scene.story(run))
+@pytest.mark.parametrize(
+    ("release", "program"), [*product(WITH_HOOK, ["trainer"]), *product(WITH_HOOK[1:], ["loop"])]
+)
+def test_a_script_under_a_released_agent_and_hook_recovers(harness, tmp_path, release, program, upgrade):
+    released, gate = Released(tmp_path, release), harness.gate(15)
+    harness.add(f"snapshot_{program}.py")
+    command, settings = (*TORCHRUN, "train.py"), ["checkpoint.memory_interval_steps=1"]
+    run = harness.run(released.python, *command, settings=settings, python=released.python)
+    run.wait_at(gate, ranks=2)
     if upgrade == "in place":
         released.upgrade_in_place()
-    scene.supervise()
-    wait_for(lambda: 10 in steps(CheckpointSeen), 60, lambda: scene.story(run))
-    os.kill(victim.pid, signal.SIGKILL)
-    wait_for(lambda: steps(Judged), 60, lambda: scene.story(run))
-    (tmp_path / "hold-14").unlink()
+    harness.supervise()
+    expected = (10, "") if release == "04f725d" else (15, "memory")  # its scripts have no snapshots
+    if expected[1]:
+        run.wait_for_snapshot(15)
+    run.settle()
+    gate.kill(rank=1)
 
-    assert scene.wait_for_end(run, 300) == "completed", scene.story(run)
-    assert steps(GenerationResumed)[-1] == 10
-    expected = json.loads((STORED / "trainer/undisturbed.json").read_text())
-    assert json.loads((tmp_path / "result.json").read_text()) == pytest.approx(expected, rel=1e-4)
+    run.wait_for_end()
+    resumed = run.events(GenerationResumed)[-1]
+    assert (resumed.step, resumed.tier) == expected
+    ours, control = logged_losses(harness.project), logged_losses(harness.control(sys.executable, *command))
+    assert ours.keys() == control.keys()
+    assert all(ours[step] == loss for step, loss in control.items() if int(step) >= 15)
 
 
-def test_a_stored_fine_tuning_run_continues_on_its_stored_conversation_shards(scene, tmp_path):
-    run, project = restore("finetune", scene.root, tmp_path, scene.robot.url)
-    scene.runs.append(run.run_id)
-    scene.supervise()
-    scene.ciuic("resume", run.run_id)
-    wait_for(lambda: 80 in losses(run), 200, lambda: scene.story(run))
-    assert scene.wait_for_end(run) == "completed", scene.story(run)
-    assert [body.step for body in bodies(run) if isinstance(body, GenerationResumed)] == [0, 28]
+def test_a_stored_fine_tuning_run_continues_on_its_stored_conversation_shards(harness, tmp_path):
+    directory, project = restore("04f725d", "finetune", harness.root.path, tmp_path, harness.bot.url)
+    run = harness.adopt(directory)
+    harness.supervise()
+    harness.ciuic("resume", run.id)
+    run.wait_for_end()
+    assert [event.step for event in run.events(GenerationResumed)] == [0, 28]
     expected = json.loads((project / "undisturbed.json").read_text())
-    assert list(losses(run).values()) == pytest.approx(expected, rel=1e-4)  # from another CPU
+    assert list(run.losses().values()) == pytest.approx(expected, rel=1e-4)  # from another CPU
+
+
+@pytest.fixture
+def stored(tmp_path, name):
+    """The harness around a project of 74934fb4, and its run: paused from the snapshot of step 15."""
+    with Harness(tmp_path, name) as harness:
+        directory, _ = restore("74934fb4", name, harness.root.path, tmp_path, harness.bot.url)
+        yield harness, harness.adopt(directory)
+
+
+def assert_continued(harness, run, losses, step):
+    run.wait_for_end()
+    assert run.events(GenerationResumed)[-1].step == step
+    expected = json.loads((harness.project / "continued.json").read_text())
+    found = {str(key): loss for key, loss in losses().items()}
+    assert found.keys() >= {key for key in expected if int(key) > step}
+    assert found == pytest.approx({key: expected[key] for key in found}, rel=1e-4)  # from another CPU
+
+
+def remove(*paths):
+    for path in paths:
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+
+@pytest.mark.parametrize(
+    ("name", "source"),
+    cases(
+        product(SCRIPTS, ["output", "protected", "replica"]),
+        default=[("trainer", "output"), ("keep", "replica")],
+    ),
+)
+def test_a_stored_script_continues_from_each_copy_of_its_flushed_snapshot(stored, source):
+    harness, run = stored
+    (output,) = harness.project.glob("out/*15*")
+    copies = {"output": [output], "protected": [run.directory.path / "protected"]}
+    copies["replica"] = list(harness.project.glob("backup/*/step-*"))
+    remove(*(path for kind, paths in copies.items() if kind != source for path in paths))
+    harness.supervise()
+    harness.ciuic("resume", run.id)
+    assert_continued(harness, run, lambda: logged_losses(harness.project), 15)
+    assert bool(run.events(GenerationResumed)[-1].restored_from) == (source == "replica")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["trainer", "keep"])
+def test_a_new_run_continues_from_the_replica_of_a_stored_run_that_was_lost(stored):
+    harness, lost = stored
+    remove(lost.directory.path, harness.project / "out")
+    settings = (f"backup.directory={harness.project / 'backup'}", f"checkpoint.from_run={lost.id}")
+    run = harness.run(sys.executable, *TORCHRUN, "train.py", settings=settings)
+    harness.supervise()
+    assert_continued(harness, run, lambda: logged_losses(harness.project), 15)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["keep"])
+def test_a_stored_loop_continues_from_a_checkpoint_that_keep_wrote(stored):
+    harness, run = stored
+    remove(
+        harness.project / "out/step-15", run.directory.path / "protected", *harness.project.glob("backup/*")
+    )
+    harness.supervise()
+    harness.ciuic("resume", run.id, "--set=checkpoint.protect=false")
+    assert_continued(harness, run, lambda: logged_losses(harness.project), 10)
+
+
+@pytest.mark.parametrize("name", ["builtin"])
+@pytest.mark.parametrize("step", cases([15, 10], default=[15]))
+def test_the_stored_built_in_trainer_continues_from_its_flushed_snapshot_and_its_checkpoint(stored, step):
+    harness, run = stored
+    if step == 10:
+        remove(run.directory.checkpoint(15, 1, 2))
+    harness.supervise()
+    harness.ciuic("resume", run.id)
+    assert_continued(harness, run, run.losses, step)
