@@ -104,9 +104,3 @@ def job(tmp_path, hook_folder):
     job = HookedJob(tmp_path, hook_folder)
     yield job
     job.end()
-
-
-@pytest.fixture
-def programs_python():
-    """A Python that has Lightning."""
-    return os.environ.get("CIUIC_PROGRAMS_PYTHON") or pytest.skip("CIUIC_PROGRAMS_PYTHON is not set")

@@ -135,17 +135,17 @@ def test_the_deepspeed_engine_reports_optimizer_steps(job):
     assert found == [(Source.FRAMEWORK, "deepspeed", 5, 3.0)] * 2
 
 
-def test_lightnings_own_ranks_save_at_the_same_step(job, programs_python):
-    start(job, programs_python, "lightning", {"devices": 2, "strategy": "ddp"})
+def test_lightnings_own_ranks_save_at_the_same_step(job):
+    start(job, sys.executable, "lightning", {"devices": 2, "strategy": "ddp"})
     records = training(job, 2)
     found = [(item.rank, item.world_size, item.framework, job.page(item).loss) for item in records]
     assert found == [(rank, 2, "lightning", 3.0) for rank in range(2)]
     step = request_save(job, records)
     load = f"import torch; print(torch.load('checkpoints/ciuic-step={step}.ckpt')['global_step'])"
-    assert job.run(programs_python, "-E", "-c", load).stdout == f"{step}\n"
+    assert job.run(sys.executable, "-E", "-c", load).stdout == f"{step}\n"
 
 
-def test_lightning_does_not_requeue_the_slurm_job(job, programs_python):
+def test_lightning_does_not_requeue_the_slurm_job(job):
     os.chmod(job.write("bin/scontrol", "#!/bin/sh\ntouch requeued\n"), 0o755)  # noqa: PTH101
     slurm = {
         "SLURM_NTASKS": "1",
@@ -156,7 +156,7 @@ def test_lightning_does_not_requeue_the_slurm_job(job, programs_python):
     slurm |= dict.fromkeys(["SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID"], "0")
     start(
         job,
-        programs_python,
+        sys.executable,
         "pytorch_lightning",
         {"enable_checkpointing": False},
         PATH=f"{job.folder}/bin",

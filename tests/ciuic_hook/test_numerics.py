@@ -1,5 +1,6 @@
 """What the hook concludes from the numbers of a plain loop."""
 
+import sys
 import textwrap
 
 import pytest
@@ -196,7 +197,7 @@ def test_a_shard_of_fsdp_is_checked(job):
 
 
 @slow
-def test_lightning_may_diverge_while_it_looks_for_a_learning_rate(job, programs_python):
+def test_lightning_may_diverge_while_it_looks_for_a_learning_rate(job):
     program = """
         import lightning.pytorch as pl
 
@@ -220,9 +221,7 @@ def test_lightning_may_diverge_while_it_looks_for_a_learning_rate(job, programs_
         trainer.fit(module, data)
         assert losses[-1].isfinite()
     """
-    done = job.run(
-        programs_python, job.write("main.py", LOOP.format(device="cpu") + textwrap.dedent(program))
-    )
+    done = job.run(sys.executable, job.write("main.py", LOOP.format(device="cpu") + textwrap.dedent(program)))
     assert done.returncode == 0, done.stderr
     assert "what" not in job.records()[0].numerics
 

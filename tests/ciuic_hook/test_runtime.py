@@ -93,8 +93,7 @@ WRAPPERS = """
     overwriting.install(job.current_job(), torch)
     trainer.install(job.current_job(), transformers.trainer)
     owners = [torch, torch.optim.Optimizer, deepspeed.DeepSpeedEngine, transformers.Trainer]
-    if importlib.util.find_spec("lightning"):
-        owners.append(importlib.import_module("lightning").Trainer)
+    owners.append(importlib.import_module("lightning").Trainer)
     found = {
         f"{owner.__module__.split('.')[0] if isinstance(owner, type) else ''}.{owner.__name__}.{name}": depth(value)
         for owner in owners
@@ -109,8 +108,7 @@ WRAPPERS = """
 def test_each_function_of_a_framework_is_wrapped_once(job):
     job.write("resume-n/settings", json.dumps({"pattern": True}))
     run = {"CIUIC_RUN_DIR": str(job.folder), "CIUIC_ATTEMPT": "1", "CIUIC_GENERATION": "1"}
-    python = os.environ.get("CIUIC_PROGRAMS_PYTHON", sys.executable)
-    done = job.run(python, job.write("main.py", WRAPPERS), **run)
+    done = job.run(sys.executable, job.write("main.py", WRAPPERS), **run)
     assert done.returncode == 0, done.stderr
     assert "ciuic: " not in done.stderr
     found = json.loads(done.stdout.splitlines()[-1])
@@ -119,6 +117,7 @@ def test_each_function_of_a_framework_is_wrapped_once(job):
         "torch.Optimizer.__init__",
         "deepspeed.DeepSpeedEngine.save_checkpoint",
         "transformers.Trainer.train",
+        "lightning.Trainer.save_checkpoint",
     }
     assert set(found.values()) == {1}, found
 

@@ -1,6 +1,7 @@
 """The real W&B and SwanLab clients, offline or against a server on loopback, keep one run across restarts."""
 
 import json
+import os
 import subprocess
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -34,7 +35,10 @@ BOTH = pytest.mark.parametrize("tracker", ["wandb", "swanlab"])
 
 
 @pytest.fixture
-def python(programs_python):
+def python():
+    programs_python = os.environ.get("CIUIC_PROGRAMS_PYTHON") or pytest.skip(
+        "CIUIC_PROGRAMS_PYTHON is not set"
+    )
     code = "import importlib.util as u; exit(not (u.find_spec('wandb') and u.find_spec('swanlab')))"
     if subprocess.run([programs_python, "-P", "-c", code], check=False).returncode:
         pytest.skip("CIUIC_PROGRAMS_PYTHON lacks wandb or swanlab")

@@ -95,12 +95,10 @@ def test_an_unchanged_program_saves_in_the_grace_time(project: Project, framewor
     programs = Path(__file__).parents[1] / "programs"
     if framework == "transformers":
         text, command = (programs / "unchanged_trainer.py").read_text(), f"{TORCHRUN} train.py"
-    elif python := os.environ.get("CIUIC_PROGRAMS_PYTHON"):
+    else:
         text = (programs / "resume_lightning.py").read_text().replace("max_steps=30", "max_epochs=-1")
         text = text.replace("every_n_train_steps=5", "every_n_train_steps=10**6")
-        command = f"{shlex.quote(python)} train.py lightning.pytorch auto"
-    else:
-        pytest.skip("no Python with Lightning in CIUIC_PROGRAMS_PYTHON")
+        command = f"{shlex.quote(sys.executable)} train.py lightning.pytorch auto"
     (project.path / "train.py").write_text(text)
     run = project.submit(f"#SBATCH -p grace -N1\nsrun {command}\n", sets=("checkpoint.resume=auto",))
     wait_for(lambda: any(item.step > 2 for beat in beats(run) for item in beat.workers), 400)

@@ -1,8 +1,8 @@
 """used.toml lists the private library APIs that the source uses, no more and no fewer, and none of them has changed."""
 
-import os
 import re
 import subprocess
+import sys
 import tomllib
 from pathlib import Path
 
@@ -52,10 +52,9 @@ def test_no_listed_name_has_changed():
 
 @pytest.mark.slow
 def test_no_listed_name_of_lightning_has_changed():
-    python = os.environ.get("CIUIC_PROGRAMS_PYTHON") or pytest.skip("CIUIC_PROGRAMS_PYTHON is not set")
     listed = GROUPS["only-with-lightning"]
     found = subprocess.check_output(
-        [python, "-P", Path(__file__).with_name("interface.py"), *listed], text=True
+        [sys.executable, "-P", Path(__file__).with_name("interface.py"), *listed], text=True
     )
     assert tomllib.loads(found) == listed
 

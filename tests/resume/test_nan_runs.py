@@ -87,9 +87,8 @@ def logging(place, tmp_path):
 def training(place, tmp_path):
     def start(arguments, *settings):
         words, python = arguments.split(), sys.executable
-        variable = "CIUIC_PROGRAMS_PYTHON" if "lightning" in words else "CIUIC_OLD_PYTHON" * ("old" in words)
-        if variable:
-            python = os.environ.get(variable) or pytest.skip(f"{variable} is not set")
+        if "old" in words:
+            python = os.environ.get("CIUIC_OLD_PYTHON") or pytest.skip("CIUIC_OLD_PYTHON is not set")
         launcher = TORCHRUN if "ranks" in words else ()
         return Run(place, tmp_path, [python, *launcher, PROGRAMS / "nan_torch.py", *words], settings)
 

@@ -72,8 +72,7 @@ def test_the_ranks_of_a_trainer_on_deepspeed_resume_from_the_same_checkpoint(mak
     ("package", "strategy"), [("lightning.pytorch", "ddp"), ("pytorch_lightning", "auto")]
 )
 def test_lightning_resumes_from_the_version_before(make_starts, package, strategy):
-    python = os.environ.get("CIUIC_PROGRAMS_PYTHON") or pytest.skip("CIUIC_PROGRAMS_PYTHON is not set")
-    starts, command = make_starts(), (python, PROGRAMS / "resume_lightning.py", package, strategy)
+    starts, command = make_starts(), (sys.executable, PROGRAMS / "resume_lightning.py", package, strategy)
     assert starts.execute(*command, DIE="17")[0]
     (last,) = starts.work.glob("lightning_logs/version_0/checkpoints/last.ckpt")
     last.unlink()

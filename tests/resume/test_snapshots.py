@@ -231,7 +231,7 @@ def test_the_second_training_of_a_script_does_not_get_the_snapshot_of_the_first(
 @slow
 @pytest.mark.parametrize("words", [(), ("bar", "workers"), ("ddp",)], ids=["one", "workers", "ddp"])
 def test_lightning_continues_exactly_in_the_middle_of_an_epoch(starts, tmp_path, words):
-    command = (python_of("CIUIC_PROGRAMS_PYTHON"), LIGHTNING, *words)
+    command = (sys.executable, LIGHTNING, *words)
     assert kill_and_resume(starts, command, (5, 13)) == [(5, "memory"), (13, "memory")]
     expected = unsupervised(tmp_path, command)
     assert events(starts.work) == events(expected)
@@ -240,7 +240,7 @@ def test_lightning_continues_exactly_in_the_middle_of_an_epoch(starts, tmp_path,
 
 @slow
 def test_a_flush_of_lightning_is_one_file(starts):
-    command = (python_of("CIUIC_PROGRAMS_PYTHON"), LIGHTNING)
+    command = (sys.executable, LIGHTNING)
     assert starts.execute(*command, DIE="5")[0]
     starts.servers.flush()
     assert listing(starts.work / "out") == ["ciuic-step=5.ckpt"]
@@ -250,7 +250,7 @@ def test_a_flush_of_lightning_is_one_file(starts):
 
 @slow
 def test_a_lightning_hook_that_writes_files_is_called_for_checkpoints_alone(starts):
-    assert starts.execute(python_of("CIUIC_PROGRAMS_PYTHON"), LIGHTNING, "exporting")[0] == 0
+    assert starts.execute(sys.executable, LIGHTNING, "exporting")[0] == 0
     assert sorted(path.name for path in starts.work.glob("export-*")) == [
         "export-16.pt",
         "export-24.pt",
