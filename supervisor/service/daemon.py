@@ -187,7 +187,8 @@ class Daemon:
         began = time.thread_time()  # of this round's own thread, also where it was left behind
         supervision.tick()
         cost_s = time.thread_time() - began
-        self._costs[name] = cost_s + 0.8 * (self._costs.get(name, cost_s) - cost_s)
+        # The first round does not count: it also replays the journal and compiles the failure catalogue.
+        self._costs[name] = 0.8 * self._costs[name] + 0.2 * cost_s if name in self._costs else 0.0
         all_s = sum(tuple(self._costs.values()))  # at once: rounds that were late end beside us
         if supervision.recovering:  # for some seconds, up to half a core
             supervision.due_at = max(supervision.due_at, self._now() + min(_SLOWEST_S, all_s))
