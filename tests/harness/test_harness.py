@@ -66,12 +66,12 @@ def test_a_killed_rank_does_no_further_step_and_a_second_gate_can_hold_the_same_
 
 @pytest.mark.parametrize("lagging", ["monitor.beat_s=1", "supervisor.tick_s=1"])
 def test_after_the_barrier_the_record_shows_the_step_and_the_save_before_it(harness, lagging):
-    gates = [harness.gate(step) for step in (5, 10)]
+    gates = [harness.gate(step) for step in (10, 12, 15)]
     run = standin(harness, lagging, nodes=2)
     harness.supervise()
     for gate in gates:
         run.wait_at(gate, ranks=2)
-        assert run.history().saved_step == gate.step
+        assert run.history().saved_step == gate.step // 5 * 5
         assert [worker.step for beat in run.heartbeats() for worker in beat.workers] == [gate.step] * 2
         gate.open()
 
