@@ -99,6 +99,7 @@ def await_answer(
     deadline = time.monotonic() + wait_s
     with telling(say, Message(f"request.await_{_waited_for(run, kind)}", seconds=wait_s)):
         outcome = _outcome(root, run, kind, watch, deadline, say)
+    watch.look()  # with no time to wait, the journal has not been read yet
     unanswered = Message("request.unanswered", seconds=wait_s, id=request_id, state=watch.where)
     return outcome or Outcome(ok=False, text=unanswered, open=True)
 
