@@ -92,7 +92,6 @@ def script(name, program, target, *launcher, exact=True):
         supervisor.wait()
         store(harness, run, target, lambda: logged_losses(harness.project))
         assert not exact or logged_losses(harness.project) == logged_losses(harness.control(*command))
-    shutil.rmtree(SRV / "control", ignore_errors=True)
 
 
 def built_in(target):

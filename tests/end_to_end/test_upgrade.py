@@ -1,5 +1,6 @@
 """Training that a release has started recovers and continues after an upgrade."""
 
+import fcntl
 import json
 import shutil
 import sys
@@ -10,7 +11,7 @@ import pytest
 
 from contract.journaling.events import AttemptSubmitted, GenerationResumed, Judged, Recovered
 from tests.compat.installation import Released
-from tests.compat.public_names import RELEASES, WITH_HOOK
+from tests.compat.public_names import RELEASED, RELEASES, WITH_HOOK
 from tests.compat.stored_runs import logged_losses, restore
 from tests.end_to_end.baseline import undisturbed_losses
 from tests.end_to_end.small import SMALL
@@ -88,9 +89,11 @@ def test_a_stored_fine_tuning_run_continues_on_its_stored_conversation_shards(ha
 @pytest.fixture
 def stored(tmp_path, name):
     """The harness around a project of 74934fb4, and its run: paused from the snapshot of step 15."""
-    with Harness(tmp_path, name) as harness:
-        directory, _ = restore("74934fb4", name, harness.root.path, tmp_path, harness.bot.url)
-        yield harness, harness.adopt(directory)
+    with (RELEASED / f"runs-74934fb4/{name}/continued.json").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # copies of a run have one folder in shared memory
+        with Harness(tmp_path, name) as harness:
+            directory, _ = restore("74934fb4", name, harness.root.path, tmp_path, harness.bot.url)
+            yield harness, harness.adopt(directory)
 
 
 def assert_continued(harness, run, losses, step):

@@ -6,7 +6,7 @@ import signal
 from pathlib import Path
 from typing import NamedTuple
 
-from slurm.process_tree import current, read_process
+from slurm.process_tree import Process, current, send
 from tests.waiting import wait_for
 
 
@@ -17,6 +17,13 @@ class Arrival(NamedTuple):
     pid: int
     attempt: int
     generation: int
+    started: int  # tells a reused pid apart
+
+    @property
+    def process(self) -> Process | None:
+        """None once it has died."""
+        found = current(Process(pid=self.pid, started=self.started))
+        return found if found and found.alive else None
 
 
 class Gate:
@@ -27,7 +34,7 @@ class Gate:
         folder = project / "gates"
         folder.mkdir(exist_ok=True)
         number = len(list(folder.glob("*.arrivals")))
-        self._fifo = folder / f"{phase}-{step}-r{rank}-a{attempt}-g{generation}.{number}.fifo"
+        self._fifo = folder / f"{number:04d}.{phase}-{step}-r{rank}-a{attempt}-g{generation}.fifo"
         self._arrivals = self._fifo.with_suffix(".arrivals")
         self._arrivals.touch()
         # A rank would pass a FIFO that has no writer yet.
@@ -36,30 +43,41 @@ class Gate:
         hidden.rename(self._fifo)
 
     def __repr__(self):
-        return f"gate {self._fifo.stem}"
+        return f"gate {self._fifo.stem.partition('.')[2]}"
 
-    def arrivals(self) -> list[Arrival]:
-        """In their order, also of ranks that have died since."""
+    @property
+    def closed(self) -> bool:
+        return self._writer is not None
+
+    def held(self) -> dict[int, Arrival]:
+        """The living ranks at the gate."""
+        assert self.closed, f"{self} was opened for good; make one gate for each fault"
         *lines, _unfinished = self._arrivals.read_text().split("\n")
-        return [Arrival(**json.loads(line)) for line in lines]
+        arrivals = (Arrival(**json.loads(line)) for line in lines)
+        return {item.rank: item for item in arrivals if item.process}
 
-    def wait(self, ranks=1, seconds=200) -> list[Arrival]:
-        """Until so many ranks have arrived. Under ciuic, use `Run.wait_at`."""
-        wait_for(lambda: len(self.arrivals()) >= ranks, seconds, f"{ranks} ranks at {self}")
-        return self.arrivals()
+    def wait(self, ranks=1, seconds=200) -> None:
+        """Until so many ranks are held. Under ciuic, use `Run.wait_at`."""
+        wait_for(lambda: len(self.held()) >= ranks, seconds, f"{ranks} ranks at {self}")
 
     def pid(self, rank=0) -> int:
-        return [item.pid for item in self.arrivals() if item.rank == rank][-1]
+        return self._arrival(rank).pid
 
     def kill(self, rank=0) -> None:
-        """The rank dies at the gate, which then opens for the others and for the restart."""
-        victim = read_process(self.pid(rank))
-        os.kill(victim.pid, signal.SIGKILL)
-        wait_for(lambda: not ((now := current(victim)) and now.alive), what=f"the death of rank {rank}")
+        """The rank dies at the gate, which then opens for the others. The restart never finds it."""
+        victim = self._arrival(rank)
+        self._fifo.unlink()
+        send(victim.process, signal.SIGKILL)
+        wait_for(lambda: not victim.process, what=f"the death of rank {rank}")
         self.open()
 
     def open(self) -> None:
-        if self._writer is not None:
+        if self.closed:
             self._fifo.unlink(missing_ok=True)
             os.close(self._writer)
             self._writer = None
+
+    def _arrival(self, rank: int) -> Arrival:
+        held = self.held()
+        assert rank in held, f"rank {rank} is not at {self}, which holds the ranks {sorted(held)}"
+        return held[rank]

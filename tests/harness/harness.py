@@ -16,15 +16,19 @@ import os
 import shutil
 import subprocess
 import sys
+import tempfile
 import uuid
+from contextlib import ExitStack
 from pathlib import Path
 
 from contract.layout import Root, RunDir
+from slurm.agent.workers.progress_records import page_directory
 from supervisor.demo.webhook_server import Robot
 from tests.cli import run_ciuic
 from tests.harness.gates import Gate
-from tests.harness.run import Run
+from tests.harness.run import Run, is_running
 from tests.ports import NO_PROVIDERS
+from tests.waiting import wait_for
 
 PROGRAMS = Path(__file__).parents[1] / "programs"
 STANDIN = PROGRAMS.with_name("standin.py")
@@ -48,11 +52,12 @@ class Harness:
         self._iterations, self._log = folder / "iterations", folder / "supervisor.log"
         for path in (self.project, self.root.path, self._iterations):
             path.mkdir(parents=True, exist_ok=True)
-        shutil.copy(PROGRAMS / "gate.py", self.project)
+        self._added: list[str] = []
+        self.add("gate.py", "gate.py")
         self.bot = Robot(key=str(uuid.uuid4()))
         self.variables: dict[str, str] = {}  # added to the environment of all that starts from now on
-        self.supervisors: list[subprocess.Popen] = []
-        self._gates: list[Gate] = []
+        self._supervisors: list[subprocess.Popen] = []
+        self.gates: list[Gate] = []
         self._runs: list[Run] = []
 
     # The program
@@ -60,20 +65,21 @@ class Harness:
     def add(self, program: str | Path, name="train.py") -> None:
         """Copy a file of tests/programs, or any other, into the project."""
         shutil.copy(PROGRAMS / program, self.project / name)
+        self._added.append(name)
 
     def gate(self, step: int, phase="step", **only) -> Gate:
         """Create it before the program can get there. `only`: a `rank`, `attempt` or `generation`."""
-        self._gates.append(Gate(self.project, step, phase, **only))
-        return self._gates[-1]
+        self.gates.append(Gate(self.project, step, phase, **only))
+        return self.gates[-1]
 
     def control(self, *command) -> Path:
-        """Run the project's code to its end without ciuic and without gates, in a new folder, and return that."""
-        folder = self.folder / "control"
-        folder.mkdir()
-        for path in self.project.glob("*.py"):
-            shutil.copy(path, folder)
+        """Run a command to its end without ciuic or gates, in a new folder with the added files. Returns that folder."""
+        folder = Path(tempfile.mkdtemp(prefix="control-", dir=self.folder))
+        for name in self._added:
+            shutil.copy(self.project / name, folder)
+        environment = self._user_environment()
         done = subprocess.run(
-            command, cwd=folder, env=self._user_environment(), capture_output=True, text=True, check=False
+            command, cwd=folder, env=environment, capture_output=True, text=True, check=False, timeout=300
         )
         assert done.returncode == 0, done.stderr[-3000:]
         return folder
@@ -103,12 +109,18 @@ class Harness:
         counting = Path(__file__).with_name("counting.py")
         command = [sys.executable, "-P", counting, self._iterations, "supervise", *options]
         with self._log.open("a") as log:
-            self.supervisors.append(
+            self._supervisors.append(
                 subprocess.Popen(
                     command, env=self.environment(), stdout=log, stderr=log, start_new_session=True
                 )
             )
-        return self.supervisors[-1]
+        return self._supervisors[-1]
+
+    def supervisor_pids(self) -> list[int]:
+        """Of the living ones. Fails if one has exited with an error."""
+        failed = [process.returncode for process in self._supervisors if (process.poll() or 0) > 0]
+        assert not failed, f"a supervisor has exited with {failed[0]}:\n{self._log.read_text()[-1000:]}"
+        return [process.pid for process in self._supervisors if process.returncode is None]
 
     def iterations(self, run_id: str) -> int:
         """How often supervisors have observed this run and done all that was due."""
@@ -143,22 +155,32 @@ class Harness:
     def _start(self, *arguments, python) -> Run:
         return self.adopt(self.root.run(self.ciuic(*arguments, python=python).stdout.split()[-1]))
 
+    def _end(self, run: Run) -> None:
+        """A run's state is final before its job has ended."""
+
+        def job_runs():
+            return any(is_running(beat.pid) for beat in run.heartbeats())
+
+        if run.directory.journal.exists() and (job_runs() or not run.history().state.final):
+            self.ciuic("cancel", run.id, check=False)
+            wait_for(lambda: not job_runs(), what=f"the end of the job of {run.id}")
+        shutil.rmtree(page_directory(run.directory, 1, 1).parent, ignore_errors=True)
+
     def __enter__(self):
         return self
 
     def __exit__(self, *_) -> None:
-        with self.bot:
+        with self.bot, ExitStack() as afterwards:  # in reverse order, and each even if another fails
+            for run in self._runs:
+                afterwards.callback(self._end, run)
+            for gate in self.gates:
+                afterwards.callback(gate.open)
+            for process in self._supervisors:
+                afterwards.callback(process.wait)
+                afterwards.callback(process.kill)
             for run in self._runs:
                 print(run.describe())  # pytest shows it if the test has failed
-            for process in self.supervisors:
-                process.kill()
-                process.wait()
-            print(self._log.read_text()[-3000:] if self.supervisors else "")
-            for gate in self._gates:
-                gate.open()
-            for run in self._runs:
-                if run.directory.journal.exists() and not run.history().state.final:
-                    self.ciuic("cancel", run.id, check=False)
+            print(self._log.read_text()[-3000:] if self._supervisors else "")
         key = self.bot.key.encode()
         leaks = [path for path in self.folder.rglob("*") if path.is_file() and key in path.read_bytes()]
         assert not leaks, f"the bot's key is in {leaks}"

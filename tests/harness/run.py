@@ -55,8 +55,8 @@ class Run:
 
     def wait_at(self, gate: Gate, ranks=1) -> None:
         """Until so many ranks are held at the gate, their heartbeats show its step, and the run has settled."""
-        self.wait(lambda: len(gate.arrivals()) >= ranks, f"{ranks} ranks at {gate}")
-        held = {item.pid for item in gate.arrivals()[-ranks:]}
+        self.wait(lambda: len(gate.held()) >= ranks, f"{ranks} ranks at {gate}")
+        held = {item.pid for item in gate.held().values()}
 
         def reported():
             workers = (item for beat in self.heartbeats() for item in beat.workers)
@@ -75,7 +75,7 @@ class Run:
 
         def reported():
             return all(
-                not _runs(old.pid) or _read_whole(path).sequence >= old.sequence + 2
+                not is_running(old.pid) or _read_whole(path).sequence >= old.sequence + 2
                 for path, old in before.items()
             )
 
@@ -83,8 +83,8 @@ class Run:
         harness, iterations = self._harness, self._harness.iterations(self.id)
         wait_for(
             lambda: (
-                harness.iterations(self.id) >= iterations + 2
-                or not any(_runs(process.pid) for process in harness.supervisors)
+                not any(map(is_running, harness.supervisor_pids()))
+                or harness.iterations(self.id) >= iterations + 2
             ),
             what="a whole iteration of the supervisor",
         )
@@ -100,19 +100,25 @@ class Run:
         self.settle()
 
     def wait_for_end(self, state="completed", seconds=200) -> None:
-        history = wait_for(lambda: (found := self.history()).state.final and found, seconds, f"state {state}")
-        assert history.state == state, history.reason
+        self.wait(lambda: self.history().state == state, f"the state {state}", seconds)
 
     def wait(self, condition, what: str, seconds=200):
-        """The first true value of `condition`. Fails at once if the run ends without one."""
+        """The first true value of `condition`. Fails at once if the run ends without one, or a supervisor fails."""
 
         def check():
-            history = self.history()
+            self._harness.supervisor_pids()
+            ended = self.history().state.final
             found = condition()
-            assert found or not history.state.final, f"{history.state} ({history.reason}) without {what}"
+            assert found or not ended, f"the run has ended without {what}; {self._situation()}"
             return found
 
-        return wait_for(check, seconds, what)
+        return wait_for(check, seconds, lambda: f"{what}; {self._situation()}")
+
+    def _situation(self) -> str:
+        history, harness = self.history(), self._harness
+        gates = [f"{gate} holds the ranks {sorted(gate.held())}" for gate in harness.gates if gate.closed]
+        unsupervised = [] if harness.supervisor_pids() else ["no supervisor is running"]
+        return "; ".join([f"it is {history.state} ({history.reason})", *gates, *unsupervised])
 
 
 def _read_whole(path):
@@ -120,6 +126,7 @@ def _read_whole(path):
     return wait_for(lambda: read_beat(path), what=f"a whole heartbeat in {path}")
 
 
-def _runs(pid: int) -> bool:
+def is_running(pid: int) -> bool:
+    """Neither dead nor frozen."""
     process = read_process(pid)
     return process is not None and process.alive and process.state not in {"T", "t"}

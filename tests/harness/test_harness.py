@@ -9,7 +9,8 @@ import sys
 import pytest
 
 from contract.journaling import events as ev
-from tests.harness.harness import STANDIN
+from tests.harness.harness import STANDIN, Harness
+from tests.harness.run import is_running
 from tests.standin import expected_losses
 from tests.waiting import freeze
 
@@ -45,7 +46,8 @@ def test_a_gate_holds_its_step_rank_and_generation_until_it_is_opened(harness, c
         process, output = count(RANK=rank, CIUIC_GENERATION=generation)
         assert (process.wait(60), output.read_text()) == (0, "0123")
     process, output = count(RANK="1", CIUIC_GENERATION="2")
-    assert gate.wait() == [(1, process.pid, 0, 2)]
+    gate.wait()
+    assert gate.pid(1) == process.pid
     assert output.read_text() == "01"
     gate.open()
     assert (process.wait(60), output.read_text()) == (0, "0123")
@@ -59,7 +61,8 @@ def test_a_killed_rank_does_no_further_step_and_a_second_gate_can_hold_the_same_
     first.kill()
     assert (process.wait(60), output.read_text()) == (-signal.SIGKILL, "01")
     process, _ = count()
-    assert [item.pid for item in second.wait()] == [process.pid]
+    second.wait()
+    assert second.pid() == process.pid
     second.open()
     assert process.wait(60) == 0
 
@@ -104,5 +107,60 @@ def test_a_barrier_passes_over_frozen_processes_and_fails_when_the_run_has_ended
     for pid in frozen:
         os.kill(pid, signal.SIGCONT)
     gate.open()
-    with pytest.raises(AssertionError, match=r"completed .* without 1 ranks at gate step-99"):
+    with pytest.raises(AssertionError, match=r"ended without 1 ranks at gate step-99.*it is completed"):
         run.wait_at(unreached)
+
+
+def test_a_gate_counts_no_dead_rank_and_cannot_be_used_twice(harness, count):
+    gate = harness.gate(1)
+    first, _ = count(RANK="0")
+    second, _ = count(RANK="1")
+    gate.wait(ranks=2)
+    first.kill()
+    first.wait()
+    with pytest.raises(AssertionError, match=r"rank 0 is not at gate step-1.*holds the ranks \[1\]"):
+        gate.kill(rank=0)
+    gate.kill(rank=1)
+    second.wait()
+    with pytest.raises(AssertionError, match="opened for good"):
+        gate.wait()
+
+
+def test_a_wait_names_a_missing_or_failed_supervisor(harness):
+    gate = harness.gate(5)
+    run = standin(harness)
+    run.wait_at(gate, ranks=2)
+    with pytest.raises(AssertionError, match=r"holds the ranks \[0, 1\]; no supervisor is running"):
+        run.wait_for_end(seconds=0)
+    harness.supervise("--nonsense").wait()
+    with pytest.raises(AssertionError, match=r"(?s)a supervisor has exited with 2.*nonsense"):
+        run.settle()
+
+
+def test_the_job_of_a_failed_run_does_not_outlive_the_harness(tmp_path):
+    with Harness(tmp_path) as harness:
+        run = harness.run(sys.executable, "-c", "import missing")
+        harness.supervise()
+        run.wait_for_end("failed")
+    assert [is_running(beat.pid) for beat in run.heartbeats()] == [False]
+
+
+def test_a_request_that_does_not_wait_names_the_state_of_the_held_run(harness):
+    gate = harness.gate(7)
+    run = standin(harness)
+    harness.supervise()
+    run.wait_at(gate, ranks=2)
+    asked = harness.ciuic("pause", run.id, "--wait=0", check=False)
+    assert "The run is running" in " ".join(asked.stdout.split())
+
+
+@pytest.mark.slow
+def test_a_held_rank_is_a_hang_once_the_timeouts_are_lowered(harness):
+    gate = harness.gate(7, rank=1, generation=1)
+    run = standin(harness, "monitor.step_s=3", "monitor.first_step_s=3")
+    harness.supervise()
+    run.wait_for_end()
+    assert [(item.verdict, item.step) for item in run.events(ev.Judged) if item.verdict != "stalled"] == [
+        ("hung", 7)
+    ]
+    assert not gate.held()

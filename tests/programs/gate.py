@@ -1,6 +1,6 @@
 """The program's side of the gates in tests/harness, which copies this file beside the program. Python 3.9, no packages.
 
-A gate is a FIFO in the folder `gates` beside this file. Its name is a pattern of the places that it holds.
+A gate is a FIFO in the folder `gates` beside this file. Its name is its number and a pattern of the places that it holds.
 """
 
 import fnmatch
@@ -14,11 +14,14 @@ FOLDER = Path(__file__).absolute().with_name("gates")
 
 def reach(step, phase="step"):
     """Block while the test holds this place. `step` counts finished steps; the phase "step" precedes the next one."""
+    if not FOLDER.is_dir():
+        return
     attempt, generation = (int(os.environ.get(name, "0")) for name in ("CIUIC_ATTEMPT", "CIUIC_GENERATION"))
     here = {"rank": _rank(), "pid": os.getpid(), "attempt": attempt, "generation": generation}
+    here["started"] = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
     place = "{}-{}-r{rank}-a{attempt}-g{generation}".format(phase, step, **here)
     for path in sorted(FOLDER.glob("*.fifo")):
-        if fnmatch.fnmatchcase(place, path.name.partition(".")[0]):
+        if fnmatch.fnmatchcase(place, path.stem.partition(".")[2]):
             _wait(path, here)
 
 

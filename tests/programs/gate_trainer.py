@@ -3,13 +3,22 @@
 import gate
 from contract.page import WorkerPage  # the path that every release has
 
-report = WorkerPage.mark
+plain_mark, plain_enter = WorkerPage.mark, WorkerPage.enter
+
+
+def reach(page):
+    now = page.read()
+    gate.reach(now.step, "step" if now.phase.word == "data" else now.phase.word)
 
 
 def mark(self, **progress):
-    report(self, **progress)
-    phase = progress["phase"].word
-    gate.reach(progress["step"], "step" if phase == "data" else phase)
+    plain_mark(self, **progress)
+    reach(self)
 
 
-WorkerPage.mark = mark
+def enter(self, phase):
+    plain_enter(self, phase)
+    reach(self)
+
+
+WorkerPage.mark, WorkerPage.enter = mark, enter
