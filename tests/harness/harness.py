@@ -164,7 +164,6 @@ class Harness:
         if run.directory.journal.exists() and (job_runs() or not run.history().state.final):
             self.ciuic("cancel", run.id, check=False)
             wait_for(lambda: not job_runs(), what=f"the end of the job of {run.id}")
-        shutil.rmtree(page_directory(run.directory, 1, 1).parent, ignore_errors=True)
 
     def __enter__(self):
         return self
@@ -172,6 +171,8 @@ class Harness:
     def __exit__(self, *_) -> None:
         with self.bot, ExitStack() as afterwards:  # in reverse order, and each even if another fails
             for run in self._runs:
+                shared_memory = page_directory(run.directory, 1, 1).parent
+                afterwards.callback(shutil.rmtree, shared_memory, ignore_errors=True)
                 afterwards.callback(self._end, run)
             for gate in self.gates:
                 afterwards.callback(gate.open)
