@@ -71,7 +71,7 @@ slurm-kill-node: ## kill a test node's slurmd and its processes: NODE=n2 [KEEP=1
 slurm-start-node: ## restart a test node: NODE=n2
 	@$(PYTHON) -P tests/cluster/slurm_cluster.py start-node "$(NODE)"
 
-test: $(DEV) ## test every feature end to end
+test: $(DEV) ## run the tests that are not marked slow
 	@$(PYTEST) -n $(WORKERS) -m "not slow"
 	@echo "left out: the tests marked slow (wider matrices, Slurm's own timeouts, downloads); make test-full runs them"
 
