@@ -18,10 +18,9 @@ from ciuic_hook.adapters._state.loop import LoopProgram
 from ciuic_hook.log import attempt
 from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
 from ciuic_hook.resume._snapshots import Snapshots
+from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.entries import Kind, of_kind
 from ciuic_hook.resume.job import Job, _in_framework, current_job
-from ciuic_hook.resume.training import Training as Resumable
-from ciuic_hook.resume.training import _open_snapshots
 from ciuic_hook.training import Training
 from ciuic_progress import Phase
 
@@ -47,7 +46,7 @@ class Loop:
         training.choose(
             job.entry(Kind.STARTED, framework="loop", folder=folder, signature=signature), lambda: None
         )
-        self._snapshots: Snapshots | None = attempt(_SNAPSHOTS, _open_snapshots, training, self._program)
+        self._snapshots: Snapshots | None = attempt(_SNAPSHOTS, training.open_snapshots, self._program)
         self._progress: Training | None = None
         self.step, self._random = 0, {}
         path = ""

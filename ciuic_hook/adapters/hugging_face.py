@@ -12,7 +12,6 @@ import json
 import os
 import sys
 import warnings
-from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -20,19 +19,19 @@ from ciuic_hook import saving
 from ciuic_hook._progress import TrainerEvents, default_store
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook.adapters._state.trainer import TrainerProgram
+from ciuic_hook.adapters._trainer_saves import CHECKING, Saves
+from ciuic_hook.adapters._trainer_saves import FEATURE as _SAVES
 from ciuic_hook.log import attempt, note
 from ciuic_hook.patching import _wrap_all, wrap
 from ciuic_hook.resume import listing
 from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
 from ciuic_hook.resume._snapshots import Snapshots
+from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.entries import Kind
 from ciuic_hook.resume.job import Job, _in_framework, current_job
-from ciuic_hook.resume.training import Training as Resumable
-from ciuic_hook.resume.training import _open_snapshots
 from ciuic_hook.training import Training
 
 _ARGUMENT = "resume_from_checkpoint"
-_STATE = "trainer_state.json"
 _FEATURE = "Trainer progress"
 _RESUMING = "resuming Trainer"
 _calls: dict[int, _Call] = {}  # by the id of the trainer
@@ -68,14 +67,16 @@ def _train(innermost: bool, original: Callable[..., Any], trainer: Any, /, *args
     if bound is None:
         return original(trainer, *args, **kwargs)
     with contextlib.ExitStack() as scope:
-        if bound.arguments.get("trial") is None and (call := _call_for(trainer, bound, scope)):
+        call = _call_for(trainer, bound, scope) if bound.arguments.get("trial") is None else None
+        if call is not None:
             call.entered = innermost
             if call.replaces:
                 bound.arguments[_ARGUMENT] = call.checkpoint
         if innermost and (listener := attempt(_FEATURE, lambda: _Listener.open(trainer.callback_handler))):
             scope.callback(attempt, "closing a training", listener.close)
             attempt(saving.FEATURE, listener.listen_for_save, trainer)
-        return original(*bound.args, **bound.kwargs)
+        output = original(*bound.args, **bound.kwargs)
+        return (call and innermost and attempt(_RESUMING, call.returned, output)) or output
 
 
 def _call_for(trainer: Any, bound: inspect.BoundArguments, scope: contextlib.ExitStack) -> _Call | None:
@@ -102,11 +103,18 @@ def _call_event(original: Callable[..., Any], handler: Any, /, *given: Any, **kw
     listener = listener if listener and listener.handler is handler else None
     if listener is not None:
         attempt(_FEATURE, listener.before, event, state, kwargs.get("logs"))
-    for call in _calls.values() if event == "on_epoch_end" else ():
-        attempt(_RESUMING, call.epoch_ends, handler, state, given[3])
+    calls = [call for call in _calls.values() if call.owns(handler)]
+    for call in calls:
+        attempt(_SAVES, call.saves.before_event, event)
+        if event == "on_train_begin":
+            attempt("restoring Trainer's weights", call.loaded)
+        elif event == "on_epoch_end":
+            attempt(_RESUMING, call.epoch_ends, state, given[3])
     control = original(handler, *given, **kwargs)
-    for call in _calls.values() if event == "on_train_begin" else ():
-        attempt(_RESUMING, call.began, handler, state, control)
+    for call in calls:
+        attempt(_SAVES, call.saves.after_event, event)
+        if event == "on_train_begin":
+            attempt(_RESUMING, call.began, handler, state, control)
     if listener is not None:
         listener.after(event, args, state, control)
     return control
@@ -143,6 +151,10 @@ class _Listener:
             note("no checkpoint on pause or before the time limit: the ranks have no torch process group")
         else:
             self._request = saving.SaveRequest.listen(self.progress.rank)
+
+    @property
+    def leaving(self) -> bool:
+        return bool(self._events.leaving)
 
     def before(self, event: str, state: Any, logs: Any) -> None:
         if event == "on_train_begin":
@@ -183,7 +195,6 @@ class _Call:
         self._job, self._trainer = job, trainer
         self._folder = os.path.abspath(args.output_dir)
         listing.restore(self._folder)
-        self._counts: Counter[int] = Counter()
         self._patched: dict[str, object] = {}
         self._obstacle = _obstacle(trainer)
         self._training = training = Resumable(job, *_place(trainer))
@@ -199,7 +210,7 @@ class _Call:
         self._program = TrainerProgram(
             trainer, training.save.path if training.save else "", _place(trainer)[0]
         )
-        self._snapshots: Snapshots | None = attempt(_SNAPSHOTS, _open_snapshots, training, self._program)
+        self._snapshots: Snapshots | None = attempt(_SNAPSHOTS, training.open_snapshots, self._program)
         in_memory = self._snapshots.path if self._snapshots else ""
         self._began = False
         self._resumed_at, self._skips = -1, True  # the step, if any are left to do
@@ -208,6 +219,11 @@ class _Call:
         self.checkpoint = in_memory or (
             training.save.path if training.save and self._own else training.requested
         )
+        self.saves = Saves(trainer, training, self._program, usable=not self._obstacle)
+        self._checksums = training.checksums if self._own else {}
+        self._before_load = attempt(CHECKING, self._program.initial_checksums, self._checksums)
+        self._result: dict[str, Any] = {}
+        self._started_over = False
         self.replaces = self._own or (bool(argument) and job.at != (1, 1))
         if self._own and getattr(args, "resume_only_model", False):  # ms-swift's; meant for the named one
             args.resume_only_model = False
@@ -225,10 +241,18 @@ class _Call:
         between = getattr(trainer, "_maybe_log_save_evaluate", None)
         if outer is None and between is not None and self._snapshots is not None:
             self._patch("_maybe_log_save_evaluate", functools.partial(self._between_steps, between))
+        if self._own and trainer.args.auto_find_batch_size:
+            self._patch("_inner_training_loop", self._retrying(trainer._inner_training_loop))  # noqa: SLF001
+        if self._own and self._training.result:
+            self._patch("log", functools.partial(self._log_result, trainer.log))
         try:
             with _in_framework(self._job), _own_globals() if self._own else contextlib.nullcontext():
                 yield
+            attempt(_SAVES, self.saves.complete)
             attempt(_RESUMING, self._finished)
+        except SystemExit:  # a callback may end the program once it has a checkpoint
+            attempt(_SAVES, self.saves.complete)
+            raise
         finally:
             if self._snapshots is not None:
                 attempt("closing snapshots", self._snapshots.close)
@@ -242,12 +266,43 @@ class _Call:
 
     def _finished(self) -> None:
         if (step := self._trainer.state.global_step) != self._resumed_at:
-            self._training.finished(step)
+            self._training.finished(step, self._result)
 
-    def epoch_ends(self, handler: Any, state: Any, control: Any) -> None:
+    def owns(self, handler: Any) -> bool:
+        return handler is self._trainer.callback_handler
+
+    def _retrying(self, loop: Callable[..., Any]) -> Callable[..., Any]:
+        """With a smaller batch size, Trainer goes back to the checkpoint that the program gave it, not to ours."""
+
+        @functools.wraps(loop)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            if self._began and (self._started_over or self._trainer.state.global_step > self._resumed_at):
+                self._started_over, self._resumed_at = True, -1
+                kwargs[_ARGUMENT] = self._training.requested
+            return loop(*args, **kwargs)
+
+        return wrapper
+
+    def _repeats_result(self) -> bool:
+        """Trainer would report the mean loss of the repeated steps alone, or 0."""
+        return self._own and self._trainer.state.global_step == self._training.last_step
+
+    def _log_result(self, original: Callable[..., Any], /, logs: Any, *args: Any, **kwargs: Any) -> Any:
+        if "train_runtime" in logs and self._repeats_result():
+            logs.update(self._training.result)
+        return original(logs, *args, **kwargs)
+
+    def returned(self, output: Any) -> Any:
+        """What `train` returns."""
+        if not hasattr(output, "training_loss"):
+            return output
+        if self._repeats_result() and "train_loss" in (result := self._training.result):
+            output = output._replace(training_loss=result["train_loss"], metrics={**output.metrics, **result})
+        self._result = {name: item for name, item in output.metrics.items() if isinstance(item, (int, float))}
+        return output
+
+    def epoch_ends(self, state: Any, control: Any) -> None:
         """Trainer 4 skips a batch for each that it has trained on, and stops if it had repeated a shorter stream."""
-        if handler is not self._trainer.callback_handler:
-            return
         if self._skips and state.global_step == self._resumed_at and control.should_training_stop:
             note("no data is left after the batches that were trained on; the data starts again")
             control.should_training_stop = False
@@ -283,32 +338,30 @@ class _Call:
             self._program.uneven_epochs = True
         return ended or not (whole or control.should_epoch_stop)
 
-    def before_save(self) -> None:
-        step = self._trainer.state.global_step
-        self._counts[step] += 1
-        self._training.before_save(self._path(step), f"{step}/{self._counts[step]}")
-
-    def after_save(self) -> None:
-        step = self._trainer.state.global_step
-        self._program.saved(self._path(step))
-        if not self._training.is_last(f"{step}/{self._counts[step]}") or self._obstacle:
-            return
-        if os.path.exists(os.path.join(self._path(step), _STATE)):
-            self._training.saved(self._path(step), step, shared=not self._trainer.args.save_on_each_node)
-        elif len(self._counts) == 1:
-            self._training.cannot_resume("no_trainer_state")
+    def add_supplement(self) -> None:
+        if (listener := _Listener.active) is not None and listener.leaving:
+            path = self._program.path(self._trainer.state.global_step)
+            self._program.add_supplement(path, os.path.join(self._job.mailbox, f"save-{os.getpid()}"))
 
     def _patch(self, name: str, method: object) -> None:
         """On the instance, so that it surrounds a subclass's method too."""
         self._patched.setdefault(name, vars(self._trainer).get(name))
         vars(self._trainer)[name] = method
 
-    def _path(self, step: int) -> str:
-        return self._program.path(step)
+    def loaded(self) -> None:
+        self._program.begin(None if self._started_over else self.checkpoint)
+
+    def _check_weights(self) -> None:
+        """Trainer only warns of weights that it has not loaded, and a program may know that it cannot resume."""
+        if self._checksums and (
+            names := self._program.weights.not_loaded(self._checksums, self._before_load)
+        ):
+            self._training.reject(names)
 
     def began(self, handler: Any, state: Any, control: Any) -> None:
-        if handler is not self._trainer.callback_handler:
+        if self._started_over:
             return
+        attempt(CHECKING, self._check_weights)
         scheduler = handler.lr_scheduler
         step, last = state.global_step, self._training.last_step
         self._began = True
@@ -337,9 +390,10 @@ def _saving(trainer: Any, save: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(save)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         call = _calls[id(trainer)]
-        attempt("preparing Trainer's saves", call.before_save)
+        attempt("preparing Trainer's saves", call.saves.before_save)
         result = save(*args, **kwargs)
-        attempt("recording Trainer's saves", call.after_save)
+        attempt("completing a save on request", call.add_supplement)
+        attempt(_SAVES, call.saves.after_save)
         return result
 
     return wrapper

@@ -17,23 +17,27 @@ from typing import Any
 
 from ciuic_hook import saving
 from ciuic_hook._runtime.numerics import watch
-from ciuic_hook.adapters._state.lightning import PREFIX, LightningProgram, checkpoint_path
+from ciuic_hook.adapters._state.lightning import PREFIX, LightningProgram, add_supplement, checkpoint_path
+from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.log import attempt
 from ciuic_hook.patching import _wrap_all
 from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
 from ciuic_hook.resume._snapshots import Snapshots
+from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.entries import Kind
 from ciuic_hook.resume.job import Job, _in_framework, current_job
 from ciuic_hook.resume.protection import detach
-from ciuic_hook.resume.training import Training as Resumable
-from ciuic_hook.resume.training import _open_snapshots
 from ciuic_hook.training import Training
 from ciuic_progress import Phase
 
 _FEATURE = "Lightning progress"
 _RESUMING = "resuming Lightning"
 _TEMPORARY = (".lr_find", ".scale_batch_size")  # the Tuner's snapshots
+_SAVES = "recording Lightning's saves"
+_EACH_STEP = {"on_train_batch_start", "on_train_batch_end"}
+_RARE = {"on_train_epoch_start", "on_train_epoch_end", "on_validation_end", "on_train_end", "on_fit_end"}
 _trainings: dict[int, Resumable] = {}  # by the id of the trainer
+_weights: dict[int, TrainedWeights] = {}
 # The phase while the callbacks of an event run, and afterwards. They may evaluate or upload where it is unknown.
 _PHASES = {
     "on_train_epoch_start": (Phase.UNKNOWN, Phase.DATA),
@@ -57,6 +61,7 @@ class _Listener:
     def __init__(self, progress: Training, trainer: Any) -> None:
         self.progress, self.trainer, self.step = progress, trainer, 0
         self.request: saving.SaveRequest | None = None
+        self.leaving = False
 
     @classmethod
     def open(cls, trainer: Any) -> _Listener | None:
@@ -102,6 +107,7 @@ class _Listener:
     def save_and_leave(self, path: str) -> None:
         assert self.request is not None
         strategy = self.trainer.strategy
+        self.leaving = True
         self.trainer.save_checkpoint(strategy.broadcast(path))
         strategy.checkpoint_io.teardown()  # waits for an asynchronous plugin
         self.request.leave(strategy.barrier)
@@ -135,8 +141,8 @@ class _Memory:
 
     @classmethod
     def open(cls, trainer: Any, training: Resumable) -> _Memory | None:
-        program = LightningProgram(trainer)
-        if (snapshots := _open_snapshots(training, program)) is None:
+        program = LightningProgram(trainer, _weights[id(trainer)])
+        if (snapshots := training.open_snapshots(program)) is None:
             program.position.close()
             return None
         memory = _memories[id(trainer)] = cls(trainer, program, snapshots)
@@ -156,6 +162,7 @@ class _Memory:
 
 
 _memories: dict[int, _Memory] = {}  # by the id of the trainer
+_resumed: set[int] = set()  # trainers that we have given a checkpoint
 _unannounced: set[int] = set()  # trainers that resume from a save of ours
 
 
@@ -189,7 +196,15 @@ def instrument(module: Any) -> None:
     _wrap_all(caller, {"_call_callback_hooks": _call_hooks})
     connectors = vars(sys.modules[f"{module.__package__}.connectors.checkpoint_connector"])
     connector = connectors.get("_CheckpointConnector") or connectors["CheckpointConnector"]
-    _wrap_all(connector, {"_restore_modules_and_callbacks": _restore})
+    _wrap_all(
+        connector,
+        {
+            "_restore_modules_and_callbacks": _restore,
+            "restore_callbacks": _restore_callbacks,
+            "restore_training_state": _restore_state,
+            "dump_checkpoint": _dump,
+        },
+    )
     loops = sys.modules.get(module.__package__.replace(".trainer", ".loops.training_epoch_loop"))
     if loops is not None:
         _wrap_all(loops._TrainingEpochLoop, {"on_run_start": _begin_epoch, "on_advance_end": _end_batch})  # noqa: SLF001
@@ -204,13 +219,29 @@ def _run(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: An
             result = original(trainer, *args, **kwargs)
     finally:
         training = _trainings.pop(id(trainer), None)
+        _weights.pop(id(trainer), None)
+        _resumed.discard(id(trainer))
         if (memory := _memories.pop(id(trainer), None)) is not None:
             attempt("closing snapshots", memory.close)
         if listener is not None:
             attempt("closing a training", listener.close)
     if training is not None:
-        attempt(_RESUMING, training.finished, trainer.global_step)
+        attempt(_RESUMING, _finished, training, trainer)
     return result
+
+
+def _finished(training: Resumable, trainer: Any) -> None:
+    """A finished training logs nothing when it is repeated, and the program may read its metrics."""
+    torch, result = sys.modules["torch"], {}
+    for kind in ("callback_metrics", "logged_metrics"):
+        metrics = getattr(trainer, kind)
+        if trainer.global_step == training.last_step:
+            for name, value in training.result.get(kind, {}).items():
+                metrics.setdefault(name, torch.tensor(value))
+        result[kind] = {
+            name: item.item() for name, item in metrics.items() if torch.is_tensor(item) and item.numel() == 1
+        }
+    training.finished(trainer.global_step, result)
 
 
 def _call_hooks(original: Callable[..., Any], trainer: Any, event: str, /, *args: Any, **kwargs: Any) -> Any:
@@ -220,7 +251,13 @@ def _call_hooks(original: Callable[..., Any], trainer: Any, event: str, /, *args
     if listener is None or listener.trainer is not trainer:
         return original(trainer, event, *args, **kwargs)
     attempt(_FEATURE, listener.before, event, args)
+    training = _trainings.get(id(trainer)) if event in _EACH_STEP or event in _RARE else None
+    step = trainer.global_step if event in _EACH_STEP else None
+    if training is not None:
+        attempt(_SAVES, training.before_callbacks, step)
     result = original(trainer, event, *args, **kwargs)
+    if training is not None:
+        attempt(_SAVES, training.after_callbacks, step)
     if event == "on_train_batch_end" and (path := attempt(saving.FEATURE, listener.checkpoint_due)):
         listener.save_and_leave(path)
     attempt(_FEATURE, listener.after, event)
@@ -239,6 +276,36 @@ def _restore(original: Callable[..., None], connector: Any, /, *args: Any, **kwa
         attempt(_RESUMING, _began, training, connector)
 
 
+def _restore_callbacks(original: Callable[..., None], connector: Any, /) -> None:
+    if id(connector.trainer) in _resumed:
+        attempt("keeping the best checkpoint", _keep_ranking, connector)
+    original(connector)
+
+
+def _keep_ranking(connector: Any) -> None:
+    """`ModelCheckpoint` forgets its best models if its folder has changed, as a versioned one does at each start."""
+    states = connector._loaded_checkpoint.get("callbacks", {})  # noqa: SLF001
+    for callback in connector.trainer.checkpoint_callbacks:
+        if "dirpath" in (state := states.get(callback.state_key, {})):
+            state["dirpath"] = callback.dirpath
+
+
+def _restore_state(original: Callable[..., None], connector: Any, /) -> None:
+    """The optimizers exist by now."""
+    original(connector)
+    weights, loaded = _weights.get(id(connector.trainer)), connector._loaded_checkpoint  # noqa: SLF001
+    if weights and loaded and SUPPLEMENT in loaded:
+        attempt("restoring Lightning's weights", weights.restore, loaded[SUPPLEMENT])
+
+
+def _dump(original: Callable[..., Any], connector: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """A save on request holds all that a snapshot does."""
+    checkpoint, listener, trainer = original(connector, *args, **kwargs), _Listener.active, connector.trainer
+    if listener and listener.leaving and id(trainer) in _weights and not _key(trainer, ""):
+        attempt("completing a save on request", add_supplement, checkpoint, _weights[id(trainer)])
+    return checkpoint
+
+
 def _choose(job: Job, trainer: Any, bound: inspect.BoundArguments) -> Resumable:
     callbacks, named = trainer.checkpoint_callbacks, bound.arguments.get("checkpoint_path")
     folder = next((item.dirpath for item in callbacks if getattr(item, "dirpath", None)), None)
@@ -253,10 +320,12 @@ def _choose(job: Job, trainer: Any, bound: inspect.BoundArguments) -> Resumable:
     )
     training = Resumable(job, trainer.global_rank, trainer.world_size)
     training.choose(start, lambda: str(named) if named else None)
+    _weights[id(trainer)] = TrainedWeights(trainer.lightning_module, lambda: trainer.optimizers)
     memory = attempt(_SNAPSHOTS, _Memory.open, trainer, training)
     own = (memory and memory.snapshots.path) or (training.save and training.save.path)
     if own and job.settings.automatic:
         bound.arguments["checkpoint_path"] = own
+        _resumed.add(id(trainer))
         if os.path.basename(own).startswith(PREFIX):
             _unannounced.add(id(trainer))
         # The run's own file may hold any hyperparameters. A program that asks for safe loading keeps it.
@@ -287,7 +356,7 @@ def _save_checkpoint(
         attempt("preparing Lightning's saves", detach, path)
     result = original(trainer, filepath, *args, **kwargs)  # ends with a barrier
     if training is not None and trainer.is_global_zero:
-        attempt("recording Lightning's saves", _saved, training, trainer, path)
+        attempt(_SAVES, _saved, training, trainer, path)
     if listener is not None:
         attempt(_FEATURE, listener.progress.enter, Phase.UNKNOWN)
     return result
@@ -303,7 +372,7 @@ def _saved(training: Resumable, trainer: Any, path: str) -> None:
     step = trainer.global_step
     writer = getattr(trainer.strategy.checkpoint_io, "_executor", None)
     if writer is not None:  # AsyncCheckpointIO: its single thread takes tasks in order
-        writer.submit(attempt, "recording Lightning's saves", training.saved, path, step)
+        writer.submit(attempt, _SAVES, training.saved, path, step)
     elif "://" in path or os.path.exists(path):
         training.saved(path, step)
 

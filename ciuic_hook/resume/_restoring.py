@@ -14,22 +14,21 @@ from ciuic_hook._runtime.agreement import Ranks
 from ciuic_hook._runtime.choice import Tier
 from ciuic_hook._runtime.snapshots.arena import Device, Tensor
 from ciuic_hook._runtime.snapshots.capture import Files, View
-from ciuic_hook._runtime.snapshots.client import SOCKET_VARIABLE, Client, _reason, coded
+from ciuic_hook._runtime.snapshots.client import SOCKET_VARIABLE, TRAINING_VARIABLE, Client, _reason, coded
 from ciuic_hook._runtime.snapshots.names import PRIVATE, original_path
 from ciuic_hook._runtime.snapshots.wire import Fields, SnapshotError
 from ciuic_hook.log import note
 from ciuic_hook.resume.entries import Entry, Kind, of_kind
 from ciuic_hook.resume.job import Job
 
-_OF_ONE_RANK = re.compile(r"zero_pp_rank_\d|rng_state_\d|\brank-\d")
+OF_ONE_RANK = re.compile(r"zero_pp_rank_\d|rng_state_\d|\brank-\d")
 AWAITS = "snapshot_program.awaits_checkpoint"
 
 
 class Program:
-    """What an adapter knows of its framework's state. `slow`: the next `collect` is a full save on every rank."""
+    """What an adapter knows of its framework's state."""
 
     device: Device
-    slow = False
 
     def path(self, step: int) -> str:
         """Where a checkpoint of this step belongs."""
@@ -39,9 +38,13 @@ class Program:
         """Why there can be no snapshot, if so. `paths`: the files of the last one."""
         raise NotImplementedError
 
-    def collect(self, folder: str, *, slow: bool) -> Files:
-        """Run the framework's save. Every rank calls it at the same step."""
+    def collect(self, folder: str) -> Files:
+        """The files of the framework's checkpoint. Every rank calls it at the same step."""
         raise NotImplementedError
+
+    def checksums(self) -> Fields:
+        """On rank 0: what shows after a resume that the weights were loaded."""
+        return {}
 
     def private(self) -> dict[str, Any]:
         """What this rank needs for an exact resume, and the framework's checkpoint lacks."""
@@ -62,6 +65,7 @@ class Restoring:
         self._environment = {
             SOCKET_VARIABLE: job.settings.snapshot_socket,
             "CIUIC_GENERATION": str(job.at[1]),
+            TRAINING_VARIABLE: start.training,
         }
         self._folder = os.path.join(job.mailbox, f"snapshot-{os.getpid()}-{job.trainings}")
         self._view: View | None = None
@@ -90,6 +94,11 @@ class Restoring:
         ranks.arrives_last("snapshots")
         with contextlib.suppress(OSError), contextlib.closing(self._connect()) as client:
             client.wake()
+
+    @property
+    def facts(self) -> Fields:
+        """Of the snapshot at `path`."""
+        return dict(self._found["manifest"]["facts"])
 
     def source(self, step: int, *, on_disk: bool) -> Fields:
         """For the record of a generation that has begun at this step."""
@@ -135,7 +144,7 @@ class Restoring:
             with contextlib.closing(self._connect()) as client:
                 for file, holders in found["holders"].items():
                     path = original_path(file, found["manifest"]["facts"])
-                    needed = found["ranks"][file] == rank or not _OF_ONE_RANK.search(path)
+                    needed = found["ranks"][file] == rank or not OF_ONE_RANK.search(path)
                     descriptor = client.open_file(found["name"], file, holders) if needed else None
                     if not path.startswith(PRIVATE):
                         view.add(path, descriptor)

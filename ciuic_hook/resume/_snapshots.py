@@ -19,7 +19,7 @@ from ciuic_hook._runtime.agreement import Ranks, Votes
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.session import Session
 from ciuic_hook._runtime.snapshots.client import Client, _reason, coded
-from ciuic_hook._runtime.snapshots.names import PRIVATE, stored_name, tag_of
+from ciuic_hook._runtime.snapshots.names import PRIVATE, WEIGHTS, stored_name, tag_of
 from ciuic_hook._runtime.snapshots.wire import Fields
 from ciuic_hook._runtime.snapshots.writer import SnapshotWriter, State
 from ciuic_hook.log import attempt, note
@@ -100,11 +100,10 @@ class Snapshots(Restoring):
         own = [
             *astuple(votes),
             bool(self._ending),
-            self._program.slow,
             min(most, pace.remaining),
             min(most, pace.interval),
         ]
-        *agreed, ends, slow, remaining, interval = self._ranks.highest(
+        *agreed, ends, remaining, interval = self._ranks.highest(
             [int(item) for item in own], self._program.device
         )
         if ends:
@@ -112,7 +111,7 @@ class Snapshots(Restoring):
             return
         takes = self._session.after_step(Votes(*map(bool, agreed)), step_s, last=False).snapshot
         if takes:
-            self._guarded(lambda: self._take(step, slow=bool(slow)))
+            self._guarded(lambda: self._take(step))
         self._vote_at = step + (1 if self._ending else interval if takes else max(1, remaining))
         self._voted = step
 
@@ -127,14 +126,14 @@ class Snapshots(Restoring):
             self._writer.report(reason)
         return Votes(no_snapshot=True) if reason else self._session.before_update(Votes())
 
-    def _take(self, step: int, *, slow: bool) -> None:
+    def _take(self, step: int) -> None:
         assert self._writer is not None
         started, program, training = time.perf_counter(), self._program, self._start.training
-        phase = self._page.read().phase if slow and not self._taken else None
+        phase = None if self._taken else self._page.read().phase
         self._taken = True
         if phase is not None:  # as slow as a save, and its length has yet to be learned
             self._page.enter(Phase.SAVE)
-        files = program.collect(self._folder, slow=slow)
+        files = program.collect(self._folder)
         self._paths, (early_paths, early_tensors) = list(files), program.early(files)
         own = {**files, f"{PRIVATE}{self._ranks.rank}": program.private()}
         state = State(
@@ -165,6 +164,7 @@ class Snapshots(Restoring):
             "serial": self._serial(),
             "path": path,
             "tag": tag,
+            WEIGHTS: self._program.checksums(),
         }
         numbers = {
             "step": step,

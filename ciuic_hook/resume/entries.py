@@ -33,7 +33,7 @@ class Kind(str, Enum):
     IMPORTED = "imported"  # a framework that the hook can resume was imported
     STARTED = "started"  # a training began at `step`; `reason` says why it cannot be resumed
     FINISHED = "finished"  # at `step`
-    SAVING = "saving"  # `path` is being written
+    SAVING = "saving"  # `path` is being written; with `files`, only callbacks are still to run
     SAVED = "saved"  # all ranks have written `files`
     WROTE = "wrote"  # the run's first `torch.save` after an optimizer step went to `path`
     RESAVED = "resaved"  # the generation saved over its checkpoint before it had trained
@@ -203,7 +203,7 @@ def unfinished(entries: list[Entry]) -> list[Entry]:
     Several unconfirmed saves in a row mean that the hook cannot see this program's saves end.
     """
     opaque = {item.training for item in of_kind(entries, Kind.STARTED) if item.reason}
-    begun = [item for item in _unconfirmed(entries) if item.training not in opaque]
+    begun = [item for item in _unconfirmed(entries) if item.training not in opaque and not item.files]
     counts = Counter((item.training, item.at) for item in begun)
     whole = {item.training: item.path for item in of_kind(entries, Kind.SAVED)}.values()
     return [item for item in begun if counts[item.training, item.at] == 1 and item.path not in whole]

@@ -17,6 +17,7 @@ from supervisor.view.run_view import RunView
 _OWN_ERRORS = frozenset({Cause.TRACEBACK, Cause.UNEXPLAINED})
 _RESUME_ADVICE = {
     "resume.behind": "resume.fix_behind",
+    "resume.not_loaded": "resume.fix_not_loaded",
     "resume.foreign": "resume.fix_foreign",
     "sbatch.job_id_changed": "sbatch.fix_job_id",
 }

@@ -80,7 +80,12 @@ class Counting(Trainer):
     def _load_from_checkpoint(self, path, model=None):
         super()._load_from_checkpoint(path, model)
         self.count = json.loads(Path(path, "count.json").read_text())
-        if "unloadable" in WANTED and Path(path, "count.json").is_symlink():
+
+
+class Unloadable(Trainer):
+    def _load_from_checkpoint(self, path, model=None):
+        super()._load_from_checkpoint(path, model)
+        if Path(path, "trainer_state.json").is_symlink():
             raise RuntimeError("not from here")
 
 
@@ -153,7 +158,7 @@ arguments = TrainingArguments(
     **deepspeed(),
 )
 callbacks = [Events(), Stateful(), *([Extra()] if WANTED & {"extra", "harmless"} else [])]
-kind = Counting if "counting" in WANTED else Trainer
+kind = Counting if "counting" in WANTED else Unloadable if "unloadable" in WANTED else Trainer
 trainer = kind(model=build(), args=arguments, train_dataset=data, eval_dataset=data[:4], callbacks=callbacks)
 Events().record(
     f"mean loss {trainer.train().training_loss:.5f}, evaluations {getattr(callbacks[1], 'seen', 0)}"

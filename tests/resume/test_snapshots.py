@@ -96,14 +96,10 @@ def reason_of(starts):
     [
         ("", (TRAINER,)),
         pytest.param("", (*TORCHRUN, TRAINER), marks=slow),
-        pytest.param("", (TRAINER, "counting"), marks=slow),
         pytest.param("", (TRAINER, "moe"), marks=slow),
         *(pytest.param("", (*TORCHRUN, TRAINER, f"zero{stage}"), marks=slow) for stage in (1, 2, 3)),
-        pytest.param("CIUIC_PROGRAMS_PYTHON", (*TORCHRUN, TRAINER, "lora"), marks=slow),
-        *(
-            pytest.param("CIUIC_PROGRAMS_PYTHON", (*TORCHRUN, TRAINER, "lora", f"zero{stage}"), marks=slow)
-            for stage in (2, 3)
-        ),
+        pytest.param("", (*TORCHRUN, TRAINER, "lora"), marks=slow),
+        *(pytest.param("", (*TORCHRUN, TRAINER, "lora", f"zero{stage}"), marks=slow) for stage in (2, 3)),
         pytest.param("CIUIC_OLD_PYTHON", (TRAINER,), marks=slow),
         *(
             pytest.param("CIUIC_TRANSFORMERS4_PYTHON", (TRAINER, word), marks=slow)
@@ -127,7 +123,13 @@ def test_a_trainer_loses_no_step_and_writes_the_same_files(starts, tmp_path, pyt
 
 
 @pytest.mark.parametrize(
-    "words", [(TRAINER,), pytest.param((*TORCHRUN, TRAINER, "zero2"), marks=slow)], ids=["plain", "zero2"]
+    "words",
+    [
+        (TRAINER,),
+        pytest.param((*TORCHRUN, TRAINER, "zero2"), marks=slow),
+        pytest.param((TRAINER, "moe"), marks=slow),
+    ],
+    ids=["plain", "zero2", "moe"],
 )
 def test_a_flush_writes_an_ordinary_checkpoint_from_which_the_next_job_resumes(starts, tmp_path, words):
     from transformers import AutoModelForCausalLM
@@ -191,6 +193,16 @@ def test_snapshots_begin_once_a_checkpoint_shows_that_a_callback_adds_no_state(s
 
 
 @slow
+def test_a_trainer_with_a_format_of_its_own_resumes_exactly_from_disk(starts, tmp_path):
+    command = (sys.executable, TRAINER, "counting")
+    assert kill_and_resume(starts, command, (13,)) == [(10, "disk")]
+    assert "Counting._save" in reason_of(starts)
+    expected = unsupervised(tmp_path, command)
+    assert events(starts.work)[-1] == events(expected)[-1] == "count 48"
+    assert_same_files(starts.work / "out", expected / "out")
+
+
+@slow
 def test_a_trainer_that_restarts_its_epoch_takes_none(starts):
     assert kill_and_resume(starts, (sys.executable, TRAINER, "no-skip"), (13,)) == [(10, "disk")]
     assert "ignore_data_skip" in reason_of(starts)
@@ -198,7 +210,7 @@ def test_a_trainer_that_restarts_its_epoch_takes_none(starts):
 
 @slow
 def test_a_snapshot_that_cannot_be_loaded_is_not_tried_again(starts):
-    command = (sys.executable, TRAINER, "counting", "unloadable")
+    command = (sys.executable, TRAINER, "unloadable")
     assert starts.execute(*command, DIE="13")[0]
     assert "not from here" in starts.execute(*command)[1]
     assert starts.execute(*command)[0] == 0

@@ -12,6 +12,7 @@ from ciuic_hook._runtime.snapshots.wire import Channel, Fields, SnapshotError, s
 
 SOCKET_VARIABLE = "CIUIC_SNAPSHOT_SOCKET"
 """Where a worker finds its node's snapshot server; unset if there is none."""
+TRAINING_VARIABLE = "CIUIC_TRAINING"  # which of a script's trainings a client belongs to
 SILENCE_S = 10.0  # a working server shows a sign of life several times a second
 _POLL_S = 0.25
 _Self = TypeVar("_Self", bound="Client")
@@ -47,11 +48,11 @@ class Client:
     load: Fields
     """What the server spent on the last sealed part: `cpu_s` of its `cores`, and the `rest_s` that its caps ask for."""
 
-    def __init__(self, address: str, rank: int, generation: int) -> None:
+    def __init__(self, address: str, rank: int, generation: int, training: str = "") -> None:
         self.moved_bytes, self.load = 0, {}
         self.waiting = lambda: None
         self._address = address
-        self._caller = {"rank": rank, "generation": generation}
+        self._caller = {"rank": rank, "generation": generation, "training": training}
         self._committed = ""
         self._unusable = ""
         self._idle: list[Channel] = []  # one per concurrent call, so that no thread waits for another
@@ -61,7 +62,8 @@ class Client:
     def connect(cls: type[_Self], environment: Mapping[str, str], rank: int) -> _Self | None:  # noqa: PYI019
         """None if the agent offers no server."""
         address = environment.get(SOCKET_VARIABLE)
-        return cls(address, rank, int(environment.get("CIUIC_GENERATION", "0"))) if address else None
+        generation = int(environment.get("CIUIC_GENERATION", "0"))
+        return cls(address, rank, generation, environment.get(TRAINING_VARIABLE, "")) if address else None
 
     @classmethod
     def failure(cls, error: Exception) -> str:

@@ -11,6 +11,7 @@ from typing import Any
 from urllib.parse import quote, unquote
 
 PRIVATE = "ciuic-rank-"  # begins the files that only a resume from memory reads
+WEIGHTS = "weights"  # checksums of the weights, in the facts of a snapshot and the source of a save
 _TAG = re.compile(r"^global_step\d+(?=/)")  # DeepSpeed's folder
 _ANY_TAG = "global_step/"
 

@@ -1,17 +1,18 @@
-"""What the adapters share: DeepSpeed's engine, and a look at code that runs with a save."""
+"""What the adapters share: DeepSpeed's engine, and which save code is the library's."""
 
 from __future__ import annotations
 
 import contextlib
 import inspect
 import re
-from collections.abc import Iterator
-from types import CodeType
+from collections.abc import Callable, Iterator
+from types import CodeType, MethodType
 from typing import Any
 
 from ciuic_hook._runtime.snapshots.capture import replaced
 
-_LIBRARIES = {"transformers", "trl", "lightning", "pytorch_lightning", "ciuic_progress"}
+_LIBRARIES = {"transformers", "peft", "deepspeed", "lightning", "lightning_fabric", "pytorch_lightning"}
+_NOT_SEARCHED = {*_LIBRARIES, "trl", "ciuic_progress"}
 
 
 def _nothing(*_: object) -> None:
@@ -39,18 +40,47 @@ def engine_obstacle(engine: Any) -> str:
     if engine.mp_world_size > 1 or getattr(engine, "sequence_parallel_size", 1) > 1:
         return "tensor_parallel, sequence_parallel"
     kind = type(engine.checkpoint_engine).__name__
-    return "" if kind == "TorchCheckpointEngine" else kind
+    return overridden(engine, "save_checkpoint") if kind == "TorchCheckpointEngine" else kind
 
 
 def is_distributed_tensor(model: Any) -> bool:
     return any(hasattr(parameter, "_local_tensor") for parameter in model.parameters())
 
 
+def overridden(owner: object, *methods: str) -> str:
+    """The first of these methods that the program has replaced: in a subclass, on the object or on the library's class."""
+    for method in methods:
+        function = inspect.getattr_static(owner, method, None)
+        if function is not None and not _is_library(function):
+            return f"{type(owner).__name__}.{method}"
+    return ""
+
+
+def library_method(owner: object, method: str) -> Callable[..., Any] | None:
+    """The library's own version, bound to `owner`; None if it is out of reach."""
+    for cls in type(owner).__mro__:
+        if method in vars(cls) and _is_library(
+            function := inspect.unwrap(vars(cls)[method], stop=_is_library)
+        ):
+            return MethodType(function, owner)
+    return None
+
+
+def _is_library(function: Any) -> bool:
+    """By its globals, which `functools.wraps` does not copy. A decorator counts with what it wraps."""
+    package = getattr(function, "__globals__", {}).get("__name__", "").partition(".")[0]
+    if hasattr(function, "__wrapped__"):
+        return package in {*_LIBRARIES, "torch", "lightning_utilities", "ciuic_hook"} and _is_library(
+            function.__wrapped__
+        )
+    return package in _LIBRARIES
+
+
 def mentions(owner: object, method: str, pattern: str) -> str:
     """The name of the program's own version of this method, if it or what it calls has a word that matches."""
     for cls in type(owner).__mro__:
         function = inspect.unwrap(vars(cls)[method]) if callable(vars(cls).get(method)) else None
-        if inspect.isfunction(function) and function.__module__.partition(".")[0] not in _LIBRARIES:
+        if inspect.isfunction(function) and function.__module__.partition(".")[0] not in _NOT_SEARCHED:
             words = _words(function, type(owner), set()) - {method}
             if any(re.search(pattern, word, re.IGNORECASE) for word in words):
                 return f"{cls.__name__}.{method}"

@@ -12,12 +12,12 @@ from ciuic_hook._runtime.position import Position, follow, is_stateful, random_s
 from ciuic_hook._runtime.snapshots.arena import Tensor
 from ciuic_hook._runtime.snapshots.capture import Files
 from ciuic_hook._runtime.snapshots.client import _reason
-from ciuic_hook.adapters._state.common import mentions
+from ciuic_hook.adapters._state.common import overridden
+from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.resume._restoring import Program
 
 PREFIX = "ciuic-step="
 _STRATEGIES = {"SingleDeviceStrategy", "DDPStrategy"}
-_WRITES = r"^(save|save_(?!hyper)\w+|dump|write\w*|open|upload\w*|export\w*|log_artifact|push_to_hub)$"
 
 
 def checkpoint_path(trainer: Any, step: int) -> str:
@@ -28,10 +28,16 @@ def checkpoint_path(trainer: Any, step: int) -> str:
     )
 
 
+def add_supplement(checkpoint: dict[str, Any], weights: TrainedWeights) -> None:
+    if supplement := weights.missing_from(checkpoint["state_dict"].values()):
+        checkpoint[SUPPLEMENT] = supplement
+
+
 class LightningProgram(Program):
     """One call of `fit`."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, weights: TrainedWeights) -> None:
+        self._weights = weights
         self._trainer, self.device = trainer, trainer.strategy.root_device
         self.position = Position(self._is_train_loader)
         self._restored: dict[str, Any] = {}
@@ -43,8 +49,8 @@ class LightningProgram(Program):
     def obstacle(self, paths: Collection[str]) -> str:  # noqa: ARG002
         if self._unsupported:
             return _reason("snapshot_program.unsupported", what=self._unsupported)
-        if self._writer:
-            return _reason("snapshot_program.side_effects", what=self._writer)
+        if self._own_save:
+            return _reason("snapshot_program.side_effects", what=self._own_save)
         loaders = self._loaders
         if len(loaders) > 1:
             return _reason("snapshot_program.inexact", what="CombinedLoader")
@@ -52,8 +58,9 @@ class LightningProgram(Program):
             return _reason("snapshot_program.inexact", what=type(loaders[0]).__name__)
         return ""
 
-    def collect(self, folder: str, *, slow: bool) -> Files:  # noqa: ARG002
+    def collect(self, folder: str) -> Files:  # noqa: ARG002
         checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(False)  # noqa: SLF001
+        add_supplement(checkpoint, self._weights)
         return {"": checkpoint} if self._trainer.is_global_zero else {}
 
     def private(self) -> dict[str, Any]:
@@ -104,6 +111,7 @@ class LightningProgram(Program):
         return "" if self.device.type in {"cpu", "cuda"} else self.device.type
 
     @cached_property
-    def _writer(self) -> str:
-        owners = (self._trainer.lightning_module, *self._trainer.callbacks)
-        return next(filter(None, (mentions(owner, "on_save_checkpoint", _WRITES) for owner in owners)), "")
+    def _own_save(self) -> str:
+        trainer = self._trainer
+        owners = (trainer.lightning_module, trainer.precision_plugin, *trainer.callbacks)
+        return next(filter(None, (overridden(owner, "on_save_checkpoint") for owner in owners)), "")

@@ -15,6 +15,7 @@ from ciuic_hook._runtime.position import Position, follow, is_stateful, random_s
 from ciuic_hook._runtime.snapshots.capture import Files, capture, capturing
 from ciuic_hook._runtime.snapshots.client import _reason
 from ciuic_hook.adapters._state.common import engine_obstacle, is_distributed_tensor, trimmed
+from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.resume._restoring import Program
 
 _SHARED = "shared.pt"
@@ -37,6 +38,11 @@ class LoopProgram(Program):
         parameters = chain.from_iterable(module.parameters() for module in self._modules)
         self.device = next((item.device for item in parameters if item.is_cuda), torch.device("cpu"))
         self._shared = _replicated(self._objects)
+        optimizers = [item for item in self._objects.values() if isinstance(item, torch.optim.Optimizer)]
+        modules = torch.nn.ModuleList(
+            item for _, item in sorted(objects.items()) if isinstance(item, torch.nn.Module)
+        )
+        self._weights = TrainedWeights(modules, lambda: optimizers)
 
     def begin(self) -> None:
         for item in self._objects.values():
@@ -60,7 +66,7 @@ class LoopProgram(Program):
             else next(filter(None, map(engine_obstacle, self._engines.values())), "")
         )
 
-    def collect(self, folder: str, *, slow: bool) -> Files:  # noqa: ARG002
+    def collect(self, folder: str) -> Files:
         return capture(folder, self.save)
 
     def save(self, path: str) -> None:
@@ -74,6 +80,8 @@ class LoopProgram(Program):
         for name, item in self._objects.items():
             if self._first or name not in self._shared:
                 files.setdefault(self._file(name), {})[name] = _state_of(item)
+        if not (self._engines or self._unsupported):
+            files[self._own][SUPPLEMENT] = self._weights.outside_model()
         for file, states in files.items():
             torch.save(states, os.path.join(path, file))
 
@@ -93,6 +101,7 @@ class LoopProgram(Program):
             engine.load_checkpoint(path, name)
         for name, item in self._objects.items():
             _restore(item, states[name])
+        self._weights.restore(states.get(SUPPLEMENT, {}))
         return dict(states[""])
 
     def _file(self, name: str) -> str:
@@ -138,9 +147,17 @@ def _restore(item: Any, state: Any) -> None:
         item.load_state_dict(state)
     elif isinstance(item, MutableMapping):
         devices = {key: value.device for key, value in item.items() if getattr(value, "is_cuda", False)}
+        trained = {
+            key: item[key]
+            for key in state
+            if getattr(item.get(key), "requires_grad", False) and item[key].is_leaf
+        }
+        for key, parameter in trained.items():  # an optimizer refers to it
+            parameter.detach().copy_(state[key].detach())
         item.clear()
         item.update(
             {key: value.to(devices[key]) if key in devices else value for key, value in state.items()}
+            | trained
         )
     else:
         item.set_state(state)

@@ -1,22 +1,29 @@
-"""The state of a Trainer, collected by the parts of its own save that touch neither the output nor the hub."""
+"""The state of a Trainer, read from its live objects. No save method of the program's runs."""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
-import io
 import json
 import os
 import re
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from functools import cached_property
 from typing import Any
 
-from ciuic_hook._runtime.snapshots.capture import Files, capture, replaced
+from ciuic_hook._runtime.snapshots.capture import Files, capture
 from ciuic_hook._runtime.snapshots.client import _reason
-from ciuic_hook._runtime.snapshots.image import Safetensors
-from ciuic_hook.adapters._state.common import engine_obstacle, is_distributed_tensor, mentions, trimmed
+from ciuic_hook.adapters._state.common import (
+    engine_obstacle,
+    is_distributed_tensor,
+    library_method,
+    mentions,
+    overridden,
+    trimmed,
+)
+from ciuic_hook.adapters._state.model_files import ModelFiles
+from ciuic_hook.adapters._state.weights import SUPPLEMENT, Checksums, TrainedWeights
 from ciuic_hook.resume._restoring import Program
 from ciuic_hook.resume.protection import files_under
 
@@ -27,9 +34,10 @@ _CONSTANT = re.compile(
     r"|.*\.(md|py|png|log|jinja|model|tiktoken))"
 )
 _ORDINARY = re.compile(
-    r"(optimizer|scheduler|scaler)\.pt|rng_state(_\d+)?\.pth|trainer_state\.json|latest|global_step\d+/.*_states\.pt"
+    r"(optimizer|scheduler|scaler|ciuic-weights)\.pt|rng_state(_\d+)?\.pth|trainer_state\.json|latest|global_step\d+/.*_states\.pt"
     r"|(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)"
 )
+_SAVES = ("_save_optimizer_and_scheduler", "_save_scaler", "_save_rng_state")
 _COUNTERS = ("_globalstep_last_logged", "_total_loss_scalar", "_initial_global_step", "current_flos")
 _CHECKPOINT_FOLDER = r"output_dir|checkpoint[-_]?(dir|folder|path)|checkpoint-|^checkpoint$"
 
@@ -39,17 +47,40 @@ class TrainerProgram(Program):
 
     def __init__(self, trainer: Any, checkpoint: str, rank: int) -> None:
         self._first = rank == 0
-        self._trainer, self.device, self.slow = trainer, trainer.args.device, True
+        self._trainer, self.device = trainer, trainer.args.device
         self.loss: Any = None
         self._unlogged: Any = None
         self.uneven_epochs = False
         self._checkpoint, self._checks = checkpoint, 1
         self._constants: Files = {}
-        self._weights: dict[str, tuple[dict[str, str], Any]] | None = (
-            None  # by file: name → key, and its content
-        )
-        self._live: dict[str, Any] = {}
+        self._model_files: ModelFiles | None = None
         self._log, self._logged = b"", 0
+
+    @cached_property
+    def weights(self) -> TrainedWeights:
+        """Not before `begin`: Trainer must be able to free the model that `model_init` replaces."""
+        return TrainedWeights(self._trainer.model, self._optimizers)
+
+    def initial_checksums(self, names: Collection[str]) -> Checksums:
+        return TrainedWeights(self._trainer.model, self._optimizers).checksums(names) if names else {}
+
+    def begin(self, checkpoint: str | None) -> None:
+        """Trainer has loaded `checkpoint`, and may have made a new model and state."""
+        self._model_files, self._log, self._logged = None, b"", 0
+        vars(self).pop("weights", None)
+        if checkpoint and os.path.exists(path := os.path.join(checkpoint, SUPPLEMENT)):
+            self.weights.restore(sys.modules["torch"].load(path, map_location="cpu", weights_only=True))
+
+    def _optimizers(self) -> list[Any]:
+        """DeepSpeed's and FSDP's hold shards."""
+        trainer = self._trainer
+        sharded = getattr(trainer, "is_deepspeed_enabled", False) or getattr(
+            trainer, "is_fsdp_enabled", False
+        )
+        return [] if sharded or trainer.optimizer is None else [trainer.optimizer]
+
+    def checksums(self) -> Checksums:
+        return self.weights.checksums() if self._first and not self._unsupported else {}
 
     def path(self, step: int) -> str:
         return os.path.join(os.path.abspath(self._trainer.args.output_dir), f"checkpoint-{step}")
@@ -64,6 +95,8 @@ class TrainerProgram(Program):
         engine = self._engine
         if what := self._unsupported or (engine is not None and engine_obstacle(engine)):
             return _reason("snapshot_program.unsupported", what=what)
+        if self._own_format:
+            return _reason("snapshot_program.side_effects", what=self._own_format)
         if self._trainer.args.ignore_data_skip:
             return _reason("snapshot_program.inexact", what="ignore_data_skip")
         if self.uneven_epochs:
@@ -96,38 +129,66 @@ class TrainerProgram(Program):
         return "" if self.device.type in {"cpu", "cuda"} else self.device.type
 
     @cached_property
+    def _own_model_save(self) -> str:
+        trainer = self._trainer
+        return overridden(trainer, "save_model", "_save") or overridden(trainer.model, "save_pretrained")
+
+    @cached_property
+    def _own_format(self) -> str:
+        """A save method that the library's cannot stand in for, as the program also loads that part in its own way."""
+        trainer = self._trainer
+        for name in _SAVES:
+            own = overridden(trainer, name)
+            if own and (
+                overridden(trainer, name.replace("save", "load")) or not library_method(trainer, name)
+            ):
+                return own
+        return overridden(trainer, "_load_from_checkpoint") and self._own_model_save
+
+    @cached_property
     def _suspect(self) -> str:
         """Code that only a real save runs, and that may write into the checkpoint."""
         trainer = self._trainer
         if trainer.args.save_strategy == "no":
             return ""
-        methods = ["_save_checkpoint", *(["save_model", "_save"] if trainer.is_deepspeed_enabled else [])]
-        places = [(trainer, name) for name in methods] + [
-            (item, "on_save") for item in trainer.callback_handler.callbacks
+        if own := self._own_model_save or overridden(trainer, *_SAVES):
+            return own
+        places = [
+            (trainer, "_save_checkpoint"),
+            *((item, "on_save") for item in trainer.callback_handler.callbacks),
         ]
         return next(filter(None, (mentions(*place, _CHECKPOINT_FOLDER) for place in places)), "")
 
     # -- collecting
 
-    def collect(self, folder: str, *, slow: bool) -> Files:
-        trainer, engine, first = self._trainer, self._engine, self._weights is None
+    def collect(self, folder: str) -> Files:
+        trainer, engine, first = self._trainer, self._engine, self._first and self._model_files is None
 
         def save(path: str) -> None:
             with contextlib.nullcontext() if engine is None else trimmed(engine, first=first):
-                trainer._save_optimizer_and_scheduler(path)  # noqa: SLF001
-            getattr(trainer, "_save_scaler", bool)(path)
-            trainer._save_rng_state(path)  # noqa: SLF001
+                for method in self._saves:
+                    method(path)
 
         files = capture(folder, save)
-        model = self._save_model(folder) if slow else {}
-        if first:
-            self._learn(model, files)
         if not self._first:  # on CPUs, Accelerate takes each of DeepSpeed's ranks for the only one
             return {
                 path: item for path, item in files.items() if trainer.args.world_size > 1 or "_states" in path
             }
-        weights = model if self.slow else self._live_weights()
-        return {**self._constants, **weights, **files, _STATE: self._state()}
+        if self._model_files is None:
+            self._constants = {path: data for path, data in files.items() if path.endswith(".py")}
+            self._model_files = ModelFiles(trainer, self.weights, folder)
+        return {**self._constants, **self._model_files.collect(), **files, _STATE: self._state()}
+
+    @cached_property
+    def _saves(self) -> list[Any]:
+        return [method for name in _SAVES if (method := library_method(self._trainer, name))]
+
+    def add_supplement(self, checkpoint: str, folder: str) -> None:
+        """To a save on request: the program may never have meant its checkpoints to be complete."""
+        if self._first and self._engine is None and not self._unsupported:
+            files = (self._model_files or ModelFiles(self._trainer, self.weights, folder)).collect()
+            if SUPPLEMENT in files:
+                sys.modules["torch"].save(files[SUPPLEMENT], os.path.join(checkpoint, SUPPLEMENT))
 
     def private(self) -> dict[str, Any]:
         own = vars(self._trainer)
@@ -159,68 +220,6 @@ class TrainerProgram(Program):
         found = (item for item in self._trainer.callback_handler.callbacks if isinstance(item, exportable))
         return {f"{number} {type(item).__name__}": item for number, item in enumerate(found)}
 
-    def _save_model(self, folder: str) -> Files:
-        trainer, engine = self._trainer, self._engine
-        with contextlib.ExitStack() as scope:
-            scope.enter_context(contextlib.redirect_stderr(io.StringIO()))  # a progress bar
-            if self._weights is not None:
-                tokenizer = "processing_class" if "processing_class" in vars(trainer) else "tokenizer"
-                scope.enter_context(replaced(trainer, data_collator=None, **{tokenizer: None}))
-            if engine is None or engine.zero_optimization_stage() < 3:
-                return capture(folder, lambda path: trainer.save_model(path, _internal_call=True))
-            return capture(folder, self._save_without_weights) if self._first else {}
-
-    def _save_without_weights(self, path: str) -> None:
-        """ZeRO 3 would have to gather them, and resumes from its own files."""
-        trainer = self._trainer
-        configs = getattr(trainer.model, "peft_config", {}).values() or [
-            getattr(trainer.model, "config", None)
-        ]
-        for item in (*configs, vars(trainer).get("processing_class") or vars(trainer).get("tokenizer")):
-            if hasattr(item, "save_pretrained"):
-                item.save_pretrained(path)
-        sys.modules["torch"].save(trainer.args, os.path.join(path, "training_args.bin"))
-
-    def _learn(self, model: Files, others: Files) -> None:
-        """If the model's files hold nothing but constants and its tensors as they are, its save need not run again."""
-        everything = {**model, **others}
-        self._constants = {
-            path: data
-            for path, data in everything.items()
-            if isinstance(data, bytes) and _CONSTANT.fullmatch(path)
-        }
-        self._live = self._trainer.model.state_dict(keep_vars=True)
-        keys = {
-            **{key.replace(".default", ""): key for key in self._live},
-            **{key: key for key in self._live},
-        }
-        self._weights, self.slow = {}, False
-        for path, content in model.items():
-            if path in self._constants:
-                continue
-            tensors = content.tensors if isinstance(content, Safetensors) else content
-            if isinstance(tensors, Mapping) and all(
-                _equal(item, self._live.get(keys.get(name, ""))) for name, item in tensors.items()
-            ):
-                empty = Safetensors({}, content.metadata) if isinstance(content, Safetensors) else None
-                self._weights[path] = ({name: keys[name] for name in tensors}, empty)
-            else:
-                self.slow = True
-
-    def _live_weights(self) -> Files:
-        assert self._weights is not None
-        parameter = sys.modules["torch"].nn.Parameter
-        keys = (key for names, _ in self._weights.values() for key in names.values())
-        if not all(
-            isinstance(self._live[key], parameter) for key in keys
-        ):  # a module may replace its buffers
-            self._live = self._trainer.model.state_dict(keep_vars=True)
-        files: Files = {}
-        for path, (names, empty) in self._weights.items():
-            tensors = {name: self._live[key] for name, key in names.items()}
-            files[path] = dataclasses.replace(empty, tensors=tensors) if empty else tensors
-        return files
-
     def _state(self) -> bytes:
         """trainer_state.json. Old log entries are encoded once; a callback may still change the last."""
         trainer, state = self._trainer, self._trainer.state
@@ -242,9 +241,3 @@ class TrainerProgram(Program):
 def _pattern(path: str) -> str:
     """The same for all ranks and steps."""
     return re.sub(r"\d+", "0", path)
-
-
-def _equal(saved: Any, live: Any) -> bool:
-    if live is None or not hasattr(saved, "shape") or (saved.shape, saved.dtype) != (live.shape, live.dtype):
-        return False
-    return saved.data_ptr() == live.data_ptr() or bool(saved.equal(live.detach().to(saved.device)))

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from ciuic_hook._runtime.choice import Rules, Tier
+from ciuic_hook.resume._interrupted import complete_saves
 from ciuic_hook.resume.entries import (
     _OBSERVED,
     PATTERN,
@@ -93,7 +94,7 @@ class Guardian:
         entries = self._ledger.read()
         behind = _fell_behind(entries)
         if behind is not None and (known is None or behind.attempt == at[0]):  # the user has not been told
-            self._add(Kind.BEHIND, path=behind.path, step=behind.step, kept=behind.kept)
+            self._add(Kind.BEHIND, path=behind.path, step=behind.step, kept=behind.kept, reason=behind.reason)
             return False
         saves = of_kind(entries, Kind.SAVED)
         trusted = _trusted(entries) if self._avoids_nan else saves
@@ -226,6 +227,8 @@ class Guardian:
 
     def _scan(self, *, ended: bool) -> None:
         self.saving = False
+        for save in complete_saves(self._ledger.read()) if ended else ():
+            self._ledger.add(save)
         if self._scanner is None:
             return
         entries, now = self._ledger.read(), time.monotonic()

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
-from ciuic_hook._runtime.snapshots.names import PRIVATE, original_path
+from ciuic_hook._runtime.snapshots.names import PRIVATE, WEIGHTS, original_path
 from ciuic_hook.resume.entries import Entry, Kind, newest
 from ciuic_hook.resume.protection import Protection, stamps
 from contract import _nfs, files
@@ -108,6 +108,7 @@ class ProgramCheckpoint(RunCheckpoint):
         (self.directory / "checkpoint").rename(self._path)
         files.sync_directory(folder)
         known = {name: facts[name] for name in ("serial", "training", "framework", "path")}
+        known["source"] = {WEIGHTS: facts.get(WEIGHTS, {})}
         save = Entry(Kind.SAVED, *at, folder=str(folder), step=found.step, reason=FLUSHED, **known)
         Ledger(self._run).add(replace(save, files=stamps(save.folder, [save.path])))
 

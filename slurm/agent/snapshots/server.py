@@ -94,7 +94,7 @@ class Server:
                 connection.close()
 
     def _handle(self, request: Fields, _: Channel) -> Reply:
-        self._state.check_worker(request["generation"])
+        self._state.check_worker(request["generation"], request.get("training", ""))
         return self._handlers[request["op"]](request)
 
     def _switch_off(self, request: Fields) -> Reply:

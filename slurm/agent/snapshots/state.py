@@ -23,7 +23,7 @@ from slurm.agent.snapshots.store import Copy, Store, check_files, position
 
 _PLAN_WAIT_S = 5.0  # a worker may be faster than the agent's message about its generation
 _FROZEN_WAIT_S = 30.0
-_AWAITS_CHECKPOINT = "snapshot_program.awaits_checkpoint"  # the only reason that ends within a generation
+_AWAITS_CHECKPOINT = "snapshot_program.awaits_checkpoint"  # the only reason that ends within a training
 _GROWTH = 1.05  # of a part, before it must be admitted again
 
 
@@ -32,7 +32,7 @@ class NoRoomError(SnapshotError):
 
 
 class State:
-    """`off`: why this generation takes no more snapshots.
+    """`off`: why this generation, or this training of a script, takes no more snapshots.
 
     `notes`: messages for the node's log. Each is reported at once with the state, so an empty one asks for just that.
     """
@@ -46,6 +46,7 @@ class State:
         self.notes: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._own: dict[int, int] = {}  # rank → admitted bytes of one snapshot
         self._replicas: dict[int, int] = {}
+        self._trainings: set[tuple[int, str]] = set()  # with their generation
         self._frozen = self._hashing = 0
         self._incoming = 0  # bytes of the fetches under way
         self._most_members = 0
@@ -59,14 +60,18 @@ class State:
             self._most_members = max(self._most_members, len(plan.members))
             self._changed.notify_all()
 
-    def check_worker(self, generation: int) -> None:
-        """Refuse a worker of another generation."""
+    def check_worker(self, generation: int, training: str = "") -> None:
+        """Refuse a worker of another generation. A script's next training may take snapshots again."""
         with self._changed:
             self._changed.wait_for(
                 lambda: (self.plan.generation, bool(self.plan.members)) >= (generation, True), _PLAN_WAIT_S
             )
             if generation != self.plan.generation:
                 raise SnapshotError(Message("snapshot_server.other_generation", generation=generation))
+            if training and (generation, training) not in self._trainings:
+                self._trainings.add((generation, training))
+                if self.off:
+                    self.off, self._own, self._replicas = "", {}, {}
 
     def check_on(self) -> None:
         if self.off:

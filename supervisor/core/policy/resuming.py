@@ -111,6 +111,9 @@ def stop_for_checkpoint(case: Case) -> tuple[Action, ...]:
     elif facts.foreign is not None:
         reason = Message("resume.foreign", path=facts.foreign.path)
         advice = [Message("resume.fix_foreign", ciuic="ciuic", run=case.history.run)]
+    elif behind is not None and behind.reason:
+        reason = Message("resume.not_loaded", checkpoint=alerts.named(behind), names=behind.reason)
+        advice = [Message("resume.fix_not_loaded", ciuic="ciuic", run=case.history.run)]
     elif behind is not None:
         reason = Message("resume.behind", checkpoint=alerts.named(behind))
         kept = Message("resume.kept_at", path=behind.kept) if behind.kept else ""

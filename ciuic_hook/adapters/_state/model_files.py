@@ -1,0 +1,142 @@
+"""The model's files in a snapshot of a Trainer: its live tensors, under the names that Trainer loads."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import io
+import os
+import sys
+import warnings
+from collections.abc import Callable, Mapping
+from functools import cached_property
+from typing import Any
+
+from ciuic_hook._runtime.snapshots.arena import Tensor
+from ciuic_hook._runtime.snapshots.capture import Files, capture
+from ciuic_hook._runtime.snapshots.image import Safetensors
+from ciuic_hook.adapters._state.common import library_method, overridden
+from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
+
+_Layout = dict[str, dict[str, str]]  # by file and name in it: the key in the model's `state_dict`
+_SAVES = ("save_pretrained", "_save_pretrained", "save_vocabulary", "to_json_file")
+_EMPTY = Safetensors({}, {"format": "pt"})
+
+
+class ModelFiles:
+    """For rank 0. The library's own save runs once, for the configuration and an adapter's names; it may fail."""
+
+    def __init__(self, trainer: Any, weights: TrainedWeights, folder: str) -> None:
+        self._trainer, self._weights, self._folder = trainer, weights, folder
+        self._model = getattr(trainer.model, "_orig_mod", trainer.model)  # torch.compile
+        engine = getattr(trainer, "deepspeed", None)
+        self._in_engine = engine is not None  # DeepSpeed resumes from its own files
+        sharded = engine is not None and engine.zero_optimization_stage() == 3
+        self._is_adapter = bool(getattr(self._model, "peft_config", None))
+        self._live = {} if sharded else self._state_dict()
+        saved = self._library_files(sharded=sharded)
+        self._constants = {
+            path: data
+            for path, data in saved.items()
+            if isinstance(data, bytes) and not path.endswith((".index.json", ".safetensors"))
+        }
+        self._layout = {} if sharded else self._adapter_layout(saved) or self._plain_layout()
+
+    def collect(self) -> Files:
+        parameter = sys.modules["torch"].nn.Parameter
+        keys = [key for names in self._layout.values() for key in names.values()]
+        if self._statistics or not all(isinstance(self._live[key], parameter) for key in keys):
+            self._live = self._state_dict()  # a module may replace its buffers
+        files: Files = dict(self._constants)
+        for path, names in self._layout.items():
+            tensors = {name: self._live[key] for name, key in names.items()}
+            files[path] = (
+                dataclasses.replace(_EMPTY, tensors=tensors) if path.endswith(".safetensors") else tensors
+            )
+        if not self._in_engine:
+            supplement = self._weights.missing_from(self._live[key] for key in keys if key in self._loadable)
+            supplement.update({key: self._live[key] for key in self._statistics})
+            files.update({SUPPLEMENT: supplement} if supplement else {})
+        return files
+
+    def _state_dict(self) -> dict[str, Any]:
+        model = self._trainer.model
+        parameters = dict(model.named_parameters(remove_duplicate=False))
+        return {
+            key: parameters[key] if _same_memory(item, parameters.get(key)) else item
+            for key, item in model.state_dict().items()
+        }
+
+    @cached_property
+    def _loadable(self) -> set[str]:
+        """A `state_dict` of the program's may return names that `load_state_dict` ignores."""
+        return {name for name, _ in self._trainer.model.named_parameters(remove_duplicate=False)}
+
+    @cached_property
+    def _statistics(self) -> list[str]:
+        """Buffers that change although their layer is frozen, as in a batch norm. Quantized weights are larger."""
+        saved = {key for names in self._layout.values() for key in names.values()}
+        return [
+            key
+            for key, item in self._trainer.model.named_buffers()
+            if key in self._live and key not in saved and item.dim() <= int(item.is_floating_point())
+        ]
+
+    def _library_files(self, *, sharded: bool) -> Files:
+        trainer, model = self._trainer, self._model
+        collator = getattr(trainer.data_collator, "tokenizer", None)
+        tokenizer = vars(trainer).get("processing_class") or vars(trainer).get("tokenizer") or collator
+        configs = list(model.peft_config.values()) if self._is_adapter else [getattr(model, "config", None)]
+        files = self._try(
+            lambda path: sys.modules["torch"].save(trainer.args, os.path.join(path, "training_args.bin"))
+        )
+        for item in (tokenizer, *(configs if sharded else ())):
+            if not overridden(item, *_SAVES) and (save := library_method(item, "save_pretrained")):
+                files.update(self._try(save))
+        configs.append(getattr(model, "generation_config", None))
+        own = any(overridden(item, *_SAVES) for item in configs)
+        if own or (sharded and self._is_adapter) or not (save := library_method(model, "save_pretrained")):
+            return files
+        options: dict[str, Any] = {} if self._is_adapter else {"state_dict": {}}
+        return {**files, **self._try(lambda path: save(path, **options))}
+
+    def _try(self, save: Callable[[str], object]) -> Files:
+        with (
+            contextlib.suppress(Exception),
+            contextlib.redirect_stderr(io.StringIO()),
+            warnings.catch_warnings(),
+        ):
+            warnings.simplefilter("ignore")
+            return capture(self._folder, save)
+        return {}
+
+    def _adapter_layout(self, saved: Files) -> _Layout:
+        """Empty unless each tensor of PEFT's files is one of the model's."""
+        keys = {item.data_ptr(): key for key, item in self._live.items() if hasattr(item, "data_ptr")}
+        layout: _Layout = {}
+        for path, content in saved.items() if self._is_adapter else ():
+            tensors = content.tensors if isinstance(content, Safetensors) else content
+            for name, item in tensors.items() if isinstance(tensors, Mapping) else ():
+                key = name if name in self._live else keys.get(item.data_ptr(), "")  # it clones tied weights
+                if not key or self._live[key].shape != item.shape:
+                    return {}
+                layout.setdefault(path, {})[name] = key
+        return layout
+
+    def _plain_layout(self) -> _Layout:
+        live, keys = self._live, list(self._live)
+        if self._is_adapter:
+            trained = self._weights.trained()
+            keys = [key for key in keys if key in trained]
+        elif isinstance(self._model, sys.modules["transformers"].PreTrainedModel):  # it ties weights again
+            keys = list({id(live[key]): key for key in reversed(keys)}.values())[::-1]
+        safe = getattr(self._trainer.args, "save_safetensors", True) and all(
+            hasattr(live[key], "is_complex") and not live[key].is_complex() for key in keys
+        )
+        return {"model.safetensors" if safe else "pytorch_model.bin": {key: key for key in keys}}
+
+
+def _same_memory(item: Any, parameter: Tensor | None) -> bool:
+    if parameter is None or not hasattr(item, "data_ptr"):
+        return False
+    return bool((item.data_ptr(), item.shape) == (parameter.data_ptr(), parameter.shape))

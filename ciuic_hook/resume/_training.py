@@ -1,0 +1,279 @@
+"""One call of Trainer's `train` or Lightning's `fit`: where it resumes, and what it saves."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+from collections.abc import Callable
+from dataclasses import asdict, replace
+from functools import partial
+from typing import Any
+
+from ciuic_hook._runtime.agreement import Ranks
+from ciuic_hook._runtime.choice import Rules, Tier
+from ciuic_hook._runtime.numerics import watch
+from ciuic_hook._runtime.snapshots.names import WEIGHTS
+from ciuic_hook.log import _exit_now, note
+from ciuic_hook.resume._interrupted import EDITED, complete_saves
+from ciuic_hook.resume._restoring import OF_ONE_RANK, Program
+from ciuic_hook.resume._snapshots import Snapshots
+from ciuic_hook.resume.entries import Entry, Kind, _resume_point, entry_from, newest, of_kind, unfinished
+from ciuic_hook.resume.job import Job, stop
+from ciuic_hook.resume.matching import recognize
+from ciuic_hook.resume.protection import damaged, detach, stamps
+from ciuic_progress import ExitCode
+
+_DECISION_S = 7200.0  # rank 0 may still be preparing data
+_DETACH_S = 60.0
+# The order of entries after each save. Callbacks that edit the checkpoint later use the gap.
+_SAVING, _WRITTEN, _SAVED, _FLUSHED, _FINISHED, _SERIALS = 0, 1, 2, 62, 63, 64
+
+
+class Training:
+    """Rank 0 decides and the others follow. `save` is the checkpoint to continue from, if there is one."""
+
+    def __init__(self, job: Job, rank: int, size: int) -> None:
+        job.trainings += 1
+        self._job = job
+        self._ranks = Ranks(rank, size, f"{job.at}/{job.launch}/{job.trainings}")
+        self._start = job.entry(Kind.STARTED)
+        self._folders: set[str] = set()
+        self._saves = 0
+        self.save: Entry | None = None
+        self.requested: str | None = None
+        self.result: dict[str, Any] = {}  # the metrics with which it finished in an earlier start
+        self._snapshots: Snapshots | None = None
+        self._newest: Entry | None = None  # on rank 0: the last save, with its files as last seen
+        self._key = ""  # of that save, if another rank may report it
+
+    def choose(self, start: Entry, requested: Callable[[], str | None]) -> None:
+        """Decide where to resume. `requested` gives the checkpoint that the program itself names."""
+        decision: Any = None
+        if self._ranks.decides:
+            try:
+                found = self._decide(replace(start, launch=self._job.launch), requested)
+                decision = [None if item is None else asdict(item) for item in found]
+            finally:
+                self._ranks.publish("decision", decision)
+        else:
+            decision = self._ranks.receive("decision", _DECISION_S)
+        if decision is None:
+            raise RuntimeError("rank 0 could not choose a checkpoint")
+        start = entry_from(decision[0])
+        self._start, self.result = replace(start, source={}), start.source
+        self._job.starts.append(self._start)
+        self.requested = self._start.path or None
+        self.save = decision[1] and entry_from(decision[1])
+        if self.save is not None and self.save.kind is not Kind.SAVED:
+            stop(self.save)
+        if self._ranks.first:
+            self._job.report(replace(self._start, step=None))
+
+    @property
+    def last_step(self) -> int | None:
+        """Where this training ended in an earlier start."""
+        return self._start.step
+
+    def open_snapshots(self, program: Program) -> Snapshots | None:
+        """After `choose`, on every rank. Its `path` is the snapshot to load in place of `save`, if there is one."""
+        job, start = self._job, self._start
+        if not job.settings.snapshot_socket or start.reason:
+            return None
+        self._snapshots = Snapshots(job, self._ranks, start, program, partial(self._serial, _FLUSHED))
+        self._snapshots.restore(self.save, _DECISION_S)
+        return self._snapshots
+
+    @property
+    def checksums(self) -> dict[str, Any]:
+        """On rank 0: of the weights that it resumes with, if they were recorded."""
+        facts = (
+            self._snapshots.facts if self._in_memory and self._snapshots else self.save and self.save.source
+        )
+        return dict(facts.get(WEIGHTS, {})) if facts and self._ranks.first else {}
+
+    @property
+    def _in_memory(self) -> bool:
+        return bool(self._snapshots and self._snapshots.path)
+
+    def reject(self, names: list[str]) -> None:
+        """Before `began`: these weights were not loaded. After a snapshot, the next start loads from disk."""
+        job, save, listed = self._job, self.save, ", ".join(sorted(names)[:3])
+        if self._in_memory or save is None:
+            _exit_now(1, f"the program did not load trained weights from the snapshot ({listed})")
+        text = f"the program did not load trained weights from {save.path} ({listed})"
+        if job.settings.protect:
+            facts = {"training": save.training, "path": save.path, "step": save.step}
+            job.report(job.entry(Kind.BEHIND, kept=job.protection.kept_path(save), reason=listed, **facts))
+            _exit_now(ExitCode.REFUSED, f"stopping before anything is overwritten: {text}")
+        note(text)
+
+    def began(self, step: int) -> None:
+        """Report the step at which training continues. A program that chooses for itself must not fall back."""
+        if not self._ranks.first:
+            return
+        save, job = self.save, self._job
+        if save is not None and job.settings.protect and step < (save.step or 0) and not self._start.repeat:
+            stop(job.refusal(Kind.BEHIND, save))
+        snapshots = self._snapshots
+        source = snapshots.source(step, on_disk=save is not None) if snapshots else {}
+        job.report(replace(self._start, serial=self._start.serial + 1, step=step, source=source))
+        if snapshots and snapshots.step == step:
+            note(f"resuming from a snapshot in memory (step {step})")
+        elif save is not None and job.settings.automatic:
+            note(f"resuming from {save.path} (step {step})")
+
+    def before_save(self, path: str, key: str = "") -> None:
+        """With `key`, the other ranks wait until the files that they will overwrite are unlinked."""
+        watch.run(watch.saving)
+        self._saves, self._newest, self._key = self._saves + 1, None, ""
+        if self._ranks.first:
+            try:
+                self._job.report(self._entry(Kind.SAVING, path, _SAVING))
+                detach(path)
+            finally:
+                if key:
+                    self._ranks.publish(f"detached/{key}", None)
+        elif key and not self._ranks.decides:
+            self._ranks.receive(f"detached/{key}", _DETACH_S)
+
+    def is_last(self, key: str) -> bool:
+        """Whether all other ranks have finished this save."""
+        return self._ranks.arrives_last(f"saved/{key}")
+
+    def saved(
+        self, path: str, step: int, *, shared: bool = True, source: dict[str, Any] | None = None
+    ) -> None:
+        """Report a complete checkpoint. Without `shared`, its files differ by node and are not protected."""
+        save = replace(self._entry(Kind.SAVED, path, _SAVED), step=step, source=source or {})
+        save = replace(save, files=stamps(save.folder, [path]) if shared else {})
+        self._job.saved(save)
+        self._newest = save if self._ranks.first and shared else None
+
+    def written(self, path: str, step: int, key: str, checksums: dict[str, Any], *, needs: str) -> None:
+        """On every rank, between the framework's save and its callbacks. `needs`: a file that a resume reads."""
+        save = replace(self._entry(Kind.SAVING, path, _WRITTEN), step=step)
+        if self._ranks.first:
+            self._newest = replace(save, files=stamps(save.folder, [path]))
+        source = self._from_first(f"written/{key}", {WEIGHTS: checksums})
+        if source is not None and not watch.broken and os.path.exists(os.path.join(path, needs)):
+            self._job.report(replace(save, files=stamps(save.folder, [path]), source=source))
+
+    def callbacks_done(self, path: str, key: str, checksums: dict[str, Any]) -> dict[str, Any] | None:
+        """On every rank, after `written`. The last one gets the source for `saved`."""
+        source: dict[str, Any] = {WEIGHTS: checksums}
+        if (save := self._newest) is not None:
+            files = stamps(save.folder, [path])
+            source[EDITED] = _without_rank_files(files) != _without_rank_files(save.files)
+            self._newest = replace(
+                save, kind=Kind.SAVED, serial=self._serial(_SAVED), path=path, files=files, source=source
+            )
+            self._key = f"saved/{key}"
+        return self._from_first(f"saved/{key}", source)
+
+    def _from_first(self, key: str, value: dict[str, Any]) -> dict[str, Any] | None:
+        """Rank 0's value on the rank that arrives last, and None on the others. Never waits."""
+        ranks = self._ranks
+        if ranks.first:
+            ranks.publish(f"{key}/value", value)
+        if not ranks.arrives_last(key):
+            return None
+        return value if ranks.first else dict(ranks.receive(f"{key}/value", _DETACH_S))
+
+    def before_callbacks(self, step: int | None) -> None:
+        """With `after_callbacks`: what callbacks do to the newest checkpoint is part of it.
+
+        `step`: for the events of every step, which are watched only up to the one after the save.
+        """
+        if (save := self._watched(step)) is not None:
+            self._newest = replace(save, files=stamps(save.folder, [save.path]))
+
+    def after_callbacks(self, step: int | None) -> None:
+        save = self._watched(step)
+        if save is None or (files := stamps(save.folder, [save.path])) in ({}, save.files):
+            return
+        if not self._key or self._ranks.all_arrived(self._key):  # or else the last rank will see the edit
+            self._newest = replace(save, serial=save.serial + 1, files=files)
+            self._job.saved(self._newest)
+
+    def _watched(self, step: int | None) -> Entry | None:
+        save = self._newest
+        if save is None or save.kind is not Kind.SAVED or save.serial + 1 >= self._serial(_FLUSHED):
+            return None
+        return save if step is None or step <= (save.step or 0) + 1 else None
+
+    def cannot_resume(self, reason: str) -> None:
+        start = self._start
+        self._job.report(replace(start, serial=self._serial(_SAVED), step=None, reason=reason))
+
+    def finished(self, step: int, result: dict[str, Any] | None = None) -> None:
+        if self._ranks.first:
+            end = self._entry(Kind.FINISHED, self._start.folder, _FINISHED)
+            self._job.report(replace(end, step=step, source=result or {}))
+            atexit.register(self._release)
+
+    def _serial(self, offset: int) -> int:
+        """Serials count from rank 0's clock, so they are in order whichever host reports."""
+        return self._start.serial + _SERIALS * self._saves + offset
+
+    def _entry(self, kind: Kind, path: str, offset: int) -> Entry:
+        start, folder = self._start, os.path.dirname(path)
+        self._folders.add(folder)
+        return self._job.entry(
+            kind,
+            serial=self._serial(offset),
+            training=start.training,
+            framework=start.framework,
+            folder=folder,
+            path=path,
+        )
+
+    def _release(self) -> None:
+        """The agent cleans up when the run completes, but cannot see into a container's own mounts."""
+        if not (hasattr(sys, "last_value") or watch.broken or os.path.isdir(os.environ["CIUIC_RUN_DIR"])):
+            self._job.protection.release(self._start.training, self._folders)
+
+    def _decide(self, start: Entry, requested: Callable[[], str | None]) -> tuple[Entry, Entry | None]:
+        job, entries = self._job, self._job.entries()
+        if not self._ranks.first:  # it decides alone, and rank 0 may be ahead with its own claim
+            entries = [item for item in entries if item.at < job.at] + job.starts
+        training, usable = recognize(entries, start)
+        if training and not usable:  # claim it, so that the next training is not taken for it
+            earlier = of_kind(entries, Kind.STARTED, training)[0]
+            claim = replace(earlier, attempt=start.attempt, generation=start.generation, launch=start.launch)
+            job.report(replace(claim, serial=start.serial - 1, repeat=True))
+        if not usable:
+            return replace(start, training=start.name.removesuffix("-started"), path=requested() or ""), None
+        end = newest(entries, Kind.FINISHED, training)
+        start = replace(start, training=training, repeat=end is not None, step=end.step if end else None)
+        start = replace(start, source=end.source if end else {})
+        for item in complete_saves([item for item in entries if item.training == training]):
+            job.saved(item)
+            entries = [*entries, item]
+        rules = Rules(finite_only=job.settings.stop_on_nan, newest_only=job.settings.protect and not end)
+        save, wanted = _resume_point(entries, of_kind(entries, Kind.SAVED, training), rules, self._usable)
+        if save is None and wanted is not None and rules.newest_only:
+            save = job.refusal(Kind.LOST, wanted)
+        begun = [item for item in unfinished(entries) if item.training == training]
+        for item in begun if self._ranks.first else ():
+            if os.path.exists(item.path):
+                note(
+                    f"moved the incomplete {item.path} to {job.protection.set_aside(item.folder, [item.path])}"
+                )
+        path = requested() or ""
+        if path and not os.path.exists(path):  # the program had found the incomplete one, or now expects one
+            path = of_kind(entries, Kind.STARTED, training)[0].path
+        return replace(start, path=path), save
+
+    def _usable(self, save: Entry, tier: Tier) -> bool:
+        job, present = self._job, "://" in save.path or os.path.exists(save.path)
+        if tier is Tier.DISK:
+            return present and not damaged(save)
+        protected = job.settings.protect and bool(save.files)
+        restored = protected and job.protection.restore(save, link=True, set_aside=self._ranks.first)
+        return restored or (present and not damaged(save, exact=False))
+
+
+def _without_rank_files(files: dict[str, list[int]]) -> dict[str, list[int]]:
+    """Other ranks may still be writing theirs."""
+    return {name: value for name, value in files.items() if not OF_ONE_RANK.search(name)}
