@@ -9,8 +9,10 @@ import os
 import sys
 from _functools import partial  # type: ignore[import-not-found]
 from _thread import get_ident
+from posix import getpid
 
 from ciuic_hook import lineage
+from ciuic_hook._warm.pids import Pids
 from ciuic_hook._warm.protocol import CHANGING, _reason
 from ciuic_hook.imports import after_import
 from ciuic_hook.log import note
@@ -32,6 +34,7 @@ _EFFECTS = frozenset(
 _EVENTS = _READS | _EFFECTS | {"import", "os.mkdir", "tempfile.mkdtemp"}
 _WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 _SYSTEM = ("/proc/", "/sys/", "/etc/", "/usr/share/", "/dev/null", "/dev/urandom")
+_FORK_SAFE = frozenset({"ciuic_hook", "logging", "tempfile"})  # a pid that these keep may change
 _MOST_READS = 1000
 _stat = os.stat
 
@@ -46,6 +49,10 @@ def stamp(path: str, *, listed: bool = False) -> tuple[int, ...]:
     return (
         (found.st_ino,) if is_directory and not listed else (found.st_ino, found.st_size, found.st_mtime_ns)
     )
+
+
+def _place(frame: FrameType) -> str:
+    return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
 
 
 class _Watched:
@@ -73,8 +80,9 @@ class Effects:
         self.early: set[str] = set()  # those that the script itself has read before torch
         self.generated: list[str] = []
         self.cold: dict[str, object] = {}
+        self.pids = Pids(self._pid_read)
         self._at_torch, self._park = at_torch, park
-        self._owner, self._armed, self._has_torch = (os.getpid(), get_ident()), False, False
+        self._owner, self._armed, self._has_torch = (getpid(), get_ident()), False, False
         self._patches: list[tuple[Any, str, Any, Any]] = []
         self._hook = partial(self._audit)
         given = [
@@ -106,6 +114,7 @@ class Effects:
                 self._replace(accessor, name, watched)
         for name in ("pipe", "pipe2", "openpty"):
             self._replace(os, name, _Watched(getattr(os, name), lambda *_: self.effect("subprocess.Popen")))
+        self._replace(os, "getpid", self.pids)
         self._intercept(type(os.environ), "__getitem__", self._variable_read)
         after_import(
             "multiprocessing.synchronize", lambda module: self._intercept(module.SemLock, "__init__")
@@ -130,7 +139,7 @@ class Effects:
             self._guarded(self._effect, what)
 
     def aside(self, work: Callable[[], None]) -> None:
-        if self._armed and self._owner == (os.getpid(), get_ident()):
+        if self._armed and self._owner == (getpid(), get_ident()):
             self._guarded(work)
         else:
             work()
@@ -163,14 +172,14 @@ class Effects:
             )
 
     def _guarded(self, work: Callable[..., None], *arguments: Any) -> None:
-        if self._owner != (os.getpid(), get_ident()):
+        if self._owner != (getpid(), get_ident()):
             return
         self._armed = False  # what follows has events of its own
         try:
             work(*arguments)
         except Exception as error:
             self._give_up(_reason("warm.error", error=f"{type(error).__name__}: {error}"))
-            note(f"warm restart is off in process {os.getpid()}: {type(error).__name__}: {error}")
+            note(f"warm restart is off in process {getpid()}: {type(error).__name__}: {error}")
         self._armed = bool(self._patches)
 
     def _give_up(self, reason: dict[str, object]) -> None:
@@ -196,12 +205,27 @@ class Effects:
         if self._has_torch or (frame and name in frame.f_code.co_consts):  # not a copy of all variables
             self._effect(name)
 
+    def _pid_read(self, caller: FrameType) -> str:
+        package = str(caller.f_globals.get("__name__")).partition(".")[0]
+        if not self._armed or package in _FORK_SAFE:
+            return ""
+        if self._has_torch:
+            self.effect("os.getpid")
+            return ""
+        if package == "__main__" or not caller.f_code.co_filename.startswith((*self._installed, "<")):
+            self.pids.used = self.pids.used or _place(caller)  # it may be kept as text
+            return ""
+        if (frame := self._responsible()) and self._is_own(frame):
+            return _place(frame)
+        # Libraries such as filelock keep a pid from their import on, to notice a fork. These two uses depend on it.
+        return _place(caller) if package == "psutil" or "atexit" in caller.f_globals else ""
+
     def _event(self, name: str, arguments: tuple[Any, ...]) -> None:
         if name == "import":
             if not self._has_torch and arguments[0].partition(".")[0] == "torch":
                 self._has_torch = True
                 if self._at_torch():
-                    self._owner = (os.getpid(), get_ident())
+                    self._owner = (getpid(), get_ident())
                 else:
                     self.stop()
         elif name == "tempfile.mkdtemp":
@@ -238,8 +262,7 @@ class Effects:
             self.stop()
             self._park()
         else:
-            where = f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
-            self._give_up(_reason("warm.before_torch", what=what, where=where))
+            self._give_up(_reason("warm.before_torch", what=what, where=_place(frame)))
 
     def _responsible(self) -> FrameType | None:
         """The module whose top level is running; None while Python or an installed library imports."""

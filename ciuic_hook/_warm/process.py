@@ -10,6 +10,7 @@ import time
 from ciuic_hook import lineage
 from ciuic_hook._warm import protocol
 from ciuic_hook._warm.effects import Effects
+from ciuic_hook._warm.protocol import _reason
 from ciuic_hook.imports import after_import
 from ciuic_hook.log import attempt
 
@@ -64,6 +65,8 @@ class Process:
         if not (agent := lineage.agent()) or _helps_a_rank():
             return False
         self.effects.cold = forking.obstacle(self._known)
+        if where := self.effects.pids.kept():
+            self.effects.cold = _reason("warm.before_torch", what="os.getpid", where=where)
         if self.effects.cold:
             self._parked()
             return False

@@ -5,11 +5,12 @@ import os
 import signal
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
-from ciuic_hook._warm import protocol
+from ciuic_hook._warm import pids, protocol
 from ciuic_hook.lineage import _restart_path
 from ciuic_hook.record import read_records
 from ciuic_hook.resume.entries import EntryReader, _program
@@ -273,3 +274,69 @@ def test_a_parser_before_torch_reports_its_resume_option_and_leaves_the_restart_
     rank.restart()
     found = _program(EntryReader(str(mailbox)).read())
     assert (found and list(found.arguments)) == arguments
+
+
+KEEPS_PID = [
+    ("import os; pid = os.getpid()", "pid"),
+    ("from os import getpid; name = f'{getpid()}'", "int(name)"),
+    ("import own", "own.pid"),
+    ("import psutil; me = psutil.Process()", "me.pid"),
+    ("import multiprocessing.util as util; last = util.Finalize(None, id, exitpriority=0)", "last._pid"),
+    ("import multiprocessing; pid = multiprocessing.current_process().pid", "pid"),
+]
+
+
+@pytest.mark.parametrize(("line", "pid"), [*KEEPS_PID, ("import library", "library.pid")])
+def test_a_pid_that_is_kept_before_torch_stays_valid(rank, line, pid):
+    rank.write("own.py", "import os; pid = os.getpid()")
+    rank.begin(f"{line}\nimport torch\nseen = {pid}", "import atexit, os; pid = os.getpid()")
+    now, _, kept = rank.trains()
+    file = line.removeprefix("import ") if ";" not in line else "main"
+    assert (kept, rank.record.cold["args"]) == (now, {"what": "os.getpid", "where": f"{file}.py:1"})
+
+
+@pytest.mark.parametrize(("line", "pid"), KEEPS_PID)
+def test_a_pid_that_is_kept_after_torch_is_valid_after_a_warm_restart(rank, line, pid):
+    rank.write("own.py", "import os; pid = os.getpid()")
+    rank.begin(f"import torch\n{line}\nseen = {pid}")
+    now, _, kept = rank.restart()
+    assert kept == now
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "import logging; logging.warning('x'); record = logging.makeLogRecord({})",
+        "import tempfile, uuid; tempfile.mktemp(dir='.'); uuid.uuid4()",
+        "import psutil; psutil.Process().memory_info()",
+        "import library",
+        "from os import getpid; import pickle; pickle.loads(pickle.dumps(getpid))",
+    ],
+)
+def test_a_harmless_use_of_the_pid_leaves_the_restart_warm(rank, line):
+    rank.begin(f"{line}\nimport torch", "import os; pid = os.getpid()")
+    assert rank.trains()[0] != rank.restart()[0]
+
+
+@pytest.mark.parametrize("number", ["7", "70000"])
+def test_a_pid_of_any_size_counts_only_while_it_is_referenced(monkeypatch, number):
+    monkeypatch.setattr(pids, "getpid", lambda: int(number))
+    watched = pids.Pids(lambda _: "here")
+    cycle = [watched()]
+    cycle.append(cycle)
+    assert (str(cycle[0]), watched.kept()) == (number, "here")
+    del cycle
+    assert not watched.kept()
+
+
+@pytest.mark.slow
+@pytest.mark.train
+@pytest.mark.parametrize(
+    "library", ["transformers", "datasets", "accelerate", "lightning", "deepspeed", "trl", "peft"]
+)
+def test_a_script_that_begins_with_a_real_library_restarts_warm(rank, library):
+    if not find_spec(library):
+        pytest.skip(f"{library} is not installed")
+    rank.real_torch = True
+    rank.begin(f"import {library}, logging\nlogging.warning('begins')\nimport torch")
+    assert rank.trains()[0] != rank.restart()[0]
