@@ -3,7 +3,9 @@
 import contextlib
 import os
 import re
+import stat
 from collections.abc import Mapping
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 from slurm.sbatch._commands import command_lines
@@ -11,6 +13,8 @@ from slurm.sbatch._commands import command_lines
 ID = "\x01"  # stands for the job id in an expanded word
 _VARIABLE = re.compile(r"\$\{(\w+)(?::?-([^{}$]*))?\}|\$(\w+)|\$\([^()]*\)|\$\{[^{}]*\}|\{[^{}]*\}")
 _READ_BY_PROGRAM = re.compile(r"""(?:environ|getenv|env:)(?:\.get)?[\[(]?['"]?SLURM_JOB_?ID""")
+_USED = re.compile(r"""SLURM_JOB_?ID(?![\s"'})\]]*%)""")  # not for a remainder
+_SETS_PORT = re.compile(r"""(?i)\s*(?:export\s+)?[^\s=]*(?<![a-z])port["'\]]*(?: = |=\$\()[^;&/]*$""")
 _SOURCES = (".py", ".sh", ".bash", ".env", ".yaml", ".yml", ".json", ".toml")
 _SAVES = re.compile(r"(?i)ckpt|checkpoint|save|resume|output[-_]dir")
 _NO_STORAGE = re.compile(r"/(?:$|(?:dev|proc|sys|etc|usr|bin)\b)")
@@ -20,11 +24,13 @@ _MOST_FILES, _MOST_BYTES, _LONGEST = 50, 1 << 18, 1024
 class Mentions:
     """`folders`: existing ones to search. `names`: the last two parts of paths that end with a name with ID in it.
 
-    `used`: the job id occurs at all. `unresolved`: a use of it for checkpoints whose place is unknown.
+    `own`: the folders that the command names itself, and not only as the place of a file.
+    `used`: the job id may be part of a name. `unresolved`: a use of it for checkpoints whose place is unknown.
     """
 
     def __init__(self, workdir: Path, environment: Mapping[str, str]) -> None:
         self.folders = {workdir: None}
+        self.own = {workdir}
         self.names: set[tuple[str, ...]] = set()
         self.used, self.unresolved = False, ""
         self._directories = [workdir]  # where relative paths may start
@@ -32,13 +38,29 @@ class Mentions:
         self._files: set[Path] = set()
 
     def read(self, text: str) -> None:
-        self.used |= "SLURM_JOB_ID" in text or "SLURM_JOBID" in text
+        self.used |= any(_USED.search(line) and not _SETS_PORT.match(line) for line in text.splitlines())
         for _, line in command_lines(text):
             if _READ_BY_PROGRAM.search(line) and _SAVES.search(line):
                 self.unresolved = self.unresolved or line.strip()
             words = re.findall(r"[^\s;&|<>()\[\],]+", re.sub("[\"']", "", _VARIABLE.sub(self._value, line)))
             for before, word in zip(["", *words], words, strict=False):
                 self._take(before, word[:_LONGEST])
+
+    def covers(self, folder: Path, name: str, *, widely: bool) -> bool:
+        """Whether the command may have built this name, which has ID in it. `widely`: also beside its files.
+
+        In a folder for all users, such as /tmp, only a name counts whose form the command shows.
+        """
+        if any(fnmatchcase(f"{folder.name}/{name}", "/".join(form)) for form in self.names):
+            return True
+        return any(
+            (
+                Path(os.path.normpath(folder)).is_relative_to(root)
+                or folder.resolve().is_relative_to(root.resolve())
+            )
+            and not root.stat().st_mode & stat.S_ISVTX
+            for root in (self.folders if widely else self.own)
+        )
 
     def _value(self, found: re.Match[str]) -> str:
         name = found[1] or found[3] or ""
@@ -56,7 +78,9 @@ class Mentions:
         for path in paths:
             if "/" in value or ID in value or before == "cd":
                 nearest = next(filter(os.path.isdir, (path, *path.parents[:-1])), None)
-                self.folders |= {nearest: None} if nearest and not _NO_STORAGE.match(str(nearest)) else {}
+                if nearest and not _NO_STORAGE.match(str(nearest)):
+                    self.folders[nearest] = None
+                    self.own |= {nearest} if nearest == path or "*" in value else set()
             if value.endswith(_SOURCES) and path not in self._files and len(self._files) < _MOST_FILES:
                 self._follow(path)
         if ID in value:

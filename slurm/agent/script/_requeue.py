@@ -26,6 +26,7 @@ from slurm.sbatch.stored import read_script
 _DEPTH, _WIDTH = 5, 20_000
 _SEARCH_S, _GLANCE_S = 20.0, 2.0  # with and without a sign that the command uses the job id
 _UNMISTAKABLE = re.compile(r"\d{5,}(?<!00)")  # shorter and round numbers also count steps
+_WORD = re.compile(rf"(?i)(?:^|[\W_])(?:job|run|exp|slurm)?(?:id)?{ID}(?![a-z])")  # not inside a random name
 _COUNTED = re.compile(r"(?i)(?:step|iter\w*|epoch|checkpoint|ckpt|rank|version|seed|shard|tmp)[-_=.]?$")
 _SAVED_FILE = re.compile(
     r"(?i)\.(?:pth?|ckpt|bin|safetensors|pkl|np[yz]|h5|tar|state)$|ckpt|checkpoint|state|resume"
@@ -85,18 +86,15 @@ class JobIdLinks:
         if not jobs:
             return
         job, entries = self._config.job, Ledger(self._run).read()
-        known = [item.path for item in entries if item.kind in {Kind.SAVED, Kind.WROTE}]
+        known = [Path(item.path) for item in entries if item.kind in {Kind.SAVED, Kind.WROTE}]
         text = read_script(self._run) if job.script else "\n".join(job.setup)
         words = [word for word in job.command if word != job.script]
         mentions = Mentions(
             Path(job.workdir or self._run.path), {**os.environ, **job.environment_on(os.environ)}
         )
         mentions.read("\n".join([text, *words, self._config.checkpoint.foreign_glob]))
-        # The folders above a known checkpoint are only listed: they may hold everybody's files.
-        roots = [(folder, _DEPTH) for path in known for folder in Path(path).parents]
-        roots += [(folder, 1) for folder in mentions.folders]
         found = bool(of_kind(entries, Kind.SAVED))
-        for old, new in self._renamed(roots, jobs, mentions):
+        for old, new in self._renamed(known, jobs, mentions):
             try:
                 content = [path.name for path in old.iterdir()] if old.is_dir() else []
                 found = found or not content or not all(map(_LOG.search, content))
@@ -108,21 +106,33 @@ class JobIdLinks:
             self._missing = clip(masker(os.environ, job.export)(mentions.unresolved), 200)
 
     def _renamed(
-        self, roots: list[tuple[Path, int]], jobs: Mapping[str, float], mentions: Mentions
+        self, known: list[Path], jobs: Mapping[str, float], mentions: Mentions
     ) -> list[tuple[Path, Path]]:
         """Each path that is named after one of these jobs, with its name in this one; the newest job's first."""
         number, found = re.compile(rf"(?<!\d)(?:{'|'.join(map(re.escape, jobs))})(?!\d)"), []
+        on_path = {part for path in known for part in (path, *path.parents)}
+        # The folders above a known checkpoint are only listed: they may hold everybody's files.
+        roots = [(folder, _DEPTH) for folder in sorted({part.parent for part in on_path})]
+        roots += [(folder, 1) for folder in mentions.folders]
         for folder, names in _listings(roots, _SEARCH_S if mentions.used else _GLANCE_S):
             for name in names:
                 for match in number.finditer(name):
                     parts = (name[: match.start()], name[match.end() :])
                     path, since = folder / name, jobs[match[0]]
-                    certain = (
-                        _UNMISTAKABLE.fullmatch(match[0]) or (folder.name, ID.join(parts)) in mentions.names
-                    )
+                    form, long = ID.join(parts), bool(_UNMISTAKABLE.fullmatch(match[0]))
+                    named = (folder.name, form) in mentions.names
                     with contextlib.suppress(OSError):
-                        if _is_kept(path) and (
-                            certain or (mentions.used and _stands_alone(path, names, parts, since))
+                        ours = (
+                            named
+                            or path in on_path
+                            or ((long or _WORD.search(form)) and mentions.covers(folder, form, widely=long))
+                        )
+                        if (
+                            ours
+                            and _is_kept(path)
+                            and (
+                                named or long or (mentions.used and _stands_alone(path, names, parts, since))
+                            )
                         ):
                             found.append((since, path, folder / self._job_id.join(parts)))
         return [(old, new) for _, old, new in sorted(set(found), reverse=True)]
@@ -144,7 +154,7 @@ def _listings(roots: list[tuple[Path, int]], seconds: float) -> Iterator[tuple[P
     deadline = time.monotonic() + seconds
     while waiting and time.monotonic() < deadline:
         folder, depth = waiting.popleft()
-        if (visit := (os.path.realpath(folder), depth == _DEPTH)) in seen:
+        if (visit := (folder if depth == _DEPTH else os.path.realpath(folder), depth == _DEPTH)) in seen:
             continue
         seen.add(visit)
         with contextlib.suppress(OSError), os.scandir(folder) as listing:

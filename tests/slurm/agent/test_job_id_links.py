@@ -93,6 +93,42 @@ def test_places_outside_the_working_directory(jobs: Jobs) -> None:
     assert set(jobs.links) == {f"../{name}/48212" for name in ("shell", "python", "known")}
 
 
+@pytest.mark.parametrize("first", [8, 48218])
+def test_above_a_checkpoint_only_its_own_path_is_linked(jobs: Jobs, first: int) -> None:
+    jobs.start(first)
+    saved = f"../store/a{first}b/model.pt"
+    jobs.write(saved, f"../store/other-{first}/x", f"../pymp-gpc{first}ib/x", f"../{first}/x")
+    Ledger(jobs.run).add(Entry(Kind.SAVED, 1, 1, path=str((jobs.work / saved).resolve())))
+    assert jobs.start(first + 1, "train --job $SLURM_JOB_ID")
+    assert set(jobs.links) == {f"../store/a{first + 1}b"}
+
+
+@pytest.mark.parametrize("first", [8, 48218])
+def test_in_a_folder_for_all_users_only_the_scripts_names_are_linked(jobs: Jobs, first: int) -> None:
+    jobs.start(first)
+    jobs.write(*(f"../all/{name}{first}/x" for name in ("mine-", "me/ckpt/", "other-", "else/run-")))
+    (top := jobs.work.with_name("all")).chmod(0o1777)
+    script = f"TMPDIR={top}\ntrain {top}/mine-$SLURM_JOB_ID {top}/$(whoami)/ckpt/$SLURM_JOB_ID"
+    assert jobs.start(first + 1, script)
+    assert set(jobs.links) == {f"../all/{name}{first + 1}" for name in ("mine-", "me/ckpt/")}
+
+
+@pytest.mark.parametrize(
+    ("script", "folder"),
+    [
+        ("train --job $SLURM_JOB_ID", "pymp-gpc8ib7l"),
+        ("source ../home/.bashrc; train --job $SLURM_JOB_ID", "../home/other/run-8"),
+        ("export MASTER_PORT=$((20000 + SLURM_JOB_ID))", "data-8"),
+        ("torchrun --master-port $((20000 + ${SLURM_JOB_ID} % 1000)) train.py", "data-8"),
+    ],
+)
+def test_a_short_id_in_an_unrelated_name_is_not_linked(jobs: Jobs, script: str, folder: str) -> None:
+    jobs.start(8)
+    jobs.write(f"{folder}/x")
+    assert jobs.start(9, script)
+    assert not jobs.links
+
+
 def test_a_folder_that_slurm_has_made_gets_the_old_content(jobs: Jobs) -> None:
     jobs.start(48211)
     jobs.write("48211/ckpt/x", "48211/task.log", "48212/job.out")
