@@ -13,7 +13,7 @@ from typing import Any
 
 import typer
 
-from contract import files
+from contract import _streams, files
 from contract.config import ConfigError, Problem, RunConfig, parse
 from contract.config.load import override
 from contract.errors import plainly, warning
@@ -182,6 +182,8 @@ def _create_and_submit(
 
     def prepare(run: RunDir) -> None:
         store(run)
+        if follow:
+            _streams.request(run)
         locks.append(files.FileLock(run.lock))
         locks[0].acquire(f"submit pid {os.getpid()}\n")
 

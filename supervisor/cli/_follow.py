@@ -4,12 +4,14 @@ import math
 import os
 import signal
 import socket
+import sys
 import time
 from dataclasses import replace
 from functools import partial
 
 import typer
 
+from contract import _streams
 from contract.config import read_resolved
 from contract.config._receivers import set_in
 from contract.errors import plainly
@@ -77,6 +79,8 @@ def from_now(run: RunDir, interrupts: Interrupts | None) -> Followed:
     events, history = read_journal(run)
     seq, attempt = events[-1].seq if events else 0, history.at[0]
     if history.state.final:
+        if interrupts:
+            _streams.request(run)
         return Followed(run=run, interrupts=interrupts, seq=seq, attempt=attempt + 1)
     return Followed(run=run, interrupts=interrupts, seq=seq, attempt=attempt, tail=_TAIL)
 
@@ -135,7 +139,13 @@ class _Follower:
         self._config = read_resolved(run.config)
         self._journal, self._history = JournalReader(run.journal), History()
         self._observer = Observer(run)
-        self._output = _ProgramOutput(run, followed.attempt, followed.tail) if followed.interrupts else None
+        if separate := bool(self._config.job.command) and _streams.differ():
+            terminal.bars = sys.stderr
+        self._output = (
+            _ProgramOutput(run, followed.attempt, followed.tail, separate=separate)
+            if followed.interrupts
+            else None
+        )
         self._supervises = kept_true(self._config) and run.path.stat().st_uid == os.getuid()
         self._failure: ev.Judged | None = None
         self._answered = 0  # interrupts
@@ -197,7 +207,11 @@ class _Follower:
 
     def _show(self, news: list[str]) -> None:
         if self._output is not None:
-            self._terminal.output([line for line in self._output.new() if not self._is_trainer_frame(line)])
+            written = self._output.new()
+            self._terminal.output([line for line in written.merged if not self._is_trainer_frame(line)])
+            self._terminal.write(sys.stdout, written.stdout)
+            self._terminal.write(sys.stderr, "".join(written.stderr))
+            news = [*written.notes, *news]
         for line in news:
             self._terminal.say(line)
         if self._output is not None:

@@ -18,50 +18,56 @@ _PLAIN_S = 10.0  # into a file or a pipe, progress is written as a line of its o
 
 
 class Terminal:
-    """The program's output goes to stdout, ours to stderr. A stream that was closed ends no supervision."""
+    """`bars`: where the redrawn line goes. Our own lines go to stderr. A stream that was closed ends no supervision."""
 
     def __init__(self) -> None:
-        self._redraws = sys.stdout.isatty()
+        self.bars: TextIO = sys.stdout
         self._drawn = self._offered = ""
         self._written_at = -math.inf
 
     def output(self, lines: Sequence[str]) -> None:
-        if lines:
-            self._write(sys.stdout, self._erased() + "".join(lines))
+        self.write(sys.stdout, "".join(lines))
+
+    def write(self, stream: TextIO, data: str | bytes) -> None:
+        if data:
+            self._write(self.bars, self._erased())
+            self._write(stream, data)
 
     def say(self, message: str) -> None:
-        self._write(sys.stdout, self._erased())
-        self._write(sys.stderr, f"ciuic: {localize(message)}\n")
+        self.write(sys.stderr, f"ciuic: {localize(message)}\n")
 
     def draw(self, text: str, *, whole: bool = False) -> None:
         """Show the line that has no end yet. `whole`: it is certainly no beginning of a longer one."""
         text, before = strip_escapes(text), self._offered
         self._offered = text
-        if self._redraws:
+        if self.bars.isatty():
             if text != self._drawn:
-                self._write(sys.stdout, f"\r{self._fitted(text)}\x1b[K")
+                self._write(self.bars, f"\r{self._fitted(text)}\x1b[K")
                 self._drawn = text
             return
         redrawn = text and text != before and (whole or not text.startswith(before))
         if redrawn and time.monotonic() - self._written_at >= _PLAIN_S:
             self._written_at = time.monotonic()
-            self._write(sys.stdout, text + "\n")
+            self._write(self.bars, text + "\n")
 
     def _erased(self) -> str:
         drawn, self._drawn = self._drawn, ""
         return _CLEAR if drawn else ""
 
-    @staticmethod
-    def _fitted(text: str) -> str:
+    def _fitted(self, text: str) -> str:
         """A line that wraps cannot be redrawn."""
         with contextlib.suppress(OSError):
-            if 0 < (columns := os.get_terminal_size(sys.stdout.fileno()).columns - 1) < cell_len(text):
+            if 0 < (columns := os.get_terminal_size(self.bars.fileno()).columns - 1) < cell_len(text):
                 return set_cell_size(text, columns)
         return text
 
-    def _write(self, stream: TextIO, text: str) -> None:
+    def _write(self, stream: TextIO, data: str | bytes) -> None:
         try:
-            stream.write(text)
+            if isinstance(data, str):
+                stream.write(data)
+            else:
+                while data:  # an unbuffered stream may take only a part
+                    data = data[stream.buffer.write(data) :]
             stream.flush()
         except OSError:  # else the interpreter would fail to flush it at exit, and change the exit code
             with open(os.devnull, "wb") as nowhere:

@@ -1,5 +1,6 @@
 """Merges the logs of a run's nodes and attempts by timestamp."""
 
+import contextlib
 import heapq
 import json
 import os
@@ -10,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from contract import files
+from contract import _streams, files
 from contract.config import ConfigError, read_resolved
 from contract.layout import _UNFINISHED, RunDir, by_number
 from contract.masking import mask_lines, masker, strip_escapes
@@ -161,33 +162,74 @@ def follow(run: RunDir, wanted: Wanted, tail: int, wait: Callable[[], bool]) -> 
 
 
 class _Logs:
-    """The logs of the attempts from `oldest` on. `found`: those of the last read."""
+    """The logs of the attempts from `oldest` on. `found`: those of the last read.
 
-    def __init__(self, run: RunDir, wanted: Wanted, oldest: int) -> None:
+    `separate`: a node's two streams are read instead of its log, if it has stored them.
+    """
+
+    def __init__(self, run: RunDir, wanted: Wanted, oldest: int, *, separate: bool = False) -> None:
+        self._separate = separate
         self.found: list[tuple[int, list[Path]]] = []
         self._run, self._wanted, self._oldest = run, wanted, oldest
-        self._places: dict[Path, _Place] = {}
+        self._places: dict[Path, list[_Place]] = {}
 
     def new(self) -> list[tuple[Path, str]]:
         """The lines since the last call, merged by time."""
         self.found = [item for item in _paths(self._run, self._wanted) if item[0] >= self._oldest]
         fresh: list[tuple[str, Path, str]] = []
         for path in (path for _, paths in self.found for path in paths):
-            fresh += self._places.setdefault(path, _Place(path)).new()
+            if path not in self._places:
+                streams = _streams.paths(path)
+                stored = self._separate and streams[0].exists()
+                self._places[path] = [_Place(one) for one in (streams if stored else (path,))]
+            for place in self._places[path]:
+                fresh += place.new()
         self._oldest = self.found[-2][0] if len(self.found) > 1 else self._oldest
         return [(path, text) for _, path, text in sorted(fresh, key=lambda item: item[0])]
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Written:
+    """`merged`: of jobs with one pipe for both streams. `notes`: what was changed or left out of the others."""
+
+    merged: list[str]
+    stdout: bytes
+    stderr: list[str]
+    notes: list[str]
 
 
 class _ProgramOutput:
     """What the program itself has written, without stamps and the agents' lines. `tail`: of what is there already."""
 
-    def __init__(self, run: RunDir, attempt: int, tail: int) -> None:
-        self._logs, self._tail = _Logs(run, Wanted(attempt=-1), attempt), tail
+    def __init__(self, run: RunDir, attempt: int, tail: int, *, separate: bool = False) -> None:
+        self._logs, self._tail = _Logs(run, Wanted(attempt=-1), attempt, separate=separate), tail
 
-    def new(self) -> list[str]:
-        heads = ((_LINE.match(text), text) for _, text in self._logs.new())
-        lines = [text[head.end() :] for head, text in heads if head and head[3] != "-"][-self._tail :]
-        self._tail = 0
+    def new(self) -> _Written:
+        both, errors, output, notes = [], [], [], []
+        for path, line in self._logs.new():
+            if (head := _LINE.match(line)) is None:
+                continue
+            text = line[head.end() :]
+            if head[3] == "-":
+                notes += [] if path.suffix == ".log" else [text.rstrip()]
+            elif path.suffix == ".log":
+                both.append(text)
+            elif path.suffix == ".stderr":
+                errors.append(text)
+            else:
+                with contextlib.suppress(ValueError):  # cut off by a full disk
+                    output.append(json.loads(text).encode(errors="surrogateescape"))
+        tail, self._tail, data = self._tail, 0, b"".join(output)
+        return _Written(
+            merged=self._without_inner_bars(both[-tail:]),
+            stdout=b"".join(data.splitlines(keepends=True)[-tail:]) if tail else data,
+            stderr=self._without_inner_bars(errors[-tail:]),
+            notes=notes,
+        )
+
+    def _without_inner_bars(self, lines: list[str]) -> list[str]:
+        if not lines:
+            return []
         # tqdm draws an inner bar as a line break, the bar and a move up. That break ends no line.
         nested = [_MOVES_UP.search(text) is not None for text in [*lines, self.unfinished()]]
         return [

@@ -65,6 +65,18 @@ def test_a_script_is_followed_to_its_exit_code(field, tmp_path):
     assert (tmp_path / "own.out").read_text().startswith("hello")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("start", ["run -- bash", "run -- srun bash", "submit"])
+def test_redirected_streams_stay_apart(field, tmp_path, start):
+    script = "#!/bin/bash\n#SBATCH -e own.err\necho warning >&2\nprintf 'one\\ntwo'\n"
+    (tmp_path / "job.sh").write_text(script)
+    command, *words = start.split()
+    done = run_ciuic(command, "--follow", *QUICK, *words, "job.sh", env=field.environment, cwd=tmp_path)
+    only_run(field)
+    assert (done.returncode, done.stdout) == (0, "one\ntwo"), done.stderr
+    assert "\nwarning\n" in done.stderr
+
+
 def test_in_an_allocation_a_recipe_recovers_and_pauses_without_another_job(field, allocate, tmp_path):
     environment = allocate("--nodes=2")
     path = recipe(field, tmp_path, supervisor={"in_place_limit": 0})

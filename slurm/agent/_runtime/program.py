@@ -164,8 +164,9 @@ class ProgramRunner:
         if self.group.descriptor is not None:
             yield self.group.descriptor
         for worker in self.group.workers.values():
-            if worker.output.open and (not worker.stand_in or now - worker.output.loud_at < _RECENT_OUTPUT_S):
-                yield worker.output.reader
+            for pipe in worker.output.pipes:
+                if pipe.open and (not worker.stand_in or now - pipe.loud_at < _RECENT_OUTPUT_S):
+                    yield pipe.reader
 
     def clear(self, next_generation: int) -> None:
         """Forget the workers, once all have ended."""

@@ -5,6 +5,7 @@ import threading
 from collections.abc import Mapping
 from dataclasses import replace
 
+from contract import _streams
 from contract._nfs import _is_nfs4
 from contract.config import RunConfig
 from contract.layout import RunDir
@@ -23,7 +24,8 @@ class NodeReporter:
     def __init__(self, run: RunDir, attempt: int, config: RunConfig, me: Identity) -> None:
         self._run, place = run, run.attempt(attempt)
         self.generation = 1
-        self.node_log = NodeLog(place.log(me.node), config.monitor.log_mb_per_hour)
+        separate = bool(config.job.command) and _streams.requested(run)
+        self.node_log = NodeLog(place.log(me.node), config.monitor.log_mb_per_hour, separate=separate)
         environment = {**os.environ, **config.job.environment_on(os.environ)}
         self.mask = self.node_log.mask = or_withheld(masker(environment, config.job.export))
         beat = first_beat(me.node, attempt, 1, me.host)

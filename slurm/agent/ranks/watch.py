@@ -95,8 +95,9 @@ class ScriptWatch:
 
     def add_command(self, worker: Worker, environment: Mapping[str, str]) -> None:
         worker.source, worker.stand_in = Source.PROCESS, self.launched
-        worker.output.on_data = partial(self._output.feed, worker.local_rank)
-        worker.output.on_line = self._transcript.add
+        for index, pipe in enumerate(worker.output.pipes):
+            pipe.on_data = partial(self._output.feed, 2 * worker.local_rank + index)
+            pipe.on_line = self._transcript.add
         self.commands.append(worker)
         self._environments[worker.local_rank] = environment
 
@@ -182,6 +183,9 @@ class ScriptWatch:
         }
         before = [worker.pid for worker in self.workers]
         self._read_batch_output()
+        for command in self.commands:
+            if self._launch.log.streams and not command.alive:
+                self._launch.log.streams.finish(command.rank)
         self._find_ranks(now)
         news = self.tracker.watch(now)
         self.tracker.forget(now)
@@ -243,6 +247,7 @@ class ScriptWatch:
             self._output.read(line)
         log.own_files, self._batch.flooding = self._batch.files, log.limit.flooding
         log.unfinished[-1] = self._batch.unfinished.rpartition("\r")[2]
+        self._batch._copy_streams(log, self._launch.go.generation)  # noqa: SLF001
         self._output.read(self._batch.unfinished)
 
     @contained("the training's progress")

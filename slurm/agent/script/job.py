@@ -12,9 +12,10 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from ciuic_hook.record import DIRECTORY_VARIABLE, Source, read_records
-from contract import files, hostlist
+from contract import _streams, files, hostlist
 from contract.config import RunConfig
 from contract.layout import RunDir
+from contract.masking import mask_lines
 from contract.messages import Message
 from slurm.agent.containment import contained
 from slurm.agent.identity import Identity
@@ -24,6 +25,7 @@ from slurm.agent.script.allocation import _restore_container_script
 from slurm.agent.script.failures import StepFailure, StepFailures, reported_failure
 from slurm.agent.script.output import streams
 from slurm.agent.script.steps import StepKiller
+from slurm.agent.workers.output import NodeLog
 from slurm.sbatch import job_output
 from slurm.sbatch._spares import MEMBERS, without_spares
 from slurm.sbatch.options import values
@@ -49,7 +51,7 @@ class BatchJob:
         self._script = read_script(run) if submission else " ".join(config.job.command)
         self._warning = parse_signal(values(submission.options).get("signal", "")) if submission else None
         own_files = (STDOUT, STDERR) if submission else (None, None)
-        self._streams = streams(*own_files) if me.batch else None
+        self._streams = streams(*own_files, separate=_streams.requested(run)) if me.batch else None
         self._killer = StepKiller(me.job_id)
         self._failures = StepFailures("")
         self._progress = LogProgress()
@@ -129,6 +131,19 @@ class BatchJob:
         """The output lines since the last call."""
         found, self._lines = self._lines, []
         return found
+
+    def _copy_streams(self, log: NodeLog, generation: int) -> None:
+        """Pass on what was read, if the log keeps the streams apart. A script's only output file counts as stdout."""
+        for errors, stream in enumerate(dict.fromkeys(self._streams or ())):
+            if log.streams:
+                log.unfinished[-1] = stream.unfinished if errors else ""
+            while stream.reads:
+                data, lines, unread = stream.reads.pop(0)
+                if log.streams and errors:
+                    for line in mask_lines(lines, log.mask):
+                        log.streams.stderr.add_masked(generation, 0, line)
+                elif log.streams:
+                    log.streams.feed(generation, 0, data, unread)
 
     def failure(self, *, ended: bool = False) -> StepFailure | None:
         """A failed step that counts as a crash. `ended`: the command has exited with 0."""

@@ -20,6 +20,9 @@ class Stream:
     def __init__(self, descriptor: int | None) -> None:
         self.path: Path | None = None
         self.skipped = 0  # bytes that were passed over
+        self.reads: list[tuple[bytes, list[str], int]] | None = (
+            None  # if a list: bytes, lines and bytes unread
+        )
         self._splitter = LineSplitter()
         if descriptor is not None and stat.S_ISREG(os.fstat(descriptor).st_mode):
             link = Path(f"/proc/self/fd/{descriptor}")
@@ -48,13 +51,17 @@ class Stream:
         """
         if afresh:
             self._splitter.finish()
+        before = self.skipped
         try:
             data = os.read(self._reader, _AT_ONCE if self.path is None else self._backlog())
         except OSError:  # an empty pipe, or a file server that does not answer
             return [], False
         kept = abridged(data) if flooding or data.count(b"\n") > _MOST_LINES else data
+        lines = self._splitter.feed(kept)
+        if data and self.reads is not None:
+            self.reads.append((data, lines, self.skipped - before))
         self.skipped += len(data) - len(kept)
-        return self._splitter.feed(kept), bool(data)
+        return lines, bool(data)
 
     def _backlog(self) -> int:
         """Move to where reading goes on; the bytes from there to the end of the file."""
@@ -68,8 +75,11 @@ class Stream:
         return size - position
 
 
-def streams(stdout: int | None, stderr: int | None) -> tuple[Stream, Stream]:
-    """The same stream twice if both go to one place."""
+def streams(stdout: int | None, stderr: int | None, *, separate: bool = False) -> tuple[Stream, Stream]:
+    """The same stream twice if both go to one place. `separate`: two pipes instead of one, and `reads` are kept."""
     first = Stream(stdout)
-    same = stdout is None or stderr is None or os.path.sameopenfile(stdout, stderr)
-    return first, first if same else Stream(stderr)
+    same = not separate if stdout is None or stderr is None else os.path.sameopenfile(stdout, stderr)
+    second = first if same else Stream(stderr)
+    if separate:
+        first.reads, second.reads = [], []
+    return first, second

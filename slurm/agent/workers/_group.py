@@ -134,6 +134,8 @@ class WorkerGroup:
         warm = bool(self.program.entry) and not self._cold
         self.workers[worker.local_rank] = worker
         self._parent, self._descendants = self._warm, True
+        if streams is None and worker.output.errors:
+            streams = worker.output.writer, worker.output.errors.writer
         self._warm.spawn(
             worker.local_rank,
             command=() if warm else command or self.program.command,

@@ -2,6 +2,7 @@
 
 import contextlib
 import fcntl
+import json
 import os
 import time
 from collections import deque
@@ -9,6 +10,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
+from contract import _streams
 from contract._nfs import open_shared
 from contract.layout import _UNFINISHED
 from contract.masking import mask_lines
@@ -25,6 +27,7 @@ _LOUD = 4096
 _UNWRITTEN_BYTES = 256 * 1024
 _REDRAW_S = 0.08
 _DRAWN_BYTES = 1000
+_PIECE = 16 * 1024  # characters; even escaped they fit a line that `Tail` returns whole
 _CUT = " … (cut)"
 
 
@@ -105,8 +108,12 @@ class NodeLog:
     old one.
     """
 
-    def __init__(self, path: Path, mb_per_hour: float = DEFAULT_MB_PER_HOUR) -> None:
+    def __init__(
+        self, path: Path, mb_per_hour: float = DEFAULT_MB_PER_HOUR, *, separate: bool = False
+    ) -> None:
         self._path = path
+        # Created first: a reader that finds the log must find these too.
+        self.streams = _SeparateStreams(self, path, mb_per_hour) if separate else None
         try:
             self._descriptor = _opened(path)
         except OSError:  # a full disk: writes fail until `_follow_the_name` can open the file
@@ -145,6 +152,8 @@ class NodeLog:
     @contained("node log")
     def flush(self) -> None:
         """Write what has come in. A full disk costs lines, never the workers; the newest wait for space."""
+        if self.streams:
+            self.streams.flush()
         if self.limit.due(time.monotonic()):
             self._take_sample()
         if self._waiting or self._unwritten:
@@ -172,6 +181,8 @@ class NodeLog:
         self._take_sample()
         self.unfinished.clear()
         self.flush()
+        if self.streams:
+            self.streams.close()
         os.close(self._descriptor)
         if self._bar.descriptor is not None:
             os.close(self._bar.descriptor)
@@ -213,6 +224,57 @@ class NodeLog:
             return
 
 
+class _SeparateStreams:
+    """Writes the files of `contract._streams`. Each has a limit of its own, so a flood on stderr costs no result."""
+
+    def __init__(self, log: NodeLog, path: Path, mb_per_hour: float) -> None:
+        self._stdout, self.stderr = (NodeLog(one, mb_per_hour) for one in _streams.paths(path))
+        self._log, self._masked = log, False
+        self._rests: dict[tuple[int, int], bytes] = {}  # by generation and rank
+
+    @contained("standard output")
+    def feed(self, generation: int, rank: int, data: bytes, skipped: int = 0) -> None:
+        """Take raw stdout. A line waits for its end, because a secret is recognized only as a whole."""
+        kept = abridged(data) if self._stdout.limit.flooding else data
+        if skipped := skipped + len(data) - len(kept):
+            self._stdout.limit.skip(skipped, time.monotonic())
+        if (generation, rank) not in self._rests:
+            self.finish(rank)  # of an earlier generation
+        data = self._rests.get((generation, rank), b"") + kept
+        end = max(data.rfind(b"\n"), data.rfind(b"\r")) + 1
+        if len(data) - end > _AT_ONCE:
+            end = data.rfind(b",", -LONGEST_LINE) + 1 or len(data)
+        self._rests[generation, rank] = data[end:]
+        self._add(generation, rank, data[:end])
+
+    @contained("standard output")
+    def finish(self, rank: int | None = None) -> None:
+        """Write all that waits of this rank, or of each, before its exit is reported."""
+        for key in [key for key in self._rests if rank in {None, key[1]}]:
+            self._add(*key, self._rests.pop(key))
+            for log in (self._stdout, self.stderr):
+                log._take_sample()  # noqa: SLF001
+                log.flush()
+
+    def flush(self) -> None:
+        self._stdout.flush()
+        self.stderr.flush()
+
+    def close(self) -> None:
+        self.finish()
+        self._stdout.close()
+        self.stderr.close()
+
+    def _add(self, generation: int, rank: int, data: bytes) -> None:
+        text = data.decode(errors="surrogateescape")
+        masked = self._log.mask(text)
+        if masked != text and not self._masked:
+            self._masked = True
+            self._stdout.add(generation, None, Message("output.masked"))
+        for start in range(0, len(masked), _PIECE):
+            self._stdout.add_masked(generation, rank, json.dumps(masked[start : start + _PIECE]))
+
+
 def _stamped(generation: int, rank: int | None, text: str) -> str:
     now = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     return f"{now} g{generation:04d} r{'-' if rank is None else rank} | {text}\n"
@@ -231,16 +293,20 @@ def _opened(path: Path) -> int:
 
 
 class WorkerOutput:
-    """The reading end of one worker's pipe."""
+    """The reading end of one worker's pipe. `errors`: a second one for stderr, if the log keeps the streams apart."""
 
-    def __init__(self, log: NodeLog, generation: int, rank: int) -> None:
+    def __init__(
+        self, log: NodeLog, generation: int, rank: int, stdout: "WorkerOutput | None" = None
+    ) -> None:
         self.reader, self.writer = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(self.reader, False)
         with contextlib.suppress(OSError):  # beyond the user's limit: the default size does too
             fcntl.fcntl(self.writer, fcntl.F_SETPIPE_SZ, _AT_ONCE)
         self._log, self._generation, self._rank = log, generation, rank
         self._splitter = LineSplitter()
-        self._last: deque[str] = deque(maxlen=KEPT_LINES)
+        self._last: deque[str] = stdout._last if stdout else deque(maxlen=KEPT_LINES)  # noqa: SLF001
+        self.errors = WorkerOutput(log, generation, rank, self) if log.streams and not stdout else None
+        self.pipes: tuple[WorkerOutput, ...] = (self, self.errors) if self.errors else (self,)
         self.open = True
         self.loud_at = float("-inf")  # when a single read last brought more than a few lines
         self.on_data: Callable[[bytes], None] = lambda _: None
@@ -248,56 +314,72 @@ class WorkerOutput:
 
     @property
     def last_lines(self) -> tuple[str, ...]:
-        unfinished = self._log.mask(self._splitter.unfinished)
-        return (*self._last, *([unfinished] if unfinished else []))[-KEPT_LINES:]
+        unfinished = (self._log.mask(pipe._splitter.unfinished) for pipe in self.pipes)  # noqa: SLF001
+        return (*self._last, *filter(None, unfinished))[-KEPT_LINES:]
 
     def close_writer(self) -> None:
         """After the worker has its own copy."""
-        os.close(self.writer)
+        for pipe in self.pipes:
+            os.close(pipe.writer)
 
     def drain(self) -> None:
-        """Take over what is there, up to a portion."""
+        """Take over what is there, up to a portion. Stderr comes last, as a traceback does."""
         taken = 0
         while self.open and taken < _AT_ONCE:
             try:
                 data = os.read(self.reader, _AT_ONCE if self._log.limit.flooding else 65536)
             except BlockingIOError:
-                return
+                break
             taken += len(data)
             if len(data) > _LOUD:
                 self.loud_at = time.monotonic()
             self._feed(data)
             if not data:
-                self.close()
+                self._close()
+        if self.errors:
+            self.errors.drain()
 
     @contained("output")
     def _feed(self, data: bytes) -> None:
+        streams = self._log.streams
+        if streams and self.errors:
+            streams.feed(self._generation, self._rank, data)
         if self._log.limit.flooding:
             kept = abridged(data)
             self._log.limit.skip(len(data) - len(kept), time.monotonic())
+            if streams and not self.errors:
+                streams.stderr.limit.skip(len(data) - len(kept), time.monotonic())
             data = kept
         self.on_data(data)
         self._take(self._splitter.feed(data) if data else self._splitter.finish())
 
     def close(self) -> None:
+        for pipe in self.pipes:
+            pipe._close()  # noqa: SLF001
+
+    def _close(self) -> None:
         if self.open:
             self.open = False
             self._take(self._splitter.finish())
             os.close(self.reader)
 
     def _take(self, lines: list[str]) -> None:
-        self._log.unfinished[self._rank] = self._splitter.unfinished
+        if not self.errors:
+            self._log.unfinished[self._rank] = self._splitter.unfinished
         for line in mask_lines(lines, self._log.mask):
             rank = None
             with contained("transcript"):
                 rank = self.on_line(line)
             self._log.add_masked(self._generation, self._rank if rank is None else rank, line)
+            if self._log.streams and not self.errors:
+                self._log.streams.stderr.add_masked(self._generation, self._rank, line)
             self._last.append(line[:2000])
 
 
 def _continue_output(output: WorkerOutput, generation: int) -> None:
     """The same pipe serves another generation, to which the dead ranks' last lines do not belong."""
     output.drain()
-    output._take(output._splitter.finish())  # noqa: SLF001
+    for pipe in output.pipes:
+        pipe._take(pipe._splitter.finish())  # noqa: SLF001
+        pipe._generation = generation  # noqa: SLF001
     output._last.clear()  # noqa: SLF001
-    output._generation = generation  # noqa: SLF001

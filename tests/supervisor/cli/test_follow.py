@@ -86,7 +86,8 @@ def test_a_progress_bar_is_redrawn_in_place_and_the_run_ends_with_a_summary(plac
 )
 def test_stdout_and_exit_code_are_the_programs_own(place, program, code):
     done = follow_command(place, "bash", "-c", f"echo out; echo err >&2; {program}")
-    assert (done.returncode, done.stdout) == (code, "out\nerr\n"), done.stderr
+    assert (done.returncode, done.stdout) == (code, "out\n"), done.stderr
+    assert "\nerr\n" in done.stderr
     assert "ciuic: failure detected" in done.stderr
     assert "no supervisor" not in done.stderr
     assert ("Next: fix the program's error" in done.stderr) == (code == 3)
@@ -244,7 +245,11 @@ def test_nested_bars_leave_only_the_programs_lines(root):
     pipe = WorkerOutput(log, 1, 0)
     pipe._feed(output.getvalue().encode())
     pipe.close_writer(), pipe.close(), log.close()
-    assert [line[:8] for line in _ProgramOutput(run, 1, 0).new()] == ["epoch 0\n", "epoch 1\n", "100%|###"]
+    assert [line[:8] for line in _ProgramOutput(run, 1, 0).new().merged] == [
+        "epoch 0\n",
+        "epoch 1\n",
+        "100%|###",
+    ]
 
 
 def test_a_file_gets_a_bar_as_a_line_now_and_then_and_no_line_twice(monkeypatch):
