@@ -72,6 +72,7 @@ class Entry:
     rewritten: bool = False  # SAVED: the program has reused a name, so its numbers do not order its saves
     launch: str = ""  # STARTED: tells apart the restarts that torchrun makes by itself
     source: dict[str, Any] = field(default_factory=dict)  # STARTED: its `tier`, and why no newer snapshot
+    access: dict[str, list[int]] = field(default_factory=dict)  # SAVED: see `_access.access_of`
 
     @property
     def name(self) -> str:
@@ -173,7 +174,7 @@ def _program(entries: Iterable[Entry]) -> Found | None:
 
 def _doubt(save: Entry) -> Entry:
     """The entry that keeps a checkpoint from being trusted. It sorts before the checkpoint's own."""
-    return replace(save, kind=Kind.DOUBTED, save=save.name, files={})
+    return replace(save, kind=Kind.DOUBTED, save=save.name, files={}, access={})
 
 
 def _trusted(entries: list[Entry], training: str | None = None) -> list[Entry]:

@@ -16,6 +16,7 @@ from ciuic_hook._runtime.numerics import watch
 from ciuic_hook.log import _exit_now, note
 from ciuic_hook.record import DIRECTORY_VARIABLE
 from ciuic_hook.resume import entries
+from ciuic_hook.resume._access import access_of
 from ciuic_hook.resume.entries import Entry, EntryReader, Kind, Settings, _doubt, _trusted
 from ciuic_hook.resume.protection import Protection
 from ciuic_hook.startup import _before_use
@@ -48,7 +49,7 @@ class Job:
 
     def saved(self, save: Entry, *, _broken: bool | None = None) -> None:
         """Protect a complete checkpoint in place of the one before, and report it."""
-        but = [save.name]
+        save, but = replace(save, access=access_of(save.folder, save.files)), [save.name]
         if watch.broken if _broken is None else _broken:  # the last finite one stays protected too
             but += [item.name for item in _trusted(self.entries(), save.training)[-1:]]
             self.report(_doubt(save))

@@ -11,6 +11,7 @@ import time
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 
+from ciuic_hook.resume._access import is_exposed, make_folders, make_private, tighten
 from ciuic_hook.resume.entries import Entry
 
 IN_RUN_DIRECTORY = "protected"
@@ -62,6 +63,7 @@ def detach(path: str, suffix: str = "") -> None:
 
 def _clone(source: str, target: str, reserve: int) -> None:
     """An independent copy on disk; it shares blocks where it can, and else leaves `reserve` bytes free."""
+    os.close(os.open(target, os.O_WRONLY | os.O_CREAT, 0o600))
     try:
         with open(source, "rb") as old, open(target, "wb") as new:
             fcntl.ioctl(new.fileno(), _FICLONE, old.fileno())
@@ -73,18 +75,31 @@ def _clone(source: str, target: str, reserve: int) -> None:
     if os.path.getsize(target) >= _SMALL:
         with open(target, "rb") as file:
             os.fsync(file.fileno())
-    shutil.copystat(source, target)
 
 
-def _duplicate(source: str, target: str, *, link: bool, reserve: int = 0) -> None:
+def _copy_status(source: str, target: str, *, private: bool) -> None:
+    """A mode means the same only with the same group."""
+    status = os.stat(source)
+    with contextlib.suppress(OSError):
+        os.chown(target, -1, status.st_gid)
+    if private or os.stat(target).st_gid != status.st_gid:
+        os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))
+    else:
+        shutil.copystat(source, target)
+
+
+def _duplicate(source: str, target: str, *, link: bool, reserve: int = 0, private: bool = False) -> None:
     """Create or replace `target` atomically."""
     os.makedirs(os.path.dirname(target), exist_ok=True)
     partial = os.path.join(os.path.dirname(target), f".ciuic-{os.getpid()}")
     try:
         if link and os.path.getsize(source) >= _SMALL:
+            if private:
+                tighten(source)
             os.link(os.path.realpath(source), partial)
         else:
             _clone(source, partial, reserve)
+            _copy_status(source, partial, private=private)
         os.replace(partial, target)
     finally:
         with contextlib.suppress(FileNotFoundError):
@@ -126,6 +141,7 @@ class Protection:
         error = OSError(f"no writable directory on the file system of {save.folder}")
         for store in self._usable(save.folder):
             try:
+                make_private(store)
                 parent = os.path.join(store, "kept", save.training)
                 self._keep_in(parent, replace(save, folder=source or save.folder), link=link)
             except OSError as found:  # noqa: PERF203 - bind mounts share a device, but not links
@@ -153,7 +169,9 @@ class Protection:
         if set_aside:
             self.set_aside(save.folder, [path for path in paths if os.path.lexists(path)])
         for name in names:
-            _duplicate(os.path.join(place, name), os.path.join(save.folder, name), link=link)
+            target = os.path.join(save.folder, name)
+            make_folders(os.path.dirname(target), save.access)
+            _duplicate(os.path.join(place, name), target, link=link, private=is_exposed(target, save.access))
         return True
 
     def set_aside(self, folder: str, paths: Collection[str]) -> str:
@@ -163,6 +181,8 @@ class Protection:
             parent = os.path.join(store, "incomplete")
             place = os.path.join(parent, "a{:04d}-g{:04d}".format(*self.at), str(time.time_ns()))
             try:
+                make_private(store)
+                make_private(place)  # another process may have removed the empty store meanwhile
                 for path in paths:
                     target = os.path.join(place, os.path.relpath(path, folder))
                     os.makedirs(os.path.dirname(target), exist_ok=True)
@@ -179,12 +199,20 @@ class Protection:
 
     def release(self, training: str, folders: Iterable[str], but: Collection[str] = ()) -> None:
         """Remove the kept checkpoints of a training that wrote to `folders`, except those named."""
-        for store in {store for folder in folders for store in self._stores(folder)}:
+        for store in self._all_stores(folders):
             parent = os.path.join(store, "kept", training)
             for name in os.listdir(parent) if os.path.isdir(parent) else ():
                 if name not in but:
                     shutil.rmtree(os.path.join(parent, name), ignore_errors=True)
             _remove_if_empty(store, training)
+
+    def _tighten(self, folders: Iterable[str]) -> None:
+        """Earlier releases left these open to other users."""
+        for store in (*self._all_stores(folders), os.path.join(self._run, "restored")):
+            tighten(store)
+
+    def _all_stores(self, folders: Iterable[str]) -> set[str]:
+        return {store for folder in folders for store in self._stores(folder)}
 
     def _stores(self, folder: str) -> list[str]:
         hidden = f".ciuic-{os.path.basename(self._run)}"

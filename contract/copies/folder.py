@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from ciuic_hook.resume._access import make_private
 from contract import files
 from contract.checkpoints import manifest
 from contract.checkpoints.manifest import Shard
@@ -71,6 +72,11 @@ class FolderStore:
                 Trouble.MISSING,
                 Message("storage.directory_gone", path=self._path),
             )
+
+    def _make_private(self) -> None:
+        with _told():
+            self._must_be_there()
+            make_private(self.where)
 
     def names(self) -> list[str]:
         with _told():

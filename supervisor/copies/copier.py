@@ -91,6 +91,8 @@ class Copier:
             self._sender(store).send(source)
             return source
         self._say(sending=copy_name(source), sent=0, total=sum(size for size, _ in source.files.values()))
+        if isinstance(store, FolderStore):
+            store._make_private()  # noqa: SLF001
         with pinned(self._run, source, f"for-{self._kind}") as place:
             found = described(self._run, self._config, entries, source, place)
             self._sender(store).send(found, copy_name(source))

@@ -1,6 +1,9 @@
+import shutil
+
 import pytest
 
 from tests.resume.starts import Starts
+from tests.resume.trials import Trials
 
 
 @pytest.fixture
@@ -17,3 +20,10 @@ def make_starts(tmp_path):
         starts.remove_shared_memory()
         if starts.servers is not None:
             starts.servers.close()
+
+
+@pytest.fixture
+def trials(tmp_path, monkeypatch):
+    made = Trials(tmp_path, monkeypatch)
+    yield made
+    shutil.rmtree(made.memory, ignore_errors=True)

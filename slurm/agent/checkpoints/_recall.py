@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
+from ciuic_hook.resume._access import access_of, make_folders, make_private, restore_access
 from ciuic_hook.resume.entries import Entry, Kind, _trusted, newest, of_kind
 from ciuic_hook.resume.protection import Protection, damaged, stamps
 from contract import files
@@ -155,6 +156,7 @@ class Recall:
             folder = Path(os.path.normpath(origin.save.folder.replace(run_id, self._run.run_id)))
             if not self._may_write(folder, manifest):
                 folder = self._run.path / "restored" / name
+                make_private(str(folder.parent))
             self._download(store, pace, folder / ".ciuic-fetch" / name, manifest, origin.changed)
         except (StoreError, ValueError, OSError, OverflowError) as error:
             if isinstance(error, StoreError) and error.trouble not in {Trouble.CORRUPT, Trouble.MISSING}:
@@ -166,7 +168,9 @@ class Recall:
         self._tell(Message("copies.restored", path=str(folder / inside), source=self.restored_from))
         found = stamps(str(folder), [str(folder / shard.path) for shard in manifest.shards])
         save = replace(_entry(origin.save), kind=Kind.SAVED, files=found, reason="")
-        return replace(save, folder=str(folder), path=str(folder / inside))
+        return replace(
+            save, folder=str(folder), path=str(folder / inside), access=access_of(str(folder), found)
+        )
 
     def _may_write(self, folder: Path, manifest: Manifest) -> bool:
         """Only in sight below a directory that this run names, and over no file but its own checkpoints'."""
@@ -191,13 +195,18 @@ class Recall:
     ) -> None:
         folder = staging.parents[1]
         wrong = [shard for shard in manifest.shards if not _right(folder / shard.path, shard)]
+        access = {path: value for item in self._entries for path, value in item.access.items()}
+        if wrong:
+            make_folders(str(folder), access)
+            make_private(str(staging.parent))
         for shard in wrong:
             (staging / shard.path).parent.mkdir(parents=True, exist_ok=True)
             stage_shard(store, staging, shard, moved=lambda _: None, pace=pace)
         paths = [folder / shard.path for shard in wrong]
         self._protection.set_aside(str(folder), [str(path) for path in paths if os.path.lexists(path)])
         for shard, path in zip(wrong, paths, strict=True):
-            path.parent.mkdir(parents=True, exist_ok=True)
+            make_folders(str(path.parent), access)
+            restore_access(str(_aside(staging, shard)), str(path), access)
             _aside(staging, shard).replace(path)
             files.sync_directory(path.parent)
         for shard in manifest.shards:

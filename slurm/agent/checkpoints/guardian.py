@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from ciuic_hook._runtime.choice import Rules, Tier
+from ciuic_hook.resume._access import access_of
 from ciuic_hook.resume._interrupted import complete_saves
 from ciuic_hook.resume.entries import (
     _OBSERVED,
@@ -80,6 +81,8 @@ class Guardian:
     def prepare(self, at: tuple[int, int]) -> bool:
         """While no process of the job runs: make the newest checkpoint whole. Whether the job may start."""
         self._discover()
+        folders = {item.folder for item in self._ledger.read() if item.folder}
+        self._protection._tighten({str(self._run.path), *folders})  # noqa: SLF001
         self._record_baseline()
         if foreign := self._written_by_others():
             self._at = at
@@ -291,8 +294,9 @@ class Guardian:
 
     def _save_of(self, candidate: Candidate) -> Entry:
         path = candidate.match.checkpoint
-        facts = {"folder": str(path.parent), "path": str(path), "step": candidate.match.step}
+        facts: dict[str, Any] = {"folder": str(path.parent), "path": str(path), "step": candidate.match.step}
         facts["signature"] = candidate.marker  # it goes with a replica, whose marker must be written again
+        facts["access"] = access_of(str(path.parent), candidate.files)
         return self._entry(Kind.SAVED, training=PATTERN, framework=PATTERN, files=candidate.files, **facts)
 
     # -- NaN

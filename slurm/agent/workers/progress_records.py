@@ -7,6 +7,7 @@ from pathlib import Path
 
 from ciuic_hook.lineage import AGENT_PREFIX
 from ciuic_hook.record import read_records
+from ciuic_hook.resume._access import tighten
 from contract.layout import RunDir, tag
 from contract.messages import Message
 from slurm.process_tree import read_process
@@ -88,6 +89,7 @@ def _make_user_directory() -> Path:
     user.mkdir(mode=0o700, exist_ok=True)
     if user.stat().st_uid != os.getuid():
         raise PermissionError(Message("agent.foreign_directory", path=user))
+    tighten(str(user))  # after a removal, a rank may have created it as a parent
     return user
 
 

@@ -1,0 +1,88 @@
+"""A sweep in this process, with the real hook, mailbox and guardian. The test decides when the agent polls."""
+
+import contextlib
+import os
+import secrets
+import shutil
+from pathlib import Path
+
+from ciuic_hook.resume.entries import Kind, Settings, mailbox
+from ciuic_hook.resume.job import Job, _in_framework
+from ciuic_hook.resume.training import Training
+from contract.config import RunConfig
+from contract.layout import RunDir
+from slurm.agent.checkpoints.guardian import Guardian
+from slurm.agent.checkpoints.ledger import Mailbox
+from slurm.agent.workers.progress_records import page_directory
+
+
+class PrunedError(Exception):
+    pass
+
+
+class Trials:
+    def __init__(self, folder: Path, monkeypatch):
+        self.run = RunDir(path=folder / f"trials-{secrets.token_hex(4)}")
+        self.run.attempt(1).path.mkdir(parents=True)
+        self.out, self.generation, self.notes, self._patch = folder / "out", 0, [], monkeypatch
+        config = RunConfig.model_validate({"job": {"command": ["program"], "workdir": str(folder)}})
+        self.memory = page_directory(self.run, 1, 1).parent
+        self.mailbox = Mailbox(self.run, 1, config, "0")
+        self.guardian = Guardian(self.run, (1, 1), config, self.notes.append)
+        monkeypatch.setenv("CIUIC_RUN_DIR", str(self.run.path))
+        monkeypatch.setenv("CIUIC_ATTEMPT", "1")
+        monkeypatch.setattr("atexit.register", lambda *_: None)
+        monkeypatch.setattr("ciuic_hook.resume.job._exit_now", self._refuse)
+        self.restart()
+
+    def restart(self):
+        self.mailbox.empty()
+        self.generation += 1
+        self._patch.setenv("CIUIC_GENERATION", str(self.generation))
+        assert self.guardian.prepare((1, self.generation))
+        self.mailbox.fill(self.generation)
+        self.new_process()
+
+    def new_process(self):
+        self.job = Job(mailbox(str(self.memory), "0"), Settings())
+
+    def poll(self):
+        self.mailbox.empty()
+        self.guardian.watch()
+
+    def begin(self, name, folder=None) -> Training:
+        training, folder = Training(self.job, 0, 1), str(self.out / str(folder or name))
+        start = self.job.entry(Kind.STARTED, framework="trainer", folder=folder, signature=str(name))
+        training.choose(start, lambda: None)
+        training.began(training.save.step if training.save else 0)
+        return training
+
+    def save(self, training, folder, step=2) -> Path:
+        path = self.out / str(folder) / f"checkpoint-{step}"
+        training.before_save(str(path))
+        path.mkdir(parents=True, exist_ok=True)
+        (path / "weights").write_bytes(os.urandom(70_000))
+        (path / "state").write_text(str(step))
+        training.saved(str(path), step)
+        return path
+
+    def train(self, name, folder=None, end="finished") -> bool:
+        """Whether it was resumed. `end`: finished, pruned, exited or killed."""
+        training = self.begin(name, folder)
+        with contextlib.suppress(PrunedError, SystemExit), _in_framework(self.job):
+            if training.save is None:
+                self.save(training, folder or name)
+            if end in {"pruned", "exited"}:
+                raise PrunedError if end == "pruned" else SystemExit
+        if end == "finished":
+            training.finished(2)
+        return training.save is not None
+
+    def delete(self, folder=""):
+        shutil.rmtree(self.out / str(folder))
+
+    def copies(self) -> int:
+        return len(list(self.run.path.glob("protected/**/weights")))
+
+    def _refuse(self, _code, text):
+        raise AssertionError(text)
