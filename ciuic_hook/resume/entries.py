@@ -9,10 +9,11 @@ import contextlib
 import json
 import os
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, field, fields, replace
 from enum import Enum
+from functools import cached_property
 from typing import Any
 
 from ciuic_hook._programs import OBSERVED, Found
@@ -25,6 +26,9 @@ _OBSERVED = OBSERVED
 SETTINGS = "settings"
 _SUFFIX = ".json"
 _KEPT_SAVES = 5
+_FEW = 100  # so many entries are listed at every poll
+_SETTLED_S = 2.0  # a directory's times may have a resolution of a second
+_RELIST_S = 15.0  # or may not change at all
 
 
 class Kind(str, Enum):
@@ -74,7 +78,7 @@ class Entry:
     source: dict[str, Any] = field(default_factory=dict)  # STARTED: its `tier`, and why no newer snapshot
     access: dict[str, list[int]] = field(default_factory=dict)  # SAVED: see `_access.access_of`
 
-    @property
+    @cached_property
     def name(self) -> str:
         """Unique, and sorts by time."""
         return f"a{self.attempt:04d}-g{self.generation:04d}-{self.serial:020d}-{self.kind.value}"
@@ -104,7 +108,7 @@ def mailbox(directory: str, node: str) -> str:
 def write_json(path: str, value: dict[str, Any]) -> None:
     partial = f"{path}.{os.getpid()}"
     with open(partial, "w", encoding="utf-8") as file:
-        json.dump(value, file)
+        file.write(json.dumps(value))
     os.replace(partial, path)
 
 
@@ -128,19 +132,69 @@ def entry_names(directory: str) -> set[str]:
         return set()
 
 
+class _Indexed(list[Entry]):
+    """Entries that `of_kind` and `newest` need not search. Never change it."""
+
+    def __init__(self, entries: Iterable[Entry] = ()) -> None:
+        super().__init__(entries)
+        self._kinds: dict[Kind, list[Entry]] = {}
+        self._trainings: dict[Kind, dict[str, list[Entry]]] = {}
+
+    def select(self, kind: Kind, training: str | None) -> list[Entry]:
+        if kind not in self._kinds:
+            self._kinds[kind] = [item for item in self if item.kind is kind]
+        if training is None:
+            return self._kinds[kind]
+        if kind not in self._trainings:
+            self._trainings[kind] = _by_training(self._kinds[kind])
+        return self._trainings[kind].get(training, [])
+
+
+def _indexed(entries: Iterable[Entry]) -> _Indexed:
+    return entries if isinstance(entries, _Indexed) else _Indexed(entries)
+
+
+def _by_training(entries: Iterable[Entry]) -> dict[str, list[Entry]]:
+    found = defaultdict(list)
+    for item in entries:
+        found[item.training].append(item)
+    return found
+
+
 class EntryReader:
     """Reads each entry of a directory once."""
 
     def __init__(self, directory: str, opener: Callable[[str, int], int] | None = None) -> None:
         self._directory, self._opener = directory, opener
-        self._known: dict[str, Entry | None] = {}
+        self._state: tuple[dict[str, Entry | None], list[Entry]] = ({}, _Indexed())
+        self._version: tuple[int, ...] = ()
+        self._changed_at = self._listed_at = 0.0
 
     def read(self) -> list[Entry]:
         """All entries, the oldest first. Those of a later release are skipped."""
-        names, known = sorted(entry_names(self._directory)), self._known
-        found = {name: known[name] if name in known else self._read(name) for name in names}
-        self._known = found
-        return [entry for entry in found.values() if entry is not None]
+        return list(self._current())
+
+    def _current(self) -> list[Entry]:
+        """As `read`, but indexed, and the same object until the entries change."""
+        names, (known, entries) = entry_names(self._directory), self._state
+        if names != known.keys():
+            ordered = sorted([*filter(names.__contains__, known), *names.difference(known)])
+            known = {name: known[name] if name in known else self._read(name) for name in ordered}
+            entries = _Indexed(filter(None, known.values()))
+            self._state = (known, entries)
+        return entries
+
+    def _poll(self) -> list[Entry]:
+        """As `_current`, without listing a large directory whose times show no change."""
+        known, entries = self._state
+        if len(known) <= _FEW:
+            return self._current()
+        version, now = _version(self._directory), time.monotonic()
+        if version != self._version:
+            self._version, self._changed_at = version, now
+        if self._listed_at < self._changed_at + _SETTLED_S or now >= self._listed_at + _RELIST_S:
+            entries, self._listed_at = self._current(), now
+        return entries
 
     def _read(self, name: str) -> Entry | None:
         skipped = contextlib.suppress(FileNotFoundError, ValueError, KeyError, TypeError)
@@ -149,17 +203,29 @@ class EntryReader:
         return None
 
 
+def _version(directory: str) -> tuple[int, ...]:
+    try:
+        descriptor = os.open(directory, os.O_RDONLY)  # unlike `stat`, this makes an NFS client ask its server
+    except FileNotFoundError:
+        return ()
+    try:
+        status = os.fstat(descriptor)
+    finally:
+        os.close(descriptor)
+    return (status.st_ino, status.st_mtime_ns, status.st_ctime_ns)
+
+
 def _is_resumed(framework: str) -> bool:
     """Whether the hook resumes the trainings of this framework."""
     return bool(framework) and framework not in _OBSERVED
 
 
 def of_kind(entries: Iterable[Entry], kind: Kind, training: str | None = None) -> list[Entry]:
-    return [item for item in entries if item.kind is kind and training in {None, item.training}]
+    return list(_indexed(entries).select(kind, training))
 
 
 def newest(entries: Iterable[Entry], kind: Kind, training: str | None = None) -> Entry | None:
-    return next(reversed(of_kind(entries, kind, training)), None)
+    return next(reversed(_indexed(entries).select(kind, training)), None)
 
 
 def _program(entries: Iterable[Entry]) -> Found | None:
@@ -179,8 +245,14 @@ def _doubt(save: Entry) -> Entry:
 
 def _trusted(entries: list[Entry], training: str | None = None) -> list[Entry]:
     """The checkpoints with no sign of NaN, the oldest first."""
-    doubted = {item.save for item in of_kind(entries, Kind.DOUBTED)}
+    doubted = {item.save for item in of_kind(entries, Kind.DOUBTED, training)}
     return [item for item in of_kind(entries, Kind.SAVED, training) if item.name not in doubted]
+
+
+def _folders(entries: list[Entry], training: str) -> set[str]:
+    """Where it has written."""
+    kinds = (Kind.STARTED, Kind.SAVING, Kind.SAVED, Kind.INHERITED)
+    return {item.folder for kind in kinds for item in of_kind(entries, kind, training) if item.folder}
 
 
 def _resume_point(
@@ -206,7 +278,7 @@ def unfinished(entries: list[Entry]) -> list[Entry]:
     opaque = {item.training for item in of_kind(entries, Kind.STARTED) if item.reason}
     begun = [item for item in _unconfirmed(entries) if item.training not in opaque and not item.files]
     counts = Counter((item.training, item.at) for item in begun)
-    whole = {item.training: item.path for item in of_kind(entries, Kind.SAVED)}.values()
+    whole = set({item.training: item.path for item in of_kind(entries, Kind.SAVED)}.values())
     return [item for item in begun if counts[item.training, item.at] == 1 and item.path not in whole]
 
 
@@ -217,11 +289,17 @@ def _unconfirmed(entries: list[Entry]) -> list[Entry]:
 
 def outdated(entries: list[Entry]) -> list[Entry]:
     """Entries that nothing needs any more."""
-    saves, begun, needed = of_kind(entries, Kind.SAVED), _unconfirmed(entries), set[str]()
-    for training in {item.training for item in entries}:
-        needed.update(item.name for item in of_kind(saves, Kind.SAVED, training)[-_KEPT_SAVES:])
-        needed.update(item.name for item in of_kind(begun, Kind.SAVING, training)[-_KEPT_SAVES:])
-        needed.update(item.name for item in _trusted(entries, training)[-1:])
-    old = [item for item in entries if item.kind in {Kind.SAVING, Kind.SAVED} and item.name not in needed]
+    saves = of_kind(entries, Kind.SAVED)
+    needed = {
+        item.name
+        for found, count in (
+            (saves, _KEPT_SAVES),
+            (_unconfirmed(entries), _KEPT_SAVES),
+            (_trusted(entries), 1),
+        )
+        for own in _by_training(found).values()
+        for item in own[-count:]
+    }
+    old = [item for item in (*of_kind(entries, Kind.SAVING), *saves) if item.name not in needed]
     names = {item.name for item in old}
     return old + [item for item in of_kind(entries, Kind.DOUBTED) if item.save in names]

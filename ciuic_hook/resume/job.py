@@ -17,7 +17,7 @@ from ciuic_hook.log import _exit_now, note
 from ciuic_hook.record import DIRECTORY_VARIABLE
 from ciuic_hook.resume import entries
 from ciuic_hook.resume._access import access_of
-from ciuic_hook.resume.entries import Entry, EntryReader, Kind, Settings, _doubt, _trusted
+from ciuic_hook.resume.entries import Entry, EntryReader, Kind, Settings, _doubt, _folders, _trusted
 from ciuic_hook.resume.protection import Protection
 from ciuic_hook.startup import _before_use
 from ciuic_progress import ExitCode
@@ -37,9 +37,10 @@ class Job:
         self.mailbox = mailbox
         self._reader = EntryReader(mailbox)
         self._unprotected = False
+        self._folders: dict[str, set[str]] = {}  # where each training may have copies
 
     def entries(self) -> list[Entry]:
-        return self._reader.read()
+        return self._reader._current()  # noqa: SLF001
 
     def entry(self, kind: Kind, **facts: Any) -> Entry:
         return Entry(kind=kind, attempt=self.at[0], generation=self.at[1], **facts)
@@ -61,12 +62,17 @@ class Job:
                     note(f"cannot link {save.path}: {error}")
                 self._unprotected = True
             else:
-                folders = [item.folder for item in self.entries() if item.training == save.training]
                 # First, so that what the newest entry names always exists.
                 self.report(replace(save, kept=self.protection.kept_path(save)))
-                self.protection.release(save.training, [save.folder, *folders], but)
+                self.protection.release(save.training, self._folders_of(save), but)
                 return
         self.report(save)
+
+    def _folders_of(self, save: Entry) -> set[str]:
+        """The entries are read only when a training saves in a new folder."""
+        if save.folder not in self._folders.get(save.training, ()):
+            self._folders[save.training] = {save.folder, *_folders(self.entries(), save.training)}
+        return self._folders[save.training]
 
     def stop_if_saved(self, framework: str) -> None:
         """The hook has failed to resume: starting over is worse than stopping."""

@@ -8,7 +8,7 @@ import os
 import shutil
 import tempfile
 import time
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 
 from ciuic_hook.resume._access import is_exposed, make_folders, make_private, tighten
@@ -200,11 +200,14 @@ class Protection:
     def release(self, training: str, folders: Iterable[str], but: Collection[str] = ()) -> None:
         """Remove the kept checkpoints of a training that wrote to `folders`, except those named."""
         for store in self._all_stores(folders):
-            parent = os.path.join(store, "kept", training)
-            for name in os.listdir(parent) if os.path.isdir(parent) else ():
-                if name not in but:
-                    shutil.rmtree(os.path.join(parent, name), ignore_errors=True)
-            _remove_if_empty(store, training)
+            _remove(store, training, lambda name: name not in but)
+
+    def _release_all(self, trainings: Collection[str], folders: Iterable[str], but: Collection[str]) -> None:
+        """As `release` for each training, with one listing of each place."""
+        for store in self._all_stores(folders):
+            for training in _names(os.path.join(store, "kept")):
+                if training in trainings:
+                    _remove(store, training, lambda name: name not in but)
 
     def _tighten(self, folders: Iterable[str]) -> None:
         """Earlier releases left these open to other users."""
@@ -245,6 +248,20 @@ class Protection:
 def _size(save: Entry) -> int:
     """Also what the program's next save needs."""
     return sum(size for size, _ in save.files.values())
+
+
+def _names(directory: str) -> list[str]:
+    try:
+        return os.listdir(directory) if os.path.isdir(directory) else []
+    except FileNotFoundError:  # another process releases it too
+        return []
+
+
+def _remove(store: str, training: str, unwanted: Callable[[str], bool]) -> None:
+    parent = os.path.join(store, "kept", training)
+    for name in filter(unwanted, _names(parent)):
+        shutil.rmtree(os.path.join(parent, name), ignore_errors=True)
+    _remove_if_empty(store, training)
 
 
 def _remove_if_empty(store: str, training: str) -> None:

@@ -1,5 +1,6 @@
 """What the agent does for a custom script's checkpoints: the arguments of a restart, and their protection."""
 
+import functools
 import queue
 import threading
 import time
@@ -31,6 +32,8 @@ _FILL_S = 2.0
 _PEERS_S = 60.0  # a node that needs longer to end its ranks will not take part anyway
 _END_S = 20.0
 _CLEAN_UP_S = 300.0
+_RELAYED = 100  # entries in one turn while the job runs: each is synced, and heartbeats wait meanwhile
+_ledger_of = functools.lru_cache(maxsize=1)(Ledger)  # for the main thread, which may ask each turn
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,7 +47,7 @@ class Resume:
 
 def prepare_resume(run: RunDir, config: RunConfig, attempt: int, generation: int) -> Resume:
     """The same on every node: the first one has recorded its choice before it reported ready."""
-    entries = Ledger(run).read()
+    entries = _ledger_of(run).read()
     chosen = newest((item for item in entries if item.at == (attempt, generation)), Kind.RESTART)
     rules = Rules((attempt, generation), finite_only=not alerts_only(config))
     chosen = chosen or _resume_point(entries, of_kind(entries, Kind.SAVED), rules, lambda *_: True)[0]
@@ -82,7 +85,7 @@ class CheckpointKeeper:
         self._error = ""
         self._thread: threading.Thread | None = None
         self._stop, self._wake = threading.Event(), threading.Event()
-        self._completed = False
+        self._ending = self._completed = False
         self.finiteness = (0, Finiteness())  # the newest generation that has started, and its state
         self.peers: Mapping[str, Beat] = {}
 
@@ -97,7 +100,7 @@ class CheckpointKeeper:
             return
         self._generation = generation
         try:
-            if self._mailbox.empty():
+            if self._mailbox.empty(_RELAYED if running and not self._ending else None):
                 self._wake.set()
             self._advance(self._mailbox, now, running=running)
         except (OSError, ValueError) as error:  # tried again next turn
@@ -122,6 +125,7 @@ class CheckpointKeeper:
         """After the job's processes are gone. A copy that takes long is left to the next attempt."""
         if self._mailbox is None:
             return
+        self._ending = True
         self.poll(self._filled_at, self._generation, running=self._idle_in < self._generation)
         self._completed = completed
         self._stop.set()
@@ -149,7 +153,7 @@ class CheckpointKeeper:
                 self._start_thread()
         elif self._config.job.launch_mode == "once" and now - self._filled_at >= _FILL_S:
             self._filled_at = now  # ranks appear here without this agent starting them
-            mailbox.fill(generation)
+            mailbox.fill(generation, periodic=True)
 
     def _members(self, generation: int) -> tuple[str, ...]:
         found = read_go(self._run, self._attempt, 1) if generation == 1 else read_control(self._run)

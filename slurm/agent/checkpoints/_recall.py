@@ -35,7 +35,7 @@ class Recall:
     ) -> None:
         self._run, self._config, self._protection, self._tell = run, config, protection, tell
         self._ledger, self._kinds = Ledger(run), target.wanted(config)
-        self._entries = self._ledger.read()
+        self._entries = self._ledger.read() if self._kinds else []
         self._problems: list[str] = []
         self._silent: set[str] = set()  # stores that would not answer for an older copy either
         self._earlier: list[Fact] = []

@@ -16,6 +16,7 @@ from ciuic_hook.resume.entries import (
     Entry,
     Kind,
     _doubt,
+    _folders,
     _is_resumed,
     _program,
     _resume_point,
@@ -100,8 +101,8 @@ class Guardian:
             self._add(Kind.BEHIND, path=behind.path, step=behind.step, kept=behind.kept, reason=behind.reason)
             return False
         saves = of_kind(entries, Kind.SAVED)
-        trusted = _trusted(entries) if self._avoids_nan else saves
-        doubted, protect = [item for item in saves if item not in trusted], self._settings.protect
+        trusted = {item.name for item in (_trusted(entries) if self._avoids_nan else saves)}
+        doubted, protect = [item for item in saves if item.name not in trusted], self._settings.protect
         rules = Rules(finite_only=self._avoids_nan, newest_only=protect and not doubted)
         save, wanted = _resume_point(entries, saves, rules, self._usable)
         if wanted is not None:
@@ -161,12 +162,14 @@ class Guardian:
     def clean_up(self) -> None:
         """The run is complete. If it ended in NaN, the last finite checkpoint stays."""
         entries = self._ledger.read()
-        for training in {item.training for item in entries if item.training}:
+        trainings, but = {item.training for item in entries if item.training}, set()
+        for training in trainings:
             saves, trusted = of_kind(entries, Kind.SAVED, training), _trusted(entries, training)
             in_doubt = self._finiteness().doubtful or saves[-1:] != trusted[-1:]
             usable = [*filter(None, [self._first_doubted]), *trusted] if in_doubt else []
             kept = [item.name for item in usable if self._protection.find(item)]
-            self._protection.release(training, {item.folder for item in entries if item.folder}, kept[-1:])
+            but.update(kept[-1:])
+        self._protection._release_all(trainings, {item.folder for item in entries if item.folder}, but)  # noqa: SLF001
 
     # -- checkpoints that the pattern finds
 
@@ -342,7 +345,7 @@ class Guardian:
             )
             paths += [item.checkpoint for item in later if self._is_own(item.path, entries)]
         self._set_aside(paths, save, "numerics.set_aside")
-        others = [item.name for item in entries if item not in doubted]
+        others = {item.name for item in entries} - {item.name for item in doubted}
         for item in doubted:
             self._ledger._remove(item)  # noqa: SLF001
             self._protection.release(item.training, [item.folder], others)
@@ -385,9 +388,7 @@ class Guardian:
             for item in (self._finite or self._first_doubted, *_trusted(entries, save.training)[-1:])
             if item
         ]
-        self._protection.release(
-            save.training, {save.folder, *(item.folder for item in entries if item.folder)}, kept
-        )
+        self._protection.release(save.training, {save.folder, *_folders(entries, save.training)}, kept)
 
     def _unprotected(self, save: Entry, error: OSError) -> None:
         if not self._failing:
@@ -479,8 +480,8 @@ def _hook_resumes(entries: list[Entry]) -> bool:
 
 def _fell_behind(entries: list[Entry]) -> Entry | None:
     """If the last start did, what it has written does not count."""
-    found = [item for item in entries if item.kind in {Kind.BEHIND, Kind.RESTART}]
-    return newest(found[-1:], Kind.BEHIND)
+    behind, restart = newest(entries, Kind.BEHIND), newest(entries, Kind.RESTART)
+    return None if behind and restart and restart.name > behind.name else behind
 
 
 def _unsaved_since_restart(entries: list[Entry], previous: Entry | None) -> bool:

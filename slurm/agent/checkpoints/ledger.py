@@ -3,7 +3,7 @@
 import contextlib
 import json
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from pathlib import Path
 
@@ -17,6 +17,11 @@ from contract.protocol._non_finite import alerts_only
 from slurm.agent.workers.progress_records import make_page_directory, page_directory
 
 
+def _outdated_by(added: list[Entry], read: Callable[[], list[Entry]]) -> list[Entry]:
+    trainings = {item.training for item in added if item.kind in {Kind.SAVING, Kind.SAVED}}
+    return entries.outdated([item for item in read() if item.training in trainings]) if trainings else []
+
+
 class Ledger:
     """For one thread."""
 
@@ -27,23 +32,32 @@ class Ledger:
 
     def read(self) -> list[Entry]:
         if self._listed is not None:
-            return list(self._listed)
-        return self._reader.read() if _nfs.exists(self._directory) else []
+            return self._listed
+        return self._reader._current() if _nfs.exists(self._directory) else []  # noqa: SLF001
+
+    def _poll(self) -> list[Entry]:
+        return self._reader._poll() if _nfs.exists(self._directory) else []  # noqa: SLF001
 
     @contextlib.contextmanager
     def _listed_once(self) -> Iterator[None]:
         """Until the first change through this object, reading costs no further request."""
-        self._listed = self.read()
+        self._listed = self._poll()
         try:
             yield
         finally:
             self._listed = None
 
     def add(self, entry: Entry) -> None:
+        self._write(entry)
+        self._prune_after([entry])
+
+    def _write(self, entry: Entry) -> None:
         self._listed = None
         self._directory.mkdir(exist_ok=True)
         files.replace_file(self._path(entry), json.dumps(asdict(entry)).encode())
-        for item in entries.outdated(self.read()) if entry.kind in {Kind.SAVING, Kind.SAVED} else ():
+
+    def _prune_after(self, added: list[Entry]) -> None:
+        for item in _outdated_by(added, self.read):
             self._remove(item)
 
     def _remove(self, entry: Entry) -> None:
@@ -65,13 +79,16 @@ class Mailbox:
         self._ledger = Ledger(run)
         self._reader = EntryReader(self._directory)
         self._exchanged: set[str] = set()
+        self._filled: list[Entry] | None = None  # the listings that are dealt with
+        self._emptied: list[Entry] | None = None
         self.remove()  # what a killed agent left
 
-    def fill(self, generation: int) -> None:
+    def fill(self, generation: int, *, periodic: bool = False) -> None:
         """Give the hook the settings and the entries of all nodes."""
         path, checkpoint = Path(self._directory, entries.SETTINGS), self._config.checkpoint
         if not path.exists():
             self._exchanged.clear()
+            self._filled = None
             make_page_directory(self._run, self._attempt, generation)
             path.parent.mkdir(exist_ok=True)
             automatic, pattern = checkpoint.resume == "auto", bool(checkpoint.foreign_glob)
@@ -84,7 +101,9 @@ class Mailbox:
                 checkpoint.memory_interval_steps,
             )
             entries.write_json(str(path), asdict(settings))
-        found = self._ledger.read()
+        found = self._ledger._poll() if periodic else self._ledger.read()  # noqa: SLF001
+        if periodic and found is self._filled:
+            return
         withdrawn = {
             item.save for item in found if item.kind is Kind.DOUBTED and not alerts_only(self._config)
         }
@@ -94,21 +113,26 @@ class Mailbox:
             if entry.name not in self._exchanged and entry.name not in withdrawn:
                 entries.write_entry(self._directory, entry)
                 self._exchanged.add(entry.name)
+        self._filled = found
 
-    def empty(self) -> bool:
-        """Pass what the hook has reported to the run directory. True if there was anything."""
-        if entries.entry_names(self._directory) <= self._exchanged:
+    def empty(self, limit: int | None = None) -> bool:
+        """Pass what the hook has reported to the run directory, up to `limit` entries. True if there was anything."""
+        found = self._reader._poll()  # noqa: SLF001
+        if found is self._emptied:
             return False
-        found = self._reader.read()
-        for entry in found:
-            if entry.name not in self._exchanged:
-                self._record_resume(entry)
-                self._ledger.add(entry)
-                self._exchanged.add(entry.name)
-        for entry in entries.outdated(found):
+        new = [entry for entry in found if entry.name not in self._exchanged]
+        batch = new[:limit]
+        for entry in batch:
+            self._record_resume(entry)
+            self._ledger._write(entry)  # noqa: SLF001
+            self._exchanged.add(entry.name)
+        self._ledger._prune_after(batch)  # noqa: SLF001
+        for entry in _outdated_by(batch, lambda: found):
             Path(entries.entry_path(self._directory, entry.name)).unlink(missing_ok=True)
-        self._exchanged &= {entry.name for entry in found}
-        return True
+        if batch:
+            self._exchanged &= {entry.name for entry in found}
+        self._emptied = found if len(batch) == len(new) else None
+        return bool(batch)
 
     def remove(self) -> None:
         shutil.rmtree(self._directory, ignore_errors=True)
@@ -119,6 +143,8 @@ class Mailbox:
         """A generation resumes where its first unfinished training does."""
         if entry.kind is Kind.STARTED and entry.step is not None and not entry.repeat:
             path = self._run.attempt(entry.attempt).resume(entry.generation)
+            if path.exists():
+                return
             source = restore_codes(entry.source)
             fallback = (
                 Message(source["code"], **source["args"]) if "code" in source else source.get("problem", "")

@@ -2,7 +2,17 @@
 
 import os
 
-from ciuic_hook.resume.entries import PATTERN, Entry, EntryReader, Kind, _program, _trusted, newest, of_kind
+from ciuic_hook.resume.entries import (
+    PATTERN,
+    Entry,
+    EntryReader,
+    Kind,
+    _Indexed,
+    _program,
+    _trusted,
+    newest,
+    of_kind,
+)
 from ciuic_hook.resume.protection import Protection, damaged
 from contract.checkpoints.pattern import CheckpointPattern
 from contract.layout import RunDir
@@ -11,6 +21,7 @@ from contract.snapshots.records import FLUSHED
 from supervisor.core.model.observation import CheckpointLook, CheckpointNote, ResumeFacts
 
 _OLDER = 4
+_SEARCHED = 50  # checkpoints, for the last finite one
 
 
 class SavesReader:
@@ -21,12 +32,19 @@ class SavesReader:
         self._protection = Protection(str(run.path))
         self._given: tuple[str, CheckpointNote | None] = ("", None)
         self.entries: list[Entry] = []
+        self._found: list[Entry] = []
+        self._doubted = False
+        self._starts: dict[tuple[int, int], bool] = {}  # whether all of a generation are repeats
 
     def refresh(self, *, doubted: bool = False) -> None:
         """`doubted`: checkpoints that may hold NaN count too."""
-        found = self._reader.read()
+        found = self._reader._poll()  # noqa: SLF001
+        if found is self._found and doubted == self._doubted:
+            return
+        self._found, self._doubted = found, doubted
         hidden = set() if doubted else {item.save for item in of_kind(found, Kind.DOUBTED)}
-        self.entries = [item for item in found if item.name not in hidden]
+        self.entries = _Indexed(item for item in found if item.name not in hidden) if hidden else found
+        self._starts = {}
 
     def checkpoint(self) -> CheckpointLook | None:
         """The newest complete one."""
@@ -65,7 +83,7 @@ class SavesReader:
         return self._protection.kept_path(save) if save else ""
 
     def _last_finite(self) -> CheckpointNote | None:
-        for save in reversed(_trusted(self.entries)):
+        for save in reversed(_trusted(self.entries)[-_SEARCHED:]):
             kept = self._protection.kept_path(save)
             step = None if save.rewritten and save.training == PATTERN else save.step
             if not damaged(save):
@@ -76,33 +94,37 @@ class SavesReader:
 
     def repeats_finished(self, at: tuple[int, int]) -> bool:
         """Whether the generation has so far only gone through trainings that had finished before."""
-        starts = [item for item in of_kind(self.entries, Kind.STARTED) if item.at == at]
-        return bool(starts) and all(item.repeat for item in starts)
+        if at not in self._starts:
+            starts = [item for item in of_kind(self.entries, Kind.STARTED) if item.at == at]
+            self._starts[at] = bool(starts) and all(item.repeat for item in starts)
+        return self._starts[at]
 
     def facts(self, at: tuple[int, int], *, finite: bool = False) -> ResumeFacts | None:
         """None for a run whose agents record nothing. `finite`: look for the last finite checkpoint."""
         if not self.entries:
             return None
         start, save = newest(self.entries, Kind.STARTED), newest(self.entries, Kind.SAVED)
-        own = [item for item in self.entries if item.at == at]
         overcome = start is not None and save is not None and save.training == start.training
         return ResumeFacts(
             expected=newest(self.entries, Kind.IMPORTED) is not None,
             framework=start.framework if start else "",
             obstacle=start.reason if start and not overcome else "",
-            given=self._given_in(newest(own, Kind.RESTART)),
-            behind=_note(newest(own, Kind.BEHIND)),
-            lost=_note(newest(own, Kind.LOST)),
-            foreign=_note(newest(own, Kind.FOREIGN)),
-            unprotected=_note(newest(own, Kind.UNPROTECTED)),
+            given=self._given_in(self._newest_in(at, Kind.RESTART)),
+            behind=_note(self._newest_in(at, Kind.BEHIND)),
+            lost=_note(self._newest_in(at, Kind.LOST)),
+            foreign=_note(self._newest_in(at, Kind.FOREIGN)),
+            unprotected=_note(self._newest_in(at, Kind.UNPROTECTED)),
             finite=self._last_finite() if finite else None,
             program=_program(self.entries),
         )
 
     def _restored_from(self, at: tuple[int, int]) -> str:
         """The copy that was fetched for this generation, "" if none was."""
-        restart = newest((item for item in self.entries if item.at == at), Kind.RESTART)
+        restart = self._newest_in(at, Kind.RESTART)
         return str(restart.source.get("restored_from", "")) if restart else ""
+
+    def _newest_in(self, at: tuple[int, int], kind: Kind) -> Entry | None:
+        return next((item for item in reversed(of_kind(self.entries, kind)) if item.at == at), None)
 
     def _given_in(self, restart: Entry | None) -> CheckpointNote | None:
         if restart is not None and restart.name != self._given[0]:
