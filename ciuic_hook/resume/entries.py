@@ -52,6 +52,10 @@ class Kind(str, Enum):
     DOUBTED = "doubted"  # the checkpoint whose entry is `save` may hold NaN
     LOADING = "loading"  # the generation is about to load the snapshot `save`
     PROGRAM = "program"  # `source` describes the program; see `_program`
+    LEFT = "left"  # the training raised an exception
+    RELEASED = (
+        "released"  # the program has removed an ended training's checkpoint, so its saves no longer count
+    )
 
 
 @dataclass(frozen=True)
@@ -77,6 +81,7 @@ class Entry:
     launch: str = ""  # STARTED: tells apart the restarts that torchrun makes by itself
     source: dict[str, Any] = field(default_factory=dict)  # STARTED: its `tier`, and why no newer snapshot
     access: dict[str, list[int]] = field(default_factory=dict)  # SAVED: see `_access.access_of`
+    again: bool = False  # STARTED: its checkpoints of an earlier start were released
 
     @cached_property
     def name(self) -> str:
@@ -137,6 +142,7 @@ class _Indexed(list[Entry]):
 
     def __init__(self, entries: Iterable[Entry] = ()) -> None:
         super().__init__(entries)
+        self.released: list[Entry] = []  # left out, but still in the directory
         self._kinds: dict[Kind, list[Entry]] = {}
         self._trainings: dict[Kind, dict[str, list[Entry]]] = {}
 
@@ -161,6 +167,16 @@ def _by_training(entries: Iterable[Entry]) -> dict[str, list[Entry]]:
     return found
 
 
+def _without_released(entries: _Indexed) -> _Indexed:
+    until = {item.training: item.name for item in of_kind(entries, Kind.RELEASED)}
+    saves = (item for kind in (Kind.SAVING, Kind.SAVED) for item in of_kind(entries, kind)) if until else ()
+    void = {item.name: item for item in saves if item.name < until.get(item.training, "")}
+    if void:
+        entries = _Indexed(item for item in entries if item.name not in void)
+        entries.released = list(void.values())
+    return entries
+
+
 class EntryReader:
     """Reads each entry of a directory once."""
 
@@ -171,7 +187,7 @@ class EntryReader:
         self._changed_at = self._listed_at = 0.0
 
     def read(self) -> list[Entry]:
-        """All entries, the oldest first. Those of a later release are skipped."""
+        """All entries, the oldest first. Those of a later version, and released saves, are skipped."""
         return list(self._current())
 
     def _current(self) -> list[Entry]:
@@ -180,7 +196,7 @@ class EntryReader:
         if names != known.keys():
             ordered = sorted([*filter(names.__contains__, known), *names.difference(known)])
             known = {name: known[name] if name in known else self._read(name) for name in ordered}
-            entries = _Indexed(filter(None, known.values()))
+            entries = _without_released(_Indexed(filter(None, known.values())))
             self._state = (known, entries)
         return entries
 
@@ -247,6 +263,12 @@ def _trusted(entries: list[Entry], training: str | None = None) -> list[Entry]:
     """The checkpoints with no sign of NaN, the oldest first."""
     doubted = {item.save for item in of_kind(entries, Kind.DOUBTED, training)}
     return [item for item in of_kind(entries, Kind.SAVED, training) if item.name not in doubted]
+
+
+def _end(entries: list[Entry], training: str) -> Entry | None:
+    """Its FINISHED entry, unless it has to train again because the program has removed its checkpoint."""
+    end, release = newest(entries, Kind.FINISHED, training), newest(entries, Kind.RELEASED, training)
+    return None if end and release and end.name < release.name else end
 
 
 def _folders(entries: list[Entry], training: str) -> set[str]:

@@ -202,6 +202,10 @@ class Protection:
         for store in self._all_stores(folders):
             _remove(store, training, lambda name: name not in but)
 
+    def _release_until(self, release: Entry, folders: Iterable[str]) -> None:
+        for store in self._all_stores(folders):
+            _remove(store, release.training, lambda name: name < release.name)
+
     def _release_all(self, trainings: Collection[str], folders: Iterable[str], but: Collection[str]) -> None:
         """As `release` for each training, with one listing of each place."""
         for store in self._all_stores(folders):

@@ -45,7 +45,7 @@ class Recall:
     def take_over(self) -> None:
         """In a run without a checkpoint: record the newest copy of the run that it continues."""
         named = self._config.checkpoint.from_run
-        if not self._kinds or newest(self._entries, Kind.SAVED):
+        if not self._kinds or newest(self._entries, Kind.SAVED) or newest(self._entries, Kind.RELEASED):
             return
         if named and named != "none":
             for store, pace, name in self._copies(named):

@@ -10,6 +10,7 @@ from typing import Any
 from ciuic_hook._runtime.choice import Rules, Tier
 from ciuic_hook.resume._access import access_of
 from ciuic_hook.resume._interrupted import complete_saves
+from ciuic_hook.resume._releasing import Releaser
 from ciuic_hook.resume.entries import (
     _OBSERVED,
     PATTERN,
@@ -60,6 +61,9 @@ class Guardian:
         self._settings = settings = config.checkpoint
         self._ledger = Ledger(run)
         self._protection = Protection(str(run.path))
+        self._releaser = Releaser(self._protection, self._ledger._write)  # noqa: SLF001
+        self._released: set[str] = set()
+        self._followed: list[Entry] = []
         self._scanner: Scanner | None = None
         if settings.foreign_glob:
             base = Path(config.job.workdir or run.path)
@@ -82,8 +86,7 @@ class Guardian:
     def prepare(self, at: tuple[int, int]) -> bool:
         """While no process of the job runs: make the newest checkpoint whole. Whether the job may start."""
         self._discover()
-        folders = {item.folder for item in self._ledger.read() if item.folder}
-        self._protection._tighten({str(self._run.path), *folders})  # noqa: SLF001
+        self._tidy(at)
         self._record_baseline()
         if foreign := self._written_by_others():
             self._at = at
@@ -147,6 +150,7 @@ class Guardian:
         with self._ledger._listed_once():  # noqa: SLF001
             self._discover()
             self._scan(ended=ended)
+            self._release_removed()
             save = newest(self._ledger.read(), Kind.SAVED)
         if save is not None and save.training != PATTERN and not save.kept and not ended:
             self._protect(save, link=save.reason == FLUSHED)  # otherwise the hook could not link it
@@ -390,6 +394,19 @@ class Guardian:
         ]
         self._protection.release(save.training, {save.folder, *_folders(entries, save.training)}, kept)
 
+    def _release_removed(self) -> None:
+        """The hook does it while a training is unfinished: torchrun may restart that, and the script clear its folder."""
+        entries = self._ledger.read()
+        for release in of_kind(entries, Kind.RELEASED) if entries is not self._followed else ():
+            if release.name not in self._released:  # the hook may have been killed, or not see our copy
+                self._protection._release_until(release, [release.folder])  # noqa: SLF001
+                self._released.add(release.name)
+        self._followed, start = entries, newest(entries, Kind.STARTED)
+        end = newest(entries, Kind.FINISHED, start.training) if start else None
+        if start and end and end.name > start.name:
+            self._releaser.follow(entries, self._at)
+            self._releaser.sweep()
+
     def _unprotected(self, save: Entry, error: OSError) -> None:
         if not self._failing:
             self._failing = True
@@ -397,6 +414,12 @@ class Guardian:
             self._add(Kind.UNPROTECTED, path=save.path, step=save.step, reason=str(error))
 
     # -- before a restart
+
+    def _tidy(self, at: tuple[int, int]) -> None:
+        folders = {item.folder for item in self._ledger.read() if item.folder}
+        self._protection._tighten({str(self._run.path), *folders})  # noqa: SLF001
+        if at[0] == self._at[0]:  # what vanished between two jobs, the program has not removed
+            self._release_removed()
 
     def _usable(self, save: Entry, tier: Tier) -> bool:
         if tier is Tier.DISK:

@@ -8,7 +8,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from ciuic_hook.resume import entries
-from ciuic_hook.resume.entries import Entry, EntryReader, Kind, Settings
+from ciuic_hook.resume.entries import Entry, EntryReader, Kind, Settings, _indexed
 from contract import _nfs, files
 from contract.config import RunConfig
 from contract.layout import RunDir
@@ -18,8 +18,9 @@ from slurm.agent.workers.progress_records import make_page_directory, page_direc
 
 
 def _outdated_by(added: list[Entry], read: Callable[[], list[Entry]]) -> list[Entry]:
-    trainings = {item.training for item in added if item.kind in {Kind.SAVING, Kind.SAVED}}
-    return entries.outdated([item for item in read() if item.training in trainings]) if trainings else []
+    trainings = {item.training for item in added if item.kind in {Kind.SAVING, Kind.SAVED, Kind.RELEASED}}
+    found = _indexed(read() if trainings else ())
+    return found.released + entries.outdated([item for item in found if item.training in trainings])
 
 
 class Ledger:

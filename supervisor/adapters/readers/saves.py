@@ -55,6 +55,7 @@ class SavesReader:
         earlier = [item for item in of_kind(self.entries, Kind.SAVED, save.training) if item.at == save.at]
         times = {item.step: item.serial / 1e9 for item in earlier}
         older = sorted((item for item in times if item is not None and item < (step or 0)), reverse=True)
+        released = of_kind(self.entries, Kind.RELEASED, save.training)
         return CheckpointLook(
             step=step or 0,
             step_known=step is not None,
@@ -66,8 +67,8 @@ class SavesReader:
             training=save.training,
             stamp=save.name,
             flushed=save.reason == FLUSHED,
-            resaved=len(earlier) == 1
-            and any(item.at == save.at for item in of_kind(self.entries, Kind.RESAVED)),
+            resaved=any((step or 0) <= (item.step or 0) for item in released)
+            or (len(earlier) == 1 and self._newest_in(save.at, Kind.RESAVED) is not None),
         )
 
     def unmatched(self, pattern: CheckpointPattern) -> str:

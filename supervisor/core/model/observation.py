@@ -77,7 +77,7 @@ class CheckpointLook:
     step_known: bool = True  # otherwise `step` is 0
     training: str = ""  # which of a custom script's trainings wrote it; "" for the built-in trainer
     stamp: str = ""  # tells a custom script's checkpoints apart where their steps do not
-    resaved: bool = False  # a restart wrote it again before it had trained, so it is no progress
+    resaved: bool = False  # a restart only wrote it again, so it is no progress
     flushed: bool = False  # the agents wrote it from a snapshot
     saved_at: tuple[float, ...] = field(
         default=(), compare=False

@@ -34,7 +34,13 @@ def tell(case: Case) -> tuple[Action, ...]:
         if report is None:
             continue
         limit = 60 * settings_of(case.config, kind).alert_minutes
-        if report.behind_since and case.now - report.behind_since >= limit:
+        # A script may have deleted the only checkpoint while it was being copied.
+        deleted = (
+            report.trouble is Trouble.SOURCE
+            and case.observation.resume
+            and not _is_behind(case.observation, kind)
+        )
+        if not deleted and report.behind_since and case.now - report.behind_since >= limit:
             told += case.tell(warnings.copy_behind(case.history, kind, report, case.now))
         elif warnings.copy_key(kind, report.was_behind_since) in case.history.open_keys:
             told += case.tell(warnings.copy_back(case.history, kind, report))

@@ -13,7 +13,7 @@ from contract.messages import Message
 from contract.states import JobState, RunState, VerdictKind
 from supervisor.core.messages.labels import TROUBLES, word
 from supervisor.core.model.actions import Tell
-from supervisor.core.model.observation import CheckpointLook, JobLook, Observation
+from supervisor.core.model.observation import CheckpointLook, JobLook, Observation, ResumeFacts
 from supervisor.core.model.verdict import Verdict
 from supervisor.core.policy import replication
 from supervisor.core.policy.case import Case
@@ -110,6 +110,13 @@ def test_each_trouble_of_a_place_is_told_in_words(trouble) -> None:
         assert words in told.alert.text[language]
         assert "what it said" in told.alert.text[language]
     assert word(TROUBLES, trouble, "zh") != trouble
+
+
+def test_a_checkpoint_that_the_script_has_deleted_is_not_behind() -> None:
+    late = case(replace(DONE, behind_since=NOW, trouble=Trouble.SOURCE), step=30, now=NOW + 3600)
+    seen = replace(late.observation, resume=ResumeFacts())
+    assert replication.tell(replace(late, observation=seen))
+    assert not replication.tell(replace(late, observation=replace(seen, checkpoint=None)))
 
 
 def test_a_place_that_is_only_slow_is_told_as_that() -> None:
