@@ -18,7 +18,16 @@ from ciuic_hook.log import _exit_now, note
 from ciuic_hook.resume._interrupted import EDITED, complete_saves
 from ciuic_hook.resume._restoring import OF_ONE_RANK, Program
 from ciuic_hook.resume._snapshots import Snapshots
-from ciuic_hook.resume.entries import Entry, Kind, _resume_point, entry_from, newest, of_kind, unfinished
+from ciuic_hook.resume.entries import (
+    Entry,
+    Kind,
+    _end,
+    _resume_point,
+    entry_from,
+    newest,
+    of_kind,
+    unfinished,
+)
 from ciuic_hook.resume.job import Job, stop
 from ciuic_hook.resume.matching import recognize
 from ciuic_hook.resume.protection import damaged, detach, stamps
@@ -69,6 +78,7 @@ class Training:
             stop(self.save)
         if self._ranks.first:
             self._job.report(replace(self._start, step=None))
+            self._job._began(self._start)  # noqa: SLF001
 
     @property
     def last_step(self) -> int | None:
@@ -78,7 +88,7 @@ class Training:
     def open_snapshots(self, program: Program) -> Snapshots | None:
         """After `choose`, on every rank. Its `path` is the snapshot to load in place of `save`, if there is one."""
         job, start = self._job, self._start
-        if not job.settings.snapshot_socket or start.reason:
+        if not job.settings.snapshot_socket or start.reason or start.again:
             return None
         self._snapshots = Snapshots(job, self._ranks, start, program, partial(self._serial, _FLUSHED))
         self._snapshots.restore(self.save, _DECISION_S)
@@ -212,6 +222,11 @@ class Training:
             self._job.report(replace(end, step=step, source=result or {}))
             atexit.register(self._release)
 
+    def left(self) -> None:
+        """For a loop, which may be continued: it counts as ended once another training begins."""
+        if self._ranks.first:
+            self._job._left(self._start)  # noqa: SLF001
+
     def _serial(self, offset: int) -> int:
         """Serials count from rank 0's clock, so they are in order whichever host reports."""
         return self._start.serial + _SERIALS * self._saves + offset
@@ -244,9 +259,9 @@ class Training:
             job.report(replace(claim, serial=start.serial - 1, repeat=True))
         if not usable:
             return replace(start, training=start.name.removesuffix("-started"), path=requested() or ""), None
-        end = newest(entries, Kind.FINISHED, training)
+        end, again = _end(entries, training), newest(entries, Kind.RELEASED, training) is not None
         start = replace(start, training=training, repeat=end is not None, step=end.step if end else None)
-        start = replace(start, source=end.source if end else {})
+        start = replace(start, again=again, source=end.source if end else {})
         for item in complete_saves([item for item in entries if item.training == training]):
             job.saved(item)
             entries = [*entries, item]

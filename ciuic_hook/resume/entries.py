@@ -52,10 +52,8 @@ class Kind(str, Enum):
     DOUBTED = "doubted"  # the checkpoint whose entry is `save` may hold NaN
     LOADING = "loading"  # the generation is about to load the snapshot `save`
     PROGRAM = "program"  # `source` describes the program; see `_program`
-    LEFT = "left"  # the training raised an exception
-    RELEASED = (
-        "released"  # the program has removed an ended training's checkpoint, so its saves no longer count
-    )
+    LEFT = "left"  # the training raised an exception, or a loop has done its steps
+    RELEASED = "released"  # the program has removed an ended training's checkpoint; its saves do not count
 
 
 @dataclass(frozen=True)

@@ -32,7 +32,7 @@ class Trials:
         self.guardian = Guardian(self.run, (1, 1), config, self.notes.append)
         monkeypatch.setenv("CIUIC_RUN_DIR", str(self.run.path))
         monkeypatch.setenv("CIUIC_ATTEMPT", "1")
-        monkeypatch.setattr("ciuic_hook.resume.training.watch", Mock())
+        monkeypatch.setattr("ciuic_hook.resume._training.watch", Mock())
         monkeypatch.setattr("atexit.register", lambda *_: None)
         monkeypatch.setattr("ciuic_hook.resume.job._exit_now", self._refuse)
         self.restart()

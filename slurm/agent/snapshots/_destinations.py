@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from ciuic_hook._runtime.snapshots.names import PRIVATE, WEIGHTS, original_path
+from ciuic_hook.resume._access import access_of, make_folders, make_private, tighten
 from ciuic_hook.resume.entries import Entry, Kind, newest
 from ciuic_hook.resume.protection import Protection, stamps
 from contract import _nfs, files
@@ -82,21 +83,32 @@ class ProgramCheckpoint(RunCheckpoint):
         self.name = str(self._path)
 
     def saved_step(self, before: tuple[int, int]) -> int:  # noqa: ARG002
-        save = newest(Ledger(self._run).read(), Kind.SAVED, self._manifest.facts["training"])
+        entries, training = Ledger(self._run).read(), self._manifest.facts["training"]
+        if newest(entries, Kind.RELEASED, training):  # the program does not want its checkpoints
+            return self._manifest.step
+        save = newest(entries, Kind.SAVED, training)
         return -1 if save is None or save.step is None else save.step
 
     def path_of(self, file: str) -> Path | None:
         path = original_path(file, self._manifest.facts)
         if path.startswith(PRIVATE):
             return None
-        self._check_visible()
+        self._create()
         target = self.directory / "checkpoint" / path
         target.parent.mkdir(parents=True, exist_ok=True)
         return target
 
     def prepare(self, moved: Moved) -> None:  # noqa: ARG002
+        self._create()
+
+    def _create(self) -> None:
+        """Private, since the program's own save may be stricter than the agent's umask."""
         self._check_visible()
-        self.directory.mkdir(parents=True, exist_ok=True)
+        if not self._path.parent.is_dir():
+            save = newest(Ledger(self._run).read(), Kind.SAVED, self._manifest.facts["training"])
+            if save is not None:
+                make_folders(str(self._path.parent), save.access)
+        make_private(str(self.directory))
 
     def publish(self, written: Fields) -> None:  # noqa: ARG002
         found, folder = self._manifest, self._path.parent
@@ -105,12 +117,14 @@ class ProgramCheckpoint(RunCheckpoint):
             leftover.unlink(missing_ok=True)
         if _nfs.exists(self._path):
             Protection(str(self._run.path), at).set_aside(str(folder), [str(self._path)])
+        tighten(str(self.directory / "checkpoint"))
         (self.directory / "checkpoint").rename(self._path)
         files.sync_directory(folder)
         known = {name: facts[name] for name in ("serial", "training", "framework", "path")}
         known["source"] = {WEIGHTS: facts.get(WEIGHTS, {})}
         save = Entry(Kind.SAVED, *at, folder=str(folder), step=found.step, reason=FLUSHED, **known)
-        Ledger(self._run).add(replace(save, files=stamps(save.folder, [save.path])))
+        found_files = stamps(save.folder, [save.path])
+        Ledger(self._run).add(replace(save, files=found_files, access=access_of(save.folder, found_files)))
 
     def clean_up(self) -> None:
         shutil.rmtree(self.directory, ignore_errors=True)
