@@ -2,12 +2,35 @@
 
 from __future__ import annotations
 
+import contextlib
+import hmac
 import json
+import os
+import sys
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, TypeVar
 
 from ciuic_hook._progress import default_store
+from ciuic_hook.log import _exit_now
+from ciuic_progress import ExitCode
+
+SECRET = "secret"  # noqa: S105 - the name of its file in the mailbox
+_secret = b""
+
+
+def load_secret(mailbox: str) -> None:
+    """An agent of an earlier release gives none, and the other ranks of its job expect unsigned values."""
+    global _secret  # noqa: PLW0603
+    try:
+        with open(os.path.join(mailbox, SECRET), "rb") as file:
+            _secret = file.read()
+    except FileNotFoundError:
+        _secret = b""
+
+
+def _signature(key: str, body: bytes) -> bytes:
+    return hmac.digest(_secret, json.dumps(key).encode() + body, "sha256").hex().encode() if _secret else b""
 
 
 @dataclass(frozen=True)
@@ -26,7 +49,10 @@ AnyVotes = TypeVar("AnyVotes", bound=Any)
 
 
 class Ranks:
-    """The ranks of one training. They talk through torch's key-value store."""
+    """The ranks of one training. They talk through torch's key-value store.
+
+    Anyone who reaches its port can write to it, so published values are signed.
+    """
 
     def __init__(self, rank: int, size: int, prefix: str) -> None:
         self.rank, self.size, self.first = rank, size, rank == 0
@@ -40,11 +66,22 @@ class Ranks:
 
     def publish(self, key: str, value: object) -> None:
         if self._store is not None:
-            self._store.set(self._prefix + key, json.dumps(value))
+            key, body = self._prefix + key, json.dumps(value).encode()
+            self._store.set(key, (_signature(key, body) + body).decode())
 
-    def receive(self, key: str, seconds: float) -> Any:
-        self._store.wait([self._prefix + key], timedelta(seconds=seconds))
-        return json.loads(self._store.get(self._prefix + key))
+    def receive(self, key: str, seconds: float) -> Any:  # noqa: RET503
+        """Ends the process if the value is not authentic: after an exception, it would train on from another state."""
+        key = self._prefix + key
+        self._store.wait([key], timedelta(seconds=seconds))
+        signed, length = self._store.get(key), len(_signature(key, b""))
+        if hmac.compare_digest(signed[:length], _signature(key, signed[length:])):
+            with contextlib.suppress(ValueError):  # only the sender has a secret
+                return json.loads(signed[length:])
+        _exit_now(
+            ExitCode.FAILED,
+            f"stopping rank {self.rank}: the value of {key!r} in torch's store failed authentication and was not "
+            "used; check what else can write to MASTER_PORT",
+        )
 
     def arrives_last(self, key: str) -> bool:
         """True on exactly one rank, once all have called it. Never waits."""
@@ -71,8 +108,7 @@ class Ranks:
         """The maximum of each value over all ranks. Unlike the rest, this is a collective."""
         if self.size == 1:
             return values
-        import torch
-
+        torch = sys.modules["torch"]
         backends = str(torch.distributed.get_backend()).lower()
         tensor = torch.tensor(values, device="cpu" if "gloo" in backends else device)
         torch.distributed.all_reduce(tensor, torch.distributed.ReduceOp.MAX)

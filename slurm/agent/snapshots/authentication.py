@@ -5,21 +5,10 @@ import secrets
 import socket
 import time
 
-from contract import files
-from contract.layout import RunDir
+from contract._run_key import run_key as run_key  # noqa: PLC0414 - a released name
 from contract.snapshots.wire import Channel
 
-_SIZE = 32  # of the key, a nonce and an HMAC
-
-
-def run_key(run: RunDir) -> bytes:
-    """The run's key, created by whoever asks first."""
-    if not run.snapshot_key.exists():
-        files.create_file(run.snapshot_key, secrets.token_bytes(_SIZE), mode=0o600)
-    key = files.read_bytes(run.snapshot_key) or b""
-    if len(key) != _SIZE:
-        raise OSError(f"{run.snapshot_key} is damaged; delete it")
-    return key
+_SIZE = 32  # of a nonce and an HMAC
 
 
 class SignedChannel(Channel):
