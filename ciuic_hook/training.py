@@ -82,6 +82,8 @@ class Training:
             and (error is None or _STOPS_EARLY.search(type(error).__name__))
         ):
             self.rank.update(finished=True)
+        if error is None:
+            watch.run(watch.end_training)
         if failed := isinstance(error, Exception):  # the program may catch it and go on
             self.rank.raised = id(error), self.rank.page.read().phase
         self.enter(Phase.UNKNOWN if failed else Phase.EXIT)

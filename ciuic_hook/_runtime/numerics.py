@@ -18,6 +18,7 @@ from weakref import WeakKeyDictionary
 from ciuic_hook import startup
 from ciuic_hook._progress import step_on
 from ciuic_hook._runtime.readback import Readback, capturing, readable
+from ciuic_hook._runtime.trials import Trials
 from ciuic_hook._runtime.weights import Weights, is_sharded, step_counter
 from ciuic_hook.lineage import _origin
 from ciuic_hook.log import _exit_now, attempt
@@ -39,16 +40,19 @@ _SAVE_WAIT_S, _EXIT_WAIT_S = 600.0, 10.0
 class Watch:
     """One per process. Call its methods through `run`.
 
-    `stops`: non-finite weights end the process. `resumed`: the program may have loaded a checkpoint.
+    `stops`: non-finite weights end the process; with `trials_may_diverge`, only in the run's first trial.
+    `resumed`: the program may have loaded a checkpoint. `training` names the current one, if the hook resumes it.
     `paused`: true while the program lets a training diverge on purpose.
     """
 
     def __init__(self) -> None:
-        self.stops = self.resumed = False
+        self.stops = self.trials_may_diverge = self.resumed = False
+        self.training: Callable[[], str] = str
         self.paused: Callable[[], bool] = bool
         self.broken = False
         self._lock = threading.Lock()
         self._owners: WeakKeyDictionary[Any, Weights] = WeakKeyDictionary()
+        self._trials = Trials()
         self._reads = Readback()
         self._thread = 0  # the one that trains
         self._updates = 0
@@ -88,7 +92,7 @@ class Watch:
         """An optimizer or a DeepSpeed engine."""
         weights = self._owners.get(owner)
         if weights is None:
-            weights = self._owners[owner] = Weights()
+            weights = self._owners[owner] = Weights(self._trials.current)
             self._checks_wanted = max(1, self._checks_wanted)
         return weights
 
@@ -99,6 +103,12 @@ class Watch:
         """Optimizers that have trained before are no measure for those that follow."""
         for owner in [owner for owner, weights in self._owners.items() if weights.updates]:
             del self._owners[owner]
+
+    def end_training(self) -> None:
+        """A finished training that a restart repeats without a step counts as a trial too."""
+        watched = self._watched()
+        if watched and not any(weights.updates for _, weights in watched):
+            self._follow_trial(*watched[-1])
 
     def backward(self, loss: Any) -> None:
         tensor = readable(loss)
@@ -125,6 +135,7 @@ class Watch:
             weights.after = self._updates  # it takes over from an optimizer that is gone
         weights.updates += 1
         if not weights.ignored:
+            self._follow_trial(owner, weights)
             self._thread, self._changed = threading.get_ident(), True
             self._moved_on |= weights is not self._spoiled
             self._updates = max(self._updates, weights.after + weights.updates)
@@ -175,7 +186,35 @@ class Watch:
         found, self._bad_loss = self._bad_loss, False
         return found
 
+    # -- trials
+
+    def _follow_trial(self, owner: Any, weights: Weights) -> None:
+        trials, trial = self._trials, weights.trial
+        if trial is None:
+            trial = trials.assign(owner, weights, list(self._owners.values()))
+            if trial > (trials.current or 0):
+                weights.after = self._updates
+        spoiled = self._spoiled.trial if self.broken and self._spoiled else None
+        if spoiled not in (None, trial):
+            for item in list(self._owners.values()):
+                item.abandoned |= item.trial == spoiled
+            self._checks_wanted = max(1, self._checks_wanted)
+        weights.abandoned = False
+        if trial != trials.current:
+            trials.enter(trial, list(self._owners.values()))
+
+    def _in_later_trial(self) -> bool:
+        """Whether the weights that were last found not finite belong to one."""
+        trial = self._spoiled.trial if self._spoiled else None
+        return bool(self._trials.current if trial is None else trial)
+
+    def _is_fatal(self) -> bool:
+        return self.broken and self.stops and not (self.trials_may_diverge and self._in_later_trial())
+
     # -- checks
+
+    def _watched(self) -> list[tuple[Any, Weights]]:
+        return [item for item in list(self._owners.items()) if not (item[1].ignored or item[1].abandoned)]
 
     def _counts_steps(self) -> bool:
         rank = startup.current()
@@ -194,7 +233,7 @@ class Watch:
             self._stop()
 
     def _check_if_due(self, step: int) -> None:
-        if self._checks_wanted or (self.broken and self.stops) or time.monotonic() >= self._check_at:
+        if self._checks_wanted or self._is_fatal() or time.monotonic() >= self._check_at:
             self._checks_wanted = max(0, self._checks_wanted - 1)
             self._check(step)
 
@@ -205,7 +244,9 @@ class Watch:
             first = weights.size is None
             if first:
                 self._first_check(owner, weights)
-            for keys, extremes, size in () if weights.ignored else weights.extremes(owner):
+            for keys, extremes, size in (
+                () if weights.ignored or weights.abandoned else weights.extremes(owner)
+            ):
                 untrained = not weights.updates if first else None
                 self._reads.add(extremes, partial(self._take_extremes, weights, keys, untrained))
                 on_gpu, found = on_gpu + size, True
@@ -216,8 +257,9 @@ class Watch:
     def _first_check(self, owner: Any, weights: Weights) -> None:
         weights.size = sum(tensor.numel() for _, tensor in weights.tensors(owner))
         weights.sharded = is_sharded(owner)
-        trained = [item.size or 0 for item in self._owners.values() if item.updates and not item.ignored]
-        weights.ignored |= weights.size < _AUXILIARY * max(trained, default=0) and self._updates > 1
+        trained = [item.size or 0 for _, item in self._watched() if item.updates]
+        if not (self.broken and self._in_later_trial()):  # the next trial may have a much smaller model
+            weights.ignored |= weights.size < _AUXILIARY * max(trained, default=0) and self._updates > 1
         if self._earlier is None and not any(trained):
             counter, done = step_counter(owner), weights.updates
             if hasattr(counter, "tolist"):
@@ -249,7 +291,7 @@ class Watch:
 
     def _end_check(self, step: int, began: float) -> None:
         bad, self._bad_weights = self._bad_weights, False
-        abandoned = self.broken and self._spoiled not in list(self._owners.values())
+        abandoned = self.broken and all(item is not self._spoiled for _, item in self._watched())
         if abandoned and not self._moved_on:
             return  # the training has ended in NaN
         if not bad or not (self.broken or self._confirm()):
@@ -269,17 +311,19 @@ class Watch:
                 step=self._numbered(since),
                 count=1,
                 ongoing=True,
-                fatal=self.stops,
+                training=self.training(),
+                later_trial=self._in_later_trial(),
                 abandoned=False,
             )
             self._grace = (step + _GRACE_STEPS, began + _GRACE_S)
-            self._publish(now=True)
-        elif step >= self._grace[0] or began >= self._grace[1]:
+        self._report["fatal"] = self._is_fatal()
+        self._publish(now=True)
+        if step >= self._grace[0] or began >= self._grace[1]:
             self._stop()
 
     def _stop(self) -> None:
         rank = startup.current()
-        if self.stops and (rank is not None or not _origin.pid):  # never a rank's helper
+        if self._is_fatal() and (rank is not None or not _origin.pid):  # never a rank's helper
             step = self._report["step"]
             text = "the weights are not finite" + (f" since step {step}" if step else "")
             if rank is not None:
@@ -290,8 +334,8 @@ class Watch:
         """Waits for the device. The earlier check may have read memory that another stream was reusing."""
         return not all(
             weights.finite(keys, extremes.tolist())
-            for owner, weights in list(self._owners.items())
-            if weights.size and not weights.ignored
+            for owner, weights in self._watched()
+            if weights.size
             for keys, extremes, _ in weights.extremes(owner)
         )
 

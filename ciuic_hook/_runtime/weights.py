@@ -19,7 +19,10 @@ class Weights:
     kind is tolerated from then on.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, created_in: int | None) -> None:
+        self.created_in = created_in  # the trial that was running then
+        self.trial: int | None = None  # known from the first update on
+        self.abandoned = False  # not finite, and the program has gone on to another trial
         self.updates = 0
         self.after = 0  # the updates of earlier owners
         self.sharded = False
@@ -28,13 +31,13 @@ class Weights:
         self._tolerated: dict[int, int] = {}
 
     @staticmethod
-    def tensors(owner: Any) -> Iterator[tuple[int, Any]]:
+    def tensors(owner: Any, *, frozen: bool = True) -> Iterator[tuple[int, Any]]:
         """The id of each parameter, and this rank's part of it."""
         for parameter in _parameters(owner):
             part = getattr(parameter, "ds_tensor", parameter)
             if part is not parameter and part.dim():  # ZeRO 3 leaves its padding uninitialized
                 part = part[: max(0, part.numel() - parameter.padding_size())]
-            if (tensor := readable(part)) is not None:
+            if (frozen or parameter.requires_grad) and (tensor := readable(part)) is not None:
                 yield id(parameter), tensor
 
     @classmethod

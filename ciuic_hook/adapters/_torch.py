@@ -13,6 +13,7 @@ from typing import Any
 from ciuic_hook._runtime import activity
 from ciuic_hook._runtime.numerics import Watch, watch
 from ciuic_hook._runtime.snapshots import capture
+from ciuic_hook._runtime.trials import MAY_DIVERGE
 from ciuic_hook.adapters import _observed
 from ciuic_hook.adapters import _steps as counting
 from ciuic_hook.adapters._steps import Steps, steps
@@ -20,10 +21,11 @@ from ciuic_hook.imports import after_import
 from ciuic_hook.log import attempt
 from ciuic_hook.patching import _wrap_all, is_compiling, wrap
 from ciuic_hook.resume.entries import _DCP, Kind, newest
-from ciuic_hook.resume.job import current_job
+from ciuic_hook.resume.job import Job, current_job
 from ciuic_hook.resume.overwriting import _FEATURE as _GUARDING
 from ciuic_hook.resume.overwriting import _Guard
 from ciuic_hook.startup import _at_each_start, _before_use
+from ciuic_hook.training import Training
 
 _TARGETS = ("f", "filename", "checkpoint_id")
 inside: set[str] = set()  # the wrapped calls that have not returned
@@ -63,7 +65,14 @@ def _join_job() -> None:
     settings, restart = job.settings, newest(job.entries(), Kind.RESTART)
     chooses = not (settings.automatic or settings.pattern or job.at == (1, 1))
     watch.stops, watch.resumed = settings.stop_on_nan, chooses or bool(restart and restart.path)
+    watch.trials_may_diverge = os.path.exists(os.path.join(job.mailbox, MAY_DIVERGE))
+    watch.training = partial(_current_training, job)
     _guard = _Guard(job)
+
+
+def _current_training(job: Job) -> str:
+    running = job.depth or (Training.holder is not None and Training.holder.framework == "loop")
+    return job.starts[-1].training if running and job.starts else ""
 
 
 def instrument_saver(module: Any) -> None:
@@ -182,7 +191,7 @@ def _at_exit() -> None:
 
 def _after_fork() -> None:
     """A child cannot use its parent's device, and trains only with optimizers that it steps itself."""
-    stops, resumed = watch.stops, watch.resumed
+    kept = watch.stops, watch.trials_may_diverge, watch.resumed, watch.training
     Watch.__init__(watch)
     Steps.__init__(steps)
-    watch.stops, watch.resumed = stops, resumed
+    watch.stops, watch.trials_may_diverge, watch.resumed, watch.training = kept

@@ -20,7 +20,8 @@ class NonFinite:
 
     `rank` is None for what the output shows. `checked`: the hook checks the weights. `doubtful`: a checkpoint that is
     written now may hold NaN. `fatal`: the hook is ending the rank. `abandoned`: the series ended because
-    another training began.
+    another training began. `training`: that of non-finite weights, if the hook resumes it. `later_trial`: an
+    independent training came before it.
     """
 
     what: str
@@ -32,6 +33,8 @@ class NonFinite:
     doubtful: bool = False
     fatal: bool = False
     abandoned: bool = False
+    training: str = ""
+    later_trial: bool = False
 
     @classmethod
     def of(cls, value: Mapping[str, Any]) -> "NonFinite":

@@ -7,6 +7,7 @@ from contract.messages.compose import without
 from contract.slurm_reasons import never_clears, remedy, setting_of, subject_of
 from contract.states import Cause, JobState, RunState, VerdictKind
 from supervisor.core.alerting.alert import _verifiable, advice
+from supervisor.core.detect._non_finite import how_to_go_on
 from supervisor.core.messages.labels import label, verdict_label
 from supervisor.core.model._replay import unrepaired
 from supervisor.core.model.actions import Action, SetState
@@ -72,7 +73,11 @@ def recommendation(view: RunView, ciuic: str, options: str = "") -> str:
             else label("fix", Cause.SILENCE)
         )
     else:
-        return _next_step(view, _manual_step(view), ciuic, run)
+        step, cause = _next_step(view, _manual_step(view), ciuic, run), view.history.open_failure
+        if view.state is RunState.FAILED and cause:
+            other = how_to_go_on(cause.verdict, ciuic, run, starts_over=_would_start_over(view))
+            step = join([step, other]) if other else step
+        return step
     return Message(code, ciuic=ciuic, run=run)
 
 

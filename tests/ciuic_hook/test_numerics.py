@@ -264,3 +264,47 @@ def test_steps_that_a_scaler_skips_are_counted(job):
     """
     done, report = run(job, program)
     assert (done.returncode, report["what"], report["count"]) == (0, "loss", 12)
+
+
+SWEEP = """
+watch.trials_may_diverge, kept = True, []
+
+def fresh(width=64):
+    global model, optimizer
+    kept.append((model, optimizer))
+    model = torch.nn.Linear(64, width, device=inputs.device)
+    optimizer = torch.optim.AdamW(model.parameters())
+"""
+ONE_TRAINING = {
+    "a later stage": "train(5); del optimizer; optimizer = torch.optim.SGD(model.parameters())",
+    "two optimizers in their first step": """
+        fresh()
+        pair, (model, optimizer) = (model, optimizer), kept[0]
+        train(1)
+        model, optimizer = pair
+    """,
+    "a second optimizer that joins later": """
+        train(5); fresh(); train(2); fresh()
+        for model, optimizer in kept:
+            train(1)
+    """,
+    "a model that was never trained": "fresh(); train(5)",
+}
+
+
+@slow
+@pytest.mark.parametrize("case", ONE_TRAINING)
+def test_one_training_is_not_taken_for_a_sweep(job, case):
+    done, report = run(job, SWEEP + textwrap.dedent(ONE_TRAINING[case]) + "\ntrain(9, torch.nan)")
+    assert (done.returncode, report["fatal"]) == (ExitCode.NUMERICS, True)
+
+
+@slow
+@pytest.mark.parametrize(
+    ("then", "on"), [("fresh(2)", "cpu"), ("model, optimizer = kept[0]", "cpu"), ("fresh()", "cuda")]
+)
+def test_a_diverged_trial_that_stays_in_memory_casts_no_doubt_on_what_follows(job, then, on):
+    program = f"train(5); fresh(); train(9, torch.nan); {then}; train(5); torch.save(inputs, 'saved')"
+    done, report = run(job, SWEEP + program, on, **(device.ENVIRONMENT if on == "cuda" else {}))
+    assert (done.returncode, report["step"], report["abandoned"]) == (0, 6, True)
+    assert report["files"] == [stamp(str(job.folder / "saved"))]

@@ -17,6 +17,7 @@ class NumericsTracker:
     def __init__(self) -> None:
         self.watched = False
         self._hooked: NonFinite | None = None
+        self._diverged: dict[int, RankRecord] = {}  # by rank: the last process to exit with 0 despite NaN
         self._checks = Finiteness()
         self._seen: NonFinite | None = None  # in the losses
         self._finite_at: float | None = None
@@ -31,8 +32,8 @@ class NumericsTracker:
         self._abandoned_at: float | None = None
 
     def take_records(self, records: Sequence[RankRecord]) -> None:
-        reports = [(record.rank, record.numerics) for record in records if record.numerics]
-        self.watched = bool(reports) if records else self.watched
+        reports = [(record.rank, record.numerics) for record in self._with_abandoned(records)]
+        self.watched = any(record.numerics for record in records) if records else self.watched
         if not reports:
             return
         found = [
@@ -57,6 +58,24 @@ class NumericsTracker:
         self._checks = Finiteness(
             finite_at=min(shards, default=max(times)), files=files, abandoned_at=replaced
         )
+
+    def _with_abandoned(self, records: Sequence[RankRecord]) -> list[RankRecord]:
+        """Those with a report. A trial that ended in NaN is abandoned once a later process of its rank reports."""
+        others = []
+        for record in records:
+            report, known = record.numerics, self._diverged.get(record.rank)
+            if record.exit_code == 0 and report.get("what") == WEIGHTS and report["ongoing"]:
+                if known is None or known.started < record.started:
+                    self._diverged[record.rank] = record
+            elif report:
+                others.append(record)
+        for record in others:
+            known = self._diverged.get(record.rank)
+            if known is not None and known.numerics["ongoing"] and known.started < record.started:
+                at = record.numerics.get("finite_at", 0.0)
+                over = {**known.numerics, "ongoing": False, "abandoned": True, "replaced_at": at}
+                self._diverged[record.rank] = replace(known, numerics=over)
+        return [*others, *self._diverged.values()]
 
     def take(self, step: int, loss: float | None, norm: float | None, now: float, *, source: str) -> None:
         """One report, made after `now`. `step` 0: unknown.

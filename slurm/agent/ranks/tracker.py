@@ -1,10 +1,12 @@
 """Follows the ranks that a launcher or script has started on this node, from their first sign to their exit."""
 
+import contextlib
 import os
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from ciuic_hook._runtime.trials import has_trained, trained_path
 from ciuic_hook._warm.protocol import KEEPER
 from ciuic_hook.record import RankRecord
 from ciuic_progress import NullPage, WorkerPage
@@ -159,6 +161,9 @@ class RankTracker:
             ended = rank.worker.exit
             if ended is not None and ended.code == ExitCode.FINISHED and now - ended.ended_s > _REMEMBERED_S:
                 self.past.pop(pid).worker.close()
+                if rank.record is not None and has_trained(rank.record):
+                    with contextlib.suppress(OSError):
+                        Path(trained_path(str(self._directory), self._node)).touch()
                 name = f"{self._node}-p{pid}"
                 for path in (*self._directory.glob(f"{name}.*"), self._directory / name):
                     path.unlink(missing_ok=True)

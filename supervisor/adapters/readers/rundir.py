@@ -194,10 +194,14 @@ class Observer:
     def _resume_facts(
         self, config: RunConfig, at: tuple[int, int], nodes: tuple[NodeSeen, ...], *, exited: bool
     ) -> ResumeFacts | None:
-        finite = exited or any(
-            seen.beat and seen.beat.non_finite and seen.beat.non_finite.doubtful for seen in nodes
+        findings = (seen.beat.non_finite for seen in nodes if seen.beat)
+        found = max(
+            (item for item in findings if item and item.doubtful),
+            key=lambda item: item.severity,
+            default=None,
         )
-        facts, settings = self._saves.facts(at, finite=finite), config.checkpoint
+        finite = exited or found is not None
+        facts, settings = self._saves.facts(at, finite=finite, found=found), config.checkpoint
         if facts is None or not settings.foreign_glob:
             return facts
         base = Path(config.job.workdir or self._run.path)

@@ -17,11 +17,11 @@ from ciuic_hook.resume.protection import Protection, damaged
 from contract.checkpoints.pattern import CheckpointPattern
 from contract.layout import RunDir
 from contract.messages import restore_codes
+from contract.protocol._non_finite import NonFinite
 from contract.snapshots.records import FLUSHED
 from supervisor.core.model.observation import CheckpointLook, CheckpointNote, ResumeFacts
 
 _OLDER = 4
-_SEARCHED = 50  # checkpoints, for the last finite one
 
 
 class SavesReader:
@@ -83,8 +83,13 @@ class SavesReader:
         save = newest(self.entries, Kind.SAVED)
         return self._protection.kept_path(save) if save else ""
 
-    def _last_finite(self) -> CheckpointNote | None:
-        for save in reversed(_trusted(self.entries)[-_SEARCHED:]):
+    def _last_finite(self, found: NonFinite | None) -> CheckpointNote | None:
+        """Of the training that met NaN. A plain loop's trials share one record, so a later one has none."""
+        saved = [item.training for item in self.entries if item.kind in {Kind.SAVED, Kind.DOUBTED}]
+        training = saved[-1] if saved else None
+        if found is not None and (found.later_trial or (found.training and training != PATTERN)):
+            training = found.training
+        for save in reversed(_trusted(self.entries, training)):
             kept = self._protection.kept_path(save)
             step = None if save.rewritten and save.training == PATTERN else save.step
             if not damaged(save):
@@ -100,8 +105,10 @@ class SavesReader:
             self._starts[at] = bool(starts) and all(item.repeat for item in starts)
         return self._starts[at]
 
-    def facts(self, at: tuple[int, int], *, finite: bool = False) -> ResumeFacts | None:
-        """None for a run whose agents record nothing. `finite`: look for the last finite checkpoint."""
+    def facts(
+        self, at: tuple[int, int], *, finite: bool = False, found: NonFinite | None = None
+    ) -> ResumeFacts | None:
+        """None for a run whose agents record nothing. `finite`: look for the last finite checkpoint before `found`."""
         if not self.entries:
             return None
         start, save = newest(self.entries, Kind.STARTED), newest(self.entries, Kind.SAVED)
@@ -115,7 +122,7 @@ class SavesReader:
             lost=_note(self._newest_in(at, Kind.LOST)),
             foreign=_note(self._newest_in(at, Kind.FOREIGN)),
             unprotected=_note(self._newest_in(at, Kind.UNPROTECTED)),
-            finite=self._last_finite() if finite else None,
+            finite=self._last_finite(found) if finite else None,
             program=_program(self.entries),
         )
 

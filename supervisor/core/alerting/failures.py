@@ -1,5 +1,6 @@
 """Alerts about failures, recoveries and the end of a run."""
 
+import shlex
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from contract.messages import Message, join
 from contract.messages.compose import aside, bilingual, without
 from contract.states import Cause, RunState, VerdictKind
 from supervisor.core.alerting.alert import _verifiable, advice, build_alert, description
+from supervisor.core.detect._non_finite import how_to_go_on
 from supervisor.core.detect.causes import _telling
 from supervisor.core.detect.divergence import jumped_window
 from supervisor.core.detect.evidence import order_for
@@ -122,6 +124,7 @@ def stopped(history: History, config: RunConfig, failure: Judged, stop: Stop, sa
             description(failure),
             _last_line(failure),
             Message("alert.stopped", reason=bilingual(without(stop.en, {failure.reason}), stop.zh)),
+            _despite_nan(history, config, failure, starts_over=False),
             saved,
             Message("alert.fix", fix=advice(failure)),
             Message("view.fix_checkpoint", ciuic="ciuic", run=history.run)
@@ -350,6 +353,12 @@ def _evidence(history: History, config: RunConfig, failure: Judged) -> str:
 
 def _attempt_directory(history: History, config: RunConfig, attempt: int) -> AttemptDir:
     return RunDir(path=Path(history.moved_to or Path(config.run.root, history.run))).attempt(attempt)
+
+
+def _despite_nan(history: History, config: RunConfig, failure: Judged, *, starts_over: bool) -> str:
+    root = Path(history.moved_to).parent if history.moved_to else config.run.root
+    run = shlex.join([history.run, "--root", str(root)])
+    return how_to_go_on(failure, "ciuic", run, starts_over=starts_over)
 
 
 def _seen_then(history: History, found: Recovered) -> list[str]:

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from contract.journaling.events import Judged
 from contract.journaling.history import History, Notice
 from contract.messages import Message, join
 from contract.protocol._non_finite import FAILURE, LOSS, WEIGHTS, NonFinite
@@ -49,6 +50,12 @@ def advice_for(found: NonFinite) -> str:
     if found.doubtful or found.abandoned:
         return "numerics.fix_doubtful"
     return "numerics.fix_lasting" if found.lasts else "numerics.fix_warning"
+
+
+def how_to_go_on(failure: Judged, ciuic: str, run: str, *, starts_over: bool) -> str:
+    """The command after a stop for NaN, else "". A sweep's first trial cannot be told from a single training."""
+    code = "numerics.start_over" if starts_over else "numerics.go_on"
+    return Message(code, ciuic=ciuic, run=run) if KEY in failure.limits else ""
 
 
 def has_passed(history: History, observation: Observation) -> bool:
