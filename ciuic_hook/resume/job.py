@@ -13,6 +13,7 @@ from importlib import import_module
 from typing import Any, NoReturn
 
 from ciuic_hook._runtime.agreement import Ranks as Ranks  # noqa: PLC0414 - a released name
+from ciuic_hook._runtime.agreement import load_secret
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook.log import _exit_now, attempt, note
 from ciuic_hook.record import DIRECTORY_VARIABLE
@@ -44,6 +45,7 @@ class Job:
         self.starts: list[Entry] = []  # theirs
         self.depth = 0  # of those that have not returned
         self.mailbox = mailbox
+        load_secret(mailbox)
         self._reader = EntryReader(mailbox)
         self._unprotected = False
         self._folders: dict[str, set[str]] = {}  # where each training may have copies

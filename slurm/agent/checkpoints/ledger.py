@@ -1,15 +1,19 @@
 """The entries about a custom script's checkpoints in the run directory, and a node's copy for the hook."""
 
 import contextlib
+import hmac
 import json
 import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from pathlib import Path
 
+from ciuic_hook._runtime.agreement import SECRET
+from ciuic_hook._runtime.trials import MAY_DIVERGE
 from ciuic_hook.resume import entries
 from ciuic_hook.resume.entries import Entry, EntryReader, Kind, Settings, _indexed
 from contract import _nfs, files
+from contract._run_key import run_key
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.messages import Message, restore_codes, with_codes
@@ -92,6 +96,12 @@ class Mailbox:
             self._filled = None
             make_page_directory(self._run, self._attempt, generation)
             path.parent.mkdir(exist_ok=True)
+            secret = hmac.digest(run_key(self._run), f"ranks/{self._attempt}".encode(), "sha256")
+            files.create_file(
+                path.with_name(SECRET), secret, mode=0o600
+            )  # first: the settings enable the hook
+            if self._config.numerics.on_nan != "stop":
+                path.with_name(MAY_DIVERGE).touch()
             automatic, pattern = checkpoint.resume == "auto", bool(checkpoint.foreign_glob)
             settings = Settings(
                 checkpoint.protect,
