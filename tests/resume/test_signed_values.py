@@ -1,0 +1,96 @@
+"""What ranks tell each other through torch's store is authenticated."""
+
+import json
+import socket
+import stat
+import sys
+from pathlib import Path
+
+import pytest
+
+from ciuic_hook._runtime import agreement
+from ciuic_hook._runtime.agreement import Ranks
+from ciuic_hook.resume.entries import Settings, mailbox
+from ciuic_hook.resume.job import Job
+from slurm.agent.checkpoints.ledger import Mailbox
+from slurm.agent.workers.progress_records import page_directory
+from tests.harness.harness import TORCHRUN
+
+KEY, VALUE = "ciuic/1/decision", {"path": "out/检查点-10"}
+
+
+@pytest.fixture
+def store(monkeypatch):
+    from torch.distributed import TCPStore
+
+    listener = socket.create_server(("127.0.0.1", 0))
+    made = TCPStore(*listener.getsockname(), is_master=True, master_listen_fd=listener.detach())
+    monkeypatch.setattr(agreement, "default_store", lambda: made)
+    monkeypatch.setattr("os._exit", sys.exit)
+    return made
+
+
+@pytest.fixture
+def join(make_starts, monkeypatch, tmp_path):
+    """Makes this process a rank on a node of one run. `old`: its agent gives no secret."""
+    starts = make_starts()
+    for name, value in {"ATTEMPT": 1, "GENERATION": 1, "RUN_DIR": starts.run.path}.items():
+        monkeypatch.setenv(f"CIUIC_{name}", str(value))
+
+    def as_rank(rank, attempt=1, *, old=False):
+        Mailbox(starts.run, attempt, starts.config, f"n{rank}").fill(1)
+        folder = Path(mailbox(str(page_directory(starts.run, attempt, 1).parent), f"n{rank}"))
+        assert stat.S_IMODE((folder / agreement.SECRET).stat().st_mode) == 0o600
+        Job(str(tmp_path if old else folder), Settings())
+        return Ranks(rank, 2, "1")
+
+    return as_rank
+
+
+@pytest.mark.parametrize("old", [False, True])
+def test_a_value_reaches_another_node(store, join, old):
+    join(0, old=old).publish("decision", VALUE)
+    assert join(1, old=old).receive("decision", 60) == VALUE
+    assert (store.get(KEY).decode() == json.dumps(VALUE)) == old
+
+
+@pytest.mark.parametrize(
+    "fault", ["unsigned", "changed", "binary", "other key", "other attempt", "no secret"]
+)
+def test_a_value_that_is_not_authentic_ends_the_rank(store, join, capfd, fault):
+    join(0, 2 if fault == "other attempt" else 1).publish("decision", VALUE)
+    Ranks(0, 2, "2").publish("decision", VALUE)
+    wrong = {
+        "unsigned": json.dumps(VALUE),
+        "changed": store.get(KEY).replace(b"out/", b"tmp/"),
+        "binary": b"\xff",
+        "other key": store.get("ciuic/2/decision"),
+    }
+    store.set(KEY, wrong.get(fault, store.get(KEY)))
+    with pytest.raises(SystemExit, match="1"):
+        join(1, old=fault == "no secret").receive("decision", 60)
+    assert "failed authentication" in capfd.readouterr().err
+
+
+OVERWRITES = """
+import torch, ciuic_progress
+torch.distributed.init_process_group("gloo")
+if torch.distributed.get_rank() == 0:
+    torch.distributed.distributed_c10d._get_default_store().set("ciuic/(1, 1)/0/1/decision", "null")
+else:
+    try:
+        ciuic_progress.keep(model=torch.nn.Linear(2, 2))
+    finally:
+        open("went-on", "w")
+torch.distributed.barrier()
+"""
+
+
+@pytest.mark.slow
+def test_a_rank_of_a_real_run_stops_and_the_failure_says_why(harness):
+    (harness.project / "train.py").write_text(OVERWRITES)
+    run = harness.run(sys.executable, *TORCHRUN, "train.py")
+    harness.supervise()
+    failure = run.wait(lambda: run.history().failures, "a failure")[0].verdict
+    assert "failed authentication" in failure.reason
+    assert not (harness.project / "went-on").exists()
