@@ -208,8 +208,11 @@ class Watch:
         trial = self._spoiled.trial if self._spoiled else None
         return bool(self._trials.current if trial is None else trial)
 
+    def may_diverge(self) -> bool:
+        return self.trials_may_diverge and self._in_later_trial()
+
     def _is_fatal(self) -> bool:
-        return self.broken and self.stops and not (self.trials_may_diverge and self._in_later_trial())
+        return self.broken and self.stops and not self.may_diverge()
 
     # -- checks
 

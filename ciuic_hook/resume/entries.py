@@ -252,9 +252,16 @@ def _program(entries: Iterable[Entry]) -> Found | None:
     return known[0][1]._replace(arguments=tuple(known[0][1].arguments)) if known else None
 
 
-def _doubt(save: Entry) -> Entry:
+def _doubt(save: Entry, *, resumable: bool = False) -> Entry:
     """The entry that keeps a checkpoint from being trusted. It sorts before the checkpoint's own."""
-    return replace(save, kind=Kind.DOUBTED, save=save.name, files={}, access={})
+    return replace(
+        save, kind=Kind.DOUBTED, save=save.name, files={}, access={}, source={"resumable": resumable}
+    )
+
+
+def _avoided(entries: list[Entry]) -> set[str]:
+    """The checkpoints that a restart passes over for NaN. A trial that may diverge is not trained again."""
+    return {item.save for item in of_kind(entries, Kind.DOUBTED) if not item.source.get("resumable")}
 
 
 def _trusted(entries: list[Entry], training: str | None = None) -> list[Entry]:
@@ -279,7 +286,7 @@ def _resume_point(
     entries: list[Entry], saves: list[Entry], rules: Rules, usable: Callable[[Entry, Tier], bool]
 ) -> tuple[Entry | None, Entry | None]:
     """Of `saves`: the one to resume from, and the newest that `rules` allow, which may be lost."""
-    doubted = {item.save for item in of_kind(entries, Kind.DOUBTED)}
+    doubted = _avoided(entries)
     listed = [
         Candidate(save.name, tier, position, save.at, finite=save.name not in doubted)
         for position, save in enumerate(saves)

@@ -89,7 +89,7 @@ class Job:
         save, but = replace(save, access=access_of(save.folder, save.files)), [save.name]
         if watch.broken if _broken is None else _broken:  # the last finite one stays protected too
             but += [item.name for item in _trusted(self.entries(), save.training)[-1:]]
-            self.report(_doubt(save))
+            self.report(_doubt(save, resumable=watch.may_diverge()))
         if self.settings.protect and save.files:
             try:
                 self.protection.keep(save, link=True)

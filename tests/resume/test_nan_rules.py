@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from ciuic_hook.record import RankRecord
 from ciuic_hook.resume.entries import Entry, Kind
 from contract.journaling.events import Noticed
 from contract.messages import code_of
@@ -250,3 +251,13 @@ def test_the_timeline_does_not_merge_a_step_back_into_a_series_of_checkpoints():
     lines = story(events(*(saved(step, 1) for step in (5, 10, 15, 10))), "en")
     assert len(lines) == 2
     assert "5 to 15" in lines[0]
+
+
+def test_a_trial_whose_process_is_forgotten_stays_doubtful_until_the_next_one_reports():
+    tracker, report = NumericsTracker(), {"what": "weights", "ongoing": True}
+    tracker.take_records([RankRecord(1, 1, 0, 0, 1, "", numerics=report, exit_code=0)])
+    tracker.take_records([])
+    assert tracker.finiteness([]).doubtful
+    tracker.take_records([RankRecord(2, 2, 0, 0, 1, "", numerics={"finite_at": 5.0})])
+    assert tracker.finiteness([]) == Finiteness(finite_at=5.0, abandoned_at=5.0)
+    assert tracker.finding.abandoned

@@ -66,7 +66,21 @@ def test_the_next_trial_has_checkpoints_and_snapshots_and_survives_a_kill(harnes
     gate.kill()
     run.wait_for_end()
     assert run.history().at == (1, 2)
+    starts = of_kind(Ledger(run.directory).read(), Kind.STARTED)
+    assert all(item.step != 0 for item in starts if item.generation == 2)
+    assert not list(run.directory.path.glob("protected/incomplete/*"))
     assert_same_scores(harness, command)
+
+
+@slow
+@pytest.mark.parametrize("framework", ["trainer", "lightning"])
+def test_a_diverged_trial_is_still_a_later_one_after_a_restart(harness, framework):
+    gate = harness.gate(7, "1e30")
+    run, _ = start(harness, f"{framework} 0.01 1e30")
+    run.wait_at(gate)
+    gate.kill()
+    run.wait_for_end()
+    assert run.history().at == (1, 2)
 
 
 @slow

@@ -16,6 +16,7 @@ from ciuic_hook.resume.entries import (
     PATTERN,
     Entry,
     Kind,
+    _avoided,
     _doubt,
     _folders,
     _is_resumed,
@@ -104,8 +105,8 @@ class Guardian:
             self._add(Kind.BEHIND, path=behind.path, step=behind.step, kept=behind.kept, reason=behind.reason)
             return False
         saves = of_kind(entries, Kind.SAVED)
-        trusted = {item.name for item in (_trusted(entries) if self._avoids_nan else saves)}
-        doubted, protect = [item for item in saves if item.name not in trusted], self._settings.protect
+        avoided = _avoided(entries) if self._avoids_nan else set()
+        doubted, protect = [item for item in saves if item.name in avoided], self._settings.protect
         rules = Rules(finite_only=self._avoids_nan, newest_only=protect and not doubted)
         save, wanted = _resume_point(entries, saves, rules, self._usable)
         if wanted is not None:

@@ -11,7 +11,7 @@ from pathlib import Path
 from ciuic_hook._runtime.agreement import SECRET
 from ciuic_hook._runtime.trials import MAY_DIVERGE
 from ciuic_hook.resume import entries
-from ciuic_hook.resume.entries import Entry, EntryReader, Kind, Settings, _indexed
+from ciuic_hook.resume.entries import Entry, EntryReader, Kind, Settings, _avoided, _indexed
 from contract import _nfs, files
 from contract._run_key import run_key
 from contract.config import RunConfig
@@ -115,9 +115,7 @@ class Mailbox:
         found = self._ledger._poll() if periodic else self._ledger.read()  # noqa: SLF001
         if periodic and found is self._filled:
             return
-        withdrawn = {
-            item.save for item in found if item.kind is Kind.DOUBTED and not alerts_only(self._config)
-        }
+        withdrawn = set() if alerts_only(self._config) else _avoided(found)
         for name in withdrawn & self._exchanged:
             Path(entries.entry_path(self._directory, name)).unlink(missing_ok=True)
         for entry in found:

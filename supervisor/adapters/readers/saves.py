@@ -7,6 +7,7 @@ from ciuic_hook.resume.entries import (
     Entry,
     EntryReader,
     Kind,
+    _avoided,
     _Indexed,
     _program,
     _trusted,
@@ -42,7 +43,7 @@ class SavesReader:
         if found is self._found and doubted == self._doubted:
             return
         self._found, self._doubted = found, doubted
-        hidden = set() if doubted else {item.save for item in of_kind(found, Kind.DOUBTED)}
+        hidden = set() if doubted else _avoided(found)
         self.entries = _Indexed(item for item in found if item.name not in hidden) if hidden else found
         self._starts = {}
 
