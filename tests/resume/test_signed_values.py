@@ -94,3 +94,18 @@ def test_a_rank_of_a_real_run_stops_and_the_failure_says_why(harness):
     failure = run.wait(lambda: run.history().failures, "a failure")[0].verdict
     assert "failed authentication" in failure.reason
     assert not (harness.project / "went-on").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("memory", ["true", "false"])
+def test_two_nodes_resume_with_and_without_snapshots(harness, memory):
+    harness.add("snapshot_loop.py")
+    gate = harness.gate(13)
+    settings = ["job.nodes=2", "job.launch=rank", f"checkpoint.memory={memory}"]
+    run = harness.run(sys.executable, "train.py", settings=settings)
+    harness.supervise()
+    run.wait_at(gate, ranks=2)
+    gate.kill(rank=1)
+    run.wait_for_end()
+    assert run.history().at == (1, 2)
+    assert (harness.project / "events").read_text().count("loss 9 ") == 1
