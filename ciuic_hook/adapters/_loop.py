@@ -97,7 +97,7 @@ class Loop:
             for item in filter(None, (progress, request)):
                 attempt("closing a training", item.close)
         watch.run(watch.finish)
-        attempt("closing a training", self._training.left)
+        self._training.left()
 
     def report(self, loss: Any) -> None:
         if self._progress is not None:

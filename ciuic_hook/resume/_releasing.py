@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
-from collections.abc import Callable, Collection
+import threading
+from collections.abc import Callable, Collection, Iterator
 
+from ciuic_hook.log import attempt
 from ciuic_hook.resume.entries import Entry, Kind, _folders, newest, of_kind
 from ciuic_hook.resume.protection import Protection, stamp
 
+_FEATURE = "releasing the copies of deleted checkpoints"
 _CHECKED = 4  # a sweep ends after so many of the newest, and as many random ones, that are still there
 
 
@@ -80,7 +84,7 @@ class Releaser:
                 step=save.step,
             )
             self._report(release)
-            self._protection._release_until(release, _folders(self._entries, end.training))  # noqa: SLF001
+            self._protection.release(end.training, _folders(self._entries, end.training), until=release.name)
 
     def _survived(self, end: Entry, passed: str) -> bool:
         if end.name not in self._earlier and end.training < passed:
@@ -106,3 +110,53 @@ class Releaser:
 
     def _save(self, end: Entry) -> Entry:
         return of_kind(self._entries, Kind.SAVED, end.training)[-1]
+
+
+class _Thread(threading.local):
+    depth = 0
+    start: Entry | None = None  # of the outermost training that it runs
+
+
+class ProcessReleaser:
+    """The hook's part: it releases at each start and save, since trials may be faster than the agent's poll."""
+
+    def __init__(self, protection: Protection, report: Callable[[Entry], None]) -> None:
+        self._releaser, self._report = Releaser(protection, report), report
+        self._lock, self._thread = threading.Lock(), _Thread()
+        self._own: set[str] = set()
+
+    def began(self, start: Entry, entries: list[Entry]) -> None:
+        """On rank 0, after its report of the start."""
+        self._own.add(start.training)
+        if not self._thread.depth or self._thread.start is None:
+            self._thread.start = start
+        with self._lock:
+            attempt(_FEATURE, self._releaser.follow, entries, start.at, self._own)
+        self.release()
+
+    def release(self) -> None:
+        if self._lock.acquire(blocking=False):
+            try:
+                attempt(_FEATURE, self._releaser.sweep)
+            finally:
+                self._lock.release()
+
+    def left(self, start: Entry) -> None:
+        """The training counts as ended once the program begins another one."""
+        attempt(
+            _FEATURE, self._report, Entry(Kind.LEFT, *start.at, training=start.training, launch=start.launch)
+        )
+
+    @contextlib.contextmanager
+    def training(self) -> Iterator[None]:
+        thread = self._thread
+        thread.depth += 1
+        try:
+            yield
+        except Exception:
+            if thread.depth == 1 and thread.start is not None:
+                self.left(thread.start)
+            raise
+        finally:
+            thread.depth -= 1
+            thread.start = thread.start if thread.depth else None

@@ -78,7 +78,7 @@ class Training:
             stop(self.save)
         if self._ranks.first:
             self._job.report(replace(self._start, step=None))
-            self._job._began(self._start)  # noqa: SLF001
+            self._job.releaser.began(self._start, self._job.entries())
 
     @property
     def last_step(self) -> int | None:
@@ -225,7 +225,7 @@ class Training:
     def left(self) -> None:
         """For a loop, which may be continued: it counts as ended once another training begins."""
         if self._ranks.first:
-            self._job._left(self._start)  # noqa: SLF001
+            self._job.releaser.left(self._start)
 
     def _serial(self, offset: int) -> int:
         """Serials count from rank 0's clock, so they are in order whichever host reports."""

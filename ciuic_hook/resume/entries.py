@@ -184,12 +184,14 @@ class EntryReader:
         self._version: tuple[int, ...] = ()
         self._changed_at = self._listed_at = 0.0
 
-    def read(self) -> list[Entry]:
-        """All entries, the oldest first. Those of a later version, and released saves, are skipped."""
-        return list(self._current())
+    def read(self, *, shared: bool = False) -> list[Entry]:
+        """All entries, the oldest first. Those of a later version, and released saves, are skipped.
+
+        `shared`: the list is indexed, and the same object until the entries change. The caller must not change it.
+        """
+        return self._current() if shared else list(self._current())
 
     def _current(self) -> list[Entry]:
-        """As `read`, but indexed, and the same object until the entries change."""
         names, (known, entries) = entry_names(self._directory), self._state
         if names != known.keys():
             ordered = sorted([*filter(names.__contains__, known), *names.difference(known)])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import threading
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cache
@@ -15,22 +14,15 @@ from typing import Any, NoReturn
 from ciuic_hook._runtime.agreement import Ranks as Ranks  # noqa: PLC0414 - a released name
 from ciuic_hook._runtime.agreement import load_secret
 from ciuic_hook._runtime.numerics import watch
-from ciuic_hook.log import _exit_now, attempt, note
+from ciuic_hook.log import _exit_now, note
 from ciuic_hook.record import DIRECTORY_VARIABLE
 from ciuic_hook.resume import entries
 from ciuic_hook.resume._access import access_of
-from ciuic_hook.resume._releasing import Releaser
+from ciuic_hook.resume._releasing import ProcessReleaser
 from ciuic_hook.resume.entries import Entry, EntryReader, Kind, Settings, _doubt, _folders, _trusted
 from ciuic_hook.resume.protection import Protection
 from ciuic_hook.startup import _before_use
 from ciuic_progress import ExitCode
-
-_RELEASING = "releasing the copies of deleted checkpoints"
-
-
-class _Thread(threading.local):
-    depth = 0
-    start: Entry | None = None  # of the outermost training that it runs
 
 
 class Job:
@@ -49,40 +41,16 @@ class Job:
         self._reader = EntryReader(mailbox)
         self._unprotected = False
         self._folders: dict[str, set[str]] = {}  # where each training may have copies
-        self._releaser, self._releasing = Releaser(self.protection, self.report), threading.Lock()
-        self._own: set[str] = set()
-        self._thread = _Thread()
+        self.releaser = ProcessReleaser(self.protection, self.report)
 
     def entries(self) -> list[Entry]:
-        return self._reader._current()  # noqa: SLF001
+        return self._reader.read(shared=True)
 
     def entry(self, kind: Kind, **facts: Any) -> Entry:
         return Entry(kind=kind, attempt=self.at[0], generation=self.at[1], **facts)
 
     def report(self, entry: Entry) -> None:
         entries.write_entry(self.mailbox, entry)
-
-    def _began(self, start: Entry) -> None:
-        """On rank 0, after its report of the start."""
-        self._own.add(start.training)
-        if not self._thread.depth or self._thread.start is None:
-            self._thread.start = start
-        found = self.entries()
-        self._folders[start.training] = _folders(found, start.training)
-        attempt(_RELEASING, self._release_removed, found)
-
-    def _left(self, start: Entry) -> None:
-        """The training counts as ended once the program begins another one."""
-        self.report(self.entry(Kind.LEFT, training=start.training, launch=self.launch))
-
-    def _release_removed(self, found: list[Entry] | None = None) -> None:
-        if self._releasing.acquire(blocking=False):
-            try:
-                if found is not None:
-                    self._releaser.follow(found, self.at, self._own)
-                self._releaser.sweep()
-            finally:
-                self._releasing.release()
 
     def saved(self, save: Entry, *, _broken: bool | None = None) -> None:
         """Protect a complete checkpoint in place of the one before, and report it."""
@@ -101,7 +69,7 @@ class Job:
                 # First, so that what the newest entry names always exists.
                 self.report(replace(save, kept=self.protection.kept_path(save)))
                 self.protection.release(save.training, self._folders_of(save), but)
-                attempt(_RELEASING, self._release_removed)
+                self.releaser.release()
                 return
         self.report(save)
 
@@ -128,19 +96,12 @@ class Job:
 
 @contextlib.contextmanager
 def _in_framework(job: Job) -> Iterator[None]:
-    thread = job._thread  # noqa: SLF001
     job.depth += 1
-    thread.depth += 1
     try:
-        yield
-    except Exception:
-        if thread.depth == 1 and thread.start is not None:
-            attempt(_RELEASING, job._left, thread.start)  # noqa: SLF001
-        raise
+        with job.releaser.training():
+            yield
     finally:
         job.depth -= 1
-        thread.depth -= 1
-        thread.start = thread.start if thread.depth else None
 
 
 def stop(refusal: Entry) -> NoReturn:

@@ -197,14 +197,12 @@ class Protection:
             raise error
         return ""
 
-    def release(self, training: str, folders: Iterable[str], but: Collection[str] = ()) -> None:
-        """Remove the kept checkpoints of a training that wrote to `folders`, except those named."""
+    def release(
+        self, training: str, folders: Iterable[str], but: Collection[str] = (), *, until: str = ""
+    ) -> None:
+        """Remove the kept checkpoints of a training that wrote to `folders`, except those named or after `until`."""
         for store in self._all_stores(folders):
-            _remove(store, training, lambda name: name not in but)
-
-    def _release_until(self, release: Entry, folders: Iterable[str]) -> None:
-        for store in self._all_stores(folders):
-            _remove(store, release.training, lambda name: name < release.name)
+            _remove(store, training, lambda name: name not in but and (not until or name < until))
 
     def _release_all(self, trainings: Collection[str], folders: Iterable[str], but: Collection[str]) -> None:
         """As `release` for each training, with one listing of each place."""

@@ -1,8 +1,10 @@
 """Arguments: trainer, lightning, keep or loop; then a learning rate for each trial of 12 steps, with a save every four.
 
-1e30 diverges before the first save. `stages`: all use one model. A gate's phase is the learning rate.
+1e30 diverges before the first save. `stages`: all use one model. `deletes`: each removes its folder.
+A gate's phase is the learning rate.
 """
 
+import shutil
 import sys
 from pathlib import Path
 
@@ -76,9 +78,11 @@ def loop(model, rate):
 
 framework, *words = sys.argv[1:]
 kept = []
-for word in (word for word in words if word != "stages"):
+for word in (word for word in words if word not in {"stages", "deletes"}):
     if not kept or "stages" not in words:
         torch.manual_seed(0)
         network, data = Regression(8, 8), torch.randn(32, 8)
     kept.append(globals().get(framework, loop)(network, word))
     Path(f"{word}.score").write_text(repr(network(data)["loss"].item()))
+    if "deletes" in words:
+        shutil.rmtree(f"out/{word}", ignore_errors=True)

@@ -118,7 +118,7 @@ def test_new_times_release_nothing(trials):
 
 
 def test_the_agent_removes_a_copy_that_the_hook_has_only_reported(trials, monkeypatch):
-    monkeypatch.setattr(trials.job.protection, "_release_until", lambda *_: None)
+    monkeypatch.setattr(trials.job.protection, "release", lambda *_, **__: None)
     trials.train("a")
     trials.delete()
     trials.begin("b")

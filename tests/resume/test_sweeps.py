@@ -109,3 +109,15 @@ def test_after_a_first_trial_diverges_the_advised_command_completes_the_sweep(ha
     run.settle()
     run.wait_for_end()
     assert_same_scores(harness, command)
+
+
+@slow
+@pytest.mark.parametrize("framework", ["lightning", "keep"])
+def test_deleted_trials_leave_no_copy(harness, framework):
+    gate = harness.gate(7, "0.03")
+    run, command = start(harness, f"{framework} deletes 0.01 1e30 0.03")
+    run.wait_at(gate)
+    assert len(list(run.directory.path.glob("protected/kept/*/*"))) == 1
+    gate.kill()
+    run.wait_for_end()
+    assert_same_scores(harness, command)

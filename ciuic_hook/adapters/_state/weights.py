@@ -107,7 +107,7 @@ def _is_whole(item: Any) -> bool:
     torch = sys.modules["torch"]
     if type(item) not in {torch.Tensor, torch.nn.Parameter} or item.layout != torch.strided:
         return False
-    return not (item.is_meta or hasattr(item, "ds_tensor") or hasattr(item, "_fsdp_flattened"))
+    return not (item.is_meta or hasattr(item, "ds_tensor"))
 
 
 def _sample(parameter: Tensor) -> Tensor:

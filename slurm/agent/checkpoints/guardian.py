@@ -400,7 +400,7 @@ class Guardian:
         entries = self._ledger.read()
         for release in of_kind(entries, Kind.RELEASED) if entries is not self._followed else ():
             if release.name not in self._released:  # the hook may have been killed, or not see our copy
-                self._protection._release_until(release, [release.folder])  # noqa: SLF001
+                self._protection.release(release.training, [release.folder], until=release.name)
                 self._released.add(release.name)
         self._followed, start = entries, newest(entries, Kind.STARTED)
         end = newest(entries, Kind.FINISHED, start.training) if start else None

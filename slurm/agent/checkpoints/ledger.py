@@ -38,7 +38,7 @@ class Ledger:
     def read(self) -> list[Entry]:
         if self._listed is not None:
             return self._listed
-        return self._reader._current() if _nfs.exists(self._directory) else []  # noqa: SLF001
+        return self._reader.read(shared=True) if _nfs.exists(self._directory) else []
 
     def _poll(self) -> list[Entry]:
         return self._reader._poll() if _nfs.exists(self._directory) else []  # noqa: SLF001
@@ -97,9 +97,7 @@ class Mailbox:
             make_page_directory(self._run, self._attempt, generation)
             path.parent.mkdir(exist_ok=True)
             secret = hmac.digest(run_key(self._run), f"ranks/{self._attempt}".encode(), "sha256")
-            files.create_file(
-                path.with_name(SECRET), secret, mode=0o600
-            )  # first: the settings enable the hook
+            files.create_file(path.with_name(SECRET), secret, mode=0o600)  # the settings enable the hook
             if self._config.numerics.on_nan != "stop":
                 path.with_name(MAY_DIVERGE).touch()
             automatic, pattern = checkpoint.resume == "auto", bool(checkpoint.foreign_glob)

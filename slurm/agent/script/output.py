@@ -20,9 +20,7 @@ class Stream:
     def __init__(self, descriptor: int | None) -> None:
         self.path: Path | None = None
         self.skipped = 0  # bytes that were passed over
-        self.reads: list[tuple[bytes, list[str], int]] | None = (
-            None  # if a list: bytes, lines and bytes unread
-        )
+        self.reads: list[tuple[bytes, list[str], int]] | None = None  # bytes, lines and bytes unread
         self._splitter = LineSplitter()
         if descriptor is not None and stat.S_ISREG(os.fstat(descriptor).st_mode):
             link = Path(f"/proc/self/fd/{descriptor}")
