@@ -2,21 +2,50 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
+import shutil
 from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
 from ciuic_hook.adapters._state.trainer import TrainerProgram
-from ciuic_hook.adapters._state.weights import Checksums
+from ciuic_hook.adapters._state.weights import SUPPLEMENT, Checksums
 from ciuic_hook.log import attempt
+from ciuic_hook.resume._access import make_private
 from ciuic_hook.resume._training import Training
+from ciuic_hook.resume.protection import files_under
 
 FEATURE = "recording Trainer's saves"
 CHECKING = "checking Trainer's weights"
 _STATE = "trainer_state.json"
+_REQUESTED = "completing a save on request"
+_TRAINING_STATE = re.compile(r"optimizer|scheduler|scaler|rng_state|global_step|latest|trainer_state|ciuic-")
 _EACH_STEP = {"on_step_begin", "on_step_end", "on_log"}
 _RARE = {"on_epoch_begin", "on_epoch_end", "on_evaluate", "on_train_end"}
+
+
+class _RequestedSave:
+    """Training must continue from a save on request, although the program may save only to export its model.
+
+    So it gets the trained parameters that it would lack, and keeps the training state that callbacks delete.
+    """
+
+    def __init__(self, program: TrainerProgram, path: str) -> None:
+        self._path, self._aside = path, os.path.join(os.path.dirname(path), ".ciuic-request")
+        shutil.rmtree(self._aside, ignore_errors=True)
+        make_private(self._aside)
+        program.save_supplement(self._aside)  # first: the program's save may cast the model
+
+    def before_callbacks(self) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            os.rename(os.path.join(self._aside, SUPPLEMENT), os.path.join(self._path, SUPPLEMENT))
+        _link_missing(self._path, self._aside, everything=True)
+
+    def after_callbacks(self, path: str) -> None:
+        _link_missing(self._aside, path, everything=not os.path.exists(path))
+        shutil.rmtree(self._aside, ignore_errors=True)
 
 
 @dataclass
@@ -25,7 +54,8 @@ class _Save:
     key: str
     checksums: Checksums
     written: bool = False
-    inode: int = 0  # of its folder
+    folder: int | None = None  # on rank 0, a descriptor that follows it if it is moved
+    requested: _RequestedSave | None = None
 
 
 class Saves:
@@ -37,18 +67,26 @@ class Saves:
         self._counts: Counter[int] = Counter()
         self._open: _Save | None = None
 
-    def before_save(self) -> None:
+    def before_save(self, requested: bool) -> None:
         self.complete()
         step = self._trainer.state.global_step
         self._counts[step] += 1
         self._open = _Save(step, f"{step}/{self._counts[step]}", self._checksums())
         self._training.before_save(self._program.path(step), self._open.key)
+        if requested and self._program.first and self._usable:
+            self._open.requested = attempt(
+                _REQUESTED, _RequestedSave, self._program, self._program.path(step)
+            )
 
     def after_save(self) -> None:
         if (save := self._open) is None or not self._usable:
             return
         path = self._program.path(save.step)
-        save.written, save.inode = True, os.stat(path).st_ino if os.path.isdir(path) else 0
+        save.written = True
+        if save.requested is not None:
+            attempt(_REQUESTED, save.requested.before_callbacks)
+        if self._program.first and os.path.isdir(path):
+            save.folder = os.open(path, os.O_RDONLY)
         if self._shared:
             self._training.written(path, save.step, save.key, save.checksums, needs=_STATE)
 
@@ -67,12 +105,15 @@ class Saves:
     def complete(self) -> None:
         if (save := self._open) is None or not save.written:
             return
-        self._open, path = None, _renamed(self._program.path(save.step), save.inode)
+        self._open, path = None, _moved(self._program.path(save.step), save.folder)
+        if save.requested is not None:
+            attempt(_REQUESTED, save.requested.after_callbacks, path)
         self._program.saved(path)
         now = self._checksums()  # the program's save may have changed weights before it wrote them
         either = {name: sorted({*before, *now.get(name, ())}) for name, before in save.checksums.items()}
-        if (source := self._training.callbacks_done(path, save.key, either)) is None:
+        if (found := self._training.callbacks_done(path, save.key, either)) is None:
             return
+        path, source = found
         if os.path.exists(os.path.join(path, _STATE)):
             self._training.saved(path, save.step, shared=self._shared, source=source)
         elif len(self._counts) == 1:
@@ -82,9 +123,18 @@ class Saves:
         return attempt(CHECKING, self._program.checksums) or {}
 
 
-def _renamed(path: str, inode: int) -> str:
-    """Where the folder is now, if a callback has given it another name."""
-    if os.path.exists(path) or not os.path.isdir(parent := os.path.dirname(path)):
+def _moved(path: str, descriptor: int | None) -> str:
+    """Where the folder is now, if a callback has moved it within its file system. Closes the descriptor."""
+    if descriptor is None:
         return path
-    with os.scandir(parent) as entries:
-        return next((item.path for item in entries if item.inode() == inode), path)
+    now = os.readlink(f"/proc/self/fd/{descriptor}")
+    os.close(descriptor)
+    return now if os.path.isdir(now) and not os.path.exists(path) else path
+
+
+def _link_missing(source: str, target: str, *, everything: bool) -> None:
+    for name in [os.path.relpath(file, source) for file in files_under(source)]:
+        if everything or _TRAINING_STATE.match(name):
+            with contextlib.suppress(OSError):  # it is there, or the file system has no links
+                os.makedirs(os.path.dirname(os.path.join(target, name)), exist_ok=True)
+                os.link(os.path.join(source, name), os.path.join(target, name))

@@ -338,11 +338,6 @@ class _Call:
             self._program.uneven_epochs = True
         return ended or not (whole or control.should_epoch_stop)
 
-    def add_supplement(self) -> None:
-        if (listener := _Listener.active) is not None and listener.leaving:
-            path = self._program.path(self._trainer.state.global_step)
-            self._program.add_supplement(path, os.path.join(self._job.mailbox, f"save-{os.getpid()}"))
-
     def _patch(self, name: str, method: object) -> None:
         """On the instance, so that it surrounds a subclass's method too."""
         self._patched.setdefault(name, vars(self._trainer).get(name))
@@ -357,6 +352,11 @@ class _Call:
             names := self._program.weights.not_loaded(self._checksums, self._before_load)
         ):
             self._training.reject(names)
+
+    def _lacks_optimizer(self) -> bool:
+        """After `save_only_model`, or a callback that has deleted it. Trainer then ignores the schedule's state too."""
+        saved = any(name.startswith(("optimizer", "global_step")) for name in os.listdir(self.checkpoint))
+        return not saved and not getattr(self._trainer.optimizer, "state", None)
 
     def began(self, handler: Any, state: Any, control: Any) -> None:
         if self._started_over:
@@ -375,9 +375,11 @@ class _Call:
             self._patch("get_batch_samples", lambda *_args, **_kwargs: ([], None))
         elif self._own:
             self._resumed_at = step
-        if in_memory or not self._own or not getattr(self._trainer.args, "save_only_model", False):
+        if in_memory or not self._own or not self._lacks_optimizer():
             return
-        note("save_only_model: the optimizer starts afresh; weights, step and learning rate continue")
+        note(
+            "the checkpoint has no optimizer state, so that starts afresh; weights, step and learning rate continue"
+        )
         if scheduler is not None and not inspect.signature(scheduler.step).parameters.get("metrics"):
             scheduler = getattr(scheduler, "scheduler", scheduler)  # Accelerate's wrapper steps once per rank
             with warnings.catch_warnings():
@@ -389,10 +391,9 @@ class _Call:
 def _saving(trainer: Any, save: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(save)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        call = _calls[id(trainer)]
-        attempt("preparing Trainer's saves", call.saves.before_save)
+        call, listener = _calls[id(trainer)], _Listener.active
+        attempt("preparing Trainer's saves", call.saves.before_save, bool(listener and listener.leaving))
         result = save(*args, **kwargs)
-        attempt("completing a save on request", call.add_supplement)
         attempt(_SAVES, call.saves.after_save)
         return result
 

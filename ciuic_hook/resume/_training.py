@@ -169,17 +169,21 @@ class Training:
         if source is not None and not watch.broken and os.path.exists(os.path.join(path, needs)):
             self._job.report(replace(save, files=stamps(save.folder, [path]), source=source))
 
-    def callbacks_done(self, path: str, key: str, checksums: dict[str, Any]) -> dict[str, Any] | None:
-        """On every rank, after `written`. The last one gets the source for `saved`."""
+    def callbacks_done(
+        self, path: str, key: str, checksums: dict[str, Any]
+    ) -> tuple[str, dict[str, Any]] | None:
+        """On every rank, after `written`. The last one gets rank 0's `path` and the source for `saved`."""
         source: dict[str, Any] = {WEIGHTS: checksums}
-        if (save := self._newest) is not None:
+        if (written := self._newest) is not None:
+            save = self._entry(Kind.SAVED, path, _SAVED)
             files = stamps(save.folder, [path])
-            source[EDITED] = _without_rank_files(files) != _without_rank_files(save.files)
-            self._newest = replace(
-                save, kind=Kind.SAVED, serial=self._serial(_SAVED), path=path, files=files, source=source
+            source[EDITED] = _without_rank_files(files) != _without_rank_files(written.files)
+            self._newest, self._key = (
+                replace(save, step=written.step, files=files, source=source),
+                f"saved/{key}",
             )
-            self._key = f"saved/{key}"
-        return self._from_first(f"saved/{key}", source)
+        found = self._from_first(f"saved/{key}", {"path": path, "source": source})
+        return None if found is None else (found["path"], found["source"])
 
     def _from_first(self, key: str, value: dict[str, Any]) -> dict[str, Any] | None:
         """Rank 0's value on the rank that arrives last, and None on the others. Never waits."""

@@ -62,7 +62,14 @@ def test_snapshots_run_no_save_code_of_the_program(harness, shapes):
         [
             *(
                 f"trainer {name}"
-                for name in ("unfrozen", "merging", "renamed_keys", "stages", "smaller_batches")
+                for name in (
+                    "unfrozen",
+                    "merging",
+                    "renamed_keys",
+                    "added_adapter",
+                    "stages",
+                    "smaller_batches",
+                )
             ),
             *("lightning shrinking outside", "lightning best", "loop"),
         ],
@@ -80,14 +87,16 @@ def test_a_resume_from_memory_changes_no_result(harness, shapes):
 
 
 @slow
-def test_a_save_on_request_holds_every_trained_parameter(harness):
+@pytest.mark.parametrize("shape", ["unfrozen", "prompt_encoder", "rounding", "prunes"])
+def test_a_save_on_request_holds_the_whole_state(harness, shape):
     gate = harness.gate(6)
-    run, command = start(harness, "trainer unfrozen", DISK)
+    run, command = start(harness, f"trainer {shape}", DISK)
     run.wait_at(gate)
     os.kill(gate.pid(), signal.SIGUSR1)
     gate.open()
     assert_same_result(harness, run, command)
     assert resumed(run) == [7]
+    assert not list(harness.project.rglob(".ciuic-*"))
 
 
 @slow
@@ -114,6 +123,8 @@ def test_a_flushed_snapshot_holds_every_trained_parameter(harness):
         ("trainer edits", (8, "callback"), 1, 4),
         ("trainer edits_later", (6, "step"), 1, 4),
         ("trainer renames", (6, "step"), 1, 4),
+        ("trainer renames", (6, "step"), 2, 4),
+        ("trainer prunes_sgd", (6, "step"), 1, 4),
         ("lightning edits", (6, "step"), 1, 4),
     ],
 )

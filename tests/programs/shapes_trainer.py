@@ -72,6 +72,15 @@ def merging():
     return train(build(model=adapted(), kind=Merging, save_strategy="no"))
 
 
+def rounding():
+    class Rounding(Trainer):
+        def save_model(self, *args, **kwargs):
+            self.model.first.bfloat16()
+            super().save_model(*args, **kwargs)
+
+    return train(build(kind=Rounding, save_strategy="no"))
+
+
 def save_calls():
     """Each way to replace each save method."""
     calls = []
@@ -132,6 +141,26 @@ def unfrozen():
     return train(build(model=model, kind=Scaling, save_strategy="no"))
 
 
+def language_model(adapt):
+    torch.manual_seed(1)
+    config = transformers.LlamaConfig(
+        vocab_size=32, hidden_size=16, intermediate_size=16, num_hidden_layers=1, num_attention_heads=2
+    )
+    model = transformers.LlamaForCausalLM(config)
+    trainer = build(model=adapt(model) or model)
+    trainer.train_dataset = [{"input_ids": row, "labels": row} for row in torch.randint(32, (64, 6))]
+    return train(trainer)
+
+
+def prompt_encoder():
+    config = peft.PromptEncoderConfig(task_type="CAUSAL_LM", num_virtual_tokens=2, encoder_hidden_size=8)
+    return language_model(lambda model: peft.get_peft_model(model, config))
+
+
+def added_adapter():
+    return language_model(lambda model: model.add_adapter(peft.LoraConfig()))
+
+
 def renamed_keys():
     class Renaming(Regression):
         def state_dict(self):
@@ -184,7 +213,16 @@ def edits_later():
 
 
 def renames():
-    return edits(lambda folder: folder.rename(folder.with_name(f"done-{folder.name}")))
+    return edits(lambda folder: folder.rename(f"out/done-{folder.name}"))
+
+
+def prunes():
+    return edits(lambda folder: (folder / "optimizer.pt").unlink())[0]
+
+
+def prunes_sgd():
+    """Only its schedule has a state."""
+    return train(build(callbacks=[Editing(lambda folder: (folder / "optimizer.pt").unlink())], optim="sgd"))
 
 
 def rewrite_weights(change, folder):

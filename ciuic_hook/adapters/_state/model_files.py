@@ -40,7 +40,14 @@ class ModelFiles:
             for path, data in saved.items()
             if isinstance(data, bytes) and not path.endswith((".index.json", ".safetensors"))
         }
-        self._layout = {} if sharded else self._adapter_layout(saved) or self._plain_layout()
+        self._layout = self._adapter_layout(saved)
+        self.converts_adapter = (
+            self._is_adapter and not self._layout
+        )  # as P-tuning saves its encoder's output
+        # Trainer does not load the files of an adapter that was added to a model of transformers.
+        self._pretrained = isinstance(self._model, sys.modules["transformers"].PreTrainedModel)
+        if not sharded and (self._pretrained or not self._layout):
+            self._layout.update(self._plain_layout())
 
     def collect(self) -> Files:
         parameter = sys.modules["torch"].nn.Parameter
@@ -128,7 +135,7 @@ class ModelFiles:
         if self._is_adapter:
             trained = self._weights.trained()
             keys = [key for key in keys if key in trained]
-        elif isinstance(self._model, sys.modules["transformers"].PreTrainedModel):  # it ties weights again
+        elif self._pretrained:  # it ties weights again
             keys = list({id(live[key]): key for key in reversed(keys)}.values())[::-1]
         safe = getattr(self._trainer.args, "save_safetensors", True) and all(
             hasattr(live[key], "is_complex") and not live[key].is_complex() for key in keys

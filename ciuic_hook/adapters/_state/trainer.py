@@ -46,7 +46,7 @@ class TrainerProgram(Program):
     """`checkpoint`: the newest on disk, which shows what else the program saves."""
 
     def __init__(self, trainer: Any, checkpoint: str, rank: int) -> None:
-        self._first = rank == 0
+        self.first = rank == 0
         self._trainer, self.device = trainer, trainer.args.device
         self.loss: Any = None
         self._unlogged: Any = None
@@ -80,7 +80,7 @@ class TrainerProgram(Program):
         return [] if sharded or trainer.optimizer is None else [trainer.optimizer]
 
     def checksums(self) -> Checksums:
-        return self.weights.checksums() if self._first and not self._unsupported else {}
+        return self.weights.checksums() if self.first and not self._unsupported else {}
 
     def path(self, step: int) -> str:
         return os.path.join(os.path.abspath(self._trainer.args.output_dir), f"checkpoint-{step}")
@@ -101,7 +101,7 @@ class TrainerProgram(Program):
             return _reason("snapshot_program.inexact", what="ignore_data_skip")
         if self.uneven_epochs:
             return _reason("snapshot_program.uneven_epochs")
-        return self._missing_files(paths) if self._first else ""
+        return self._missing_files(paths) if self.first else ""
 
     def _missing_files(self, paths: Collection[str]) -> str:
         if not self._checkpoint:
@@ -162,7 +162,7 @@ class TrainerProgram(Program):
     # -- collecting
 
     def collect(self, folder: str) -> Files:
-        trainer, engine, first = self._trainer, self._engine, self._first and self._model_files is None
+        trainer, engine, first = self._trainer, self._engine, self.first and self._model_files is None
 
         def save(path: str) -> None:
             with contextlib.nullcontext() if engine is None else trimmed(engine, first=first):
@@ -170,7 +170,7 @@ class TrainerProgram(Program):
                     method(path)
 
         files = capture(folder, save)
-        if not self._first:  # on CPUs, Accelerate takes each of DeepSpeed's ranks for the only one
+        if not self.first:  # on CPUs, Accelerate takes each of DeepSpeed's ranks for the only one
             return {
                 path: item for path, item in files.items() if trainer.args.world_size > 1 or "_states" in path
             }
@@ -183,12 +183,16 @@ class TrainerProgram(Program):
     def _saves(self) -> list[Any]:
         return [method for name in _SAVES if (method := library_method(self._trainer, name))]
 
-    def add_supplement(self, checkpoint: str, folder: str) -> None:
-        """To a save on request: the program may never have meant its checkpoints to be complete."""
-        if self._first and self._engine is None and not self._unsupported:
-            files = (self._model_files or ModelFiles(self._trainer, self.weights, folder)).collect()
-            if SUPPLEMENT in files:
-                sys.modules["torch"].save(files[SUPPLEMENT], os.path.join(checkpoint, SUPPLEMENT))
+    def save_supplement(self, folder: str) -> None:
+        """The trained parameters that the program's next save may lack. A save that is only meant to export may lack any."""
+        if self._engine is not None or self._unsupported:
+            return
+        files = self._model_files or ModelFiles(self._trainer, self.weights, os.path.join(folder, "model"))
+        supplement = files.collect().get(SUPPLEMENT, {})
+        if files.converts_adapter or (self._own_model_save and self._trainer.args.save_strategy == "no"):
+            supplement.update(self.weights.trained())
+        if supplement:
+            sys.modules["torch"].save(supplement, os.path.join(folder, SUPPLEMENT))
 
     def private(self) -> dict[str, Any]:
         own = vars(self._trainer)
