@@ -54,6 +54,8 @@ class Kind(str, Enum):
     PROGRAM = "program"  # `source` describes the program; see `_program`
     LEFT = "left"  # the training raised an exception, or a loop has done its steps
     RELEASED = "released"  # the program has removed an ended training's checkpoint; its saves do not count
+    CHECKED = "checked"  # `source` is a `Check` of the training's resume
+    REJECTED = "rejected"  # the state that was loaded from the snapshot `save` differs in `reason`
 
 
 @dataclass(frozen=True)
