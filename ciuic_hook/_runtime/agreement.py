@@ -85,9 +85,11 @@ class Ranks:
 
     def arrives_last(self, key: str) -> bool:
         """True on exactly one rank, once all have called it. Never waits."""
-        if self._store is None:
-            return self.first
-        return bool(self._store.add(self._prefix + key, 1) == self.size)
+        return self.first if self._store is None else self.arrival(key) == self.size
+
+    def arrival(self, key: str) -> int:
+        """How many have called it, with this one."""
+        return self.rank + 1 if self._store is None else int(self._store.add(self._prefix + key, 1))
 
     def all_arrived(self, key: str) -> bool:
         """Whether all ranks have called `arrives_last`. The first to ask fixes the answer for all."""

@@ -58,6 +58,7 @@ class Position:
             None,
         )  # of the last pass: as the program set it, and as it was used
         self._shifts = False  # the program counts its epochs from 0 again
+        self.fetched: Callable[[Any], object] | None = None  # sees each batch
         _positions.append(self)
 
     def state(self, unused: int = 0) -> dict[str, Any]:
@@ -113,7 +114,7 @@ class Position:
                 skipping.skip()
             inner = original()
         batches = _Batches(
-            inner, self._pass, functools.partial(self._first, inner, loader, self._pass, skipping)
+            self, inner, self._pass, functools.partial(self._first, inner, loader, self._pass, skipping)
         )
         self._open = [*(item for item in self._open if item() is not None), weakref.ref(batches)]
         return batches
@@ -163,8 +164,10 @@ def follow(loader_class: Any) -> None:
 class _Batches:
     """Counts the batches of a pass."""
 
-    def __init__(self, inner: Iterator[Any], this: dict[str, Any], first: Callable[[], Any]) -> None:
-        self._inner, self.this, self.ended = inner, this, False
+    def __init__(
+        self, position: Position, inner: Iterator[Any], this: dict[str, Any], first: Callable[[], Any]
+    ) -> None:
+        self._position, self._inner, self.this, self.ended = position, inner, this, False
         self._next: Callable[[], Any] = first
 
     def __iter__(self) -> _Batches:
@@ -178,6 +181,8 @@ class _Batches:
             self.ended = True
             raise
         self.this["count"] += 1
+        if self._position.fetched is not None:
+            self._position.fetched(batch)
         return batch
 
     def __len__(self) -> int:
@@ -234,12 +239,21 @@ def _generators(loader: Any) -> list[Any]:
     return [item for item in found if hasattr(item, "set_state")]
 
 
+def order_of(loaders: list[Any]) -> list[Any]:
+    """The states of the loaders' own generators."""
+    return [item.get_state() for loader in loaders for item in _generators(loader)]
+
+
+def set_order(loaders: list[Any], states: list[Any]) -> None:
+    for generator, state in zip((item for loader in loaders for item in _generators(loader)), states):
+        generator.set_state(state)
+
+
 def _order(loader: Any) -> dict[str, Any]:
     """What decides the order of a pass. Accelerate's loaders count their passes in `iteration`."""
-    generators = [item.get_state() for item in _generators(loader)]
     return {
         "random": random_state(),
-        "generators": generators,
+        "generators": order_of([loader]),
         "reused": vars(loader).get("_iterator") is not None,
         "iteration": getattr(loader, "iteration", None),
     }
@@ -251,8 +265,7 @@ def _as_then(loader: Any, epoch: int | None, order: dict[str, Any] | None) -> It
     sampler, now = _sampler(loader), order and random_state()
     if order:
         set_random_state(order["random"])
-        for generator, state in zip(_generators(loader), order["generators"]):
-            generator.set_state(state)
+        set_order([loader], order["generators"])
         if order["iteration"] is not None:
             loader.iteration = order["iteration"]
     differs = sampler is not None and sampler.epoch != epoch and not hasattr(loader, "iteration")

@@ -16,7 +16,8 @@ from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.position import set_random_state
 from ciuic_hook.adapters._state.loop import LoopProgram
 from ciuic_hook.log import attempt
-from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
+from ciuic_hook.resume._checking import FEATURE as _CHECKING
+from ciuic_hook.resume._checking import STEPS
 from ciuic_hook.resume._snapshots import Snapshots
 from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.entries import Kind, of_kind
@@ -46,7 +47,8 @@ class Loop:
         training.choose(
             job.entry(Kind.STARTED, framework="loop", folder=folder, signature=signature), lambda: None
         )
-        self._snapshots: Snapshots | None = attempt(_SNAPSHOTS, training.open_snapshots, self._program)
+        self._snapshots: Snapshots | None = training.open(self._program)
+        self._checker = training.checker
         self._progress: Training | None = None
         self.step, self._random = 0, {}
         path = ""
@@ -54,9 +56,12 @@ class Loop:
             path, self.step = self._snapshots.path, self._snapshots.step
         elif training.save is not None:
             path, self.step = training.save.path, training.save.step or 0
+        attempt(_CHECKING, self._checker.before_load)
         if path:
             with _in_framework(job):
                 self._random = self._program.load(path)
+        training.loaded(self.step)
+        attempt(_CHECKING, self._checker.begin, self.step)
         training.began(self.step)
 
     def steps(self, total: int) -> Iterator[int]:
@@ -64,7 +69,7 @@ class Loop:
         request = attempt(saving.FEATURE, saving.SaveRequest.listen, progress.rank) if progress else None
         if progress is not None:
             attempt(_FEATURE, progress.begin, self.step, int(total))
-        self._program.begin()
+        self._program.begin(lambda batch: attempt(STEPS, self._checker.note_batch, self.step + 1, batch))
         if self._random:
             set_random_state(self._random)
             self._random = {}
@@ -74,6 +79,7 @@ class Loop:
                 self._mark(Phase.UNKNOWN)  # the loop's body may also evaluate
                 yield self.step
                 self.step += 1
+                attempt(STEPS, self._checker.note_loss, self.step, None)  # unless it was reported
                 leaves = (
                     self.step < total
                     and request is not None
@@ -100,6 +106,7 @@ class Loop:
         self._training.left()
 
     def report(self, loss: Any) -> None:
+        attempt(STEPS, self._checker.note_loss, self.step + 1, loss)
         if self._progress is not None:
             attempt(
                 _FEATURE,
@@ -120,9 +127,10 @@ class Loop:
         training.before_save(path, str(self.step))
         with _in_framework(self._job):
             self._program.save(path)
+            source = training.record(path, self.step)
         self._barrier()
         if self._first:
-            training.saved(path, self.step)
+            training.saved(path, self.step, source=source)
             saves = of_kind(self._job.entries(), Kind.SAVED)
             own = [
                 item.path

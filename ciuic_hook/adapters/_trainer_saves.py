@@ -7,18 +7,17 @@ import os
 import re
 import shutil
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from ciuic_hook.adapters._state.trainer import TrainerProgram
-from ciuic_hook.adapters._state.weights import SUPPLEMENT, Checksums
+from ciuic_hook.adapters._state.weights import SUPPLEMENT
 from ciuic_hook.log import attempt
 from ciuic_hook.resume._access import make_private
 from ciuic_hook.resume._training import Training
 from ciuic_hook.resume.protection import files_under
 
 FEATURE = "recording Trainer's saves"
-CHECKING = "checking Trainer's weights"
 _STATE = "trainer_state.json"
 _REQUESTED = "completing a save on request"
 _TRAINING_STATE = re.compile(r"optimizer|scheduler|scaler|rng_state|global_step|latest|trainer_state|ciuic-")
@@ -52,7 +51,8 @@ class _RequestedSave:
 class _Save:
     step: int
     key: str
-    checksums: Checksums
+    whole: bool
+    source: dict[str, Any] = field(default_factory=dict)
     written: bool = False
     folder: int | None = None  # on rank 0, a descriptor that follows it if it is moved
     requested: _RequestedSave | None = None
@@ -66,12 +66,13 @@ class Saves:
         self._shared = not trainer.args.save_on_each_node
         self._counts: Counter[int] = Counter()
         self._open: _Save | None = None
+        self._step = -1  # of the last complete one
 
     def before_save(self, requested: bool) -> None:
         self.complete()
         step = self._trainer.state.global_step
         self._counts[step] += 1
-        self._open = _Save(step, f"{step}/{self._counts[step]}", self._checksums())
+        self._open = _Save(step, f"{step}/{self._counts[step]}", requested)
         self._training.before_save(self._program.path(step), self._open.key)
         if requested and self._program.first and self._usable:
             self._open.requested = attempt(
@@ -87,8 +88,9 @@ class Saves:
             attempt(_REQUESTED, save.requested.before_callbacks)
         if self._program.first and os.path.isdir(path):
             save.folder = os.open(path, os.O_RDONLY)
+        save.source = self._training.record(path, save.step, whole=save.whole)
         if self._shared:
-            self._training.written(path, save.step, save.key, save.checksums, needs=_STATE)
+            self._training.written(path, save.step, save.key, save.source, needs=_STATE)
 
     def before_event(self, event: str) -> None:
         if event in {"on_step_begin", "on_train_end"}:  # a program's own call of the save has no `on_save`
@@ -97,6 +99,9 @@ class Saves:
             self._training.before_callbacks(None if event in _RARE else self._trainer.state.global_step)
 
     def after_event(self, event: str) -> None:
+        state = self._trainer.state
+        if event == "on_epoch_end" and self._step == state.global_step and not state.epoch % 1:
+            self._training.record(self._program.checkpoint, self._step)  # a resume skips these callbacks
         if event == "on_save":
             self.complete()
         elif event in _EACH_STEP or event in _RARE:
@@ -108,19 +113,16 @@ class Saves:
         self._open, path = None, _moved(self._program.path(save.step), save.folder)
         if save.requested is not None:
             attempt(_REQUESTED, save.requested.after_callbacks, path)
-        self._program.saved(path)
-        now = self._checksums()  # the program's save may have changed weights before it wrote them
-        either = {name: sorted({*before, *now.get(name, ())}) for name, before in save.checksums.items()}
-        if (found := self._training.callbacks_done(path, save.key, either)) is None:
+        self._program.checkpoint, self._step = path, save.step
+        if not save.whole and (self._program.saves_more() or path != self._program.path(save.step)):
+            self._training.record(path, save.step)
+        if (found := self._training.callbacks_done(path, save.key, save.source)) is None:
             return
         path, source = found
         if os.path.exists(os.path.join(path, _STATE)):
             self._training.saved(path, save.step, shared=self._shared, source=source)
         elif len(self._counts) == 1:
             self._training.cannot_resume("no_trainer_state")
-
-    def _checksums(self) -> Checksums:
-        return attempt(CHECKING, self._program.checksums) or {}
 
 
 def _moved(path: str, descriptor: int | None) -> str:

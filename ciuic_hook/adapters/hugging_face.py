@@ -19,11 +19,13 @@ from ciuic_hook import saving
 from ciuic_hook._progress import TrainerEvents, default_store
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook.adapters._state.trainer import TrainerProgram
-from ciuic_hook.adapters._trainer_saves import CHECKING, Saves
 from ciuic_hook.adapters._trainer_saves import FEATURE as _SAVES
+from ciuic_hook.adapters._trainer_saves import Saves
 from ciuic_hook.log import attempt, note
 from ciuic_hook.patching import _wrap_all, wrap
 from ciuic_hook.resume import listing
+from ciuic_hook.resume._checking import FEATURE as _CHECKING
+from ciuic_hook.resume._checking import STEPS
 from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
 from ciuic_hook.resume._snapshots import Snapshots
 from ciuic_hook.resume._training import Training as Resumable
@@ -45,7 +47,14 @@ def instrument(module: Any) -> None:
         attempt(_RESUMING, _wrap_train, type(trainer), base)
         original(trainer, *args, **kwargs)
 
+    def load_engine(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        for call in _calls.values():
+            attempt(_CHECKING, call.checker.before_load)
+        return original(*args, **kwargs)
+
     _wrap_all(module, {"Trainer.__init__": construct, "CallbackHandler.call_event": _call_event})
+    if hasattr(module, "deepspeed_load_checkpoint"):
+        wrap(module, "deepspeed_load_checkpoint", load_engine)
     _wrap_train(base, base)
 
 
@@ -106,15 +115,11 @@ def _call_event(original: Callable[..., Any], handler: Any, /, *given: Any, **kw
     calls = [call for call in _calls.values() if call.owns(handler)]
     for call in calls:
         attempt(_SAVES, call.saves.before_event, event)
-        if event == "on_train_begin":
-            attempt("restoring Trainer's weights", call.loaded)
-        elif event == "on_epoch_end":
-            attempt(_RESUMING, call.epoch_ends, state, given[3])
+        attempt(_RESUMING, call.before_event, event, state, given[3])
     control = original(handler, *given, **kwargs)
     for call in calls:
         attempt(_SAVES, call.saves.after_event, event)
-        if event == "on_train_begin":
-            attempt(_RESUMING, call.began, handler, state, control)
+        attempt(_RESUMING, call.after_event, event, state, control)
     if listener is not None:
         listener.after(event, args, state, control)
     return control
@@ -207,10 +212,10 @@ class _Call:
         )
         training.choose(start, lambda: _requested(argument, self._folder))
         self.entered = False
-        self._program = TrainerProgram(
-            trainer, training.save.path if training.save else "", _place(trainer)[0]
-        )
-        self._snapshots: Snapshots | None = attempt(_SNAPSHOTS, training.open_snapshots, self._program)
+        own = training.own_save
+        self._program = TrainerProgram(trainer, own.path if own else "", _place(trainer)[0])
+        self._snapshots: Snapshots | None = training.open(self._program)
+        self.checker = training.checker
         in_memory = self._snapshots.path if self._snapshots else ""
         self._began = False
         self._resumed_at, self._skips = -1, True  # the step, if any are left to do
@@ -220,8 +225,7 @@ class _Call:
             training.save.path if training.save and self._own else training.requested
         )
         self.saves = Saves(trainer, training, self._program, usable=not self._obstacle)
-        self._checksums = training.checksums if self._own else {}
-        self._before_load = attempt(CHECKING, self._program.initial_checksums, self._checksums)
+        self._unchecked = False  # until the epoch's callbacks have run again
         self._result: dict[str, Any] = {}
         self._started_over = False
         self.replaces = self._own or (bool(argument) and job.at != (1, 1))
@@ -241,6 +245,7 @@ class _Call:
         between = getattr(trainer, "_maybe_log_save_evaluate", None)
         if outer is None and between is not None and self._snapshots is not None:
             self._patch("_maybe_log_save_evaluate", functools.partial(self._between_steps, between))
+        attempt(_CHECKING, self._prepare_check)
         if self._own and trainer.args.auto_find_batch_size:
             self._patch("_inner_training_loop", self._retrying(trainer._inner_training_loop))  # noqa: SLF001
         if self._own and self._training.result:
@@ -264,7 +269,41 @@ class _Call:
             else:
                 _calls[id(trainer)] = outer
 
+    def _prepare_check(self) -> None:
+        if self._own and self._training.from_snapshot and self.checker.has_record:
+            for name, method in self._program.snapshot_loads().items():
+                self._patch(name, method)
+        self._observe("_load_optimizer_and_scheduler", before=lambda *_: self.checker.before_load())
+        self._observe("get_batch_samples", after=self._fetched)
+        self._observe("training_step", self._before_step, self.checker.note_loss)
+
+    def _observe(self, name: str, before: Any = None, after: Any = None) -> None:
+        """They get the number of the step, and the method's arguments or its result."""
+        trainer, original = self._trainer, getattr(self._trainer, name, None)
+        if original is None:
+            return
+        own = vars(trainer).get(name)  # else the class's, which the program may replace later
+
+        @functools.wraps(original)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            if before is not None:
+                attempt(STEPS, before, trainer.state.global_step + 1, args)
+            result = (own or functools.partial(getattr(type(trainer), name), trainer))(*args, **kwargs)
+            if after is not None:
+                attempt(STEPS, after, trainer.state.global_step + 1, result)
+            return result
+
+        self._patch(name, wrapper)
+
+    def _fetched(self, step: int, result: Any) -> None:
+        if batches := result[0]:
+            self.checker.note_batch(step, batches[:1])
+
+    def _before_step(self, step: int, arguments: tuple[Any, ...]) -> None:
+        self.checker.note_batch(step, arguments[1:2])  # before 4.46, there is no `get_batch_samples`
+
     def _finished(self) -> None:
+        self.checker.forget_steps()
         if (step := self._trainer.state.global_step) != self._resumed_at:
             self._training.finished(step, self._result)
 
@@ -343,40 +382,67 @@ class _Call:
         self._patched.setdefault(name, vars(self._trainer).get(name))
         vars(self._trainer)[name] = method
 
-    def loaded(self) -> None:
-        self._program.begin(None if self._started_over else self.checkpoint)
+    def before_event(self, event: str, state: Any, control: Any) -> None:
+        if event == "on_train_begin":
+            self.loaded()
+        elif event in {"on_step_begin", "on_train_end"}:  # a loop of the program's may have no epochs
+            self.check()
+        elif event == "on_epoch_end":
+            self.epoch_ends(state, control)
 
-    def _check_weights(self) -> None:
-        """Trainer only warns of weights that it has not loaded, and a program may know that it cannot resume."""
-        if self._checksums and (
-            names := self._program.weights.not_loaded(self._checksums, self._before_load)
-        ):
-            self._training.reject(names)
+    def after_event(self, event: str, state: Any, control: Any) -> None:
+        if event == "on_train_begin":
+            self.began(state, control)
+        elif event == "on_epoch_begin":
+            self.check(repeated=True)
+
+    def loaded(self) -> None:
+        attempt(
+            "restoring Trainer's weights",
+            self._program.begin,
+            None if self._started_over else self.checkpoint,
+        )
+        if self._started_over:
+            attempt(_CHECKING, self.checker.loaded)
+            return
+        step = self._trainer.state.global_step
+        if self._own and not self._training.from_snapshot and self._lacks_optimizer():
+            attempt("continuing the schedule", self._continue_schedule, step)
+        self._training.loaded(step)
 
     def _lacks_optimizer(self) -> bool:
         """After `save_only_model`, or a callback that has deleted it. Trainer then ignores the schedule's state too."""
         saved = any(name.startswith(("optimizer", "global_step")) for name in os.listdir(self.checkpoint))
         return not saved and not getattr(self._trainer.optimizer, "state", None)
 
-    def began(self, handler: Any, state: Any, control: Any) -> None:
-        if self._started_over:
-            return
-        attempt(CHECKING, self._check_weights)
-        scheduler = handler.lr_scheduler
+    def began(self, state: Any, control: Any) -> None:
         step, last = state.global_step, self._training.last_step
-        self._began = True
-        self._training.began(step)
-        in_memory = self._snapshots is not None and self._snapshots.step == step
-        if self._snapshots is not None and in_memory:
-            self._program.restore(self._snapshots.private)
+        if self._started_over:
+            attempt(_CHECKING, self.checker.begin, step)
+            return
+        self._began = self._unchecked = True
+        if self.checker.private:
+            attempt(_CHECKING, self._program.restore, self.checker.private)
         stopped_early = last is not None and step >= last
         if self._own and (step >= state.max_steps or stopped_early):  # Trainer would do one more step
             control.should_training_stop = True
             self._patch("get_batch_samples", lambda *_args, **_kwargs: ([], None))
         elif self._own:
             self._resumed_at = step
-        if in_memory or not self._own or not self._lacks_optimizer():
-            return
+        attempt(_CHECKING, self.checker.begin, step)
+        if not (self.checker.saved and (state.epoch or 0) % 1):
+            self.check()
+
+    def check(self, *, repeated: bool = False) -> None:
+        """`repeated`: Trainer has announced an epoch that had begun before the save."""
+        if self._unchecked:
+            self._unchecked = False
+            if repeated:
+                attempt(_CHECKING, self.checker.restore)
+            self._training.began(self._trainer.state.global_step)
+
+    def _continue_schedule(self, step: int) -> None:
+        scheduler = self._trainer.callback_handler.lr_scheduler
         note(
             "the checkpoint has no optimizer state, so that starts afresh; weights, step and learning rate continue"
         )

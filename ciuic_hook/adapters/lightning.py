@@ -12,17 +12,18 @@ import math
 import os
 import sys
 from collections.abc import Callable, Mapping
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from ciuic_hook import saving
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook.adapters._state.lightning import PREFIX, LightningProgram, add_supplement, checkpoint_path
-from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
+from ciuic_hook.adapters._state.weights import SUPPLEMENT
 from ciuic_hook.log import attempt
 from ciuic_hook.patching import _wrap_all
+from ciuic_hook.resume._checking import FEATURE as _CHECKING
+from ciuic_hook.resume._checking import STEPS
 from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
-from ciuic_hook.resume._snapshots import Snapshots
 from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.entries import Kind
 from ciuic_hook.resume.job import Job, _in_framework, current_job
@@ -36,8 +37,7 @@ _TEMPORARY = (".lr_find", ".scale_batch_size")  # the Tuner's snapshots
 _SAVES = "recording Lightning's saves"
 _EACH_STEP = {"on_train_batch_start", "on_train_batch_end"}
 _RARE = {"on_train_epoch_start", "on_train_epoch_end", "on_validation_end", "on_train_end", "on_fit_end"}
-_trainings: dict[int, Resumable] = {}  # by the id of the trainer
-_weights: dict[int, TrainedWeights] = {}
+_fits: dict[int, _Fit] = {}  # by the id of the trainer
 # The phase while the callbacks of an event run, and afterwards. They may evaluate or upload where it is unknown.
 _PHASES = {
     "on_train_epoch_start": (Phase.UNKNOWN, Phase.DATA),
@@ -130,23 +130,47 @@ def _total(trainer: Any) -> int:
     return int(total) if total < math.inf else 0
 
 
-class _Memory:
-    """The snapshots of one call of `fit`."""
+class _Fit:
+    """The resume and the snapshots of one call of `fit`. `checkpoint`: the one that we give it."""
 
-    def __init__(self, trainer: Any, program: LightningProgram, snapshots: Snapshots) -> None:
-        self.program, self.snapshots = program, snapshots
+    def __init__(self, trainer: Any, training: Resumable, *, automatic: bool) -> None:
+        self.training, self.program = training, LightningProgram(trainer)
+        self.snapshots = snapshots = training.open(self.program)
+        own = (snapshots and snapshots.path) or (training.save and training.save.path)
+        self.checkpoint = own if own and automatic else ""
         self.validated = False  # after the current batch
-        self._trainer, self._step = trainer, snapshots.step
-        program.restore(snapshots.private)
+        self.loaded: dict[str, Any] = {}  # the weights, until the epoch is announced
+        self.batch_step, self.saved = 0, ""  # of the current batch: its step, and a checkpoint
+        self._trainer, self._step = trainer, snapshots.step if snapshots else -1
+        self._begun = self._checked = False
 
-    @classmethod
-    def open(cls, trainer: Any, training: Resumable) -> _Memory | None:
-        program = LightningProgram(trainer, _weights[id(trainer)])
-        if (snapshots := training.open_snapshots(program)) is None:
-            program.position.close()
-            return None
-        memory = _memories[id(trainer)] = cls(trainer, program, snapshots)
-        return memory
+    def begin(self, *, trains: bool) -> None:
+        """After the callbacks that begin the training, or in their place."""
+        if self._begun:
+            return
+        self._begun, self.program.trains, checker = True, trains, self.training.checker
+        attempt("restoring the data position", self.program.restore, checker.private)
+        attempt(_CHECKING, checker.begin, self._trainer.global_step)
+        if not (trains and self.is_unannounced):
+            self.check()
+
+    @property
+    def is_unannounced(self) -> bool:
+        """Lightning does not announce an epoch that it resumes. A program that never saves within one may rely on that call."""
+        ours = not self._checked and os.path.basename(self.checkpoint).startswith(PREFIX)
+        return ours and getattr(self._trainer.fit_loop, "restarted_mid_epoch", False)
+
+    def check(self) -> None:
+        if not self._checked:
+            self._checked, self.loaded = True, {}
+            self.training.began(self._trainer.global_step)
+
+    def note(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "on_train_batch_start":
+            self.batch_step, self.saved = self._trainer.global_step + 1, ""
+            self.training.checker.note_batch(self.batch_step, arguments[0])
+        elif event == "on_before_backward":
+            self.training.checker.note_loss(self.batch_step, arguments[0])
 
     def can_resume_here(self, loop: Any) -> bool:
         """Not between accumulated batches, and not where a resume would repeat or skip a validation or an epoch's end."""
@@ -158,33 +182,58 @@ class _Memory:
 
     def close(self) -> None:
         self.program.position.close()
-        self.snapshots.close()
+        if self.snapshots is not None:
+            self.snapshots.close()
 
 
-_memories: dict[int, _Memory] = {}  # by the id of the trainer
-_resumed: set[int] = set()  # trainers that we have given a checkpoint
-_unannounced: set[int] = set()  # trainers that resume from a save of ours
+def _run_loop(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
+    if (fit := _fits.get(id(loop.trainer))) is not None:
+        attempt(_RESUMING, fit.training.loaded, loop.trainer.global_step)
+    result = original(loop, *args, **kwargs)
+    if fit is not None:
+        attempt(_RESUMING, partial(fit.begin, trains=False))
+        attempt(_RESUMING, fit.check)
+    return result
+
+
+def _begin_training(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
+    result = original(loop, *args, **kwargs)
+    if (fit := _fits.get(id(loop.trainer))) is not None:
+        attempt(_RESUMING, partial(fit.begin, trains=True))
+    return result
 
 
 def _begin_epoch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Lightning does not announce an epoch that it resumes. A program that never saves within one may rely on that call."""
-    trainer = loop.trainer
-    if id(trainer) in _unannounced and getattr(trainer.fit_loop, "restarted_mid_epoch", False):
+    trainer, fit = loop.trainer, _fits.get(id(loop.trainer))
+    if fit is not None and fit.is_unannounced:
+        undo = attempt(_CHECKING, fit.program.undo_for_hooks, fit.loaded)
         calls = sys.modules[type(loop).__module__].call
         calls._call_callback_hooks(trainer, "on_train_epoch_start")  # noqa: SLF001
         calls._call_lightning_module_hook(trainer, "on_train_epoch_start")  # noqa: SLF001
-    _unannounced.discard(id(trainer))
-    if (memory := _memories.get(id(trainer))) is not None:
-        attempt("restoring the data position", memory.program.before_epoch)
+        if loop.batch_progress.current.ready:  # or else a new epoch begins
+            attempt(_CHECKING, undo)
+            attempt(_CHECKING, fit.training.checker.restore)
+        attempt(_RESUMING, fit.check)
+    if fit is not None:
+        rest = bool(loop.batch_progress.current.ready)
+        attempt("restoring the data position", partial(fit.program.before_epoch, rest=rest))
     return original(loop, *args, **kwargs)
 
 
 def _end_batch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
+    fit = _fits.get(id(loop.trainer))
+    if fit is not None and fit.saved:  # the module's hooks have run since, and a resume skips them
+        fit.training.record(fit.saved, loop.trainer.global_step)
     result = original(loop, *args, **kwargs)
-    memory = _memories.get(id(loop.trainer))
-    if memory is not None and attempt(_SNAPSHOTS, memory.can_resume_here, loop):
-        memory.snapshots.between_steps(loop.trainer.global_step)
+    if fit is not None and fit.snapshots is not None and attempt(_SNAPSHOTS, fit.can_resume_here, loop):
+        fit.snapshots.between_steps(loop.trainer.global_step)
     return result
+
+
+def _new_metric(original: Callable[..., None], metric: Any, /, *args: Any, **kwargs: Any) -> None:
+    original(metric, *args, **kwargs)
+    for fit in _fits.values():
+        attempt("restoring the epoch's metrics", fit.program.continue_total, metric)
 
 
 @cache
@@ -205,6 +254,10 @@ def instrument(module: Any) -> None:
             "dump_checkpoint": _dump,
         },
     )
+    fit_loop = vars(module).get("_FitLoop") or module.FitLoop
+    _wrap_all(fit_loop, {"run": _run_loop, "on_run_start": _begin_training})
+    results = sys.modules[f"{module.__package__}.connectors.logger_connector.result"]
+    _wrap_all(results, {"_ResultMetric.__init__": _new_metric})
     loops = sys.modules.get(module.__package__.replace(".trainer", ".loops.training_epoch_loop"))
     if loops is not None:
         _wrap_all(loops._TrainingEpochLoop, {"on_run_start": _begin_epoch, "on_advance_end": _end_batch})  # noqa: SLF001
@@ -218,15 +271,12 @@ def _run(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: An
         with _in_framework(job) if job else contextlib.nullcontext():
             result = original(trainer, *args, **kwargs)
     finally:
-        training = _trainings.pop(id(trainer), None)
-        _weights.pop(id(trainer), None)
-        _resumed.discard(id(trainer))
-        if (memory := _memories.pop(id(trainer), None)) is not None:
-            attempt("closing snapshots", memory.close)
+        if (fit := _fits.pop(id(trainer), None)) is not None:
+            attempt("closing snapshots", fit.close)
         if listener is not None:
             attempt("closing a training", listener.close)
-    if training is not None:
-        attempt(_RESUMING, _finished, training, trainer)
+    if fit is not None:
+        attempt(_RESUMING, _finished, fit.training, trainer)
     return result
 
 
@@ -241,17 +291,19 @@ def _finished(training: Resumable, trainer: Any) -> None:
         result[kind] = {
             name: item.item() for name, item in metrics.items() if torch.is_tensor(item) and item.numel() == 1
         }
+    training.checker.forget_steps()
     training.finished(trainer.global_step, result)
 
 
 def _call_hooks(original: Callable[..., Any], trainer: Any, event: str, /, *args: Any, **kwargs: Any) -> Any:
     listener = _Listener.active
-    if event == "on_validation_end" and id(trainer) in _memories:
-        _memories[id(trainer)].validated = True
+    if (fit := _fits.get(id(trainer))) is not None:
+        fit.validated |= event == "on_validation_end"
+        attempt(STEPS, fit.note, event, args)
     if listener is None or listener.trainer is not trainer:
         return original(trainer, event, *args, **kwargs)
     attempt(_FEATURE, listener.before, event, args)
-    training = _trainings.get(id(trainer)) if event in _EACH_STEP or event in _RARE else None
+    training = fit.training if fit and (event in _EACH_STEP or event in _RARE) else None
     step = trainer.global_step if event in _EACH_STEP else None
     if training is not None:
         attempt(_SAVES, training.before_callbacks, step)
@@ -259,6 +311,8 @@ def _call_hooks(original: Callable[..., Any], trainer: Any, event: str, /, *args
     if training is not None:
         attempt(_SAVES, training.after_callbacks, step)
     if event == "on_train_batch_end" and (path := attempt(saving.FEATURE, listener.checkpoint_due)):
+        if hook := sys.modules[original.__module__].__dict__.get("_call_lightning_module_hook"):
+            hook(trainer, event, *args, **kwargs)  # it is part of the step, and a resume would skip it
         listener.save_and_leave(path)
     attempt(_FEATURE, listener.after, event)
     return result
@@ -272,12 +326,10 @@ def _restore(original: Callable[..., None], connector: Any, /, *args: Any, **kwa
         if training is None:
             attempt("checking the resume", job.stop_if_saved, "lightning")
     original(*bound.args, **bound.kwargs)
-    if training is not None:
-        attempt(_RESUMING, _began, training, connector)
 
 
 def _restore_callbacks(original: Callable[..., None], connector: Any, /) -> None:
-    if id(connector.trainer) in _resumed:
+    if (fit := _fits.get(id(connector.trainer))) and fit.checkpoint:
         attempt("keeping the best checkpoint", _keep_ranking, connector)
     original(connector)
 
@@ -292,17 +344,22 @@ def _keep_ranking(connector: Any) -> None:
 
 def _restore_state(original: Callable[..., None], connector: Any, /) -> None:
     """The optimizers exist by now."""
+    fit, loaded = _fits.get(id(connector.trainer)), connector._loaded_checkpoint or {}  # noqa: SLF001
+    if fit is not None:
+        attempt(_CHECKING, fit.training.checker.before_load)
     original(connector)
-    weights, loaded = _weights.get(id(connector.trainer)), connector._loaded_checkpoint  # noqa: SLF001
-    if weights and loaded and SUPPLEMENT in loaded:
-        attempt("restoring Lightning's weights", weights.restore, loaded[SUPPLEMENT])
+    if fit is not None:
+        fit.loaded = loaded.get("state_dict", {})
+        attempt("restoring Lightning's weights", fit.program.weights.restore, loaded.get(SUPPLEMENT, {}))
 
 
 def _dump(original: Callable[..., Any], connector: Any, /, *args: Any, **kwargs: Any) -> Any:
     """A save on request holds all that a snapshot does."""
     checkpoint, listener, trainer = original(connector, *args, **kwargs), _Listener.active, connector.trainer
-    if listener and listener.leaving and id(trainer) in _weights and not _key(trainer, ""):
-        attempt("completing a save on request", add_supplement, checkpoint, _weights[id(trainer)])
+    if listener and listener.leaving and id(trainer) in _fits and not _key(trainer, ""):
+        attempt(
+            "completing a save on request", add_supplement, checkpoint, _fits[id(trainer)].program.weights
+        )
     return checkpoint
 
 
@@ -320,32 +377,22 @@ def _choose(job: Job, trainer: Any, bound: inspect.BoundArguments) -> Resumable:
     )
     training = Resumable(job, trainer.global_rank, trainer.world_size)
     training.choose(start, lambda: str(named) if named else None)
-    _weights[id(trainer)] = TrainedWeights(trainer.lightning_module, lambda: trainer.optimizers)
-    memory = attempt(_SNAPSHOTS, _Memory.open, trainer, training)
-    own = (memory and memory.snapshots.path) or (training.save and training.save.path)
-    if own and job.settings.automatic:
-        bound.arguments["checkpoint_path"] = own
-        _resumed.add(id(trainer))
-        if os.path.basename(own).startswith(PREFIX):
-            _unannounced.add(id(trainer))
+    fit = _fits[id(trainer)] = _Fit(trainer, training, automatic=job.settings.automatic)
+    if fit.checkpoint:
+        bound.arguments["checkpoint_path"] = fit.checkpoint
         # The run's own file may hold any hyperparameters. A program that asks for safe loading keeps it.
         if "weights_only" in bound.signature.parameters and bound.arguments.get("weights_only") is None:
             bound.arguments["weights_only"] = False
     elif named and training.requested != str(named):
         bound.arguments["checkpoint_path"] = training.requested
-    _trainings[id(trainer)] = training
     return training
-
-
-def _began(training: Resumable, connector: Any) -> None:
-    loaded = connector._loaded_checkpoint or {}  # noqa: SLF001 - the loops are restored later
-    training.began(int(loaded.get("global_step", connector.trainer.global_step)))
 
 
 def _save_checkpoint(
     original: Callable[..., Any], trainer: Any, /, filepath: Any, *args: Any, **kwargs: Any
 ) -> Any:
-    listener, training, path = _Listener.active, _trainings.get(id(trainer)), _absolute(filepath)
+    listener, fit, path = _Listener.active, _fits.get(id(trainer)), _absolute(filepath)
+    training, source = fit.training if fit else None, {}
     if (args[0] if args else kwargs.get("weights_only")) or os.path.basename(path).startswith(_TEMPORARY):
         training = None
     if listener is not None:
@@ -355,8 +402,11 @@ def _save_checkpoint(
     elif trainer.is_global_zero and os.path.isfile(path):
         attempt("preparing Lightning's saves", detach, path)
     result = original(trainer, filepath, *args, **kwargs)  # ends with a barrier
+    if fit is not None and training is not None:
+        fit.saved = path
+        source = training.record(path, trainer.global_step, whole=bool(listener and listener.leaving))
     if training is not None and trainer.is_global_zero:
-        attempt(_SAVES, _saved, training, trainer, path)
+        attempt(_SAVES, _saved, partial(training.saved, source=source), trainer, path)
     if listener is not None:
         attempt(_FEATURE, listener.progress.enter, Phase.UNKNOWN)
     return result
@@ -368,13 +418,13 @@ def _key(trainer: Any, path: str) -> str:
     return f"{trainer.global_step}/{os.path.basename(path)}" if sharded else ""
 
 
-def _saved(training: Resumable, trainer: Any, path: str) -> None:
+def _saved(report: Callable[[str, int], None], trainer: Any, path: str) -> None:
     step = trainer.global_step
     writer = getattr(trainer.strategy.checkpoint_io, "_executor", None)
     if writer is not None:  # AsyncCheckpointIO: its single thread takes tasks in order
-        writer.submit(attempt, _SAVES, training.saved, path, step)
+        writer.submit(attempt, _SAVES, report, path, step)
     elif "://" in path or os.path.exists(path):
-        training.saved(path, step)
+        report(path, step)
 
 
 def _absolute(path: object) -> str:

@@ -17,12 +17,12 @@ from ciuic_hook._runtime.snapshots.capture import Files, View
 from ciuic_hook._runtime.snapshots.client import SOCKET_VARIABLE, TRAINING_VARIABLE, Client, _reason, coded
 from ciuic_hook._runtime.snapshots.names import PRIVATE, original_path
 from ciuic_hook._runtime.snapshots.wire import Fields, SnapshotError
+from ciuic_hook._runtime.verification.optimizers import Optimizers
 from ciuic_hook.log import note
 from ciuic_hook.resume.entries import Entry, Kind, of_kind
 from ciuic_hook.resume.job import Job
 
 OF_ONE_RANK = re.compile(r"zero_pp_rank_\d|rng_state_\d|\brank-\d")
-AWAITS = "snapshot_program.awaits_checkpoint"
 
 
 class Program:
@@ -34,17 +34,54 @@ class Program:
         """Where a checkpoint of this step belongs."""
         raise NotImplementedError
 
-    def obstacle(self, paths: Collection[str]) -> str:
-        """Why there can be no snapshot, if so. `paths`: the files of the last one."""
+    def flush_path(self, step: int) -> str:
+        return self.path(step)
+
+    def obstacle(self) -> str:
+        """Why there can be no snapshot, if so."""
         raise NotImplementedError
 
     def collect(self, folder: str) -> Files:
         """The files of the framework's checkpoint. Every rank calls it at the same step."""
         raise NotImplementedError
 
-    def checksums(self) -> Fields:
-        """On rank 0: what shows after a resume that the weights were loaded."""
+    def models(self) -> dict[str, Any]:
+        """The modules that it trains, by name."""
+        raise NotImplementedError
+
+    def roots(self) -> dict[str, Any]:
+        """The models, and then the other objects from which the training's state can be reached."""
+        raise NotImplementedError
+
+    def ignored(self) -> list[Any]:
+        """Objects of the program's whose state the framework restores in another way."""
+        return []
+
+    def optimizers(self) -> Optimizers:
+        raise NotImplementedError
+
+    def unsaved(self) -> dict[str, Tensor]:
+        """The trained parameters that the framework's checkpoint lacks."""
         return {}
+
+    def saves_frozen(self) -> bool:
+        """Whether that checkpoint has all parameters of the models."""
+        return True
+
+    def saves_more(self) -> bool:
+        """Whether the program's own checkpoints may have state that the framework's lack."""
+        return False
+
+    def position_in_data(self) -> object:
+        """What decides the next batch; None if only that batch can tell, as with a stream."""
+        raise NotImplementedError
+
+    def is_complete(self) -> bool:
+        """Whether no step is left."""
+        return False
+
+    def is_mixed_precision(self) -> bool:
+        return False
 
     def private(self) -> dict[str, Any]:
         """What this rank needs for an exact resume, and the framework's checkpoint lacks."""
@@ -70,7 +107,6 @@ class Restoring:
         self._folder = os.path.join(job.mailbox, f"snapshot-{os.getpid()}-{job.trainings}")
         self._view: View | None = None
         self._found: Fields = {}  # the server's reply, or why there is none
-        self._paths: Collection[str] = ()
 
     def restore(self, save: Entry | None, seconds: float) -> None:
         """Open the newest snapshot on all ranks or on none. An older one than `save` does not count."""
@@ -96,9 +132,9 @@ class Restoring:
             client.wake()
 
     @property
-    def facts(self) -> Fields:
+    def name(self) -> str:
         """Of the snapshot at `path`."""
-        return dict(self._found["manifest"]["facts"])
+        return str(self._found["name"])
 
     def source(self, step: int, *, on_disk: bool) -> Fields:
         """For the record of a generation that has begun at this step."""
@@ -124,18 +160,24 @@ class Restoring:
             return coded(error.args[0]) or {"problem": error.args[0]}
         if "name" not in found:
             return found
-        manifest, entries = found["manifest"], job.entries()
-        begun = {item.at for item in of_kind(entries, Kind.STARTED, training) if item.step is not None}
-        loads = of_kind(entries, Kind.LOADING, training)
-        if any(item.save == found["name"] and item.at not in begun for item in loads):
-            return coded(_reason("snapshot_program.failed_to_load", step=manifest["step"]))
-        self._paths = [original_path(file, manifest["facts"]) for file in found["holders"]]
-        if manifest["world_size"] != self._ranks.size:
+        if found["manifest"]["world_size"] != self._ranks.size:
             return {}
-        if (reason := self._program.obstacle(self._paths)) and coded(reason)["code"] != AWAITS:
+        if reason := self._failure(found["name"], found["manifest"]["step"]) or self._program.obstacle():
             return coded(reason)
         job.report(job.entry(Kind.LOADING, training=training, save=found["name"]))
         return found
+
+    def _failure(self, name: str, step: int) -> str:
+        """How an earlier start has failed with this snapshot, if so."""
+        entries, training = self._job.entries(), self._start.training
+        for item in of_kind(entries, Kind.REJECTED, training):
+            if item.save == name:
+                return _reason("snapshot_program.differs", step=step, names=item.reason)
+        begun = {item.at for item in of_kind(entries, Kind.STARTED, training) if item.step is not None}
+        failed = any(
+            it.save == name and it.at not in begun for it in of_kind(entries, Kind.LOADING, training)
+        )
+        return _reason("snapshot_program.failed_to_load", step=step) if failed else ""
 
     def _open(self, step: int) -> bool:
         found, rank = self._found, self._ranks.rank
@@ -153,7 +195,7 @@ class Restoring:
                             os.fdopen(descriptor, "rb") as own,
                             open(f"/proc/self/fd/{own.fileno()}", "rb") as data,
                         ):
-                            self.private = sys.modules["torch"].load(data, weights_only=False)
+                            self.private |= sys.modules["torch"].load(data, weights_only=False)
         except Exception as error:  # the checkpoint on disk is still there
             note(f"the snapshot of step {step} cannot be opened: {type(error).__name__}: {error}")
             return False

@@ -19,11 +19,12 @@ from ciuic_hook._runtime.agreement import Ranks, Votes
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.session import Session
 from ciuic_hook._runtime.snapshots.client import Client, _reason, coded
-from ciuic_hook._runtime.snapshots.names import PRIVATE, WEIGHTS, stored_name, tag_of
+from ciuic_hook._runtime.snapshots.names import stored_name, tag_of
 from ciuic_hook._runtime.snapshots.wire import Fields
 from ciuic_hook._runtime.snapshots.writer import SnapshotWriter, State
 from ciuic_hook.log import attempt, note
-from ciuic_hook.resume._restoring import AWAITS, Program, Restoring
+from ciuic_hook.resume._checking import Checker
+from ciuic_hook.resume._restoring import Program, Restoring
 from ciuic_hook.resume.entries import Entry
 from ciuic_hook.resume.job import Job
 from ciuic_progress import NullPage, Phase, WorkerPage
@@ -37,15 +38,21 @@ class Snapshots(Restoring):
     """Takes snapshots once training has resumed."""
 
     def __init__(
-        self, job: Job, ranks: Ranks, start: Entry, program: Program, serial: Callable[[], int]
+        self,
+        job: Job,
+        ranks: Ranks,
+        start: Entry,
+        program: Program,
+        checker: Checker,
+        serial: Callable[[], int],
     ) -> None:
         """`serial`: that of the entry for a checkpoint written now."""
         super().__init__(job, ranks, start, program)
-        self._serial = serial
+        self._serial, self._checker = serial, checker
         self._writer: SnapshotWriter | None = None
         self._session: Session | None = None
         self._ending = ""  # why this rank votes to end the snapshots
-        self._awaits = self._taken = False
+        self._taken = False
         self._vote_at: float = float("inf") if start.repeat else 0
         self._voted = 0  # the step of the last vote
         self._last = (0, 0.0)  # the last step, and when training went on after it
@@ -116,14 +123,8 @@ class Snapshots(Restoring):
         self._voted = step
 
     def _own_votes(self) -> Votes:
-        assert self._writer is not None
         assert self._session is not None
-        reason = self._ending or self._program.obstacle(self._paths)
-        awaited, self._awaits = self._awaits, coded(reason).get("code") == AWAITS
-        if not self._awaits:
-            self._ending = reason
-        elif not awaited:
-            self._writer.report(reason)
+        reason = self._ending = self._ending or self._program.obstacle()
         return Votes(no_snapshot=True) if reason else self._session.before_update(Votes())
 
     def _take(self, step: int) -> None:
@@ -134,15 +135,16 @@ class Snapshots(Restoring):
         if phase is not None:  # as slow as a save, and its length has yet to be learned
             self._page.enter(Phase.SAVE)
         files = program.collect(self._folder)
-        self._paths, (early_paths, early_tensors) = list(files), program.early(files)
-        own = {**files, f"{PRIVATE}{self._ranks.rank}": program.private()}
+        name = "step-{:09d}-a{:04d}-g{:04d}".format(step, *self._job.at)
+        os.makedirs(logs := os.path.join(self._job.mailbox, "steps"), exist_ok=True)
+        own = self._checker.files(files, os.path.join(logs, f"{training}-{name}-{self._ranks.rank}"), step)
+        early_paths, early_tensors = program.early(files)
         state = State(
             self._manifest(step, tag_of(files)),
-            {stored_name(training, path): content for path, content in own.items()},
-            [stored_name(training, path) for path in (*early_paths, f"{PRIVATE}{self._ranks.rank}")],
+            {stored_name(training, path): content for path, content in {**files, **own}.items()},
+            [stored_name(training, path) for path in (*early_paths, *own)],
             early_tensors,
         )
-        name = "step-{:09d}-a{:04d}-g{:04d}".format(step, *self._job.at)
         self._writer.store(name, None if watch.run(watch.is_broken) else lambda: state, started=started)
         if phase is not None:
             self._page.enter(phase)
@@ -150,7 +152,7 @@ class Snapshots(Restoring):
             self._ending = self._writer.reason
 
     def _manifest(self, step: int, tag: str) -> Fields:
-        start, path = self._start, self._program.path(step)
+        start, path = self._start, self._program.flush_path(step)
         if not self._ranks.first:
             place = {"anchor": "", "inode": 0}
         elif (place := self._place) is None or not path.startswith(place["anchor"]):
@@ -164,7 +166,6 @@ class Snapshots(Restoring):
             "serial": self._serial(),
             "path": path,
             "tag": tag,
-            WEIGHTS: self._program.checksums(),
         }
         numbers = {
             "step": step,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import os
 import sys
 from collections.abc import Callable
@@ -13,10 +14,14 @@ from typing import Any
 from ciuic_hook._runtime.agreement import Ranks
 from ciuic_hook._runtime.choice import Rules, Tier
 from ciuic_hook._runtime.numerics import watch
-from ciuic_hook._runtime.snapshots.names import WEIGHTS
-from ciuic_hook.log import _exit_now, note
+from ciuic_hook._runtime.snapshots.names import RECORD, record_name
+from ciuic_hook._runtime.verification.result import Check
+from ciuic_hook.log import _exit_now, attempt, note
+from ciuic_hook.resume._checking import FEATURE as _CHECKING
+from ciuic_hook.resume._checking import Checker
 from ciuic_hook.resume._interrupted import EDITED, complete_saves
 from ciuic_hook.resume._restoring import OF_ONE_RANK, Program
+from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
 from ciuic_hook.resume._snapshots import Snapshots
 from ciuic_hook.resume.entries import (
     Entry,
@@ -33,14 +38,19 @@ from ciuic_hook.resume.matching import recognize
 from ciuic_hook.resume.protection import damaged, detach, stamps
 from ciuic_progress import ExitCode
 
+FLUSHED = "flushed"  # the reason of a save that the agent has made of a snapshot
 _DECISION_S = 7200.0  # rank 0 may still be preparing data
 _DETACH_S = 60.0
+_REPORTING = 4  # ranks that report findings, besides rank 0
 # The order of entries after each save. Callbacks that edit the checkpoint later use the gap.
 _SAVING, _WRITTEN, _SAVED, _FLUSHED, _FINISHED, _SERIALS = 0, 1, 2, 62, 63, 64
 
 
 class Training:
     """Rank 0 decides and the others follow. `save` is the checkpoint to continue from, if there is one."""
+
+    changed: tuple[str, ...] = ()
+    lost: tuple[str, ...] = ()
 
     def __init__(self, job: Job, rank: int, size: int) -> None:
         job.trainings += 1
@@ -85,46 +95,97 @@ class Training:
         """Where this training ended in an earlier start."""
         return self._start.step
 
-    def open_snapshots(self, program: Program) -> Snapshots | None:
+    def open(self, program: Program) -> Snapshots | None:
         """After `choose`, on every rank. Its `path` is the snapshot to load in place of `save`, if there is one."""
+        self.checker = checker = Checker(program, self._ranks.rank, self._ranks.size, self._report)
+        checker.restores = self._job.settings.automatic
+        checker.keeps_changes = (
+            checker.restores and not self.requested
+        )  # else the program's own resume decides
+        snapshots: Snapshots | None = attempt(_SNAPSHOTS, self._open_snapshots, program)
+        if snapshots and snapshots.path:
+            checker.saved, snapshots.private = snapshots.private, {}
+        else:
+            checker.saved = checker.read(self._record_of(self.save))
+        checker.earlier = checker.read(self._record_of(self.own_save) if self.from_snapshot else "")
+        return snapshots
+
+    def _open_snapshots(self, program: Program) -> Snapshots | None:
         job, start = self._job, self._start
         if not job.settings.snapshot_socket or start.reason or start.again:
             return None
-        self._snapshots = Snapshots(job, self._ranks, start, program, partial(self._serial, _FLUSHED))
+        serial = partial(self._serial, _FLUSHED)
+        self._snapshots = Snapshots(job, self._ranks, start, program, self.checker, serial)
         self._snapshots.restore(self.save, _DECISION_S)
         return self._snapshots
 
     @property
-    def checksums(self) -> dict[str, Any]:
-        """On rank 0: of the weights that it resumes with, if they were recorded."""
-        facts = (
-            self._snapshots.facts if self._in_memory and self._snapshots else self.save and self.save.source
+    def from_snapshot(self) -> bool:
+        """Whether it resumes from one, in memory or flushed."""
+        return bool(self._snapshots and self._snapshots.path) or bool(
+            self.save and self.save.reason == FLUSHED
         )
-        return dict(facts.get(WEIGHTS, {})) if facts and self._ranks.first else {}
 
     @property
-    def _in_memory(self) -> bool:
-        return bool(self._snapshots and self._snapshots.path)
+    def own_save(self) -> Entry | None:
+        """The newest checkpoint that the program's own code has written."""
+        saves = of_kind(self._job.entries(), Kind.SAVED, self._start.training) if self.save else ()
+        return next((item for item in reversed(saves) if item.reason != FLUSHED), None)
 
-    def reject(self, names: list[str]) -> None:
-        """Before `began`: these weights were not loaded. After a snapshot, the next start loads from disk."""
-        job, save, listed = self._job, self.save, ", ".join(sorted(names)[:3])
-        if self._in_memory or save is None:
-            _exit_now(1, f"the program did not load trained weights from the snapshot ({listed})")
-        text = f"the program did not load trained weights from {save.path} ({listed})"
-        if job.settings.protect:
+    def _record_of(self, save: Entry | None) -> str:
+        if save is None:
+            return ""
+        return self._job.protection._record(save.folder, save.training, save.source.get(RECORD, ""))  # noqa: SLF001
+
+    def _stop_if_behind(self, step: int) -> None:
+        """A program that chooses for itself must not fall back."""
+        guards = self._ranks.first and self._job.settings.protect and not self._start.repeat
+        if guards and self.save is not None and step < (self.save.step or 0):
+            stop(self._job.refusal(Kind.BEHIND, self.save))
+
+    def loaded(self, step: int) -> None:
+        """Before the callbacks that begin the training."""
+        save, snapshots = self.save, self._snapshots
+        if step != (snapshots.step if snapshots and snapshots.path else save and save.step):
+            self.checker.saved = {}
+        attempt(_CHECKING, self.checker.loaded)
+
+    def _verify(self) -> Check:
+        """Ends the process if the weights differ, or if the program's own checkpoint may be more exact."""
+        check, weights, better = self.checker.conclude(self.changed, self.lost)
+        job, save, snapshots, own = self._job, self.save, self._snapshots, self.own_save
+        in_memory, usable = bool(snapshots and snapshots.path), own is not None and not damaged(own)
+        listed = ", ".join(sorted(weights)[:3] or (check.lost + check.unchecked)[:3])
+        if (weights and in_memory) or ((weights or better) and self.from_snapshot and usable):
+            name = snapshots.name if snapshots and in_memory else save and save.name
+            job.report(job.entry(Kind.REJECTED, training=self._start.training, save=name, reason=listed))
+            _exit_now(1, f"the state differs from the snapshot's ({listed}); the next start does not use it")
+        if weights and save is not None:
             facts = {"training": save.training, "path": save.path, "step": save.step}
-            job.report(job.entry(Kind.BEHIND, kept=job.protection.kept_path(save), reason=listed, **facts))
-            _exit_now(ExitCode.REFUSED, f"stopping before anything is overwritten: {text}")
-        note(text)
+            if job.settings.protect:
+                job.report(
+                    job.entry(Kind.BEHIND, kept=job.protection.kept_path(save), reason=listed, **facts)
+                )
+                text = f"the weights differ from those that were saved in {save.path} ({listed})"
+                _exit_now(ExitCode.REFUSED, f"stopping before anything is overwritten: {text}")
+        return check
+
+    def _report(self, check: Check) -> None:
+        """All ranks may find the same."""
+        ranks = self._ranks
+        if ranks.first or ((check.lost or check.differs) and ranks.arrival("findings") <= _REPORTING):
+            self._job.report(
+                self._job.entry(Kind.CHECKED, training=self._start.training, source=asdict(check))
+            )
 
     def began(self, step: int) -> None:
-        """Report the step at which training continues. A program that chooses for itself must not fall back."""
+        """Before the first step: check a resume, and report the step at which training continues."""
+        self._stop_if_behind(step)
+        if step and hasattr(self, "checker") and (check := attempt(_CHECKING, self._verify)):
+            self._report(replace(check, step=step))
         if not self._ranks.first:
             return
         save, job = self.save, self._job
-        if save is not None and job.settings.protect and step < (save.step or 0) and not self._start.repeat:
-            stop(job.refusal(Kind.BEHIND, save))
         snapshots = self._snapshots
         source = snapshots.source(step, on_disk=save is not None) if snapshots else {}
         job.report(replace(self._start, serial=self._start.serial + 1, step=step, source=source))
@@ -136,6 +197,8 @@ class Training:
     def before_save(self, path: str, key: str = "") -> None:
         """With `key`, the other ranks wait until the files that they will overwrite are unlinked."""
         watch.run(watch.saving)
+        if hasattr(self, "checker"):  # not for a caller of an earlier release
+            attempt(_CHECKING, self.checker.before_save)
         self._saves, self._newest, self._key = self._saves + 1, None, ""
         if self._ranks.first:
             try:
@@ -146,6 +209,18 @@ class Training:
                     self._ranks.publish(f"detached/{key}", None)
         elif key and not self._ranks.decides:
             self._ranks.receive(f"detached/{key}", _DETACH_S)
+
+    def record(self, path: str, step: int, *, whole: bool = False) -> dict[str, Any]:
+        """On every rank: write its record of the newest save. Returns the source for `saved`."""
+        name, protection = record_name(*self._job.at, self._serial(_SAVING)), self._job.protection
+
+        def write() -> None:
+            with contextlib.suppress(OSError):  # the resume is then not checked
+                place = (os.path.dirname(path), self._start.training, name)
+                self.checker.write(protection._new_record(*place, prune=self._ranks.first), step, whole=whole)  # noqa: SLF001
+
+        attempt("recording the state at a save", write)
+        return {RECORD: name}
 
     def is_last(self, key: str) -> bool:
         """Whether all other ranks have finished this save."""
@@ -160,20 +235,19 @@ class Training:
         self._job.saved(save)
         self._newest = save if self._ranks.first and shared else None
 
-    def written(self, path: str, step: int, key: str, checksums: dict[str, Any], *, needs: str) -> None:
+    def written(self, path: str, step: int, key: str, source: dict[str, Any], *, needs: str) -> None:
         """On every rank, between the framework's save and its callbacks. `needs`: a file that a resume reads."""
         save = replace(self._entry(Kind.SAVING, path, _WRITTEN), step=step)
         if self._ranks.first:
             self._newest = replace(save, files=stamps(save.folder, [path]))
-        source = self._from_first(f"written/{key}", {WEIGHTS: checksums})
-        if source is not None and not watch.broken and os.path.exists(os.path.join(path, needs)):
+        last = self._ranks.arrives_last(f"written/{key}")
+        if last and not watch.broken and os.path.exists(os.path.join(path, needs)):
             self._job.report(replace(save, files=stamps(save.folder, [path]), source=source))
 
     def callbacks_done(
-        self, path: str, key: str, checksums: dict[str, Any]
+        self, path: str, key: str, source: dict[str, Any]
     ) -> tuple[str, dict[str, Any]] | None:
         """On every rank, after `written`. The last one gets rank 0's `path` and the source for `saved`."""
-        source: dict[str, Any] = {WEIGHTS: checksums}
         if (written := self._newest) is not None:
             save = self._entry(Kind.SAVED, path, _SAVED)
             files = stamps(save.folder, [path])
@@ -270,7 +344,9 @@ class Training:
             job.saved(item)
             entries = [*entries, item]
         rules = Rules(finite_only=job.settings.stop_on_nan, newest_only=job.settings.protect and not end)
-        save, wanted = _resume_point(entries, of_kind(entries, Kind.SAVED, training), rules, self._usable)
+        rejected = {item.save for item in of_kind(entries, Kind.REJECTED, training)}
+        saves = [item for item in of_kind(entries, Kind.SAVED, training) if item.name not in rejected]
+        save, wanted = _resume_point(entries, saves, rules, self._usable)
         if save is None and wanted is not None and rules.newest_only:
             save = job.refusal(Kind.LOST, wanted)
         begun = [item for item in unfinished(entries) if item.training == training]

@@ -17,6 +17,7 @@ from ciuic_hook.resume.entries import Entry
 IN_RUN_DIRECTORY = "protected"
 _FICLONE = 0x40049409
 _SMALL = 65_536  # smaller files are always copied: programs rewrite markers such as `latest` in place
+_RECORDS = "records"
 _SET_ASIDE = 2  # restarts whose incomplete files are kept
 
 
@@ -202,14 +203,35 @@ class Protection:
     ) -> None:
         """Remove the kept checkpoints of a training that wrote to `folders`, except those named or after `until`."""
         for store in self._all_stores(folders):
+            if not but:
+                _remove(store, training, lambda name: not until or name < until, _RECORDS)
             _remove(store, training, lambda name: name not in but and (not until or name < until))
 
     def _release_all(self, trainings: Collection[str], folders: Iterable[str], but: Collection[str]) -> None:
         """As `release` for each training, with one listing of each place."""
         for store in self._all_stores(folders):
+            for training in _names(os.path.join(store, _RECORDS)):
+                _remove(store, training, bool, _RECORDS)
             for training in _names(os.path.join(store, "kept")):
                 if training in trainings:
                     _remove(store, training, lambda name: name not in but)
+
+    def _record(self, folder: str, training: str, name: str) -> str:
+        """The folder with the ranks' records of a save in `folder`, "" if there is none."""
+        places = (os.path.join(store, _RECORDS, training, name) for store in self._stores(folder))
+        return next((at for at in places if name and os.path.isdir(at) and _is_own(at)), "")
+
+    def _new_record(self, folder: str, training: str, name: str, *, prune: bool = False) -> str:
+        """Where that folder belongs. `prune`: remove all but the last ones before it."""
+        stores = self._stores(folder)
+        store = next((item for item in stores if os.access(os.path.dirname(item), os.W_OK)), None)
+        if store is None:
+            raise OSError(f"no writable directory beside {folder}")
+        make_private(store)
+        os.makedirs(parent := os.path.join(store, _RECORDS, training), exist_ok=True)
+        for old in sorted(item for item in _names(parent) if item < name)[:-2] if prune else ():
+            shutil.rmtree(os.path.join(parent, old), ignore_errors=True)
+        return os.path.join(parent, name)
 
     def _tighten(self, folders: Iterable[str]) -> None:
         """Earlier releases left these open to other users."""
@@ -259,14 +281,19 @@ def _names(directory: str) -> list[str]:
         return []
 
 
-def _remove(store: str, training: str, unwanted: Callable[[str], bool]) -> None:
-    parent = os.path.join(store, "kept", training)
+def _is_own(path: str) -> bool:
+    """Records are unpickled, and the folder beside an output may be anyone's."""
+    return os.stat(path).st_uid == os.getuid()
+
+
+def _remove(store: str, training: str, unwanted: Callable[[str], bool], part: str = "kept") -> None:
+    parent = os.path.join(store, part, training)
     for name in filter(unwanted, _names(parent)):
         shutil.rmtree(os.path.join(parent, name), ignore_errors=True)
-    _remove_if_empty(store, training)
+    _remove_if_empty(store, training, part)
 
 
-def _remove_if_empty(store: str, training: str) -> None:
-    for directory in (os.path.join(store, "kept", training), os.path.join(store, "kept"), store):
+def _remove_if_empty(store: str, training: str, part: str = "kept") -> None:
+    for directory in (os.path.join(store, part, training), os.path.join(store, part), store):
         with contextlib.suppress(OSError):
             os.rmdir(directory)

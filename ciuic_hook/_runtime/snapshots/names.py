@@ -10,10 +10,14 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote, unquote
 
-PRIVATE = "ciuic-rank-"  # begins the files that only a resume from memory reads
-WEIGHTS = "weights"  # checksums of the weights, in the facts of a snapshot and the source of a save
+PRIVATE = "ciuic-rank-"  # begins a rank's record, which is no part of the program's checkpoint
+RECORD = "record"  # in the source of a save: the name of its folder of such records
 _TAG = re.compile(r"^global_step\d+(?=/)")  # DeepSpeed's folder
 _ANY_TAG = "global_step/"
+
+
+def record_name(attempt: int, generation: int, serial: int) -> str:
+    return f"a{attempt:04d}-g{generation:04d}-{serial:020d}"
 
 
 def stored_name(training: str, path: str) -> str:

@@ -68,7 +68,7 @@ def differing(saved: Samples, tensors: Mapping[str, Any]) -> list[str]:
     names = [name for name, item in now.items() if not same(saved[name], item)]
     close = [name for name in names if _is_close(*_values(saved[name], now[name]))]
     coarse = [found for name in close if (found := _is_coarse(tensors[name])) is not None]
-    return sorted(set(names).difference(close if 2 * sum(coarse) > len(coarse) else ()))
+    return sorted(set(names).difference(close if 2 * sum(coarse) > len(coarse) else ()), key=str)
 
 
 def _values(*samples: Sample) -> list[Tensor]:

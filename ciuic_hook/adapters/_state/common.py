@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import re
-from collections.abc import Callable, Iterator
-from types import CodeType, MethodType
+from collections.abc import Callable, Iterable, Iterator
+from types import MethodType
 from typing import Any
 
 from ciuic_hook._runtime.snapshots.capture import replaced
+from ciuic_hook._runtime.verification.attributes import FRAMEWORKS
 
 _LIBRARIES = {"transformers", "peft", "deepspeed", "lightning", "lightning_fabric", "pytorch_lightning"}
-_NOT_SEARCHED = {*_LIBRARIES, "trl", "ciuic_progress"}
 
 
 def _nothing(*_: object) -> None:
@@ -68,6 +67,7 @@ def library_method(owner: object, method: str) -> Callable[..., Any] | None:
 
 def _is_library(function: Any) -> bool:
     """By its globals, which `functools.wraps` does not copy. A decorator counts with what it wraps."""
+    function = function.__func__ if isinstance(function, MethodType) else function
     package = getattr(function, "__globals__", {}).get("__name__", "").partition(".")[0]
     if hasattr(function, "__wrapped__"):
         return package in {*_LIBRARIES, "torch", "lightning_utilities", "ciuic_hook"} and _is_library(
@@ -76,31 +76,13 @@ def _is_library(function: Any) -> bool:
     return package in _LIBRARIES
 
 
-def mentions(owner: object, method: str, pattern: str) -> str:
-    """The name of the program's own version of this method, if it or what it calls has a word that matches."""
-    for cls in type(owner).__mro__:
-        function = inspect.unwrap(vars(cls)[method]) if callable(vars(cls).get(method)) else None
-        if inspect.isfunction(function) and function.__module__.partition(".")[0] not in _NOT_SEARCHED:
-            words = _words(function, type(owner), set()) - {method}
-            if any(re.search(pattern, word, re.IGNORECASE) for word in words):
-                return f"{cls.__name__}.{method}"
-    return ""
-
-
-def _words(function: Any, cls: type, seen: set[object]) -> set[str]:
-    """Names and texts in a function, and in the methods and functions of its module that it names."""
-    seen.add(function)
-    words = _words_of(function.__code__) - {function.__doc__}
-    for word in list(words):
-        called = inspect.getattr_static(cls, word, None) or function.__globals__.get(word)
-        called = (
-            getattr(called, "__func__", called) if isinstance(called, (staticmethod, classmethod)) else called
-        )
-        if inspect.isfunction(called) and called not in seen and called.__module__ == function.__module__:
-            words |= _words(called, cls, seen)
-    return words
-
-
-def _words_of(code: CodeType) -> set[str]:
-    inner = (_words_of(item) for item in code.co_consts if isinstance(item, CodeType))
-    return {*code.co_names, *(item for item in code.co_consts if isinstance(item, str))}.union(*inner)
+def by_class(objects: Iterable[Any]) -> dict[str, Any]:
+    """Those that are not the library's own, by the name of their class."""
+    found: dict[str, Any] = {}
+    for item in objects:
+        name = type(item).__name__
+        while name in found:
+            name += "'"
+        if type(item).__module__.partition(".")[0] not in FRAMEWORKS:
+            found[name] = item
+    return found

@@ -4,15 +4,25 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import cached_property
 from typing import Any
 
-from ciuic_hook._runtime.position import Position, follow, is_stateful, random_state, set_random_state
+from ciuic_hook._runtime.position import (
+    Position,
+    follow,
+    is_stateful,
+    order_of,
+    random_state,
+    set_order,
+    set_random_state,
+)
 from ciuic_hook._runtime.snapshots.arena import Tensor
 from ciuic_hook._runtime.snapshots.capture import Files
 from ciuic_hook._runtime.snapshots.client import _reason
-from ciuic_hook.adapters._state.common import overridden
+from ciuic_hook._runtime.verification.optimizers import Optimizers
+from ciuic_hook._runtime.verification.tensors import differing, sample
+from ciuic_hook.adapters._state.common import by_class, overridden
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.resume._restoring import Program
 
@@ -36,8 +46,11 @@ def add_supplement(checkpoint: dict[str, Any], weights: TrainedWeights) -> None:
 class LightningProgram(Program):
     """One call of `fit`."""
 
-    def __init__(self, trainer: Any, weights: TrainedWeights) -> None:
-        self._weights = weights
+    trains = False
+
+    def __init__(self, trainer: Any) -> None:
+        self.weights = TrainedWeights(trainer.lightning_module, lambda: trainer.optimizers)
+        self.totals: dict[str, Any] = {}  # of the epoch's metrics, until they are logged again
         self._trainer, self.device = trainer, trainer.strategy.root_device
         self.position = Position(self._is_train_loader)
         self._restored: dict[str, Any] = {}
@@ -46,7 +59,36 @@ class LightningProgram(Program):
     def path(self, step: int) -> str:
         return os.path.abspath(checkpoint_path(self._trainer, step))
 
-    def obstacle(self, paths: Collection[str]) -> str:  # noqa: ARG002
+    def models(self) -> dict[str, Any]:
+        return {"model": self._trainer.lightning_module}
+
+    def roots(self) -> dict[str, Any]:
+        trainer = self._trainer
+        data = [] if overridden(trainer.datamodule, "state_dict") else [trainer.datamodule]
+        own = by_class([*trainer.callbacks, *data])
+        return {**self.models(), **own, "hparams": trainer.lightning_module.hparams}
+
+    def ignored(self) -> list[Any]:
+        return self._loaders
+
+    def optimizers(self) -> Optimizers:
+        trainer = self._trainer
+        return Optimizers(trainer.optimizers, [item.scheduler for item in trainer.lr_scheduler_configs])
+
+    def position_in_data(self) -> object:
+        loaders, data = self._loaders, sys.modules["torch"].utils.data
+        if len(loaders) != 1 or not isinstance(loaders[0], data.DataLoader):
+            return None
+        stream = isinstance(loaders[0].dataset, data.IterableDataset) and not is_stateful(loaders[0])
+        return None if stream else (loaders[0].batch_size or 0) * self._trainer.world_size
+
+    def is_complete(self) -> bool:
+        return not self.trains
+
+    def is_mixed_precision(self) -> bool:
+        return "16" in str(self._trainer.precision)
+
+    def obstacle(self) -> str:
         if self._unsupported:
             return _reason("snapshot_program.unsupported", what=self._unsupported)
         if self._own_save:
@@ -60,33 +102,70 @@ class LightningProgram(Program):
 
     def collect(self, folder: str) -> Files:  # noqa: ARG002
         checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(False)  # noqa: SLF001
-        add_supplement(checkpoint, self._weights)
+        add_supplement(checkpoint, self.weights)
         return {"": checkpoint} if self._trainer.is_global_zero else {}
 
     def private(self) -> dict[str, Any]:
-        (loader,), fetcher = self._loaders, self._trainer.fit_loop._data_fetcher  # noqa: SLF001
-        if is_stateful(loader):  # Lightning saves that of rank 0 alone
-            return {"random": random_state(), "loader": loader.state_dict()}
-        return {
-            "random": random_state(),
-            "position": self.position.state(len(getattr(fetcher, "batches", ()))),
+        trainer, loaders = self._trainer, self._loaders
+        found: dict[str, Any] = {"random": random_state(), "ended": trainer.is_last_batch}
+        found["metrics"] = dict(trainer._logger_connector._callback_metrics)  # noqa: SLF001
+        found["totals"] = {
+            key: {name: vars(item)[name] for name in ("value", "cumulated_batch_size") if name in vars(item)}
+            for key, item in trainer.fit_loop.epoch_loop._results.items()  # noqa: SLF001
+            if item.is_tensor and item.meta.on_epoch and not trainer.is_last_batch
         }
+        if len(loaders) == 1 and is_stateful(loaders[0]):  # Lightning saves that of rank 0 alone
+            return {**found, "loader": loaders[0].state_dict()}
+        fetched = len(getattr(trainer.fit_loop._data_fetcher, "batches", ()))  # noqa: SLF001
+        return {**found, "position": self.position.state(fetched), "order": order_of(loaders)}
 
     def early(self, files: Files) -> tuple[Collection[str], Iterable[Tensor]]:
         return (), files[""]["state_dict"].values() if files else ()
 
     def restore(self, private: dict[str, Any]) -> None:
-        self._restored = private
+        """After the callbacks that begin the training."""
+        self._restored, self.totals = private, dict(private.get("totals", {}))
+        metrics = self._trainer._logger_connector._callback_metrics  # noqa: SLF001
+        metrics.update({name: item.to(self.device) for name, item in private.get("metrics", {}).items()})
+        if private.get("ended"):
+            set_random_state(private["random"])
+            set_order(self._loaders, private.get("order", ()))
 
-    def before_epoch(self) -> None:
-        """Once after `restore`, when nothing else comes before the next batch."""
+    def before_epoch(self, *, rest: bool) -> None:
+        """When nothing else comes before the next batch. `rest`: Lightning only completes the saved epoch."""
         restored, self._restored = self._restored, {}
-        if "loader" in restored:
-            self._loaders[0].load_state_dict(restored["loader"])
-        if restored:
+        fetcher = self._trainer.fit_loop._data_fetcher  # noqa: SLF001
+        if not restored:
+            self.totals = {}
+        elif restored.get("ended"):
+            if not rest and "loader" not in restored:  # its iterator has drawn from other random numbers
+                iter(fetcher)
+        else:
+            if "loader" in restored:
+                self._loaders[0].load_state_dict(restored["loader"])
             self.position.restore(restored.get("position", {}))
-            iter(self._trainer.fit_loop._data_fetcher)  # noqa: SLF001
+            if "loader" in restored or restored.get("position"):
+                iter(fetcher)
             set_random_state(restored["random"])
+
+    def continue_total(self, metric: Any) -> None:
+        for name, value in self.totals.pop(f"{metric.meta.fx}.{metric.meta.name}", {}).items():
+            setattr(metric, name, value)
+
+    def undo_for_hooks(self, weights: dict[str, Any]) -> Callable[[], None]:
+        """What takes back the changes of repeated hooks to the loaded `weights` and to Lightning's callbacks."""
+        module = self._trainer.lightning_module
+        tensors = {name: item for name, item in module.named_parameters() if name in weights}
+        before = sample(tensors)
+        states = [vars(item) for item in self._trainer.callbacks if item.state_dict()]
+        numbers = [{name: it for name, it in state.items() if type(it) in (int, float)} for state in states]
+
+        def undo() -> None:
+            self.weights.restore({name: weights[name] for name in differing(before, tensors)})
+            for state, values in zip(states, numbers):
+                state.update(values)
+
+        return undo
 
     @property
     def _loaders(self) -> list[Any]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from collections.abc import Collection, Mapping, MutableMapping
+from collections.abc import Callable, Mapping, MutableMapping
 from functools import cached_property, partial
 from itertools import chain
 from operator import is_
@@ -14,6 +14,7 @@ from typing import Any
 from ciuic_hook._runtime.position import Position, follow, is_stateful, random_state
 from ciuic_hook._runtime.snapshots.capture import Files, capture, capturing
 from ciuic_hook._runtime.snapshots.client import _reason
+from ciuic_hook._runtime.verification.optimizers import Optimizers
 from ciuic_hook.adapters._state.common import engine_obstacle, is_distributed_tensor, trimmed
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.resume._restoring import Program
@@ -44,15 +45,43 @@ class LoopProgram(Program):
         )
         self._weights = TrainedWeights(modules, lambda: optimizers)
 
-    def begin(self) -> None:
+    def begin(self, fetched: Callable[[Any], object]) -> None:
         for item in self._objects.values():
             if isinstance(item, Position):
-                item.waits = False
+                item.waits, item.fetched = False, fetched
 
     def path(self, step: int) -> str:
         return os.path.join(self._folder, f"step-{step}")
 
-    def obstacle(self, paths: Collection[str]) -> str:  # noqa: ARG002
+    def models(self) -> dict[str, Any]:
+        torch, given = sys.modules["torch"], {**self._objects, **self._engines}
+        return {name: item for name, item in given.items() if isinstance(item, torch.nn.Module)}
+
+    def roots(self) -> dict[str, Any]:
+        return {
+            **self.models(),
+            **{name: it for name, it in self._objects.items() if not isinstance(it, Position)},
+        }
+
+    def optimizers(self) -> Optimizers:
+        given, engines, optim = self._objects.values(), self._engines.values(), sys.modules["torch"].optim
+        optimizers = [item for item in given if isinstance(item, optim.Optimizer)]
+        schedulers = [
+            item for item in given if {"last_epoch", "scheduler"} & {*getattr(item, "__dict__", ())}
+        ]
+        return Optimizers(
+            optimizers + [item.optimizer for item in engines],
+            schedulers + [item.lr_scheduler for item in engines],
+        )
+
+    def position_in_data(self) -> object:
+        """A loader with a state of its own shows only in the losses."""
+        return [item.state().get("count") for item in self._objects.values() if isinstance(item, Position)]
+
+    def is_complete(self) -> bool:
+        return True  # no step is known to be left, and its saves are not the program's choice
+
+    def obstacle(self) -> str:
         return self._unsupported and _reason("snapshot_program.unsupported", what=self._unsupported)
 
     @cached_property

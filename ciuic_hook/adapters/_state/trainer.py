@@ -8,42 +8,34 @@ import json
 import os
 import re
 import sys
-from collections.abc import Collection
+import tempfile
 from functools import cached_property
 from typing import Any
 
 from ciuic_hook._runtime.snapshots.capture import Files, capture
 from ciuic_hook._runtime.snapshots.client import _reason
+from ciuic_hook._runtime.verification.optimizers import Optimizers
 from ciuic_hook.adapters._state.common import (
+    by_class,
     engine_obstacle,
     is_distributed_tensor,
     library_method,
-    mentions,
     overridden,
     trimmed,
 )
 from ciuic_hook.adapters._state.model_files import ModelFiles
-from ciuic_hook.adapters._state.weights import SUPPLEMENT, Checksums, TrainedWeights
+from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.resume._restoring import Program
 from ciuic_hook.resume.protection import files_under
 
 _STATE = "trainer_state.json"
-# Files of a checkpoint that do not change in training, and those that Trainer, PEFT and DeepSpeed write.
-_CONSTANT = re.compile(
-    r"(?!.*\.(pt|pth|safetensors|ckpt|pkl|np[yz])$)(.*(config|args|\.index|tokenizer|processor|_tokens(_map)?|chat_template|vocab|merges).*"
-    r"|.*\.(md|py|png|log|jinja|model|tiktoken))"
-)
-_ORDINARY = re.compile(
-    r"(optimizer|scheduler|scaler|ciuic-weights)\.pt|rng_state(_\d+)?\.pth|trainer_state\.json|latest|global_step\d+/.*_states\.pt"
-    r"|(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)"
-)
 _SAVES = ("_save_optimizer_and_scheduler", "_save_scaler", "_save_rng_state")
 _COUNTERS = ("_globalstep_last_logged", "_total_loss_scalar", "_initial_global_step", "current_flos")
-_CHECKPOINT_FOLDER = r"output_dir|checkpoint[-_]?(dir|folder|path)|checkpoint-|^checkpoint$"
+_LOADS = ("_load_from_checkpoint", *(name.replace("save", "load") for name in _SAVES))
 
 
 class TrainerProgram(Program):
-    """`checkpoint`: the newest on disk, which shows what else the program saves."""
+    """`checkpoint`: the program's newest, which shows what else the program saves."""
 
     def __init__(self, trainer: Any, checkpoint: str, rank: int) -> None:
         self.first = rank == 0
@@ -51,9 +43,12 @@ class TrainerProgram(Program):
         self.loss: Any = None
         self._unlogged: Any = None
         self.uneven_epochs = False
-        self._checkpoint, self._checks = checkpoint, 1
+        self.checkpoint = checkpoint
+        self._paths: set[str] = set()  # of the last snapshot
+        self._adds_files = ("", True)  # by checkpoint
         self._constants: Files = {}
         self._model_files: ModelFiles | None = None
+        self._saved_files: ModelFiles | None = None  # on a rank that has taken no snapshot of the model
         self._log, self._logged = b"", 0
 
     @cached_property
@@ -61,12 +56,9 @@ class TrainerProgram(Program):
         """Not before `begin`: Trainer must be able to free the model that `model_init` replaces."""
         return TrainedWeights(self._trainer.model, self._optimizers)
 
-    def initial_checksums(self, names: Collection[str]) -> Checksums:
-        return TrainedWeights(self._trainer.model, self._optimizers).checksums(names) if names else {}
-
     def begin(self, checkpoint: str | None) -> None:
         """Trainer has loaded `checkpoint`, and may have made a new model and state."""
-        self._model_files, self._log, self._logged = None, b"", 0
+        self._model_files, self._saved_files, self._log, self._logged = None, None, b"", 0
         vars(self).pop("weights", None)
         if checkpoint and os.path.exists(path := os.path.join(checkpoint, SUPPLEMENT)):
             self.weights.restore(sys.modules["torch"].load(path, map_location="cpu", weights_only=True))
@@ -79,19 +71,67 @@ class TrainerProgram(Program):
         )
         return [] if sharded or trainer.optimizer is None else [trainer.optimizer]
 
-    def checksums(self) -> Checksums:
-        return self.weights.checksums() if self.first and not self._unsupported else {}
-
     def path(self, step: int) -> str:
         return os.path.join(os.path.abspath(self._trainer.args.output_dir), f"checkpoint-{step}")
 
-    def saved(self, path: str) -> None:
-        """It is read twice: a callback on another rank may add its files a moment later."""
-        self._checkpoint, self._checks = path, 2
+    def flush_path(self, step: int) -> str:
+        """A script that finds its newest checkpoint by name must not get one that lacks its own files."""
+        if self.first and self._adds_files[0] != self.checkpoint and self._own_save:
+            found = {
+                _pattern(os.path.relpath(file, self.checkpoint)) for file in files_under(self.checkpoint)
+            }
+            self._adds_files = (self.checkpoint, not found or not found <= self._paths)
+        hidden = self._own_save and self._adds_files[1]
+        return os.path.join(
+            os.path.dirname(self.path(step)), f"{'ciuic-' if hidden else ''}checkpoint-{step}"
+        )
+
+    # -- what a resume is checked against
+
+    def models(self) -> dict[str, Any]:
+        return {"model": self._trainer.model}
+
+    def roots(self) -> dict[str, Any]:
+        trainer = self._trainer
+        own = by_class([*trainer.callback_handler.callbacks, trainer.data_collator])
+        loss = getattr(trainer, "compute_loss_func", None)
+        given = {"arguments": trainer.args, "compute_loss_func": loss}
+        if not isinstance(trainer.train_dataset, (list, tuple, dict)):
+            given["dataset"] = trainer.train_dataset
+        return {**self.models(), type(trainer).__name__: trainer, **own, **given}
+
+    def ignored(self) -> list[Any]:
+        trainer = self._trainer
+        wrapped = [] if trainer.model_wrapped is trainer.model else [trainer.model_wrapped]
+        return [trainer.callback_handler.train_dataloader, *wrapped]
+
+    def optimizers(self) -> Optimizers:
+        return Optimizers([self._trainer.optimizer], [self._trainer.lr_scheduler])
+
+    def saves_frozen(self) -> bool:
+        return not getattr(self._trainer.model, "peft_config", None)
+
+    def saves_more(self) -> bool:
+        return self._own_save
+
+    def position_in_data(self) -> object:
+        """Trainer computes it from the step."""
+        args, loader = self._trainer.args, self._trainer.callback_handler.train_dataloader
+        stream = isinstance(self._trainer.train_dataset, sys.modules["torch"].utils.data.IterableDataset)
+        if stream or args.ignore_data_skip or not hasattr(loader, "__len__"):
+            return None
+        return args.train_batch_size * args.gradient_accumulation_steps * args.world_size
+
+    def is_complete(self) -> bool:
+        state = self._trainer.state
+        return bool(state.global_step >= state.max_steps or self._trainer.control.should_training_stop)
+
+    def is_mixed_precision(self) -> bool:
+        return bool(self._trainer.args.bf16 or self._trainer.args.fp16)
 
     # -- whether a snapshot is as good as a checkpoint
 
-    def obstacle(self, paths: Collection[str]) -> str:
+    def obstacle(self) -> str:
         engine = self._engine
         if what := self._unsupported or (engine is not None and engine_obstacle(engine)):
             return _reason("snapshot_program.unsupported", what=what)
@@ -99,21 +139,7 @@ class TrainerProgram(Program):
             return _reason("snapshot_program.side_effects", what=self._own_format)
         if self._trainer.args.ignore_data_skip:
             return _reason("snapshot_program.inexact", what="ignore_data_skip")
-        if self.uneven_epochs:
-            return _reason("snapshot_program.uneven_epochs")
-        return self._missing_files(paths) if self.first else ""
-
-    def _missing_files(self, paths: Collection[str]) -> str:
-        if not self._checkpoint:
-            return self._suspect and _reason("snapshot_program.awaits_checkpoint", what=self._suspect)
-        if self._checks and (paths or self._suspect):
-            known = {_pattern(path) for path in paths}
-            found = (os.path.relpath(file, self._checkpoint) for file in files_under(self._checkpoint))
-            other = (path for path in found if not (_ORDINARY.fullmatch(path) or _CONSTANT.fullmatch(path)))
-            if extra := sorted(path for path in other if _pattern(path) not in known):
-                return _reason("snapshot_program.extra_files", files=", ".join(extra[:3]))
-            self._checks -= 1
-        return ""
+        return _reason("snapshot_program.uneven_epochs") if self.uneven_epochs else ""
 
     @property
     def _engine(self) -> Any:
@@ -135,29 +161,22 @@ class TrainerProgram(Program):
 
     @cached_property
     def _own_format(self) -> str:
-        """A save method that the library's cannot stand in for, as the program also loads that part in its own way."""
+        """A save method that the library's cannot stand in for."""
         trainer = self._trainer
-        for name in _SAVES:
-            own = overridden(trainer, name)
-            if own and (
-                overridden(trainer, name.replace("save", "load")) or not library_method(trainer, name)
-            ):
-                return own
-        return overridden(trainer, "_load_from_checkpoint") and self._own_model_save
+        return overridden(trainer, *(name for name in _SAVES if not library_method(trainer, name)))
 
     @cached_property
-    def _suspect(self) -> str:
-        """Code that only a real save runs, and that may write into the checkpoint."""
+    def _own_save(self) -> bool:
+        """Whether a checkpoint runs code of the program's."""
         trainer = self._trainer
-        if trainer.args.save_strategy == "no":
-            return ""
-        if own := self._own_model_save or overridden(trainer, *_SAVES):
-            return own
-        places = [
-            (trainer, "_save_checkpoint"),
-            *((item, "on_save") for item in trainer.callback_handler.callbacks),
-        ]
-        return next(filter(None, (mentions(*place, _CHECKPOINT_FOLDER) for place in places)), "")
+        callbacks = by_class(trainer.callback_handler.callbacks).values()
+        own = self._own_model_save or overridden(trainer, "_save_checkpoint", *_SAVES)
+        return bool(own or any(overridden(item, "on_save") for item in callbacks))
+
+    def snapshot_loads(self) -> dict[str, Any]:
+        """The library's methods in place of the program's, which may expect what its own save adds."""
+        own = (name for name in _LOADS if self._own_save and overridden(self._trainer, name))
+        return {name: method for name in own if (method := library_method(self._trainer, name))}
 
     # -- collecting
 
@@ -177,19 +196,34 @@ class TrainerProgram(Program):
         if self._model_files is None:
             self._constants = {path: data for path, data in files.items() if path.endswith(".py")}
             self._model_files = ModelFiles(trainer, self.weights, folder)
-        return {**self._constants, **self._model_files.collect(), **files, _STATE: self._state()}
+        files = {**self._constants, **self._model_files.collect(), **files, _STATE: self._state()}
+        self._paths = set(map(_pattern, files))
+        return files
 
     @cached_property
     def _saves(self) -> list[Any]:
         return [method for name in _SAVES if (method := library_method(self._trainer, name))]
 
+    def unsaved(self) -> dict[str, Any]:
+        return {} if self.saves_frozen() else self._supplement()
+
+    def _supplement(self) -> dict[str, Any]:
+        if self._engine is not None or self._unsupported:
+            return {}
+        if (files := self._model_files or self._saved_files) is None:
+            with tempfile.TemporaryDirectory() as folder:
+                files = self._saved_files = ModelFiles(
+                    self._trainer, self.weights, os.path.join(folder, "model")
+                )
+        return {
+            **files.collect().get(SUPPLEMENT, {}),
+            **(self.weights.trained() if files.converts_adapter else {}),
+        }
+
     def save_supplement(self, folder: str) -> None:
         """The trained parameters that the program's next save may lack. A save that is only meant to export may lack any."""
-        if self._engine is not None or self._unsupported:
-            return
-        files = self._model_files or ModelFiles(self._trainer, self.weights, os.path.join(folder, "model"))
-        supplement = files.collect().get(SUPPLEMENT, {})
-        if files.converts_adapter or (self._own_model_save and self._trainer.args.save_strategy == "no"):
+        supplement = self._supplement()
+        if self._own_model_save and self._trainer.args.save_strategy == "no" and self._optimizers():
             supplement.update(self.weights.trained())
         if supplement:
             sys.modules["torch"].save(supplement, os.path.join(folder, SUPPLEMENT))

@@ -1,12 +1,13 @@
 """Where a flush puts a snapshot: among the run's checkpoints, or where a custom script keeps its own."""
 
+import contextlib
 import shutil
 import time
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
-from ciuic_hook._runtime.snapshots.names import PRIVATE, WEIGHTS, original_path
+from ciuic_hook._runtime.snapshots.names import PRIVATE, RECORD, original_path, record_name
 from ciuic_hook.resume._access import access_of, make_folders, make_private, tighten
 from ciuic_hook.resume.entries import Entry, Kind, newest
 from ciuic_hook.resume.protection import Protection, stamps
@@ -40,8 +41,7 @@ class RunCheckpoint:
         )
         return next((checkpoint.step for checkpoint in on_disk), -1)
 
-    def path_of(self, file: str) -> Path | None:
-        """None for a file that is left out."""
+    def path_of(self, file: str) -> Path:
         return self.directory / file
 
     def prepare(self, moved: Moved) -> None:
@@ -89,12 +89,10 @@ class ProgramCheckpoint(RunCheckpoint):
         save = newest(entries, Kind.SAVED, training)
         return -1 if save is None or save.step is None else save.step
 
-    def path_of(self, file: str) -> Path | None:
+    def path_of(self, file: str) -> Path:
         path = original_path(file, self._manifest.facts)
-        if path.startswith(PRIVATE):
-            return None
         self._create()
-        target = self.directory / "checkpoint" / path
+        target = self.directory / (RECORD if path.startswith(PRIVATE) else "checkpoint") / path
         target.parent.mkdir(parents=True, exist_ok=True)
         return target
 
@@ -121,7 +119,11 @@ class ProgramCheckpoint(RunCheckpoint):
         (self.directory / "checkpoint").rename(self._path)
         files.sync_directory(folder)
         known = {name: facts[name] for name in ("serial", "training", "framework", "path")}
-        known["source"] = {WEIGHTS: facts.get(WEIGHTS, {})}
+        known["source"] = {RECORD: (record := record_name(*at, facts["serial"]))}
+        with contextlib.suppress(OSError):  # the resume is then not checked
+            target = Protection(str(self._run.path))._new_record(str(folder), facts["training"], record)  # noqa: SLF001
+            shutil.rmtree(target, ignore_errors=True)
+            shutil.move(self.directory / RECORD, target)
         save = Entry(Kind.SAVED, *at, folder=str(folder), step=found.step, reason=FLUSHED, **known)
         found_files = stamps(save.folder, [save.path])
         Ledger(self._run).add(replace(save, files=found_files, access=access_of(save.folder, found_files)))

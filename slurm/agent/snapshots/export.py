@@ -95,8 +95,7 @@ class Export:
         copy = self._state.store.lend(name, file)
         if copy is None:
             return None
-        if (path := destination.path_of(file)) is None:
-            return Shard(path=file, size=0, xxh3="")
+        path = destination.path_of(file)
         directory = path.parent
         temporary = directory / f"{TEMPORARY}{secrets.token_hex(8)}"
         try:

@@ -1,0 +1,176 @@
+"""Which attributes of an object are the program's training state, and how they are read and written."""
+
+from __future__ import annotations
+
+import contextlib
+import dis
+import inspect
+import os
+import re
+import sys
+import time
+from collections.abc import Iterator
+from functools import cache, lru_cache
+from types import CodeType, FunctionType
+from typing import Any
+
+# Their own checkpoints hold what a resume needs of their objects.
+FRAMEWORKS = {"torch", "transformers", "peft", "accelerate", "deepspeed", "datasets", "builtins"}
+FRAMEWORKS |= {"lightning", "lightning_fabric", "pytorch_lightning", "ciuic_hook", "ciuic_progress"}
+TRAINABLE, HOOKS = "requires_grad", "hooks()"  # of a module, for all of its layers
+ABSENT = object()
+_DURATION = r"time[rs]?|runtime|elapsed|duration|sec(ond)?s?|ms|speed|throughput|latency|clock|deadline"
+_PROCESS = r"pid|fd|port|loaded|sync_done"  # the last two: whether an inference server has the weights
+_REQUEST = r"(stop|exit|abort|sig(nal|term|usr|int)|preempt|interrupt|terminat|request|requeue)[a-z\d]*"
+_WORDS = {float: _DURATION, str: _DURATION, list: _DURATION, int: _PROCESS, bool: f"{_PROCESS}|{_REQUEST}"}
+_IMPORTED = time.time(), time.monotonic()
+_MARGIN_S, _MONTH_S = 3600, 30 * 86400
+_STORE = dis.opmap["STORE_ATTR"]
+
+
+def package(item: Any) -> str:
+    """Of a class or function."""
+    return str(item.__module__).partition(".")[0]
+
+
+@cache
+def is_script(module: str) -> bool:
+    """Whether the module is neither installed nor part of Python."""
+    file = getattr(sys.modules.get(module), "__file__", None) or os.__file__
+    installed = "-packages/" in file or file.startswith(os.path.dirname(os.__file__))
+    own = module == "__main__" or module not in sys.modules
+    return own or not (installed or module.partition(".")[0] in FRAMEWORKS)
+
+
+def clock_of(value: Any, *, timed: bool) -> str:
+    """The function of `time` that has given this value, if any. `timed`: its owner may read a monotonic clock."""
+    if type(value) is int:
+        return "time_ns" if (_IMPORTED[0] - _MARGIN_S) * 1e9 < value <= time.time_ns() else ""
+    if type(value) is not float:
+        return ""
+    if _IMPORTED[0] - _MARGIN_S < value <= time.time() + _MONTH_S and value % 1:  # or a deadline
+        return "time"
+    earliest = max(_IMPORTED[1] - _MARGIN_S, _IMPORTED[1] / 2)
+    return "monotonic" if timed and earliest < value <= time.monotonic() and value % 1 else ""
+
+
+@lru_cache(maxsize=1 << 14)
+def describes_process(name: str, kind: type) -> bool:
+    """Whether it is a duration, an id or a request to stop. Their values look like any other."""
+    return kind in _WORDS and bool(
+        re.search(rf"(\b|_)({_WORDS[kind]})(\b|_)", name.rpartition(".")[2].lower())
+    )
+
+
+class ClassFacts:
+    """What the code of a class and its bases assigns and refers to."""
+
+    def __init__(self, cls: type) -> None:
+        self.library: set[str] = set()  # attributes that a framework assigns
+        self.own: set[str] = set()
+        self.functions: list[FunctionType] = []  # the script's
+        for base in cls.__mro__:
+            (self.library if package(base) in FRAMEWORKS else self.own).update(_assigned(base))
+            self.functions += _functions(base) if is_script(base.__module__) else ()
+        self.timed = any({"monotonic", "perf_counter"} & names_in(item.__code__) for item in self.functions)
+        self.by_layout: dict[tuple[str, ...], list[str]] = {}
+
+
+facts_of = cache(ClassFacts)
+
+
+def _functions(cls: type) -> list[FunctionType]:
+    members = (it.__func__ if type(it) in (staticmethod, classmethod) else it for it in vars(cls).values())
+    functions = (inspect.unwrap(item) for item in members if type(item) is FunctionType)
+    return [item for item in functions if type(item) is FunctionType]
+
+
+@cache
+def _assigned(cls: type) -> set[str]:
+    """`dis` would take a tenth of a second for a Trainer."""
+    return {
+        code.co_names[data[at + 1] + (data[at - 1] << 8 if data[at - 2] == dis.EXTENDED_ARG else 0)]
+        for code, data in ((item.__code__, item.__code__.co_code) for item in _functions(cls))
+        for at in range(2, len(data), 2)
+        if data[at] == _STORE
+    }
+
+
+@cache
+def names_in(code: CodeType, only: str = "") -> frozenset[str]:
+    """Those that the code and its inner functions use. `only`: a part of the instruction's name."""
+    names = (it.argval for it in dis.get_instructions(code) if only in it.opname) if only else code.co_names
+    return frozenset(names).union(*(names_in(it, only) for it in code.co_consts if isinstance(it, CodeType)))
+
+
+def variables(function: FunctionType) -> Iterator[tuple[str, str, Any]]:
+    """The global and enclosing variables that it uses: their scope's name, their own, and the dict or cell."""
+    for name in sorted(names_in(function.__code__, "_GLOBAL")):
+        yield function.__module__, name, function.__globals__
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or ()):
+        if name != "__class__":
+            yield function.__qualname__.rpartition(".<locals>")[0], name, cell
+
+
+def read_variable(place: Any, name: str) -> Any:
+    with contextlib.suppress(KeyError, ValueError):
+        return place[name] if isinstance(place, dict) else place.cell_contents
+    return ABSENT
+
+
+def of_object(owner: Any) -> dict[str, Any]:
+    if isinstance(owner, type):
+        return {name: it for name, it in vars(owner).items() if not (name[:2] == "__" or callable(it))}
+    library, slots = facts_of(type(owner)).library, getattr(type(owner), "__slots__", ())
+    found = {name: item for name, item in getattr(owner, "__dict__", {}).items() if name not in library}
+    return {**found, **{name: getattr(owner, name) for name in slots if hasattr(owner, name)}}
+
+
+def of_module(root: Any, classes: dict[type, None]) -> dict[str, Any]:
+    """Of all its layers, by dotted name. Adds their classes."""
+    found: dict[str, Any] = {}
+    hooks, trainable = [], bytearray()
+    for name, layer in root.named_modules():
+        own, prefix = vars(layer), name and f"{name}.".replace("_orig_mod.", "")  # torch.compile
+        classes[type(layer)] = None
+        for key, parameter in own["_parameters"].items():
+            if parameter is not None:
+                found[prefix + key] = parameter
+                trainable.append(parameter.requires_grad)
+        for key, buffer in own["_buffers"].items():
+            found[prefix + key] = buffer
+        for key in _state_names(layer):
+            found[prefix + key] = own[key]
+        if own["_forward_hooks"] or own["_forward_pre_hooks"]:
+            hooks += [*own["_forward_hooks"].values(), *own["_forward_pre_hooks"].values()]
+    hooks = [item for item in hooks if is_script(str(getattr(item, "__module__", "torch")))]
+    return {**found, TRAINABLE: bytes(trainable), HOOKS: hooks}
+
+
+def _state_names(layer: Any) -> list[str]:
+    """Of a framework's attributes, only numbers such as a dropout rate. It also marks the program's layers."""
+    own, facts = vars(layer), facts_of(type(layer))
+    if (layout := tuple(own)) not in facts.by_layout:
+        private = ("_", "ds_", "applied_pre_backward")
+        names = [name for name in layout if name in facts.own or not name.startswith(private)]
+        wrapper = "module" in own["_modules"]
+        facts.by_layout[layout] = [
+            name for name in names if name not in facts.library or (type(own[name]) is float and not wrapper)
+        ]
+    return facts.by_layout[layout]
+
+
+def write(owner: Any, name: str, value: Any) -> None:
+    """The inverse of `of_object` and `of_module`."""
+    if isinstance(owner, type):
+        setattr(owner, name, value)
+    elif not isinstance(owner, sys.modules["torch"].nn.Module):
+        object.__setattr__(owner, name, value)
+    elif name == TRAINABLE:
+        own = (it for layer in owner.modules() for it in vars(layer)["_parameters"].values())
+        parameters = [item for item in own if item is not None]
+        for parameter, flag in zip(parameters, value) if len(parameters) == len(value) else ():
+            parameter.requires_grad_(bool(flag))
+    elif name != HOOKS:
+        layer, _, name = name.rpartition(".")
+        setattr(owner.get_submodule(layer), name, value)

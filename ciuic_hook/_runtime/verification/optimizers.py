@@ -1,0 +1,110 @@
+"""A fingerprint of optimizers and their schedules, and the settings that a user changes between two starts."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from ciuic_hook._runtime.verification.result import OPTIMIZER, RATE, SCHEDULE
+from ciuic_hook._runtime.verification.tensors import differing, sample
+
+Groups = list[dict[str, Any]]
+_PARAMETERS = 32  # of each optimizer, whose state is sampled
+_SETTINGS = ("weight_decay", "betas", "eps", "momentum")
+
+
+def layers(item: Any, name: str) -> Iterator[Any]:
+    """An optimizer or scheduler with the wrappers of Accelerate and DeepSpeed, the outermost first."""
+    while item is not None:
+        yield item
+        item = getattr(item, "__dict__", {}).get(name)
+
+
+class Optimizers:
+    """Those of one training, as they are now."""
+
+    def __init__(self, optimizers: Iterable[Any], schedulers: Iterable[Any]) -> None:
+        self._optimizers = [found for item in optimizers if (found := list(layers(item, "optimizer")))]
+        scheduling = [found for item in schedulers if (found := list(layers(item, "scheduler")))]
+        self.objects = [item for found in (*self._optimizers, *scheduling) for item in found]
+        self._schedulers = [found[-1] for found in scheduling]
+        self._groups = [
+            group for found in self._optimizers for group in getattr(found[-1], "param_groups", ())
+        ]
+
+    def rates(self) -> list[Any]:
+        return [group.get("lr") for group in self._groups]
+
+    def numbers(self) -> Groups:
+        """Of each group and scheduler."""
+        return [_numbers(item) for item in (*self._groups, *map(vars, self._schedulers))]
+
+    def set_numbers(self, numbers: Groups) -> None:
+        owners = [*self._groups, *map(vars, self._schedulers)]
+        for owner, values in zip(owners, numbers) if len(owners) == len(numbers) else ():
+            owner.update(values)
+
+    def record(self) -> dict[str, Any]:
+        return {"samples": sample(self._tensors()), "numbers": self.numbers(), "groups": len(self._groups)}
+
+    def compare(self, record: dict[str, Any]) -> list[str]:
+        tensors, count = self._tensors(), record["groups"]
+        if count != len(self._groups):
+            return [OPTIMIZER]
+        lacks = record["samples"].keys() - tensors.keys() or differing(record["samples"], tensors)
+        found = [OPTIMIZER] if lacks else []
+        for at, (saved, now) in enumerate(zip(record["numbers"], self.numbers())):
+            keys = (key for key in saved if repr(saved[key]) != repr(now.get(key)))
+            found += [SCHEDULE if at >= count else RATE if key.endswith("lr") else OPTIMIZER for key in keys]
+        return list(dict.fromkeys(found))
+
+    def settings(self) -> Groups:
+        """Before a load: what the program has asked for."""
+        return [
+            _numbers(
+                {"lr": group.get("initial_lr", group.get("lr")), **{it: group.get(it) for it in _SETTINGS}}
+            )
+            for group in self._groups
+        ]
+
+    def keep_changes(self, before: Groups, now: Groups) -> None:
+        """After a load, which has brought back the settings `before`. A schedule continues from the new rate."""
+        for group, old, new in zip(self._groups, before, now):
+            group.update({key: new[key] for key in _SETTINGS if key in new and new[key] != old.get(key)})
+            if (factor := new.get("lr", old["lr"]) / old["lr"] if old.get("lr") else 1) == 1:
+                continue
+            group.update({key: group[key] * factor for key in group if key == "lr" or key.endswith("_lr")})
+            for outer in self._schedulers:
+                for scheduler in (outer, *vars(outer).get("_schedulers", ())):
+                    for at, own in enumerate(scheduler.optimizer.param_groups):
+                        for key in {"base_lrs", "_last_lr"} & vars(scheduler).keys() if own is group else ():
+                            rates = vars(scheduler)[key] = list(vars(scheduler)[key])  # it may be shared
+                            rates[at] *= factor
+
+    def _tensors(self) -> dict[str, Any]:
+        found = {}
+        for number, chain in enumerate(self._optimizers):
+            flat = [item for layer in chain for item in vars(layer).get("fp32_partitioned_groups_flat", ())]
+            groups, states = getattr(chain[-1], "param_groups", ()), getattr(chain[-1], "state", {})
+            parameters = flat or [item for group in groups for item in group["params"]]  # ZeRO 3 hides them
+            for at in range(0, len(parameters), len(parameters) // _PARAMETERS | 1):
+                for key, value in states.get(parameters[at], {}).items():
+                    if sys.modules["torch"].is_tensor(value):
+                        found[f"{number}/{at}/{key}"] = value
+        return found
+
+
+def changed_settings(before: Groups, now: Groups) -> list[str]:
+    pairs = zip(before, now)
+    return [RATE if key == "lr" else key for old, new in pairs for key in old if old[key] != new.get(key)]
+
+
+def _numbers(values: dict[str, Any]) -> dict[str, Any]:
+    def is_number(value: Any) -> bool:
+        if isinstance(value, (list, tuple)):
+            return bool(value) and all(map(is_number, value))
+        return isinstance(value, (int, float)) and not isinstance(value, bool)
+
+    public = {key: value for key, value in values.items() if key[0] != "_" and is_number(value)}
+    return {key: list(value) if isinstance(value, list) else value for key, value in public.items()}

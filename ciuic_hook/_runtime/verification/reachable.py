@@ -1,0 +1,223 @@
+"""Describes everything that can be reached from a training's objects. Runs no code of theirs but `state_dict`."""
+
+from __future__ import annotations
+
+import pickle
+import random
+import sys
+from argparse import Namespace
+from collections import UserDict, deque
+from collections.abc import Collection, Iterator, Mapping
+from enum import Enum
+from functools import partial
+from types import FunctionType, MethodType, SimpleNamespace
+from typing import Any
+
+from ciuic_hook._runtime.verification import attributes
+from ciuic_hook._runtime.verification.attributes import ABSENT, FRAMEWORKS, facts_of, is_script, package
+from ciuic_hook._runtime.verification.tensors import local
+
+Path = tuple[Any, ...]  # the name of a root, then attributes, keys and indices
+Node = tuple[Any, ...]  # one of these kinds, and what follows it
+VALUE = "value"  # a number, text or flag
+VALUES = "values"  # the class and content of a collection of those
+MEMBER = "member"  # the class and name of an enumeration's member
+TENSOR = "tensor"  # its local shape, and "parameter", "array" or its device's type
+RANDOM = "random"  # a generator's state
+ALIAS = "alias"  # the path at which the same object was found first
+DICT, LIST, OBJECT = "dict", "list", "object"  # the class; for the first two also the keys and `maxlen`
+STATEFUL = "stateful"  # its only child is its `state_dict`
+OPAQUE, ITERATOR = "opaque", "iterator"  # these cannot be read
+HANDLE, IGNORED = "handle", "ignored"  # these are no training state; a time has its value and clock
+
+_SCALARS = {type(None), bool, int, float, str, bytes}
+_DATA, _LARGEST, _DEEPEST = 1024, 100_000, 10  # a collection that begins with more items is taken for data
+_ADDRESS = 1 << 40
+_CLOSES = ("close", "shutdown", "release", "remove", "join", "finish", "stop", "synchronize", "put")
+
+
+class Reachable:
+    """`nodes` has parents before their children. Do not keep it: it refers to the program's tensors."""
+
+    def __init__(
+        self,
+        roots: Mapping[str, Any],
+        ignored: Collection[Any] = (),
+        data: Collection[Path] | None = None,
+    ) -> None:
+        """`data`: that of the training's first description."""
+        self.nodes: dict[Path, Node] = {}
+        self.objects: dict[Path, Any] = {}
+        self.tensors: dict[Any, Any] = {}  # by path
+        self.variables: dict[Path, Any] = {}  # the dict or cell of each
+        self.data, self._limit = set(data or ()), _DATA if data is None else _LARGEST
+        self._torch, self._numpy = sys.modules["torch"], sys.modules.get("numpy")
+        self._ignored = set(map(id, ignored))
+        self._roots = {id(item): (name,) for name, item in reversed(list(roots.items()))}
+        self._seen: dict[object, Path] = dict(self._roots.items())
+        self._packages = {package(cls) for item in roots.values() for cls in type(item).__mro__} - FRAMEWORKS
+        self._code: dict[Any, None] = {}  # classes and functions whose variables count too
+        for name, item in roots.items():
+            self._add((name,), item, timed=False)
+        done = 0
+        while pending := list(self._code)[done:]:
+            done += len(pending)
+            for item in pending:
+                self._add_variables(item)
+
+    def _add_variables(self, code: Any) -> None:
+        for function in facts_of(code).functions if isinstance(code, type) else [code]:
+            for scope, name, place in attributes.variables(function):
+                if (path := (scope.strip("_"), name)) not in self.nodes:
+                    self.variables[path] = place
+                    if (value := attributes.read_variable(place, name)) is not ABSENT:
+                        self._add(path, value, timed=True)
+        if isinstance(code, type) and is_script(code.__module__):
+            self.objects[path := (f"class {code.__name__}",)] = code
+            self._parent(path, (OBJECT, None), attributes.of_object(code), timed=True)
+
+    def _add(self, path: Path, value: Any, *, timed: bool) -> None:
+        self.objects[path], kind = value, type(value)
+        if issubclass(kind, self._torch.Tensor):
+            self.nodes[path] = self._tensor(path, value)
+        elif clock := attributes.clock_of(value, timed=timed):
+            self.nodes[path] = (IGNORED, value, clock)
+        elif isinstance(path[-1], str) and attributes.describes_process(path[-1], kind):
+            self.nodes[path] = (IGNORED, value, "") if kind is float else (IGNORED,)
+        elif kind in _SCALARS or (self._numpy and issubclass(kind, self._numpy.generic)):
+            self.nodes[path] = (VALUE, value)
+        elif id(value) in self._ignored or len(path) > _DEEPEST:
+            self.nodes[path] = (OPAQUE, "")
+        else:
+            try:
+                self.nodes[path] = self._composite(path, value, timed=timed)
+            except Exception:  # another thread changes it, or its `state_dict` fails
+                self.nodes[path] = (IGNORED,)
+
+    def _tensor(self, path: Path, value: Any, kind: str = "") -> Node:
+        activation = value.grad_fn is not None and self.nodes.get(path[:-1], (OBJECT,))[0] == OBJECT
+        if activation or (part := local(value)) is None:
+            return (IGNORED,)
+        shape = (*part.shape,)
+        if (first := self._seen.setdefault((part.data_ptr() or path, shape), path)) is not path:
+            return (ALIAS, first)
+        self.tensors[path] = value
+        parameter = isinstance(value, self._torch.nn.Parameter)
+        return (TENSOR, shape, kind or ("parameter" if parameter else part.device.type))
+
+    def _composite(self, path: Path, value: Any, *, timed: bool) -> Node:
+        kind, numpy = type(value), self._numpy
+        if issubclass(kind, Enum):
+            return (MEMBER, _name(kind), value.name)
+        if numpy and kind is numpy.ndarray and value.flags.writeable:
+            return self._tensor(path, self._torch.from_numpy(value), "array")
+        if (state := _random_state(value)) is not None:
+            return (RANDOM, pickle.dumps(state))
+        collection = issubclass(kind, (dict, UserDict, list, tuple, deque, set))
+        if not (collection or self._is_readable(value)):
+            return self._unreadable(path, value)
+        if not issubclass(kind, tuple) and (first := self._seen.setdefault(id(value), path)) != path:
+            return (ALIAS, first)
+        return self._collection(path, value, timed=timed) if collection else self._object(path, value)
+
+    def _is_readable(self, value: Any) -> bool:
+        """A loader's position is not restored from here, as the framework skips its batches too."""
+        kind, data = type(value), self._torch.utils.data
+        if issubclass(kind, self._torch.nn.Module):
+            return True
+        if issubclass(kind, (data.DataLoader, data.Sampler, data.IterableDataset, FunctionType, MethodType)):
+            return False
+        if hasattr(kind, "load_state_dict"):
+            return not hasattr(kind, "__iter__")
+        own = package(kind) in self._packages or is_script(kind.__module__)
+        return own or id(value) in self._roots or kind in (SimpleNamespace, Namespace)
+
+    def _unreadable(self, path: Path, value: Any) -> Node:
+        kind = type(value)
+        if kind is partial:
+            return self._unreadable(path, value.func)
+        if kind is MethodType:
+            self._parent(path, (OBJECT, None), {"__self__": value.__self__}, timed=False)
+        if kind in (FunctionType, MethodType):
+            if kind is FunctionType and is_script(str(value.__module__)):
+                self._code[value] = None
+            return (IGNORED,) if package(value) in FRAMEWORKS else (OPAQUE, value.__qualname__)
+        if issubclass(kind, Iterator) and not hasattr(kind, "fileno"):
+            return (ITERATOR,)
+        if package(kind) in {"datetime", "time", "logging", "pathlib"}:
+            return (IGNORED,)
+        return (HANDLE,) if any(hasattr(kind, name) for name in _CLOSES) else (OPAQUE, kind.__name__)
+
+    def _object(self, path: Path, value: Any) -> Node:
+        kind = type(value)
+        facts, self._code[kind] = facts_of(kind), None
+        if issubclass(kind, self._torch.nn.Module):
+            children = attributes.of_module(value, self._code)
+            return self._parent(path, (OBJECT, None), children, timed=facts.timed)
+        if hasattr(kind, "load_state_dict") and not hasattr(kind, "teardown"):  # Lightning's objects all do
+            return self._parent(path, (STATEFUL,), {"": value.state_dict()}, timed=facts.timed)
+        children = attributes.of_object(value)
+        if issubclass(kind, self._torch.utils.data.Dataset) or path in {("arguments",), ("dataset",)}:
+            numbers = getattr(value, "__dict__", {}).items()  # the rest is samples, caches and handles
+            children = {name: it for name, it in numbers if type(it) in (int, float) and name[0] != "_"}
+        return self._parent(path, (OBJECT, _name(kind)), children, timed=facts.timed)
+
+    def _collection(self, path: Path, value: Any, *, timed: bool) -> Node:
+        name, mapping = _name(type(value)), isinstance(value, Mapping)
+        weights = mapping and self._torch.is_tensor(next(iter(value.values()), None))
+        if path in self.data or (len(value) > self._limit and not weights):
+            self.data.add(path)
+            return (OPAQUE, len(value))
+        if mapping:
+            children = dict(zip(keys_of(value), value.values()))
+            return self._parent(path, (DICT, name, (*children,), None), children, timed=timed)
+        longest = getattr(value, "maxlen", None)
+        if set(map(type, value)) <= _SCALARS:
+            return (VALUES, name, set(value) if isinstance(value, set) else list(value), longest)
+        if isinstance(value, set):
+            return (OPAQUE, len(value))
+        return self._parent(
+            path, (LIST, name, range(len(value)), longest), dict(enumerate(value)), timed=timed
+        )
+
+    def _parent(self, path: Path, node: Node, children: Mapping[Any, Any], *, timed: bool) -> Node:
+        self.nodes[path] = node
+        for key, child in children.items():
+            self._add((*path, key), child, timed=timed)
+        return node
+
+
+def keys_of(mapping: Mapping[Any, Any]) -> list[Any]:
+    """An object or its `id` is another in each process, so its position stands for it."""
+
+    def is_plain(key: Any) -> bool:
+        if type(key) is tuple:
+            return all(map(is_plain, key))
+        return type(key) in _SCALARS and not (type(key) is int and key > _ADDRESS)
+
+    return [key if is_plain(key) else range(at) for at, key in enumerate(mapping)]
+
+
+def _name(cls: type) -> tuple[str, str]:
+    return cls.__module__, cls.__qualname__
+
+
+def _random_state(value: Any) -> Any:
+    kind, numpy = type(value), sys.modules.get("numpy.random")
+    if kind is random.Random:
+        return value.getstate()
+    if kind is sys.modules["torch"].Generator:
+        return bytes(value.get_state().tolist())
+    if numpy and kind in (numpy.RandomState, numpy.Generator):
+        return value.get_state() if kind is numpy.RandomState else value.bit_generator.state
+    return None
+
+
+def set_random_state(generator: Any, node: Node) -> None:
+    state, torch = pickle.loads(node[1]), sys.modules["torch"]  # noqa: S301 - from the run's private files
+    if isinstance(generator, random.Random):
+        generator.setstate(state)
+    elif hasattr(generator, "bit_generator"):
+        generator.bit_generator.state = state
+    else:
+        generator.set_state(torch.ByteTensor(list(state)) if isinstance(state, bytes) else state)

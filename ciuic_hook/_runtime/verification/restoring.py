@@ -1,0 +1,135 @@
+"""Writes recorded values back into a training's objects. A collection is restored whole or not at all."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import time
+from collections import defaultdict, deque
+from collections.abc import Collection, Mapping
+from operator import attrgetter
+from typing import Any
+
+from ciuic_hook._runtime.verification import attributes
+from ciuic_hook._runtime.verification import reachable as kinds
+from ciuic_hook._runtime.verification.attributes import ABSENT
+from ciuic_hook._runtime.verification.reachable import Node, Path, Reachable
+from ciuic_hook._runtime.verification.tensors import local
+
+
+class Restorer:
+    """Passes over what it cannot restore; the caller compares again."""
+
+    def __init__(
+        self, live: Reachable, nodes: Mapping[Path, Node], tensors: Mapping[Path, Any], device: Any
+    ) -> None:
+        self._live, self._nodes, self._tensors, self._device = live, nodes, tensors, device
+        self._objects = dict(live.objects)
+        self._children: dict[Path, dict[Any, None]] = defaultdict(dict)  # that lead to a wanted path
+        self._wanted: Collection[Path] = ()
+
+    def restore(self, paths: Collection[Path]) -> None:
+        self._wanted = set(paths)
+        for path in paths:
+            for depth, key in enumerate(path):
+                self._children[path[:depth]][key] = None
+        for root in self._children[()]:
+            with contextlib.suppress(Exception):
+                self._value((root,))
+        for path, place in self._live.variables.items():
+            with contextlib.suppress(Exception):
+                if path[1] in self._children[path[:1]] and isinstance(place, dict):
+                    place[path[1]] = self._value(path)
+                elif path[1] in self._children[path[:1]]:
+                    place.cell_contents = self._value(path)
+
+    def _value(self, path: Path) -> Any:
+        """The live object with the recorded content, or else a new one. Raises if there is neither."""
+        if path not in self._wanted and not self._children[path]:
+            return self._objects[path]
+        now = self._live.nodes.get(path, (None,))
+        node = self._nodes[path] if path in self._wanted else now
+        live = ABSENT if now[0] == kinds.ALIAS else self._objects.get(path, ABSENT)
+        if node[0] == kinds.VALUE:
+            live = node[1]
+        elif node[0] == kinds.IGNORED:  # in a list it is history; elsewhere the timer starts again
+            live = node[1] if int in map(type, path) else getattr(time, node[2], float)()
+        elif node[0] == kinds.ALIAS:
+            live = self._objects[node[1]]
+        elif node[0] == kinds.MEMBER:
+            live = _class(node[1], live)[node[2]]
+        elif node[0] == kinds.RANDOM:
+            kinds.set_random_state(live, node)
+        elif node[0] == kinds.TENSOR:
+            live = self._tensor(path, node, now)
+        elif node[0] == kinds.STATEFUL:
+            live.load_state_dict(self._value((*path, "")))
+        elif node[0] in {kinds.DICT, kinds.LIST, kinds.VALUES}:
+            live = self._collection(path, node, live)
+        else:
+            live = self._object(path, node, live if node == now else ABSENT)
+        self._objects[path] = live
+        return live
+
+    def _tensor(self, path: Path, node: Node, now: Node) -> Any:
+        saved, target = self._tensors[path], None
+        if now == node:
+            target = local(self._live.tensors[path])
+        if target is not None and (target.dtype == saved.dtype or node[2] == "parameter"):
+            with contextlib.suppress(RuntimeError):  # its elements share memory
+                target.detach().copy_(saved)
+                return self._objects[path]
+        if node[2] == "parameter":
+            raise ValueError("an optimizer may refer to it")
+        copy = saved.to("cpu" if node[2] in {"cpu", "array"} else self._device, copy=True)
+        return copy.numpy() if node[2] == "array" else copy
+
+    def _object(self, path: Path, node: Node, live: Any) -> Any:
+        if live is ABSENT:
+            live = (cls := _class(node[1], live)).__new__(cls)
+            for child in (item for item in self._nodes if item[:-1] == path):
+                attributes.write(live, child[-1], self._value(child))
+            return live
+        for name in self._children[path]:
+            with contextlib.suppress(Exception):
+                child = (*path, name)
+                if (value := self._value(child)) is not self._live.objects.get(child, ABSENT):
+                    attributes.write(live, name, value)
+        return live
+
+    def _collection(self, path: Path, node: Node, live: Any) -> Any:
+        kind, name, keys, longest = node
+        cls = _class(name, live)
+        if type(live) is not cls and not issubclass(cls, tuple):
+            if issubclass(cls, defaultdict):
+                raise ValueError("its factory is unknown")
+            live = cls(maxlen=longest) if issubclass(cls, deque) else cls()
+        if kind == kinds.DICT:
+            return self._dict(path, keys, live)
+        items = keys if kind == kinds.VALUES else [self._value((*path, key)) for key in keys]
+        if issubclass(cls, tuple):
+            return cls(*items) if hasattr(cls, "_fields") else cls(items)
+        live.clear()
+        (live.update if isinstance(live, set) else live.extend)(items)
+        return live
+
+    def _dict(self, path: Path, keys: Collection[Any], live: Any) -> Any:
+        own, items = dict(zip(kinds.keys_of(live), live)), {}
+        for key in keys:
+            child = (*path, key)
+            if key not in own and self._nodes[child] in ((kinds.HANDLE,), (kinds.IGNORED,)):
+                continue
+            if key not in own and isinstance(live, defaultdict) and live.default_factory:
+                self._objects[child] = live.default_factory()
+            items[own[key] if isinstance(key, range) else key] = self._value(child)
+        for key in set(own.values()).difference(items):
+            del live[key]
+        for key, item in items.items():
+            live[key] = item
+        return live
+
+
+def _class(name: tuple[str, str], live: Any) -> Any:
+    if (type(live).__module__, type(live).__qualname__) == name:
+        return type(live)
+    return attrgetter(name[1])(sys.modules[name[0]])

@@ -1,0 +1,165 @@
+"""What has changed in a training's objects since it began: recorded with a save, and compared after the load."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from typing import Any
+
+from ciuic_hook._runtime.verification import reachable as kinds
+from ciuic_hook._runtime.verification.reachable import Node, Path, Reachable
+from ciuic_hook._runtime.verification.restoring import Restorer
+from ciuic_hook._runtime.verification.tensors import differing, local, same, sample
+
+Record = dict[str, Any]
+_NONE = (None,)
+_NO_STATE = {kinds.HANDLE, kinds.IGNORED}
+
+
+class State:
+    """Create it before the callbacks that begin a training, and call `begin` after them.
+
+    Tensors that those make count as changed, since they may be copies of the weights. Other values are settings.
+    """
+
+    def __init__(self, describe: Callable[[Collection[Path] | None], Reachable]) -> None:
+        self._describe = describe
+        live = describe(None)
+        self._samples: dict[Any, Any] = sample(live.tensors)
+        self._nodes, self._data = live.nodes, live.data
+        self._versions: dict[Path, int] = {}
+        self._changed: set[Path] = set()
+        self.absent: set[Path] = set()  # recorded tensors that the last comparison has not found
+        self._kept: set[Path] = set()  # the user has changed them
+        self._initial: dict[Path, Node] = {}  # the values with which the first start began
+
+    def begin(self) -> None:
+        live = self._describe(None)
+        samples: dict[Any, Any] = sample(live.tensors)
+        self._changed = {
+            path
+            for path, it in samples.items()
+            if not (path in self._samples and same(self._samples[path], it))
+        }
+        self._nodes, self._data, self._samples = live.nodes, live.data, samples
+        self._initial = {path: node for path, node in live.nodes.items() if node[0] == kinds.VALUE}
+        self._versions = {path: _version(item) for path, item in live.tensors.items()}
+
+    def record(self) -> tuple[Record, dict[Path, Any]]:
+        """The fingerprint with the plain values, and the changed tensors."""
+        live, changed = self._describe(self._data), self._changed
+        samples: dict[Any, Any] = sample(live.tensors)
+        changed.intersection_update(live.nodes)
+        for path, node in live.nodes.items():
+            if path not in changed and (
+                node != self._nodes.get(path)
+                or samples.get(path) != self._samples.get(path)
+                or (node[0] == kinds.TENSOR and _version(live.tensors[path]) != self._versions.get(path))
+            ):
+                changed.add(path)
+        tensors = {path: item for path, item in live.tensors.items() if path in changed}
+        needed = changed | {path[:depth] for path in changed for depth in range(2, len(path))}
+        return {
+            "nodes": {path: it for path, it in live.nodes.items() if path in needed or path in samples},
+            "changed": needed,
+            "samples": samples,
+            "initial": {at: it for at, it in self._initial.items() if at in changed or type(it[1]) is float},
+            "iterators": [path for path, node in live.nodes.items() if node[0] == kinds.ITERATOR],
+            "data": self._data,
+        }, tensors
+
+    def is_fixed(self, path: Path, tensor: Any) -> bool:
+        """Whether it has had this shape from the start."""
+        part = local(tensor)
+        return part is not None and self._nodes.get(path, _NONE)[1:2] == ((*part.shape,),)
+
+    def continue_from(self, record: Record, earlier: Record, step: int) -> set[Path]:
+        """Returns the values that the user has changed. The program may itself have loaded those of `earlier`."""
+        self._changed, self._data = set(record["changed"]), record["data"]
+        for path, first in record["initial"].items():
+            expected = (first, record["nodes"].get(path), earlier.get("nodes", {}).get(path))
+            now = self._initial.get(path, first)
+            if any(_equal(now, item) for item in (*expected, (kinds.VALUE, step))):
+                self._initial[path] = first
+            else:
+                self._kept.add(path)
+        return self._kept
+
+    def compare(self, record: Record) -> tuple[list[Path], list[Path]]:
+        """What differs, and the parameters that cannot be compared, as their shards have another shape."""
+        live = self._describe(self._data)
+        paths, nodes = self._differing(record, live), record["nodes"]
+        self.absent = record["samples"].keys() - live.tensors.keys()
+        resharded = [
+            path
+            for path in paths
+            if nodes[path][-1] == "parameter" and path in live.tensors and live.nodes[path] != nodes[path]
+        ]
+        return [path for path in paths if path not in resharded], resharded
+
+    def restore(self, record: Record, tensors: dict[Path, Any], device: Any, *, plain: bool) -> list[Path]:
+        """Returns what differed. Without `plain`, it restores only tensors."""
+        live, nodes = self._describe(self._data), record["nodes"]
+        paths = self._differing(record, live)
+        missing = [path for path, node in nodes.items() if node[0] != live.nodes.get(path, _NONE)[0]]
+        # A flag may say that something exists which cannot be restored, and so may a counter beside a handle.
+        unready = {path[:-1] for path in missing if nodes[path][0] == kinds.HANDLE}
+        flags = not unready and all(nodes[path][0] not in {kinds.OPAQUE, kinds.ITERATOR} for path in paths)
+        # A counter must not run ahead of the tensors beside it.
+        unready |= {path[:1] for path in paths if _lacks_values(record, path, tensors, live)}
+
+        def is_wanted(path: Path) -> bool:
+            node = nodes[path]
+            if node[0] == kinds.TENSOR or not plain:
+                return path in tensors
+            waits = node[0] == kinds.VALUE and (path[:-1] in unready or (type(node[1]) is bool and not flags))
+            return not waits
+
+        wanted = [path for path in paths if path in record["changed"] and is_wanted(path)]
+        # Samples may miss a change of a few values. Beside a restored counter, a timer must not be unset.
+        wanted += [path for path in tensors if live.nodes.get(path) == nodes[path]]
+        wanted += [it for it in missing if plain and _is_unset_time(nodes[it], live.objects.get(it))]
+        Restorer(live, nodes, tensors, device).restore(wanted)
+        self._versions = {path: _version(item) for path, item in live.tensors.items()}
+        return paths
+
+    def _differing(self, record: Record, live: Reachable) -> list[Path]:
+        values: set[Any] = set(differing(record["samples"], live.tensors))
+        if values and (before := record.get("before")):  # the program's save has changed them
+            values -= before.keys() - set(differing(before, live.tensors))
+        found = []
+        for path, node in record["nodes"].items():
+            now = live.nodes.get(path, _NONE)
+            if node[0] == now[0] == kinds.TENSOR:
+                differs = path in values or (node[1] != now[1] and node[2] != "parameter")
+            else:
+                differs = path in record["changed"] and not _equal(node, now)
+            if differs and path not in self._kept and _NO_STATE.isdisjoint((node[0], now[0])):
+                found.append(path)
+        return found
+
+
+def names(paths: Iterable[Path]) -> list[str]:
+    """An object and its attribute. A key further down may be a sample's text."""
+    return list(dict.fromkeys(".".join(map(str, path[:2])).rstrip(".") for path in paths))
+
+
+def _lacks_values(record: Record, path: Path, tensors: Collection[Path], live: Reachable) -> bool:
+    node = record["nodes"][path]
+    if node[0] != kinds.TENSOR or path not in record["changed"]:
+        return False
+    return path not in tensors or (node[2] == "parameter" and path not in live.tensors)
+
+
+def _is_unset_time(node: Node, live: Any) -> bool:
+    return node[0] == kinds.IGNORED and len(node) > 1 and live is None
+
+
+def _equal(first: Node, second: Node | None) -> bool:
+    if second and first[0] == second[0] == kinds.DICT:
+        return set(first[2]) == set(second[2])
+    return first == second or repr(first) == repr(second)  # NaN
+
+
+def _version(tensor: Any) -> int:
+    """It counts changes in place, which samples may miss. A parameter's also counts those of its sharding."""
+    return 0 if type(tensor).__name__ != "Tensor" or tensor.is_inference() else tensor._version  # noqa: SLF001

@@ -1,0 +1,186 @@
+"""A resume gives the result of a run without ciuic, or names the difference. One run goes through many shapes."""
+
+import json
+import os
+import signal
+import sys
+from collections import defaultdict
+from pathlib import Path
+
+import pytest
+
+from ciuic_hook.resume.entries import EntryReader, Kind, of_kind
+from contract.messages import code_of
+from tests.harness.harness import TORCHRUN
+
+pytestmark = [pytest.mark.train, pytest.mark.timeout(1500)]
+slow = pytest.mark.slow
+MEMORY, DISK = "checkpoint.memory_interval_steps=1", "checkpoint.memory=false"
+STEP = 9
+EXACT = {
+    "trainer": "plain average average_in_checkpoint average_by_parameter best_weights reference anchor rollouts "
+    "generators critic variables own_format annealing epoch_ends freezing unfrozen_beside_adapter timers noise",
+    "lightning": "plain own_generator saves_within_epochs backbone annealing outputs average "
+    "stochastic_averaging tuned",
+    "loop": "plain outside_state_dict",
+}
+NAMED = {
+    "trainer": {
+        "late_module": "lost Scaled.teacher",
+        "late_handle": "lost Logging.lines",
+        "iterator": "unchecked Scaled.factors",
+        "broken_optimizer": "lost optimizer",
+        "broken_schedule": "lost schedule",
+        "broken_random_numbers": "differs loss",
+        "broken_position": "differs batch",
+    },
+    "lightning": {"pruning": "lost model.layers.0.weight_mask", "broken_optimizer": "lost optimizer"},
+    "loop": {"forgotten_loader": "differs loss", "broken_optimizer": "lost optimizer"},
+}
+
+
+def start(harness, program, shapes, *settings, launcher=()):
+    """With a closed gate for each shape."""
+    harness.add(f"stateful/with_{program}.py")
+    harness.add("stateful/shapes.py", "shapes.py")
+    command = (sys.executable, *launcher, "train.py", *shapes)
+    for shape in shapes:
+        harness.gate(STEP, shape)
+    run = harness.run(*command, settings=("supervisor.max_failures=100", *settings))
+    harness.supervise()
+    return run, command
+
+
+def interrupt(harness, run, how, ranks=1):
+    for gate in harness.gates:
+        run.wait_at(gate, ranks)
+        if how in {"memory", "flush"}:
+            run.wait_for_snapshot(STEP)
+        if how == "request":
+            os.kill(gate.pid(), signal.SIGUSR1)
+        elif how != "undisturbed":
+            gate.kill()
+        gate.open()
+        if how == "flush":
+            run.wait_for_end("failed")
+            harness.ciuic("resume", run.id)
+
+
+def checks(run):
+    """By shape: the step of its resume, and the findings."""
+    entries = EntryReader(str(run.directory.saves)).read()
+    shapes = {
+        item.training: Path(item.folder.removesuffix("/checkpoints")).name
+        for item in of_kind(entries, Kind.STARTED)
+    }
+    steps, findings = {}, defaultdict(set)
+    for item in of_kind(entries, Kind.CHECKED):
+        steps[shapes[item.training]] = item.source["step"]
+        for kind in ("changed", "lost", "unchecked", "differs"):
+            for name in item.source[kind]:
+                findings[shapes[item.training]].add(f"{kind} {name}")
+    return steps, dict(findings)
+
+
+def results(folder):
+    return json.loads((folder / "result.json").read_text())
+
+
+def assert_exact(harness, run, command):
+    run.wait_for_end()
+    for log in run.directory.attempts.glob("*/logs/*"):
+        assert not [line for line in log.read_text().splitlines() if " is off in process " in line]
+    ours, control = results(harness.project), results(harness.control(*command))
+    assert ([shape for shape in control if ours[shape] != control[shape]], checks(run)[1]) == ([], {})
+
+
+@slow
+@pytest.mark.parametrize("program", EXACT)
+def test_without_a_fault_no_result_differs(harness, program):
+    run, command = start(harness, program, [*EXACT[program].split(), *NAMED[program]], MEMORY)
+    interrupt(harness, run, "undisturbed")
+    assert_exact(harness, run, command)
+    assert not checks(run)[0]
+
+
+@slow
+@pytest.mark.parametrize(("how", "steps"), [("memory", {9}), ("disk", {7, 8}), ("request", {10})])
+@pytest.mark.parametrize("program", EXACT)
+def test_reachable_state_is_restored(harness, program, how, steps):
+    shapes = EXACT[program].split()
+    run, command = start(harness, program, shapes, MEMORY if how == "memory" else DISK)
+    interrupt(harness, run, how)
+    assert_exact(harness, run, command)
+    assert [shape for shape, step in checks(run)[0].items() if step in steps] == shapes
+
+
+@slow
+@pytest.mark.parametrize(
+    ("program", "shape"),
+    [("trainer", "average_in_checkpoint"), ("trainer", "own_format"), ("lightning", "outputs")],
+)
+def test_a_flushed_snapshot_is_as_exact(harness, program, shape):
+    run, command = start(harness, program, [shape], MEMORY, "supervisor.max_failures=1")
+    interrupt(harness, run, "flush")
+    assert_exact(harness, run, command)
+    assert checks(run)[0] == {shape: STEP}
+
+
+@slow
+@pytest.mark.parametrize(("how", "step"), [("memory", 9), ("disk", 8)])
+def test_each_rank_gets_its_own_state(harness, how, step):
+    setting = MEMORY if how == "memory" else DISK
+    run, command = start(harness, "trainer", ["rollouts", "critic"], setting, launcher=TORCHRUN)
+    interrupt(harness, run, how, ranks=2)
+    assert_exact(harness, run, command)
+    assert checks(run)[0] == {"rollouts": step, "critic": step}
+
+
+@slow
+@pytest.mark.parametrize("program", NAMED)
+def test_every_other_difference_is_named(harness, program):
+    run, _ = start(harness, program, NAMED[program], DISK)
+    interrupt(harness, run, "disk")
+    run.wait_for_end()
+    found = checks(run)[1]
+    assert not {
+        shape: found.get(shape) for shape, it in NAMED[program].items() if it not in found.get(shape, ())
+    }
+
+
+@slow
+def test_an_exact_checkpoint_is_preferred_to_a_snapshot_that_loses_state(harness):
+    run, command = start(harness, "trainer", ["module_after_the_save"], MEMORY)
+    interrupt(harness, run, "memory")
+    assert_exact(harness, run, command)
+    assert checks(run)[0] == {"module_after_the_save": 8}
+
+
+@slow
+@pytest.mark.parametrize(
+    ("program", "shapes"),
+    [*((name, "broken_weights") for name in EXACT), ("trainer", "plain other_checkpoint")],
+)
+def test_other_weights_are_never_trained_on(harness, program, shapes):
+    run, _ = start(harness, program, shapes.split(), MEMORY)
+    interrupt(harness, run, "memory")
+    run.wait_for_end("failed")
+    assert code_of(run.history().reason) == "resume.not_loaded"
+    saved = [path.name for path in (harness.project / shapes.split()[-1]).rglob("*")]
+    assert any("8" in name for name in saved)
+    assert not any("12" in name for name in saved)
+
+
+@slow
+@pytest.mark.parametrize(
+    ("program", "expected", "names"),
+    [("trainer", [193.0, 0.01], ["Decaying.weight", "learning rate"]), ("loop", 0.00125, ["learning rate"])],
+)
+def test_a_change_between_two_starts_is_kept_and_named(harness, program, expected, names):
+    run, _ = start(harness, program, ["new_settings"], MEMORY, "supervisor.max_failures=1")
+    run.wait_at(harness.gates[0])
+    (harness.project / "edited-new_settings").touch()
+    interrupt(harness, run, "flush")
+    run.wait_for_end()
+    assert results(harness.project)["new_settings"] == expected
+    assert checks(run)[1] == {"new_settings": {f"changed {name}" for name in names}}

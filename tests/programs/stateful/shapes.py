@@ -1,0 +1,56 @@
+"""Runs the shapes that the arguments name, except those that result.json has. A shape's gates have its name as their phase."""
+
+import json
+import os
+import sys
+from pathlib import Path
+
+import gate
+import torch
+
+RESULT = Path("result.json")
+os.environ["SHAPE"] = ""
+
+
+def name():
+    return os.environ["SHAPE"]
+
+
+def reach(step):
+    gate.reach(step, name())
+
+
+def is_edited():
+    """Stands for a change that the user makes between two starts."""
+    return Path(f"edited-{name()}").exists()
+
+
+def network():
+    torch.manual_seed(1)
+    layers = torch.nn.Linear(6, 12), torch.nn.Dropout(0.1), torch.nn.Tanh(), torch.nn.Linear(12, 1)
+    return torch.nn.Sequential(*layers)
+
+
+def rows(count):
+    return torch.randn(count, 6, generator=torch.Generator().manual_seed(2))
+
+
+def error(output, inputs):
+    return (output[:, 0] - inputs.prod(1)).square().mean()
+
+
+def sums(tensors):
+    return [item.double().sum().item() for item in tensors]
+
+
+def main(shapes):
+    results = json.loads(RESULT.read_text()) if RESULT.exists() else {}
+    for shape in sys.argv[1:]:
+        if shape not in results:
+            os.environ["SHAPE"] = shape
+            results[shape] = shapes[shape]()
+            if os.environ.get("RANK", "0") == "0":
+                RESULT.write_text(json.dumps(results))
+    if torch.distributed.is_initialized():
+        torch.distributed.barrier()
+        os._exit(0)  # a Gloo thread that frees its last call while Python shuts down aborts the process

@@ -1,0 +1,134 @@
+"""Lightning programs with state of their own. An epoch has four steps, and ends with a save."""
+
+import lightning
+import shapes
+import torch
+import torchmetrics
+from lightning.pytorch import callbacks
+from lightning.pytorch.tuner import Tuner
+from torch.utils.data import DataLoader
+
+
+class Regression(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layers, self.lr, self.means = shapes.network(), 0.02, []
+        self.register_buffer("temperature", torch.ones(()))
+
+    @property
+    def backbone(self):
+        return self.layers[0]
+
+    def training_step(self, batch):
+        if not any("LR" in type(item).__name__ for item in self.trainer.callbacks):
+            shapes.reach(self.global_step)
+        self.log("loss", loss := shapes.error(self.layers(batch) * self.temperature, batch), on_epoch=True)
+        return loss
+
+    def validation_step(self, batch):
+        self.log("error", shapes.error(self.layers(batch), batch))
+
+    def on_train_epoch_end(self):
+        self.means.append(float(self.trainer.callback_metrics.get("loss_epoch", 0)))
+
+    def configure_optimizers(self):
+        return torch.optim.Adam([item for item in self.parameters() if item.requires_grad], lr=self.lr)
+
+
+def fit(module, *given, tune=False, generator=None, **settings):
+    settings |= {"accelerator": "cpu", "max_epochs": 4, "logger": False, "enable_progress_bar": False}
+    trainer = lightning.Trainer(default_root_dir=shapes.name(), callbacks=list(given), **settings)
+    loader = DataLoader(shapes.rows(16), batch_size=4, shuffle=True, generator=generator)
+    if tune:
+        Tuner(trainer).lr_find(module, loader, num_training=20, early_stop_threshold=None)
+    trainer.fit(module, loader, DataLoader(shapes.rows(4), batch_size=4))
+    return [shapes.sums(module.state_dict().values()), module.means]
+
+
+def plain():
+    return fit(Regression())
+
+
+def own_generator():
+    return fit(Regression(), generator=torch.Generator().manual_seed(3))
+
+
+def saves_within_epochs():
+    class Cooling(Regression):
+        def on_train_batch_end(self, *_):
+            self.temperature *= 0.9
+
+    return fit(Cooling(), callbacks.ModelCheckpoint(every_n_train_steps=7))
+
+
+def backbone():
+    return fit(Regression(), callbacks.BackboneFinetuning(1, backbone_initial_ratio_lr=0.01))
+
+
+def annealing():
+    class Annealing(Regression):
+        def on_train_epoch_start(self):
+            self.temperature *= 0.5
+            self.layers[3].weight.data *= 0.9
+
+    return fit(Annealing())
+
+
+def outputs():
+    class Collecting(Regression):
+        def on_train_epoch_start(self):
+            self.outputs = []
+
+        def training_step(self, batch):
+            self.outputs.append(loss := super().training_step(batch))
+            self.metric.update(loss.detach())
+            return loss
+
+        def on_train_epoch_end(self):
+            self.means += [torch.stack(self.outputs).mean().item(), self.metric.compute().item()]
+
+    module = Collecting()
+    module.metric = torchmetrics.MeanMetric()
+    return fit(module)
+
+
+def average():
+    class Average(lightning.Callback):
+        def on_fit_start(self, _trainer, module):
+            self.mean = torch.optim.swa_utils.AveragedModel(module.layers)
+
+        def on_train_batch_end(self, _trainer, module, *_):
+            self.mean.update_parameters(module.layers)
+
+    return [fit(Regression(), callback := Average()), shapes.sums(callback.mean.parameters())]
+
+
+def stochastic_averaging():
+    return fit(Regression(), callbacks.StochasticWeightAveraging(0.01, swa_epoch_start=2))
+
+
+def tuned():
+    return fit(Regression(), tune=True)
+
+
+def pruning():
+    return fit(Regression(), callbacks.ModelPruning("l1_unstructured", amount=0.2))
+
+
+def broken_optimizer():
+    class Broken(Regression):
+        def on_load_checkpoint(self, checkpoint):
+            checkpoint["optimizer_states"][0]["state"].clear()
+
+    return fit(Broken())
+
+
+def broken_weights():
+    class Broken(Regression):
+        def on_load_checkpoint(self, checkpoint):
+            checkpoint["state_dict"]["layers.3.weight"] *= 1.001
+
+    return fit(Broken())
+
+
+shapes.main(globals())
