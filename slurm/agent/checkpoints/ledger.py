@@ -14,9 +14,10 @@ from ciuic_hook.resume import entries
 from ciuic_hook.resume.entries import Entry, EntryReader, Kind, Settings, _avoided, _indexed
 from contract import _nfs, files
 from contract._run_key import run_key
+from contract.checkpoints._resume import check_from, record_check, record_resume
 from contract.config import RunConfig
 from contract.layout import RunDir
-from contract.messages import Message, restore_codes, with_codes
+from contract.messages import Message, restore_codes
 from contract.protocol._non_finite import alerts_only
 from slurm.agent.workers.progress_records import make_page_directory, page_directory
 
@@ -148,13 +149,12 @@ class Mailbox:
 
     def _record_resume(self, entry: Entry) -> None:
         """A generation resumes where its first unfinished training does."""
+        if entry.kind is Kind.CHECKED and (check := check_from(entry.source)):
+            record_check(self._run, *entry.at, check)
         if entry.kind is Kind.STARTED and entry.step is not None and not entry.repeat:
-            path = self._run.attempt(entry.attempt).resume(entry.generation)
-            if path.exists():
-                return
             source = restore_codes(entry.source)
             fallback = (
                 Message(source["code"], **source["args"]) if "code" in source else source.get("problem", "")
             )
-            known = with_codes({"tier": source.get("tier", ""), "fallback": fallback}) if source else {}
-            files.create_json(path, {"version": 1, "step": entry.step, "path": entry.path, **known})
+            known = {"tier": source.get("tier", ""), "fallback": fallback} if source else {}
+            record_resume(self._run, *entry.at, step=entry.step, path=entry.path, **known)

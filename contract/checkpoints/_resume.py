@@ -1,0 +1,40 @@
+"""Writes where a generation has resumed, and what the checks of that resume have found."""
+
+import hashlib
+import json
+from dataclasses import asdict
+from typing import Any
+
+from ciuic_hook._runtime.verification.result import Check
+from contract import files
+from contract.layout import RunDir
+from contract.messages import with_codes
+
+
+def record_resume(
+    run: RunDir, attempt: int, generation: int, /, *, step: int, path: str, **facts: Any
+) -> bool:
+    """False if the generation has its record already. `facts`, such as `tier` and `fallback`, may be messages."""
+    target = run.attempt(attempt).resume(generation)
+    record = with_codes({"version": 1, "step": step, "path": path, **facts})
+    return not target.exists() and files.create_json(target, record)
+
+
+def record_check(run: RunDir, attempt: int, generation: int, check: Check) -> None:
+    """The file is named by the findings, so all ranks and trainings that find the same share one."""
+    if check.step > 0:
+        digest = hashlib.sha256(json.dumps({**asdict(check), "step": 0}).encode()).hexdigest()[:16]
+        target = run.attempt(attempt).path / f"check-g{generation:04d}-{digest}.json"
+        if not target.exists():
+            files.create_file(target, json.dumps({"version": 1, **asdict(check)}).encode())
+
+
+def check_from(record: dict[str, Any]) -> Check | None:
+    """None if it is malformed. Keys of a later version are ignored."""
+    known: dict[str, Any] = {}
+    for name, default in asdict(Check(step=0)).items():
+        value = record.get(name, default)
+        known[name] = tuple(map(str, value)) if isinstance(value, list) else value
+        if type(known[name]) is not type(default):
+            return None
+    return Check(**known)
