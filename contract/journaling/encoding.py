@@ -12,6 +12,7 @@ from dataclasses import MISSING, asdict, fields
 from typing import Any, get_args, get_origin
 
 from contract.journaling import events as ev
+from contract.journaling._checks import ResumeChecked
 from contract.journaling.events import _ColdRestart, _Finding
 from contract.masking import sanitize_json
 from contract.messages import restore_codes, with_codes
@@ -37,6 +38,7 @@ KINDS: Mapping[str, type[ev.Body]] = {
     "generation-went": ev.GenerationWent,
     "cold-restart": _ColdRestart,
     "generation-resumed": ev.GenerationResumed,
+    "resume-checked": ResumeChecked,
     "flush-ordered": ev.FlushOrdered,
     "flush-failed": ev.FlushFailed,
     "judged": ev.Judged,

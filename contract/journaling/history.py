@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from contract.journaling import events as ev
+from contract.journaling._checks import ResumeChecked
 from contract.journaling.events import _Finding
 from contract.journaling.outbox import AlertState
 from contract.states import RunState
@@ -31,6 +32,8 @@ class GenerationHistory:
     restored_from: str = ""
     tier: str = ""
     fallback: str = ""
+    check: ResumeChecked | None = None
+    check_told: ResumeChecked | None = None  # as it was at the newest alert about it
     warm: bool = False
     cold: str = ""  # why a custom script's restart was not warm
     failed_warm_start: bool = False  # its failure may be due to the warm start, and counts against no budget

@@ -1,11 +1,13 @@
 """Replays a journal: how each event changes the state of a run."""
 
+import re
 from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, TypeVar
 
 from contract.journaling import events as ev
 from contract.journaling import outbox
+from contract.journaling._checks import ResumeChecked
 from contract.journaling.events import _ColdRestart, _Finding
 from contract.journaling.history import AttemptHistory, Failure, GenerationHistory, History, Notice
 from contract.journaling.outbox import DIGEST, LASTING
@@ -233,6 +235,11 @@ def _generation_resumed(history: History, body: ev.GenerationResumed, at: float)
     return _with(history, max_step=-1) if 0 <= body.step <= history.max_step else history
 
 
+def _resume_checked(history: History, body: ResumeChecked, at: float) -> History:
+    del at
+    return _on_generation(history, *body.at, lambda item: _with(item, check=body))
+
+
 def _flush_ordered(history: History, body: ev.FlushOrdered, at: float) -> History:
     del at
     return _on_attempt(history, body.attempt, lambda item: _with(item, flush_pending=True))
@@ -268,7 +275,8 @@ def _failed_warm_start(history: History, body: ev.Judged) -> bool:
 
 def _judged(history: History, body: ev.Judged, at: float) -> History:
     body = _without_what_was_seen(body)
-    failure, excused = Failure(at=at, verdict=body), _failed_warm_start(history, body)
+    rejected = "rejected" in body.limits
+    failure, excused = Failure(at=at, verdict=body), not rejected and _failed_warm_start(history, body)
     history = _on_generation(
         history,
         body.attempt,
@@ -281,7 +289,7 @@ def _judged(history: History, body: ev.Judged, at: float) -> History:
     return _with(
         history,
         replayed=body if "replay" in body.limits else history.replayed,
-        failures=history.failures if excused else (*history.failures, failure)[-1000:],
+        failures=history.failures if excused or rejected else (*history.failures, failure)[-1000:],
         open_failure=history.open_failure or failure,
     )
 
@@ -511,6 +519,8 @@ def _alert_queued(history: History, body: ev.AlertQueued, at: float) -> History:
         incident_keys=history.incident_keys | incident,
         alerts_failed=history.alerts_failed + given_up,
     )
+    if told := re.fullmatch(r"(?:recovered|checked):(\d+)\.(\d+)", body.key):
+        return _on_generation(history, int(told[1]), int(told[2]), lambda it: _with(it, check_told=it.check))
     return _digest_queued(history, body, at) if body.key.startswith(DIGEST) else history
 
 
@@ -570,6 +580,7 @@ _RULES: Mapping[type[ev.Body], Callable[[History, Any, float], History]] = Mappi
         ev.GenerationWent: _generation_went,
         _ColdRestart: _cold_restart,
         ev.GenerationResumed: _generation_resumed,
+        ResumeChecked: _resume_checked,
         ev.FlushOrdered: _flush_ordered,
         ev.FlushFailed: _flush_failed,
         ev.Judged: _judged,

@@ -16,6 +16,7 @@ from contract.config import read_resolved
 from contract.config._receivers import set_in
 from contract.errors import plainly
 from contract.journaling import events as ev
+from contract.journaling._checks import ResumeChecked
 from contract.journaling.events import _Finding
 from contract.journaling.history import History
 from contract.journaling.journal import JournalReader
@@ -35,6 +36,7 @@ from supervisor.cli.common import _root_option
 from supervisor.cli.log_merge import _ProgramOutput
 from supervisor.cli.sparkline import read_trend
 from supervisor.cli.tables import problem_lines, progress_line
+from supervisor.core.messages._checks import lasting, resume_lines
 from supervisor.core.messages.events import DESCRIPTIONS
 from supervisor.core.messages.truncate import duration, one_line
 from supervisor.core.model.goodput import _lost_s, steps_recorded
@@ -65,6 +67,7 @@ _REPORTED = (
     ev.AlertFailed,
     ev.RequestDone,
 )
+_PAST_RESUME = (RunState.RUNNING, RunState.COMPLETED)
 _LINE_BYTES = 1000
 _TAIL = 20
 _QUEUE_S = (5.0, 30.0)  # a job that has not started is looked up in Slurm after so long, and then so often
@@ -152,6 +155,7 @@ class _Follower:
         self._progress = ""
         self._in_traceback = False
         self._said: set[str] = set()
+        self._resumes: dict[tuple[int, int], str] = {}
         self._queue_at = time.monotonic() + _QUEUE_S[0]
 
     def run(self) -> int:
@@ -203,7 +207,18 @@ class _Follower:
                     self._say_once(line)
                 else:
                     news.append(line)
+            if event.seq > self._followed.seq:
+                news += self._resume_news(event.body)
         return news
+
+    def _resume_news(self, body: ev.Body) -> list[str]:
+        """The resume, when its check arrives or it trains without one, and again if the result changes."""
+        if not isinstance(body, ResumeChecked) and getattr(body, "state", "") not in _PAST_RESUME:
+            return []
+        at = body.at if isinstance(body, ResumeChecked) else self._history.at
+        before, line = self._resumes.get(at), join(resume_lines(self._history, at))
+        self._resumes[at] = line
+        return [line] if line and line != before else []
 
     def _show(self, news: list[str]) -> None:
         if self._output is not None:
@@ -236,7 +251,7 @@ class _Follower:
         view = view_of(reading, now, supervised=self._supervises)
         if slurm and waiting:
             self._say_once(situation(view, spoken()))
-        for problem in problem_lines(_facts(view), spoken()):
+        for problem in problem_lines({**_facts(view), "resume_problem": None}, spoken()):
             self._say_once(problem)
         self._progress = (
             "" if config.job.command or view.state is not RunState.RUNNING else self._trained(view)
@@ -304,6 +319,7 @@ class _Follower:
         for line in (
             join([self._run.run_id, one_line(situation(view, lang), 4 * _LINE_BYTES)], "colon"),
             "   ".join(localize(item) for item in figures if item),
+            lasting(view.history),
             Message("view.next", text=advice or details),
         ):
             if line:

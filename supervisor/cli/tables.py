@@ -13,7 +13,7 @@ from rich.console import Console, Group
 from rich.table import Table
 from rich.text import Text
 
-from contract.messages import Message, join, localize, text
+from contract.messages import Message, join, localize, restore_codes, text
 from contract.messages.compose import aside, because
 from contract.states import Phase, Source
 from supervisor.adapters.leadership import Holder
@@ -147,7 +147,10 @@ def _snapshot_lines(facts: Facts, lang: str) -> list[str]:
     if held and held["step"] is not None:
         lines.append(text("recovery.newest", lang, step=held["step"], size=byte_count(held["bytes"])))
     if found := facts.get("resumed"):
-        said = snapshots.resumed(found["step"], found["tier"], found["fallback"], found["restored_from"])
+        check = restore_codes(found.get("check", {})).get("reason", "")
+        said = snapshots.resumed(
+            found["step"], found["tier"], found["fallback"], found["restored_from"], check
+        )
         kind = _restart_kind(found.get("warm", False), found.get("cold"))
         lines += [localize(line, lang) for line in (said, kind) if line]
     elif facts.get("custom_script"):  # it may not report the step that it resumes from
@@ -174,6 +177,7 @@ def problem_lines(facts: Facts, lang: str) -> list[str]:
     )
     saves = [text("view.save_problem", lang, why=facts["save_problem"])] if facts.get("save_problem") else []
     saves += [facts["finding"]] if (facts.get("finding") or "") not in (facts.get("reason") or "") else []
+    saves += [facts["resume_problem"]] if facts.get("resume_problem") else []
     if skipped := _skipped_samples(facts.get("skipped_samples", ())):
         saves.append(one_line(localize(skipped, lang)))
     return disk + saves + [localize(line, lang) for line in flood] + size + queue_lines(facts, lang)

@@ -22,6 +22,7 @@ _MESSAGES = frozenset(
         "disk_problem",
         "output_problem",
         "finding",
+        "resume_problem",
         "journal_problems",
     }
 )
@@ -100,6 +101,11 @@ class Stall(TypedDict):
     evidence: str | None
 
 
+class _ResumeCheck(Coded):
+    result: Literal["verified", "inexact", "unchecked"]
+    reason: str
+
+
 class Resumed(TypedDict):
     """The newest resume. `tier`: memory, peer, disk or copy. `fallback`: why snapshots were not used.
 
@@ -114,6 +120,7 @@ class Resumed(TypedDict):
     restored_from: str | None
     warm: NotRequired[Literal[True]]
     cold: NotRequired[str]
+    check: NotRequired[_ResumeCheck]
 
 
 class SnapshotProblem(Coded):
@@ -172,6 +179,7 @@ class RunRow(Summary):
     disk_problem: str | None
     output_problem: str | None
     finding: NotRequired[str | None]
+    resume_problem: NotRequired[str | None]
     skipped_samples: NotRequired[list[list[int]]]
     watched: bool
     observe_only: bool

@@ -11,9 +11,11 @@ from contract.journaling.history import History
 from contract.journaling.replay import fold
 from contract.messages import Message, code_of, join
 from contract.protocol.runaway_output import runaway_output
+from contract.snapshots.report import Mode
 from contract.states import JobState, RunState, Source, VerdictKind
 from supervisor.adapters.disk import disk_problem
 from supervisor.core.detect.stall import stall_evidence
+from supervisor.core.messages._checks import clauses
 from supervisor.core.messages.legacy import failures_of, translate
 from supervisor.core.messages.snapshots import degradation
 from supervisor.core.messages.truncate import one_line
@@ -181,7 +183,8 @@ class RunView:
         for (attempt, generation), item in newest_first(self.history):
             if item.resume_step is None:
                 continue
-            if not (item.tier or item.fallback or item.restored_from or item.warm or item.cold):
+            said = join(clauses((attempt, generation), item.resume_step, item.check))
+            if not (said or item.tier or item.fallback or item.restored_from or item.warm or item.cold):
                 return None
             found: Resumed = {
                 "attempt": attempt,
@@ -191,6 +194,8 @@ class RunView:
                 "fallback": item.fallback or None,
                 "restored_from": item.restored_from or None,
             }
+            if said:
+                found["check"] = {"result": item.check.result if item.check else "unchecked", "reason": said}
             if item.warm:
                 found["warm"] = True
             if item.cold:
@@ -200,10 +205,16 @@ class RunView:
 
     @cached_property
     def snapshots(self) -> Snapshots | None:
-        """What the live agents hold in memory; None if none of them has a snapshot server."""
+        """What the live agents hold in memory; None without a snapshot server. After the end, only why they were off."""
         observation = self.observation
         live = holders(self.history, observation)
-        if not live or self.state.final:
+        problems = degraded(self.history, observation, ended=self.state.final)
+        if self.state.final:
+            live, problems = (
+                frozenset(),
+                tuple(it for it in problems if it.mode is Mode.OFF and not it.restarting),
+            )
+        if not (live or problems):
             return None
         step = min((observation.snapshots[node].step for node in live & set(observation.members)), default=-1)
         return {
@@ -211,7 +222,7 @@ class RunView:
             "bytes": sum(observation.snapshots[node].held_bytes for node in live),
             "problems": [
                 {"mode": item.mode.value, "nodes": list(item.nodes), "reason": item.reason}
-                for item in degraded(self.history, observation)
+                for item in problems
             ],
         }
 

@@ -6,6 +6,7 @@ from contract.copies.report import Report
 from contract.copies.target import Kind
 from contract.journaling.history import AttemptHistory, GenerationHistory
 from contract.protocol._capabilities import words_of
+from supervisor.core.messages._checks import lasting
 from supervisor.core.model._capabilities import capabilities
 from supervisor.core.model.actions import Action
 from supervisor.core.model.goodput import reached_step
@@ -69,6 +70,7 @@ def run_row(view: RunView) -> RunRow:
         "queue_problem": {"since": queue[0], "reason": queue[1]} if queue else None,
         "save_problem": view.save_problem,
         "finding": view._finding,  # noqa: SLF001
+        "resume_problem": lasting(view.history) or None,
         "skipped_samples": [list(window) for window in view.history.skip_windows],
         "disk_problem": view.disk_problem or None,
         "output_problem": view.output_problem,

@@ -7,12 +7,14 @@ from datetime import UTC, datetime
 from typing import Any
 
 from contract.journaling import events as ev
+from contract.journaling._checks import ResumeChecked
 from contract.journaling._happened import in_order, time_of
 from contract.journaling.history import History
 from contract.journaling.replay import apply
 from contract.messages import Message, join
 from contract.messages.compose import because, bilingual, without
 from contract.states import JobState, RunState
+from supervisor.core.messages._checks import clauses
 from supervisor.core.messages.events import DESCRIPTIONS, other_waits
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.legacy import failures_in_chinese, translate
@@ -48,13 +50,17 @@ def story(events: Iterable[ev.Event], language: str = "en") -> list[str]:
     kind: type[ev.Body] | None = None  # which of the two
     history, suspensions = History(), _Suspensions()
     events = tuple(events)
+    checks = {it.body.at: it.body for it in events if isinstance(it.body, ResumeChecked)}
+    resumes = {
+        (it.body.attempt, it.body.generation) for it in events if type(it.body) is ev.GenerationResumed
+    }
     failures = failures_in_chinese(event.body for event in events)
     fates, passed = _fates(event.body for event in events), passed_over(events)
     own = any(isinstance(event.body, ev.CheckpointSeen) and event.body.stamp for event in events)
     for event in in_order(that_count(events, fates.refused)):
         history = _replayed(history, event) if isinstance(event.body, _CONTEXT) else history
         tell = fates.told if isinstance(event.body, ev.AlertQueued) else DESCRIPTIONS.get(type(event.body))
-        if tell is not None:
+        if tell is not None and not (isinstance(event.body, ResumeChecked) and event.body.at in resumes):
             at = datetime.fromtimestamp(time_of(event), UTC).strftime("%Y-%m-%d %H:%M:%S")
             known = event.body.reason if isinstance(event.body, ev.Judged) else known
             body = _without(event.body, known)
@@ -64,6 +70,9 @@ def story(events: Iterable[ev.Event], language: str = "en") -> list[str]:
             if event.seq in passed:
                 code = "event.own_checkpoint_unusable" if own else "event.checkpoint_unusable"
                 sentence = join([sentence, Message(code, step=passed[event.seq])])
+            if isinstance(body, ev.GenerationResumed):
+                start = (body.attempt, body.generation)
+                sentence = join([sentence, *clauses(start, body.step, checks.get(start))])
             saved, kind = (saved if type(body) is kind else []), type(body)
             if isinstance(body, ev.CheckpointSeen | ev.SaveFailed):
                 saved = [] if saved and body.step < saved[-1] else saved

@@ -235,6 +235,8 @@ class CustomScript(Workload):
             return []
         watch, known = self._watch, len(self._watch.exits)
         self.changed |= watch.poll(now, peers)
+        if len(watch.exits) > known:  # a rank's last reports are published before its exit
+            self._keeper.poll(now, generation, running=True)
         if self._bar is not None:
             self._bar.keep()
         with contained("known programs"):

@@ -130,6 +130,8 @@ class Mailbox:
             return False
         new = [entry for entry in found if entry.name not in self._exchanged]
         batch = new[:limit]
+        # The supervisor must have these before it learns of an exit.
+        batch += [entry for entry in new[len(batch) :] if entry.kind in {Kind.CHECKED, Kind.REJECTED}]
         for entry in batch:
             self._record_resume(entry)
             self._ledger._write(entry)  # noqa: SLF001

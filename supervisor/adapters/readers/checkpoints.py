@@ -1,14 +1,18 @@
 """Reads a run's newest valid checkpoint and its resume points incrementally."""
 
+import contextlib
 import time
 from dataclasses import replace
 from pathlib import Path
 
+from contract.checkpoints._resume import check_from
 from contract.checkpoints.manifest import NAME, Checkpoint, directories, examine, in_lineage
 from contract.files import read_json
+from contract.journaling._checks import LISTS, ResumeChecked
 from contract.layout import RunDir, parse_checkpoint_name
 from contract.messages import restore_codes
 from contract.snapshots.records import FLUSHED
+from supervisor.core.messages.truncate import one_line
 from supervisor.core.model.observation import CheckpointLook
 
 _Stamp = tuple[int, int]  # mtime (ns) and size of the manifest
@@ -27,6 +31,8 @@ class ResumeReader:
         self._restored: dict[tuple[int, int], str] = {}
         self._sources: dict[tuple[int, int], tuple[str, str]] = {}
         self._first = True
+        self._checks: dict[tuple[int, int], ResumeChecked] = {}
+        self._read: set[Path] = set()
 
     def look(self, attempt: int) -> dict[tuple[int, int], int]:
         """All records. After the first look only the newest attempt can have new ones."""
@@ -44,6 +50,18 @@ class ResumeReader:
                 self._sources[key] = (tier, fallback if isinstance(fallback, str) else "")
         self._first = False
         return self._found
+
+    def _checked(self, attempt: int) -> tuple[ResumeChecked, ...]:
+        """The sum of the checks of each of its generations. An unreadable one does not hold up the run."""
+        for path in sorted(set(self._run.attempt(attempt).path.glob("check-g*.json")) - self._read):
+            with contextlib.suppress(OSError, ValueError):
+                if (record := read_json(path)) and (check := check_from(record)):
+                    names = {key: tuple(one_line(it, 90) for it in getattr(check, key)) for key in LISTS}
+                    generation = int(path.name.split("-")[1][1:])
+                    found = ResumeChecked(attempt=attempt, generation=generation, **{**vars(check), **names})
+                    self._checks[found.at] = self._checks.get(found.at, found).plus(found)
+                    self._read.add(path)
+        return tuple(item for item in self._checks.values() if item.attempt == attempt)
 
     def restored_from(self, at: tuple[int, int]) -> str:
         """The place whose copy this generation brought back, "" when it did not."""

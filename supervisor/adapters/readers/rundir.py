@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeVar
 
+from ciuic_hook.resume.entries import _is_resumed
 from contract import _nfs
 from contract.checkpoints.pattern import CheckpointPattern
 from contract.config import RunConfig
@@ -50,6 +51,7 @@ _STALL_S = (
     5.0  # no node of the run has beaten for so long, or for so many beats (or looks) where they are slower
 )
 _STALL_BEATS = 3
+_RECORD_S = 10.0
 _MOST_EXPLAINED = 64
 _BEFORE_WORKERS = (AgentPhase.STARTING, AgentPhase.READY)
 
@@ -100,6 +102,7 @@ class Observer:
         self._problems: list[str] = []
         self._job_words: dict[Path, tuple[tuple[str, ...], tuple[str, ...]]] = {}
         self._suspended = False
+        self._stepped_at: dict[tuple[int, int], float] = {}  # generations that train without a resume record
 
     def look(self, config: RunConfig, job: Callable[[int], JobLook], now: float) -> Observation:
         """What can be seen now. `now` is this process's monotonic clock; `job` tells the queue's word on an attempt."""
@@ -115,8 +118,6 @@ class Observer:
         self._note_suspension(queue, now)
         members, master, port = self._membership(control)
         claim = self._try(lambda: read_claim(self._run, attempt), None)
-        nothing: dict[tuple[int, int], int] = {}
-        resumes = self._try(lambda: self._resumes.look(attempt), nothing)
         self._beat_s = config.monitor.beat_s
         self._lag_s = self._lag.seconds(config.monitor.beat_s, now)
         self._stall_s = max(_STALL_S, _STALL_BEATS * max(config.monitor.beat_s, config.supervisor.tick_s))
@@ -130,7 +131,12 @@ class Observer:
             self._exits_since = now
         if config.job.command:
             self._try(lambda: self._saves.refresh(doubted=alerts_only(config)), None)
+        # After the heartbeats and exits, and the checks last: what was written before those is then seen too.
+        nothing: dict[tuple[int, int], int] = {}
+        resumes = self._try(lambda: self._resumes.look(attempt), nothing)
         resume_step, recorded = self._resumed(config, resumes, at, members, nodes)
+        if at not in resumes and self._awaits_record(resume_step, nodes, now, ended=bool(exits)):
+            resume_step, recorded = None, True
         job_lines, job_output = self._job_lines(place) if queue.state.ended else ((), ())
         tier, fallback = self._resumes.source(at)
         fetched = "" if tier in {"memory", "peer"} else self._saves._restored_from(at)  # noqa: SLF001
@@ -152,6 +158,7 @@ class Observer:
             restored_from=self._resumes.restored_from(at) or fetched,
             resume_tier=tier,
             resume_fallback=fallback,
+            checks=self._try(lambda: self._resumes._checked(attempt), ()),  # noqa: SLF001
             flush_idle_s=min(self._flush.idle_s(control, nodes, now), now - self._since),
             flush_results=self._try(lambda: read_flush_results(self._run, *at), {}),
             checkpoint=self._try(lambda: self._checkpoint(config, resumes, at, nodes, exits), None),
@@ -190,6 +197,18 @@ class Observer:
         if first is not None and given is not None and given <= first <= 2 * given:
             return given, True
         return first, not first
+
+    def _awaits_record(
+        self, guess: int | None, nodes: tuple[NodeSeen, ...], now: float, *, ended: bool
+    ) -> bool:
+        """Whether the hook will record the resume. It does so before the first step, so after one the wait is short."""
+        if guess is None or not (facts := self._saves.facts(self._at)) or not _is_resumed(facts.framework):
+            return False
+        beats = (seen.beat for seen in nodes if seen.beat and seen.beat.generation == self._at[1])
+        if any(worker.step not in {0, guess} for beat in beats for worker in beat.workers):
+            self._stepped_at.setdefault(self._at, now)
+        since = self._stepped_at.get(self._at)
+        return since is None or (not ended and now - since < _RECORD_S + self._lag_s)
 
     def _resume_facts(
         self, config: RunConfig, at: tuple[int, int], nodes: tuple[NodeSeen, ...], *, exited: bool

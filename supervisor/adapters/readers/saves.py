@@ -121,6 +121,7 @@ class SavesReader:
             given=self._given_in(self._newest_in(at, Kind.RESTART)),
             behind=_note(self._newest_in(at, Kind.BEHIND)),
             lost=_note(self._newest_in(at, Kind.LOST)),
+            rejected=_note(self._newest_in(at, Kind.REJECTED)),
             foreign=_note(self._newest_in(at, Kind.FOREIGN)),
             unprotected=_note(self._newest_in(at, Kind.UNPROTECTED)),
             finite=self._last_finite(found) if finite else None,

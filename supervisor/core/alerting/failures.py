@@ -17,6 +17,7 @@ from supervisor.core.detect.causes import _telling
 from supervisor.core.detect.divergence import jumped_window
 from supervisor.core.detect.evidence import order_for
 from supervisor.core.messages import failures, snapshots
+from supervisor.core.messages._checks import lasting, resume_lines
 from supervisor.core.messages.events import other_waits, summary
 from supervisor.core.messages.labels import _cause_label, label
 from supervisor.core.messages.ranks import suspicion
@@ -180,6 +181,7 @@ def recovered(history: History, found: Recovered) -> AlertQueued:
     known = found.repeated_known and (found.repeated_steps or steps_recorded(history))
     generation = history.generation(found.attempt, found.generation)
     replay = open_replay(history)
+    notable = generation and generation.check and generation.check.notable
     code = "alert.recovered" if known else "alert.recovered_unreported"
     return build_alert(
         history,
@@ -187,13 +189,13 @@ def recovered(history: History, found: Recovered) -> AlertQueued:
         place=f"a{found.attempt:04d}-g{found.generation:04d}",
         severity="info",
         # Who was told of the failure is told of its end.
-        answers="info" if failure is not None and failure.cause in _PLANNED else "warning",
+        answers="info" if failure is not None and failure.cause in _PLANNED and not notable else "warning",
         title=Message("alert.recovered_title"),
         lines=[
             Message(code, cost=lost, **vars(found)),
             waits and Message("timeline.not_counted", waits=waits),
             "" if known else Message("resume.repeats_unknown"),
-            _resumed_from(history, found),
+            *resume_lines(history, (found.attempt, found.generation)),
             Message("integrity.pending", step=replay.limits["failed_step"]) if replay else "",
             _restart_kind(generation.warm, generation.cold) if generation else "",
             _size(generation.reduced if generation else ""),
@@ -221,9 +223,9 @@ def completed(
         severity="warning" if doubtful else "info",
         answers=_awaited(history),
         title=Message("completion.doubtful_title" if doubtful else "alert.completed_title"),
-        lines=[caveat]
+        lines=[caveat, lasting(history)]
         if doubtful
-        else [Message(code, step=step, time=duration(seconds), count=faults), caveat],
+        else [Message(code, step=step, time=duration(seconds), count=faults), caveat, lasting(history)],
     )
 
 
@@ -318,11 +320,6 @@ def _passed_over(history: History, found: Recovered) -> list[str]:
     if newest.stamp:
         return [Message("alert.own_checkpoint_unusable", step=newest.step, resumed=resumed)]
     return [Message("alert.checkpoint_unusable", step=newest.step, resumed=resumed, run=history.run)]
-
-
-def _resumed_from(history: History, found: Recovered) -> str:
-    item = history.generation(found.attempt, found.generation)
-    return snapshots.resumed(item.resume_step, item.tier, item.fallback, item.restored_from) if item else ""
 
 
 def _resumed_at(history: History, found: Recovered) -> int | None:

@@ -58,8 +58,27 @@ def judge(observation: Observation, history: History, config: RunConfig, now: fl
         verdict = rule(look)
         if verdict is not None:
             verdict = with_exited_rank(look, with_logs(qualified(verdict, observation), observation))
-            return with_unwatched(look, confirmed(look, with_total(look, verdict)))
+            return with_unwatched(look, confirmed(look, with_total(look, _after_load(look, verdict))))
     return with_unwatched(look, _healthy(look))
+
+
+def _after_load(look: Look, verdict: Verdict) -> Verdict:
+    """The hook ends a rank whose loaded state differs from the saved one. Its report says more than the exit."""
+    facts, control = look.observation.resume, look.observation.control
+    if facts is None or verdict.kind not in {VerdictKind.CRASHED, VerdictKind.REFUSED, VerdictKind.HUNG}:
+        return verdict
+    loaded = replace(verdict, cause=Cause.CHECKPOINT, nodes=())
+    if facts.behind and facts.behind.reason:
+        reason = Message(
+            "resume.not_loaded", checkpoint=facts.behind.path, names=one_line(facts.behind.reason)
+        )
+        return replace(loaded, reason=reason, entry="ciuic-not-loaded")
+    if facts.rejected is None:
+        return verdict
+    reason = Message("resume_check.rejected", names=one_line(facts.rejected.reason))
+    # It counts against no budget, unless this start was already told to load from disk.
+    limits = verdict.limits if control and control.disk_only else {**verdict.limits, "rejected": True}
+    return replace(loaded, reason=reason, entry="snapshot-rejected", signature="", limits=limits)
 
 
 def _unreadable(look: Look) -> Verdict | None:

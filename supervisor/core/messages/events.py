@@ -6,11 +6,13 @@ from types import MappingProxyType
 from typing import Any
 
 from contract.journaling import events as ev
+from contract.journaling._checks import ResumeChecked
 from contract.journaling.events import _ColdRestart, _Finding
 from contract.messages import Message, join, localize
 from contract.messages.compose import aside, because, bilingual
 from contract.protocol.live_settings import told
 from contract.states import Cause
+from supervisor.core.messages._checks import event_line
 from supervisor.core.messages.labels import _cause_label, label
 from supervisor.core.messages.ranks import some_ranks, suspicion
 from supervisor.core.messages.snapshots import _restart_kind, source
@@ -181,6 +183,7 @@ DESCRIPTIONS: Mapping[type[ev.Body], Callable[[Any], str]] = MappingProxyType(
         ev.GenerationWent: _started,
         _ColdRestart: lambda body: _restart_kind(False, body.reason),
         ev.GenerationResumed: _resumed,
+        ResumeChecked: event_line,
         ev.FlushOrdered: _from_fields("recovery.flush"),
         ev.FlushFailed: lambda body: body.reason,
         ev.Judged: _judged,

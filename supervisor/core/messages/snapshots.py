@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from contract.messages import Message, join
+from contract.messages import Message, code_of, join
 from contract.snapshots.records import Tier
 from supervisor.core.model.context import some
 
@@ -15,9 +15,11 @@ def source(tier: str, fallback: str, restored_from: str = "") -> str:
     return join([place, Message("recovery.fallback", reason=fallback) if fallback else ""])
 
 
-def resumed(step: int | None, tier: str, fallback: str, restored_from: str = "") -> str:
-    """The same as a sentence with the step."""
-    said = source(tier, fallback, restored_from)
+def resumed(step: int | None, tier: str, fallback: str, restored_from: str = "", check: str = "") -> str:
+    """The same as a sentence with the step, and with the result of the resume's check."""
+    said = join([source(tier, fallback, restored_from), check])
+    if code_of(said) == "resume_check.missing":  # the step may only be the first that was seen
+        return Message("resume_check.after_restart", result=said)
     return said and Message("recovery.resumed", step=step, source=said)
 
 

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 from contract.journaling import events as ev
+from contract.journaling._checks import ResumeChecked
 from contract.journaling.history import History
 from contract.protocol._times import TIMES
 from contract.protocol.heartbeat import Beat
@@ -64,7 +65,7 @@ def _age(
     match body:
         case ev.GenerationWent() | ev.StateChanged(state=RunState.STARTING):
             age = times["started"]
-        case ev.GenerationResumed():
+        case ev.GenerationResumed() | ResumeChecked():
             age = times.get("begun", None if observation.watched_s else times["started"])
         case ev.Recovered() | ev.StateChanged(state=RunState.RUNNING):
             first = isinstance(body, ev.Recovered) or history.state in _BEFORE_TRAINING

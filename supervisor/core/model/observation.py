@@ -11,6 +11,7 @@ from itertools import chain
 from ciuic_hook._programs import Found
 from contract.copies.report import Report
 from contract.copies.target import Kind
+from contract.journaling._checks import ResumeChecked
 from contract.memory.estimate import ModelFacts
 from contract.protocol.control import Control
 from contract.protocol.exits import WorkerExit
@@ -109,6 +110,7 @@ class ResumeFacts:
     given: CheckpointNote | None = None  # the match of `foreign_glob` that it should continue from
     behind: CheckpointNote | None = None
     lost: CheckpointNote | None = None
+    rejected: CheckpointNote | None = None  # a snapshot that differed after its load
     foreign: CheckpointNote | None = None  # written while the run had no job
     unprotected: CheckpointNote | None = None
     finite: CheckpointNote | None = None  # the last one without NaN; looked up only after NaN or an exit
@@ -175,6 +177,7 @@ class Observation:
     restored_from: str = ""
     resume_tier: str = ""
     resume_fallback: str = ""  # why rank 0 did not use snapshots
+    checks: tuple[ResumeChecked, ...] = ()  # of this attempt's generations
     flush_idle_s: float = 0.0  # since this observer saw a flush being ordered, advance or end on a node
     flush_results: Mapping[int, str] = field(default_factory=dict)  # attempt → its failure, "" for none
     checkpoint: CheckpointLook | None = None

@@ -90,6 +90,7 @@ def bounded(observation: Observation, verdict: Verdict) -> dict[str, Any]:
         nodes=tuple(_trimmed(seen, verdict) for seen in kept),
         exits=tuple(exits[:EXITS]),
         requests=(),
+        checks=(),
         copies={},
         model=None,
         neighbours=(),  # no verdict rests on them

@@ -116,10 +116,11 @@ def holders(history: History, observation: Observation) -> frozenset[str]:
     return frozenset(live.intersection(observation.snapshots) - lost)
 
 
-def degraded(history: History, observation: Observation) -> tuple[Degraded, ...]:
-    """The live members that keep no snapshots or do not replicate them."""
+def degraded(history: History, observation: Observation, *, ended: bool = False) -> tuple[Degraded, ...]:
+    """The live members that keep no snapshots or do not replicate them. `ended`: also those that have left."""
     groups: dict[Mode, list[str]] = defaultdict(list)
-    for node in holders(history, observation).intersection(observation.members):
+    reporting = frozenset(observation.snapshots) if ended else holders(history, observation)
+    for node in reporting.intersection(observation.members):
         groups[observation.snapshots[node].mode].append(node)
     found = ((mode, tuple(sorted(groups[mode], key=by_number))) for mode in (Mode.OFF, Mode.LOCAL))
     return tuple(
@@ -158,10 +159,10 @@ def newest_first(history: History) -> Iterator[tuple[tuple[int, int], Generation
 def _corrupt(history: History, generation: GenerationHistory) -> str:
     """Why the state may have gone bad some steps before this generation failed."""
     failure, at = generation.failure, generation.failed_at
-    if failure is None or at is None:
+    if failure is None or at is None or is_confirmed(failure):
         return ""
-    if is_confirmed(failure):
-        return ""
+    if "rejected" in failure.limits:
+        return failure.reason
     if answer_of(failure) == Answer.MISMATCH:
         return Message("integrity.not_verified")
     diverging = any(

@@ -80,7 +80,7 @@ def restart_at(history: History, failure: Judged, failed_at: float, policy: Supe
     """
     if failure.verdict in {VerdictKind.SAVED, VerdictKind.DIVERGED, VerdictKind.TOO_SLOW}:
         return now  # planned, or it trains until it is ended: nothing is gained by waiting
-    if failed_warm_start(history, failure):
+    if failed_warm_start(history, failure) or "rejected" in failure.limits:
         return now
     before = len(history.failures) - 1
     place = f"{history.run} {failure.attempt} {failure.generation}"

@@ -29,6 +29,7 @@ from supervisor.core.model.observation import Observation
 from supervisor.core.model.snapshots import degraded
 from supervisor.core.model.verdict import Verdict
 from supervisor.core.policy import replication, resuming, stalls
+from supervisor.core.policy._checks import with_check_alerts
 from supervisor.core.policy._integrity import alert_findings
 from supervisor.core.policy._non_finite import gets_all_clear, warn_of_non_finite
 from supervisor.core.policy._warm import go_warm_or_cold
@@ -66,13 +67,14 @@ def decide(
         return answers
     case = Case(history=history, observation=observation, verdict=verdict, config=config, now=now)
     answers += tuple(Tell(alert=alert) for alert in digests(history, observation, config, now))
+    plan = with_check_alerts(case, _plan(case))
     if not config.supervisor.observe_only:
-        return (*answers, *_plan(case))
+        return (*answers, *plan)
     refused = tuple(
         Answer(request=request, outcome=Message("request.observe_only"), ok=False)
         for request in observation.requests
     )
-    return (*answers, *(action for action in _plan(case) if isinstance(action, Tell)), *refused)
+    return (*answers, *(action for action in plan if isinstance(action, Tell)), *refused)
 
 
 def _plan(case: Case) -> tuple[Action, ...]:

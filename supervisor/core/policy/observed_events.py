@@ -1,5 +1,6 @@
 """Journal events that follow from an observation rather than a decision."""
 
+from collections.abc import Iterator
 from dataclasses import replace
 
 from contract.journaling._happened import as_happened
@@ -34,6 +35,7 @@ def news(history: History, observation: Observation) -> tuple[Body, ...]:
     return (
         *_went(history, observation),
         *_resumed(history, observation),
+        *_checked(history, observation),
         *_checkpoint(history, observation),
         *_flush_failed(history, observation),
         *_save_failed(history, observation),
@@ -127,7 +129,7 @@ def _went(history: History, observation: Observation) -> tuple[Body, ...]:
 
 def _resumed(history: History, observation: Observation) -> tuple[Body, ...]:
     step, known = observation.resume_step, history.generation(observation.attempt, observation.generation)
-    # A script's first steps may be seen before the hook's record, which then completes the event.
+    # The hook's record may come after the observer has stopped waiting for it, and then corrects the event.
     if step is None or (
         known and known.resume_step is not None and (known.tier or not observation.resume_tier)
     ):
@@ -145,6 +147,16 @@ def _resumed(history: History, observation: Observation) -> tuple[Body, ...]:
             fallback=_fallback(history, observation),
         ),
     )
+
+
+def _checked(history: History, observation: Observation) -> Iterator[Body]:
+    if not observation.checks or (attempt := history.attempt(observation.attempt)) is None:
+        return
+    known = {item.number: item.check for item in attempt.generations}
+    for check in observation.checks:
+        before = known.get(check.generation)
+        if check != before and (total := (before or check).plus(check)) != before:
+            yield total
 
 
 def _fallback(history: History, observation: Observation) -> str:

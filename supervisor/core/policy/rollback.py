@@ -26,8 +26,8 @@ _ENDS = {
 
 def stop_or_go(history: History, failure: Judged, config: RunConfig) -> Stop | None:
     """Why this failure ends the run; None when a restart is earned."""
-    if shape_failed(history, failure) or failed_warm_start(history, failure):
-        return None  # it says nothing about the full size or a cold start; the failure before it has counted
+    if shape_failed(history, failure) or failed_warm_start(history, failure) or "rejected" in failure.limits:
+        return None  # it says nothing about the full size, a cold start or the disk; the failure before it has counted
     policy = config.supervisor
     if KEY in failure.limits:
         return stop_for_non_finite(history, failure, config) or stop_reason(history, failure, policy)

@@ -68,7 +68,10 @@ def test_all_outputs_name_the_tier_and_the_fallback(root, printed, tmp_path, lan
 def test_an_old_run_has_neither_a_tier_nor_snapshots(root, printed):  # noqa: F811
     run = stored_run(root)
     found = check("status", printed(status, as_json=True))
-    assert (found["resumed"], found["snapshots"]) == (None, None)
+    assert (found["resumed"]["tier"], found["snapshots"]) == (None, None)
+    assert found["resumed"]["check"]["result"] == "unchecked"
+    assert "State after the restart not checked" in printed(status)
+    assert "重启后的状态未检查" in printed(status, lang="zh")
     assert picture(root, run)["incidents"]["1.1"]["resumed"] is None
 
 
@@ -122,3 +125,11 @@ def test_checkpoints_marks_the_one_written_from_a_snapshot(root, printed):  # no
     rows = check("checkpoints", printed(checkpoints, as_json=True))["checkpoints"]
     assert [row["step"] for row in rows if row["from_snapshot"]] == [step]
     assert "snapshot" in printed(checkpoints)
+
+
+def test_status_says_after_the_end_why_snapshots_were_off(root, printed):  # noqa: F811
+    run = stored_run(root)
+    path, said = run.attempt(1).beat("0"), SnapshotReport(mode=Mode.OFF, reason=WHY)
+    path.write_bytes(encode(replace(read_beat(path), health={SNAPSHOTS: said.encode()})))
+    append(run, "state-changed", state="completed", reason="")
+    assert WHY in printed(status)

@@ -5,6 +5,9 @@ from dataclasses import replace
 
 import pytest
 
+from ciuic_hook._runtime.verification.result import Check
+from ciuic_hook.resume.entries import Entry, Kind
+from contract.checkpoints._resume import record_check, record_resume
 from contract.checkpoints.manifest import Manifest, Shard, publish, retire
 from contract.config.sections.checkpoint import Checkpoint
 from contract.files import FileLock, create_json
@@ -15,6 +18,7 @@ from contract.protocol.exits import WorkerExit, write_exits
 from contract.protocol.heartbeat import Beat, BeatFile, WorkerBeat, encode
 from contract.protocol.requests import Request, RequestKind, write_request
 from contract.states import AgentPhase, Cause, ControlPhase, JobState, Phase
+from slurm.agent.checkpoints.ledger import Ledger
 from supervisor.adapters.readers.custom_script import ForeignProgram
 from supervisor.adapters.readers.rundir import Observer
 from supervisor.core.detect.judge import judge
@@ -353,3 +357,29 @@ def test_slurms_output_is_read_before_a_silent_node_is_blamed(run, task, line, c
     assert (verdict.cause, verdict.nodes) == (cause, ("n1",))
     past = make.history(make.failure(verdict=verdict.kind, cause=cause, signature=""))
     assert ("n1" in suspects(past, config, past.failures[-1].at)) is (cause is Cause.NODE_FAILURE)
+
+
+@pytest.mark.parametrize("comes", [True, False])
+def test_no_step_is_guessed_while_the_hooks_record_may_come(run, beats, comes) -> None:
+    write_control(run, Control(attempt=1, generation=1, phase=ControlPhase.GO, members=("n0",)))
+    Ledger(run).add(Entry(Kind.STARTED, 1, 1, framework="trainer"))
+    observer, config = Observer(run), config_of(job={"command": ["train"]})
+    for step, now in ((7, 0.0), (7, 500.0), (8, 501.0)):
+        beats.write(_beat(step))
+        assert observer.look(config, _job, now).resume_step is None
+    if comes:
+        record_resume(run, 1, 1, step=5, path="")
+    assert observer.look(config, _job, 600.0).resume_step == (5 if comes else 7)
+
+
+def test_equal_checks_share_a_file_and_malformed_ones_are_skipped(run) -> None:
+    run.attempt(1).path.mkdir(parents=True)
+    for step in range(300):
+        record_check(run, 1, 1, Check(step))
+    record_check(run, 1, 1, Check(9, lost=("a\n\x1b[31mb\udc80",)))
+    assert len(list(run.attempt(1).path.glob("check-*"))) == 2
+    for name, text in {"g0001-a": "{", "g0001-b": '{"lost": 3}', "gx": '{"step": 1}'}.items():
+        (run.attempt(1).path / f"check-{name}.json").write_text(text)
+    seen = Observer(run).look(CONFIG, _job, 0.0)
+    assert [(item.step, item.lost) for item in seen.checks] == [(9, ("a b",))]
+    assert not seen.problems

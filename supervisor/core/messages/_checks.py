@@ -1,0 +1,76 @@
+"""What the checks of resumes have found, as messages."""
+
+from functools import reduce
+
+from ciuic_hook._runtime.verification.result import (
+    BATCH,
+    DATA,
+    EVERYTHING,
+    LOSS,
+    OPTIMIZER,
+    POSITION,
+    RATE,
+    SCHEDULE,
+    WEIGHTS,
+)
+from contract.journaling._checks import ResumeChecked
+from contract.journaling.history import History
+from contract.messages import Message, join
+from supervisor.core.messages.snapshots import resumed
+
+PARTS = {WEIGHTS, OPTIMIZER, SCHEDULE, RATE, DATA, POSITION, BATCH, LOSS}
+SHOWN = 8
+
+
+def listed(names: tuple[str, ...]) -> str:
+    words = [Message(f"resume_check.part_{it.replace(' ', '-')}") if it in PARTS else it for it in names]
+    return join([*words[:SHOWN], "…" if words[SHOWN:] else ""], "list")
+
+
+def problems(check: ResumeChecked) -> list[str]:
+    differs = Message("resume_check.differs", step=check.repeated_step, names=listed(check.differs))
+    return [clause("lost", check.lost), differs if check.differs else ""]
+
+
+def clause(kind: str, names: tuple[str, ...]) -> str:
+    return Message(f"resume_check.{kind}", names=listed(names)) if names else ""
+
+
+def clauses(at: tuple[int, int], step: int | None, check: ResumeChecked | None) -> list[str]:
+    """About the generation `at`, which began at `step`. The most important comes first."""
+    if check is None:  # a run's first start may be seen only after some steps
+        return [Message("resume_check.missing")] if step and at > (1, 1) else []
+    found = [
+        Message("resume_check.verified") if check.result == "verified" else "",
+        *problems(check),
+        clause("changed", check.changed),
+        Message("resume_check.unrecorded") if EVERYTHING in check.unchecked else "",
+        clause("unchecked", tuple(name for name in check.unchecked if name != EVERYTHING)),
+        clause("restored", check.restored),
+    ]
+    return list(filter(None, found)) if step or check.notable else []
+
+
+def resume_lines(history: History, at: tuple[int, int]) -> list[str]:
+    """Where a generation resumed and the result of its check, then further findings."""
+    if (item := history.generation(*at)) is None:
+        return []
+    step = item.check.step if item.check and item.resume_step is None else item.resume_step
+    first, *rest = clauses(at, item.resume_step, item.check) or [""]
+    return [resumed(step, item.tier, item.fallback, item.restored_from, first), *rest]
+
+
+def event_line(check: ResumeChecked) -> str:
+    return Message("resume_check.at", step=check.step, result=join(clauses(check.at, check.step, check)))
+
+
+def lasting(history: History) -> str:
+    """What all resumes of the run have lost, and the first repeated step that differed."""
+    checks = (item.check for attempt in history.attempts for item in attempt.generations)
+    if not (found := [check for check in checks if check and check.result == "inexact"]):
+        return ""
+    code, total = (
+        "resume_check.several" if found[1:] else "resume_check.at",
+        reduce(ResumeChecked.plus, found),
+    )
+    return Message(code, step=total.step, count=len(found), result=join(problems(total)))
