@@ -73,7 +73,8 @@ def facts(
     view = _view(history, config=config, at=now)
     vars(view)["time"] = lost  # presets the cached property
     report = dict(report_output(view, events, curves))
-    return report | {key: status[key] for key in (report.keys() & status.keys()) - {"attempts"}}
+    report |= {key: status[key] for key in (report.keys() & status.keys()) - {"attempts"}}
+    return report | {"resumed": rendered(report["resumed"])}
 
 
 def as_seen(reading: Reading, now: float) -> Reading:

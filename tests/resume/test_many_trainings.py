@@ -102,3 +102,11 @@ def test_a_new_entry_is_seen_even_if_the_directorys_times_hide_it(
     write_entry(str(tmp_path), entry)
     clock.now += late_s
     assert reader._poll()[-1] == entry
+
+
+def test_checks_and_rejections_do_not_wait_behind_other_entries(trials):
+    for kind in (Kind.IMPORTED, Kind.IMPORTED, Kind.CHECKED, Kind.REJECTED):
+        trials.job.report(trials.job.entry(kind, source={"step": 3}))
+    trials.mailbox.empty(1)
+    assert any(trials.run.attempt(1).path.glob("check-g0001-*.json"))
+    assert any(trials.run.saves.glob("*-rejected.json"))
