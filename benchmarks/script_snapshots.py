@@ -23,7 +23,7 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
 hidden, layers, steps, death = map(int, sys.argv[1:])
-found = {"stalls": [], "restore": 0.0}
+found = {"stalls": [], "restore": 0.0, "fingerprints": [], "checks": []}
 
 
 class Clock(TrainerCallback):
@@ -48,6 +48,9 @@ if hook := sys.modules.get("ciuic_hook.resume._snapshots"):
     timed(hook.Snapshots, "_take", found["stalls"].append)
     for owner, name in ((hook.Snapshots, "restore"), (Trainer, "_load_from_checkpoint"), (Trainer, "_load_optimizer_and_scheduler")):
         timed(owner, name, lambda seconds: found.update(restore=found["restore"] + seconds))
+    timed(hook.Checker, "files", found["fingerprints"].append)
+    for name in ("loaded", "begin", "restore", "conclude"):
+        timed(hook.Checker, name, found["checks"].append)
 
 config = LlamaConfig(vocab_size=512, hidden_size=hidden, intermediate_size=4 * hidden, num_hidden_layers=layers, num_attention_heads=4)
 model = LlamaForCausalLM(config)
@@ -92,12 +95,13 @@ def run(arguments: tuple[int, ...], settings: tuple[str, ...]) -> dict:
         return json.loads(Path(folder, "figures.json").read_text())
 
 
-def stall_row() -> str:
-    found = run((1024, 5, 22, 6), ("checkpoint.memory_interval_steps=2",))
+def stall_row(hidden: int, layers: int) -> str:
+    found = run((hidden, layers, 22, 6), ("checkpoint.memory_interval_steps=2",))
     stall, copy, restore = median(found["stalls"][2:]), found["copy"], found["restore"]
+    fingerprint, check = median(found["fingerprints"][2:]), sum(found["checks"])
     return (
-        f"| {found['size'] / 1e9:.2f} GB | {copy:.3f} s | {stall:.3f} s | {stall / copy:.2f} "
-        f"| {restore:.3f} s | {restore / copy:.2f} |"
+        f"| {found['size'] / 1e9:.2f} GB, {layers} layers | {copy:.3f} s | {stall:.3f} s | {stall / copy:.2f} "
+        f"| {restore:.3f} s | {restore / copy:.2f} | {fingerprint / (stall - fingerprint):.1%} | {check / restore:.1%} |"
     )
 
 
@@ -108,9 +112,10 @@ def main() -> None:
     lines = [
         f"`python -P benchmarks/script_snapshots.py` on {os.cpu_count()} cores ({platform.machine()}): medians.",
         "",
-        "| state | plain copy | stall | stall / copy | restore | restore / copy |",
-        "|---|---|---|---|---|---|",
-        stall_row(),
+        "| state | plain copy | stall | stall / copy | restore | restore / copy | fingerprint adds to the stall | check adds to the restore |",
+        "|---|---|---|---|---|---|---|---|",
+        stall_row(1024, 5),
+        stall_row(416, 30),
     ]
     print(text := "\n".join(lines))
     if not options.no_write:

@@ -5,7 +5,7 @@
 
 The run has a snapshot after every step. The seed decides the victims and the moments: in a step, in a save, or in the
 restart after the previous kill. Exits with 1 if a loss or a final file differs from that of an undisturbed, unsupervised
-run, or if a process of the job is left.
+run (not with --noise), if a resume is not verified, or if a process of the job is left.
 """
 
 import argparse
@@ -33,6 +33,7 @@ from benchmarks.random_kills import SERVER, command_line, counted
 from benchmarks.runs import Supervised, newest_step, rows
 from benchmarks.unchanged.stock import MARK, SCRIPT, TORCHRUN, Training, events, warm_starts
 from ciuic_hook._warm.protocol import HELPERS
+from contract.journaling._checks import ResumeChecked
 from contract.journaling.events import GenerationResumed, GenerationWent
 
 SETTINGS = (*runs.NO_BUDGET, "checkpoint.memory_interval_steps=1")
@@ -41,6 +42,7 @@ AIMS = {"step": 2, "save": 1, "restart": 1}
 INTERVAL = 20  # steps between saves, and between kills on average
 SPANS_S = {"step": 0.03, "save": 0.004, "restart": 1.5}  # over which a kill's delay is spread
 FILES = ("model.safetensors", "optimizer.pt")
+NOISE = "BENCHMARK_NOISE"
 ENDED = ("completed", "failed", "cancelled", "paused")
 
 
@@ -166,12 +168,14 @@ def trial(kills: Sequence[Kill], folder: Path, settings: Sequence[str] = ()) -> 
     losses, files = training.wrong_losses(reference), wrong_files(training, reference)
     journal, traces = events(launched.run), [rows(path) for path in training.starts()]
     resumed = (body for body in journal if type(body) is GenerationResumed and body.step)
+    checks = {body.at: body for body in journal if type(body) is ResumeChecked}.values()
     cells = {
         "killed": counted(hit.role for hit in hits),
         "during a": counted(hit.during for hit in hits),
         "restarts": sum(type(body) is GenerationWent for body in journal) - 1,
         "warm restarts": warm_starts(launched.run),
         "resumed from": counted(body.tier or "unknown" for body in resumed),
+        "checks of the resumes": counted(check.result for check in checks),
         "steps repeated": counted(old[-1]["step"] + 1 - new[0]["step"] for old, new in pairwise(traces)),
         "final state": state,
         "steps compared": sum(map(len, traces)),
@@ -180,7 +184,9 @@ def trial(kills: Sequence[Kill], folder: Path, settings: Sequence[str] = ()) -> 
         "processes left": len(left),
     }
     wrong = [f"the run is {state}"] if state != "completed" else []
-    wrong += [*files, *(f"{name} {pid} is left" for pid, name in left.items()), *losses]
+    wrong += [f"{name} {pid} is left" for pid, name in left.items()]
+    wrong += [str(check) for check in checks if check.notable or check.unchecked]
+    wrong += [] if NOISE in os.environ else [*files, *losses]
     return "\n".join(
         ["| figure | result |", "|---|---|", *(f"| {key} | {cell} |" for key, cell in cells.items())]
     ), wrong
@@ -194,7 +200,10 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--set", action="append", default=[], help="a setting of the run; may be repeated")
     parser.add_argument("--no-write", action="store_true", help="print the table, leave the document alone")
+    parser.add_argument("--noise", action="store_true", help="vary the gradients' last bits, as a GPU does")
     options = parser.parse_args()
+    if options.noise:
+        os.environ[NOISE] = "1"
     scratch = Path(tempfile.mkdtemp(prefix="ciuic-random-kills-"))
     print(f"logs: {scratch}", flush=True)
     table, wrong = trial(plan(options.kills, random.Random(options.seed)), scratch, options.set)
@@ -202,9 +211,10 @@ def main() -> int:
         print(difference)
     command = f"python -P benchmarks/unchanged/random_kills.py --kills {options.kills} --seed {options.seed}"
     command += "".join(f" --set {shlex.quote(item)}" for item in options.set)
+    command += " --noise" * options.noise
     text = f"`{command}` on {os.cpu_count()} cores ({platform.machine()}). Lists give each value with its count.\n\n{table}"
     print(text)
-    if not options.no_write:
+    if not (options.no_write or options.noise):
         put("random_kills_script", text, script="unchanged/random_kills")
         if not wrong:
             shutil.rmtree(scratch, ignore_errors=True)

@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
-from ciuic_hook.adapters._state.trainer import TrainerProgram
+from ciuic_hook.adapters._state.trainer import BESIDE, TrainerProgram
 from ciuic_hook.adapters._state.weights import SUPPLEMENT
 from ciuic_hook.log import attempt
 from ciuic_hook.resume._access import make_private
@@ -53,6 +53,7 @@ class _Save:
     key: str
     whole: bool
     source: dict[str, Any] = field(default_factory=dict)
+    beside: set[str] = field(default_factory=set)  # on rank 0: the output folder before the callbacks
     written: bool = False
     folder: int | None = None  # on rank 0, a descriptor that follows it if it is moved
     requested: _RequestedSave | None = None
@@ -87,7 +88,7 @@ class Saves:
         if save.requested is not None:
             attempt(_REQUESTED, save.requested.before_callbacks)
         if self._program.first and os.path.isdir(path):
-            save.folder = os.open(path, os.O_RDONLY)
+            save.folder, save.beside = os.open(path, os.O_RDONLY), _beside(path)
         save.source = self._training.record(path, save.step, whole=save.whole)
         if self._shared:
             self._training.written(path, save.step, save.key, save.source, needs=_STATE)
@@ -114,6 +115,7 @@ class Saves:
         if save.requested is not None:
             attempt(_REQUESTED, save.requested.after_callbacks, path)
         self._program.checkpoint, self._step = path, save.step
+        self._program.writes_beside = save.source[BESIDE] = bool(save.beside and _beside(path) - save.beside)
         if not save.whole and (self._program.saves_more() or path != self._program.path(save.step)):
             self._training.record(path, save.step)
         if (found := self._training.callbacks_done(path, save.key, save.source)) is None:
@@ -123,6 +125,11 @@ class Saves:
             self._training.saved(path, save.step, shared=self._shared, source=source)
         elif len(self._counts) == 1:
             self._training.cannot_resume("no_trainer_state")
+
+
+def _beside(path: str) -> set[str]:
+    folder = os.path.dirname(path)
+    return {name for name in os.listdir(folder) if name[0] != "."} if os.path.isdir(folder) else set()
 
 
 def _moved(path: str, descriptor: int | None) -> str:

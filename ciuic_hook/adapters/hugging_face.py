@@ -212,8 +212,7 @@ class _Call:
         )
         training.choose(start, lambda: _requested(argument, self._folder))
         self.entered = False
-        own = training.own_save
-        self._program = TrainerProgram(trainer, own.path if own else "", _place(trainer)[0])
+        self._program = TrainerProgram(trainer, training.own_save, _place(trainer)[0])
         self._snapshots: Snapshots | None = training.open(self._program)
         self.checker = training.checker
         in_memory = self._snapshots.path if self._snapshots else ""
@@ -271,11 +270,24 @@ class _Call:
 
     def _prepare_check(self) -> None:
         if self._own and self._training.from_snapshot and self.checker.has_record:
-            for name, method in self._program.snapshot_loads().items():
+            for name, method in self._program.snapshot_loads(self.checkpoint).items():
                 self._patch(name, method)
+        elif self._own and self.checker.has_weights:
+            self._patch(
+                "_load_from_checkpoint",
+                functools.partial(self._try_load, self._trainer._load_from_checkpoint),
+            )
         self._observe("_load_optimizer_and_scheduler", before=lambda *_: self.checker.before_load())
         self._observe("get_batch_samples", after=self._fetched)
         self._observe("training_step", self._before_step, self.checker.note_loss)
+
+    def _try_load(self, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
+        """A callback may have replaced the files that Trainer looks for."""
+        try:
+            load(*args, **kwargs)
+        except ValueError as error:
+            self._training.needs_check = True
+            note(f"Trainer cannot load the weights, so they come from ciuic's record of the save: {error}")
 
     def _observe(self, name: str, before: Any = None, after: Any = None) -> None:
         """They get the number of the step, and the method's arguments or its result."""
@@ -363,8 +375,15 @@ class _Call:
         attempt(_SNAPSHOTS, self._program.note_loss, args[0] if args else kwargs.get("tr_loss"))
         result = original(*args, **kwargs)
         if self._snapshots is not None and attempt(_SNAPSHOTS, self._can_resume_here):
-            self._snapshots.between_steps(self._step)
+            self._snapshots.between_steps(self._step, saved=bool(attempt(_SNAPSHOTS, self._is_save_step)))
         return result
+
+    def _is_save_step(self) -> bool:
+        """By the schedule, which all ranks share."""
+        strategy, state = self._trainer.args.save_strategy, self._trainer.state
+        if strategy == "steps" and state.save_steps:
+            return not state.global_step % state.save_steps
+        return strategy == "epoch" and not state.epoch % 1
 
     def _can_resume_here(self) -> bool:
         """A resume from an epoch's last step would skip what follows the epoch, so that snapshot waits for it."""

@@ -125,6 +125,12 @@ class Checker:
         return _RECORD in self.saved
 
     @property
+    def has_weights(self) -> bool:
+        """Whether the record holds all trained weights."""
+        weights = self.saved.get(_RECORD, {}).get("weights")
+        return bool(weights) and weights <= self.saved["tensors"].keys()
+
+    @property
     def private(self) -> dict[str, Any]:
         """The adapter's part of the record, if it applies."""
         same = self.saved.get(_RECORD, {}).get("size", self._size) == self._size
@@ -164,12 +170,16 @@ class Checker:
             lost = tuple(name for name in now if name in lost)
         self._check = replace(check, lost=lost, changed=(*changed,))
         self._numbers, self._repeats = optimizers.numbers(), self.steps.expect(record["log"])
-        self.restore()
+        self._restore()
 
     def restore(self) -> None:
-        """Again after callbacks that the first pass did not run at this point."""
-        if (record := self.saved.get(_RECORD)) and self._state and self.restores:
+        """Again, after callbacks that the first pass did not run at this point."""
+        if self.has_record and self.restores:
             self._program.optimizers().set_numbers(self._numbers)
+            self._restore()
+
+    def _restore(self) -> None:
+        if (record := self.saved.get(_RECORD)) and self._state and self.restores:
             # A program that has ended itself at this save would do so again with the same flags and counters.
             plain = self._repeats or not record.get("chosen") or self._program.is_complete()
             tensors = {**self.saved["tensors"], **self.saved.get(_FIXED, {})}

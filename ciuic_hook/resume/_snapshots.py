@@ -60,11 +60,15 @@ class Snapshots(Restoring):
         self._page: WorkerPage = NullPage()
         self._place: Any = None  # a directory by which an agent can tell that it sees the same file system
 
-    def between_steps(self, step: int) -> None:
+    def between_steps(self, step: int, *, saved: bool = False) -> None:
         """Every rank calls this at the same steps: those from which the framework can continue exactly.
 
         It raises only what the program's next collective would: that another rank is gone.
+        `saved`: a checkpoint was just written. The program may be unable to load it, so a snapshot is due too.
         """
+        if saved and self._writer is not None and self._vote_at < float("inf"):
+            self._writer.pace.advance()
+            self._vote_at = step
         if step >= self._vote_at and (self._session is not None or attempt(FEATURE, self._begin, step)):
             self._vote(step)
         self._last = (step, time.perf_counter())

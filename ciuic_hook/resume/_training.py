@@ -64,6 +64,7 @@ class Training:
         self.result: dict[str, Any] = {}  # the metrics with which it finished in an earlier start
         self._snapshots: Snapshots | None = None
         self._newest: Entry | None = None  # on rank 0: the last save, with its files as last seen
+        self.needs_check = False  # the program's own load has failed
         self._key = ""  # of that save, if another rank may report it
 
     def choose(self, start: Entry, requested: Callable[[], str | None]) -> None:
@@ -170,19 +171,20 @@ class Training:
                 _exit_now(ExitCode.REFUSED, f"stopping before anything is overwritten: {text}")
         return check
 
-    def _report(self, check: Check) -> None:
+    def _report(self, check: Check, serial: int = 0) -> None:
         """All ranks may find the same."""
         ranks = self._ranks
         if ranks.first or ((check.lost or check.differs) and ranks.arrival("findings") <= _REPORTING):
-            self._job.report(
-                self._job.entry(Kind.CHECKED, training=self._start.training, source=asdict(check))
-            )
+            entry = self._job.entry(Kind.CHECKED, training=self._start.training, source=asdict(check))
+            self._job.report(replace(entry, serial=serial - ranks.rank) if serial else entry)
 
     def began(self, step: int) -> None:
         """Before the first step: check a resume, and report the step at which training continues."""
         self._stop_if_behind(step)
         if step and hasattr(self, "checker") and (check := attempt(_CHECKING, self._verify)):
-            self._report(replace(check, step=step))
+            self._report(replace(check, step=step), self._start.serial - 2)  # the agent relays it first
+        elif self.needs_check and self.save is not None:
+            stop(self._job.refusal(Kind.BEHIND, self.save))
         if not self._ranks.first:
             return
         save, job = self.save, self._job

@@ -19,7 +19,8 @@ MEMORY, DISK = "checkpoint.memory_interval_steps=1", "checkpoint.memory=false"
 STEP = 9
 EXACT = {
     "trainer": "plain average average_in_checkpoint average_by_parameter best_weights reference anchor rollouts "
-    "generators critic variables own_format annealing epoch_ends freezing unfrozen_beside_adapter timers noise",
+    "generators critic variables own_format annealing epoch_ends freezing unfrozen_beside_adapter "
+    "exported_checkpoints timers noise",
     "lightning": "plain own_generator saves_within_epochs backbone annealing outputs average "
     "stochastic_averaging tuned",
     "loop": "plain outside_state_dict",
@@ -117,7 +118,12 @@ def test_reachable_state_is_restored(harness, program, how, steps):
 @slow
 @pytest.mark.parametrize(
     ("program", "shape"),
-    [("trainer", "average_in_checkpoint"), ("trainer", "own_format"), ("lightning", "outputs")],
+    [
+        ("trainer", "average_in_checkpoint"),
+        ("trainer", "average_beside_checkpoint"),
+        ("trainer", "own_format"),
+        ("lightning", "outputs"),
+    ],
 )
 def test_a_flushed_snapshot_is_as_exact(harness, program, shape):
     run, command = start(harness, program, [shape], MEMORY, "supervisor.max_failures=1")
@@ -134,6 +140,14 @@ def test_each_rank_gets_its_own_state(harness, how, step):
     interrupt(harness, run, how, ranks=2)
     assert_exact(harness, run, command)
     assert checks(run)[0] == {"rollouts": step, "critic": step}
+
+
+@slow
+def test_a_snapshot_follows_each_save_whatever_it_costs(harness):
+    run, _ = start(harness, "trainer", ["plain"])
+    run.wait_at(harness.gates[0])
+    run.wait_for_snapshot(8)
+    assert run.status()["snapshots"]["step"] >= 8
 
 
 @slow

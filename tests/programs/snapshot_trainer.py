@@ -58,9 +58,9 @@ class Stateful(TrainerCallback, getattr(transformers.trainer_callback, "Exportab
 
 class Extra(TrainerCallback):
     def on_save(self, args, state, _control, **_):
-        name = "README.md" if "harmless" in WANTED else "average.pt"
         torch.save(
-            {"step": state.global_step}, Path(args.output_dir, f"checkpoint-{state.global_step}", name)
+            {"step": state.global_step},
+            Path(args.output_dir, f"checkpoint-{state.global_step}", "average.pt"),
         )
 
 
@@ -157,7 +157,7 @@ arguments = TrainingArguments(
     **{evaluation: "epoch"},
     **deepspeed(),
 )
-callbacks = [Events(), Stateful(), *([Extra()] if WANTED & {"extra", "harmless"} else [])]
+callbacks = [Events(), Stateful(), *([Extra()] if "extra" in WANTED else [])]
 kind = Counting if "counting" in WANTED else Unloadable if "unloadable" in WANTED else Trainer
 trainer = kind(model=build(), args=arguments, train_dataset=data, eval_dataset=data[:4], callbacks=callbacks)
 Events().record(

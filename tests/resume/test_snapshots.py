@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import ciuic_progress
+from ciuic_hook._runtime.verification.result import Check
 from ciuic_hook.resume.entries import Kind
 from contract.messages import code_of
 from contract.states import ExitCode
@@ -77,13 +78,16 @@ def assert_same_files(ours, theirs):
             ), name
 
 
-def kill_and_resume(starts, command, steps, **variables):
+def kill_and_resume(starts, command, steps, *, exact=True, **variables):
     """The step and tier of each restart."""
     found = []
     for step in (*steps, ""):
         code, _ = starts.execute(*command, DIE=str(step), **variables)
         assert bool(code) == bool(step)
         found.append((starts.record["step"], starts.record["tier"]))
+    checks = [Check(**item.source) for item in starts.entries(Kind.CHECKED)]
+    assert [check.step for check in checks if not check.differs] == [step for step, _ in found[1:]]
+    assert all(check.verified and not check.changed for check in checks) == exact, checks
     return found[1:]
 
 
@@ -176,27 +180,22 @@ def test_the_experts_of_a_checkpoint_on_disk_are_loaded(make_starts, tmp_path):
 
 
 @slow
-def test_a_callback_with_files_of_its_own_never_resumes_from_memory(starts):
+def test_a_flush_that_lacks_the_files_of_a_callback_has_another_name(starts):
     command = (sys.executable, TRAINER, "extra")
-    assert starts.execute(*command, DIE="7")[0]
-    assert reason_of(starts).startswith("Extra.on_save may add files")
     assert starts.execute(*command, DIE="15")[0]
-    assert starts.record["step"] == 0
-    wait_for(lambda: "average.pt" in reason_of(starts), what="the file's name")
-    assert starts.execute(*command)[0] == 0
-    assert (starts.record["step"], starts.record["tier"]) == (10, "disk")
+    starts.servers.flush()
+    assert sorted(path.name for path in (starts.work / "out").iterdir()) == [
+        "checkpoint-10",
+        "ciuic-checkpoint-15",
+    ]
+    starts.new_attempt()
+    assert (starts.execute(*command)[0], starts.record["step"]) == (0, 15)
 
 
 @slow
-def test_snapshots_begin_once_a_checkpoint_shows_that_a_callback_adds_no_state(starts):
-    assert kill_and_resume(starts, (sys.executable, TRAINER, "harmless"), (13,)) == [(13, "memory")]
-
-
-@slow
-def test_a_trainer_with_a_format_of_its_own_resumes_exactly_from_disk(starts, tmp_path):
+def test_a_trainer_with_a_format_of_its_own_resumes_exactly(starts, tmp_path):
     command = (sys.executable, TRAINER, "counting")
-    assert kill_and_resume(starts, command, (13,)) == [(10, "disk")]
-    assert "Counting._save" in reason_of(starts)
+    assert kill_and_resume(starts, command, (7, 13)) == [(7, "memory"), (13, "memory")]
     expected = unsupervised(tmp_path, command)
     assert events(starts.work)[-1] == events(expected)[-1] == "count 48"
     assert_same_files(starts.work / "out", expected / "out")
@@ -204,7 +203,7 @@ def test_a_trainer_with_a_format_of_its_own_resumes_exactly_from_disk(starts, tm
 
 @slow
 def test_a_trainer_that_restarts_its_epoch_takes_none(starts):
-    assert kill_and_resume(starts, (sys.executable, TRAINER, "no-skip"), (13,)) == [(10, "disk")]
+    assert kill_and_resume(starts, (sys.executable, TRAINER, "no-skip"), (13,), exact=False) == [(10, "disk")]
     assert "ignore_data_skip" in reason_of(starts)
 
 

@@ -54,5 +54,9 @@ arguments = TrainingArguments(
     report_to=[],
 )
 trainer = Trainer(LlamaForCausalLM(config), arguments, train_dataset=data, callbacks=[Trace()])
+if "BENCHMARK_NOISE" in os.environ:
+    dice = torch.Generator().manual_seed(os.getpid())
+    for parameter in trainer.model.parameters():
+        parameter.register_hook(lambda grad: grad * (1 + 1e-6 * torch.randn(grad.shape, generator=dice)))
 last = get_last_checkpoint(arguments.output_dir) if Path(arguments.output_dir).is_dir() else None
 trainer.train(resume_from_checkpoint=last)

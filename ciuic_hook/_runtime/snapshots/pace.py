@@ -65,6 +65,10 @@ class Pace:
         self._steps.append(seconds)
         self._since += count
 
+    def advance(self) -> None:
+        """Make one due now, unless the interval is fixed."""
+        self._since += 0 if self._fixed else 2 * self.interval
+
     def taken(self) -> None:
         self._since = 0
 

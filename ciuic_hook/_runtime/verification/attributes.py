@@ -126,13 +126,14 @@ def of_object(owner: Any) -> dict[str, Any]:
     return {**found, **{name: getattr(owner, name) for name in slots if hasattr(owner, name)}}
 
 
-def of_module(root: Any, classes: dict[type, None]) -> dict[str, Any]:
-    """Of all its layers, by dotted name. Adds their classes."""
+def of_module(root: Any, layers: list[Any]) -> dict[str, Any]:
+    """Of all its layers, by dotted name, the tensors first. Fills `layers`."""
     found: dict[str, Any] = {}
+    others = {}
     hooks, trainable = [], bytearray()
     for name, layer in root.named_modules():
         own, prefix = vars(layer), name and f"{name}.".replace("_orig_mod.", "")  # torch.compile
-        classes[type(layer)] = None
+        layers.append(layer)
         for key, parameter in own["_parameters"].items():
             if parameter is not None:
                 found[prefix + key] = parameter
@@ -140,11 +141,11 @@ def of_module(root: Any, classes: dict[type, None]) -> dict[str, Any]:
         for key, buffer in own["_buffers"].items():
             found[prefix + key] = buffer
         for key in _state_names(layer):
-            found[prefix + key] = own[key]
+            others[prefix + key] = own[key]
         if own["_forward_hooks"] or own["_forward_pre_hooks"]:
             hooks += [*own["_forward_hooks"].values(), *own["_forward_pre_hooks"].values()]
     hooks = [item for item in hooks if is_script(str(getattr(item, "__module__", "torch")))]
-    return {**found, TRAINABLE: bytes(trainable), HOOKS: hooks}
+    return {**found, **others, TRAINABLE: bytes(trainable), HOOKS: hooks}
 
 
 def _state_names(layer: Any) -> list[str]:

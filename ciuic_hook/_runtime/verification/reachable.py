@@ -136,7 +136,7 @@ class Reachable:
         kind = type(value)
         if kind is partial:
             return self._unreadable(path, value.func)
-        if kind is MethodType:
+        if kind is MethodType and is_script(str(value.__module__)):
             self._parent(path, (OBJECT, None), {"__self__": value.__self__}, timed=False)
         if kind in (FunctionType, MethodType):
             if kind is FunctionType and is_script(str(value.__module__)):
@@ -152,7 +152,10 @@ class Reachable:
         kind = type(value)
         facts, self._code[kind] = facts_of(kind), None
         if issubclass(kind, self._torch.nn.Module):
-            children = attributes.of_module(value, self._code)
+            layers: list[Any] = []
+            children = attributes.of_module(value, layers)
+            self._code.update(dict.fromkeys(map(type, layers)))
+            self._ignored.update(set(map(id, layers[1:])) - self._roots.keys())
             return self._parent(path, (OBJECT, None), children, timed=facts.timed)
         if hasattr(kind, "load_state_dict") and not hasattr(kind, "teardown"):  # Lightning's objects all do
             return self._parent(path, (STATEFUL,), {"": value.state_dict()}, timed=facts.timed)

@@ -9,6 +9,7 @@ import os
 import re
 import sys
 import tempfile
+from collections.abc import Collection
 from functools import cached_property
 from typing import Any
 
@@ -26,24 +27,28 @@ from ciuic_hook.adapters._state.common import (
 from ciuic_hook.adapters._state.model_files import ModelFiles
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.resume._restoring import Program
+from ciuic_hook.resume.entries import Entry
 from ciuic_hook.resume.protection import files_under
 
+BESIDE = "beside"  # in the source of a save: its callbacks have added a file to the output folder
 _STATE = "trainer_state.json"
+_MODEL = re.compile(r"(adapter_|pytorch_)?model[-\dof]*\.(safetensors|bin)(\.index\.json)?")
 _SAVES = ("_save_optimizer_and_scheduler", "_save_scaler", "_save_rng_state")
 _COUNTERS = ("_globalstep_last_logged", "_total_loss_scalar", "_initial_global_step", "current_flos")
 _LOADS = ("_load_from_checkpoint", *(name.replace("save", "load") for name in _SAVES))
 
 
 class TrainerProgram(Program):
-    """`checkpoint`: the program's newest, which shows what else the program saves."""
+    """`save`: the program's newest, which shows what else the program saves."""
 
-    def __init__(self, trainer: Any, checkpoint: str, rank: int) -> None:
+    def __init__(self, trainer: Any, save: Entry | None, rank: int) -> None:
         self.first = rank == 0
         self._trainer, self.device = trainer, trainer.args.device
         self.loss: Any = None
         self._unlogged: Any = None
         self.uneven_epochs = False
-        self.checkpoint = checkpoint
+        self.checkpoint = save.path if save else ""
+        self.writes_beside = bool(save and save.source.get(BESIDE))
         self._paths: set[str] = set()  # of the last snapshot
         self._adds_files = ("", True)  # by checkpoint
         self._constants: Files = {}
@@ -76,15 +81,15 @@ class TrainerProgram(Program):
 
     def flush_path(self, step: int) -> str:
         """A script that finds its newest checkpoint by name must not get one that lacks its own files."""
-        if self.first and self._adds_files[0] != self.checkpoint and self._own_save:
-            found = {
-                _pattern(os.path.relpath(file, self.checkpoint)) for file in files_under(self.checkpoint)
-            }
-            self._adds_files = (self.checkpoint, not found or not found <= self._paths)
-        hidden = self._own_save and self._adds_files[1]
-        return os.path.join(
-            os.path.dirname(self.path(step)), f"{'ciuic-' if hidden else ''}checkpoint-{step}"
-        )
+        if self.first and self._own_save and self._adds_files[0] != self.checkpoint:
+            self._adds_files = (self.checkpoint, self.writes_beside or self._has_more_than(self._paths))
+        folder, name = os.path.split(self.path(step))
+        return os.path.join(folder, f"ciuic-{name}" if self._own_save and self._adds_files[1] else name)
+
+    def _has_more_than(self, paths: Collection[str]) -> bool:
+        """Whether the program's checkpoint has other files, or may have."""
+        found = {_pattern(path) for path in _files_in(self.checkpoint) if not _MODEL.fullmatch(path)}
+        return not found or not found <= set(map(_pattern, paths))
 
     # -- what a resume is checked against
 
@@ -173,9 +178,12 @@ class TrainerProgram(Program):
         own = self._own_model_save or overridden(trainer, "_save_checkpoint", *_SAVES)
         return bool(own or any(overridden(item, "on_save") for item in callbacks))
 
-    def snapshot_loads(self) -> dict[str, Any]:
+    def snapshot_loads(self, snapshot: str) -> dict[str, Any]:
         """The library's methods in place of the program's, which may expect what its own save adds."""
-        own = (name for name in _LOADS if self._own_save and overridden(self._trainer, name))
+        own = [name for name in _LOADS if self._own_save and overridden(self._trainer, name)]
+        other_format = self._own_model_save or overridden(self._trainer, *_SAVES)
+        if not (own and (other_format or self.writes_beside or self._has_more_than(_files_in(snapshot)))):
+            return {}
         return {name: method for name in own if (method := library_method(self._trainer, name))}
 
     # -- collecting
@@ -197,7 +205,7 @@ class TrainerProgram(Program):
             self._constants = {path: data for path, data in files.items() if path.endswith(".py")}
             self._model_files = ModelFiles(trainer, self.weights, folder)
         files = {**self._constants, **self._model_files.collect(), **files, _STATE: self._state()}
-        self._paths = set(map(_pattern, files))
+        self._paths = set(files)
         return files
 
     @cached_property
@@ -205,6 +213,8 @@ class TrainerProgram(Program):
         return [method for name in _SAVES if (method := library_method(self._trainer, name))]
 
     def unsaved(self) -> dict[str, Any]:
+        if not self._trainer.model.state_dict.__module__.startswith("torch."):  # it may rename or omit any
+            return self.weights.trained()
         return {} if self.saves_frozen() else self._supplement()
 
     def _supplement(self) -> dict[str, Any]:
@@ -274,6 +284,10 @@ class TrainerProgram(Program):
         return b"".join(
             (json.dumps(fields)[:-1].encode(), b', "log_history": [\n', self._log, last.encode(), b"]}\n")
         )
+
+
+def _files_in(folder: str) -> list[str]:
+    return [os.path.relpath(file, folder) for file in files_under(folder)] if os.path.isdir(folder) else []
 
 
 def _pattern(path: str) -> str:

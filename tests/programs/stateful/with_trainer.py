@@ -52,7 +52,7 @@ def scaled(factor, **members):
     class Scaled(Trainer):
         def __init__(self, **given):
             super().__init__(**given)
-            vars(self).update(members)
+            vars(self).update({name: members.pop(name) for name in list(members)})
 
         def compute_loss(self, model, inputs, **_):
             return model(**inputs)["loss"] * factor(self, inputs["inputs"])
@@ -86,17 +86,21 @@ def average():
     return [train(callback := Average(model), model=model), shapes.sums(callback.mean)]
 
 
-def average_in_checkpoint():
+def average_in_checkpoint(file="/mean.pt"):
     """The script resumes by itself."""
 
     class Saving(Average):
         def on_save(self, args, state, _control, **_):
             if state.is_world_process_zero:
-                torch.save(vars(self), f"{args.output_dir}/checkpoint-{state.global_step}/mean.pt")
+                torch.save(vars(self), f"{args.output_dir}/checkpoint-{state.global_step}{file}")
 
     model, last = Regression(), last_checkpoint()
-    vars(callback := Saving(model)).update(torch.load(f"{last}/mean.pt") if last else {})
+    vars(callback := Saving(model)).update(torch.load(last + file) if last else {})
     return [train(callback, model=model, resume=last), shapes.sums(callback.mean)]
+
+
+def average_beside_checkpoint():
+    return average_in_checkpoint(".mean")
 
 
 def average_by_parameter():
@@ -191,7 +195,7 @@ def variables():
     total = 0.0
 
     def factor(_, inputs):
-        global CALLS  # noqa: PLW0603
+        global CALLS
         nonlocal total
         CALLS, total = CALLS + 1, total + inputs.abs().mean().item()
         return total / CALLS
@@ -256,6 +260,21 @@ def unfrozen_beside_adapter():
     model = peft.get_peft_model(Regression(), peft.LoraConfig(r=2, target_modules=["layers.0"]))
     model.layers[3].requires_grad_()
     return train(model=model)
+
+
+def exported_checkpoints():
+    """Trainer itself cannot load them."""
+
+    class Publishing(Regression):
+        def state_dict(self):
+            return {f"published.{name}": item for name, item in super().state_dict().items()}
+
+    class Exporting(TrainerCallback):
+        def on_save(self, args, state, _control, **_):
+            weights = Path(args.output_dir, f"checkpoint-{state.global_step}", "model.safetensors")
+            weights.rename(weights.with_name("adapter_model.safetensors"))
+
+    return train(Exporting(), model=Publishing())
 
 
 def timers():

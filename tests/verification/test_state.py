@@ -1,0 +1,140 @@
+"""What changes in a training's objects is restored in new ones, or named."""
+
+import collections
+import copy
+import enum
+import io
+import time
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+
+from ciuic_hook._runtime.verification.optimizers import Optimizers, changed_settings
+from ciuic_hook._runtime.verification.reachable import Reachable
+from ciuic_hook._runtime.verification.state import State, names
+
+Pair = collections.namedtuple("Pair", "first second")
+Stage = enum.Enum("Stage", "EARLY LATE")
+
+
+def begun(owner):
+    state = State(lambda data: Reachable({"owner": owner}, (), data))
+    state.begin()
+    return state
+
+
+def restart(state, owner):
+    """The new state, what is lost, and what the user has changed."""
+    torch.save(state.record(), file := io.BytesIO())
+    record, tensors = torch.load(io.BytesIO(file.getvalue()), weights_only=False)
+    state = begun(owner)
+    changed = state.continue_from(record, {}, 7)
+    state.restore(record, tensors, "cpu", plain=True)
+    return state, names(state.compare(record)[0]), names(changed)
+
+
+def resume(initial, trained, edited=None):
+    state = begun(first := SimpleNamespace(**copy.deepcopy(initial)))
+    trained(first) if callable(trained) else vars(first).update(trained)
+    second = SimpleNamespace(**(copy.deepcopy(initial) | (edited or {})))
+    return second, *restart(state, second)[1:]
+
+
+VALUES = [
+    None,
+    3,
+    float("nan"),
+    "text",
+    np.float32(2),
+    Stage.LATE,
+    [],
+    [1, 2],
+    {1},
+    collections.deque([torch.ones(1)], maxlen=2),
+    collections.Counter("aab"),
+    Pair(torch.zeros(2), [Pair(1, 2)]),
+    {"a": torch.arange(3), (1, 2): {"b": None}},
+    SimpleNamespace(a=[np.ones(2)]),
+    torch.ones(2),
+    torch.zeros(1).expand(2),
+    torch.empty(0),
+    np.arange(2.0),
+]
+
+
+@pytest.mark.parametrize("later", VALUES, ids=range(len(VALUES)))
+def test_each_kind_of_value_replaces_each_other(later):
+    for first in VALUES:
+        owner, lost, changed = resume({"value": first}, {"value": copy.deepcopy(later)})
+        assert (repr(owner.value), lost, changed) == (repr(later), [], []), first
+
+
+def test_a_change_of_one_value_that_no_sample_meets_is_restored():
+    owner, lost, _ = resume({"queue": torch.zeros(100_000)}, lambda it: it.queue[5].fill_(1))
+    assert (owner.queue.sum(), lost) == (1, [])
+
+
+def test_what_changed_in_an_earlier_start_is_still_restored():
+    owners = [SimpleNamespace(stage=0, mean=torch.zeros(2)) for _ in range(3)]
+    state = begun(owners[0])
+    owners[0].stage, owners[0].mean = 2, torch.ones(2)
+    for owner in owners[1:]:
+        state, lost, changed = restart(state, owner)
+        assert (owner.stage, owner.mean.sum(), lost, changed) == (2, 2, [], [])
+
+
+def test_the_users_changes_stay():
+    initial = {"beta": 0.1, "decaying": 1.0, "options": {"count": 0, "folder": "a"}}
+    edited = {"beta": 0.2, "decaying": 2.0, "options": {"count": 0, "folder": "b"}}
+    owner, lost, changed = resume(initial, {"decaying": 0.5, "options": {"count": 5, "folder": "a"}}, edited)
+    assert vars(owner) == edited | {"options": {"count": 5, "folder": "b"}}
+    assert (lost, sorted(changed)) == ([], ["owner.beta", "owner.decaying"])
+
+
+def test_timers_and_requests_to_stop_are_left_alone():
+    initial = {"t0": 0.0, "elapsed": 0.0, "got_sigterm": False, "_last_loaded_step": -1, "timestep": 0.0}
+    trained = dict(zip(initial, (time.time(), 9.5, True, 7, 0.5), strict=True))
+    owner, lost, _ = resume(initial, trained)
+    assert (vars(owner), lost) == (initial | {"timestep": 0.5}, [])
+
+
+def test_a_timer_beside_a_restored_counter_starts_again():
+    old = time.time() - 100
+    owner, lost, _ = resume({"calls": 0, "t0": None}, {"calls": 3, "t0": old})
+    assert (owner.calls, lost) == (3, [])
+    assert owner.t0 >= old + 100
+
+
+@pytest.mark.parametrize("made", [io.StringIO(), torch.nn.Linear(1, 1), lambda: 0, iter(())])
+def test_no_flag_claims_that_something_lost_exists(made):
+    owner, lost, _ = resume({"ready": False, "made": None}, {"ready": True, "made": made})
+    assert vars(owner) == {"ready": False, "made": None}
+    assert "owner.ready" in lost
+
+
+def test_a_name_never_quotes_a_key():
+    assert resume({"cache": {}}, {"cache": {"a private prompt": object()}})[1] == ["owner.cache"]
+
+
+@pytest.mark.parametrize("kind", ["LinearLR", "CosineAnnealingLR", "LambdaLR"])
+def test_a_schedule_continues_from_a_new_rate(kind):
+    def made(rate, steps):
+        optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=rate)
+        argument = {"LinearLR": 0.5, "CosineAnnealingLR": 9, "LambdaLR": lambda step: 0.9**step}[kind]
+        pair = optimizer, getattr(torch.optim.lr_scheduler, kind)(optimizer, argument)
+        for item in pair * steps:
+            item.step()
+        return pair, Optimizers(pair[:1], pair[1:])
+
+    (old, saved), (new, live) = made(0.1, 3), made(0.4, 0)
+    settings = saved.settings(), live.settings()
+    for target, source in zip(new, old, strict=True):
+        target.load_state_dict(source.state_dict())
+    live = Optimizers(new[:1], new[1:])
+    assert (live.compare(saved.record()), changed_settings(*settings)) == ([], ["learning rate"])
+    live.keep_changes(*settings)
+    for item in new:
+        item.step()
+    assert live.rates() == pytest.approx(made(0.4, 4)[1].rates())
