@@ -2,16 +2,17 @@
 
 import logging
 import os
-import re
 import tempfile
-import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 import torch
 
+from ciuic_hook._runtime.snapshots.capture import View
+from ciuic_hook._runtime.snapshots.reading import ask, is_needed
 from contract.snapshots.client import SnapshotClient, SnapshotError
 from contract.snapshots.records import DISK_ONLY_VARIABLE, SOCKET_VARIABLE, Located, Search
 from trainer.checkpointing.snapshot import HostCopies
@@ -22,9 +23,6 @@ from trainer.runtime.worker import Worker
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
-
-_RETRIES_S = (0.5, 1.0, 2.0)
-_OF_A_RANK = re.compile(r"(?:zero_pp_rank_|^rank-)(\d+)")
 
 
 def find_snapshot(worker: Worker, team: Solo) -> Search:
@@ -38,23 +36,13 @@ def find_snapshot(worker: Worker, team: Solo) -> Search:
         return client.find(bounds=worker.bounds, skip_windows=worker.skip_windows, newer_than=-1)
 
     try:
-        return team.on_leader(lambda member: _ask(worker.rank, find, member.moved))
+        return team.on_leader(lambda member: ask(partial(_connect, worker.rank, member.moved), find))
     except SnapshotError as error:
         return Search(problem=error.args[0])
 
 
-def _ask(rank: int, request: Callable[[SnapshotClient], T], moved: Callable[[int], None]) -> T:
-    """The answer to a long request; `moved` is told of its bytes. It is repeated, as the agent restarts a dead server."""
-    for delay_s in _RETRIES_S:
-        try:
-            return _ask_once(rank, request, moved)
-        except SnapshotError as error:
-            log.warning("the snapshot server is asked again: %s", error)
-            time.sleep(delay_s)
-    return _ask_once(rank, request, moved)
-
-
-def _ask_once(rank: int, request: Callable[[SnapshotClient], T], moved: Callable[[int], None]) -> T:
+def _connect(rank: int, moved: Callable[[int], None]) -> SnapshotClient:
+    """`moved` is told of the bytes of a long request."""
     client = SnapshotClient.connect(os.environ, rank)
     if client is None:
         raise SnapshotError("this node has no snapshot server")
@@ -67,8 +55,7 @@ def _ask_once(rank: int, request: Callable[[SnapshotClient], T], moved: Callable
             seen = client.moved_bytes
 
     client.waiting = waiting
-    with closing(client):
-        return request(client)
+    return client
 
 
 class SnapshotFiles:
@@ -88,10 +75,8 @@ class SnapshotFiles:
             SnapshotError: no node can provide it any more.
         """
         self._moved()
-        name = Path(path).name
-        descriptor = _ask(
-            self._rank, lambda client: client.open(self._snapshot, name), lambda _: self._moved()
-        )
+        connect = partial(_connect, self._rank, lambda _: self._moved())
+        descriptor = ask(connect, lambda client: client.open(self._snapshot, Path(path).name))
         try:
             return safe_load(f"/proc/self/fd/{descriptor}", map_location="cpu", mmap=True)
         finally:
@@ -102,12 +87,11 @@ class SnapshotFiles:
 def opened(snapshot: Located, rank: int, moved: Callable[[], None]) -> Iterator[SnapshotFiles]:
     """The snapshot's files, for the time of a load."""
     with tempfile.TemporaryDirectory(prefix="ciuic-snapshot-") as root:
-        directory = Path(root, snapshot.name)
-        directory.mkdir()
+        view = View(f"{root}/view", snapshot.name)
         for name in snapshot.holders:
-            if not (owner := _OF_A_RANK.search(name)) or int(owner[1]) == rank:
-                (directory / name).touch()
-        yield SnapshotFiles(snapshot, rank, directory, moved)
+            if is_needed(name, rank):
+                view.add(name, None)
+        yield SnapshotFiles(snapshot, rank, Path(view.path), moved)
 
 
 def detach_optimizer(engine: Any) -> None:

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from ciuic_hook._runtime.snapshots import reading
 from contract.checkpoints.manifest import Bounds, Manifest
 from contract.config.sections.checkpoint import Checkpoint
 from contract.layout import RunDir
@@ -68,9 +69,9 @@ def test_a_server_that_dies_during_the_restore_is_asked_again(taken, monkeypatch
     assert set(found.holders["file.pt"]) == {"0", "1"}
     servers.kill("0")
     restarts = [lambda: servers.start("0")]
-    sleep = reader.time.sleep
+    sleep = time.sleep
     monkeypatch.setattr(
-        reader, "time", SimpleNamespace(sleep=lambda s: restarts.pop()() if restarts else sleep(s))
+        reading, "time", SimpleNamespace(sleep=lambda s: restarts.pop()() if restarts else sleep(s))
     )
     with reader.opened(found, 0, lambda: None) as files:
         assert files.load("file.pt").equal(torch.arange(5))
