@@ -7,6 +7,7 @@ import os
 import re
 import sys
 from collections.abc import Collection, Iterable
+from operator import methodcaller
 from typing import Any
 
 from ciuic_hook import startup
@@ -16,6 +17,7 @@ from ciuic_hook._runtime.snapshots.arena import Device, Tensor
 from ciuic_hook._runtime.snapshots.capture import Files, View
 from ciuic_hook._runtime.snapshots.client import SOCKET_VARIABLE, TRAINING_VARIABLE, Client, _reason, coded
 from ciuic_hook._runtime.snapshots.names import PRIVATE, original_path
+from ciuic_hook._runtime.snapshots.reading import ask, is_needed
 from ciuic_hook._runtime.snapshots.wire import Fields, SnapshotError
 from ciuic_hook._runtime.verification.optimizers import Optimizers
 from ciuic_hook.log import note
@@ -154,8 +156,8 @@ class Restoring:
     def _find(self, save: Entry | None) -> Fields:
         job, training = self._job, self._start.training
         try:
-            with contextlib.closing(self._connect()) as client:
-                found = client.find_newest(training=training, newer_than=(save.step or 0) - 1 if save else -1)
+            floor = (save.step or 0) - 1 if save else -1
+            found = ask(self._connect, lambda client: client.find_newest(training=training, newer_than=floor))
         except SnapshotError as error:
             return coded(error.args[0]) or {"problem": error.args[0]}
         if "name" not in found:
@@ -183,19 +185,15 @@ class Restoring:
         found, rank = self._found, self._ranks.rank
         try:
             self._view = view = View(self._folder + "-load", os.path.basename(self._program.path(step)))
-            with contextlib.closing(self._connect()) as client:
-                for file, holders in found["holders"].items():
-                    path = original_path(file, found["manifest"]["facts"])
-                    needed = found["ranks"][file] == rank or not OF_ONE_RANK.search(path)
-                    descriptor = client.open_file(found["name"], file, holders) if needed else None
-                    if not path.startswith(PRIVATE):
-                        view.add(path, descriptor)
-                    elif descriptor is not None:
-                        with (
-                            os.fdopen(descriptor, "rb") as own,
-                            open(f"/proc/self/fd/{own.fileno()}", "rb") as data,
-                        ):
-                            self.private |= sys.modules["torch"].load(data, weights_only=False)
+            for file, holders in found["holders"].items():
+                path, descriptor = original_path(file, found["manifest"]["facts"]), None
+                if is_needed(path, rank, found["ranks"][file]):
+                    descriptor = ask(self._connect, methodcaller("open_file", found["name"], file, holders))
+                if not path.startswith(PRIVATE):
+                    view.add(path, descriptor)
+                elif descriptor is not None:
+                    with os.fdopen(descriptor, "rb"), open(f"/proc/self/fd/{descriptor}", "rb") as data:
+                        self.private |= sys.modules["torch"].load(data, "cpu", weights_only=False)
         except Exception as error:  # the checkpoint on disk is still there
             note(f"the snapshot of step {step} cannot be opened: {type(error).__name__}: {error}")
             return False

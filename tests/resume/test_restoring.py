@@ -1,0 +1,40 @@
+"""A script opens its snapshot through the same requests as the built-in trainer."""
+
+import os
+from types import SimpleNamespace
+
+import torch
+
+from ciuic_hook._runtime.snapshots import reading
+from ciuic_hook._runtime.snapshots.client import Client
+from ciuic_hook._runtime.snapshots.names import PRIVATE, stored_name
+from ciuic_hook._runtime.snapshots.wire import SnapshotError
+from ciuic_hook.resume._restoring import Restoring
+
+
+def test_a_ranks_private_files_are_united_although_the_server_restarts(tmp_path, monkeypatch):
+    writers = {stored_name("t", PRIVATE + end): int(end[0]) for end in ("0", "0-tensors", "1", "1-tensors")}
+    failures = [SnapshotError("the server has died")]
+
+    def open_file(_client, _name, file, _holders):
+        if failures:
+            raise failures.pop()
+        torch.save({file: torch.ones(1)}, tmp_path / file)
+        return os.open(tmp_path / file, os.O_RDONLY)
+
+    monkeypatch.setattr(Client, "open_file", open_file)
+    monkeypatch.setattr(reading, "_RETRIES_S", (0.0,))
+    job = SimpleNamespace(
+        settings=SimpleNamespace(snapshot_socket="unused"), at=(1, 2), mailbox=tmp_path, trainings=1
+    )
+    restoring = Restoring(
+        job, SimpleNamespace(rank=0), SimpleNamespace(training="t"), SimpleNamespace(path=str)
+    )
+    restoring._found = {
+        "name": "s",
+        "holders": dict.fromkeys(writers, ()),
+        "ranks": writers,
+        "manifest": {"facts": {"tag": ""}},
+    }
+    assert restoring._open(3)
+    assert list(restoring.private) == list(writers)[:2]
