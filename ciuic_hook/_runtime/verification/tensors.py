@@ -20,13 +20,14 @@ def local(tensor: Any) -> Tensor | None:
     torch = sys.modules["torch"]
     if attributes := tensor.__dict__:
         if (part := attributes.get("ds_tensor")) is not None:  # ZeRO 3 leaves its padding uninitialized
-            return part[: max(0, part.numel() - tensor.padding_size())] if part.dim() else None
+            start = part.numel() * torch.distributed.get_rank(attributes.get("ds_process_group"))
+            return part[: max(0, tensor.ds_numel - start)] if part.dim() else None
         if not attributes.keys().isdisjoint(("_is_flat_param", "_fsdp_flattened")):
-            tensor = tensor.data if tensor.untyped_storage().size() else None
+            tensor = tensor.data
     if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
         return local(tensor._local_tensor) if hasattr(tensor, "_local_tensor") else None  # noqa: SLF001
     dense = tensor.layout is torch.strided and not (tensor.is_meta or tensor.is_nested or tensor.is_quantized)
-    return tensor if dense else None
+    return tensor if dense and tensor.untyped_storage().size() else None
 
 
 def sample(tensors: Mapping[str, Any], like: Samples | None = None) -> Samples:
@@ -40,6 +41,8 @@ def sample(tensors: Mapping[str, Any], like: Samples | None = None) -> Samples:
             stride = like[name][0] if like and name in like else size // _VALUES | 1  # odd: many columns
             if tensor.is_contiguous():
                 part = tensor.as_strided((-(-size // stride),), (stride,))
+            elif tensor.element_size() == 1:  # `take` does not support 8-bit floats
+                part = tensor.flatten()[::stride].clone()
             else:
                 part = tensor.take(torch.arange(0, size, stride, device=tensor.device))
             groups.setdefault((part.device, part.dtype), []).append((name, stride, part))
@@ -54,18 +57,19 @@ def sample(tensors: Mapping[str, Any], like: Samples | None = None) -> Samples:
     return found
 
 
-def same(saved: Sample, now: Sample) -> bool:
+def same(saved: Sample, now: Sample, *, cast: bool = True) -> bool:
     """Whether they are equal where both have values, if need be after a cast of the saved ones."""
     if saved == now:
         return True
     before, after = _values(saved, now)
-    return any(item.float().nan_to_num().equal(after) for item in (before, before.bfloat16(), before.half()))
+    forms = (before, before.bfloat16(), before.half()) if cast else (before,)
+    return any(item.float().nan_to_num().equal(after) for item in forms)
 
 
 def differing(saved: Samples, tensors: Mapping[str, Any]) -> list[str]:
     """The tensors with other values than were saved. A cast or a quantization is no difference."""
     now = sample({name: tensors[name] for name in saved if name in tensors}, saved)
-    names = [name for name, item in now.items() if not same(saved[name], item)]
+    names = [name for name in now if not same(saved[name], now[name], cast=tensors[name].is_floating_point())]
     close = [name for name in names if _is_close(*_values(saved[name], now[name]))]
     coarse = [found for name in close if (found := _is_coarse(tensors[name])) is not None]
     return sorted(set(names).difference(close if 2 * sum(coarse) > len(coarse) else ()), key=str)
@@ -85,6 +89,10 @@ def _is_coarse(whole: Any) -> bool | None:
     tensor = local(whole)
     if tensor is None or tensor.dim() < 2 or tensor.numel() < _VALUES or not tensor.is_floating_point():
         return None
+    row = tensor.detach()[0].float().abs().unique()
+    levels = row * 127 / row.max()
+    if len(row) >= 24 and (levels - levels.round()).abs().mean() < 0.13:  # int8 by rows; else about 0.25
+        return True
     run = tensor.detach().flatten()[:_RUN].float()
     run = run[run != 0]
     precise = not any(item.float().equal(run) for item in (run.bfloat16(), run.half()))
