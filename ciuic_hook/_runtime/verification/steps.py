@@ -45,6 +45,8 @@ class Steps:
         with contextlib.suppress(OSError, ValueError, TypeError), open(path, "rb") as file:
             for step, kind, values in map(json.loads, file):
                 self._first.setdefault(step, {})[kind] = values
+        # Without its loss, an interrupted step cannot show that a difference in its batch is harmless.
+        self._first = {step: item for step, item in self._first.items() if LOSS in item} or self._first
         return any(BATCH in item for item in self._first.values())
 
     def note(self, step: int, kind: str, value: Any) -> None:
