@@ -2,6 +2,7 @@
 
 import os
 import time
+import zlib
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -22,8 +23,9 @@ from trainer._integrity.replay import Replay
 from trainer.batch.control import BatchControl, remember_oom, too_large_before
 from trainer.batch.measure import Nothing, gauge_of
 from trainer.batch.reduced import reduced_size
+from trainer.checkpointing._check import ResumeCheck
 from trainer.checkpointing.interval import Cadence, failures_so_far
-from trainer.checkpointing.manager import Checkpoints
+from trainer.checkpointing.manager import Checkpoints, Kept
 from trainer.checkpointing.memory.snapshots import Snapshots
 from trainer.checkpointing.resume import ResumePoint, agree_on_resume, tell_changes
 from trainer.data.batches import Batches
@@ -118,9 +120,9 @@ def assemble(
     reports: list[Report] = []
     check = CrossCheck(config, engine, ranks, reports.append, step=point.progress.step)
     replays = config.numerics.replay and config.numerics.on_nan != "stop"
-    checkpoints.attach(
-        engine, {"rates": rates, "guard": guard, "batch": control, "cross_check": check}, skip_windows=windows
-    )
+    resume = ResumeCheck(config, worker, ranks, engine, zlib.crc32(reader.kept[0]))
+    kept: dict[str, Kept] = {"rates": rates, "guard": guard, "batch": control, "cross_check": check}
+    checkpoints.attach(engine, kept, skip_windows=windows, check=resume)
     progress = checkpoints.load(engine, point, groups)
     control.respect(
         ranks.from_leader(
@@ -164,6 +166,7 @@ def assemble(
             config.checkpoint, engine, ranks, page, resumed=point.checkpoint if point.snapshot else ""
         ),
     )
+    training.metrics.on_line = resume.repeated
     return training, progress
 
 

@@ -30,6 +30,7 @@ class HotSettings:
     orders: Orders
     profiler: Profiler
     rate_factor: float = 1.0
+    summary: str = ""
     _now: Mapping[str, Any] = field(default_factory=dict)
 
     def wanted(self) -> bool:
@@ -47,7 +48,7 @@ class HotSettings:
             self._apply(found, step)
 
     def _apply(self, found: Mapping[str, Any], step: int) -> None:
-        self._now = found
+        self._now, self.summary = found, told(found)
         self.rate_factor = float(found.get(Hot.LR_FACTOR, 1.0))
         clipping = float(found.get(Hot.CLIPPING, self.config.optimizer.gradient_clipping))
         self.watch.clipping = clipping
@@ -57,4 +58,4 @@ class HotSettings:
             accumulation=int(found.get(Hot.MAX_ACCUMULATION, self.config.batch.max_accumulation_steps)),
         )
         set_level(str(found.get(Hot.LOG_LEVEL, "")), self.ranks.rank)
-        log.info("from step %d on: %s", step + 1, told(found))
+        log.info("from step %d on: %s", step + 1, self.summary)

@@ -117,6 +117,7 @@ class Training:
             if compiler:
                 compiler.report()
             self.page.region("settle")
+            self.metrics.live_settings = self.hot.summary
             self.metrics.write(
                 progress,
                 outcome,

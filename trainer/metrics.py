@@ -45,6 +45,8 @@ class Metrics:
         self._epoch_tokens = epoch_tokens
         self._device = device
         self._sample = -1
+        self.live_settings = ""  # those in force
+        self.on_line: Callable[[Mapping[str, Any]], None] = lambda _: None
         self._file = None
         self._tracking = tracking
         self._waiting = b""  # what a file system that refused has not taken yet
@@ -116,6 +118,8 @@ class Metrics:
         if val_loss is not None:
             line["val_loss"] = _number(val_loss)
         line |= self._device_figures() | self._findings()
+        line |= {"live_settings": self.live_settings} if self.live_settings else {}
+        self.on_line(line)
         self._waiting += json.dumps(line).encode() + b"\n"
         self._try(self._write_waiting)
         if self._tracking is not None:

@@ -17,6 +17,7 @@ from tests.end_to_end.baseline import undisturbed_losses
 from tests.end_to_end.small import SMALL
 from tests.harness.harness import TORCHRUN, Harness
 from tests.matrix import cases
+from tests.trainer.conftest import checks
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(600)]
 SCRIPTS = ("trainer", "keep", "lightning")
@@ -161,3 +162,6 @@ def test_the_stored_built_in_trainer_continues_from_its_flushed_snapshot_and_its
     harness.supervise()
     harness.ciuic("resume", run.id)
     assert_continued(harness, run, run.losses, step)
+    assert [(it.step, it.unchecked) for it in checks(run.directory, 1, attempt=2)] == [
+        (step, ("everything",))
+    ]

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from contract import config as configuration
+from contract.checkpoints._resume import check_from
 from contract.layout import RunDir
 from contract.protocol.progress_record import PageReading, WorkerPage
 from tests.gpu.device import TRACE, Trace
@@ -165,6 +166,14 @@ class Bench:
     def trace(self) -> Trace:
         """What the simulated CUDA device has recorded."""
         return Trace(Path(self.extra[TRACE]))
+
+
+def checks(run: RunDir, generation: int, attempt: int = 1) -> list:
+    """What a generation has found of its resume: first of the load, then of a repeated step."""
+    paths = run.attempt(attempt).path.glob(f"check-g{generation:04d}-*.json")
+    return sorted(
+        (check_from(json.loads(path.read_text())) for path in paths), key=lambda it: it.repeated_step
+    )
 
 
 @pytest.fixture

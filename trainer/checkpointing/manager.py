@@ -25,6 +25,7 @@ from contract.config import RunConfig
 from contract.layout import checkpoint_name
 from contract.protocol.progress_record import WorkerPage
 from contract.states import Phase
+from trainer.checkpointing._check import ResumeCheck
 from trainer.checkpointing.commit import FencedError, Place, prune, publish
 from trainer.checkpointing.memory.reader import SnapshotFiles, detach_optimizer, opened
 from trainer.checkpointing.provenance import CONFIG_NAME, code_version, config_digest
@@ -88,11 +89,17 @@ class Checkpoints:
         self._proven = False  # a save has been written whole: its longest standstill says what is usual here
         self._stuck_told = False
         self._verified: int | None = None
+        self._check: ResumeCheck | None = None
         self._constant: dict[str, Any] = {}  # of a rank's own state
         self._loaded: dict[str, Any] = {}  # a rank's own state at the resume point, until it is restored
 
     def attach(
-        self, engine: Any, kept: Mapping[str, Kept], *, skip_windows: tuple[tuple[int, int], ...] = ()
+        self,
+        engine: Any,
+        kept: Mapping[str, Kept],
+        *,
+        skip_windows: tuple[tuple[int, int], ...] = (),
+        check: ResumeCheck | None = None,
     ) -> None:
         """Make the engine write and read through our shard writer; `kept` is saved and restored beside it."""
         engine.checkpoint_engine = self._writer
@@ -100,7 +107,7 @@ class Checkpoints:
         engine._copy_recovery_script = lambda _path: None  # noqa: SLF001
         # Two collectives in each snapshot, for a name that all ranks derive from the same step.
         engine.checkpoint_tag_validation_enabled = lambda: False
-        self._kept = kept
+        self._kept, self._check = kept, check
         self._skip_windows = skip_windows
         self._writer.place = Place(self._worker.run.checkpoints)
 
@@ -212,15 +219,17 @@ class Checkpoints:
         self._constant = self._constant or {
             "parameters": fingerprint(engine.module),
             "form": form(engine),
+            "dtype": self._config.precision.dtype,
             "architecture": engine.module.config.to_dict(),
         }
-        return {
+        state = {
             "progress": asdict(progress),
             "random": random_state(self._ranks.device),
             **self._constant,
             "groups": self._layout.value,
             "kept": {name: part.state() for name, part in self._kept.items()},
         }
+        return state | {"fingerprint": self._check.record(state) if self._check else {}}
 
     def manifest(self, progress: Progress, *, loss: float, val_loss: float | None) -> Manifest:
         """The manifest of this step, without its shards."""
@@ -340,6 +349,7 @@ class Checkpoints:
         Raises:
             ConfigError: the checkpoint is of another model, and [checkpoint] model_change refuses that.
             ReadError: on all ranks, when the checkpoint has another shape and does not hold what it should.
+            ReadError, RefusedError: on all ranks, when the loaded weights are not the saved ones.
             RuntimeError: DeepSpeed could not load what the manifest promised.
         """
         self._phase, self._step = Phase.LOAD, point.progress.step
@@ -356,10 +366,15 @@ class Checkpoints:
                 layout=_layout_of(own),
                 files=in_memory,
             )
-            if before.fits(engine, self._ranks.size):
+            resized: list[str] = []
+            dtype = self._config.precision.dtype  # DeepSpeed's file names and loss scaler depend on it
+            if before.fits(engine, self._ranks.size) and own.get("dtype", dtype) == dtype:
                 self._load_same(engine, before, groups)
             else:
-                self._carry_over(engine, before)
+                resized = self._carry_over(engine, before)
+            rank, size = self._ranks.rank, self._ranks.size
+            share = range(rank, point.ranks, size) if point.ranks != size else ()
+            saves = [own, *(self._writer.load(str(directory / own_file(other))) for other in share)]
         if point.ranks == self._ranks.size:
             restore_random_state(own["random"], self._ranks.device)
         else:
@@ -373,7 +388,10 @@ class Checkpoints:
             part.restore(own.get("kept", {}).get(name, {}))
         if not point.snapshot:
             self._remember(point.checkpoint)
-        return Progress(**own["progress"])
+        progress = Progress(**own["progress"])
+        if self._check:
+            self._check.compare(point, saves, self._own_state(engine, progress), resized)
+        return progress
 
     @contextmanager
     def _reading(self, point: ResumePoint) -> Iterator[tuple[Path, SnapshotFiles | None]]:
@@ -400,8 +418,8 @@ class Checkpoints:
         restore_clipping(engine, self._config.optimizer.gradient_clipping)
         follow_config(engine, groups, self._config.optimizer)
 
-    def _carry_over(self, engine: Any, before: Before) -> None:
-        """Parameter by parameter: written by other ranks, another ZeRO stage, or of another model."""
+    def _carry_over(self, engine: Any, before: Before) -> list[str]:
+        """Parameter by parameter: written by other ranks, another ZeRO stage, or of another model. Returns the resized."""
         started = time.perf_counter()
         allowed = self._config.checkpoint.model_change == "allow"
         change = carry_into(engine, before, self._ranks, allowed=allowed, moved=self._moved)
@@ -418,6 +436,7 @@ class Checkpoints:
             form(engine),
             time.perf_counter() - started,
         )
+        return list(change.resized)
 
     def _own(self, point: ResumePoint) -> dict[str, Any]:
         """What this rank kept for itself in the checkpoint of the resume point; rank 0's when there were others."""

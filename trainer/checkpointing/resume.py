@@ -6,9 +6,9 @@ from dataclasses import asdict, dataclass, replace
 
 from contract import files
 from contract.checkpoints import manifest
+from contract.checkpoints._resume import record_resume
 from contract.checkpoints.manifest import Checkpoint, Manifest
 from contract.config import RunConfig
-from contract.messages import with_codes
 from contract.protocol.progress_record import WorkerPage
 from contract.snapshots.records import Located, Tier
 from trainer.checkpointing.memory.reader import find_snapshot
@@ -21,7 +21,6 @@ from trainer.runtime.team import Team
 from trainer.runtime.worker import UNKNOWN_GENERATION, Worker
 
 log = logging.getLogger(__name__)
-_VERSION = 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -80,19 +79,18 @@ def _decide(worker: Worker, recall: Recall) -> ResumePoint:
             f"not starting from step 0{recall.why_not}"
         )
     record = {
-        "version": _VERSION,
         "path": point.checkpoint,
         "attempt": worker.attempt,
         "generation": worker.generation,
         "ranks": point.ranks,
         "restored_from": recall.restored_from,
         "tier": tier,
-        **with_codes({"fallback": search.problem}),
+        "fallback": search.problem,
         **asdict(point.progress),
     }
     path = worker.run.attempt(worker.attempt).resume(worker.generation)
     try:
-        created = files.create_json(path, record)
+        created = record_resume(worker.run, worker.attempt, worker.generation, **record)
     except FileNotFoundError:
         raise RefusedError(
             f"{path.parent} is not there: the run directory vanished or is not mounted"

@@ -26,6 +26,7 @@ class Reader(Protocol):
 
     samples: int
     vocab_size: int
+    kept: tuple[bytes, bytes | None]  # the index and the tokenizer, as stored
 
     def sample(self, number: int) -> npt.NDArray[np.int64]:
         """One sample: text with shape (length + 1,), or packed records with shape (4, length)."""
@@ -45,6 +46,7 @@ class Corpora:
         self.counts = [reader.samples for reader in readers]
         self.samples = sum(self.counts)
         self.vocab_size = readers[0].vocab_size
+        self.kept = (b"".join(reader.kept[0] for reader in readers), readers[0].kept[1])
         self.packed = any(map(is_packed, readers))
 
     def sample(self, number: int) -> npt.NDArray[np.int64]:

@@ -52,20 +52,21 @@ def shares(module: torch.nn.Module) -> int:
     return max((part.ep_size for part in module.modules() if hasattr(part, "ep_size")), default=1)
 
 
-def places(engine: Any) -> Iterator[Place]:
+def places(engine: Any, parts: Iterator[Place] | None = None) -> Iterator[Place]:
     """Every part of a parameter that this rank keeps; those without elements here are left out.
 
-    Experts that the ranks have apart are named and counted as in the whole model.
+    Experts that the ranks have apart are named and counted as in the whole model. `parts`: other tensors to map
+    in that way, instead of the optimizer's.
 
     Raises:
         ConfigError: the optimizer's numbers are not in memory.
     """
     size = shares(engine.module)
     if size == 1:
-        yield from _places(engine)
+        yield from parts or _places(engine)
         return
     own = {name: tuple(getattr(p, "ds_shape", p.shape)) for name, p in engine.module.named_parameters()}
-    for place in _places(engine):
+    for place in parts or _places(engine):
         done = 0
         for run in to_whole(place.name, own[place.name], dist.get_rank() % size, place.start, place.count):
             yield Place(

@@ -12,6 +12,7 @@ from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoin
 from contract import config as configuration
 from contract.checkpoints import manifest
 from tests.matrix import cases
+from tests.trainer.conftest import checks
 from trainer.export import export
 from trainer.optim.param_groups import Layout, counted_by
 from trainer.reshape.stored import Kind, open_stored
@@ -65,6 +66,9 @@ def follow(bench, dtype, legs, *, before="", **more):
         change(parts, deepspeed=keys, job={"ranks_per_node": ranks})
         text = train_until(parts, 2 * number + 2, before)
         assert number == 0 or f"to {ranks}, zero-{stage}" in text
+        if number:
+            (check,) = checks(parts.run, number + 1)
+            assert (check.lost, check.unchecked) == ((), ("random state",) * (ranks != legs[number - 1][0]))
     found, wanted = parts.merged(), whole.merged()
     assert [found[step]["positions"] for step in found] == [wanted[step]["positions"] for step in wanted]
     assert parts.losses() == pytest.approx(whole.losses(), rel=TOLERANCE[dtype])
@@ -219,6 +223,9 @@ def test_changed_model(bench, dtype, stage):
     run.world_size = 1
     text = run.train(CIUIC_TEST_BEFORE=DUMP).text()
     assert "is of another model" in text
+    (check,) = checks(run.run, run.generations)
+    assert not check.lost
+    assert "model.embed_tokens.weight" in check.unchecked
     facts = json.loads(run.run.attempt(1).model_change(run.generations).read_text())
     assert "model.layers.0.input_layernorm.weight" in facts["loaded"]
     assert "model.layers.2.mlp.experts.down_proj" in facts["new"]

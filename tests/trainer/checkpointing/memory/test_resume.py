@@ -7,6 +7,7 @@ import pytest
 from contract.checkpoints import manifest
 from contract.snapshots.records import DISK_ONLY_VARIABLE, FLUSHED, SOCKET_VARIABLE
 from tests.snapshots import Servers
+from tests.trainer.conftest import checks
 
 pytestmark = pytest.mark.train
 slow = pytest.mark.slow
@@ -153,6 +154,7 @@ def assert_undisturbed(run, calm):
     assert run.losses() == list(expected.values())
     for number in range(1, run.generations + 1):
         assert all(line["loss"] == expected[line["step"]] for line in run.steps(number))
+        assert [check.verified for check in checks(run.run, number)] == [True] * (number > 1)
     assert final_state(run) == final_state(calm)
 
 
@@ -260,6 +262,7 @@ def test_fewer_ranks_reshard_from_memory_as_from_disk(bench, stage):
             servers.kill("0")
             record = generation(run, servers, ["1"], **{DISK_ONLY_VARIABLE: "1" * (name == "disk")})
         assert where(record) == ("peer" if name == "memory" else "disk", 3)
+        assert [(it.lost, it.unchecked) for it in checks(run.run, 2)] == [((), ("random state",))]
     assert runs["memory"].losses() == runs["disk"].losses()
 
 

@@ -1,0 +1,150 @@
+"""Compares a loaded state with the fingerprint of its save, and repeated steps with their first pass."""
+
+import logging
+import os
+import zlib
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import cached_property
+from typing import Any
+
+from ciuic_hook._runtime.verification import result
+from ciuic_hook._runtime.verification.steps import COMPARED, differences
+from contract.checkpoints._resume import record_check
+from contract.config import RunConfig, dump
+from contract.layout import parse_checkpoint_name
+from contract.protocol.metrics import row_of
+from trainer.checkpointing._fingerprint import Fingerprint, merged
+from trainer.checkpointing.provenance import changes
+from trainer.checkpointing.resume import ResumePoint
+from trainer.engine import loss_scale
+from trainer.reshape.partitions import inner_optimizer
+from trainer.runtime.distributed import Ranks
+from trainer.runtime.errors import ReadError, RefusedError
+from trainer.runtime.worker import Worker
+
+log = logging.getLogger(__name__)
+_State = Mapping[str, Any]  # the content of a rank's own file
+
+# Prefixes of the settings that may change a step.
+_SETTINGS = ("model", "data", "optimizer", "schedule", "batch", "precision", "numerics", "deepspeed", "run")
+# The changes after which a part starts anew by design.
+_RESET_BY = {
+    result.OPTIMIZER: ("optimizer.name",),
+    "loss scale": ("precision", "deepspeed"),
+    "spike guard": ("numerics.spike_window",),
+    "batch plan": ("batch", "ranks"),
+    "random state": ("job.gpus", "ranks"),
+}
+_CONDITIONS = ("ranks", "global_batch", "micro_steps", "live_settings", "dropped")  # of comparable steps
+_TAIL_BYTES = 8 << 20  # of the first pass's metrics: about 15,000 steps
+
+
+class ResumeCheck:
+    """One rank's. `data`: a checksum of the data's indexes."""
+
+    def __init__(self, config: RunConfig, worker: Worker, ranks: Ranks, engine: Any, data: int) -> None:
+        self._config, self._worker, self._ranks, self._engine = config, worker, ranks, engine
+        self._inputs = {"recipe": dump(config), "data": data}
+        self._first: dict[int, Any] = {}
+        self._step = 0
+
+    @cached_property
+    def _tensors(self) -> Fingerprint:
+        return Fingerprint(self._engine)
+
+    def record(self, state: _State) -> dict[str, Any]:
+        """Empty if the state cannot be read, as with an optimizer on NVMe."""
+        try:
+            return {**self._tensors.record(), **self._inputs, "values": self._values(state)}
+        except Exception:  # must not cost a checkpoint; its resume is reported as unchecked
+            log.debug("no fingerprint", exc_info=True)
+            return {}
+
+    def _values(self, state: _State) -> dict[str, str]:
+        engine, kept, random = self._engine, state["kept"], state["random"]
+        updates = (int(item["step"]) for item in inner_optimizer(engine).state.values() if "step" in item)
+        values = {
+            result.OPTIMIZER: max(updates, default=0),
+            result.SCHEDULE: kept["rates"],
+            result.POSITION: state["progress"],
+            "loss scale": getattr(engine.optimizer, "dynamic_loss_scale", False) and loss_scale(engine),
+            "spike guard": kept["guard"],
+            "batch plan": self._config.batch.adaptive != "off" and kept["batch"],
+            "random state": zlib.crc32(random["torch" if random["cuda"] is None else "cuda"].numpy()),
+        }
+        return {part: repr(value) for part, value in values.items()}
+
+    def compare(self, point: ResumePoint, saves: list[_State], now: _State, resized: Iterable[str]) -> None:
+        """On all ranks. `saves`: the file that this rank has restored, then its share of the others.
+
+        Raises:
+            ReadError: a snapshot's weights differ. The supervisor starts the next generation from disk.
+            RefusedError: the weights differ, and the run must stop.
+        """
+        records, self._step = [save.get("fingerprint") or {} for save in saves], point.progress.step
+        if any(self._ranks.sums(not (all(records) and now["fingerprint"]))):
+            self._report(unchecked=(result.EVERYTHING,))
+            return
+        saved, ranks = records[0], self._ranks
+        tables = ranks.to_leader(merged(*(item["table"] for item in records)))
+        table = ranks.from_leader(merged(*tables))
+        weights, optimizer = self._tensors.compare(table, saved["buffers"])
+        equal = {
+            part: it == saved["values"].get(part, it) for part, it in now["fingerprint"]["values"].items()
+        }
+        equal |= {result.WEIGHTS: weights, result.OPTIMIZER: optimizer and equal[result.OPTIMIZER]}
+        counts = dict(zip(equal, ranks.sums(*(not item for item in equal.values())), strict=True))
+        if counts[result.WEIGHTS]:
+            raise (ReadError if point.snapshot and point.saved_step else RefusedError)(
+                f"{point.checkpoint} was not loaded: the weights differ from the saved ones on "
+                f"{counts[result.WEIGHTS]:.0f} of {ranks.size} ranks. No checkpoint was changed"
+            )
+        if self._worker.leads:
+            self._conclude(point, saved, [part for part, count in counts.items() if count], resized)
+
+    def _conclude(self, point: ResumePoint, saved: _State, parts: list[str], resized: Iterable[str]) -> None:
+        worker, recipe = self._worker, saved["recipe"]
+        lines = [] if recipe == self._inputs["recipe"] else changes(recipe, self._config)
+        keys = [line.partition(":")[0] for line in lines]
+        keys += [result.DATA] * (saved["data"] != self._inputs["data"])
+        keys += ["ranks"] * (point.ranks != worker.world_size)
+        reset = [part for part in parts if any(key.startswith(_RESET_BY.get(part, ())) for key in keys)]
+        changed = tuple(key for key in keys if key.startswith(_SETTINGS))
+        lost = tuple(part for part in parts if part not in reset)
+        self._report(changed=changed, lost=lost, unchecked=(*reset, *resized))
+        rolled_back = worker.bounds.max_step >= 0 or {*worker.skip_windows} - {*point.skip_windows}
+        if not (changed or rolled_back) and (name := parse_checkpoint_name(point.checkpoint)):
+            wanted = tuple(b'{"step": %d,' % (self._step + 1 + number) for number in range(COMPARED))
+            with suppress(OSError), worker.run.metrics_of(*name[1:]).open("rb") as file:
+                file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
+                self._first = {
+                    row["step"]: row for it in file if it.startswith(wanted) and (row := row_of(it))
+                }
+
+    def repeated(self, row: Mapping[str, Any]) -> None:
+        """On rank 0, with each line of the metrics."""
+        first = self._first.get(row["step"])
+        if first is None or any(first.get(key) != row.get(key) for key in _CONDITIONS):
+            self._first = {}
+            return
+        passes = [
+            {result.BATCH: it["positions"], result.RATE: [it["lr"]], result.LOSS: [it["loss"] or 0.0]}
+            for it in (first, row)
+        ]
+        for item in passes:  # the tolerance is relative, and positions become large
+            item[result.BATCH] = [position - first["positions"][0] for position in item[result.BATCH]]
+        precise = self._ranks.device.type == "cpu" and self._config.precision.dtype == "fp32"
+        if found := differences(
+            passes[0], passes[1], (2e-3 if precise else 2e-2) * (row["step"] - self._step)
+        ):
+            self._first = {}
+            self._report(repeated_step=row["step"], differs=found)
+
+    def _report(self, **found: Any) -> None:
+        worker, check = self._worker, result.Check(self._step, **found)
+        if worker.leads:
+            text = "; ".join(f"{key}: {value}" for key, value in found.items() if value) or "verified"
+            log.log(logging.INFO if check.verified else logging.WARNING, "resume check: %s", text)
+            with suppress(OSError):  # a full disk must not end the training
+                record_check(worker.run, worker.attempt, worker.generation, check)
