@@ -270,13 +270,11 @@ class _Call:
 
     def _prepare_check(self) -> None:
         if self._own and self._training.from_snapshot and self.checker.has_record:
-            for name, method in self._program.snapshot_loads(self.checkpoint).items():
+            for name, method in self._program.snapshot_loads(str(self.checkpoint)).items():
                 self._patch(name, method)
         elif self._own and self.checker.has_weights:
-            self._patch(
-                "_load_from_checkpoint",
-                functools.partial(self._try_load, self._trainer._load_from_checkpoint),
-            )
+            load = self._trainer._load_from_checkpoint  # noqa: SLF001
+            self._patch("_load_from_checkpoint", functools.partial(self._try_load, load))
         self._observe("_load_optimizer_and_scheduler", before=lambda *_: self.checker.before_load())
         self._observe("get_batch_samples", after=self._fetched)
         self._observe("training_step", self._before_step, self.checker.note_loss)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import sys
 from collections.abc import Collection, Iterable
 from operator import methodcaller
@@ -23,8 +22,6 @@ from ciuic_hook._runtime.verification.optimizers import Optimizers
 from ciuic_hook.log import note
 from ciuic_hook.resume.entries import Entry, Kind, of_kind
 from ciuic_hook.resume.job import Job
-
-OF_ONE_RANK = re.compile(r"zero_pp_rank_\d|rng_state_\d|\brank-\d")
 
 
 class Program:
@@ -176,6 +173,7 @@ class Restoring:
             if item.save == name:
                 return _reason("snapshot_program.differs", step=step, names=item.reason)
         begun = {item.at for item in of_kind(entries, Kind.STARTED, training) if item.step is not None}
+        begun |= {item.at for item in of_kind(entries, Kind.BEHIND, training)}  # it must not start over
         failed = any(
             it.save == name and it.at not in begun for it in of_kind(entries, Kind.LOADING, training)
         )

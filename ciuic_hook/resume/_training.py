@@ -15,12 +15,13 @@ from ciuic_hook._runtime.agreement import Ranks
 from ciuic_hook._runtime.choice import Rules, Tier
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.snapshots.names import RECORD, record_name
+from ciuic_hook._runtime.snapshots.reading import OF_ONE_RANK
 from ciuic_hook._runtime.verification.result import Check
 from ciuic_hook.log import _exit_now, attempt, note
 from ciuic_hook.resume._checking import FEATURE as _CHECKING
 from ciuic_hook.resume._checking import Checker
 from ciuic_hook.resume._interrupted import EDITED, complete_saves
-from ciuic_hook.resume._restoring import OF_ONE_RANK, Program
+from ciuic_hook.resume._restoring import Program
 from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
 from ciuic_hook.resume._snapshots import Snapshots
 from ciuic_hook.resume.entries import (
@@ -157,18 +158,16 @@ class Training:
         job, save, snapshots, own = self._job, self.save, self._snapshots, self.own_save
         in_memory, usable = bool(snapshots and snapshots.path), own is not None and not damaged(own)
         listed = ", ".join(sorted(weights)[:3] or (check.lost + check.unchecked)[:3])
-        if (weights and in_memory) or ((weights or better) and self.from_snapshot and usable):
+        if (weights and in_memory and save) or ((weights or better) and self.from_snapshot and usable):
             name = snapshots.name if snapshots and in_memory else save and save.name
             job.report(job.entry(Kind.REJECTED, training=self._start.training, save=name, reason=listed))
             _exit_now(1, f"the state differs from the snapshot's ({listed}); the next start does not use it")
-        if weights and save is not None:
-            facts = {"training": save.training, "path": save.path, "step": save.step}
-            if job.settings.protect:
-                job.report(
-                    job.entry(Kind.BEHIND, kept=job.protection.kept_path(save), reason=listed, **facts)
-                )
-                text = f"the weights differ from those that were saved in {save.path} ({listed})"
-                _exit_now(ExitCode.REFUSED, f"stopping before anything is overwritten: {text}")
+        if weights and job.settings.protect:  # the agent writes a snapshot to disk before the job ends
+            path, kept = (save.path, job.protection.kept_path(save)) if save else (self._start.folder, "")
+            facts = {"training": self._start.training, "path": path, "step": check.step}
+            job.report(job.entry(Kind.BEHIND, kept=kept, reason=listed, **facts))
+            text = f"the loaded weights differ from those of step {check.step} ({listed})"
+            _exit_now(ExitCode.REFUSED, f"stopping before anything is overwritten: {text}")
         return check
 
     def _report(self, check: Check, serial: int = 0) -> None:

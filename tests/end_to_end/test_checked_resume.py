@@ -12,6 +12,7 @@ import pytest
 from ciuic_hook.resume.entries import EntryReader, Kind, of_kind
 from contract.messages import code_of
 from tests.harness.harness import TORCHRUN
+from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(1500)]
 slow = pytest.mark.slow
@@ -198,3 +199,12 @@ def test_a_change_between_two_starts_is_kept_and_named(harness, program, expecte
     run.wait_for_end()
     assert results(harness.project)["new_settings"] == expected
     assert checks(run)[1] == {"new_settings": {f"changed {name}" for name in names}}
+
+
+@slow
+def test_a_snapshot_with_other_weights_is_kept_if_there_is_no_checkpoint(harness):
+    run, _ = start(harness, "trainer", ["broken_without_saves"], MEMORY)
+    interrupt(harness, run, "memory")
+    run.wait_for_end("failed")
+    assert code_of(run.history().reason) == "resume.not_loaded"
+    wait_for((harness.project / "broken_without_saves/checkpoint-9").exists, what="the flush")

@@ -6,6 +6,7 @@ import enum
 import io
 import time
 from types import SimpleNamespace
+from typing import NamedTuple
 
 import numpy as np
 import pytest
@@ -15,7 +16,12 @@ from ciuic_hook._runtime.verification.optimizers import Optimizers, changed_sett
 from ciuic_hook._runtime.verification.reachable import Reachable
 from ciuic_hook._runtime.verification.state import State, names
 
-Pair = collections.namedtuple("Pair", "first second")
+
+class Pair(NamedTuple):
+    first: object
+    second: object
+
+
 Stage = enum.Enum("Stage", "EARLY LATE")
 
 

@@ -9,7 +9,7 @@ import os
 import re
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache, lru_cache
 from types import CodeType, FunctionType
 from typing import Any
@@ -76,7 +76,7 @@ class ClassFacts:
         self.by_layout: dict[tuple[str, ...], list[str]] = {}
 
 
-facts_of = cache(ClassFacts)
+facts_of: Callable[[type], ClassFacts] = cache(ClassFacts)
 
 
 def _functions(cls: type) -> list[FunctionType]:
@@ -120,7 +120,11 @@ def read_variable(place: Any, name: str) -> Any:
 
 def of_object(owner: Any) -> dict[str, Any]:
     if isinstance(owner, type):
-        return {name: it for name, it in vars(owner).items() if not (name[:2] == "__" or callable(it))}
+        return {
+            name: it
+            for name, it in vars(owner).items()
+            if not (name.startswith(("__", "_abc_")) or hasattr(type(it), "__get__"))
+        }
     library, slots = facts_of(type(owner)).library, getattr(type(owner), "__slots__", ())
     found = {name: item for name, item in getattr(owner, "__dict__", {}).items() if name not in library}
     return {**found, **{name: getattr(owner, name) for name in slots if hasattr(owner, name)}}

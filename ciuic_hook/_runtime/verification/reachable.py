@@ -72,12 +72,13 @@ class Reachable:
                     self.variables[path] = place
                     if (value := attributes.read_variable(place, name)) is not ABSENT:
                         self._add(path, value, timed=True)
-        if isinstance(code, type) and is_script(code.__module__):
-            self.objects[path := (f"class {code.__name__}",)] = code
-            self._parent(path, (OBJECT, None), attributes.of_object(code), timed=True)
+        if isinstance(code, type) and is_script(code.__module__) and attributes.of_object(code):
+            self.objects[root := (f"class {code.__name__}",)] = code
+            self._parent(root, (OBJECT, None), attributes.of_object(code), timed=True)
 
     def _add(self, path: Path, value: Any, *, timed: bool) -> None:
-        self.objects[path], kind = value, type(value)
+        self.objects[path] = value
+        kind: Any = type(value)
         if issubclass(kind, self._torch.Tensor):
             self.nodes[path] = self._tensor(path, value)
         elif clock := attributes.clock_of(value, timed=timed):

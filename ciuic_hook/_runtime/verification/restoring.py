@@ -49,7 +49,7 @@ class Restorer:
             return self._objects[path]
         now = self._live.nodes.get(path, (None,))
         node = self._nodes[path] if path in self._wanted else now
-        live = ABSENT if now[0] == kinds.ALIAS else self._objects.get(path, ABSENT)
+        live: Any = ABSENT if now[0] == kinds.ALIAS else self._objects.get(path, ABSENT)
         if node[0] == kinds.VALUE:
             live = node[1]
         elif node[0] == kinds.IGNORED:  # in a list it is history; elsewhere the timer starts again

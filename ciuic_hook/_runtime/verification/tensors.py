@@ -27,7 +27,7 @@ def local(tensor: Any) -> Tensor | None:
     if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
         return local(tensor._local_tensor) if hasattr(tensor, "_local_tensor") else None  # noqa: SLF001
     dense = tensor.layout is torch.strided and not (tensor.is_meta or tensor.is_nested or tensor.is_quantized)
-    return tensor if dense and tensor.untyped_storage().size() else None
+    return tensor if dense and (tensor.untyped_storage().size() or not tensor.numel()) else None
 
 
 def sample(tensors: Mapping[str, Any], like: Samples | None = None) -> Samples:

@@ -19,6 +19,7 @@ from contract.messages import Message, join
 from supervisor.core.messages.snapshots import resumed
 
 PARTS = {WEIGHTS, OPTIMIZER, SCHEDULE, RATE, DATA, POSITION, BATCH, LOSS}
+PARTS |= {"random state", "loss scale", "spike guard", "batch plan"}  # the built-in trainer's
 SHOWN = 8
 
 

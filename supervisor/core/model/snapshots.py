@@ -73,7 +73,7 @@ def failed_from_snapshot(history: History, generation: GenerationHistory | None)
     failure, resumed = generation.failure, generation.resume_step or 0
     if failure is None or not _is_own(failure) or shape_failed(history, failure):
         return ""
-    if generation.failed_warm_start:
+    if generation.failed_warm_start or failure.entry == "ciuic-refused-checkpoint":  # nothing older is left
         return ""
     earlier = (item for at, item in newest_first(history) if at < (failure.attempt, failure.generation))
     if any(item.failure and _is_same(item.failure, failure) for item in earlier):

@@ -336,13 +336,13 @@ def iterator():
 # Loaders that are broken on purpose
 
 
-def broken(method, after):
+def broken(method, after, **changes):
     def load(self, folder):
         getattr(Trainer, method)(self, folder)
         if folder:
             after(self)
 
-    return train(kind=type("Broken", (Trainer,), {method: load}))
+    return train(kind=type("Broken", (Trainer,), {method: load}), **changes)
 
 
 def broken_optimizer():
@@ -363,6 +363,12 @@ def broken_position():
 
 def broken_weights():
     return broken("_load_from_checkpoint", lambda trainer: trainer.model.layers[3].weight.data.mul_(1.001))
+
+
+def broken_without_saves():
+    return broken(
+        "_load_from_checkpoint", lambda it: it.model.layers[3].reset_parameters(), save_strategy="no"
+    )
 
 
 def other_checkpoint():
