@@ -14,6 +14,7 @@ from ciuic_hook import saving
 from ciuic_hook._progress import default_store
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.position import set_random_state
+from ciuic_hook.adapters._state.identity import of_loop
 from ciuic_hook.adapters._state.loop import LoopProgram
 from ciuic_hook.log import attempt
 from ciuic_hook.resume._checking import FEATURE as _CHECKING
@@ -45,7 +46,9 @@ class Loop:
         self._training = training = Resumable(job, rank, size)
         signature = json.dumps([os.path.basename(sys.argv[0]), *sorted(objects)])
         training.choose(
-            job.entry(Kind.STARTED, framework="loop", folder=folder, signature=signature), lambda: None
+            job.entry(Kind.STARTED, framework="loop", folder=folder, signature=signature),
+            lambda: None,
+            lambda: of_loop(objects, folder, size),
         )
         self._snapshots: Snapshots | None = training.open(self._program)
         self._checker = training.checker

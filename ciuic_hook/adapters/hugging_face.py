@@ -18,6 +18,7 @@ from typing import Any
 from ciuic_hook import saving
 from ciuic_hook._progress import TrainerEvents, default_store
 from ciuic_hook._runtime.numerics import watch
+from ciuic_hook.adapters._state.identity import of_trainer
 from ciuic_hook.adapters._state.trainer import TrainerProgram
 from ciuic_hook.adapters._trainer_saves import FEATURE as _SAVES
 from ciuic_hook.adapters._trainer_saves import Saves
@@ -210,7 +211,9 @@ class _Call:
             signature=_signature(trainer),
             reason=self._obstacle,
         )
-        training.choose(start, lambda: _requested(argument, self._folder))
+        training.choose(
+            start, lambda: _requested(argument, self._folder), lambda: of_trainer(trainer, self._folder)
+        )
         self.entered = False
         self._program = TrainerProgram(trainer, training.own_save, _place(trainer)[0])
         self._snapshots: Snapshots | None = training.open(self._program)

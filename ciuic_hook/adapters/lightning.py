@@ -17,12 +17,14 @@ from typing import Any
 
 from ciuic_hook import saving
 from ciuic_hook._runtime.numerics import watch
+from ciuic_hook.adapters._state.identity import is_search, of_lightning
 from ciuic_hook.adapters._state.lightning import PREFIX, LightningProgram, add_supplement, checkpoint_path
 from ciuic_hook.adapters._state.weights import SUPPLEMENT
 from ciuic_hook.log import attempt
 from ciuic_hook.patching import _wrap_all
 from ciuic_hook.resume._checking import FEATURE as _CHECKING
 from ciuic_hook.resume._checking import STEPS
+from ciuic_hook.resume._claiming import SEARCH
 from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
 from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.entries import Kind
@@ -372,11 +374,13 @@ def _choose(job: Job, trainer: Any, bound: inspect.BoundArguments) -> Resumable:
         Kind.STARTED,
         framework="lightning",
         folder=_absolute(folder or trainer.default_root_dir),
-        signature=json.dumps([os.path.basename(sys.argv[0]), model, trainer.max_steps, trainer.max_epochs]),
+        signature=SEARCH
+        if is_search(trainer)
+        else json.dumps([os.path.basename(sys.argv[0]), model, trainer.max_steps, trainer.max_epochs]),
         reason="save_weights_only" if weights_only else "",
     )
     training = Resumable(job, trainer.global_rank, trainer.world_size)
-    training.choose(start, lambda: str(named) if named else None)
+    training.choose(start, lambda: str(named) if named else None, lambda: of_lightning(trainer, start.folder))
     fit = _fits[id(trainer)] = _Fit(trainer, training, automatic=job.settings.automatic)
     if fit.checkpoint:
         bound.arguments["checkpoint_path"] = fit.checkpoint

@@ -11,6 +11,7 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
+from ciuic_hook._progress import default_store
 from ciuic_hook._runtime.agreement import Ranks
 from ciuic_hook._runtime.choice import Rules, Tier
 from ciuic_hook._runtime.numerics import watch
@@ -20,7 +21,9 @@ from ciuic_hook._runtime.verification.result import Check
 from ciuic_hook.log import _exit_now, attempt, note
 from ciuic_hook.resume._checking import FEATURE as _CHECKING
 from ciuic_hook.resume._checking import Checker
+from ciuic_hook.resume._claiming import SEARCH, claim
 from ciuic_hook.resume._interrupted import EDITED, complete_saves
+from ciuic_hook.resume._recognition import Identity
 from ciuic_hook.resume._restoring import Program
 from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
 from ciuic_hook.resume._snapshots import Snapshots
@@ -35,7 +38,6 @@ from ciuic_hook.resume.entries import (
     unfinished,
 )
 from ciuic_hook.resume.job import Job, stop
-from ciuic_hook.resume.matching import recognize
 from ciuic_hook.resume.protection import damaged, detach, stamps
 from ciuic_progress import ExitCode
 
@@ -50,9 +52,6 @@ _SAVING, _WRITTEN, _SAVED, _FLUSHED, _FINISHED, _SERIALS = 0, 1, 2, 62, 63, 64
 class Training:
     """Rank 0 decides and the others follow. `save` is the checkpoint to continue from, if there is one."""
 
-    changed: tuple[str, ...] = ()
-    lost: tuple[str, ...] = ()
-
     def __init__(self, job: Job, rank: int, size: int) -> None:
         job.trainings += 1
         self._job = job
@@ -62,19 +61,32 @@ class Training:
         self._saves = 0
         self.save: Entry | None = None
         self.requested: str | None = None
+        self.changed: tuple[str, ...] = ()  # since its previous start; see `Check`
+        self.lost: tuple[str, ...] = ()
         self.result: dict[str, Any] = {}  # the metrics with which it finished in an earlier start
         self._snapshots: Snapshots | None = None
         self._newest: Entry | None = None  # on rank 0: the last save, with its files as last seen
         self.needs_check = False  # the program's own load has failed
         self._key = ""  # of that save, if another rank may report it
 
-    def choose(self, start: Entry, requested: Callable[[], str | None]) -> None:
+    def choose(
+        self,
+        start: Entry,
+        requested: Callable[[], str | None],
+        identify: Callable[[], Identity] | None = None,
+    ) -> None:
         """Decide where to resume. `requested` gives the checkpoint that the program itself names."""
         decision: Any = None
         if self._ranks.decides:
             try:
+                # Ranks that decide separately could disagree, since their data and seeds may differ.
+                if identify and start.signature != SEARCH and (self._ranks.size == 1 or default_store()):
+                    start = replace(
+                        start, identity=attempt("recognizing trainings", lambda: identify()._asdict()) or {}
+                    )
                 found = self._decide(replace(start, launch=self._job.launch), requested)
                 decision = [None if item is None else asdict(item) for item in found]
+                decision += [self.changed, self.lost]
             finally:
                 self._ranks.publish("decision", decision)
         else:
@@ -82,6 +94,7 @@ class Training:
         if decision is None:
             raise RuntimeError("rank 0 could not choose a checkpoint")
         start = entry_from(decision[0])
+        self.changed, self.lost = map(tuple, decision[2:])
         self._start, self.result = replace(start, source={}), start.source
         self._job.starts.append(self._start)
         self.requested = self._start.path or None
@@ -331,12 +344,13 @@ class Training:
         job, entries = self._job, self._job.entries()
         if not self._ranks.first:  # it decides alone, and rank 0 may be ahead with its own claim
             entries = [item for item in entries if item.at < job.at] + job.starts
-        training, usable = recognize(entries, start)
-        if training and not usable:  # claim it, so that the next training is not taken for it
-            earlier = of_kind(entries, Kind.STARTED, training)[0]
-            claim = replace(earlier, attempt=start.attempt, generation=start.generation, launch=start.launch)
-            job.report(replace(claim, serial=start.serial - 1, repeat=True))
-        if not usable:
+        training, self.changed, self.lost, tied = claim(job, entries, start, first=self._ranks.first)
+        if tied and job.settings.protect and job.settings.automatic:
+            refusal = job.entry(Kind.LOST, path=start.folder, reason="ambiguous")
+            job.report(refusal)
+            return start, refusal
+        if not training:
+            start = replace(start, repeat=start.signature == SEARCH)  # no snapshots or resume record
             return replace(start, training=start.name.removesuffix("-started"), path=requested() or ""), None
         end, again = _end(entries, training), newest(entries, Kind.RELEASED, training) is not None
         start = replace(start, training=training, repeat=end is not None, step=end.step if end else None)

@@ -82,6 +82,7 @@ class Entry:
     source: dict[str, Any] = field(default_factory=dict)  # STARTED: its `tier`, and why no newer snapshot
     access: dict[str, list[int]] = field(default_factory=dict)  # SAVED: see `_access.access_of`
     again: bool = False  # STARTED: its checkpoints of an earlier start were released
+    identity: dict[str, Any] = field(default_factory=dict)  # STARTED: see `_recognition.Identity`
 
     @cached_property
     def name(self) -> str:

@@ -108,6 +108,10 @@ def stop(refusal: Entry) -> NoReturn:
     """End the process at once: the program's `finally` blocks might save."""
     why = "is damaged or gone" if refusal.kind is Kind.LOST else "was not loaded"
     text = f"stopping before anything is overwritten: the run's newest checkpoint {refusal.path} {why}"
+    if refusal.reason == "ambiguous":
+        text = (
+            f"stopping before anything is overwritten: several earlier trainings match that in {refusal.path}"
+        )
     _exit_now(ExitCode.REFUSED, text)
 
 

@@ -1,0 +1,98 @@
+"""Claims an earlier training for a start, and keeps the checkpoints of unfinished ones that it could overwrite."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+
+from ciuic_hook.log import note
+from ciuic_hook.resume._recognition import Earlier, Identity, Match, differences
+from ciuic_hook.resume._releasing import ended
+from ciuic_hook.resume.entries import Entry, Kind, _end, newest, of_kind
+from ciuic_hook.resume.job import Job
+from ciuic_hook.resume.matching import recognize
+from ciuic_hook.resume.protection import damaged
+
+SEARCH = "search"  # the signature of a fit that only looks for a setting
+
+
+def claim(job: Job, entries: list[Entry], start: Entry, *, first: bool) -> Match:
+    """`first`: this is rank 0."""
+    starts = {it.training: it for it in of_kind(entries, Kind.STARTED) if it.framework == start.framework}
+    starts = {name: item for name, item in sorted(starts.items()) if item.signature != SEARCH}
+    claimed = {name for name, item in starts.items() if (item.at, item.launch) == (start.at, start.launch)}
+    if len(claimed) == len(starts):
+        return Match()
+    over = {item.training for item in ended(entries)} | {name for name in starts if _is_done(entries, name)}
+    known = {name: _identity(item) for name, item in starts.items() if item.identity and start.identity}
+    found = Earlier(known, claimed & known.keys(), over).match(_identity(start))
+    if not found.training:
+        old = {name for name, item in starts.items() if not item.identity}
+        found = _by_order(
+            job, entries, start, starts.keys() - known.keys() if start.signature != SEARCH else old
+        )
+    waiting = sorted(starts.keys() - claimed - over)
+    if first and found.training and not found.tied:
+        _put_back(job, of_kind(entries, Kind.SAVED, found.training))
+    elif first and waiting and not found.training and start.signature != SEARCH:
+        last = starts[waiting[-1]]
+        if last.training in known:
+            parts = ", ".join(sorted(it.strip("<>") for it in differences(_identity(last), _identity(start))))
+            note(f"this is a new training: the unfinished one in {last.folder} differs in {parts}")
+        for name in waiting if job.settings.protect else ():
+            _hold(job, of_kind(entries, Kind.SAVED, name), start.folder)
+    return found
+
+
+def _identity(start: Entry) -> Identity:
+    return Identity(**{name: item for name, item in start.identity.items() if name in Identity._fields})
+
+
+def _is_done(entries: list[Entry], training: str) -> bool:
+    """A loop is, once it has done its steps, unless it has gone on to save again."""
+    save, left = newest(entries, Kind.SAVED, training), of_kind(entries, Kind.LEFT, training)
+    if save is None:
+        return newest(entries, Kind.FINISHED, training) is not None
+    return bool(_end(entries, training) or (save.framework == "loop" and left and left[0].name > save.name))
+
+
+def _by_order(job: Job, entries: list[Entry], start: Entry, trainings: set[str]) -> Match:
+    """For entries without an identity. Earlier releases recorded a search as a training."""
+    if start.signature == SEARCH:
+        trainings = {name for name in trainings if not newest(entries, Kind.SAVED, name)}
+    training, usable = recognize([item for item in entries if item.training in trainings], start)
+    if training and (not usable or start.signature == SEARCH):  # so that the next one is not taken for it
+        earlier = of_kind(entries, Kind.STARTED, training)[0]
+        earlier = replace(earlier, attempt=start.attempt, generation=start.generation, launch=start.launch)
+        job.report(replace(earlier, serial=start.serial - 1, repeat=True))
+        return Match()
+    return Match(training)
+
+
+def _held(save: Entry) -> Entry:
+    """Under this name, a copy outlives the run."""
+    return replace(save, training=f"unfinished-{save.training}")
+
+
+def _hold(job: Job, saves: list[Entry], folder: str) -> None:
+    """The originals stay, as the program may load them itself."""
+    for save in saves:
+        exposed = save.files and f"{save.folder}/".startswith(f"{folder}/") and os.path.isdir(save.folder)
+        source = job.protection.find(save)
+        if exposed and (source or not damaged(save)) and not job.protection.find(_held(save)):
+            try:
+                job.protection.keep(_held(save), link=True, source=source)
+            except OSError:
+                job.protection.keep(_held(save), link=False, source=source)
+            note(f"{save.path} of an unfinished training is kept at {job.protection.kept_path(_held(save))}")
+
+
+def _put_back(job: Job, saves: list[Entry]) -> None:
+    held = [item for item in map(_held, saves) if job.protection.find(item)]
+    for save in held:
+        try:
+            job.protection.restore(save, link=True)
+        except OSError:  # noqa: PERF203
+            job.protection.restore(save, link=False)
+    if held:
+        job.protection.release(held[0].training, {item.folder for item in held})

@@ -1,0 +1,93 @@
+"""After a kill, each of a script's trainings gets its own checkpoint."""
+
+import json
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from contract.messages import code_of
+from tests.harness.harness import TORCHRUN
+
+pytestmark = [pytest.mark.train, pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+def kill(harness, shape, *settings, ranks=1):
+    """In training b, two steps after its checkpoint."""
+    harness.add("several_trainings.py")
+    gate, command = harness.gate(6, "b"), (sys.executable, *(TORCHRUN if ranks > 1 else ()), "train.py")
+    run = harness.run(*command, *shape.split(), settings=["checkpoint.memory=false", *settings])
+    harness.supervise()
+    run.wait_at(gate, ranks)
+    gate.kill()
+    return run, lambda: result(harness.control(*command, *shape.split()))
+
+
+def result(folder):
+    return json.loads((folder / "result.json").read_text())
+
+
+def log(run):
+    return "".join(path.read_text(errors="replace") for path in run.directory.attempts.glob("*/logs/*"))
+
+
+def assert_only_two_steps_repeat(harness, run):
+    run.wait_for_end()
+    steps = (harness.project / "steps").read_text().split()
+    assert sorted(steps) == sorted(
+        ["b4", "b5", *(f"{name}{step}" for name in result(harness.project) for step in range(8))]
+    )
+    assert " is off in process " not in log(run)
+
+
+@pytest.mark.parametrize(
+    ("shape", "ranks"),
+    [
+        ("loop folds", 1),
+        ("loop reordered", 1),
+        ("lightning folds", 1),
+        ("lightning tuned", 1),
+        ("trainer folds", 2),
+        ("trainer ensemble", 1),
+        ("trainer reordered", 1),
+    ],
+)
+def test_the_order_of_trainings_does_not_matter(harness, shape, ranks):
+    run, control = kill(harness, shape, ranks=ranks)
+    assert_only_two_steps_repeat(harness, run)
+    assert result(harness.project) == control()
+    assert not list(run.directory.path.glob("protected/kept/*"))
+
+
+@pytest.mark.parametrize("shape", ["trainer stages", "loop stages", "loop adjusted"])
+def test_unseeded_weights_or_data_and_a_new_folder_make_no_new_training(harness, shape):
+    assert_only_two_steps_repeat(harness, kill(harness, shape)[0])
+
+
+def test_a_person_may_change_an_argument(harness):
+    run, _ = kill(harness, "loop adjusted", "supervisor.max_failures=1")
+    run.wait_for_end("failed")
+    (harness.project / "faster").touch()
+    harness.ciuic("resume", run.id)
+    assert_only_two_steps_repeat(harness, run)
+
+
+@pytest.mark.parametrize("framework", ["trainer", "loop"])
+def test_a_new_trial_neither_continues_nor_destroys_a_dead_one(harness, framework):
+    run, control = kill(harness, f"{framework} study")
+    run.wait_for_end()
+    assert result(harness.project) == {"c": control()["c"]}
+    assert re.search(r"new training: .* differs in (learning_rate|optimizer.lr)\n", log(run))
+    kept = Path(re.search(r"unfinished training is kept at (\S+)", log(run))[1])
+    (entry,) = run.directory.saves.glob("a0001-g0001-*-saved.json")
+    found = {f"{kept.name}/{it.name}": [it.stat().st_size, it.stat().st_mtime_ns] for it in kept.iterdir()}
+    assert found == json.loads(entry.read_text())["files"]
+
+
+def test_several_matches_stop_the_run_and_the_advice_continues_it(harness):
+    run, _ = kill(harness, "loop unseeded")
+    run.wait_for_end("failed")
+    assert code_of(run.history().reason) == "recognition.ambiguous"
+    harness.ciuic("resume", run.id, "--set", "checkpoint.protect=false")
+    assert_only_two_steps_repeat(harness, run)
