@@ -18,7 +18,7 @@ from ciuic_hook._runtime.verification.result import Check
 from ciuic_hook._runtime.verification.state import State, names
 from ciuic_hook._runtime.verification.steps import Steps
 from ciuic_hook._runtime.verification.tensors import local, sample
-from ciuic_hook.resume._restoring import Program
+from ciuic_hook.resume._program import Program
 
 FEATURE = "checking resumes"
 STEPS = "comparing repeated steps"
@@ -205,7 +205,9 @@ class Checker:
             lost = [name for name in lost if name not in {result.RATE, result.SCHEDULE}]
         if changed or record["size"] != self._size:
             self.steps = Steps(self._step_differs, precise=False)
-        changed = [result.RATE if name == "learning_rate" else name for name in changed]
+        changed = [
+            result.RATE if name in {"learning_rate", "lr", "optimizer.lr"} else name for name in changed
+        ]
         restored = [name for name in names(self._restored) if name not in lost]
         found = (tuple(dict.fromkeys(item))[:_NAMED] for item in (restored, changed, lost, unchecked))
         missing = set(names(path for path in paths if path in record["changed"]))

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
-from dataclasses import replace
+from dataclasses import asdict, replace
 
+from ciuic_hook._runtime.verification.result import PROGRESS, Check
 from ciuic_hook.log import note
 from ciuic_hook.resume._recognition import Earlier, Identity, Match, differences
 from ciuic_hook.resume._releasing import ended
@@ -37,11 +38,19 @@ def claim(job: Job, entries: list[Entry], start: Entry, *, first: bool) -> Match
     elif first and waiting and not found.training and start.signature != SEARCH:
         last = starts[waiting[-1]]
         if last.training in known:
-            parts = ", ".join(sorted(it.strip("<>") for it in differences(_identity(last), _identity(start))))
-            note(f"this is a new training: the unfinished one in {last.folder} differs in {parts}")
+            _announce(job, last, start)
         for name in waiting if job.settings.protect else ():
             _hold(job, of_kind(entries, Kind.SAVED, name), start.folder)
     return found
+
+
+def _announce(job: Job, unfinished: Entry, start: Entry) -> None:
+    """If it was meant to be the same training, its user must learn that it starts over."""
+    parts = sorted(item.strip("<>") for item in differences(_identity(unfinished), _identity(start)))
+    note(f"this is a new training: the unfinished one in {unfinished.folder} differs in {', '.join(parts)}")
+    if "folder" not in parts and not job.starts:
+        check = Check(0, changed=(*(it for it in parts if it not in {"path", "samples"}),), lost=(PROGRESS,))
+        job.report(job.entry(Kind.CHECKED, training=unfinished.training, source=asdict(check)))
 
 
 def _identity(start: Entry) -> Identity:

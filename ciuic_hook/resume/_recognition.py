@@ -27,7 +27,7 @@ class Identity(NamedTuple):
     data: Sequence[str] = ()
     weights: Sequence[str] = ()
     hints: Sequence[str] = ()  # of values that may mean nothing; they only break ties
-    source: str = ""  # the command and the files that it names
+    source: str = ""  # the command, the files that it names, and the modules beside the script
     setting: str = ""  # the world size, the type of GPU, and how often the run was resumed by hand
     path: str = ""
     folder: str = ""  # the path without what changes at each start

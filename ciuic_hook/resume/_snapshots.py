@@ -24,7 +24,8 @@ from ciuic_hook._runtime.snapshots.wire import Fields
 from ciuic_hook._runtime.snapshots.writer import SnapshotWriter, State
 from ciuic_hook.log import attempt, note
 from ciuic_hook.resume._checking import Checker
-from ciuic_hook.resume._restoring import Program, Restoring
+from ciuic_hook.resume._program import Program
+from ciuic_hook.resume._restoring import Restoring
 from ciuic_hook.resume.entries import Entry
 from ciuic_hook.resume.job import Job
 from ciuic_progress import NullPage, Phase, WorkerPage

@@ -23,8 +23,8 @@ from ciuic_hook.resume._checking import FEATURE as _CHECKING
 from ciuic_hook.resume._checking import Checker
 from ciuic_hook.resume._claiming import SEARCH, claim
 from ciuic_hook.resume._interrupted import EDITED, complete_saves
+from ciuic_hook.resume._program import Program
 from ciuic_hook.resume._recognition import Identity
-from ciuic_hook.resume._restoring import Program
 from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
 from ciuic_hook.resume._snapshots import Snapshots
 from ciuic_hook.resume.entries import (

@@ -22,7 +22,7 @@ def record_resume(
 
 def record_check(run: RunDir, attempt: int, generation: int, check: Check) -> None:
     """The file is named by the findings, so all ranks and trainings that find the same share one."""
-    if check.step > 0:
+    if check.step > 0 or check.lost:
         digest = hashlib.sha256(json.dumps({**asdict(check), "step": 0}).encode()).hexdigest()[:16]
         target = run.attempt(attempt).path / f"check-g{generation:04d}-{digest}.json"
         if not target.exists():

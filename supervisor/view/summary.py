@@ -20,6 +20,7 @@ _RESUME_ADVICE = {
     "resume.behind": "resume.fix_behind",
     "resume.not_loaded": "resume.fix_not_loaded",
     "resume.foreign": "resume.fix_foreign",
+    "recognition.ambiguous": "recognition.fix_ambiguous",
     "sbatch.job_id_changed": "sbatch.fix_job_id",
 }
 

@@ -79,6 +79,7 @@ def test_a_new_trial_neither_continues_nor_destroys_a_dead_one(harness, framewor
     run.wait_for_end()
     assert result(harness.project) == {"c": control()["c"]}
     assert re.search(r"new training: .* differs in (learning_rate|optimizer.lr)\n", log(run))
+    assert "the progress of an unfinished training" in run.status()["resume_problem"]
     kept = Path(re.search(r"unfinished training is kept at (\S+)", log(run))[1])
     (entry,) = run.directory.saves.glob("a0001-g0001-*-saved.json")
     found = {f"{kept.name}/{it.name}": [it.stat().st_size, it.stat().st_mtime_ns] for it in kept.iterdir()}

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 # Parts of a state that messages translate. Any other name is the program's own, such as `Average.mean`.
 WEIGHTS, OPTIMIZER, SCHEDULE, RATE = "weights", "optimizer", "schedule", "learning rate"
 DATA, POSITION, BATCH, LOSS = "data", "data position", "batch", "loss"
+PROGRESS = "progress"  # of an unfinished training, in whose folder a new one begins
 EVERYTHING = "everything"  # nothing was recorded with the save
 
 

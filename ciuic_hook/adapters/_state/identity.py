@@ -154,6 +154,11 @@ def _source() -> list[object]:
     paths = [
         Path(item.rpartition("=")[2]) for item in sys.argv if re.search(r"\.(py|ya?ml|json|toml)$", item)
     ]
+    files = (_stored(item).get("__file__") or "" for item in list(sys.modules.values()))
+    beside = os.path.dirname(os.path.abspath(sys.argv[0])) + os.sep
+    paths += sorted(
+        {Path(file) for file in files if str(file).startswith(beside) and "/lib/" not in file[len(beside) :]}
+    )
     small = [path for path in paths if os.path.isfile(path) and path.stat().st_size < _FILE_BYTES]
     words = [constant(item) if re.search("[a-z/]|\\d[-_:]\\d", item) else item for item in sys.argv]
     return [*words, *(_hash(path.read_bytes()) for path in small)]

@@ -24,7 +24,7 @@ from ciuic_hook._runtime.verification.optimizers import Optimizers
 from ciuic_hook._runtime.verification.tensors import differing, sample
 from ciuic_hook.adapters._state.common import by_class, overridden
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
-from ciuic_hook.resume._restoring import Program
+from ciuic_hook.resume._program import Program
 
 PREFIX = "ciuic-step="
 _STRATEGIES = {"SingleDeviceStrategy", "DDPStrategy"}

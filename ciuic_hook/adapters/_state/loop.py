@@ -17,7 +17,7 @@ from ciuic_hook._runtime.snapshots.client import _reason
 from ciuic_hook._runtime.verification.optimizers import Optimizers
 from ciuic_hook.adapters._state.common import engine_obstacle, is_distributed_tensor, trimmed
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
-from ciuic_hook.resume._restoring import Program
+from ciuic_hook.resume._program import Program
 
 _SHARED = "shared.pt"
 

@@ -26,7 +26,7 @@ from ciuic_hook.adapters._state.common import (
 )
 from ciuic_hook.adapters._state.model_files import ModelFiles
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
-from ciuic_hook.resume._restoring import Program
+from ciuic_hook.resume._program import Program
 from ciuic_hook.resume.entries import Entry
 from ciuic_hook.resume.protection import files_under
 

@@ -9,6 +9,7 @@ from ciuic_hook._runtime.verification.result import (
     LOSS,
     OPTIMIZER,
     POSITION,
+    PROGRESS,
     RATE,
     SCHEDULE,
     WEIGHTS,
@@ -18,7 +19,7 @@ from contract.journaling.history import History
 from contract.messages import Message, join
 from supervisor.core.messages.snapshots import resumed
 
-PARTS = {WEIGHTS, OPTIMIZER, SCHEDULE, RATE, DATA, POSITION, BATCH, LOSS}
+PARTS = {WEIGHTS, OPTIMIZER, SCHEDULE, RATE, DATA, POSITION, BATCH, LOSS, PROGRESS}
 PARTS |= {"random state", "loss scale", "spike guard", "batch plan"}  # the built-in trainer's
 SHOWN = 8
 

@@ -1,0 +1,77 @@
+"""What snapshots and the check of a resume need from a framework's adapter."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Any
+
+from ciuic_hook._runtime.snapshots.arena import Device, Tensor
+from ciuic_hook._runtime.snapshots.capture import Files
+from ciuic_hook._runtime.verification.optimizers import Optimizers
+
+
+class Program:
+    """What an adapter knows of its framework's state."""
+
+    device: Device
+
+    def path(self, step: int) -> str:
+        """Where a checkpoint of this step belongs."""
+        raise NotImplementedError
+
+    def flush_path(self, step: int) -> str:
+        return self.path(step)
+
+    def obstacle(self) -> str:
+        """Why there can be no snapshot, if so."""
+        raise NotImplementedError
+
+    def collect(self, folder: str) -> Files:
+        """The files of the framework's checkpoint. Every rank calls it at the same step."""
+        raise NotImplementedError
+
+    def models(self) -> dict[str, Any]:
+        """The modules that it trains, by name."""
+        raise NotImplementedError
+
+    def roots(self) -> dict[str, Any]:
+        """The models, and then the other objects from which the training's state can be reached."""
+        raise NotImplementedError
+
+    def ignored(self) -> list[Any]:
+        """Objects of the program's whose state the framework restores in another way."""
+        return []
+
+    def optimizers(self) -> Optimizers:
+        raise NotImplementedError
+
+    def unsaved(self) -> dict[str, Tensor]:
+        """The trained parameters that the framework's checkpoint lacks."""
+        return {}
+
+    def saves_frozen(self) -> bool:
+        """Whether that checkpoint has all parameters of the models."""
+        return True
+
+    def saves_more(self) -> bool:
+        """Whether the program's own checkpoints may have state that the framework's lack."""
+        return False
+
+    def position_in_data(self) -> object:
+        """What decides the next batch; None if only that batch can tell, as with a stream."""
+        raise NotImplementedError
+
+    def is_complete(self) -> bool:
+        """Whether no step is left."""
+        return False
+
+    def is_mixed_precision(self) -> bool:
+        return False
+
+    def private(self) -> dict[str, Any]:
+        """What this rank needs for an exact resume, and the framework's checkpoint lacks."""
+        return {}
+
+    def early(self, files: Files) -> tuple[Collection[str], Iterable[Tensor]]:
+        """The files and tensors that may change before the next optimizer step."""
+        return [path for path in files if "optim" not in path], ()
