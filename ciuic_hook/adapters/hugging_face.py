@@ -245,7 +245,7 @@ class _Call:
         if self._own and loaded is not None:
             self._patch("_issue_warnings_after_load", functools.partial(self._load_renamed, loaded))
         between = getattr(trainer, "_maybe_log_save_evaluate", None)
-        if outer is None and between is not None and self._snapshots is not None:
+        if outer is None and between is not None:
             self._patch("_maybe_log_save_evaluate", functools.partial(self._between_steps, between))
         attempt(_CHECKING, self._prepare_check)
         if self._own and trainer.args.auto_find_batch_size:

@@ -25,6 +25,7 @@ from ciuic_hook.resume._claiming import SEARCH, claim
 from ciuic_hook.resume._interrupted import EDITED, complete_saves
 from ciuic_hook.resume._program import Program
 from ciuic_hook.resume._recognition import Identity
+from ciuic_hook.resume._records import find_record, new_record
 from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
 from ciuic_hook.resume._snapshots import Snapshots
 from ciuic_hook.resume.entries import (
@@ -150,7 +151,9 @@ class Training:
     def _record_of(self, save: Entry | None) -> str:
         if save is None:
             return ""
-        return self._job.protection._record(save.folder, save.training, save.source.get(RECORD, ""))  # noqa: SLF001
+        return find_record(
+            os.environ["CIUIC_RUN_DIR"], save.folder, save.training, save.source.get(RECORD, "")
+        )
 
     def _stop_if_behind(self, step: int) -> None:
         """A program that chooses for itself must not fall back."""
@@ -226,12 +229,12 @@ class Training:
 
     def record(self, path: str, step: int, *, whole: bool = False) -> dict[str, Any]:
         """On every rank: write its record of the newest save. Returns the source for `saved`."""
-        name, protection = record_name(*self._job.at, self._serial(_SAVING)), self._job.protection
+        name = record_name(*self._job.at, self._serial(_SAVING))
 
         def write() -> None:
             with contextlib.suppress(OSError):  # the resume is then not checked
-                place = (os.path.dirname(path), self._start.training, name)
-                self.checker.write(protection._new_record(*place, prune=self._ranks.first), step, whole=whole)  # noqa: SLF001
+                place = (os.environ["CIUIC_RUN_DIR"], os.path.dirname(path), self._start.training, name)
+                self.checker.write(new_record(*place, prune=self._ranks.first), step, whole=whole)
 
         attempt("recording the state at a save", write)
         return {RECORD: name}

@@ -12,12 +12,12 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 
 from ciuic_hook.resume._access import is_exposed, make_folders, make_private, tighten
+from ciuic_hook.resume._records import PROTECTED, RECORDS, stores
 from ciuic_hook.resume.entries import Entry
 
-IN_RUN_DIRECTORY = "protected"
+IN_RUN_DIRECTORY = PROTECTED
 _FICLONE = 0x40049409
 _SMALL = 65_536  # smaller files are always copied: programs rewrite markers such as `latest` in place
-_RECORDS = "records"
 _SET_ASIDE = 2  # restarts whose incomplete files are kept
 
 
@@ -204,34 +204,17 @@ class Protection:
         """Remove the kept checkpoints of a training that wrote to `folders`, except those named or after `until`."""
         for store in self._all_stores(folders):
             if not but:
-                _remove(store, training, lambda name: not until or name < until, _RECORDS)
+                _remove(store, training, lambda name: not until or name < until, RECORDS)
             _remove(store, training, lambda name: name not in but and (not until or name < until))
 
     def _release_all(self, trainings: Collection[str], folders: Iterable[str], but: Collection[str]) -> None:
         """As `release` for each training, with one listing of each place."""
         for store in self._all_stores(folders):
-            for training in _names(os.path.join(store, _RECORDS)):
-                _remove(store, training, bool, _RECORDS)
+            for training in _names(os.path.join(store, RECORDS)):
+                _remove(store, training, bool, RECORDS)
             for training in _names(os.path.join(store, "kept")):
                 if training in trainings:
                     _remove(store, training, lambda name: name not in but)
-
-    def _record(self, folder: str, training: str, name: str) -> str:
-        """The folder with the ranks' records of a save in `folder`, "" if there is none."""
-        places = (os.path.join(store, _RECORDS, training, name) for store in self._stores(folder))
-        return next((at for at in places if name and os.path.isdir(at) and _is_own(at)), "")
-
-    def _new_record(self, folder: str, training: str, name: str, *, prune: bool = False) -> str:
-        """Where that folder belongs. `prune`: remove all but the last ones before it."""
-        stores = self._stores(folder)
-        store = next((item for item in stores if os.access(os.path.dirname(item), os.W_OK)), None)
-        if store is None:
-            raise OSError(f"no writable directory beside {folder}")
-        make_private(store)
-        os.makedirs(parent := os.path.join(store, _RECORDS, training), exist_ok=True)
-        for old in sorted(item for item in _names(parent) if item < name)[:-2] if prune else ():
-            shutil.rmtree(os.path.join(parent, old), ignore_errors=True)
-        return os.path.join(parent, name)
 
     def _tighten(self, folders: Iterable[str]) -> None:
         """Earlier releases left these open to other users."""
@@ -242,9 +225,7 @@ class Protection:
         return {store for folder in folders for store in self._stores(folder)}
 
     def _stores(self, folder: str) -> list[str]:
-        hidden = f".ciuic-{os.path.basename(self._run)}"
-        beside = os.path.join(os.path.dirname(folder), hidden)
-        return [os.path.join(self._run, IN_RUN_DIRECTORY), beside, os.path.join(folder, hidden)]
+        return stores(self._run, folder)
 
     def _usable(self, folder: str) -> Iterator[str]:
         device = os.stat(folder).st_dev
@@ -279,11 +260,6 @@ def _names(directory: str) -> list[str]:
         return os.listdir(directory) if os.path.isdir(directory) else []
     except FileNotFoundError:  # another process releases it too
         return []
-
-
-def _is_own(path: str) -> bool:
-    """Records are unpickled, and the folder beside an output may be anyone's."""
-    return os.stat(path).st_uid == os.getuid()
 
 
 def _remove(store: str, training: str, unwanted: Callable[[str], bool], part: str = "kept") -> None:

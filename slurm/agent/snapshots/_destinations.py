@@ -9,6 +9,7 @@ from pathlib import Path
 
 from ciuic_hook._runtime.snapshots.names import PRIVATE, RECORD, original_path, record_name
 from ciuic_hook.resume._access import access_of, make_folders, make_private, tighten
+from ciuic_hook.resume._records import new_record
 from ciuic_hook.resume.entries import Entry, Kind, newest
 from ciuic_hook.resume.protection import Protection, stamps
 from contract import _nfs, files
@@ -121,7 +122,7 @@ class ProgramCheckpoint(RunCheckpoint):
         known = {name: facts[name] for name in ("serial", "training", "framework", "path")}
         known["source"] = {RECORD: (record := record_name(*at, facts["serial"]))}
         with contextlib.suppress(OSError):  # the resume is then not checked
-            target = Protection(str(self._run.path))._new_record(str(folder), facts["training"], record)  # noqa: SLF001
+            target = new_record(str(self._run.path), str(folder), facts["training"], record, prune=False)
             shutil.rmtree(target, ignore_errors=True)
             shutil.move(self.directory / RECORD, target)
         save = Entry(Kind.SAVED, *at, folder=str(folder), step=found.step, reason=FLUSHED, **known)

@@ -23,7 +23,7 @@ from slurm.agent.snapshots.store import Copy, Store, check_files, position
 
 _PLAN_WAIT_S = 5.0  # a worker may be faster than the agent's message about its generation
 _FROZEN_WAIT_S = 30.0
-_AWAITS_CHECKPOINT = "snapshot_program.awaits_checkpoint"  # the only reason that ends within a training
+_AWAITS_CHECKPOINT = "snapshot_program.awaits_checkpoint"  # from ranks of 0.2; it ends within a training
 _GROWTH = 1.05  # of a part, before it must be admitted again
 
 
