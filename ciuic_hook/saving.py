@@ -33,7 +33,7 @@ class SaveRequest(Session):
         SaveRequest._trainings += 1
         self._rank = rank
         self._vote = StopVote(f"ciuic/save/{SaveRequest._trainings}").reached
-        self._next_check = 0.0
+        self._next_check, self._waits = 0.0, False
         self._delays_sigterm = isinstance(signal.getsignal(signal.SIGTERM), DelayedSigterm)
 
     @classmethod
@@ -59,8 +59,14 @@ class SaveRequest(Session):
         if self._delays_sigterm and flag is not None:
             DelayedSigterm.install(lambda: flag.requested)
 
-    def due(self, step: int) -> bool:
-        """Whether to save now. Every rank calls this after every optimizer step, and gets the same answer."""
+    def due(self, step: int, *, ends_epoch: bool = False) -> bool:
+        """Whether to save now. Every rank calls this after every optimizer step, and gets the same answer.
+
+        A resume from an epoch's last step would skip what follows the epoch, so that save waits for one step.
+        """
+        self._waits = ends_epoch and not self._waits
+        if self._waits:
+            return False
         agreed = self.before_update(Votes(stop=self._stop_agreed(step)))
         return self.after_step(agreed, 0.0, last=False).leave
 

@@ -102,6 +102,7 @@ class Loop:
             raise
         finally:
             exits.close()
+            self._program.begin(None)  # or the loader's position would keep the model in memory
             self._mark(Phase.UNKNOWN)
             for item in filter(None, (progress, request)):
                 attempt("closing a training", item.close)

@@ -178,7 +178,8 @@ class _Listener:
         if event == "on_epoch_begin":
             self._epoch_began = -1 if control.should_training_stop else state.global_step
         if self._request and event == "on_step_end":
-            attempt(saving.FEATURE, self._events.save_if_due, args, state, control, self._request.due)
+            due = functools.partial(self._request.due, ends_epoch=bool(state.epoch and not state.epoch % 1))
+            attempt(saving.FEATURE, self._events.save_if_due, args, state, control, due)
         elif self._request and event == "on_save" and self._events.leaving:
             self._request.leave(self._trainer.accelerator.wait_for_everyone)
         attempt(_FEATURE, self._events.after, event, control)

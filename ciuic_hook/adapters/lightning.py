@@ -104,7 +104,8 @@ class _Listener:
         previous, self.step = self.step, trainer.global_step
         if self.request is None or self.step == previous or 0 <= trainer.max_steps <= self.step:
             return ""
-        return checkpoint_path(trainer, self.step) if self.request.due(self.step) else ""
+        due = self.request.due(self.step, ends_epoch=trainer.is_last_batch)
+        return checkpoint_path(trainer, self.step) if due else ""
 
     def save_and_leave(self, path: str) -> None:
         assert self.request is not None
@@ -167,6 +168,11 @@ class _Fit:
             self._checked, self.loaded = True, {}
             self.training.began(self._trainer.global_step)
 
+    def record_again(self) -> None:
+        """Hooks and schedulers have run since the save, and a resume skips them."""
+        if self.saved:
+            self.training.record(self.saved, self._trainer.global_step)
+
     def note(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "on_train_batch_start":
             self.batch_step, self.saved = self._trainer.global_step + 1, ""
@@ -224,11 +230,18 @@ def _begin_epoch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwarg
 
 def _end_batch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
     fit = _fits.get(id(loop.trainer))
-    if fit is not None and fit.saved:  # the module's hooks have run since, and a resume skips them
-        fit.training.record(fit.saved, loop.trainer.global_step)
+    if fit is not None:
+        fit.record_again()
     result = original(loop, *args, **kwargs)
     if fit is not None and fit.snapshots is not None and attempt(_SNAPSHOTS, fit.can_resume_here, loop):
         fit.snapshots.between_steps(loop.trainer.global_step)
+    return result
+
+
+def _end_epoch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
+    result = original(loop, *args, **kwargs)
+    if (fit := _fits.get(id(loop.trainer))) is not None:
+        fit.record_again()
     return result
 
 
@@ -257,7 +270,7 @@ def instrument(module: Any) -> None:
         },
     )
     fit_loop = vars(module).get("_FitLoop") or module.FitLoop
-    _wrap_all(fit_loop, {"run": _run_loop, "on_run_start": _begin_training})
+    _wrap_all(fit_loop, {"run": _run_loop, "on_run_start": _begin_training, "on_advance_end": _end_epoch})
     results = sys.modules[f"{module.__package__}.connectors.logger_connector.result"]
     _wrap_all(results, {"_ResultMetric.__init__": _new_metric})
     loops = sys.modules.get(module.__package__.replace(".trainer", ".loops.training_epoch_loop"))
@@ -407,7 +420,7 @@ def _save_checkpoint(
         attempt("preparing Lightning's saves", detach, path)
     result = original(trainer, filepath, *args, **kwargs)  # ends with a barrier
     if fit is not None and training is not None:
-        fit.saved = path
+        fit.saved = "" if trainer.validating else path  # a resume then completes the epoch
         source = training.record(path, trainer.global_step, whole=bool(listener and listener.leaving))
     if training is not None and trainer.is_global_zero:
         attempt(_SAVES, _saved, partial(training.saved, source=source), trainer, path)

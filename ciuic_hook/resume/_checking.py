@@ -44,6 +44,7 @@ class Checker:
         self._numbers: Groups = []
         self._before: dict[Any, Any] = {}
         self._check, self._restored, self._repeats = Check(0), list[Path](), False
+        self._written: Any = None  # the optimizers as the newest checkpoint has them
         self._logs: list[str] = []
         self.steps = Steps(self._step_differs, precise=_is_precise(program))
 
@@ -52,6 +53,7 @@ class Checker:
     def before_save(self) -> None:
         """The program's save may change the weights before or after it writes them."""
         self._before = sample(Reachable(self._program.models()).tensors)
+        self._written = None
 
     def write(self, folder: str, step: int, *, whole: bool) -> None:
         """For a checkpoint. `whole`: however large, since the program has not chosen this step."""
@@ -59,7 +61,11 @@ class Checker:
             return
         log, path = os.path.join(folder, f"{self._file}.steps"), os.path.join(folder, self._file)
         content, tensors = self._record(self._state, log, set(map(id, self._program.unsaved().values())))
-        content[_RECORD].update(before=self._before, chosen=not whole)
+        now = content[_RECORD]["optimizers"]  # it is written again after the hooks that follow the save
+        self._written = self._written or now
+        content[_RECORD].update(
+            before=self._before, chosen=not whole, optimizers=self._written, later=now["numbers"]
+        )
         room, content["tensors"] = _WITH_A_SAVE, {}
         for group in _by_size(_without(tensors, self._saved_parameters)):
             room -= sum(item.nbytes for item in group.values())
@@ -76,7 +82,8 @@ class Checker:
 
     def files(self, others: Mapping[str, Any], log: str, step: int) -> dict[str, Any]:
         """This rank's files in a snapshot that has these `others`."""
-        assert self._state is not None
+        if self._state is None:
+            raise RuntimeError("the training's state could not be read; see the log")
         self._logs.append(log)
         self.forget_steps(_KEPT)
         self.steps.record(log, step)
@@ -151,6 +158,8 @@ class Checker:
         if record := self.saved.get(_RECORD):
             optimizers, settings = program.optimizers(), (record["settings"], self._settings or [])
             lost, changed = optimizers.compare(record["optimizers"]), changed_settings(*settings)
+            if self.restores and not lost and "later" in record:
+                optimizers.set_numbers(record["later"])
             if changed and self.keeps_changes and result.RATE not in lost:
                 optimizers.keep_changes(*settings)
             self._check, self._numbers = Check(0, lost=(*lost,), changed=(*changed,)), optimizers.numbers()
@@ -206,7 +215,8 @@ class Checker:
         if changed or record["size"] != self._size:
             self.steps = Steps(self._step_differs, precise=False)
         changed = [
-            result.RATE if name in {"learning_rate", "lr", "optimizer.lr"} else name for name in changed
+            result.RATE if name in {"learning_rate", "lr", "optimizer.lr", "base_lrs"} else name
+            for name in changed
         ]
         restored = [name for name in names(self._restored) if name not in lost]
         found = (tuple(dict.fromkeys(item))[:_NAMED] for item in (restored, changed, lost, unchecked))
@@ -231,8 +241,8 @@ class Checker:
 
 
 def _is_precise(program: Program) -> bool:
-    sizes = (item.element_size() for model in program.models().values() for item in model.parameters())
-    return program.device.type == "cpu" and next(sizes, 4) >= 4 and not program.is_mixed_precision()
+    types = (str(item.dtype) for model in program.models().values() for item in model.parameters())
+    return program.device.type == "cpu" and "16" not in next(types, "") and not program.is_mixed_precision()
 
 
 def _without(tensors: dict[Path, Any], saved: Callable[[], Any]) -> dict[Path, Any]:

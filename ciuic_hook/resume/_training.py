@@ -17,7 +17,7 @@ from ciuic_hook._runtime.choice import Rules, Tier
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.snapshots.names import RECORD, record_name
 from ciuic_hook._runtime.snapshots.reading import OF_ONE_RANK
-from ciuic_hook._runtime.verification.result import Check
+from ciuic_hook._runtime.verification.result import WEIGHTS, Check
 from ciuic_hook.log import _exit_now, attempt, note
 from ciuic_hook.resume._checking import FEATURE as _CHECKING
 from ciuic_hook.resume._checking import Checker
@@ -168,9 +168,10 @@ class Training:
             self.checker.saved = {}
         attempt(_CHECKING, self.checker.loaded)
 
-    def _verify(self) -> Check:
+    def _verify(self, step: int) -> Check:
         """Ends the process if the weights differ, or if the program's own checkpoint may be more exact."""
-        check, weights, better = self.checker.conclude(self.changed, self.lost)
+        unknown = Check(step, unchecked=(WEIGHTS,)), [WEIGHTS] * self.needs_check, True
+        check, weights, better = attempt(_CHECKING, self.checker.conclude, self.changed, self.lost) or unknown
         job, save, snapshots, own = self._job, self.save, self._snapshots, self.own_save
         in_memory, usable = bool(snapshots and snapshots.path), own is not None and not damaged(own)
         listed = ", ".join(sorted(weights)[:3] or (check.lost + check.unchecked)[:3])
@@ -196,10 +197,8 @@ class Training:
     def began(self, step: int) -> None:
         """Before the first step: check a resume, and report the step at which training continues."""
         self._stop_if_behind(step)
-        if step and hasattr(self, "checker") and (check := attempt(_CHECKING, self._verify)):
-            self._report(replace(check, step=step), self._start.serial - 2)  # the agent relays it first
-        elif self.needs_check and self.save is not None:
-            stop(self._job.refusal(Kind.BEHIND, self.save))
+        if step and hasattr(self, "checker"):
+            self._report(self._verify(step), self._start.serial - 2)  # the agent relays it first
         if not self._ranks.first:
             return
         save, job = self.save, self._job
@@ -315,7 +314,7 @@ class Training:
         if self._ranks.first:
             end = self._entry(Kind.FINISHED, self._start.folder, _FINISHED)
             self._job.report(replace(end, step=step, source=result or {}))
-            atexit.register(self._release)
+            atexit.register(_release, self._job, self._start.training, self._folders)
 
     def left(self) -> None:
         """For a loop, which may be continued: it counts as ended once another training begins."""
@@ -337,11 +336,6 @@ class Training:
             folder=folder,
             path=path,
         )
-
-    def _release(self) -> None:
-        """The agent cleans up when the run completes, but cannot see into a container's own mounts."""
-        if not (hasattr(sys, "last_value") or watch.broken or os.path.isdir(os.environ["CIUIC_RUN_DIR"])):
-            self._job.protection.release(self._start.training, self._folders)
 
     def _decide(self, start: Entry, requested: Callable[[], str | None]) -> tuple[Entry, Entry | None]:
         job, entries = self._job, self._job.entries()
@@ -385,6 +379,12 @@ class Training:
         protected = job.settings.protect and bool(save.files)
         restored = protected and job.protection.restore(save, link=True, set_aside=self._ranks.first)
         return restored or (present and not damaged(save, exact=False))
+
+
+def _release(job: Job, training: str, folders: set[str]) -> None:
+    """The agent cleans up when the run completes, but cannot see into a container's own mounts."""
+    if not (hasattr(sys, "last_value") or watch.broken or os.path.isdir(os.environ["CIUIC_RUN_DIR"])):
+        job.protection.release(training, folders)
 
 
 def _without_rank_files(files: dict[str, list[int]]) -> dict[str, list[int]]:

@@ -23,7 +23,7 @@ EXACT = {
     "generators critic variables own_format annealing epoch_ends freezing unfrozen_beside_adapter "
     "exported_checkpoints timers noise",
     "lightning": "plain own_generator saves_within_epochs backbone annealing outputs average "
-    "stochastic_averaging tuned",
+    "stochastic_averaging tuned plateau saves_on_last_batch saves_after_validation",
     "loop": "plain outside_state_dict",
 }
 NAMED = {
@@ -41,13 +41,13 @@ NAMED = {
 }
 
 
-def start(harness, program, shapes, *settings, launcher=()):
+def start(harness, program, shapes, *settings, launcher=(), step=STEP):
     """With a closed gate for each shape."""
     harness.add(f"stateful/with_{program}.py")
     harness.add("stateful/shapes.py", "shapes.py")
     command = (sys.executable, *launcher, "train.py", *shapes)
     for shape in shapes:
-        harness.gate(STEP, shape)
+        harness.gate(step, shape)
     run = harness.run(*command, settings=("supervisor.max_failures=100", *settings))
     harness.supervise()
     return run, command
@@ -208,3 +208,12 @@ def test_a_snapshot_with_other_weights_is_kept_if_there_is_no_checkpoint(harness
     run.wait_for_end("failed")
     assert code_of(run.history().reason) == "resume.not_loaded"
     wait_for((harness.project / "broken_without_saves/checkpoint-9").exists, what="the flush")
+
+
+@slow
+@pytest.mark.parametrize(("program", "shape"), [("trainer", "epoch_ends"), ("lightning", "plateau")])
+def test_a_save_on_request_does_not_skip_the_end_of_an_epoch(harness, program, shape):
+    run, command = start(harness, program, [shape], DISK, step=7)
+    interrupt(harness, run, "request")
+    assert_exact(harness, run, command)
+    assert checks(run)[0] == {shape: 9}

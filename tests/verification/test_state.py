@@ -144,3 +144,20 @@ def test_a_schedule_continues_from_a_new_rate(kind):
     for item in new:
         item.step()
     assert live.rates() == pytest.approx(made(0.4, 4)[1].rates())
+
+
+def test_unusual_tensors_are_passed_over():
+    odd = {
+        "lazy": torch.nn.LazyLinear(1),
+        "sparse": torch.eye(2).to_sparse(),
+        "meta": torch.ones(1, device="meta"),
+    }
+    owner, lost, _ = resume(odd, {"calls": 1})
+    assert (owner.calls, lost) == (1, [])
+
+
+def test_a_buffer_that_the_program_has_yet_to_register_is_named():
+    owner, lost, _ = resume(
+        {"layer": torch.nn.ReLU()}, lambda it: it.layer.register_buffer("mask", torch.ones(1))
+    )
+    assert (hasattr(owner.layer, "mask"), lost) == (False, ["owner.layer"])

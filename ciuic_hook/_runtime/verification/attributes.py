@@ -9,7 +9,7 @@ import os
 import re
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import cache, lru_cache
 from types import CodeType, FunctionType
 from typing import Any
@@ -70,13 +70,24 @@ class ClassFacts:
         self.own: set[str] = set()
         self.functions: list[FunctionType] = []  # the script's
         for base in cls.__mro__:
-            (self.library if package(base) in FRAMEWORKS else self.own).update(_assigned(base))
+            assigned = _assigned(base) if is_script(base.__module__) else _assigned_by_library(base)
+            (self.library if package(base) in FRAMEWORKS else self.own).update(assigned)
             self.functions += _functions(base) if is_script(base.__module__) else ()
         self.timed = any({"monotonic", "perf_counter"} & names_in(item.__code__) for item in self.functions)
         self.by_layout: dict[tuple[str, ...], list[str]] = {}
 
 
-facts_of: Callable[[type], ClassFacts] = cache(ClassFacts)
+_facts: dict[type, ClassFacts] = {}
+
+
+def facts_of(cls: type) -> ClassFacts:
+    return _facts.get(cls) or _facts.setdefault(cls, ClassFacts(cls))
+
+
+def forget_functions() -> None:
+    """Their enclosing variables may hold a model that the program wants to free."""
+    for cls in [cls for cls, facts in _facts.items() if facts.functions]:
+        del _facts[cls]
 
 
 def _functions(cls: type) -> list[FunctionType]:
@@ -85,7 +96,6 @@ def _functions(cls: type) -> list[FunctionType]:
     return [item for item in functions if type(item) is FunctionType]
 
 
-@cache
 def _assigned(cls: type) -> set[str]:
     """`dis` would take a tenth of a second for a Trainer."""
     return {
@@ -94,6 +104,9 @@ def _assigned(cls: type) -> set[str]:
         for at in range(2, len(data), 2)
         if data[at] == _STORE
     }
+
+
+_assigned_by_library = cache(_assigned)
 
 
 @cache

@@ -22,7 +22,7 @@ Node = tuple[Any, ...]  # one of these kinds, and what follows it
 VALUE = "value"  # a number, text or flag
 VALUES = "values"  # the class and content of a collection of those
 MEMBER = "member"  # the class and name of an enumeration's member
-TENSOR = "tensor"  # its local shape, and "parameter", "array" or its device's type
+TENSOR = "tensor"  # its local shape, and "parameter", "buffer", "array" or its device's type
 RANDOM = "random"  # a generator's state
 ALIAS = "alias"  # the path at which the same object was found first
 DICT, LIST, OBJECT = "dict", "list", "object"  # the class; for the first two also the keys and `maxlen`
@@ -53,6 +53,7 @@ class Reachable:
         self.data, self._limit = set(data or ()), _DATA if data is None else _LARGEST
         self._torch, self._numpy = sys.modules["torch"], sys.modules.get("numpy")
         self._ignored = set(map(id, ignored))
+        self._buffers: set[int] = set()
         self._roots = {id(item): (name,) for name, item in reversed(list(roots.items()))}
         self._seen: dict[object, Path] = dict(self._roots.items())
         self._packages = {package(cls) for item in roots.values() for cls in type(item).__mro__} - FRAMEWORKS
@@ -64,6 +65,7 @@ class Reachable:
             done += len(pending)
             for item in pending:
                 self._add_variables(item)
+        attributes.forget_functions()
 
     def _add_variables(self, code: Any) -> None:
         for function in facts_of(code).functions if isinstance(code, type) else [code]:
@@ -103,6 +105,7 @@ class Reachable:
         if (first := self._seen.setdefault((part.data_ptr() or path, shape), path)) is not path:
             return (ALIAS, first)
         self.tensors[path] = value
+        kind = "buffer" if id(value) in self._buffers else kind
         parameter = isinstance(value, self._torch.nn.Parameter)
         return (TENSOR, shape, kind or ("parameter" if parameter else part.device.type))
 
@@ -155,6 +158,7 @@ class Reachable:
         if issubclass(kind, self._torch.nn.Module):
             layers: list[Any] = []
             children = attributes.of_module(value, layers)
+            self._buffers.update(id(item) for layer in layers for item in vars(layer)["_buffers"].values())
             self._code.update(dict.fromkeys(map(type, layers)))
             self._ignored.update(set(map(id, layers[1:])) - self._roots.keys())
             return self._parent(path, (OBJECT, None), children, timed=facts.timed)
@@ -169,7 +173,8 @@ class Reachable:
     def _collection(self, path: Path, value: Any, *, timed: bool) -> Node:
         name, mapping = _name(type(value)), isinstance(value, Mapping)
         weights = mapping and self._torch.is_tensor(next(iter(value.values()), None))
-        if path in self.data or (len(value) > self._limit and not weights):
+        large = len(value) > self._limit or len(self.nodes) > _LARGEST + self._limit
+        if path in self.data or (large and not weights):
             self.data.add(path)
             return (OPAQUE, len(value))
         if mapping:

@@ -79,9 +79,10 @@ class Restorer:
             with contextlib.suppress(RuntimeError):  # its elements share memory
                 target.detach().copy_(saved)
                 return self._objects[path]
-        if node[2] == "parameter":
-            raise ValueError("an optimizer may refer to it")
-        copy = saved.to("cpu" if node[2] in {"cpu", "array"} else self._device, copy=True)
+        if node[2] == "parameter" or (node[2] == "buffer" and path not in self._live.nodes):
+            raise ValueError("only the program can register it")
+        device = getattr(self._live.tensors.get(path), "device", None) if node[2] == "buffer" else None
+        copy = saved.to("cpu" if node[2] in {"cpu", "array"} else device or self._device, copy=True)
         return copy.numpy() if node[2] == "array" else copy
 
     def _object(self, path: Path, node: Node, live: Any) -> Any:

@@ -147,7 +147,7 @@ def _lacks_values(record: Record, path: Path, tensors: Collection[Path], live: R
     node = record["nodes"][path]
     if node[0] != kinds.TENSOR or path not in record["changed"]:
         return False
-    return path not in tensors or (node[2] == "parameter" and path not in live.tensors)
+    return path not in tensors or (node[2] in {"parameter", "buffer"} and path not in live.nodes)
 
 
 def _is_unset_time(node: Node, live: Any) -> bool:

@@ -127,6 +127,8 @@ class LightningProgram(Program):
         self._restored, self.totals = private, dict(private.get("totals", {}))
         metrics = self._trainer._logger_connector._callback_metrics  # noqa: SLF001
         metrics.update({name: item.to(self.device) for name, item in private.get("metrics", {}).items()})
+        for metric in self._trainer.fit_loop.epoch_loop._results.values():  # noqa: SLF001 - of an earlier fit
+            self.continue_total(metric)
         if private.get("ended"):
             set_random_state(private["random"])
             set_order(self._loaders, private.get("order", ()))
@@ -150,7 +152,7 @@ class LightningProgram(Program):
 
     def continue_total(self, metric: Any) -> None:
         for name, value in self.totals.pop(f"{metric.meta.fx}.{metric.meta.name}", {}).items():
-            setattr(metric, name, value)
+            setattr(metric, name, value.to(getattr(metric, name).device))
 
     def undo_for_hooks(self, weights: dict[str, Any]) -> Callable[[], None]:
         """What takes back the changes of repeated hooks to the loaded `weights` and to Lightning's callbacks."""

@@ -45,7 +45,7 @@ class LoopProgram(Program):
         )
         self._weights = TrainedWeights(modules, lambda: optimizers)
 
-    def begin(self, fetched: Callable[[Any], object]) -> None:
+    def begin(self, fetched: Callable[[Any], object] | None) -> None:
         for item in self._objects.values():
             if isinstance(item, Position):
                 item.waits, item.fetched = False, fetched

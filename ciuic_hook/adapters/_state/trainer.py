@@ -107,8 +107,9 @@ class TrainerProgram(Program):
 
     def ignored(self) -> list[Any]:
         trainer = self._trainer
+        samples = [it for it in (trainer.train_dataset, trainer.eval_dataset) if isinstance(it, list)]
         wrapped = [] if trainer.model_wrapped is trainer.model else [trainer.model_wrapped]
-        return [trainer.callback_handler.train_dataloader, *wrapped]
+        return [trainer.callback_handler.train_dataloader, *wrapped, *samples]
 
     def optimizers(self) -> Optimizers:
         return Optimizers([self._trainer.optimizer], [self._trainer.lr_scheduler])

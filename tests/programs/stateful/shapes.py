@@ -1,15 +1,17 @@
 """Runs the shapes that the arguments name, except those that result.json has. A shape's gates have its name as their phase."""
 
+import gc
 import json
 import os
 import sys
+import weakref
 from pathlib import Path
 
 import gate
 import torch
 
 RESULT = Path("result.json")
-os.environ["SHAPE"] = ""
+NETWORKS = weakref.WeakSet()
 
 
 def name():
@@ -28,6 +30,7 @@ def is_edited():
 def network():
     torch.manual_seed(1)
     layers = torch.nn.Linear(6, 12), torch.nn.Dropout(0.1), torch.nn.Tanh(), torch.nn.Linear(12, 1)
+    NETWORKS.add(layers[0])
     return torch.nn.Sequential(*layers)
 
 
@@ -49,6 +52,9 @@ def main(shapes):
         if shape not in results:
             os.environ["SHAPE"] = shape
             results[shape] = shapes[shape]()
+            gc.collect()
+            assert shape not in {"plain", "reference"} or not NETWORKS, "the model is still in memory"
+            NETWORKS.clear()
             if os.environ.get("RANK", "0") == "0":
                 RESULT.write_text(json.dumps(results))
     if torch.distributed.is_initialized():

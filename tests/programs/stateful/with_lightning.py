@@ -61,6 +61,24 @@ def saves_within_epochs():
     return fit(Cooling(), callbacks.ModelCheckpoint(every_n_train_steps=7))
 
 
+def plateau(*given, **settings):
+    class Plateau(Regression):
+        def configure_optimizers(self):
+            optimizer = super().configure_optimizers()
+            schedule = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=1, threshold=0.99)
+            return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "monitor": "error"}}
+
+    return fit(Plateau(), *given, **settings)
+
+
+def saves_on_last_batch():
+    return plateau(callbacks.ModelCheckpoint(every_n_train_steps=4))
+
+
+def saves_after_validation():
+    return plateau(val_check_interval=2)
+
+
 def backbone():
     return fit(Regression(), callbacks.BackboneFinetuning(1, backbone_initial_ratio_lr=0.01))
 
