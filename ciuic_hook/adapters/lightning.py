@@ -17,6 +17,7 @@ from typing import Any
 
 from ciuic_hook import saving
 from ciuic_hook._runtime.numerics import watch
+from ciuic_hook._runtime.position import random_state, set_random_state
 from ciuic_hook.adapters._state.identity import is_search, of_lightning
 from ciuic_hook.adapters._state.lightning import PREFIX, LightningProgram, add_supplement, checkpoint_path
 from ciuic_hook.adapters._state.weights import SUPPLEMENT
@@ -104,7 +105,8 @@ class _Listener:
         previous, self.step = self.step, trainer.global_step
         if self.request is None or self.step == previous or 0 <= trainer.max_steps <= self.step:
             return ""
-        due = self.request.due(self.step, ends_epoch=trainer.is_last_batch)
+        validates = not (trainer.fit_loop.epoch_loop.batch_idx + 1) % (trainer.val_check_batch or math.inf)
+        due = self.request.due(self.step, ends_epoch=trainer.is_last_batch or validates)
         return checkpoint_path(trainer, self.step) if due else ""
 
     def save_and_leave(self, path: str) -> None:
@@ -145,13 +147,14 @@ class _Fit:
         self.loaded: dict[str, Any] = {}  # the weights, until the epoch is announced
         self.batch_step, self.saved = 0, ""  # of the current batch: its step, and a checkpoint
         self._trainer, self._step = trainer, snapshots.step if snapshots else -1
-        self._begun = self._checked = False
+        self._begun = self._checked = self._has_metrics = False
 
     def begin(self, *, trains: bool) -> None:
         """After the callbacks that begin the training, or in their place."""
         if self._begun:
             return
         self._begun, self.program.trains, checker = True, trains, self.training.checker
+        self._has_metrics = "metrics" in checker.private
         attempt("restoring the data position", self.program.restore, checker.private)
         attempt(_CHECKING, checker.begin, self._trainer.global_step)
         if not (trains and self.is_unannounced):
@@ -162,6 +165,13 @@ class _Fit:
         """Lightning does not announce an epoch that it resumes. A program that never saves within one may rely on that call."""
         ours = not self._checked and os.path.basename(self.checkpoint).startswith(PREFIX)
         return ours and getattr(self._trainer.fit_loop, "restarted_mid_epoch", False)
+
+    @property
+    def continues_epoch(self) -> bool:
+        """Whether the epoch's end is yet to run, and its metrics are known."""
+        return self._has_metrics and bool(
+            self.batch_step or getattr(self._trainer.fit_loop, "restarted_mid_epoch", False)
+        )
 
     def check(self) -> None:
         if not self._checked:
@@ -239,10 +249,20 @@ def _end_batch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs:
 
 
 def _end_epoch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
+    if (fit := _fits.get(id(loop.trainer))) is not None and fit.continues_epoch:
+        loop._restarting = False  # noqa: SLF001 - or Lightning would not step its plateau schedulers
     result = original(loop, *args, **kwargs)
-    if (fit := _fits.get(id(loop.trainer))) is not None:
+    if fit is not None:
         fit.record_again()
     return result
+
+
+def _skip_validation(original: Callable[..., None], loop: Any, /) -> None:
+    """At a resume, Lightning opens the validation loader, which draws a random number."""
+    fit, state = _fits.get(id(loop.trainer)), random_state()
+    original(loop)
+    if fit is not None and fit.checkpoint:
+        set_random_state(state)
 
 
 def _new_metric(original: Callable[..., None], metric: Any, /, *args: Any, **kwargs: Any) -> None:
@@ -271,6 +291,8 @@ def instrument(module: Any) -> None:
     )
     fit_loop = vars(module).get("_FitLoop") or module.FitLoop
     _wrap_all(fit_loop, {"run": _run_loop, "on_run_start": _begin_training, "on_advance_end": _end_epoch})
+    if hasattr(evaluation := vars(module).get("_EvaluationLoop"), "increment_progress_to_evaluation_end"):
+        _wrap_all(evaluation, {"increment_progress_to_evaluation_end": _skip_validation})
     results = sys.modules[f"{module.__package__}.connectors.logger_connector.result"]
     _wrap_all(results, {"_ResultMetric.__init__": _new_metric})
     loops = sys.modules.get(module.__package__.replace(".trainer", ".loops.training_epoch_loop"))

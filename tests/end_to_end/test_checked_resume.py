@@ -106,7 +106,7 @@ def test_without_a_fault_no_result_differs(harness, program):
 
 
 @slow
-@pytest.mark.parametrize(("how", "steps"), [("memory", {9}), ("disk", {7, 8}), ("request", {10})])
+@pytest.mark.parametrize(("how", "steps"), [("memory", {9}), ("disk", {7, 8}), ("request", {10, 11})])
 @pytest.mark.parametrize("program", EXACT)
 def test_reachable_state_is_restored(harness, program, how, steps):
     shapes = EXACT[program].split()

@@ -109,11 +109,20 @@ class LightningProgram(Program):
         trainer, loaders = self._trainer, self._loaders
         found: dict[str, Any] = {"random": random_state(), "ended": trainer.is_last_batch}
         found["metrics"] = dict(trainer._logger_connector._callback_metrics)  # noqa: SLF001
-        found["totals"] = {
-            key: {name: vars(item)[name] for name in ("value", "cumulated_batch_size") if name in vars(item)}
-            for key, item in trainer.fit_loop.epoch_loop._results.items()  # noqa: SLF001
-            if item.is_tensor and item.meta.on_epoch and not trainer.is_last_batch
-        }
+        found["totals"] = {}
+        for key, item in trainer.fit_loop.epoch_loop._results.items():  # noqa: SLF001
+            if not item.is_tensor or not item.meta.on_epoch or item.has_reset:
+                continue
+            total = {
+                name: vars(item)[name] for name in ("value", "cumulated_batch_size") if name in vars(item)
+            }
+            if trainer.is_last_batch:  # it is not logged again
+                names = (item.meta.name, item.meta.forked_name(False))
+                found["metrics"].update(
+                    dict.fromkeys(names, item.value / total.get("cumulated_batch_size", 1))
+                )
+            else:
+                found["totals"][key] = total
         if len(loaders) == 1 and is_stateful(loaders[0]):  # Lightning saves that of rank 0 alone
             return {**found, "loader": loaders[0].state_dict()}
         fetched = len(getattr(trainer.fit_loop._data_fetcher, "batches", ()))  # noqa: SLF001
@@ -127,8 +136,8 @@ class LightningProgram(Program):
         self._restored, self.totals = private, dict(private.get("totals", {}))
         metrics = self._trainer._logger_connector._callback_metrics  # noqa: SLF001
         metrics.update({name: item.to(self.device) for name, item in private.get("metrics", {}).items()})
-        for metric in self._trainer.fit_loop.epoch_loop._results.values():  # noqa: SLF001 - of an earlier fit
-            self.continue_total(metric)
+        for key in self.totals:  # Lightning would reset that of an earlier fit
+            self._trainer.fit_loop.epoch_loop._results.pop(key, None)  # noqa: SLF001
         if private.get("ended"):
             set_random_state(private["random"])
             set_order(self._loaders, private.get("order", ()))
