@@ -80,6 +80,7 @@ class Loop:
         try:
             while self.step < total:
                 self._mark(Phase.UNKNOWN)  # the loop's body may also evaluate
+                self._program.gradients.updated.clear()
                 yield self.step
                 self.step += 1
                 attempt(STEPS, self._checker.note_loss, self.step, None)  # unless it was reported
@@ -90,7 +91,7 @@ class Loop:
                 )
                 if leaves or self.step == total or (self._save_steps and self.step % self._save_steps == 0):
                     self._mark(Phase.SAVE)
-                    self._save()
+                    self._save(whole=bool(leaves))
                 if leaves and request is not None:
                     request.leave(self._barrier)
                 if self._snapshots is not None and self.step < total:
@@ -126,12 +127,12 @@ class Loop:
         if self._dist is not None:
             self._dist.barrier()
 
-    def _save(self) -> None:
+    def _save(self, *, whole: bool) -> None:
         path, training = self._program.path(self.step), self._training
         training.before_save(path, str(self.step))
         with _in_framework(self._job):
             self._program.save(path)
-            source = training.record(path, self.step)
+            source = training.record(path, self.step, whole=whole)
         self._barrier()
         if self._first:
             training.saved(path, self.step, source=source)

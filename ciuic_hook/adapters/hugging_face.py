@@ -280,7 +280,9 @@ class _Call:
             load = self._trainer._load_from_checkpoint  # noqa: SLF001
             self._patch("_load_from_checkpoint", functools.partial(self._try_load, load))
         self._observe("_load_optimizer_and_scheduler", before=lambda *_: self.checker.before_load())
-        self._observe("get_batch_samples", after=self._fetched)
+        prefetch, handler = self._program.prefetch, self._trainer.callback_handler
+        self._observe("get_batch_samples", lambda *_: prefetch.begin(handler.train_dataloader), self._fetched)
+        self._observe("_load_rng_state", after=lambda *_: prefetch.generators_loaded())
         self._observe("training_step", self._before_step, self.checker.note_loss)
 
     def _try_load(self, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
@@ -310,6 +312,7 @@ class _Call:
         self._patch(name, wrapper)
 
     def _fetched(self, step: int, result: Any) -> None:
+        self._program.prefetch.end()
         if batches := result[0]:
             self.checker.note_batch(step, batches[:1])
 

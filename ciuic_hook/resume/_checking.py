@@ -218,7 +218,7 @@ class Checker:
             result.RATE if name in {"learning_rate", "lr", "optimizer.lr", "base_lrs"} else name
             for name in changed
         ]
-        restored = [name for name in names(self._restored) if name not in lost]
+        restored = [name for name in names(self._restored) if name not in {*lost, "model.training"}]
         found = (tuple(dict.fromkeys(item))[:_NAMED] for item in (restored, changed, lost, unchecked))
         missing = set(names(path for path in paths if path in record["changed"]))
         newly = bool(earlier) and not missing <= set(names(earlier["changed"]))

@@ -204,6 +204,7 @@ class Training:
         save, job = self.save, self._job
         snapshots = self._snapshots
         source = snapshots.source(step, on_disk=save is not None) if snapshots else {}
+        source = source or ({"tier": Tier.DISK.value} if save and step else {})
         job.report(replace(self._start, serial=self._start.serial + 1, step=step, source=source))
         if snapshots and snapshots.step == step:
             note(f"resuming from a snapshot in memory (step {step})")

@@ -215,6 +215,8 @@ class _Follower:
         """The resume, when its check arrives or it trains without one, and again if the result changes."""
         if not isinstance(body, ResumeChecked) and getattr(body, "state", "") not in _PAST_RESUME:
             return []
+        if getattr(body, "result", "") == "verified" and self._history.state not in _PAST_RESUME:
+            return []  # its first repeated step is yet to be compared
         at = body.at if isinstance(body, ResumeChecked) else self._history.at
         before, line = self._resumes.get(at), join(resume_lines(self._history, at))
         self._resumes[at] = line

@@ -21,10 +21,10 @@ STEP = 9
 EXACT = {
     "trainer": "plain average average_in_checkpoint average_by_parameter best_weights reference anchor rollouts "
     "generators critic variables own_format annealing epoch_ends freezing unfrozen_beside_adapter "
-    "exported_checkpoints timers noise",
+    "exported_checkpoints timers noise augmentation",
     "lightning": "plain own_generator saves_within_epochs backbone annealing outputs average "
-    "stochastic_averaging tuned plateau saves_on_last_batch saves_after_validation",
-    "loop": "plain outside_state_dict",
+    "stochastic_averaging tuned plateau saves_on_last_batch saves_after_validation manual",
+    "loop": "plain outside_state_dict accumulation",
 }
 NAMED = {
     "trainer": {

@@ -17,7 +17,7 @@ from typing import Any
 # Their own checkpoints hold what a resume needs of their objects.
 FRAMEWORKS = {"torch", "transformers", "peft", "accelerate", "deepspeed", "datasets", "builtins"}
 FRAMEWORKS |= {"lightning", "lightning_fabric", "pytorch_lightning", "ciuic_hook", "ciuic_progress"}
-TRAINABLE, HOOKS = "requires_grad", "hooks()"  # of a module, for all of its layers
+TRAINABLE, MODES, HOOKS = "requires_grad", "training", "hooks()"  # of a module, for all of its layers
 ABSENT = object()
 _DURATION = r"time[rs]?|runtime|elapsed|duration|sec(ond)?s?|ms|speed|throughput|latency|clock|deadline"
 _PROCESS = r"pid|fd|port|loaded|sync_done"  # the last two: whether an inference server has the weights
@@ -162,6 +162,7 @@ def of_module(root: Any, layers: list[Any]) -> dict[str, Any]:
         if own["_forward_hooks"] or own["_forward_pre_hooks"]:
             hooks += [*own["_forward_hooks"].values(), *own["_forward_pre_hooks"].values()]
     hooks = [item for item in hooks if is_script(str(getattr(item, "__module__", "torch")))]
+    others[MODES] = bytes(layer.training for layer in layers)
     return {**found, **others, TRAINABLE: bytes(trainable), HOOKS: hooks}
 
 
@@ -189,6 +190,10 @@ def write(owner: Any, name: str, value: Any) -> None:
         parameters = [item for item in own if item is not None]
         for parameter, flag in zip(parameters, value) if len(parameters) == len(value) else ():
             parameter.requires_grad_(bool(flag))
+    elif name == MODES:
+        layers = list(owner.modules())
+        for item, flag in zip(layers, value) if len(layers) == len(value) else ():
+            item.training = bool(flag)
     elif name != HOOKS:
         layer, _, name = name.rpartition(".")
         setattr(owner.get_submodule(layer), name, value)

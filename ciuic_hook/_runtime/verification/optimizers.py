@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -93,6 +94,30 @@ class Optimizers:
                     if sys.modules["torch"].is_tensor(value):
                         found[f"{number}/{at}/{key}"] = value
         return found
+
+
+class Gradients:
+    """Those that a loop accumulates over several steps: of each optimizer that has not updated in the last one."""
+
+    def __init__(self, optimizers: Iterable[Any]) -> None:
+        self._optimizers = [list(layers(item, "optimizer"))[-1] for item in optimizers]
+        self.updated = updated = set[int]()  # the caller clears it before each step
+        for optimizer in self._optimizers:
+            with contextlib.suppress(AttributeError):  # its gradients then always count
+                optimizer.register_step_post_hook(lambda owner, *_: updated.add(id(owner)))
+
+    def state_dict(self) -> dict[tuple[int, int], Any]:
+        return {key: item.grad for key, item in self._parameters() if item.grad is not None}
+
+    def load_state_dict(self, state: dict[tuple[int, int], Any]) -> None:
+        for key, item in self._parameters():
+            item.grad = state[key].to(item.device) if key in state else None
+
+    def _parameters(self) -> Iterator[tuple[tuple[int, int], Any]]:
+        for number, optimizer in enumerate(self._optimizers):
+            groups = () if id(optimizer) in self.updated else optimizer.param_groups
+            for at, item in enumerate(item for group in groups for item in group["params"]):
+                yield (number, at), item
 
 
 def changed_settings(before: Groups, now: Groups) -> list[str]:

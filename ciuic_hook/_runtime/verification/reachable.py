@@ -161,13 +161,17 @@ class Reachable:
             self._buffers.update(id(item) for layer in layers for item in vars(layer)["_buffers"].values())
             self._code.update(dict.fromkeys(map(type, layers)))
             self._ignored.update(set(map(id, layers[1:])) - self._roots.keys())
-            return self._parent(path, (OBJECT, None), children, timed=facts.timed)
+            node = self._parent(path, (OBJECT, None), children, timed=facts.timed)
+            if path == ("model",) and not value.training:  # an evaluation, after which the modes return
+                self.nodes[(*path, attributes.MODES)] = (IGNORED,)
+            return node
         if hasattr(kind, "load_state_dict") and not hasattr(kind, "teardown"):  # Lightning's objects all do
             return self._parent(path, (STATEFUL,), {"": value.state_dict()}, timed=facts.timed)
         children = attributes.of_object(value)
         if issubclass(kind, self._torch.utils.data.Dataset) or path in {("arguments",), ("dataset",)}:
             numbers = getattr(value, "__dict__", {}).items()  # the rest is samples, caches and handles
             children = {name: it for name, it in numbers if type(it) in (int, float) and name[0] != "_"}
+            children.update({name: it for name, it in numbers if _random_state(it) is not None})
         return self._parent(path, (OBJECT, _name(kind)), children, timed=facts.timed)
 
     def _collection(self, path: Path, value: Any, *, timed: bool) -> Node:

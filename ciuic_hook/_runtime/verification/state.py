@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from ciuic_hook._runtime.verification import reachable as kinds
+from ciuic_hook._runtime.verification.attributes import MODES
 from ciuic_hook._runtime.verification.reachable import Node, Path, Reachable
 from ciuic_hook._runtime.verification.restoring import Restorer
 from ciuic_hook._runtime.verification.tensors import differing, local, same, sample
@@ -41,7 +42,9 @@ class State:
             if not (path in self._samples and same(self._samples[path], it))
         }
         self._nodes, self._data, self._samples = live.nodes, live.data, samples
-        self._initial = {path: node for path, node in live.nodes.items() if node[0] == kinds.VALUE}
+        self._initial = {
+            path: node for path, node in live.nodes.items() if node[0] == kinds.VALUE and path[-1] != MODES
+        }
         self._versions = {path: _version(item) for path, item in live.tensors.items()}
 
     def record(self) -> tuple[Record, dict[Path, Any]]:
@@ -110,7 +113,7 @@ class State:
         def is_wanted(path: Path) -> bool:
             node = nodes[path]
             if node[0] == kinds.TENSOR or not plain:
-                return path in tensors
+                return path in tensors or path[-1] == MODES
             waits = node[0] == kinds.VALUE and (path[:-1] in unready or (type(node[1]) is bool and not flags))
             return not waits
 

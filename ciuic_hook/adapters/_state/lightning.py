@@ -20,7 +20,7 @@ from ciuic_hook._runtime.position import (
 from ciuic_hook._runtime.snapshots.arena import Tensor
 from ciuic_hook._runtime.snapshots.capture import Files
 from ciuic_hook._runtime.snapshots.client import _reason
-from ciuic_hook._runtime.verification.optimizers import Optimizers
+from ciuic_hook._runtime.verification.optimizers import Gradients, Optimizers
 from ciuic_hook._runtime.verification.tensors import differing, sample
 from ciuic_hook.adapters._state.common import by_class, overridden
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
@@ -65,8 +65,15 @@ class LightningProgram(Program):
     def roots(self) -> dict[str, Any]:
         trainer = self._trainer
         data = [] if overridden(trainer.datamodule, "state_dict") else [trainer.datamodule]
-        own = by_class([*trainer.callbacks, *data])
+        own = by_class([*trainer.callbacks, *data, *(getattr(it, "dataset", None) for it in self._loaders)])
+        own["accumulated gradients"] = self.gradients
         return {**self.models(), **own, "hparams": trainer.lightning_module.hparams}
+
+    @cached_property
+    def gradients(self) -> Gradients:
+        return Gradients(
+            () if self._trainer.lightning_module.automatic_optimization else self._trainer.optimizers
+        )
 
     def ignored(self) -> list[Any]:
         return self._loaders

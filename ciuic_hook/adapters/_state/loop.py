@@ -14,8 +14,8 @@ from typing import Any
 from ciuic_hook._runtime.position import Position, follow, is_stateful, random_state
 from ciuic_hook._runtime.snapshots.capture import Files, capture, capturing
 from ciuic_hook._runtime.snapshots.client import _reason
-from ciuic_hook._runtime.verification.optimizers import Optimizers
-from ciuic_hook.adapters._state.common import engine_obstacle, is_distributed_tensor, trimmed
+from ciuic_hook._runtime.verification.optimizers import Gradients, Optimizers
+from ciuic_hook.adapters._state.common import by_class, engine_obstacle, is_distributed_tensor, trimmed
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.resume._program import Program
 
@@ -44,6 +44,10 @@ class LoopProgram(Program):
             item for _, item in sorted(objects.items()) if isinstance(item, torch.nn.Module)
         )
         self._weights = TrainedWeights(modules, lambda: optimizers)
+        self.gradients = Gradients(optimizers)
+        self._data = by_class(
+            it.dataset for it in objects.values() if isinstance(it, torch.utils.data.DataLoader)
+        )
 
     def begin(self, fetched: Callable[[Any], object] | None) -> None:
         for item in self._objects.values():
@@ -61,6 +65,8 @@ class LoopProgram(Program):
         return {
             **self.models(),
             **{name: it for name, it in self._objects.items() if not isinstance(it, Position)},
+            **self._data,
+            "accumulated gradients": self.gradients,
         }
 
     def optimizers(self) -> Optimizers:

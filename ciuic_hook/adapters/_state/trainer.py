@@ -25,6 +25,7 @@ from ciuic_hook.adapters._state.common import (
     trimmed,
 )
 from ciuic_hook.adapters._state.model_files import ModelFiles
+from ciuic_hook.adapters._state.prefetch import Prefetch
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.resume._program import Program
 from ciuic_hook.resume.entries import Entry
@@ -46,7 +47,7 @@ class TrainerProgram(Program):
         self._trainer, self.device = trainer, trainer.args.device
         self.loss: Any = None
         self._unlogged: Any = None
-        self.uneven_epochs = False
+        self.uneven_epochs, self.prefetch = False, Prefetch()
         self.checkpoint = save.path if save else ""
         self.writes_beside = bool(save and save.source.get(BESIDE))
         self._paths: set[str] = set()  # of the last snapshot
@@ -243,6 +244,7 @@ class TrainerProgram(Program):
         own = vars(self._trainer)
         return {
             "loss": self.loss,
+            "prefetch": self.prefetch.state(),
             "counters": {name: own[name] for name in _COUNTERS if name in own},
             "callbacks": {key: item.state().get("attributes", {}) for key, item in self._callbacks().items()},
         }
@@ -253,6 +255,8 @@ class TrainerProgram(Program):
         own.update(private["counters"])
         for key, item in self._callbacks().items():
             vars(item).update(private["callbacks"].get(key, {}))
+        if (self._trainer.state.epoch or 0) % 1 and not self._trainer.args.ignore_data_skip:
+            self.prefetch.restore(private.get("prefetch", []))
         self._unlogged = private["loss"]
         if "_tr_loss" in own:  # before transformers 5 it is a local variable
             self.note_loss(own["_tr_loss"])

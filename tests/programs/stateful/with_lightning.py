@@ -121,6 +121,24 @@ def average():
     return [fit(Regression(), callback := Average()), shapes.sums(callback.mean.parameters())]
 
 
+def manual():
+    """The head is updated with every fourth batch."""
+
+    class Manual(Regression):
+        def configure_optimizers(self):
+            return [torch.optim.Adam(self.layers[at].parameters(), lr=0.02) for at in (0, 3)]
+
+        def training_step(self, batch, index):
+            self.manual_backward(super().training_step(batch))
+            for optimizer in [self.optimizers()[0], *self.trainer.optimizers[1:] * (index == 3)]:
+                optimizer.step()
+                optimizer.zero_grad()
+
+    module = Manual()
+    module.automatic_optimization = False
+    return fit(module)
+
+
 def stochastic_averaging():
     return fit(Regression(), callbacks.StochasticWeightAveraging(0.01, swa_epoch_start=2))
 

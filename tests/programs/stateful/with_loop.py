@@ -8,7 +8,7 @@ import torch
 import ciuic_progress
 
 
-def train(model, optimizer=torch.optim.Adam, *, keeps_loader=True):
+def train(model, optimizer=torch.optim.Adam, *, keeps_loader=True, every=1):
     optimizer = optimizer(model.parameters(), lr=0.01 if shapes.is_edited() else 0.02)
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 5, 0.5)
     loader = torch.utils.data.DataLoader(shapes.rows(24), batch_size=4, shuffle=True)
@@ -20,9 +20,12 @@ def train(model, optimizer=torch.optim.Adam, *, keeps_loader=True):
     for step in loop.steps(16):
         batch = next(batches)
         shapes.reach(step)
-        optimizer.zero_grad()
+        if step == 3:
+            model[1].eval()
         (loss := shapes.error(model(batch), batch)).backward()
-        optimizer.step()
+        if (step + 1) % every == 0:
+            optimizer.step()
+            optimizer.zero_grad()
         schedule.step()
         loop.report(loss)
     return [shapes.sums(model.parameters()), optimizer.param_groups[0]["lr"]]
@@ -30,6 +33,10 @@ def train(model, optimizer=torch.optim.Adam, *, keeps_loader=True):
 
 def plain():
     return train(shapes.network())
+
+
+def accumulation():
+    return train(shapes.network(), every=7)
 
 
 def outside_state_dict():

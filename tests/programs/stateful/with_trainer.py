@@ -68,6 +68,14 @@ def plain():
     return train(gradient_accumulation_steps=2, per_device_train_batch_size=2)
 
 
+def augmentation():
+    class Noisy(list):
+        def __getitem__(self, index):
+            return {"inputs": super().__getitem__(index) + torch.rand(6) * random.random()}
+
+    return train(data=Noisy(shapes.rows(24)), gradient_accumulation_steps=2, per_device_train_batch_size=2)
+
+
 # Averages of the weights
 
 

@@ -1,0 +1,77 @@
+"""The random numbers of the batch that a Trainer's loader has fetched ahead, as for masking or augmentation.
+
+Trainer's own resume fetches its first batches with other numbers, and only then restores the generators.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from ciuic_hook._runtime.position import random_state, set_random_state
+from ciuic_hook.patching import wrap
+
+
+class Prefetch:
+    """For a loader without workers. Trainer takes a step's batches between `begin` and `end`."""
+
+    active: Prefetch | None = None
+
+    def __init__(self) -> None:
+        self._ahead: dict[str, Any] = {}  # before the last fetch
+        self._restored: list[dict[str, Any]] = []
+        self._after: dict[str, Any] = {}
+
+    def state(self) -> list[dict[str, Any]]:
+        return [self._ahead, random_state()] if self._ahead else []
+
+    def restore(self, state: list[dict[str, Any]]) -> None:
+        self._restored = state
+
+    def begin(self, loader: Any) -> None:
+        _follow_fetches()
+        Prefetch.active = (
+            self if type(loader).__name__ == "DataLoaderShard" and not loader.num_workers else None
+        )
+
+    def end(self) -> None:
+        if self._restored and self._ahead and not _equal(now := random_state(), self._restored[1]):
+            self._after = now
+        Prefetch.active, self._restored = None, []
+
+    def generators_loaded(self) -> None:
+        """Trainer has undone the draws of the first fetches."""
+        if self._after:
+            set_random_state(self._after)
+        self._after = {}
+
+    def fetch(self, original: Callable[[], Any]) -> Any:
+        if repeats := self._restored and not self._ahead:
+            set_random_state(self._restored[0])
+        self._ahead = random_state()
+        batch = original()
+        if repeats:
+            set_random_state(self._restored[1])
+        return batch
+
+
+@functools.cache
+def _follow_fetches() -> None:
+    def fetch(original: Callable[..., Any], /, *args: Any) -> Any:
+        if (active := Prefetch.active) is None:
+            return original(*args)
+        Prefetch.active = None  # a data set may use a loader itself
+        batch = active.fetch(lambda: original(*args))
+        Prefetch.active = active
+        return batch
+
+    wrap(sys.modules["torch.utils.data._utils.fetch"]._MapDatasetFetcher, "fetch", fetch)  # noqa: SLF001
+
+
+def _equal(first: dict[str, Any], second: dict[str, Any]) -> bool:
+    numpy = [(state["numpy"][1].tobytes(), state["numpy"][2:]) for state in (first, second)]
+    return (
+        first["torch"].equal(second["torch"]) and first["python"] == second["python"] and numpy[0] == numpy[1]
+    )
