@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from ciuic_hook.resume.entries import EntryReader, Kind, of_kind
+from contract.journaling.events import AlertQueued
 from contract.messages import code_of
 from tests.harness.harness import TORCHRUN
 from tests.waiting import wait_for
@@ -94,6 +95,15 @@ def assert_exact(harness, run, command):
         assert not [line for line in log.read_text().splitlines() if " is off in process " in line]
     ours, control = results(harness.project), results(harness.control(*command))
     assert ([shape for shape in control if ours[shape] != control[shape]], checks(run)[1]) == ([], {})
+
+
+def test_the_recovery_alert_says_verified_and_what_was_restored(harness):
+    run, command = start(harness, "loop", ["outside_state_dict"], MEMORY)
+    interrupt(harness, run, "memory")
+    assert_exact(harness, run, command)
+    (text,) = (item.text["en"] for item in run.events(AlertQueued) if item.key.startswith("recovered"))
+    assert "from memory; verified" in text
+    assert "restored by ciuic: model.4.total, model.4.calls" in text
 
 
 @slow

@@ -84,7 +84,7 @@ def test_a_resume_from_memory_changes_no_result(harness, shapes):
     gate.kill()
     assert_same_result(harness, run, command)
     assert resumed(run) == [6]
-    assert run.status()["resumed"]["check"]["result"] == ("verified")
+    assert run.status()["resumed"]["check"]["result"] == "verified"
 
 
 @slow
