@@ -38,7 +38,7 @@ class Checker:
         self._file = f"{PRIVATE}{rank}"
         self.saved: dict[str, Any] = {}  # what was recorded with the state that is loaded
         self.earlier: dict[str, Any] = {}  # with the program's own newest checkpoint, if that is another
-        self.restores = self.keeps_changes = True
+        self.automatic = self.keeps_changes = True
         self._state: State | None = None
         self._settings: Groups | None = None
         self._numbers: Groups = []
@@ -102,9 +102,11 @@ class Checker:
     def _record(self, state: State, log: str, unsaved: Collection[int]) -> tuple[Any, dict[Path, Any]]:
         program = self._program
         record, tensors = state.record()
-        models = program.models()
+        models, parameter = program.models(), sys.modules["torch"].nn.Parameter
         record["weights"] = {
-            at for at, it in tensors.items() if it.requires_grad and at[0] in models and not at[2:]
+            at
+            for at, it in tensors.items()
+            if isinstance(it, parameter) and it.requires_grad and at[0] in models and not at[2:]
         }
         record.update(optimizers=program.optimizers().record(), settings=self._settings or [])
         record.update(size=self._size, position=program.position_in_data(), log=log)
@@ -119,13 +121,23 @@ class Checker:
 
     # -- resuming
 
-    def read(self, folder: str, *, tensors: bool = True) -> dict[str, Any]:
-        """What `write` or a flush has left there, if it is whole."""
+    def read(self, folder: str) -> dict[str, Any]:
+        """What `write` or a flush has left there, if it is whole. All ranks must restore the same kinds of state."""
         found: dict[str, Any] = {}
-        for name in (self._file, self._file + _FIXED)[: 1 + tensors] if folder else ():
+        for name in (self._file, self._file + _FIXED) if folder else ():
             with contextlib.suppress(Exception), open(os.path.join(folder, name), "rb") as file:
                 found.update(sys.modules["torch"].load(file, map_location="cpu", weights_only=False))
-        return found if _RECORD in found else {}
+        with contextlib.suppress(KeyError, OSError):
+            record, ranks = found[_RECORD], {f"{PRIVATE}{rank}" for rank in range(self._size)}
+            record["partial"] = record["size"] != self._size or not ranks <= set(os.listdir(folder))
+            log = os.path.join(folder, f"{PRIVATE}0.steps")
+            record["last"] = record.get("chosen") and not (os.path.exists(log) and os.path.getsize(log))
+            return found
+        return {}
+
+    @property
+    def restores(self) -> bool:
+        return self.automatic and not self.saved.get(_RECORD, {}).get("partial")
 
     @property
     def has_record(self) -> bool:
@@ -140,8 +152,7 @@ class Checker:
     @property
     def private(self) -> dict[str, Any]:
         """The adapter's part of the record, if it applies."""
-        same = self.saved.get(_RECORD, {}).get("size", self._size) == self._size
-        return self.saved if same and self.restores else {}
+        return self.saved if self.restores else {}
 
     def before_load(self) -> None:
         """The optimizers exist, with the program's settings."""
@@ -190,7 +201,7 @@ class Checker:
     def _restore(self) -> None:
         if (record := self.saved.get(_RECORD)) and self._state and self.restores:
             # A program that has ended itself at this save would do so again with the same flags and counters.
-            plain = self._repeats or not record.get("chosen") or self._program.is_complete()
+            plain = not record.get("last") or self._program.is_complete()
             tensors = {**self.saved["tensors"], **self.saved.get(_FIXED, {})}
             self._restored += self._state.restore(record, tensors, self._program.device, plain=plain)
 
@@ -209,9 +220,9 @@ class Checker:
             lost.append(result.POSITION)
         elif position is None and not (self._repeats or program.is_complete()):
             unchecked.append(result.POSITION)
-        changed = [*changed, *(name for name in check.changed if not name.startswith("arguments."))]
-        if changed:  # the schedule may follow them
+        if {*changed} - {result.DATA} or result.RATE in check.changed:  # the schedule may follow them
             lost = [name for name in lost if name not in {result.RATE, result.SCHEDULE}]
+        changed = [*changed, *(name for name in check.changed if not name.startswith("arguments."))]
         if changed or record["size"] != self._size:
             self.steps = Steps(self._step_differs, precise=False)
         changed = [

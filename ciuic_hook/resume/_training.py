@@ -114,10 +114,8 @@ class Training:
     def open(self, program: Program) -> Snapshots | None:
         """After `choose`, on every rank. Its `path` is the snapshot to load in place of `save`, if there is one."""
         self.checker = checker = Checker(program, self._ranks.rank, self._ranks.size, self._report)
-        checker.restores = self._job.settings.automatic
-        checker.keeps_changes = (
-            checker.restores and not self.requested
-        )  # else the program's own resume decides
+        checker.automatic = self._job.settings.automatic
+        checker.keeps_changes = checker.automatic and not self.requested  # else its framework decides
         snapshots: Snapshots | None = attempt(_SNAPSHOTS, self._open_snapshots, program)
         if snapshots and snapshots.path:
             checker.saved, snapshots.private = snapshots.private, {}

@@ -227,3 +227,14 @@ def test_a_save_on_request_does_not_skip_the_end_of_an_epoch(harness, program, s
     interrupt(harness, run, "request")
     assert_exact(harness, run, command)
     assert checks(run)[0] == {shape: 9}
+
+
+@slow
+def test_no_rank_restores_its_counters_unless_all_can(harness):
+    run, _ = start(harness, "trainer", ["variables"], DISK, launcher=TORCHRUN)
+    run.wait_at(harness.gates[0], 2)
+    for path in run.directory.path.glob("protected/records/*/*/ciuic-rank-1"):
+        path.unlink()
+    interrupt(harness, run, "disk", ranks=2)
+    run.wait_for_end()
+    assert "lost main.CALLS" in checks(run)[1]["variables"]
