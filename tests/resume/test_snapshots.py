@@ -326,3 +326,13 @@ def test_on_the_simulated_gpu_the_copy_is_complete_before_the_next_update(starts
     assert kill_and_resume(starts, command, (7,), **variables) == [(7, "memory")]
     assert events(starts.work) == events(unsupervised(tmp_path, command, **variables))
     assert not device.Trace(tmp_path).select("hazard")
+
+
+@slow
+@pytest.mark.parametrize("program", [LOOP, TRAINER], ids=["loop", "trainer"])
+def test_the_check_waits_for_the_gpu_only_at_a_start_and_a_save(make_starts, tmp_path, program):
+    starts, command = make_starts(), (sys.executable, program, "cuda")
+    variables = {**device.ENVIRONMENT, device.TRACE: str(tmp_path), "CUDA_VISIBLE_DEVICES": "0"}
+    assert kill_and_resume(starts, command, (14,), **variables) == [(10, "disk")]
+    waits = [item for item in device.Trace(tmp_path).select("sync") if "/verification/" in item["site"]]
+    assert {item["step"] for item in waits} == {0, 10, 20, 24}
