@@ -233,6 +233,7 @@ class Checker:
         found = (tuple(dict.fromkeys(item))[:_NAMED] for item in (restored, changed, lost, unchecked))
         missing = set(names(path for path in paths if path in record["changed"]))
         newly = bool(earlier) and not missing <= set(names(earlier["changed"]))
+        newly |= lost == [result.POSITION] and not changed and record["size"] == self._size
         better = newly or (bool(missing or record["iterators"]) and program.saves_more())
         return Check(check.step, *found), [str(path[-1]) for path in weights], better  # type: ignore[arg-type]
 

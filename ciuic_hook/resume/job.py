@@ -11,6 +11,7 @@ from functools import cache
 from importlib import import_module
 from typing import Any, NoReturn
 
+from ciuic_hook._progress import default_store
 from ciuic_hook._runtime.agreement import Ranks as Ranks  # noqa: PLC0414 - a released name
 from ciuic_hook._runtime.agreement import load_secret
 from ciuic_hook._runtime.numerics import watch
@@ -84,6 +85,11 @@ class Job:
         saves = [item for item in self.entries() if item.framework == framework and item.at < self.at]
         save = entries.newest(saves, Kind.SAVED)
         if save is not None and self.settings.protect and self.settings.automatic:
+            try:
+                if (store := default_store()) is not None:
+                    store.add("ciuic/probe", 0)
+            except RuntimeError:  # its host has died; the next start may well resume
+                _exit_now(ExitCode.FAILED, "torch's store is gone, so the ranks cannot agree on a checkpoint")
             stop(self.refusal(Kind.BEHIND, save))
 
     def refusal(self, kind: Kind, save: Entry) -> Entry:

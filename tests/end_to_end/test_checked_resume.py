@@ -174,11 +174,15 @@ def test_every_other_difference_is_named(harness, program):
 
 
 @slow
-def test_an_exact_checkpoint_is_preferred_to_a_snapshot_that_loses_state(harness):
-    run, command = start(harness, "trainer", ["module_after_the_save"], MEMORY)
+@pytest.mark.parametrize(
+    ("program", "shape", "step"),
+    [("trainer", "module_after_the_save", 8), ("lightning", "growing_loader", 7)],
+)
+def test_an_exact_checkpoint_is_preferred_to_a_snapshot_that_loses_state(harness, program, shape, step):
+    run, command = start(harness, program, [shape], MEMORY)
     interrupt(harness, run, "memory")
     assert_exact(harness, run, command)
-    assert checks(run)[0] == {"module_after_the_save": 8}
+    assert checks(run)[0] == {shape: step}
 
 
 @slow

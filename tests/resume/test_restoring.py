@@ -2,7 +2,9 @@
 
 import os
 from types import SimpleNamespace
+from unittest.mock import Mock
 
+import pytest
 import torch
 
 from ciuic_hook._runtime.snapshots import reading
@@ -10,6 +12,7 @@ from ciuic_hook._runtime.snapshots.client import Client
 from ciuic_hook._runtime.snapshots.names import PRIVATE, stored_name
 from ciuic_hook._runtime.snapshots.wire import SnapshotError
 from ciuic_hook.resume._restoring import Restoring
+from ciuic_hook.resume.entries import Kind
 
 
 def test_a_ranks_private_files_are_united_although_the_server_restarts(tmp_path, monkeypatch):
@@ -38,3 +41,14 @@ def test_a_ranks_private_files_are_united_although_the_server_restarts(tmp_path,
     }
     assert restoring._open(3)
     assert list(restoring.private) == list(writers)[:2]
+
+
+@pytest.mark.parametrize("error", [None, RuntimeError("connection closed")])
+def test_a_launcher_that_dies_during_a_resume_does_not_stop_the_run(trials, monkeypatch, error):
+    trials.train("first", end="killed")
+    trials.restart()
+    monkeypatch.setattr("ciuic_hook.resume.job.default_store", lambda: Mock(add=Mock(side_effect=error)))
+    monkeypatch.setattr("ciuic_hook.resume.job._exit_now", Mock(side_effect=SystemExit))
+    with pytest.raises(SystemExit):
+        trials.job.stop_if_saved("trainer")
+    assert any(item.kind is Kind.BEHIND for item in trials.job.entries()) == (error is None)

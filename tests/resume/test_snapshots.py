@@ -84,7 +84,7 @@ def kill_and_resume(starts, command, steps, *, exact=True, **variables):
     for step in (*steps, ""):
         code, _ = starts.execute(*command, DIE=str(step), **variables)
         assert bool(code) == bool(step)
-        found.append((starts.record["step"], starts.record["tier"]))
+        found.append((starts.record["step"], starts.record.get("tier")))
     checks = [Check(**item.source) for item in starts.entries(Kind.CHECKED)]
     assert [check.step for check in checks if not check.differs] == [step for step, _ in found[1:]]
     assert all(check.verified and not check.changed for check in checks) == exact, checks

@@ -75,7 +75,8 @@ class Reachable:
                     if (value := attributes.read_variable(place, name)) is not ABSENT:
                         self._add(path, value, timed=True)
         if isinstance(code, type) and is_script(code.__module__) and attributes.of_object(code):
-            self.objects[root := (f"class {code.__name__}",)] = code
+            root = (f"class {code.__name__}",)
+            self.objects[root] = code
             self._parent(root, (OBJECT, None), attributes.of_object(code), timed=True)
 
     def _add(self, path: Path, value: Any, *, timed: bool) -> None:

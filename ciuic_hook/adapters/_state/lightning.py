@@ -87,7 +87,12 @@ class LightningProgram(Program):
         if len(loaders) != 1 or not isinstance(loaders[0], data.DataLoader):
             return None
         stream = isinstance(loaders[0].dataset, data.IterableDataset) and not is_stateful(loaders[0])
-        return None if stream else (loaders[0].batch_size or 0) * self._trainer.world_size
+        trainer = self._trainer
+        ended = self._restored.get("ended", trainer.is_last_batch)  # the next epoch's loader may be another
+        batches = (
+            0 if ended or not trainer.reload_dataloaders_every_n_epochs else trainer.num_training_batches
+        )
+        return None if stream else ((loaders[0].batch_size or 0) * trainer.world_size, batches)
 
     def is_complete(self) -> bool:
         return not self.trains

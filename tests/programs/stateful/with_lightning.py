@@ -41,7 +41,8 @@ def fit(module, *given, tune=False, generator=None, **settings):
     loader = DataLoader(shapes.rows(16), batch_size=4, shuffle=True, generator=generator)
     if tune:
         Tuner(trainer).lr_find(module, loader, num_training=20, early_stop_threshold=None)
-    trainer.fit(module, loader, DataLoader(shapes.rows(4), batch_size=4))
+    own = trainer.reload_dataloaders_every_n_epochs
+    trainer.fit(module, None if own else loader, DataLoader(shapes.rows(4), batch_size=4))
     return [shapes.sums(module.state_dict().values()), module.means]
 
 
@@ -141,6 +142,17 @@ def manual():
 
 def stochastic_averaging():
     return fit(Regression(), callbacks.StochasticWeightAveraging(0.01, swa_epoch_start=2))
+
+
+def growing_loader():
+    class Growing(Regression):
+        count = 8
+
+        def train_dataloader(self):
+            self.count += 4
+            return DataLoader(shapes.rows(self.count), batch_size=4)
+
+    return fit(Growing(), reload_dataloaders_every_n_epochs=1)
 
 
 def tuned():
