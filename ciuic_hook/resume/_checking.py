@@ -74,7 +74,7 @@ class Checker:
         os.makedirs(folder, exist_ok=True)
         try:
             with open(f"{path}.partial", "wb") as file:
-                sys.modules["torch"].save(content, file)
+                sys.modules["torch"].serialization.save(content, file)  # a program may replace torch.save
             os.replace(file.name, path)
         except (OSError, RuntimeError):  # the disk is full, and the program's next save needs the room
             shutil.rmtree(folder, ignore_errors=True)
@@ -126,7 +126,7 @@ class Checker:
         found: dict[str, Any] = {}
         for name in (self._file, self._file + _FIXED) if folder else ():
             with contextlib.suppress(Exception), open(os.path.join(folder, name), "rb") as file:
-                found.update(sys.modules["torch"].load(file, map_location="cpu", weights_only=False))
+                found.update(sys.modules["torch"].serialization.load(file, "cpu", weights_only=False))
         with contextlib.suppress(KeyError, OSError):
             record, ranks = found[_RECORD], {f"{PRIVATE}{rank}" for rank in range(self._size)}
             record["partial"] = record["size"] != self._size or not ranks <= set(os.listdir(folder))

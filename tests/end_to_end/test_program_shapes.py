@@ -43,7 +43,10 @@ def resumed(run):
 
 @pytest.mark.parametrize(
     "shapes",
-    cases(["trainer merging save_calls", "lightning shrinking"], default=["trainer merging save_calls"]),
+    cases(
+        ["trainer merging save_calls", "lightning shrinking counted_saves"],
+        default=["trainer merging save_calls"],
+    ),
 )
 def test_snapshots_run_no_save_code_of_the_program(harness, shapes):
     gate = harness.gate(6, "subclass")

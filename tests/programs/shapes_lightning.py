@@ -3,6 +3,7 @@
 import json
 import sys
 from pathlib import Path
+from unittest import mock
 
 import gate
 import lightning
@@ -45,6 +46,11 @@ def shrinking():
             self.layer.weight.data /= 2
 
     return fit(Shrinking("first"))
+
+
+def counted_saves():
+    with mock.patch("torch.save", wraps=torch.save) as save:
+        return [fit(Regression("counted")), save.call_count]
 
 
 def outside():
