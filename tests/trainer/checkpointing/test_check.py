@@ -92,13 +92,15 @@ def test_a_snapshot_with_other_weights_is_given_up_only_for_a_checkpoint(bench, 
     assert "the weights differ" in started.text()
 
 
-@pytest.mark.parametrize("fault", cases(list(OTHERS), default=["moments"]))
+@slow
+@pytest.mark.parametrize("fault", OTHERS)
 def test_other_state_is_named_and_training_continues(run, fault):
     part, code = OTHERS[fault]
     run.train(CIUIC_TEST_BEFORE=BROKEN.format(code))
     assert checks(run.run, 2)[0] == Check(3, lost=(part,))
 
 
+@slow
 def test_a_lost_data_position_is_named_and_shows_in_the_first_batch(run):
     run.train(
         CIUIC_TEST_BEFORE="from trainer.checkpointing import manager\nplain = manager.Progress\n"
