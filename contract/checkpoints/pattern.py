@@ -11,6 +11,8 @@ from ciuic_hook.resume.protection import IN_RUN_DIRECTORY
 from contract import _nfs
 
 _WILDCARD = re.compile(r"(\*\*/|\*+|\?|\[!?\]?[^\]]*\])")
+_LABELED = re.compile(r"(?:step|iter)[a-z]*[-_=]?(\d+)", re.IGNORECASE)
+_RANK = re.compile(r"rank[-_=]?\d+", re.IGNORECASE)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,12 +68,25 @@ class CheckpointPattern:
             if not path.is_relative_to(self._kept) and first[real[path.parent]] == path.parent
         ]
 
-    def _step_in(self, path: str) -> int | None:
-        """The last number that the expression captures in a part that a wildcard matched."""
+    def _masked(self, path: str) -> tuple[str, set[int]]:
+        """The path without the numbers that no wildcard matched, and the positions that wildcards matched."""
         whole = self._wildcards.fullmatch(path)
         spans = [whole.span(group) for group in range(1, self._wildcards.groups + 1)] if whole else []
         inside = {index for start, end in spans for index in range(start, end)}
-        masked = re.sub(r"\d+", lambda run: _shown(run, inside), path)
+        return re.sub(r"\d+", lambda run: _shown(run, inside), path), inside
+
+    def _certain_step(self, checkpoint: str, *, by_expression: bool) -> int | None:
+        """Without an expression: of the numbers in its name, the one after `step` or `iter`, or else the only one."""
+        path = str(Path(checkpoint, *self._marker))
+        if by_expression:
+            return self._step_in(path)
+        name = Path(self._masked(path)[0][: len(checkpoint)]).name
+        numbers = _LABELED.findall(name) or re.findall(r"\d+", _RANK.sub("_", name))
+        return int(numbers[0]) if len(numbers) == 1 else None
+
+    def _step_in(self, path: str) -> int | None:
+        """The last number that the expression captures in a part that a wildcard matched."""
+        masked, inside = self._masked(path)
         for text in (path, masked):  # the expression may rely on literal digits, or be misled by them
             for found in reversed(list(self._step.finditer(text))):
                 if (found[1] or "").isdecimal() and inside.intersection(range(*found.span(1))):

@@ -1,5 +1,6 @@
 """[checkpoint]: checkpoint interval, background saving and retention."""
 
+import glob
 import re
 from typing import Annotated, Literal
 
@@ -9,6 +10,8 @@ from contract.config.sections._scope import ALL, CUSTOM
 from contract.config.sections.base import Section
 from contract.errors import located
 from contract.messages import Message
+
+_STEP = re.compile(r"(?<!\$)\{step\}")  # `${step}` is a variable of a shell or of Hydra
 
 
 class Checkpoint(Section):
@@ -71,7 +74,8 @@ class Checkpoint(Section):
     """How a custom script resumes. auto: through the start-up hook (Trainer, Lightning) or `resume_args`. self: it
     loads its newest checkpoint at every start."""
     resume_args: Annotated[list[str], CUSTOM.else_dropped()] = Field(default_factory=list)
-    """Arguments added to the command once the run has a complete checkpoint; `{checkpoint}` stands for its path."""
+    """Arguments added to the command once the run has a complete checkpoint; `{checkpoint}` stands for its path,
+    and `{step}` for the step in its name."""
     without_resume: Annotated[Literal["restart", "stop"], CUSTOM.else_dropped()] = "restart"
     """Action after a failure of a custom script with no known way to resume. `ciuic run` and sbatch scripts use
     stop."""
@@ -92,6 +96,8 @@ class Checkpoint(Section):
                     Message("config.interval_bounds", least=self.auto_least_minutes, most=most),
                 )
             )
+        if any(map(_STEP.search, self.resume_args)) and not glob.has_magic(self.foreign_glob or "*"):
+            found.append(located("resume_args", Message("config.step_without_wildcard")))
         try:
             groups = re.compile(self.foreign_step).groups
         except re.error as error:

@@ -18,6 +18,7 @@ from contract.messages import Message
 from contract.protocol._non_finite import alerts_only
 from contract.protocol.control import read_control, read_go
 from contract.protocol.heartbeat import Beat
+from slurm.agent.checkpoints._arguments import arguments_for
 from slurm.agent.checkpoints._trust import Finiteness
 from slurm.agent.checkpoints.guardian import Guardian
 from slurm.agent.checkpoints.ledger import Ledger, Mailbox
@@ -43,6 +44,7 @@ class Resume:
     arguments: tuple[str, ...] = ()
     environment: Mapping[str, str] = field(default_factory=dict)
     step: int = field(default=0, compare=False)  # 0: unknown
+    refusal: str = ""  # why the program must not start
 
 
 def prepare_resume(run: RunDir, config: RunConfig, attempt: int, generation: int) -> Resume:
@@ -55,9 +57,10 @@ def prepare_resume(run: RunDir, config: RunConfig, attempt: int, generation: int
         return Resume()
     for directory in (Path(chosen.path).parent, Path(chosen.path)):
         _nfs.refresh(directory)  # another node may have put it back
-    arguments = tuple(word.replace("{checkpoint}", chosen.path) for word in config.checkpoint.resume_args)
+    save = next((item for item in of_kind(entries, Kind.SAVED) if item.name == chosen.save), chosen)
+    arguments, refusal = arguments_for(save, run, config)
     step = 0 if chosen.rewritten else chosen.step or 0
-    return Resume(arguments=arguments, environment={VARIABLE: chosen.path}, step=step)
+    return Resume(arguments=arguments, environment={VARIABLE: chosen.path}, step=step, refusal=refusal)
 
 
 class CheckpointKeeper:

@@ -131,6 +131,8 @@ class CustomScript(Workload):
                 read_script(self._run)
             )
         resume = prepare_resume(self._run, self._config, self._attempt, generation)
+        if resume.refusal:  # only if the first node, which refuses before the start, has left
+            raise ValueError(resume.refusal)
         bar = BarMemory(self._run.saves, self._watch._output._bar, resume.step)  # noqa: SLF001
         self._bar = bar if leads else None
         if not self._me.local:

@@ -35,6 +35,7 @@ from contract.layout import RunDir
 from contract.messages import Message, with_codes
 from contract.protocol._non_finite import alerts_only
 from contract.snapshots.records import FLUSHED
+from slurm.agent.checkpoints._arguments import arguments_for
 from slurm.agent.checkpoints._recall import Recall
 from slurm.agent.checkpoints._trust import Finiteness, Trust
 from slurm.agent.checkpoints.ledger import Ledger
@@ -111,10 +112,8 @@ class Guardian:
         save, wanted = _resume_point(entries, saves, rules, self._usable)
         if wanted is not None:
             save = recall.replace_lost(wanted, save)
-        if recall.refusal:
-            self._add(
-                Kind.LOST, path=wanted.path if wanted else "", source=with_codes({"why": recall.refusal})
-            )
+        if why := recall.refusal or (save and arguments_for(save, self._run, self._config)[1]):
+            self._add(Kind.LOST, path=wanted.path if wanted else "", source=with_codes({"why": why}))
             return False
         if wanted is None:
             save, _ = _resume_point(entries, of_kind(entries, Kind.INHERITED), Rules(), self._usable)
