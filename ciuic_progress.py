@@ -111,7 +111,7 @@ _FLAGS = 23  # _HAS_LOSS and the capabilities; the last slot before the regions
 _HAS_LOSS = 1  # tells a loss that is NaN from none
 # Regions of text, each: 8 bytes of sequence number, 8 bytes of length, then UTF-8 (JSON where it says so).
 _SAVING = (192, 320)  # worker → agent: {"error":…}, what kept the newest save from being written
-_EXCEPTION = (512, 1536)  # worker → agent: {"type":…, "text":…}
+_EXCEPTION = (512, 1536)  # worker → agent: {"type":…, "text":…}, and "start" if the text has lost it
 _ORDERS = (2048, 1024)  # agent → worker: {"hot":{…}, "orders":[…]}
 _DEVICE = (3072, 1024)  # agent → worker: figures of the GPU
 _REPORTED = (*((phase.word, _SPENT + phase) for phase in Phase if phase.in_step), ("wait", _WAITED))
@@ -226,7 +226,9 @@ class WorkerPage:
 
     def exception(self, type_name: str, text: str) -> None:
         """Why the worker is about to end; read by the agent after the exit."""
-        self._write(_EXCEPTION, {"type": _last_bytes(type_name, 200), "text": _last_bytes(text, 1100)})
+        end = _last_bytes(text, 1100)
+        start = {} if end == text else {"start": _first_bytes(text, 180)}
+        self._write(_EXCEPTION, {"type": _last_bytes(type_name, 200), "text": end, **start})
 
     def report_save(self, error: str) -> None:
         """How the newest save ended: why it could not be written, or "". Training may go on all the same."""
@@ -315,7 +317,7 @@ _WORD = "".join(chr(code) for code in range(33, 127) if chr(code) not in "\"',")
 
 
 def _last_bytes(text: str, limit: int) -> str:
-    """The end of the text (where exceptions say what happened) in so many bytes of JSON, borders respected."""
+    """The end of the text (where a quoted traceback says what happened) in so many bytes of JSON, borders respected."""
     kept = text[-limit:]
     while len(json.dumps(kept, ensure_ascii=False).encode(errors="replace")) - 2 > limit:
         kept = kept[max(1, len(kept) // 8) :]

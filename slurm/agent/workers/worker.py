@@ -167,7 +167,7 @@ class Watched:
             step=self.position.step,
             phase=self.reading.phase,
             exception_type=found.get("type", ""),
-            exception_text=found.get("text", ""),
+            exception_text=" …\n".join(found[key] for key in ("start", "text") if key in found),
             last_lines=self.output.last_lines,
             source=self.position.source,
             stand_in=self.stand_in,

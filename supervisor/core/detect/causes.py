@@ -31,7 +31,9 @@ _BOILERPLATE = re.compile(
 _BAR = re.compile(r"^.*\d%\|[^|]*\| \S+ \[[^]]*\]")
 _INVALID_FIELD = re.compile(r"(?m)^(\S.*)\n *(\S.*?) [\[(]type=")  # pydantic's
 _NOT_LOADED = re.compile(r"ciuic: stopping before anything is overwritten: .* was not loaded")
-_CUT_BYTES = 1090  # the page keeps the last 1,100 bytes of an exception
+# Up to the exception of the last traceback that a message quotes, as those of a DataLoader's worker and of Ray do.
+_QUOTED = re.compile(r'(?ms).*^ *File "[^\n]*", line \d+.*?\n(?=[\w.]*[A-Z]\w*(?::|$))')
+_CUT_BYTES = 900  # an exception of this size may have been shortened
 _OUTSIDE = frozenset({"SIGKILL", "SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"})
 # Exit codes with a fixed meaning: the failure catalogue's entry and the message.
 KNOWN_EXITS = {
@@ -222,13 +224,23 @@ def _own_words(end: End) -> str:
 
 
 def _last(end: End, said: str = "") -> str:
-    """The last line of the exception, else the decisive line, else the last of the output."""
+    """The line of the exception that names the fault, else the decisive line, else the last of the output."""
     if end.exception_type:
-        text = _gist(end.exception_text)
+        text = _gist(_opening(end.exception_text))
         if end.exception_type not in text:
             text = f"{end.exception_type}: {text}" if text else end.exception_type
         return one_line(text)
     return one_line(said or _BAR.sub("", "".join(_telling(end.lines)[-1:])))
+
+
+def _opening(text: str) -> str:
+    """The first line of the innermost exception, with those that a colon announces. Invalid fields stay whole."""
+    if _INVALID_FIELD.search(text):
+        return text
+    quoted = _QUOTED.match(text)
+    lines = _telling(re.findall(r"(?m)^.*\w.*", text[quoted.end() if quoted else 0 :]))
+    count = next((index for index, line in enumerate(lines, 1) if not line.rstrip().endswith(":")), None)
+    return " ".join(lines[:count])
 
 
 def _gist(text: str) -> str:

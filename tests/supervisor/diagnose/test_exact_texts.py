@@ -1,10 +1,13 @@
 """People see what the catalogue's entry says, and the part of an exception that names the fault."""
 
+from unittest.mock import Mock
+
 import pydantic
 import pytest
 
 from contract.journaling import events as ev
 from contract.messages import catalog
+from slurm.agent.workers.worker import new_worker
 from supervisor.core.alerting.failures import stopped
 from supervisor.core.detect.causes import End, explain
 from supervisor.core.model.verdict import Stop
@@ -112,3 +115,31 @@ Compile with `TORCH_USE_CUDA_DSA` to enable device-side assertions."""
 )
 def test_only_a_disks_lack_of_space_is_a_full_disk(line, cause):
     assert diagnose_lines((line, "TERM_OWNER: job killed by owner.")).cause == cause
+
+
+DISPATCH = "no handler for aten.rsub; these were tried:\n- __sub__ (Mine)\n" + "- __rsub__ (Other)\n" * 2
+WORKER = 'Caught KeyError in DataLoader worker process 0.\nOriginal Traceback (most recent call last):\n  File "d.py", line 3, in get\n    return row[key]\n'
+
+
+@pytest.mark.parametrize("on_page", [True, False])
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        (DISPATCH, "RuntimeError: no handler for aten.rsub; these were tried: - __sub__ (Mine)"),
+        ("\n=====\nthe vocabulary differs\nSee the manual.", "RuntimeError: the vocabulary differs"),
+        ('graph break\nfrom user code:\n   File "m.py", line 3, in f\n    g()\nSet X=1', "graph break"),
+        (WORKER + "ValueError: no label\nColumns are a and b.", "ValueError: no label"),
+    ],
+    ids=["list", "rule", "frames", "quoted"],
+)
+def test_an_exception_of_several_lines_is_told_by_its_first(text, words, on_page):
+    assert explained("RuntimeError", text, on_page=on_page).what.endswith(words)
+
+
+def test_a_long_exception_is_told_by_its_first_line_without_any_output(tmp_path):
+    worker = new_worker(tmp_path / "page", Mock(last_lines=()), rank=0, local_rank=0, now=0.0)
+    worker.page.exception("E" * 300, "no handler for aten.rsub\n" + '- "__rsub__" (其他)\n' * 300)
+    found = worker.ended(code=1, ordered=False, node="n0", now=1.0)
+    page = {"exception_type": "RuntimeError", "exception_text": found.exception_text}
+    end = End(rank=0, node="n0", code=1, step=0, phase="start", recorded=True, **page)
+    assert explain(end).what.endswith("RuntimeError: no handler for aten.rsub")
