@@ -141,6 +141,16 @@ def test_resume_does_not_start_a_program_over_unless_told_to(state, method, sett
     assert (only(actions, do.Answer).ok, "SetState" in names(actions)) == (resumes, resumes)
 
 
+@pytest.mark.parametrize("stand_in", [False, True])
+def test_a_program_that_may_still_be_importing_gets_no_warning(stand_in):
+    def methods(idle_s):
+        mute = {"source": Source.PROCESS, "phase": Phase.UNKNOWN, "step": 0, "stand_in": stand_in}
+        observation = running(facts=ResumeFacts(), idle_s=idle_s, **mute)
+        return [item.method for item in resuming.news(history(), observation, config())]
+
+    assert (methods(600), methods(2000)) == ([], ["none"])
+
+
 def test_the_warning_comes_once_training_is_seen_and_is_withdrawn_for_a_trainer():
     idle = running(
         facts=ResumeFacts(expected=True), source=Source.PROCESS, phase=Phase.UNKNOWN, step=0, idle_s=99

@@ -12,7 +12,7 @@ from supervisor.core.alerting import resuming as alerts
 from supervisor.core.detect._non_finite import last_finite
 from supervisor.core.model._capabilities import Capability, can, presumed
 from supervisor.core.model.actions import Action, Wait
-from supervisor.core.model.context import is_training
+from supervisor.core.model.context import _FIRST_STEP_S, is_training
 from supervisor.core.model.observation import CheckpointNote, Observation, ResumeFacts
 from supervisor.core.model.signals import has_signal, signal_of
 from supervisor.core.model.status import failed_step
@@ -184,9 +184,12 @@ def _method(observation: Observation, history: History, config: RunConfig) -> tu
     if facts.obstacle or facts.unmatched:
         missed = Message("resume.unmatched", pattern=settings.foreign_glob, path=facts.unmatched)
         return NONE, _OBSTACLES.get(facts.obstacle, facts.obstacle) or missed
-    # A Trainer may prepare its data for long, so mere running time says nothing about it.
-    signals = any(has_signal(worker) for _, worker in observation.workers)
-    trains = is_training(observation, history) and (signals or not facts.expected)
+    # Mere running time says nothing about a Trainer, and little about a program that may yet import one.
+    signals = any(
+        has_signal(worker) or (worker.idle_s > _FIRST_STEP_S and not facts.expected)
+        for _, worker in observation.workers
+    )
+    trains = signals and is_training(observation, history)
     known = trains or not config.monitor.hook or facts.framework or saved or history.resume_method == NONE
     return (NONE, _not_resuming(program, config)) if known else ("", "")
 
