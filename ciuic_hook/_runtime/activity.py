@@ -31,6 +31,7 @@ _COMMUNICATION = (
     "/_point_to_point.py",
 )
 STEPPED = threading.Event()  # set by this process's first optimizer step
+counted: dict[str, Any] = {}  # fields for the rank's record, which the training thread has no time to write
 
 
 def _tick() -> None:
@@ -137,7 +138,7 @@ def _watch() -> None:
         still = rank.page.counter == counter
         if still and not rank.reports_itself():
             _probe.arm()
-        rank.update(waits=_check_main_thread(rank) if still else "")
+        rank.update(waits=_check_main_thread(rank) if still else "", **counted)
         counter = rank.page.counter
 
 

@@ -8,10 +8,13 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from ciuic_hook._runtime import activity
 from ciuic_hook._runtime.numerics import watch
-from ciuic_hook._runtime.readback import capturing, readable
+from ciuic_hook._runtime.readback import Readback, capturing, readable
 from ciuic_hook._runtime.weights import step_counter
 from ciuic_hook.record import Source
+from ciuic_hook.resume.entries import Kind, newest
+from ciuic_hook.resume.job import current_job
 from ciuic_hook.training import Training
 from ciuic_progress import Phase
 
@@ -21,7 +24,10 @@ _LOGGED = ("megatron", "verl", "torchtitan")  # their log lines have the loss of
 
 
 class Steps:
-    """`start`: the step at which this process began, None if it is unknown. `framework`: once set, steps are shown."""
+    """`start`: the step at which this process began, None if it is unknown. `framework`: once set, steps are progress.
+
+    Until then they go only into the rank's record, on which no time limit or verdict rests.
+    """
 
     def __init__(self) -> None:
         self.framework = ""
@@ -37,6 +43,8 @@ class Steps:
         self._pending = self._given = self._graphed = False
         self._loss: Any = None
         self._parts = self._divisor = 0
+        self._certain, self._losses = False, Readback()
+        activity.counted.clear()
 
     @property
     def step(self) -> int | None:
@@ -54,7 +62,7 @@ class Steps:
 
     def loss(self, loss: Any, divisor: int = 1) -> None:
         """The loss of the next backward pass, before it is scaled. `divisor` of them make a step."""
-        if self._given or not self.framework or Training.holder is not self._training:
+        if self._given or not (self.framework or self._certain) or Training.holder is not self._training:
             return
         self._given, tensor = True, readable(loss)
         if tensor is not None and tensor.numel() == 1 and not capturing():
@@ -66,6 +74,7 @@ class Steps:
         self._pending, self._given = True, False
         if not self._graphed and capturing():  # the replays of a CUDA graph cannot be seen
             self._graphed, self.start = True, None
+            activity.counted.update(counted=0)
             if self._training is not None and Training.holder is self._training:
                 self._training.mark(0, Phase.UNKNOWN)
                 self._training.rank.update(source=Source.ACTIVITY)
@@ -83,6 +92,7 @@ class Steps:
             self._optimizer = weakref.ref(optimizer)
             if not self.trained and self.start is None:
                 self.start = self._earlier(optimizer)
+                self._certain = _is_certain(self.start) and sys.modules.keys().isdisjoint(_LOGGED)
             self.trained = True
         if self._next is not None:
             self.start, self._next = self._next - self.count, None
@@ -95,6 +105,11 @@ class Steps:
             if self._parts:
                 self._training.report_tensor(self._loss, 1 / min(self._parts, self._divisor))
             self._training.mark(self.step, Phase.UNKNOWN)
+        elif self._certain:
+            activity.counted.update(counted=self.step)
+            if self._parts and not capturing():
+                self._losses.poll()
+                self._losses.add(self._loss, lambda value: activity.counted.update(loss=value))
         self._parts = 0
 
     def _earlier(self, optimizer: Any) -> int | None:
@@ -112,6 +127,18 @@ class Steps:
             if self._training is not None:
                 self._training.begin(self.step)
                 self._training.enter(Phase.UNKNOWN)
+
+
+def _is_certain(start: int | None) -> bool:
+    """After a restart, the optimizer's count must agree with the checkpoint's name, which may count from 0."""
+    if start is None or (job := current_job()) is None:
+        return False
+    if job.launch != "0":  # torchrun has restarted it
+        return False
+    restart = newest(job.entries(), Kind.RESTART)
+    if restart is not None and restart.path:
+        return restart.step is not None and 0 <= start - restart.step <= 1
+    return job.at == (1, 1) or (job.settings.pattern and start == 0)
 
 
 steps = Steps()

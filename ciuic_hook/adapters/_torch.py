@@ -24,7 +24,7 @@ from ciuic_hook.resume.entries import _DCP, Kind, newest
 from ciuic_hook.resume.job import Job, current_job
 from ciuic_hook.resume.overwriting import _FEATURE as _GUARDING
 from ciuic_hook.resume.overwriting import _Guard
-from ciuic_hook.startup import _at_each_start, _before_use
+from ciuic_hook.startup import _at_each_start, _before_use, current
 from ciuic_hook.training import Training
 
 _TARGETS = ("f", "filename", "checkpoint_id")
@@ -185,6 +185,8 @@ def _saved(target: Any) -> None:
 
 
 def _at_exit() -> None:
+    if activity.counted and (rank := current()) is not None:
+        attempt(counting.FEATURE, lambda: rank.update(**activity.counted))
     if not hasattr(sys, "last_value"):  # an exception says more, and may have left the device unusable
         watch.run(watch.finish)
 

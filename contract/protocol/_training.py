@@ -26,6 +26,9 @@ class Training:
     in_collective: bool = False  # one of them is in a collective
     awaited: tuple[int, ...] = ()  # a few of the ranks that do not wait
     others_idle_s: float | None = None  # since a process that is no rank has computed
+    logged: bool = False  # the furthest step is from the output
+    counted: int = 0  # optimizer steps of a plain loop that shows no other step; only for display
+    loss: float | None = None  # of that loop's first rank here, if it is finite
 
     def compact(self) -> dict[str, Any]:
         default = asdict(Training())

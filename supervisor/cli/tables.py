@@ -122,6 +122,7 @@ def progress_line(facts: Facts, lang: str) -> str:
     left, ettr = facts["left_s"], facts.get("ettr")
     found = {
         "view.step": step_of(facts),
+        "view.loss": None if (loss := facts.get("counted_loss")) is None else f"{loss:.4f}",
         "view.left": None if left is None else duration(left, lang),
         "view.checkpoint": checkpoint_of(facts),
         "view.effective": text("view.unknown", lang) if ettr is None else f"{ettr:.2%}",

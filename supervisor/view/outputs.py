@@ -244,6 +244,7 @@ class StatusOutput(RunRow):
     commands: list[Command]
     custom_script: bool
     signals: list[Source]
+    counted_loss: NotRequired[float | None]
     capabilities: list[str]
     resume: str | None
     without_resume: str | None

@@ -10,6 +10,7 @@ from contract.journaling.events import Event
 from contract.journaling.history import History
 from contract.journaling.replay import fold
 from contract.messages import Message, code_of, join
+from contract.protocol._training import Training
 from contract.protocol.runaway_output import runaway_output
 from contract.snapshots.report import Mode
 from contract.states import JobState, RunState, Source, VerdictKind
@@ -21,6 +22,7 @@ from supervisor.core.messages.snapshots import degradation
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model._replay import unrepaired
+from supervisor.core.model._training import training_of
 from supervisor.core.model.actions import Action
 from supervisor.core.model.goodput import (
     LostTime,
@@ -119,7 +121,18 @@ class RunView:
         return since_of(history, self.observation, self.verdict, self.at)
 
     @cached_property
+    def _training(self) -> Training:
+        return training_of(self.observation) or Training()
+
+    @property
+    def _counted_loss(self) -> float | None:
+        """Of a plain loop, which has no curve."""
+        return self._training.loss if self._training.counted else None
+
+    @cached_property
     def step(self) -> int | None:
+        if self._training.counted:
+            return self._training.counted
         if self.reports_progress:
             return self.logged_step or step_of(self.history, self.observation)
         return max(0, reached_step(self.observation)) or self.logged_step
@@ -129,6 +142,7 @@ class RunView:
         """Where the progress of the newest workers comes from, the most exact first; empty before there are any."""
         found = {signal_of(worker) for worker in witnesses(item for _, item in self.observation.workers)}
         found |= {item.source for item in self.observation.exits if item.stand_in}
+        found |= {Source.LOG} if self._training.logged else set()  # no worker says so after the last step
         return tuple(source for source in Source if source in found)
 
     @property

@@ -1,5 +1,6 @@
 """Follows how far a custom script's training has come, from the ranks' records and else from its output."""
 
+import math
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -108,11 +109,14 @@ class TrainingWatch:
     def has_total(self) -> bool:
         return bool(self._by_total)
 
-    def state(self, running: Sequence[tuple[Watched, RankRecord | None]]) -> Training:
-        """`running`: the ranks that train, or may."""
+    def state(self, running: Sequence[tuple[Watched, RankRecord | None]], *, count: bool = False) -> Training:
+        """`running`: the ranks that train, or may. `count`: with the steps that the hook has counted."""
         records = [record for _, record in running if record is not None]
+        first = self._newest[min(self._newest)].record if count and self._newest else None
         return replace(
             self._progress(),
+            counted=first.counted if first else 0,
+            loss=first.loss if first and math.isfinite(first.loss or 0) else None,
             ranks=len(self._newest),
             world_size=self._world_size,
             exited=tuple(sorted(rank for rank, seen in self._newest.items() if _left_midway(seen)))[

@@ -280,7 +280,8 @@ class ScriptWatch:
         before, self.training = (
             self.training,
             replace(
-                self._training.state(running),
+                self._training.state(running, count=not self._furthest[0]),
+                logged=self._furthest[0] > 0 and self._furthest[1] not in EXACT,
                 live=live,
                 abandoned=len(trains) if ended else 0,
                 remote=not live and bool(self.commands) and not pairs and self.remote.did_the_work(now),

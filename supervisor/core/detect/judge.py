@@ -36,6 +36,7 @@ from supervisor.core.detect.timeouts import limit_for
 from supervisor.core.messages.labels import _cause_label, label
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model._capabilities import Capability, can
+from supervisor.core.model._training import training_of
 from supervisor.core.model.context import Look, _kinds, _rank_count, _worker_count, is_training, some
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.signals import has_signal, witnesses
@@ -288,11 +289,13 @@ def _healthy(look: Look) -> Verdict:
     target = look.history.target_steps
     code = "detect.training_to_target" if target else "detect.training"
     count = _rank_count(look.observation)
-    reason = Message(code, count=count, step=step, target=target)
-    if not look.step_known:
+    training = None if look.step_known else training_of(look.observation)
+    counted = training.counted if training else 0
+    reason = Message(code, count=count, step=counted or step, target=target)
+    if not (look.step_known or counted):
         reason = Message("signals.active", count=max(1, count))
     elif not count:
-        reason = Message("signals.command_trains", step=step)
+        reason = Message("signals.command_trains", step=counted or step)
     if not can(look.observation, look.config, Capability.FULL_PROGRESS) and _is_exiting(look):
         reason = Message("completion.exiting")
     ended = [item for item in ends(look) if item.code not in WELL]

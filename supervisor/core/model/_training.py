@@ -14,7 +14,9 @@ def training_of(observation: Observation) -> Training | None:
         return None
     # Ranks of one training end together, and the heartbeat of another node may be a moment older.
     ended = {item.total for item in nodes if item.finished and item.total}
-    best = max(nodes, key=lambda item: (item.exact, bool(item.total), item.total not in ended, item.step))
+    best = max(
+        nodes, key=lambda it: (it.exact, bool(it.total), it.total not in ended, it.step, it.counted > 0)
+    )
     running = [item for item in nodes if item.live and item.ranks]
     return replace(
         best,
@@ -26,6 +28,7 @@ def training_of(observation: Observation) -> Training | None:
         abandoned=sum(item.abandoned for item in nodes),
         exited=tuple(sorted({rank for item in nodes for rank in item.exited})),
         stepping=bool(running) and all(item.stepping for item in running),
+        logged=any(item.logged for item in nodes),
         waiting=sum(item.waiting for item in nodes),
         awaited=tuple(rank for item in nodes for rank in item.awaited),
         in_collective=any(item.in_collective for item in nodes),

@@ -18,6 +18,7 @@ from contract.journaling.journal import JournalReader
 from contract.journaling.replay import fold
 from contract.messages import Message, join, with_codes
 from contract.messages.compose import because
+from contract.protocol._training import Training
 from contract.protocol.heartbeat import encode, read_beat
 from contract.protocol.metrics import merged
 from contract.states import Phase, Source, VerdictKind
@@ -464,3 +465,11 @@ def test_a_finished_program_without_steps_shows_its_restart_and_no_guess_at_its_
     shown = capsys.readouterr().out
     assert "cold restart: other arguments" in shown
     assert "Signals" not in shown
+
+
+@pytest.mark.usefixtures("frozen")
+def test_signals_name_the_output_when_no_worker_does_any_more(root, printed):
+    launch(run := stored_run(root), Source.ACTIVITY)
+    path = run.attempt(1).beat("0")
+    path.write_bytes(encode(replace(read_beat(path), training=Training(step=40, logged=True))))
+    assert "Signals: step and loss from the output" in printed(status)
