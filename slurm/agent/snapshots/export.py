@@ -116,7 +116,8 @@ class Export:
             state = xxhash.xxh3_64()
             for piece in copy.buffer.pieces(start, min(start + BLOCK, copy.size)):
                 state.update(piece)
-                self.written_bytes += out.write(piece)
+                written = out.write(piece)  # other threads add to the count meanwhile
+                self.written_bytes += written
                 self._state.progress.moved(len(piece))
             checksums.append(state.hexdigest())
         copy.damaged = "".join(checksums) != copy.checksums
