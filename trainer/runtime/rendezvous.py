@@ -4,6 +4,7 @@ torch by itself says that "some" clients did not join, after half an hour. So th
 each rank counts itself in the generation's store, rank 0 reads the list.
 """
 
+import contextlib
 import os
 import socket
 import time
@@ -105,6 +106,8 @@ def _call_the_roll(store: Any, worker: Worker, patience_s: float) -> None:
 
 def _twice(store: Any, rank: int) -> RendezvousError:
     keys = [f"ciuic/who/{rank}/{number}" for number in (1, 2)]
+    with contextlib.suppress(RuntimeError):  # the other may have taken its seat and not yet given its name
+        store.wait(keys, timedelta(seconds=_LISTEN_S))
     found = [store.get(key).decode() for key in keys if store.check([key])]
     return RendezvousError(f"rank {rank} is there more than once: {' and '.join(found)}")
 

@@ -116,6 +116,20 @@ def test_a_rank_that_is_there_twice_is_named(start, tmp_path):
     assert not [kind for kind, _ in found if kind == "met"]
 
 
+def test_a_twin_that_has_not_yet_given_its_name_is_waited_for():
+    import torch.distributed as dist
+
+    store = dist.HashStore()
+    store.set("ciuic/who/1/2", "n2, pid 2")
+
+    def wait(keys, timeout):
+        store.set("ciuic/who/1/1", "n2, pid 1")
+        store.wait(keys, timeout)
+
+    slow = SimpleNamespace(check=store.check, get=store.get, wait=wait)
+    assert str(rendezvous._twice(slow, 1)).count("pid") == 2
+
+
 def test_an_unreachable_master_is_named_by_whoever_cannot_reach_it(start, tmp_path):
     kind, text = outcome(start(tmp_path, 1, 2, free_port()))
     assert kind == "RendezvousError"
