@@ -27,7 +27,7 @@ def _step_of(save: Entry, run: RunDir, config: RunConfig) -> int | None:
     if not settings.foreign_glob:  # the program may name its checkpoints by another count than ours
         tag = next((name.partition("/")[0] for name in save.files if "/" in name), "")
         numbers = re.findall(r"\d+", tag if save.training == ENGINE else Path(save.path).name)
-        return save.step if not numbers or save.step in map(int, numbers) else None
+        return save.step if not numbers or save.step in set(map(int, numbers)) else None
     base = Path(config.job.workdir or run.path)
     pattern = CheckpointPattern(settings.foreign_glob, settings.foreign_step, base, run.path)
     explicit = settings.foreign_step != Checkpoint.model_fields["foreign_step"].default
