@@ -77,6 +77,18 @@ def test_each_kind_of_value_replaces_each_other(later):
         assert (repr(owner.value), lost, changed) == (repr(later), [], []), first
 
 
+def test_an_entry_of_a_defaultdict_keeps_what_only_its_factory_can_make():
+    def count(owner):
+        owner.metrics["accuracy"].total += 2
+
+    metrics = collections.defaultdict(lambda: SimpleNamespace(total=0, device=torch.device("cpu")))
+    owner, lost, _ = resume({"metrics": metrics}, count)
+    assert (dict(owner.metrics), lost) == (
+        {"accuracy": SimpleNamespace(total=2, device=torch.device("cpu"))},
+        [],
+    )
+
+
 def test_a_change_of_one_value_that_no_sample_meets_is_restored():
     owner, lost, _ = resume({"queue": torch.zeros(100_000)}, lambda it: it.queue[5].fill_(1))
     assert (owner.queue.sum(), lost) == (1, [])

@@ -113,7 +113,7 @@ class Reachable:
     def _composite(self, path: Path, value: Any, *, timed: bool) -> Node:
         kind, numpy = type(value), self._numpy
         if issubclass(kind, Enum):
-            return (MEMBER, _name(kind), value.name)
+            return (MEMBER, name_of(kind), value.name)
         if numpy and kind is numpy.ndarray and value.flags.writeable:
             return self._tensor(path, self._torch.from_numpy(value), "array")
         if (state := _random_state(value)) is not None:
@@ -173,10 +173,10 @@ class Reachable:
             numbers = getattr(value, "__dict__", {}).items()  # the rest is samples, caches and handles
             children = {name: it for name, it in numbers if type(it) in (int, float) and name[0] != "_"}
             children.update({name: it for name, it in numbers if _random_state(it) is not None})
-        return self._parent(path, (OBJECT, _name(kind)), children, timed=facts.timed)
+        return self._parent(path, (OBJECT, name_of(kind)), children, timed=facts.timed)
 
     def _collection(self, path: Path, value: Any, *, timed: bool) -> Node:
-        name, mapping = _name(type(value)), isinstance(value, Mapping)
+        name, mapping = name_of(type(value)), isinstance(value, Mapping)
         weights = mapping and self._torch.is_tensor(next(iter(value.values()), None))
         large = len(value) > self._limit or len(self.nodes) > _LARGEST + self._limit
         if path in self.data or (large and not weights):
@@ -212,7 +212,7 @@ def keys_of(mapping: Mapping[Any, Any]) -> list[Any]:
     return [key if is_plain(key) else range(at) for at, key in enumerate(mapping)]
 
 
-def _name(cls: type) -> tuple[str, str]:
+def name_of(cls: type) -> tuple[str, str]:
     return cls.__module__, cls.__qualname__
 
 

@@ -67,7 +67,8 @@ class Restorer:
         elif node[0] in {kinds.DICT, kinds.LIST, kinds.VALUES}:
             live = self._collection(path, node, live)
         else:
-            live = self._object(path, node, live if node == now else ABSENT)
+            from_factory = path not in self._live.nodes and node == (kinds.OBJECT, kinds.name_of(type(live)))
+            live = self._object(path, node, live if node == now or from_factory else ABSENT)
         self._objects[path] = live
         return live
 
@@ -131,6 +132,6 @@ class Restorer:
 
 
 def _class(name: tuple[str, str], live: Any) -> Any:
-    if (type(live).__module__, type(live).__qualname__) == name:
+    if kinds.name_of(type(live)) == name:
         return type(live)
     return attrgetter(name[1])(sys.modules[name[0]])
