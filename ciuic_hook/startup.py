@@ -38,10 +38,8 @@ _FRAMEWORKS = {
     **dict.fromkeys(("transformers", "lightning", "pytorch_lightning"), "resume.listing._expect_training"),
     **dict.fromkeys(("wandb", "swanlab"), "adapters._trackers.instrument"),
     "argparse": "adapters._settings.instrument_parser",
-    **dict.fromkeys(
-        ("hydra.core.utils", "swift.megatron.trainers.base", "torchtitan.trainer"),
-        "adapters._settings.instrument",
-    ),
+    **dict.fromkeys(("hydra.core.utils", "swift.megatron.trainers.base"), "adapters._settings.instrument"),
+    "torchtitan.trainer": "adapters._torchtitan.instrument",
 }
 # The same, for what needs pids that the agent can see.
 _PROCESSES = {
@@ -229,8 +227,9 @@ def _report(error: BaseException) -> None:
         _load("exits").report_exception(rank, error)
     elif not is_child():
         atexit.unregister(_clear_uncaught)
+        text = text if len(text := str(error)) <= 1000 else f"{text[:180]} …\n{text[-800:]}"
         with open(lineage.uncaught_path(lineage.directory(), lineage.node()), "wb") as file:
-            file.write(f"{type(error).__name__}\n{str(error)[-1000:]}".encode(errors="replace"))
+            file.write(f"{type(error).__name__}\n{text}".encode(errors="replace"))
 
 
 def _clear_uncaught() -> None:

@@ -10,8 +10,10 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
+from ciuic_hook._runtime.snapshots.names import WEIGHTS_ONLY
 from ciuic_hook.adapters._state.trainer import BESIDE, TrainerProgram
 from ciuic_hook.adapters._state.weights import SUPPLEMENT
+from ciuic_hook.adapters._trainer_loads import has_optimizer
 from ciuic_hook.log import attempt
 from ciuic_hook.resume._access import make_private
 from ciuic_hook.resume._training import Training
@@ -122,6 +124,7 @@ class Saves:
             return
         path, source = found
         if os.path.exists(os.path.join(path, _STATE)):
+            source.update({} if has_optimizer(path) else {WEIGHTS_ONLY: True})
             self._training.saved(path, save.step, shared=self._shared, source=source)
         elif len(self._counts) == 1:
             self._training.cannot_resume("no_trainer_state")

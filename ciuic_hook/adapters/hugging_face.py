@@ -11,7 +11,6 @@ import inspect
 import json
 import os
 import sys
-import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -20,6 +19,7 @@ from ciuic_hook._progress import TrainerEvents, default_store
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook.adapters._state.identity import of_trainer
 from ciuic_hook.adapters._state.trainer import TrainerProgram
+from ciuic_hook.adapters._trainer_loads import SHARD_LOADS, Loads
 from ciuic_hook.adapters._trainer_saves import FEATURE as _SAVES
 from ciuic_hook.adapters._trainer_saves import Saves
 from ciuic_hook.log import attempt, note
@@ -48,15 +48,18 @@ def instrument(module: Any) -> None:
         attempt(_RESUMING, _wrap_train, type(trainer), base)
         original(trainer, *args, **kwargs)
 
-    def load_engine(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        for call in _calls.values():
-            attempt(_CHECKING, call.checker.before_load)
-        return original(*args, **kwargs)
-
     _wrap_all(module, {"Trainer.__init__": construct, "CallbackHandler.call_event": _call_event})
-    if hasattr(module, "deepspeed_load_checkpoint"):
-        wrap(module, "deepspeed_load_checkpoint", load_engine)
+    for name in vars(module).keys() & SHARD_LOADS:
+        wrap(module, name, functools.partial(_load_shards, name))
     _wrap_train(base, base)
+
+
+def _load_shards(name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    for call in _calls.values():
+        attempt(_CHECKING, call.checker.before_load)
+        if name in call.loads.shards and call.loads.path in (it for it in args if isinstance(it, str)):
+            return call.loads.shards[name](call.loads.path)
+    return original(*args, **kwargs)
 
 
 def _wrap_train(subclass: type[Any], base: type) -> None:
@@ -228,6 +231,7 @@ class _Call:
             training.save.path if training.save and self._own else training.requested
         )
         self.saves = Saves(trainer, training, self._program, usable=not self._obstacle)
+        self.loads = Loads(trainer, training, self._program, str(self.checkpoint), self._patch)
         self._unchecked = False  # until the epoch's callbacks have run again
         self._result: dict[str, Any] = {}
         self._started_over = False
@@ -242,12 +246,11 @@ class _Call:
         save = getattr(trainer, "_save_checkpoint", None)
         if outer is None and save is not None:
             self._patch("_save_checkpoint", _saving(trainer, save))
-        loaded = getattr(trainer, "_issue_warnings_after_load", None)
-        if self._own and loaded is not None:
-            self._patch("_issue_warnings_after_load", functools.partial(self._load_renamed, loaded))
         between = getattr(trainer, "_maybe_log_save_evaluate", None)
         if outer is None and between is not None:
             self._patch("_maybe_log_save_evaluate", functools.partial(self._between_steps, between))
+        if self._own:
+            attempt(_RESUMING, self.loads.prepare)
         attempt(_CHECKING, self._prepare_check)
         if self._own and trainer.args.auto_find_batch_size:
             self._patch("_inner_training_loop", self._retrying(trainer._inner_training_loop))  # noqa: SLF001
@@ -273,25 +276,11 @@ class _Call:
                 _calls[id(trainer)] = outer
 
     def _prepare_check(self) -> None:
-        if self._own and self._training.from_snapshot and self.checker.has_record:
-            for name, method in self._program.snapshot_loads(str(self.checkpoint)).items():
-                self._patch(name, method)
-        elif self._own and self.checker.has_weights:
-            load = self._trainer._load_from_checkpoint  # noqa: SLF001
-            self._patch("_load_from_checkpoint", functools.partial(self._try_load, load))
         self._observe("_load_optimizer_and_scheduler", before=lambda *_: self.checker.before_load())
         prefetch, handler = self._program.prefetch, self._trainer.callback_handler
         self._observe("get_batch_samples", lambda *_: prefetch.begin(handler.train_dataloader), self._fetched)
         self._observe("_load_rng_state", after=lambda *_: prefetch.generators_loaded())
         self._observe("training_step", self._before_step, self.checker.note_loss)
-
-    def _try_load(self, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
-        """A callback may have replaced the files that Trainer looks for."""
-        try:
-            load(*args, **kwargs)
-        except ValueError as error:
-            self._training.needs_check = True
-            note(f"Trainer cannot load the weights, so they come from ciuic's record of the save: {error}")
 
     def _observe(self, name: str, before: Any = None, after: Any = None) -> None:
         """They get the number of the step, and the method's arguments or its result."""
@@ -364,17 +353,6 @@ class _Call:
             control.should_training_stop = False
         self._skips = False
 
-    def _load_renamed(self, original: Callable[..., Any], result: Any) -> Any:
-        """Transformers 5 saves experts under their published names, and Trainer's resume then leaves them out."""
-        model = self._trainer.model
-        converts = "transformers.core_model_loading" in sys.modules and isinstance(
-            model, sys.modules["transformers"].PreTrainedModel
-        )
-        if converts and result.missing_keys and result.unexpected_keys and not self._began:
-            saved = type(model).from_pretrained(self.checkpoint, config=model.config, dtype=model.dtype)
-            result = model.load_state_dict(saved.state_dict(), strict=False)
-        return original(result)
-
     def _between_steps(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Trainer calls this after each step and each epoch. A snapshot follows the evaluation and the save."""
         attempt(_SNAPSHOTS, self._program.note_loss, args[0] if args else kwargs.get("tr_loss"))
@@ -430,14 +408,9 @@ class _Call:
             attempt(_CHECKING, self.checker.loaded)
             return
         step = self._trainer.state.global_step
-        if self._own and not self._training.from_snapshot and self._lacks_optimizer():
-            attempt("continuing the schedule", self._continue_schedule, step)
+        if self._own:
+            attempt("continuing the schedule", self.loads.loaded, step)
         self._training.loaded(step)
-
-    def _lacks_optimizer(self) -> bool:
-        """After `save_only_model`, or a callback that has deleted it. Trainer then ignores the schedule's state too."""
-        saved = any(name.startswith(("optimizer", "global_step")) for name in os.listdir(self.checkpoint))
-        return not saved and not getattr(self._trainer.optimizer, "state", None)
 
     def began(self, state: Any, control: Any) -> None:
         step, last = state.global_step, self._training.last_step
@@ -463,19 +436,8 @@ class _Call:
             self._unchecked = False
             if repeated:
                 attempt(_CHECKING, self.checker.restore)
-            self._training.began(self._trainer.state.global_step)
-
-    def _continue_schedule(self, step: int) -> None:
-        scheduler = self._trainer.callback_handler.lr_scheduler
-        note(
-            "the checkpoint has no optimizer state, so that starts afresh; weights, step and learning rate continue"
-        )
-        if scheduler is not None and not inspect.signature(scheduler.step).parameters.get("metrics"):
-            scheduler = getattr(scheduler, "scheduler", scheduler)  # Accelerate's wrapper steps once per rank
-            with warnings.catch_warnings():
-                warnings.simplefilter("ignore")  # about a scheduler step before the optimizer's
-                for _ in range(step - max(0, getattr(scheduler, "last_epoch", step))):
-                    scheduler.step()
+            self._training.began(step := self._trainer.state.global_step)
+            self.loads.checked(step)
 
 
 def _saving(trainer: Any, save: Callable[..., Any]) -> Callable[..., Any]:
@@ -498,7 +460,7 @@ def _place(trainer: Any) -> tuple[int, int]:
 
 
 def _obstacle(trainer: Any) -> str:
-    """Trainer cannot load a sharded model from a checkpoint without optimizer state, nor any with an old torch."""
+    """With an old torch, Trainer refuses to load its optimizer and schedule."""
     try:
         vars(sys.modules["transformers.trainer"]).get("check_torch_load_is_safe", bool)()
     except ValueError:
@@ -507,8 +469,7 @@ def _obstacle(trainer: Any) -> str:
             trainer.args, "save_only_model", False
         ):  # else it loads neither
             return "old_torch"
-    sharded = getattr(trainer, "is_deepspeed_enabled", False) or getattr(trainer, "is_fsdp_enabled", False)
-    return "save_only_model" if sharded and getattr(trainer.args, "save_only_model", False) else ""
+    return ""
 
 
 @contextlib.contextmanager

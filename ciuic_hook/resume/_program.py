@@ -14,6 +14,7 @@ class Program:
     """What an adapter knows of its framework's state."""
 
     device: Device
+    uses_dcp = False  # whether `collect` returns a `DcpState`
 
     def path(self, step: int) -> str:
         """Where a checkpoint of this step belongs."""

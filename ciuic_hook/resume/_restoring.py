@@ -13,7 +13,7 @@ from ciuic_hook._runtime.agreement import Ranks
 from ciuic_hook._runtime.choice import Tier
 from ciuic_hook._runtime.snapshots.capture import View
 from ciuic_hook._runtime.snapshots.client import SOCKET_VARIABLE, TRAINING_VARIABLE, Client, _reason, coded
-from ciuic_hook._runtime.snapshots.names import PRIVATE, original_path
+from ciuic_hook._runtime.snapshots.names import PRIVATE, READS, original_path
 from ciuic_hook._runtime.snapshots.reading import ask, is_needed
 from ciuic_hook._runtime.snapshots.wire import Fields, SnapshotError
 from ciuic_hook.log import note
@@ -114,9 +114,9 @@ class Restoring:
         found, rank = self._found, self._ranks.rank
         try:
             self._view = view = View(self._folder + "-load", os.path.basename(self._program.path(step)))
-            for file, holders in found["holders"].items():
+            for file, holders in sorted(found["holders"].items(), key=lambda item: PRIVATE not in item[0]):
                 path, descriptor = original_path(file, found["manifest"]["facts"]), None
-                if is_needed(path, rank, found["ranks"][file]):
+                if is_needed(path, rank, found["ranks"][file]) or path in self.private.get(READS, ()):
                     descriptor = ask(self._connect, methodcaller("open_file", found["name"], file, holders))
                 if not path.startswith(PRIVATE):
                     view.add(path, descriptor)

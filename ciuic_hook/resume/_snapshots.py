@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import astuple
+from functools import partial
 from typing import Any
 
 from ciuic_hook import startup
@@ -19,6 +20,7 @@ from ciuic_hook._runtime.agreement import Ranks, Votes
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.session import Session
 from ciuic_hook._runtime.snapshots.client import Client, _reason, coded
+from ciuic_hook._runtime.snapshots.dcp_files import DcpFiles
 from ciuic_hook._runtime.snapshots.names import stored_name, tag_of
 from ciuic_hook._runtime.snapshots.wire import Fields
 from ciuic_hook._runtime.snapshots.writer import SnapshotWriter, State
@@ -58,6 +60,7 @@ class Snapshots(Restoring):
         self._voted = 0  # the step of the last vote
         self._last = (0, 0.0)  # the last step, and when training went on after it
         self._hook: Any = None
+        self._dcp = DcpFiles(ranks.rank, partial(ranks.highest, device=program.device))
         self._page: WorkerPage = NullPage()
         self._place: Any = None  # a directory by which an agent can tell that it sees the same file system
 
@@ -139,10 +142,11 @@ class Snapshots(Restoring):
         self._taken = True
         if phase is not None:  # as slow as a save, and its length has yet to be learned
             self._page.enter(Phase.SAVE)
-        files = program.collect(self._folder)
+        collect = partial(program.collect, self._folder)
+        given, files = self._dcp.collect(collect) if program.uses_dcp else (collect(),) * 2
         name = "step-{:09d}-a{:04d}-g{:04d}".format(step, *self._job.at)
         os.makedirs(logs := os.path.join(self._job.mailbox, "steps"), exist_ok=True)
-        own = self._checker.files(files, os.path.join(logs, f"{training}-{name}-{self._ranks.rank}"), step)
+        own = self._checker.files(given, os.path.join(logs, f"{training}-{name}-{self._ranks.rank}"), step)
         early_paths, early_tensors = program.early(files)
         state = State(
             self._manifest(step, tag_of(files)),

@@ -15,7 +15,7 @@ from ciuic_hook._progress import default_store
 from ciuic_hook._runtime.agreement import Ranks
 from ciuic_hook._runtime.choice import Rules, Tier
 from ciuic_hook._runtime.numerics import watch
-from ciuic_hook._runtime.snapshots.names import RECORD, record_name
+from ciuic_hook._runtime.snapshots.names import RECORD, WEIGHTS_ONLY, record_name
 from ciuic_hook._runtime.snapshots.reading import OF_ONE_RANK
 from ciuic_hook._runtime.verification.result import WEIGHTS, Check
 from ciuic_hook.log import _exit_now, attempt, note
@@ -172,6 +172,7 @@ class Training:
         check, weights, better = attempt(_CHECKING, self.checker.conclude, self.changed, self.lost) or unknown
         job, save, snapshots, own = self._job, self.save, self._snapshots, self.own_save
         in_memory, usable = bool(snapshots and snapshots.path), own is not None and not damaged(own)
+        better = better and not (own and WEIGHTS_ONLY in own.source)
         listed = ", ".join(sorted(weights)[:3] or (check.lost + check.unchecked)[:3])
         if (weights and in_memory and save) or ((weights or better) and self.from_snapshot and usable):
             name = snapshots.name if snapshots and in_memory else save and save.name

@@ -105,7 +105,31 @@ def build():
         import peft
 
         model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM", lora_dropout=0.1))
+    if "unused" in WANTED:
+        model.spare = torch.nn.Linear(4, 3)
     return model
+
+
+def fsdp():
+    if not WANTED & {"fsdp", "fsdp-sharded"}:
+        return {}
+    import accelerate
+
+    def offer_on_cpu(state, *args, fsdp_plugin=None, **kwargs):
+        """Accelerate offers FSDP only on accelerators, although torch runs it on Gloo."""
+        construct(state, *args, fsdp_plugin=fsdp_plugin, **kwargs)
+        if fsdp_plugin is not None:
+            state.fsdp_plugin = fsdp_plugin
+            state.distributed_type = accelerate.PartialState().distributed_type = (
+                accelerate.DistributedType.FSDP
+            )
+
+    construct, accelerate.state.AcceleratorState.__init__ = (
+        accelerate.state.AcceleratorState.__init__,
+        offer_on_cpu,
+    )
+    kind = "FULL_STATE_DICT" if "fsdp" in WANTED else "SHARDED_STATE_DICT"
+    return {"fsdp": True, "fsdp_config": {"version": 2, "state_dict_type": kind}}
 
 
 def deepspeed():
@@ -122,10 +146,16 @@ def deepspeed():
         ("train_batch_size", "train_micro_batch_size_per_gpu", "gradient_accumulation_steps"), "auto"
     )
     buckets = {"reduce_bucket_size": 10_000, "allgather_bucket_size": 10_000}
+    warmup = {"type": "WarmupLR", "params": {"warmup_max_lr": "auto", "warmup_num_steps": "auto"}}
     return {
         "deepspeed": {
             **batch,
-            "zero_optimization": {"stage": stage, **buckets},
+            **({"scheduler": warmup} if "own-schedule" in WANTED else {}),
+            "zero_optimization": {
+                "stage": stage,
+                "stage3_gather_16bit_weights_on_model_save": "gather" in WANTED,
+                **buckets,
+            },
             "zero_allow_untested_optimizer": True,
         }
     }
@@ -149,6 +179,8 @@ arguments = TrainingArguments(
     save_steps=10,
     save_total_limit=2,
     logging_steps=3,
+    warmup_steps=20 if "own-schedule" in WANTED else 0,
+    save_only_model="model-only" in WANTED,
     ignore_data_skip="no-skip" in WANTED,
     use_cpu="cuda" not in WANTED and not deepspeed(),
     ddp_backend="gloo" if "RANK" in os.environ else None,
@@ -156,13 +188,13 @@ arguments = TrainingArguments(
     disable_tqdm=True,
     **{evaluation: "epoch"},
     **deepspeed(),
+    **fsdp(),
 )
 callbacks = [Events(), Stateful(), *([Extra()] if "extra" in WANTED else [])]
 kind = Counting if "counting" in WANTED else Unloadable if "unloadable" in WANTED else Trainer
 trainer = kind(model=build(), args=arguments, train_dataset=data, eval_dataset=data[:4], callbacks=callbacks)
-Events().record(
-    f"mean loss {trainer.train().training_loss:.5f}, evaluations {getattr(callbacks[1], 'seen', 0)}"
-)
+result = trainer.train(os.environ.get("RESUME"))
+Events().record(f"mean loss {result.training_loss:.5f}, evaluations {getattr(callbacks[1], 'seen', 0)}")
 Events().record(f"count {getattr(trainer, 'count', 0)}")
 if torch.distributed.is_initialized():
     torch.distributed.barrier()

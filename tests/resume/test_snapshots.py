@@ -292,12 +292,6 @@ def test_a_loop_with_keep_continues_exactly(starts, tmp_path, python, words):
 
 
 @slow
-def test_a_loop_under_fsdp_has_no_snapshots_and_resumes_from_disk(starts):
-    assert kill_and_resume(starts, (sys.executable, *TORCHRUN, LOOP, "fsdp"), (13,)) == [(10, "disk")]
-    assert "FSDP" in reason_of(starts)
-
-
-@slow
 def test_a_trainer_that_will_refuse_its_own_checkpoints_is_known_at_its_start(starts):
     program = "import runpy, transformers.utils.import_utils as u; u.is_torch_greater_or_equal = lambda *_, **__: False"
     early = f"from transformers import Trainer; {program}; runpy.run_path({str(TRAINER)!r})"

@@ -16,7 +16,7 @@ import sys
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from ciuic_hook._runtime.snapshots.arena import ALIGNMENT, Arena, Device, Tensor, identity
 
@@ -42,6 +42,13 @@ class Safetensors:
 
     tensors: Mapping[str, Tensor]
     metadata: Mapping[str, str] | None = None
+
+
+class Packed(NamedTuple):
+    """A file that its caller has laid out. `records` is the same object for as long as the tensors keep their places."""
+
+    records: Records
+    tensors: list[Tensor]
 
 
 @dataclass(frozen=True)
@@ -94,7 +101,8 @@ class _Pickler(pickle.Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         if type(value) not in self._plain:
-            if issubclass(type(value), self._refused):
+            # A DTensor pickles itself as its local tensor and its sharding.
+            if issubclass(type(value), self._refused) and type(value).__name__ != "DTensor":
                 raise TypeError(f"a snapshot cannot hold a {type(value).__name__}")
             return NotImplemented
         number = self._numbers.setdefault(identity(value), len(self.tensors))
@@ -193,6 +201,14 @@ class _FlatRecords(Records):
         self.size = 8 + len(text) + end
 
 
+def archive_of(tensor: Tensor) -> Records:
+    """A whole `torch.save` file of one tensor like this."""
+    records = Records([tensor])
+    records.headers.append((records.size, records.tail(_Pickler(tensor, _Preamble([tensor])).data)))
+    records.size += len(records.headers[-1][1])
+    return records
+
+
 def _kinds(tensors: list[Tensor]) -> list[tuple[object, object]]:
     return [(tensor.shape, tensor.dtype) for tensor in tensors]
 
@@ -225,6 +241,11 @@ class Image:
         if isinstance(state, bytes):
             self._tail = state
             return len(state)
+        if isinstance(state, Packed):
+            if state.records is not self._records:
+                self.release()
+            self._records, self._tensors = state
+            return state.records.size
         if isinstance(state, Safetensors):
             self._tensors, known = [tensor.detach() for tensor in state.tensors.values()], self._records
             alike = isinstance(known, _FlatRecords) and known.names == (list(state.tensors), state.metadata)

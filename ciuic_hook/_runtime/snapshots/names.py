@@ -11,7 +11,9 @@ from typing import Any
 from urllib.parse import quote, unquote
 
 PRIVATE = "ciuic-rank-"  # begins a rank's record, which is no part of the program's checkpoint
+READS = "reads"  # in a rank's record: the DCP files that it loads
 RECORD = "record"  # in the source of a save: the name of its folder of such records
+WEIGHTS_ONLY = "weights_only"  # in that source if the save lacks the optimizer
 _TAG = re.compile(r"^global_step\d+(?=/)")  # DeepSpeed's folder
 _ANY_TAG = "global_step/"
 

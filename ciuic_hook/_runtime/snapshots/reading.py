@@ -11,7 +11,7 @@ from typing import TypeVar
 from ciuic_hook._runtime.snapshots.client import Client
 from ciuic_hook._runtime.snapshots.wire import SnapshotError
 
-OF_ONE_RANK = re.compile(r"(?:zero_pp_rank_|rng_state_|\brank-)(\d+)")
+OF_ONE_RANK = re.compile(r"(?:zero_pp_rank_|rng_state_|\brank-|\b__(?=\d+_\d+\.distcp))(\d+)")
 _RETRIES_S = (0.5, 1.0, 2.0)
 _T = TypeVar("_T")
 _Client = TypeVar("_Client", bound=Client)

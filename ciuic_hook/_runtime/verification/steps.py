@@ -57,7 +57,7 @@ class Steps:
         self._readback.poll()
         if step not in self._first and not self._paths(step):
             return
-        torch, leaves = sys.modules["torch"], list(islice(_numbers(value), _LEAVES))
+        torch, leaves = sys.modules["torch"], list(islice(numbers_of(value), _LEAVES))
         tensors = [item for item in leaves if not isinstance(item, float)]
         stacked = torch.stack([it for it in tensors if it.device == tensors[0].device]) if tensors else None
         plain = [item for item in leaves if isinstance(item, float)]
@@ -98,7 +98,7 @@ def differences(first: _Values, again: _Values, tolerance: float) -> tuple[str, 
     return tuple(kind for kind, limit in limits.items() if kind in first and not equal(kind, *limit))
 
 
-def _numbers(value: Any) -> Iterator[Any]:
+def numbers_of(value: Any) -> Iterator[Any]:
     """One for each tensor, text or number: a float, or a tensor on a GPU. They do not reveal a sample."""
     torch = sys.modules["torch"]
     if isinstance(value, torch.Tensor):
@@ -113,7 +113,7 @@ def _numbers(value: Any) -> Iterator[Any]:
         yield float(zlib.crc32(value.encode(errors="replace")))
     elif isinstance(value, Mapping):
         for key in sorted(value, key=str):
-            yield from _numbers(value[key])
+            yield from numbers_of(value[key])
     elif isinstance(value, (list, tuple)):
         for item in value:
-            yield from _numbers(item)
+            yield from numbers_of(item)

@@ -14,7 +14,7 @@ from ciuic_hook._runtime.verification.attributes import FRAMEWORKS
 _LIBRARIES = {"transformers", "peft", "deepspeed", "lightning", "lightning_fabric", "pytorch_lightning"}
 
 
-def _nothing(*_: object) -> None:
+def nothing(*_: object, **__: object) -> None:
     pass
 
 
@@ -23,7 +23,7 @@ def trimmed(engine: Any, *, first: bool) -> Iterator[None]:
     """DeepSpeed's save without its clones of the tensors and its check of the tag; later also without its scripts."""
     skipped = ["_checkpoint_tag_validation", *([] if first else ["_copy_recovery_script"])]
     with (
-        replaced(engine, **dict.fromkeys(skipped, _nothing)),
+        replaced(engine, **dict.fromkeys(skipped, nothing)),
         replaced(engine.checkpoint_engine, preserves_storage_sharing=lambda: False),
     ):
         yield

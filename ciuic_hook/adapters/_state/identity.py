@@ -81,6 +81,12 @@ def of_loop(objects: Mapping[str, Any], folder: str, size: int) -> Identity:
     return _identify(given, [*owners, *(item.dataset for item in data)], data, place, size)
 
 
+def of_torchtitan(trainer: Any, folder: str, size: int) -> Identity:
+    config = trainer.config.to_dict()
+    given = {name: config.get(name) for name in ("training", "optim", "parallelism", "dataloader")}
+    return _identify({**given, **_seed()}, trainer.engine.model_parts, None, folder, size)
+
+
 def is_search(trainer: Any) -> bool:
     """Whether this fit is one of Lightning's Tuner. What it finds may differ at each start."""
     finders = [found for item in trainer.callbacks if (found := _stored(item)).get("_early_exit")]

@@ -15,7 +15,7 @@ from ciuic_hook._runtime.position import Position, follow, is_stateful, random_s
 from ciuic_hook._runtime.snapshots.capture import Files, capture, capturing
 from ciuic_hook._runtime.snapshots.client import _reason
 from ciuic_hook._runtime.verification.optimizers import Gradients, Optimizers
-from ciuic_hook.adapters._state.common import by_class, engine_obstacle, is_distributed_tensor, trimmed
+from ciuic_hook.adapters._state.common import by_class, engine_obstacle, trimmed
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.resume._program import Program
 
@@ -92,14 +92,9 @@ class LoopProgram(Program):
 
     @cached_property
     def _unsupported(self) -> str:
-        sharded = any(
-            is_distributed_tensor(item) or hasattr(item, "_fsdp_wrapped_module") for item in self._modules
-        )
-        return (
-            "FSDP, DTensor"
-            if sharded
-            else next(filter(None, map(engine_obstacle, self._engines.values())), "")
-        )
+        if any(hasattr(layer, "_fsdp_wrapped_module") for item in self._modules for layer in item.modules()):
+            return "FSDP1"
+        return next(filter(None, map(engine_obstacle, self._engines.values())), "")
 
     def collect(self, folder: str) -> Files:
         return capture(folder, self.save)

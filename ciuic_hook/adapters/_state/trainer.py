@@ -13,7 +13,7 @@ from collections.abc import Collection
 from functools import cached_property
 from typing import Any
 
-from ciuic_hook._runtime.snapshots.capture import Files, capture
+from ciuic_hook._runtime.snapshots.capture import Files, capture, replaced
 from ciuic_hook._runtime.snapshots.client import _reason
 from ciuic_hook._runtime.verification.optimizers import Optimizers
 from ciuic_hook.adapters._state.common import (
@@ -21,9 +21,11 @@ from ciuic_hook.adapters._state.common import (
     engine_obstacle,
     is_distributed_tensor,
     library_method,
+    nothing,
     overridden,
     trimmed,
 )
+from ciuic_hook.adapters._state.fsdp import Fsdp2
 from ciuic_hook.adapters._state.model_files import ModelFiles
 from ciuic_hook.adapters._state.prefetch import Prefetch
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
@@ -45,6 +47,8 @@ class TrainerProgram(Program):
     def __init__(self, trainer: Any, save: Entry | None, rank: int) -> None:
         self.first = rank == 0
         self._trainer, self.device = trainer, trainer.args.device
+        self.fsdp = Fsdp2.of(trainer)
+        self.uses_dcp = self.fsdp is not None
         self.loss: Any = None
         self._unlogged: Any = None
         self.uneven_epochs, self.prefetch = False, Prefetch()
@@ -85,7 +89,9 @@ class TrainerProgram(Program):
         if self.first and self._own_save and self._adds_files[0] != self.checkpoint:
             self._adds_files = (self.checkpoint, self.writes_beside or self._has_more_than(self._paths))
         folder, name = os.path.split(self.path(step))
-        return os.path.join(folder, f"ciuic-{name}" if self._own_save and self._adds_files[1] else name)
+        unusual = (self._own_save and self._adds_files[1]) or (self.fsdp and not self.fsdp.is_ordinary)
+        taken = self.checkpoint == self.path(step)  # by one that may lack the optimizer
+        return os.path.join(folder, f"ciuic-{name}" if unusual or taken else name)
 
     def _has_more_than(self, paths: Collection[str]) -> bool:
         """Whether the program's checkpoint has other files, or may have."""
@@ -155,8 +161,10 @@ class TrainerProgram(Program):
     @cached_property
     def _unsupported(self) -> str:
         trainer = self._trainer
-        if getattr(trainer, "is_fsdp_enabled", False) or is_distributed_tensor(trainer.model):
-            return "FSDP, DTensor"
+        if self.fsdp is None and getattr(trainer, "is_fsdp_enabled", False):
+            return "FSDP1"
+        if self.fsdp is None and is_distributed_tensor(trainer.model):
+            return "DTensor"
         if trainer.args.save_on_each_node and trainer.args.world_size > 1:
             return "save_on_each_node"
         return "" if self.device.type in {"cpu", "cuda"} else self.device.type
@@ -198,6 +206,13 @@ class TrainerProgram(Program):
                 for method in self._saves:
                     method(path)
 
+        if self.fsdp is not None:
+            with replaced(
+                sys.modules["transformers.trainer"], save_fsdp_model=nothing, save_fsdp_optimizer=nothing
+            ):
+                files = {**capture(folder, save), **self.fsdp.collect()}
+            self._paths = {*files, _STATE}
+            return {**files, _STATE: self._state()} if self.first else files
         files = capture(folder, save)
         if not self.first:  # on CPUs, Accelerate takes each of DeepSpeed's ranks for the only one
             return {
@@ -220,7 +235,7 @@ class TrainerProgram(Program):
         return {} if self.saves_frozen() else self._supplement()
 
     def _supplement(self) -> dict[str, Any]:
-        if self._engine is not None or self._unsupported:
+        if self._engine is not None or self.fsdp or self._unsupported:
             return {}
         if (files := self._model_files or self._saved_files) is None:
             with tempfile.TemporaryDirectory() as folder:
@@ -297,4 +312,4 @@ def _files_in(folder: str) -> list[str]:
 
 def _pattern(path: str) -> str:
     """The same for all ranks and steps."""
-    return re.sub(r"\d+", "0", path)
+    return re.sub(r"\d+", "0", re.sub(r"/(\.metadata|\w+\.distcp)$", "", path))

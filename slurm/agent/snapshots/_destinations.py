@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
-from ciuic_hook._runtime.snapshots.names import PRIVATE, RECORD, original_path, record_name
+from ciuic_hook._runtime.snapshots.names import PRIVATE, RECORD, WEIGHTS_ONLY, original_path, record_name
 from ciuic_hook.resume._access import access_of, make_folders, make_private, tighten
 from ciuic_hook.resume._records import new_record
 from ciuic_hook.resume.entries import Entry, Kind, newest
@@ -88,7 +88,10 @@ class ProgramCheckpoint(RunCheckpoint):
         if newest(entries, Kind.RELEASED, training):  # the program does not want its checkpoints
             return self._manifest.step
         save = newest(entries, Kind.SAVED, training)
-        return -1 if save is None or save.step is None else save.step
+        if save is None or save.step is None:
+            return -1
+        beside = WEIGHTS_ONLY in save.source and str(self._path) != save.path
+        return save.step - 1 if beside else save.step  # the snapshot of that step has the optimizer too
 
     def path_of(self, file: str) -> Path:
         path = original_path(file, self._manifest.facts)

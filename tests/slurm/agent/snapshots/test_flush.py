@@ -46,7 +46,9 @@ def test_replicas_stand_in_for_a_lost_node_and_a_damaged_file(nodes, generation)
     assert all(shard.blocks.describe(shard.size, shard.xxh3) for shard in written.shards)
     assert claims(servers) == 1
     assert all(servers.report(node).flushed_bytes >= size for node in "123")
-    assert sum(servers.report(node).flushed_bytes for node in "123") >= 5 * size  # one node writes two at once
+    assert (
+        sum(servers.report(node).flushed_bytes for node in "123") >= 5 * size
+    )  # one node writes two at once
     assert all("step 2 for ranks 2 is damaged" in servers.notes[node][-1] for node in "123")
 
 
