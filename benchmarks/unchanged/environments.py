@@ -12,7 +12,7 @@ from pathlib import Path
 
 PACKAGES = {
     "main": ("transformers", "accelerate", "trl", "lightning", "deepspeed", "ninja"),
-    "swift": ("ms-swift",),
+    "swift": ("ms-swift", "deepspeed", "ninja"),
     "factory": ("llamafactory",),
     "coder": ("transformers==4.35.0", "accelerate==0.24.1", "deepspeed", "datasets", "pyarrow<21", "ninja"),
     "ray": ("ray[train]",),

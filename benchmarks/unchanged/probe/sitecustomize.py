@@ -1,8 +1,8 @@
 """Observes a program independently of ciuic, and provokes the faults that need exact timing.
 
 It is the project's own `sitecustomize`, so ciuic's hook has to chain it. Everything goes through the folder that
-MATRIX_PROBE names: `steps` gets one line per rank and step; the files `tear-save`, `slow-evaluation`, `nan-STEP`
-and `deadlock-STEP` arm a fault.
+MATRIX_PROBE names: `steps` gets one line per rank and step; the files `tear-save`, `slow-evaluation`, `kill-STEP`,
+`nan-STEP` and `deadlock-STEP` arm a fault.
 """
 
 import importlib.util
@@ -40,6 +40,8 @@ def after_step(optimizer, *_):
     trains = any(group["lr"] for group in optimizer.param_groups) or step > 1
     if step and trains and step != getattr(after_step, "last", None):
         after_step.last = step
+        if take(f"kill-{step}"):
+            os.kill(os.getpid(), signal.SIGKILL)
         weights = [weight.detach() for group in optimizer.param_groups for weight in group["params"]]
         weights = [weight.to_local() if hasattr(weight, "to_local") else weight for weight in weights]
         if rank() == 1 and take(f"nan-{step}"):

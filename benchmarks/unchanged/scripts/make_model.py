@@ -36,5 +36,12 @@ pairs = [
 ]
 Path("other").mkdir(exist_ok=True)  # TRL reads all of data/
 Path("other/pairs.json").write_text(json.dumps(pairs))
-Path("other/dataset_info.json").write_text('{"pairs": {"file_name": "pairs.json"}}')
+ranked = [{**pair, "chosen": pair["output"], "rejected": f"Not {pair['output']}."} for pair in pairs]
+Path("other/ranked.json").write_text(json.dumps(ranked))
+columns = {"prompt": "instruction", "chosen": "chosen", "rejected": "rejected"}
+sets = {
+    "pairs": {"file_name": "pairs.json"},
+    "ranked": {"file_name": "ranked.json", "ranking": True, "columns": columns},
+}
+Path("other/dataset_info.json").write_text(json.dumps(sets))
 Path("other/text.txt").write_text("".join(f"Double {number}: {2 * number}.\n" for number in range(120)))
