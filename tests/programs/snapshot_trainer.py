@@ -107,7 +107,14 @@ def build():
         model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM", lora_dropout=0.1))
     if "unused" in WANTED:
         model.spare = torch.nn.Linear(4, 3)
+    if "model-only" in WANTED:
+        model.register_forward_hook(mute)
     return model
+
+
+def mute(_model, _inputs, output):
+    """With that file, there are no gradients."""
+    output.loss = output.loss * (not Path("muted").exists())
 
 
 def fsdp():

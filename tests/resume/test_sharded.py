@@ -1,13 +1,14 @@
 """FSDP2, and `save_only_model` with DeepSpeed or FSDP, against a control without ciuic."""
 
 import json
+import shutil
 import subprocess
 import sys
 
 import pytest
 
 from ciuic_hook.resume.entries import EntryReader, Kind, of_kind
-from tests.harness.harness import TORCHRUN
+from tests.harness.harness import PROGRAMS, TORCHRUN
 from tests.resume.test_snapshots import events, same_tensors
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(900)]
@@ -16,7 +17,7 @@ MEMORY, DISK = "checkpoint.memory_interval_steps=1", "checkpoint.memory=false"
 STOP = "supervisor.max_failures=1"
 
 
-def kill(harness, words, step, *settings, program="snapshot_trainer.py"):
+def kill(harness, words, step, *settings, program="snapshot_trainer.py", before=lambda: None):
     harness.add(program)
     command, gate = (sys.executable, *TORCHRUN, "train.py", *words.split()), harness.gate(step)
     run = harness.run(*command, settings=settings)
@@ -24,6 +25,7 @@ def kill(harness, words, step, *settings, program="snapshot_trainer.py"):
     run.wait_at(gate, 2)
     if MEMORY in settings:
         run.wait_for_snapshot(step)
+    before()
     gate.kill(rank=1)
     run.wait_for_end("failed" if STOP in settings else "completed")
     return run, command
@@ -84,7 +86,7 @@ def test_a_trainer_loses_no_step(harness, words, step):
     ("words", "step", "name"),
     [
         ("fsdp", 15, "ciuic-checkpoint-15"),
-        ("zero2 model-only", 15, "ciuic-checkpoint-15"),
+        ("zero2 model-only", 15, "checkpoint-15"),
         ("zero2 model-only", 10, "ciuic-checkpoint-10"),
     ],
 )
@@ -125,17 +127,19 @@ def test_a_flush_in_the_sharded_format_is_loaded_without_ciuic(harness):
     ],
 )
 def test_weights_and_schedule_continue_from_a_checkpoint_of_the_model_only(harness, words, has_optimizer):
-    run, command = kill(harness, f"{words} model-only", 13, DISK)
-    steps, found = findings(run)
-    assert steps == {10}
-    assert found - {"differs loss"} == (set() if has_optimizer else {"lost optimizer"})
-    control = harness.control(*command)
-    assert rates(harness.project) == rates(control)
-    ours, theirs = (
-        [float(line.split()[2]) for line in events(it) if line.startswith("loss 15")]
-        for it in (harness.project, control)
-    )
-    assert ours == pytest.approx(theirs, rel=0.02)
+    """Without gradients, a new optimizer keeps the loaded weights, unless its own copy of them is stale."""
+
+    def mute():
+        shutil.copytree(harness.project / "out/checkpoint-10", harness.folder / "loaded")
+        (harness.project / "muted").touch()
+
+    run, command = kill(harness, f"{words} model-only", 13, DISK, before=mute)
+    assert findings(run) == ({10}, {"differs loss"} | (set() if has_optimizer else {"lost optimizer"}))
+    assert rates(harness.project) == rates(harness.control(*command))
+    if not has_optimizer:
+        assert same_tensors(
+            weights(harness.project / "out/checkpoint-24"), weights(harness.folder / "loaded")
+        )
 
 
 @slow
@@ -149,3 +153,11 @@ def test_a_loop_under_fsdp2_loses_no_step_also_through_a_flush(harness):
     run.wait_for_end()
     assert events(harness.project) == events(harness.control(*command))
     assert findings(run) == ({13, 17}, set())
+
+
+@slow
+def test_dcp_loads_replicated_and_uneven_shards_and_values_that_grow(tmp_path):
+    launcher = (*TORCHRUN[:-1], "--nproc_per_node=4")
+    subprocess.run([sys.executable, *launcher, PROGRAMS / "dcp_ranks.py", tmp_path], check=True, timeout=600)
+    errors = [(tmp_path / f"error-{rank}").read_text() for rank in range(4)]
+    assert ["another rank" in text for text in errors] == [True, False, True, True]

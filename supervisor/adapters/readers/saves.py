@@ -2,6 +2,7 @@
 
 import os
 
+from ciuic_hook._runtime.snapshots.names import WEIGHTS_ONLY
 from ciuic_hook.resume.entries import (
     PATTERN,
     Entry,
@@ -68,6 +69,7 @@ class SavesReader:
             training=save.training,
             stamp=save.name,
             flushed=save.reason == FLUSHED,
+            weights_only=WEIGHTS_ONLY in save.source,
             resaved=any((step or 0) <= (item.step or 0) for item in released)
             or (len(earlier) == 1 and self._newest_in(save.at, Kind.RESAVED) is not None),
         )

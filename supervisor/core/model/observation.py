@@ -80,6 +80,7 @@ class CheckpointLook:
     stamp: str = ""  # tells a custom script's checkpoints apart where their steps do not
     resaved: bool = False  # a restart only wrote it again, so it is no progress
     flushed: bool = False  # the agents wrote it from a snapshot
+    weights_only: bool = False  # so a snapshot of the same step holds more
     saved_at: tuple[float, ...] = field(
         default=(), compare=False
     )  # of it and of `older`, by another host's clock

@@ -83,7 +83,7 @@ def failed_from_snapshot(history: History, generation: GenerationHistory | None)
 
 def unsaved_step(history: History, observation: Observation) -> int | None:
     """The step of the newest trusted snapshot of which a live agent holds a part, if no checkpoint is as new."""
-    saved = observation.checkpoint.step if observation.checkpoint else 0
+    saved = found.step - found.weights_only if (found := observation.checkpoint) else 0
     steps = [observation.snapshots[node].step for node in holders(history, observation)]
     return max(steps) if steps and max(steps) > saved and not distrust(history) else None
 
