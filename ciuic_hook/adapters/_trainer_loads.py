@@ -77,10 +77,12 @@ class Loads:
         if converts and result.missing_keys and result.unexpected_keys and not self._done:
             saved = type(model).from_pretrained(self.path, config=model.config, dtype=model.dtype)
             state = saved.state_dict(keep_vars=True)
-            for name, item in model.state_dict(keep_vars=True).items():
-                if hasattr(item, "ds_tensor"):  # ZeRO 3 has sharded both alike
-                    item.ds_tensor.data.copy_(state.pop(name).ds_tensor)
+            sharded = {name: state.pop(name) for name in list(state) if hasattr(state[name], "ds_tensor")}
+            for name, item in sharded.items():  # under ZeRO 3, one at a time
+                with sys.modules["deepspeed"].zero.GatheredParameters([item]):
+                    model.load_state_dict({name: item.data}, strict=False)
             result = model.load_state_dict(state, strict=False)
+            result = result._replace(missing_keys=[key for key in result.missing_keys if key not in sharded])
         return original(result)
 
     def _loading_first(self, loop: Callable[..., Any], load: Callable[..., Any]) -> Callable[..., Any]:
@@ -134,7 +136,8 @@ def _gathering() -> Iterator[None]:
 
     def load_layer(layer: Any, state: Any, prefix: str, /, *args: Any, **kwargs: Any) -> Any:
         own = layer.named_parameters(recurse=False)
-        sharded = [item for name, item in own if prefix + name in state and hasattr(item, "ds_tensor")]
+        empty = (item for name, item in own if prefix + name in state and not item.numel())  # else gathered
+        sharded = [item for item in empty if hasattr(item, "ds_tensor")]
         if not sharded:
             return original(layer, state, prefix, *args, **kwargs)
         with sys.modules["deepspeed"].zero.GatheredParameters(sharded, modifier_rank=0):

@@ -101,6 +101,11 @@ def build():
         model = transformers.MixtralForCausalLM(transformers.MixtralConfig(num_local_experts=4, **sizes))
     else:
         model = transformers.LlamaForCausalLM(transformers.LlamaConfig(**sizes))
+    if "pretrained" in WANTED:  # ZeRO 3 then shards it at once
+        if FIRST:
+            model.save_pretrained("initial")
+        torch.distributed.barrier()
+        model = type(model).from_pretrained("initial")
     if "lora" in WANTED:
         import peft
 

@@ -118,8 +118,8 @@ def test_a_flush_in_the_sharded_format_is_loaded_without_ciuic(harness):
                 "zero1",
                 "zero2 lora",
                 "zero3 gather",
-                "zero3 gather lora",
-                "zero3 gather moe",
+                "zero3 gather pretrained lora",
+                "zero3 gather pretrained moe",
                 "fsdp",
             )
         ),
