@@ -17,6 +17,7 @@ from benchmarks.runs import CIUIC
 from contract.config.sections.alerts import Alerts
 
 # The script's last lines only time the hook, if there is one. Arguments: hidden size, layers, steps, and the step of its death.
+# On several ranks it uses FSDP2.
 PROGRAM = """
 import json, os, signal, sys, time
 import torch
@@ -52,17 +53,30 @@ if hook := sys.modules.get("ciuic_hook.resume._snapshots"):
     for name in ("loaded", "begin", "restore", "conclude"):
         timed(hook.Checker, name, found["checks"].append)
 
+fsdp = {}
+if os.environ["WORLD_SIZE"] != "1":  # Accelerate offers FSDP only on accelerators
+    import accelerate
+
+    def offer_on_cpu(state, *args, fsdp_plugin=None, plain=accelerate.state.AcceleratorState.__init__, **kwargs):
+        plain(state, *args, fsdp_plugin=fsdp_plugin, **kwargs)
+        if fsdp_plugin is not None:
+            state.fsdp_plugin = fsdp_plugin
+            state.distributed_type = accelerate.PartialState().distributed_type = accelerate.DistributedType.FSDP
+
+    accelerate.state.AcceleratorState.__init__ = offer_on_cpu
+    fsdp = {"fsdp": True, "fsdp_config": {"version": 2, "state_dict_type": "SHARDED_STATE_DICT"}}
+
 config = LlamaConfig(vocab_size=512, hidden_size=hidden, intermediate_size=4 * hidden, num_hidden_layers=layers, num_attention_heads=4)
 model = LlamaForCausalLM(config)
 data = [{"input_ids": row, "labels": row} for row in torch.randint(512, (8192, 16))]
 arguments = TrainingArguments(
     "out", max_steps=steps, save_steps=100, save_total_limit=1, per_device_train_batch_size=4, logging_steps=10, use_cpu=True,
-    ddp_backend="gloo", report_to=[],
+    ddp_backend="gloo", report_to=[], **fsdp,
 )
 trainer = Trainer(model, arguments, train_dataset=data, callbacks=[Clock()])
 trainer.train()
 if trainer.is_world_process_zero():
-    found["size"] = 3 * sum(item.nbytes for item in model.parameters())
+    found["size"] = 3 * sum(item.nbytes for item in model.parameters()) // arguments.world_size
     source, target = torch.ones(2, found["size"] // 4)
     copies = []
     for _ in range(5):
@@ -73,14 +87,20 @@ if trainer.is_world_process_zero():
 """
 
 
-def run(arguments: tuple[int, ...], settings: tuple[str, ...]) -> dict:
+def run(arguments: tuple[int, ...], settings: tuple[str, ...], ranks: int = 1) -> dict:
     """The script's figures."""
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     for name in Alerts().secrets:
         environment.pop(name, None)
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "train.py").write_text(PROGRAM)
-        torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc_per_node=1"]
+        torchrun = [
+            sys.executable,
+            "-m",
+            "torch.distributed.run",
+            "--standalone",
+            f"--nproc_per_node={ranks}",
+        ]
         options = ["--executor", "local", "--root", "runs", *(f"--set={item}" for item in settings)]
         commands = [
             [*CIUIC, "run", *options, "--", *torchrun, "train.py", *map(str, arguments)],
@@ -95,12 +115,13 @@ def run(arguments: tuple[int, ...], settings: tuple[str, ...]) -> dict:
         return json.loads(Path(folder, "figures.json").read_text())
 
 
-def stall_row(hidden: int, layers: int) -> str:
-    found = run((hidden, layers, 22, 6), ("checkpoint.memory_interval_steps=2",))
+def stall_row(hidden: int, layers: int, ranks: int = 1) -> str:
+    found = run((hidden, layers, 22, 6), ("checkpoint.memory_interval_steps=2",), ranks)
+    sharding = f", FSDP2 on each of {ranks} ranks" if ranks > 1 else ""
     stall, copy, restore = median(found["stalls"][2:]), found["copy"], found["restore"]
     fingerprint, check = median(found["fingerprints"][2:]), sum(found["checks"])
     return (
-        f"| {found['size'] / 1e9:.2f} GB, {layers} layers | {copy:.3f} s | {stall:.3f} s | {stall / copy:.2f} "
+        f"| {found['size'] / 1e9:.2f} GB, {layers} layers{sharding} | {copy:.3f} s | {stall:.3f} s | {stall / copy:.2f} "
         f"| {restore:.3f} s | {restore / copy:.2f} | {fingerprint / (stall - fingerprint):.1%} | {check / restore:.1%} |"
     )
 
@@ -116,6 +137,7 @@ def main() -> None:
         "|---|---|---|---|---|---|---|---|",
         stall_row(1024, 5),
         stall_row(416, 30),
+        stall_row(1024, 5, ranks=2),
     ]
     print(text := "\n".join(lines))
     if not options.no_write:

@@ -106,8 +106,9 @@ class _Call:
                 attempt(_RESUMING, self._checker.forget_steps)
                 attempt(_RESUMING, self._training.finished, self._step)
             finally:
-                for item in filter(None, (self._snapshots, self._progress)):
-                    attempt("closing a training", item.close)
+                for item in (self._snapshots, self._progress):
+                    if item is not None:
+                        attempt("closing a training", item.close)
 
     def _choice(self) -> tuple[str, int] | None:
         """None leaves it to torchtitan, also if somebody has put a newer checkpoint into its folder."""
