@@ -11,7 +11,6 @@ import contextlib
 import filecmp
 import os
 import re
-import shlex
 import shutil
 import subprocess
 import sys
@@ -44,7 +43,7 @@ CASES = {
     "sft": (
         "LLaMA-Factory `sft`, LoRA, SmolLM2-135M-Instruct",
         "factory",
-        f"{_FACTORY} --stage sft --dataset pairs --model_name_or_path HuggingFaceTB/SmolLM2-135M-Instruct",
+        f"{_FACTORY} --stage sft --dataset pairs --model_name_or_path {{cache}}/smollm2",
     ),
     "rm": (
         "LLaMA-Factory `rm`, LoRA",
@@ -64,6 +63,20 @@ CASES = {
 }
 
 
+def convert_model(cache: Path) -> None:
+    """To 32 bits, since most CPUs emulate bfloat16 very slowly."""
+    program = (
+        "import sys, transformers as t; name, folder = sys.argv[1:]; "
+        "t.AutoTokenizer.from_pretrained(name).save_pretrained(folder); "
+        "t.AutoModelForCausalLM.from_pretrained(name, dtype='float32').save_pretrained(folder)"
+    )
+    if not (cache / "smollm2/model.safetensors").exists():
+        python = environments.virtual_environment(cache, "factory") / "bin/python"
+        subprocess.run(
+            [python, "-c", program, "HuggingFaceTB/SmolLM2-135M-Instruct", cache / "smollm2"], check=True
+        )
+
+
 def prepare(cache: Path, environment: str, project: Path) -> dict[str, str]:
     """Returns the variables of a user who has activated that environment."""
     environments.project(cache, project)
@@ -72,6 +85,7 @@ def prepare(cache: Path, environment: str, project: Path) -> dict[str, str]:
         "PATH": f"{environments.virtual_environment(cache, environment) / 'bin'}:{os.environ['PATH']}",
         "PYTHONPATH": str(Path(__file__).with_name("probe").resolve()),
         "MATRIX_PROBE": str(project / "probe-files"),
+        "OMP_NUM_THREADS": "1",
         "MASTER_PORT": str(free_port()),
     }
 
@@ -83,7 +97,7 @@ def final_weights(project: Path) -> list[Path]:
 def trial(cache: Path, key: str, folder: Path) -> tuple[str, bool]:
     """The row of the table, and whether it is as required."""
     title, environment, command = CASES[key]
-    words, control = shlex.split(command), folder / "control"
+    words, control = [word.format(cache=cache) for word in command.split()], folder / "control"
     variables = os.environ | prepare(cache, environment, control)
     with (folder / "control.log").open("wb") as log:
         subprocess.run(words, cwd=control, env=variables, stdout=log, stderr=log, check=True)
@@ -122,6 +136,7 @@ def main() -> int:
     cache, scratch = options.cache.resolve(), Path(tempfile.mkdtemp(prefix="ciuic-exact-resumes-"))
     print(f"logs: {scratch}", flush=True)
     environments.make_inputs(cache)
+    convert_model(cache)
     rows, passed = zip(*(trial(cache, key, scratch / key) for key in options.row or CASES), strict=True)
     head = ["| program | resumed at step | from | alert | final weights | versions |", "|---" * 6 + "|"]
     print(table := "\n".join([*head, *rows]))

@@ -112,10 +112,9 @@ class Loads:
         if self._training.from_snapshot:
             return
         stateless = self._before_sharding or not getattr(self._trainer.optimizer, "state", None)
-        if lacks := stateless and not has_optimizer(self.path):
-            note(
-                "the checkpoint has no optimizer state, so that starts afresh; weights, step and learning rate continue"
-            )
+        if (lacks := stateless and not has_optimizer(self.path)) and self._program.first:
+            cause = " (save_only_model)" if getattr(self._trainer.args, "save_only_model", False) else ""
+            note(f"the checkpoint has no optimizer state{cause}, so the optimizer starts afresh")
         if (lacks or self._skips_schedule) and scheduler is not None:
             _continue_schedule(scheduler, step)
 

@@ -100,6 +100,12 @@ def test_the_next_job_resumes_from_a_flush(harness, words, step, name):
 
 
 @slow
+def test_the_gathered_checkpoint_of_fsdp2_is_verified(harness):
+    run, _ = kill(harness, "fsdp", 13, DISK)
+    assert findings(run) == ({10}, set())
+
+
+@slow
 def test_a_flush_in_the_sharded_format_is_loaded_without_ciuic(harness):
     _, command = kill(harness, "fsdp-sharded", 15, MEMORY, STOP)
     variables = {"RESUME": "out/checkpoint-15", "PATH": "/usr/bin"}

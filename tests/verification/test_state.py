@@ -173,3 +173,11 @@ def test_a_buffer_that_the_program_has_yet_to_register_is_named():
         {"layer": torch.nn.ReLU()}, lambda it: it.layer.register_buffer("mask", torch.ones(1))
     )
     assert (hasattr(owner.layer, "mask"), lost) == (False, ["owner.layer"])
+
+
+def test_settings_that_a_load_turns_from_a_tuple_into_a_list_are_the_same():
+    optimizer = torch.optim.AdamW([torch.nn.Parameter(torch.ones(1))])
+    record = Optimizers([optimizer], []).record()
+    for betas, lost in (([0.9, 0.999], []), ([0.9, 0.99], ["optimizer"])):
+        optimizer.param_groups[0]["betas"] = betas
+        assert Optimizers([optimizer], []).compare(record) == lost

@@ -56,7 +56,7 @@ class Optimizers:
         lacks = record["samples"].keys() - tensors.keys() or differing(record["samples"], tensors)
         found = [OPTIMIZER] if lacks else []
         for at, (saved, now) in enumerate(zip(record["numbers"], self.numbers())):
-            keys = (key for key in saved if repr(saved[key]) != repr(now.get(key)))
+            keys = (key for key in saved if _text(saved[key]) != _text(now.get(key)))
             found += [SCHEDULE if at >= count else RATE if key.endswith("lr") else OPTIMIZER for key in keys]
         return list(dict.fromkeys(found))
 
@@ -123,6 +123,11 @@ class Gradients:
 def changed_settings(before: Groups, now: Groups) -> list[str]:
     pairs = zip(before, now)
     return [RATE if key == "lr" else key for old, new in pairs for key in old if old[key] != new.get(key)]
+
+
+def _text(value: Any) -> str:
+    """NaN equals itself, and a load may turn a tuple into a list."""
+    return repr(list(value) if isinstance(value, tuple) else value)
 
 
 def _numbers(values: dict[str, Any]) -> dict[str, Any]:
