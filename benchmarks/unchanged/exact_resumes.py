@@ -141,8 +141,8 @@ def main() -> int:
     head = ["| program | resumed at step | from | alert | final weights | versions |", "|---" * 6 + "|"]
     print(table := "\n".join([*head, *rows]))
     if not options.row:
-        command = "`python -P benchmarks/unchanged/exact_resumes.py --cache build/programs`"
-        put("exact_resumes", f"{command}\n\n{table}", script="unchanged/exact_resumes")
+        text = f"`python -P benchmarks/unchanged/exact_resumes.py --cache build/programs`\n\n{table}"
+        put("exact_resumes", text, script="unchanged/exact_resumes")
     if all(passed):
         shutil.rmtree(scratch, ignore_errors=True)
     return int(not all(passed))
