@@ -51,10 +51,10 @@ class RankRecord:
     finished: bool = False  # that training has come to its end, early stopping included
     left: bool = False  # the program has left the loop by itself, which may be early stopping
     stepped: bool = False  # it has done an optimizer step
-    counted: int = 0  # the steps of a loop that no framework drives, only to be shown; 0: unknown
-    loss: float | None = None  # of that loop
     waits: str = ""  # "collective" or "backward", while its main thread stands still in one
     managed: bool = False  # the program restarts this process itself, as Ray does
+    counted: int = 0  # the steps of a loop that no framework drives, only to be shown; 0: unknown
+    loss: float | None = None  # of that loop
 
 
 def record_path(directory: str, node: str, pid: int) -> str:
