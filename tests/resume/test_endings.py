@@ -92,6 +92,7 @@ def test_trainer_4_continues_in_a_stream_that_it_had_repeated(start):
     assert run.starts == [0, 10]
 
 
+@slow
 def test_a_trainer_that_finds_no_data_after_a_restart_has_not_finished(start):
     run = start("torch", "trainer stream vanishes dies")
     assert "had reached step" in run.ends("failed").reason

@@ -77,7 +77,8 @@ def test_a_restart_at_step_0_stops_the_run_and_its_checkpoint_is_still_there(pla
     assert str(kept) in place.ciuic("checkpoints", run.run_id).stdout
 
 
-@pytest.mark.parametrize("name", ["step-{}.json", pytest.param("step-last.json", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["step-{}.json", "step-last.json"])
 def test_a_checkpoint_that_another_run_wrote_during_a_pause_is_not_handed_over(place, project, name):
     run = submit(place, project, 'foreign_glob = "step-*.json"', ARGUMENTS, name=name, files=["hold-10"])
     wait_for(lambda: bodies(run, ev.CheckpointSeen), what="the checkpoint")
