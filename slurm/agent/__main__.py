@@ -14,9 +14,9 @@ from contract.layout import RunDir
 from contract.protocol.control import Claim, claim_attempt
 from contract.states import ExitCode
 from slurm import search_paths
+from slurm.agent._custom.script.allocation import in_allocation
 from slurm.agent.identity import Identity, identify
 from slurm.agent.loop import Agent
-from slurm.agent.script.allocation import in_allocation
 from slurm.node.settings import raise_limits
 from slurm.sbatch.shell import NO_DEPENDENTS
 

@@ -21,8 +21,8 @@ from contract.copies.store import Trouble, pieces
 from contract.copies.target import Kind, open_store
 from contract.layout import RunDir
 from contract.messages import code_of
-from slurm.agent.checkpoints.guardian import Guardian
-from slurm.agent.checkpoints.ledger import Ledger
+from slurm.agent._custom.checkpoints.guardian import Guardian
+from slurm.agent._custom.checkpoints.ledger import Ledger
 from supervisor.adapters.copiers import LastCopies
 from supervisor.adapters.readers.saves import SavesReader
 from supervisor.copies.copier import Clocks, Copier

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from ciuic_hook import lineage
-from slurm.agent.checkpoints.scanner import _lives
-from slurm.agent.progress._numbers import numbers_in
-from slurm.agent.progress.bars import read_bar
-from slurm.agent.script.failures import reported_failure
+from slurm.agent._custom.checkpoints.scanner import _lives
+from slurm.agent._custom.progress._numbers import numbers_in
+from slurm.agent._custom.progress.bars import read_bar
+from slurm.agent._custom.script.failures import reported_failure
 from slurm.process_tree import read_process
 from supervisor.adapters import lag
 from supervisor.adapters.mounts import file_system_of

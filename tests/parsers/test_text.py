@@ -8,10 +8,10 @@ import pytest
 
 from contract import hostlist
 from contract.slurm_reasons import depends_on_size, subject_of
+from slurm.agent._custom.progress.log_lines import LogProgress
+from slurm.agent._custom.ranks.transcript import Transcript
+from slurm.agent._custom.script.failures import StepFailures, reported_failure
 from slurm.agent.diagnostics.stacks import parse_faulthandler
-from slurm.agent.progress.log_lines import LogProgress
-from slurm.agent.ranks.transcript import Transcript
-from slurm.agent.script.failures import StepFailures, reported_failure
 from slurm.limits.demand import amount_of, minutes_of
 from slurm.limits.site import installed_gpus, parse_partitions
 from slurm.sbatch import header, options, review

@@ -16,9 +16,9 @@ from contract.messages import restore_codes
 from contract.protocol.control import Control, Go, create_go, write_control
 from contract.snapshots.records import SOCKET_VARIABLE
 from contract.states import ControlPhase
+from slurm.agent._custom.checkpoints.ledger import Ledger
 from slurm.agent._custom.progress_module import install_hook, with_hook
 from slurm.agent._custom.resume import CheckpointKeeper, Resume, prepare_resume
-from slurm.agent.checkpoints.ledger import Ledger
 from slurm.agent.identity import Identity
 from slurm.agent.workers.progress_records import make_page_directory, page_directory
 from tests.snapshots import Servers

@@ -7,8 +7,8 @@ from contract.config import RunConfig
 from contract.config.sections.checkpoint import Checkpoint
 from contract.layout import RunDir
 from contract.messages import code_of, restore_codes
+from slurm.agent._custom.checkpoints._arguments import arguments_for
 from slurm.agent._custom.resume import prepare_resume
-from slurm.agent.checkpoints._arguments import arguments_for
 from tests.resume.test_keeper import impatient, save, weights  # noqa: F401
 
 STEP = ["--from={step}"]

@@ -7,7 +7,7 @@ import pytest
 
 from ciuic_hook.resume.entries import Kind, of_kind
 from contract.journaling import events as ev
-from slurm.agent.checkpoints.ledger import Ledger
+from slurm.agent._custom.checkpoints.ledger import Ledger
 from tests.resume.test_nan_runs import NUMBERED, PROGRAMS, TORCHRUN, Run
 from tests.supervisor.place import bodies, history
 from tests.waiting import wait_for

@@ -14,7 +14,7 @@ import pytest
 from ciuic_hook.resume import protection
 from ciuic_hook.resume.entries import Kind
 from contract.messages import code_of
-from slurm.agent.checkpoints import scanner
+from slurm.agent._custom.checkpoints import scanner
 
 ARGUMENTS = ["--resume={checkpoint}"]
 

@@ -12,11 +12,11 @@ from ciuic_hook.resume.entries import Entry, Kind
 from contract.journaling.events import Noticed
 from contract.messages import code_of
 from contract.protocol._non_finite import NonFinite
-from slurm.agent.checkpoints._trust import Finiteness, Trust
-from slurm.agent.progress._numbers import numbers_in
-from slurm.agent.progress.log_lines import LogProgress
-from slurm.agent.ranks._numerics import NumericsTracker
-from slurm.agent.ranks.output_progress import OutputProgress
+from slurm.agent._custom.checkpoints._trust import Finiteness, Trust
+from slurm.agent._custom.progress._numbers import numbers_in
+from slurm.agent._custom.progress.log_lines import LogProgress
+from slurm.agent._custom.ranks._numerics import NumericsTracker
+from slurm.agent._custom.ranks.output_progress import OutputProgress
 from supervisor.core.detect._non_finite import KEY, SINCE
 from supervisor.core.model.actions import Tell
 from supervisor.core.model.observation import ResumeFacts

@@ -8,7 +8,7 @@ import pytest
 
 from ciuic_hook.resume.entries import Kind, of_kind
 from contract.journaling import events as ev
-from slurm.agent.checkpoints.ledger import Ledger
+from slurm.agent._custom.checkpoints.ledger import Ledger
 from tests.resume.test_nan_runs import PROGRAMS, SELF, TORCHRUN, Run, slow
 from tests.supervisor.place import bodies, history, wait_for_state, workers
 from tests.waiting import wait_for

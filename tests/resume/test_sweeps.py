@@ -8,7 +8,7 @@ import pytest
 
 from ciuic_hook.resume.entries import Kind, of_kind
 from contract.journaling.events import AlertQueued
-from slurm.agent.checkpoints.ledger import Ledger
+from slurm.agent._custom.checkpoints.ledger import Ledger
 
 slow = pytest.mark.slow
 

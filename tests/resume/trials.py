@@ -12,8 +12,8 @@ from ciuic_hook.resume.job import Job, _in_framework
 from ciuic_hook.resume.training import Training
 from contract.config import RunConfig
 from contract.layout import RunDir
-from slurm.agent.checkpoints.guardian import Guardian
-from slurm.agent.checkpoints.ledger import Mailbox
+from slurm.agent._custom.checkpoints.guardian import Guardian
+from slurm.agent._custom.checkpoints.ledger import Mailbox
 from slurm.agent.workers.progress_records import page_directory
 
 

@@ -18,10 +18,10 @@ from contract.messages import Message
 from contract.protocol._non_finite import alerts_only
 from contract.protocol.control import read_control, read_go
 from contract.protocol.heartbeat import Beat
-from slurm.agent.checkpoints._arguments import arguments_for
-from slurm.agent.checkpoints._trust import Finiteness
-from slurm.agent.checkpoints.guardian import Guardian
-from slurm.agent.checkpoints.ledger import Ledger, Mailbox
+from slurm.agent._custom.checkpoints._arguments import arguments_for
+from slurm.agent._custom.checkpoints._trust import Finiteness
+from slurm.agent._custom.checkpoints.guardian import Guardian
+from slurm.agent._custom.checkpoints.ledger import Ledger, Mailbox
 from slurm.agent.identity import Identity
 
 VARIABLE = "CIUIC_CHECKPOINT"

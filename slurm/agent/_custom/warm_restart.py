@@ -14,7 +14,7 @@ from ciuic_hook.resume.entries import Entry, Kind, _is_resumed, of_kind
 from contract import files
 from contract.config import RunConfig
 from contract.messages import Message
-from slurm.agent.ranks.watch import ScriptWatch
+from slurm.agent._custom.ranks.watch import ScriptWatch
 from slurm.process_tree import Process, ancestors, current, descendants, read_table, send
 
 _PATIENCE_S = 30.0  # for the keepers to answer, and for the ranks to exit

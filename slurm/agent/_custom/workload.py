@@ -17,20 +17,20 @@ from contract.protocol.heartbeat import Beat
 from contract.secrets import reveal
 from contract.states import ExitCode
 from slurm.agent._custom import command_environment
+from slurm.agent._custom.progress._resumed import BarMemory
 from slurm.agent._custom.progress_module import install_hook, supply, with_hook
+from slurm.agent._custom.ranks._known import KnownProgram
+from slurm.agent._custom.ranks.loss_curve import LossCurve
+from slurm.agent._custom.ranks.save_request import SaveRequest
+from slurm.agent._custom.ranks.watch import ScriptWatch
 from slurm.agent._custom.resume import CheckpointKeeper, Resume, prepare_resume
+from slurm.agent._custom.script._requeue import JobIdLinks, restart_variables
+from slurm.agent._custom.script.job import BatchJob, _continue_batch_job
 from slurm.agent._custom.setup_lines import with_setup
 from slurm.agent._custom.warm_restart import WarmRestart, obstacle, order, ranks_of
 from slurm.agent.containment import contained
 from slurm.agent.heartbeat import Report
 from slurm.agent.identity import Identity
-from slurm.agent.progress._resumed import BarMemory
-from slurm.agent.ranks._known import KnownProgram
-from slurm.agent.ranks.loss_curve import LossCurve
-from slurm.agent.ranks.save_request import SaveRequest
-from slurm.agent.ranks.watch import ScriptWatch
-from slurm.agent.script._requeue import JobIdLinks, restart_variables
-from slurm.agent.script.job import BatchJob, _continue_batch_job
 from slurm.agent.workers._group import WorkerGroup
 from slurm.agent.workers.code_recorder import CodeRecorder
 from slurm.agent.workers.environment import Placement, worker_environment

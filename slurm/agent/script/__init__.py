@@ -1,1 +1,1 @@
-"""The agent's side of a batch job whose command starts its own steps with srun."""
+"""Holds only `shim.py`, which running jobs call by this path. The rest is in `_custom.script`."""

@@ -20,7 +20,7 @@ from contract.layout import RunDir, checkpoint_name
 from contract.messages import Message
 from contract.snapshots.records import FLUSHED, Part
 from contract.snapshots.wire import Fields, SnapshotError
-from slurm.agent.checkpoints.ledger import Ledger
+from slurm.agent._custom.checkpoints.ledger import Ledger
 from slurm.agent.snapshots.buffers import Moved
 
 TEMPORARY = ".flush-"

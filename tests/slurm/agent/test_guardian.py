@@ -6,8 +6,8 @@ import pytest
 
 from ciuic_hook.resume.entries import Kind, newest
 from contract.layout import RunDir
-from slurm.agent.checkpoints.guardian import Guardian
-from slurm.agent.checkpoints.ledger import Ledger
+from slurm.agent._custom.checkpoints.guardian import Guardian
+from slurm.agent._custom.checkpoints.ledger import Ledger
 from supervisor.adapters.readers.saves import SavesReader
 from tests.slurm.conftest import config_of
 from tests.waiting import wait_for

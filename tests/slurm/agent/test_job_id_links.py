@@ -10,9 +10,9 @@ from contract.checkpoints.pattern import CheckpointPattern
 from contract.config import parse
 from contract.layout import RunDir
 from contract.protocol.control import Claim, claim_attempt
-from slurm.agent.checkpoints.ledger import Ledger
+from slurm.agent._custom.checkpoints.ledger import Ledger
+from slurm.agent._custom.script._requeue import JobIdLinks, restart_variables
 from slurm.agent.identity import Identity
-from slurm.agent.script._requeue import JobIdLinks, restart_variables
 from tests.waiting import wait_for
 
 

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from slurm.agent.script.output import Stream
+from slurm.agent._custom.script.output import Stream
 from slurm.agent.workers.output import NodeLog, WorkerOutput
 from slurm.agent.workers.output_limit import DEFAULT_MB_PER_HOUR, OutputLimit, abridged
 from supervisor.adapters.readers.tail import Tail

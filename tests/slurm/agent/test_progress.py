@@ -11,9 +11,9 @@ from tqdm import tqdm
 
 from ciuic_hook._programs import LOG_FORMATS
 from contract.config.sections.monitor import Monitor
-from slurm.agent.progress._resumed import BarMemory
-from slurm.agent.progress.curve import CurveWriter
-from slurm.agent.progress.log_lines import LogMark, LogProgress
+from slurm.agent._custom.progress._resumed import BarMemory
+from slurm.agent._custom.progress.curve import CurveWriter
+from slurm.agent._custom.progress.log_lines import LogMark, LogProgress
 
 
 def bar(done: int, total: int, description: str = "", elapsed: float | None = None, **options) -> str:

@@ -8,12 +8,12 @@ import pytest
 
 from contract.protocol.heartbeat import Beat, WorkerBeat, decode, encode
 from contract.states import AgentPhase, Phase, Source
-from slurm.agent.ranks.causes import CODE_WAIT_S, UNSAVED, Ending, settle, wrapped_code
-from slurm.agent.ranks.discovery import Program, find_ranks
-from slurm.agent.ranks.open_files import WriteWatch
-from slurm.agent.ranks.output_progress import OutputProgress
-from slurm.agent.ranks.save_plan import UNPROMISED_S, Saver, plan_save
-from slurm.agent.ranks.transcript import Blame, Transcript
+from slurm.agent._custom.ranks.causes import CODE_WAIT_S, UNSAVED, Ending, settle, wrapped_code
+from slurm.agent._custom.ranks.discovery import Program, find_ranks
+from slurm.agent._custom.ranks.open_files import WriteWatch
+from slurm.agent._custom.ranks.output_progress import OutputProgress
+from slurm.agent._custom.ranks.save_plan import UNPROMISED_S, Saver, plan_save
+from slurm.agent._custom.ranks.transcript import Blame, Transcript
 from slurm.agent.workers.worker import new_worker
 from slurm.process_tree import Process
 

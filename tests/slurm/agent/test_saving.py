@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from contract.states import ControlPhase
-from slurm.agent.ranks.causes import UNSAVED
+from slurm.agent._custom.ranks.causes import UNSAVED
 from tests.slurm.agent.launchers import exits_of, in_script, launcher_command, rank_command, running
 from tests.slurm.conftest import alive
 from tests.waiting import freeze, wait_for

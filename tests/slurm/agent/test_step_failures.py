@@ -2,9 +2,9 @@
 
 import pytest
 
-from slurm.agent.script.failures import StepFailure, StepFailures, reported_failure
+from slurm.agent._custom.script.failures import StepFailure, StepFailures, reported_failure
+from slurm.agent._custom.script.steps import user_steps
 from slurm.agent.script.shim import with_exports
-from slurm.agent.script.steps import user_steps
 from slurm.scheduler.squeue import Answer
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from contract.states import JobState
-from slurm.agent.script.steps import user_steps
+from slurm.agent._custom.script.steps import user_steps
 from slurm.scheduler import nodes, squeue
 from slurm.scheduler.queue import SlurmQueue
 from slurm.scheduler.timeouts import Patience

@@ -22,7 +22,7 @@ from contract.protocol._training import Training
 from contract.protocol.heartbeat import encode, read_beat
 from contract.protocol.metrics import merged
 from contract.states import Phase, Source, VerdictKind
-from slurm.agent.progress.curve import CurveWriter
+from slurm.agent._custom.progress.curve import CurveWriter
 from supervisor.adapters.readers.checkpoints import CheckpointReader
 from supervisor.cli.commands.explain import explain
 from supervisor.cli.commands.report import report

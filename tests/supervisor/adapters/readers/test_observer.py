@@ -18,7 +18,7 @@ from contract.protocol.exits import WorkerExit, write_exits
 from contract.protocol.heartbeat import Beat, BeatFile, WorkerBeat, encode
 from contract.protocol.requests import Request, RequestKind, write_request
 from contract.states import AgentPhase, Cause, ControlPhase, JobState, Phase
-from slurm.agent.checkpoints.ledger import Ledger
+from slurm.agent._custom.checkpoints.ledger import Ledger
 from supervisor.adapters.readers.custom_script import ForeignProgram
 from supervisor.adapters.readers.rundir import Observer
 from supervisor.core.detect.judge import judge

@@ -7,8 +7,8 @@ import pytest
 from contract.protocol._training import Training
 from contract.protocol.heartbeat import decode, encode
 from contract.states import Cause, ControlPhase, JobState, Phase, Source, VerdictKind
-from slurm.agent.progress.log_lines import LogProgress
-from slurm.agent.ranks._training import LoggedTraining
+from slurm.agent._custom.progress.log_lines import LogProgress
+from slurm.agent._custom.ranks._training import LoggedTraining
 from supervisor.core.detect._completion import CAVEAT
 from supervisor.core.model.observation import CheckpointLook
 from tests.supervisor.core.detect.test_custom_scripts import UNCOUNTED, config, launcher, rank, verdict

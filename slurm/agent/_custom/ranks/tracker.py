@@ -11,9 +11,9 @@ from ciuic_hook._warm.protocol import KEEPER
 from ciuic_hook.record import RankRecord
 from ciuic_progress import NullPage, WorkerPage
 from contract.states import ExitCode, Phase, Source
-from slurm.agent.ranks.causes import Ending
-from slurm.agent.ranks.discovery import Found, program_of
-from slurm.agent.ranks.transcript import RankLines, Transcript
+from slurm.agent._custom.ranks.causes import Ending
+from slurm.agent._custom.ranks.discovery import Found, program_of
+from slurm.agent._custom.ranks.transcript import RankLines, Transcript
 from slurm.agent.workers.worker import Watched
 from slurm.process_tree import Process, _kill_first_without_memory, current, read_process
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from ciuic_hook.record import RankRecord
 from contract.protocol._training import Training
 from contract.states import ExitCode, Phase
-from slurm.agent.progress.log_lines import LogMark
+from slurm.agent._custom.progress.log_lines import LogMark
 from slurm.agent.workers.worker import Watched
 from slurm.process_tree import Table
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from ciuic_hook.record import RankRecord
 from contract.protocol._non_finite import LOSS, NORM, WEIGHTS, NonFinite
-from slurm.agent.checkpoints._trust import Finiteness
+from slurm.agent._custom.checkpoints._trust import Finiteness
 
 _LASTING_STEPS = 100  # no series of masked batches or overflows is this long
 

@@ -15,8 +15,8 @@ from contract.config import RunConfig
 from contract.installation import module_command
 from contract.layout import RunDir
 from contract.secrets import concealed_names, reveal
+from slurm.agent._custom.script.steps import AGENTS_STEP
 from slurm.agent.identity import Identity
-from slurm.agent.script.steps import AGENTS_STEP
 from slurm.agent.termination import GRACE
 from slurm.agent.workers.progress_records import _make_user_directory
 from slurm.sbatch import header

@@ -9,10 +9,10 @@ from ciuic_hook.lineage import uncaught_path
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import Beat
 from contract.states import ExitCode, Phase, Source
-from slurm.agent.ranks.causes import UNSAVED, WELL
-from slurm.agent.ranks.tracker import Rank, RankTracker
-from slurm.agent.ranks.transcript import Blame, Transcript
-from slurm.agent.script.job import BatchJob
+from slurm.agent._custom.ranks.causes import UNSAVED, WELL
+from slurm.agent._custom.ranks.tracker import Rank, RankTracker
+from slurm.agent._custom.ranks.transcript import Blame, Transcript
+from slurm.agent._custom.script.job import BatchJob
 from slurm.agent.workers.launch import Launch
 from slurm.agent.workers.worker import Worker
 

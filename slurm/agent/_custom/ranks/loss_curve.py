@@ -7,7 +7,7 @@ from pathlib import Path
 from contract.protocol._non_finite import LOSS, WEIGHTS, NonFinite
 from contract.protocol.heartbeat import Beat
 from contract.states import Source
-from slurm.agent.progress.curve import CurveWriter
+from slurm.agent._custom.progress.curve import CurveWriter
 from slurm.agent.workers.worker import Watched
 
 _FIRST_NODE_S = 5.0  # by then the first node's heartbeat would show a step

@@ -17,10 +17,10 @@ from contract.masking import masker
 from contract.messages import Message
 from contract.messages.compose import clip
 from contract.protocol.control import read_claim
-from slurm.agent.checkpoints.ledger import Ledger
+from slurm.agent._custom.checkpoints.ledger import Ledger
+from slurm.agent._custom.script._job_id_paths import ID, Mentions
 from slurm.agent.containment import contained
 from slurm.agent.identity import Identity
-from slurm.agent.script._job_id_paths import ID, Mentions
 from slurm.sbatch.stored import read_script
 
 _DEPTH, _WIDTH = 5, 20_000

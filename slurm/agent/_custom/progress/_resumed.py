@@ -4,7 +4,7 @@ import contextlib
 from pathlib import Path
 
 from contract import files
-from slurm.agent.progress.bars import TrainingBar
+from slurm.agent._custom.progress.bars import TrainingBar
 
 
 class BarMemory:

@@ -17,14 +17,14 @@ from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.masking import mask_lines
 from contract.messages import Message
+from slurm.agent._custom.progress.log_lines import LogProgress
+from slurm.agent._custom.script.allocation import _restore_container_script
+from slurm.agent._custom.script.failures import StepFailure, StepFailures, reported_failure
+from slurm.agent._custom.script.output import streams
+from slurm.agent._custom.script.steps import StepKiller
 from slurm.agent.containment import contained
 from slurm.agent.identity import Identity
-from slurm.agent.progress.log_lines import LogProgress
 from slurm.agent.script import shim
-from slurm.agent.script.allocation import _restore_container_script
-from slurm.agent.script.failures import StepFailure, StepFailures, reported_failure
-from slurm.agent.script.output import streams
-from slurm.agent.script.steps import StepKiller
 from slurm.agent.workers.output import NodeLog
 from slurm.sbatch import job_output
 from slurm.sbatch._spares import MEMBERS, without_spares

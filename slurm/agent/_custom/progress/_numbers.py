@@ -5,8 +5,8 @@ import re
 from dataclasses import dataclass
 
 from contract._log_formats.steps import current_step
-from slurm.agent.progress.bars import NUMBER
-from slurm.agent.progress.log_lines import _ESCAPE
+from slurm.agent._custom.progress.bars import NUMBER
+from slurm.agent._custom.progress.log_lines import _ESCAPE
 
 _VALUE = rf"""['"]?\s{{0,4}}[=:\s]\s{{0,12}}['"]?(?:tensor\(|Array\()?({NUMBER})(?:inity)?(?![a-z_])"""
 _LOSS = re.compile(rf"(?:(?<![\w/.-])(?:train(?:ing)?[_/])?loss|损失){_VALUE}", re.IGNORECASE | re.ASCII)

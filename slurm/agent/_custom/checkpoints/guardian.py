@@ -35,12 +35,12 @@ from contract.layout import RunDir
 from contract.messages import Message, with_codes
 from contract.protocol._non_finite import alerts_only
 from contract.snapshots.records import FLUSHED
-from slurm.agent.checkpoints._arguments import arguments_for
-from slurm.agent.checkpoints._recall import Recall
-from slurm.agent.checkpoints._trust import Finiteness, Trust
-from slurm.agent.checkpoints.ledger import Ledger
-from slurm.agent.checkpoints.pointers import repoint
-from slurm.agent.checkpoints.scanner import Candidate, Scanner, _digest, is_complete
+from slurm.agent._custom.checkpoints._arguments import arguments_for
+from slurm.agent._custom.checkpoints._recall import Recall
+from slurm.agent._custom.checkpoints._trust import Finiteness, Trust
+from slurm.agent._custom.checkpoints.ledger import Ledger
+from slurm.agent._custom.checkpoints.pointers import repoint
+from slurm.agent._custom.checkpoints.scanner import Candidate, Scanner, _digest, is_complete
 
 _LATE_WRITE_NS = 2 * 10**9  # ranks on other nodes end a moment after the first node's
 _SAVING_S = 5.0

@@ -4,8 +4,8 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 
 from contract.protocol.heartbeat import WorkerBeat
+from slurm.agent._custom.ranks.discovery import Program, program_of
 from slurm.agent.containment import contained
-from slurm.agent.ranks.discovery import Program, program_of
 from slurm.agent.workers.activity import Effort
 from slurm.process_tree import Process, Table, current, descendants, read_process
 

@@ -6,12 +6,12 @@ from collections.abc import Collection, Iterable
 
 from contract.protocol._capabilities import Capability
 from contract.states import ExitCode, Source
-from slurm.agent.ranks._known import exit_signal
-from slurm.agent.ranks.causes import UNSAVED
-from slurm.agent.ranks.open_files import WriteWatch
-from slurm.agent.ranks.save_plan import Saver, plan_save
-from slurm.agent.ranks.watch import ScriptWatch
-from slurm.agent.script.job import BatchJob
+from slurm.agent._custom.ranks._known import exit_signal
+from slurm.agent._custom.ranks.causes import UNSAVED
+from slurm.agent._custom.ranks.open_files import WriteWatch
+from slurm.agent._custom.ranks.save_plan import Saver, plan_save
+from slurm.agent._custom.ranks.watch import ScriptWatch
+from slurm.agent._custom.script.job import BatchJob
 from slurm.agent.workers.worker import Watched
 from slurm.process_tree import Process, ancestors, arguments_of, catches, read_process, send
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from ciuic_hook._programs import PROGRAMS, Found, Program, describe, settings_in
 from contract.protocol.exits import WorkerExit
-from slurm.agent.ranks.discovery import program_of
+from slurm.agent._custom.ranks.discovery import program_of
 from slurm.agent.workers.worker import Watched
 from slurm.process_tree import arguments_of, read_process
 

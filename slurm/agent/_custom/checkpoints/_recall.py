@@ -22,7 +22,7 @@ from contract.copies.report import read_report
 from contract.copies.store import Store, StoreError, Trouble
 from contract.layout import RunDir
 from contract.messages import Message, join
-from slurm.agent.checkpoints.ledger import Ledger
+from slurm.agent._custom.checkpoints.ledger import Ledger
 
 _EARLIER_RUNS = 20  # of the same name, that a first start looks at
 

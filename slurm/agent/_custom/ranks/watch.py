@@ -15,24 +15,24 @@ from contract.protocol._training import Training
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import Beat
 from contract.states import ExitCode, Source
-from slurm.agent.containment import contained
-from slurm.agent.heartbeat import Report
-from slurm.agent.ranks._numerics import NumericsTracker
-from slurm.agent.ranks._training import LoggedTraining, RemoteWork, TrainingWatch
-from slurm.agent.ranks.causes import UNSAVED, WELL, Settled, settle, wrapped_code
-from slurm.agent.ranks.command_exit import CommandExit, Judgement, peer_codes
-from slurm.agent.ranks.discovery import (
+from slurm.agent._custom.ranks._numerics import NumericsTracker
+from slurm.agent._custom.ranks._training import LoggedTraining, RemoteWork, TrainingWatch
+from slurm.agent._custom.ranks.causes import UNSAVED, WELL, Settled, settle, wrapped_code
+from slurm.agent._custom.ranks.command_exit import CommandExit, Judgement, peer_codes
+from slurm.agent._custom.ranks.discovery import (
     below_launcher,
     find_ranks,
     main_process,
     numbered_twice,
     started_twice,
 )
-from slurm.agent.ranks.output_progress import EXACT, OutputProgress
-from slurm.agent.ranks.survey import Survey
-from slurm.agent.ranks.tracker import Rank, RankTracker, source_of
-from slurm.agent.ranks.transcript import Transcript
-from slurm.agent.script.job import BatchJob
+from slurm.agent._custom.ranks.output_progress import EXACT, OutputProgress
+from slurm.agent._custom.ranks.survey import Survey
+from slurm.agent._custom.ranks.tracker import Rank, RankTracker, source_of
+from slurm.agent._custom.ranks.transcript import Transcript
+from slurm.agent._custom.script.job import BatchJob
+from slurm.agent.containment import contained
+from slurm.agent.heartbeat import Report
 from slurm.agent.workers._group import WorkerGroup
 from slurm.agent.workers.job_processes import JobProcesses
 from slurm.agent.workers.launch import Launch

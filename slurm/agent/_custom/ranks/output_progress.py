@@ -6,12 +6,12 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from contract.states import Source
+from slurm.agent._custom.progress._numbers import Numbers, numbers_in
+from slurm.agent._custom.progress.bars import TrainingBar
+from slurm.agent._custom.progress.log_lines import LogMark, LogProgress
+from slurm.agent._custom.ranks._numerics import NumericsTracker
+from slurm.agent._custom.ranks._training import LoggedTraining
 from slurm.agent.containment import contained
-from slurm.agent.progress._numbers import Numbers, numbers_in
-from slurm.agent.progress.bars import TrainingBar
-from slurm.agent.progress.log_lines import LogMark, LogProgress
-from slurm.agent.ranks._numerics import NumericsTracker
-from slurm.agent.ranks._training import LoggedTraining
 from slurm.agent.workers.worker import Logged, Watched
 
 EXACT = frozenset({Source.PROGRAM, Source.FRAMEWORK})

@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass, field, replace
 
 from ciuic_hook._programs import LOG_FORMATS, TRAINER_LOG
-from slurm.agent.progress.bars import TrainingBar, read_bar
+from slurm.agent._custom.progress.bars import TrainingBar, read_bar
 
 _LONGEST = 8192  # characters of a line that are read
 _LONGEST_FOR_PATTERN = 1024  # a user's pattern may backtrack
