@@ -388,6 +388,9 @@ FALLBACKS: dict[str, str] = {
     "supervisor.view.effective_state": "supervisor.compat.run_view",
 }
 
+# Current module -> the module that adds released attributes to its classes, and is imported right after it.
+_ATTRIBUTES = {"slurm.agent._custom.ranks.watch": "slurm.compat._script_watch"}
+
 # Current module -> its renamed classes: released name, current name, and released -> current names of methods.
 _RENAMED: dict[str, list[tuple[str, str, dict[str, str]]]] = {
     "slurm.agent._inbox": [("News", "Inbox", {})],

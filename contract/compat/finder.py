@@ -7,7 +7,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import find_spec
 from types import ModuleType
 
-from contract.compat.aliases import _RENAMED, FALLBACKS, MODULES
+from contract.compat.aliases import _ATTRIBUTES, _RENAMED, FALLBACKS, MODULES
 
 _FALLBACKS = {MODULES.get(module, module): fallback for module, fallback in FALLBACKS.items()}
 
@@ -28,6 +28,8 @@ class _FallbackLoader(SourceFileLoader):
         for released, current, methods in _RENAMED.get(self.name, ()):
             names[released] = names[current]
             _alias_methods(names[current], methods)
+        if self.name in _ATTRIBUTES:
+            import_module(_ATTRIBUTES[self.name])
         if self.name in _FALLBACKS:
             names["__getattr__"] = self._superseded
 
@@ -78,7 +80,7 @@ class _Finder:
             alias.submodule_search_locations = current.submodule_search_locations
             return alias
         if (
-            (name in _FALLBACKS or name in _RENAMED)
+            (name in _FALLBACKS or name in _RENAMED or name in _ATTRIBUTES)
             and (spec := PathFinder.find_spec(name, path))
             and spec.origin
         ):

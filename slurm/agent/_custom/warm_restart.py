@@ -55,7 +55,8 @@ def obstacle(watch: ScriptWatch, config: RunConfig, entries: list[Entry], *, bat
 def _obstacle_above(watch: ScriptWatch, keepers: list[int]) -> str:
     """What is wrong with the processes that would stay."""
     table, programs = watch.survey.table, watch.survey.programs
-    ended = watch.saving or watch.outcome is not None or any(item.stand_in for item in watch.exits)
+    state = watch.state
+    ended = state.saving or state.outcome is not None or any(item.stand_in for item in watch.exits)
     if ended or not all(pid in table for pid in (*keepers, *(worker.pid for worker in watch.commands))):
         return Message("warm.launcher_gone")
     inside = {process.pid for process in descendants(table, keepers) if process.name not in protocol.HELPERS}

@@ -22,6 +22,7 @@ from slurm.agent._custom.progress_module import install_hook, supply, with_hook
 from slurm.agent._custom.ranks._known import KnownProgram
 from slurm.agent._custom.ranks.loss_curve import LossCurve
 from slurm.agent._custom.ranks.save_request import SaveRequest
+from slurm.agent._custom.ranks.state import Event
 from slurm.agent._custom.ranks.watch import ScriptWatch
 from slurm.agent._custom.resume import CheckpointKeeper, Resume, prepare_resume
 from slurm.agent._custom.script._requeue import JobIdLinks, restart_variables
@@ -127,9 +128,8 @@ class CustomScript(Workload):
             return
         self._record_code(launch)
         with contained("the search for ssh"):
-            self._watch.remote.in_script = bool(job.script) and starts_work_through_ssh(
-                read_script(self._run)
-            )
+            if job.script and starts_work_through_ssh(read_script(self._run)):
+                self._watch.expect_remote_work()
         resume = prepare_resume(self._run, self._config, self._attempt, generation)
         if resume.refusal:  # only if the first node, which refuses before the start, has left
             raise ValueError(resume.refusal)
@@ -140,7 +140,7 @@ class CustomScript(Workload):
             resume = replace(resume, environment={**resume.environment, **counted})
         self._keeper.poll(now, generation, running=True)
         if warm is not None:
-            self._watch.awaited = warm.offer[0]
+            self._watch.await_ranks(warm.offer[0])
             self._continue(launch, self._watch, now)
             warm.start(launch.node, self._environment(launch, place_of(launch, 0)) | dict(resume.environment))
             return
@@ -244,7 +244,7 @@ class CustomScript(Workload):
         with contained("known programs"):
             self._known.look(watch.workers, now, ended=len(watch.exits) > known)
         self._save.poll(now)
-        if (watch.saving or watch.script_saves) and self._hook is not None and not self._released:
+        if (watch.state.saving or watch.state.script_saves) and self._hook is not None and not self._released:
             self._released = True  # no restart follows, and a script may wait for its ranks
             with contained("warm restart"):
                 order(
@@ -257,7 +257,7 @@ class CustomScript(Workload):
         with contained("loss curve"):
             found = watch.numerics.finding
             self._curve.note(watch.workers if found else self.watched, watch.peers, now, found)
-        if watch.must_end:
+        if watch.state.must_end:
             self.end()
             self.over()
         return watch.exits[known:]
@@ -294,7 +294,7 @@ class CustomScript(Workload):
             with contained("warm restart"):
                 self._hold(warm_for)
         if self._watch is not None:
-            self._watch.killed = True
+            self._watch.apply(Event.KILLED)
         if self._warm is None:
             super().end()
             if self._batch is not None:
@@ -302,7 +302,7 @@ class CustomScript(Workload):
 
     def _hold(self, generation: int) -> None:
         watch = self._watch
-        if watch is None or watch.killed or self._hook is None:
+        if watch is None or watch.state.killed or self._hook is None:
             return
         entries = EntryReader(mailbox(str(self._hook.parent), self._me.node)).read()
         self.cold = obstacle(watch, self._config, entries, batch=self._batch is not None)
@@ -324,7 +324,7 @@ class CustomScript(Workload):
         if not self._group.over():
             return False
         left = self._processes.kill_strays(self._group.server, [rank.process for rank in ranks])
-        settled = self._watch is None or self._watch.outcome is not None or not ranks
+        settled = self._watch is None or self._watch.state.outcome is not None or not ranks
         return (
             not left
             and settled

@@ -1,7 +1,7 @@
 """Whom to signal for a save, how long to wait, and when to give up. Pure."""
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
 
 UNPROMISED_S = 120.0  # for a program that catches the signal, which does not prove that it will exit
 STOPPED_S = 2.0  # a debugger stops a process for less
@@ -26,6 +26,26 @@ class SavePlan:
     signal: tuple[int, ...] = ()
     over: bool = False
     broken: bool = False
+
+
+@dataclass(kw_only=True)
+class SaveSignals:
+    """What a save request has done to each process, by pid. The watch reads it to judge their exits."""
+
+    signalled: dict[int, float] = field(default_factory=dict)  # when
+    deaf: set[int] = field(default_factory=set)  # not expected to save
+    exit_saved: set[int] = field(default_factory=set)  # signalled, and exit with 0 once they have saved
+
+    def sent(self, pid: int, now: float, *, exits_with_zero: bool) -> None:
+        self.signalled[pid] = now
+        if exits_with_zero:
+            self.exit_saved.add(pid)
+
+    def give_up(self, pids: Iterable[int]) -> None:
+        self.deaf.update(pids)
+
+    def restart_waits(self, now: float) -> None:
+        self.signalled = dict.fromkeys(self.signalled, now)
 
 
 def plan_save(savers: Sequence[Saver], *, failed: bool, peer_unsaved: bool) -> SavePlan:

@@ -7,9 +7,9 @@ from collections.abc import Collection, Iterable
 from contract.protocol._capabilities import Capability
 from contract.states import ExitCode, Source
 from slurm.agent._custom.ranks._known import exit_signal
-from slurm.agent._custom.ranks.causes import UNSAVED
 from slurm.agent._custom.ranks.open_files import WriteWatch
 from slurm.agent._custom.ranks.save_plan import Saver, plan_save
+from slurm.agent._custom.ranks.state import Event
 from slurm.agent._custom.ranks.watch import ScriptWatch
 from slurm.agent._custom.script.job import BatchJob
 from slurm.agent.workers.worker import Watched
@@ -31,7 +31,7 @@ class SaveRequest:
         """`released`: a recipe's workers are trusted to exit if they catch the signal, and to catch it soon."""
         self.held: set[int] = set()
         self._watch, self._batch, self._released = watch, batch, released
-        self._files = WriteWatch()
+        self._signals, self._files = watch.signals, WriteWatch()
         self._in_advance: list[Process] = []
         self._asked = self._pause = self._grace = self._warned = self._surveyed = self._begun = False
 
@@ -39,7 +39,7 @@ class SaveRequest:
     def hurried(self) -> bool:
         """The first exit must be seen before the launcher sees it. The hook's own saves announce theirs."""
         watch = self._watch
-        ranks = (rank for pid, rank in watch.tracker.ranks.items() if pid in watch.signalled)
+        ranks = (rank for pid, rank in watch.tracker.ranks.items() if pid in self._signals.signalled)
         return not watch.some_rank_exits and any(
             rank.record is None or not rank.record.saves for rank in ranks
         )
@@ -50,62 +50,63 @@ class SaveRequest:
     def writing(self, now: float) -> bool:
         """Whether a process that was not given up on seems to be writing a checkpoint."""
         watch = self._watch
-        if not self._begun or watch.killed:
+        if not self._begun or watch.state.killed:
             return False
         watch.survey.refresh(now, _SURVEY_S)
         return self._files.writing(watch.survey.table.values(), now)
 
     def poll(self, now: float) -> None:
-        watch = self._watch
+        watch, state = self._watch, self._watch.state
         # Ranks may also save and exit with 75 of their own accord.
-        if not (self._asked or (watch.launched and watch.saved)) or watch.outcome is not None or watch.killed:
+        if not (self._asked or (watch.launched and state.saved)) or state.outcome is not None or state.killed:
             return
         watch.survey.refresh(now, _SURVEY_S if self._surveyed else 0.0)
         surveyed, self._surveyed = self._surveyed, True  # the next turn knows the ranks in this table
-        if not (surveyed or watch.saved) or self._left_to_script():
+        if not (surveyed or state.saved) or self._left_to_script():
             return
-        self._begun = watch.saving = True
+        self._begun = True
+        watch.apply(Event.SAVE_BEGUN)
         workers = [worker for worker in watch.workers if worker.alive and not watch.is_gone(worker)]
         savers = {worker.pid: self._saver(worker, now) for worker in workers}
-        plan = plan_save(list(savers.values()), failed=watch.failed, peer_unsaved=watch.peer_unsaved)
+        plan = plan_save(list(savers.values()), failed=state.failed, peer_unsaved=watch.peer_unsaved)
         if not self._asked:
             self._hold_launchers(every=True)
-            if not (watch.tracker.ranks or watch.failed):
+            if not (watch.tracker.ranks or state.failed):
                 self._finish(now, ExitCode.SAVED)
             return
-        if plan.signal and not watch.signalled:
+        if plan.signal and not self._signals.signalled:
             # A rank with the hook then stops its launcher as it exits, and forgets a preemption's SIGTERM.
             with contextlib.suppress(OSError):
                 watch.saving_marker.touch()
-        if watch.launched and (plan.signal or watch.signalled):
+        if watch.launched and (plan.signal or self._signals.signalled):
             self._before_exits(plan.signal, now)
         for pid in plan.signal:
             self._signal(pid, now)
-        watch.deaf |= {
-            pid for pid, saver in savers.items() if not (saver.listens or saver.starting or watch.failed)
-        } - {0}
+        if not state.failed:
+            self._signals.give_up(
+                pid for pid, one in savers.items() if pid and not (one.listens or one.starting)
+            )
         if plan.over and not (watch.launched and watch.unsettled) and not self.writing(now):
             self._give_up(now, savers, broken=plan.broken)
 
     def _signal(self, pid: int, now: float) -> None:
         if (process := read_process(pid)) is not None:
-            self._watch.signalled[pid] = now
-            if number := _exit_signal(pid):
-                self._watch.exit_saved.add(pid)
+            number = _exit_signal(pid)
+            self._signals.sent(pid, now, exits_with_zero=bool(number))
             send(process, number or signal.SIGUSR1)
 
     def _before_exits(self, due: Collection[int], now: float) -> None:
         """Keep the launcher from seeing an exit. Ranks that vote on the step need its store."""
         watch = self._watch
         self._hold_launchers(every=watch.some_rank_exits)
-        if not watch.signalled:
+        if not self._signals.signalled:
             ranks = [rank for pid, rank in watch.tracker.ranks.items() if pid in due]
             votes = any(rank.worker.page.read().capabilities & Capability.SAVE_ON_REQUEST for rank in ranks)
             if not watch.some_rank_exits and not votes:
                 before = set(self.held)
                 self._hold_launchers(every=True)
                 self._in_advance = [watch.survey.table[pid] for pid in self.held - before]
-        elif not watch.some_rank_exits and now - min(watch.signalled.values()) > _QUICK_EXIT_S:
+        elif not watch.some_rank_exits and now - min(self._signals.signalled.values()) > _QUICK_EXIT_S:
             while self._in_advance:
                 self.held.remove((process := self._in_advance.pop()).pid)
                 send(process, signal.SIGCONT)
@@ -123,21 +124,22 @@ class SaveRequest:
             self._warned = not saves and any(
                 self._batch.pass_on_warning(one.pid) or deaf for one in watch.commands if one.pid
             )
-        watch.script_saves = self._warned and not self._pause
-        return watch.script_saves
+        watch.apply(Event.LEFT_TO_SCRIPT if self._warned and not self._pause else Event.TAKEN_FROM_SCRIPT)
+        return watch.state.script_saves
 
     def _give_up(self, now: float, savers: Iterable[int], *, broken: bool) -> None:
         """Under a launcher the agent kills the rest when it leaves, because other nodes may still be saving."""
         watch = self._watch
-        if not watch.failed:
-            watch.deaf |= set(savers)
-        watch.must_end = broken or not watch.launched
-        if watch.launched and not watch.failed:
+        if not watch.state.failed:
+            self._signals.give_up(savers)
+        if broken or not watch.launched:
+            watch.apply(Event.END_REQUIRED)
+        if watch.launched and not watch.state.failed:
             watch.survey.refresh(now, 0.0)
             # A program that was signalled without being known as a rank has no exit code to tell.
-            unlisted = watch.signalled.keys() - watch.tracker.ranks.keys() - watch.tracker.past.keys()
-            saved = watch.saved or (bool(unlisted) and not unlisted & watch.survey.table.keys())
-            self._finish(now, ExitCode.SAVED if saved and not (broken or watch.cut_off) else UNSAVED)
+            unlisted = self._signals.signalled.keys() - watch.tracker.ranks.keys() - watch.tracker.past.keys()
+            gone = bool(unlisted) and not unlisted & watch.survey.table.keys()
+            self._finish(now, watch.state.code_after_save(broken=broken, unlisted_saved=gone))
 
     def _finish(self, now: float, code: int) -> None:
         table = self._watch.survey.table
@@ -163,28 +165,29 @@ class SaveRequest:
             and (_exit_signal(pid) or catches(pid, signal.SIGUSR1))
         ]
         pid = next(
-            (pid for pid in candidates if pid in watch.signalled), listeners[0] if listeners else worker.pid
+            (pid for pid in candidates if pid in self._signals.signalled),
+            listeners[0] if listeners else worker.pid,
         )
         trusted = self._released and not watch.launched
         source = worker.position.source
         young = (process := read_process(worker.pid)) is not None and process.age_s < _STARTING_S
         stopped = watch.survey.stopped(worker.pid, now, self.held)
         record = watch.record_of(worker)
-        promised = trusted or source is Source.PROGRAM or pid in watch.exit_saved
+        promised = trusted or source is Source.PROGRAM or pid in self._signals.exit_saved
         return Saver(
             pid=pid,
             listens=bool(listeners),
             promised=promised or (record is not None and record.saves),
             starting=young and (source is Source.PROGRAM or (trusted and source is Source.PROCESS)),
             stopped_s=stopped[1] if stopped else 0.0,
-            signalled_s=now - watch.signalled[pid] if pid in watch.signalled else None,
+            signalled_s=now - self._signals.signalled[pid] if pid in self._signals.signalled else None,
         )
 
     def _hold_launchers(self, *, every: bool) -> None:
         """Shells react at once, so they are held first. A launcher serves the ranks' store until one of them exits."""
         watch = self._watch
         table, programs = watch.survey.table, watch.survey.programs
-        ranks = {*watch.tracker.ranks, *watch.signalled}
+        ranks = {*watch.tracker.ranks, *self._signals.signalled}
         above = [parent for pid in (*ranks, *watch.tracker.past) for parent in ancestors(table, pid)]
         above += [table[one.pid] for one in watch.commands if one.pid in table]
         above += [process for process in table.values() if programs[process.pid].launcher]

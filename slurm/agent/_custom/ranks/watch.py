@@ -27,6 +27,16 @@ from slurm.agent._custom.ranks.discovery import (
     started_twice,
 )
 from slurm.agent._custom.ranks.output_progress import EXACT, OutputProgress
+from slurm.agent._custom.ranks.save_plan import SaveSignals
+from slurm.agent._custom.ranks.state import (
+    AnyEvent,
+    Ended,
+    Event,
+    RankExited,
+    ScriptState,
+    WorkerExited,
+    transition,
+)
 from slurm.agent._custom.ranks.survey import Survey
 from slurm.agent._custom.ranks.tracker import Rank, RankTracker, source_of
 from slurm.agent._custom.ranks.transcript import Transcript
@@ -49,8 +59,6 @@ _EARLY_S, _EARLY_SURVEY_S = 60.0, 0.2  # a second launcher must be found while i
 class ScriptWatch:
     """`launched`: the command starts the ranks; otherwise each command is one.
 
-    `outcome`: the code with which a launched command has ended well. `must_end`: its processes are to be killed at
-    once; `killed`: they are being killed. A save request sets `saving`, `script_saves`, `signalled` and `deaf`.
     `awaited`: the ranks that a warm restart has ordered, and that have yet to appear.
     """
 
@@ -67,12 +75,8 @@ class ScriptWatch:
         self.commands: list[Worker] = []
         self.exits: list[WorkerExit] = []
         self.peers: Mapping[str, Beat] = {}
-        self.outcome: int | None = None
-        self.failed = self.must_end = self.killed = False
-        self.saving = self.script_saves = self.saved = self.cut_off = False
-        self.signalled: dict[int, float] = {}
-        self.deaf: set[int] = set()
-        self.exit_saved: set[int] = set()  # signalled processes that exit with 0 once they have saved
+        self._state, self.signals = ScriptState(), SaveSignals()
+        self._refused = False
         self.awaited = 0
         self.saving_marker = launch.pages / f"{launch.node}-saving"
         self.survey = Survey(lambda: processes.table(crew.server, steps=batch is not None))
@@ -101,7 +105,20 @@ class ScriptWatch:
         self.commands.append(worker)
         self._environments[worker.local_rank] = environment
 
+    def await_ranks(self, count: int) -> None:
+        self.awaited = count
+
+    def expect_remote_work(self) -> None:
+        self.remote.in_script = True
+
+    def apply(self, event: AnyEvent) -> None:
+        self._state = transition(self._state, event)
+
     # -- what the agent reads ----------------------------------------------------------------------------------
+
+    @property
+    def state(self) -> ScriptState:
+        return self._state
 
     @property
     def workers(self) -> list[Watched]:
@@ -111,7 +128,7 @@ class ScriptWatch:
         failed = [rank for rank in self.tracker.past.values() if rank.worker.exit in self.exits]
         ranks = [*failed, *sorted(self.tracker.ranks.values(), key=lambda rank: not rank.trains)]
         by_number = {rank.worker.rank: rank.worker for rank in reversed(ranks[:_MOST_WORKERS])}
-        if by_number and self.outcome is None:
+        if by_number and self.state.outcome is None:
             return [by_number[number] for number in sorted(by_number)]
         return list(self.commands)
 
@@ -119,14 +136,10 @@ class ScriptWatch:
     def outlook(self) -> Outlook:
         if not self.launched:
             return Outlook(alive=len(self._group.alive), codes=tuple(item.code for item in self.exits))
-        if self.outcome is not None:
-            return Outlook(
-                codes=(ExitCode.FINISHED if self.outcome == ExitCode.FINISHED else ExitCode.SAVED,)
-            )
-        if self.failed:
-            return Outlook(alive=len(self.tracker.running) + len(self._group.alive), codes=(ExitCode.FAILED,))
-        follows = not (self.commands or self.unsettled or self.saving or self._command_exit.doubtful)
-        return Outlook(alive=len(self.tracker.ranks) if follows else 1, follows=follows)
+        follows = not (self.commands or self.unsettled or self._command_exit.doubtful)
+        return self.state.outlook(
+            ranks=len(self.tracker.running), commands=len(self._group.alive), follows=follows
+        )
 
     @property
     def unsettled(self) -> bool:
@@ -138,7 +151,7 @@ class ScriptWatch:
         leaving = any(
             rank.record and rank.record.exit_code is not None for rank in self.tracker.ranks.values()
         )
-        return leaving or self.unsettled or self.saved
+        return leaving or self.unsettled or self.state.saved
 
     @property
     def peer_unsaved(self) -> bool:
@@ -202,19 +215,19 @@ class ScriptWatch:
                 )
         if not self.launched:
             self._take_worker_exits(now)
-        elif self.outcome is None:
+        elif self.state.outcome is None:
             self._take_rank_exits(now)
             self._take_command_exit(now)
         finished = not self.launched and any(item.code == ExitCode.FINISHED for item in self.exits)
         self._fail_on_nan(now, finished=finished)
-        news |= self.outcome is None and bool(self._follow_training(now))
+        news |= self.state.outcome is None and bool(self._follow_training(now))
         return news or before != [worker.pid for worker in self.workers]
 
     def finish(self, code: int, now: float) -> None:
         """The command has ended well, or is to be ended after a save request."""
         self._read_batch_output()
         self._follow_training(now, ended=True)
-        self.outcome = code
+        self.apply(Ended(code=code))
         step, source = self._furthest
         if source in EXACT:  # a bar is drawn only now and then, so its last step may be an earlier one
             self._output._forget()  # noqa: SLF001
@@ -226,7 +239,7 @@ class ScriptWatch:
         """The agent has not run for a while, and the job may have been suspended with it."""
         self.survey.blink()
         self._output.written_at = now
-        self.signalled = dict.fromkeys(self.signalled, now)
+        self.signals.restart_waits(now)
 
     def close(self) -> None:
         self._read_batch_output()
@@ -316,7 +329,7 @@ class ScriptWatch:
             self._check_new(new, now)
 
     def _check_new(self, new: list[Rank], now: float) -> None:
-        if len(self.commands) > 1 and not self.failed:
+        if len(self.commands) > 1 and not (self.state.failed or self._refused):
             self.survey.refresh(now, 0.0)
             numbers = {pid: rank.worker.rank for pid, rank in self.tracker.ranks.items()}
             if numbered_twice(self.survey.table, numbers, [worker.pid for worker in self.commands]):
@@ -324,17 +337,23 @@ class ScriptWatch:
         # Started again by the launcher, or by the script's next line: it would not resume as the supervisor decides.
         new = [rank for rank in new if not rank._managed]  # noqa: SLF001
         failed_at = min((item.ended_s for item in self.exits if not item.ordered), default=now)
-        if self.failed and not self.must_end and any(now - rank.process.age_s > failed_at for rank in new):
+        if (
+            self.state.failed
+            and not self.state.must_end
+            and any(now - rank.process.age_s > failed_at for rank in new)
+        ):
             self._group.tell(Message("ranks.restarted_by_launcher"))
-            self.must_end = True
+            self.apply(Event.END_REQUIRED)
 
     def _survey(self, now: float) -> list[Rank]:
         hooked = self.tracker.hooked or (not self.launched and len(self._records) == len(self.commands))
         early = len(self.commands) > 1 and now - self._started_at < _EARLY_S
         self.survey.refresh(now, _HOOKED_SURVEY_S if hooked else _EARLY_SURVEY_S if early else _SURVEY_S)
         # What a rank has left with its keeper, such as a loader's worker, is no rank.
-        kept = self.failed and any(rank.record and rank.record.keeper for rank in self.tracker.past.values())
-        if hooked or kept or self.killed or self.survey.table is self._searched:
+        kept = self.state.failed and any(
+            rank.record and rank.record.keeper for rank in self.tracker.past.values()
+        )
+        if hooked or kept or self.state.killed or self.survey.table is self._searched:
             return []
         self._searched = self.survey.table
         table, programs = self.survey.table, self.survey.programs
@@ -343,7 +362,9 @@ class ScriptWatch:
             main = main_process(table, programs, worker.pid)
             worker.inner = worker.reading.pid if worker.reading.pid in table else main.pid if main else 0
             worker.last_inner = worker.inner or worker.last_inner
-        if not self.failed and (launcher := started_twice(table, programs, [one.pid for one in silent])):
+        if not self.state.failed and (
+            launcher := started_twice(table, programs, [one.pid for one in silent])
+        ):
             self._refuse_two_trainings(launcher, now)
         if self.commands and not silent:
             return []
@@ -376,18 +397,19 @@ class ScriptWatch:
         self.exits.append(
             replace(found, exception_type="ConfigError", exception_text=str(text), last_lines=())
         )
-        self.failed = self.must_end = True
+        self._refused = True
+        self.apply(Event.REFUSED)
 
     # -- exits -------------------------------------------------------------------------------------------------
 
     def _fail_on_nan(self, now: float, *, finished: bool) -> bool:
         """In place of the hook, where that does not see the weights. The supervisor ends the processes."""
         text = self.numerics.failure(finished=finished) if self._stops_on_nan else ""
-        if not text or self.failed or self.killed or self.saving or self.outcome is not None:
+        if not text or not self.state.judges_numerics:
             return False
         found = self._command_exit.record(ExitCode.NUMERICS, now)
         self.exits.append(replace(found, exception_type="NumericsError", exception_text=text))
-        self.failed = True
+        self.apply(Event.NON_FINITE)
         return True
 
     def _take_held_exit(self, worker: Worker, now: float) -> None:
@@ -395,8 +417,8 @@ class ScriptWatch:
         record = self._records.get(worker.local_rank)
         if record is None or record.keeper != worker.pid or worker.inner or record.exit_code is None:
             return
-        ordered = self.killed or (self._group.terminated and record.exit_code == -signal.SIGTERM)
-        if self.killed or record.exit_code not in {*WELL, UNSAVED}:
+        ordered = self.state.killed or (self._group.terminated and record.exit_code == -signal.SIGTERM)
+        if self.state.killed or record.exit_code not in {*WELL, UNSAVED}:
             worker.source, oom = source_of(record, worker), self._group.memory.killed()
             worker.ended(code=record.exit_code, ordered=ordered, node=self._launch.node, now=now, oom=oom)
 
@@ -414,22 +436,22 @@ class ScriptWatch:
                 )
                 worker.source = source_of(record, worker)
                 found = replace(found, code=wrapped_code(found.code, told), source=worker.position.source)
-            if found.code == ExitCode.FINISHED and self.exit_saved:
+            if found.code == ExitCode.FINISHED and self.signals.exit_saved:
                 found = replace(found, code=ExitCode.SAVED)
-            if found.code not in WELL and worker.pid in self.deaf:
+            if found.code not in WELL and worker.pid in self.signals.deaf:
                 found = replace(found, code=UNSAVED, ordered=False)
             worker.exit = found
             self.exits.append(found)
-            self.failed |= not found.ordered and found.code not in {*WELL, UNSAVED}
+            self.apply(WorkerExited(code=found.code, ordered=found.ordered))
 
     def _take_rank_exits(self, now: float) -> None:
         own = {one.pid: one.exit.code for one in self.commands if one.exit is not None}
         if self.commands and len(own) == len(self.commands):
             self.tracker.outlived(now)
-        endings = self.tracker.endings({**self._transcript.codes, **own}, self.signalled)
-        killed = self.killed or self._group.terminated
+        endings = self.tracker.endings({**self._transcript.codes, **own}, self.signals.signalled)
+        killed, saving = self.state.killed or self._group.terminated, self.state.saving or self.state.saved
         times = {item.pid: item.at for item in endings}
-        for item in settle(endings, now, failed=self.failed, saving=self.saving or self.saved, killed=killed):
+        for item in settle(endings, now, failed=self.state.failed, saving=saving, killed=killed):
             self._take_rank_exit(item, times[item.pid], now)
 
     def _take_rank_exit(self, item: Settled, at: float, now: float) -> None:
@@ -440,35 +462,20 @@ class ScriptWatch:
             self._output.finish()
             for worker in self.commands:
                 worker.blink(now)
-        self.saved |= item.code == ExitCode.SAVED and not self.script_saves
-        self.cut_off |= item.code == UNSAVED and self.saving
-        if (
-            item.code in WELL
-            or self.script_saves
-            or (self.saving and (item.code == UNSAVED or item.pid in self.deaf))
-        ):
-            return
-        if (
-            self.failed
-            or item.ordered
-            or not self._command_exit.may_be_expected(rank, found, self.peers, now)
-        ):
+        event = RankExited(code=item.code, ordered=item.ordered, deaf=item.pid in self.signals.deaf)
+        if self.state.counts(event) and not (self.state.failed or item.ordered):
+            event = replace(event, expected=self._command_exit.may_be_expected(rank, found, self.peers, now))
+        if self.state.counts(event):
             self.exits.append(found)
-            self.failed |= not item.ordered
+        self.apply(event)
 
     def _take_command_exit(self, now: float) -> None:
-        if self.killed and self.commands and not (self.exits or self.tracker.ranks or self._group.alive):
+        gone = bool(self.commands) and not (self.tracker.ranks or self._group.alive)
+        if self.state.killed and gone and not self.exits:
             self.exits.append(replace(self._command_exit.record(-signal.SIGKILL, now), ordered=True))
-        if (
-            self.failed
-            or self.unsettled
-            or self.saving
-            or self.saved
-            or self.killed
-            or self._group.terminated
-        ):
+        if not self.state.judges_command or self.unsettled or self._group.terminated:
             return
-        if self.script_saves:
+        if self.state.script_saves:
             if not self._group.alive:
                 self.finish(ExitCode.SAVED, now)
             return
@@ -486,5 +493,5 @@ class ScriptWatch:
                 self._group.tell(Message("ranks.left_behind", count=len(self.tracker.running)))
             self.finish(verdict.code, now)
         elif verdict.code is not None:
-            self.failed = True
+            self.apply(Event.COMMAND_FAILED)
             self.exits += [verdict.record] if verdict.record else []
