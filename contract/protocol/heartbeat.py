@@ -19,6 +19,7 @@ from pydantic_core import from_json
 from contract._nfs import open_shared
 from contract.messages import restore_codes, with_codes
 from contract.protocol._non_finite import NonFinite
+from contract.protocol._shortening import PACKED, shortened, unpacked
 from contract.protocol._training import Training
 from contract.protocol.gpu_health import FaultKind, GpuFault
 from contract.states import AgentPhase, Phase, Source
@@ -123,7 +124,7 @@ class Beat:
 
 
 def encode(beat: Beat) -> bytes:
-    """SIZE bytes. Health and notes are left out when they do not fit, then the workers' details: progress and GPU faults fit."""
+    """SIZE bytes. What does not fit is shortened: progress, GPU faults and the health that policy reads stay."""
     value = asdict(beat)
     for key in ("gpu_faults", "signal", "non_finite", "capabilities", "parked", "training"):
         if not value[key]:
@@ -139,7 +140,7 @@ def encode(beat: Beat) -> bytes:
     if len(body) > SIZE - _HEADER:
         body = json.dumps({"version": 1, **value}, ensure_ascii=False).encode(errors="replace")
     if len(body) > SIZE - _HEADER:
-        body = _shortened(value)
+        body = shortened(value, SIZE - _HEADER)
     if len(body) > SIZE - _HEADER:
         raise ValueError(
             f"a beat of {len(body)} bytes does not fit {SIZE}: {len(beat.workers)} workers on one node"
@@ -154,36 +155,6 @@ def _compact(worker: dict[str, Any]) -> None:
     for key, default in _SELDOM.items():
         if worker[key] == default:
             del worker[key]
-
-
-def _shortened(value: dict[str, Any]) -> bytes:
-    """The body without as much as it takes to fit."""
-    value |= {"health": {}, "notes": ["beat: health and notes did not fit"]}
-    body = json.dumps({"version": 1, **value}, separators=(",", ":")).encode()
-    if len(body) > SIZE - _HEADER:
-        for worker in value["workers"]:
-            worker["spent"] = {}
-            if "save_error" in worker:
-                worker["save_error"] = worker["save_error"][:40].encode("ascii", "replace").decode()
-        body = json.dumps({"version": 1, **value}, separators=(",", ":")).encode()
-    if len(body) > SIZE - _HEADER:
-        for worker in value["workers"]:
-            for key in ("spent", "busy", "quiet_s", "stopped_process"):  # every reader has defaults for these
-                worker.pop(key, None)
-            worker["loss"] = worker["loss"] and float(f"{worker['loss']:.5g}")
-            worker["idle_s"], worker["exit_age_s"] = (
-                round(worker["idle_s"], 1),
-                round(worker["exit_age_s"], 1),
-            )
-        body = json.dumps({"version": 1, **value}, separators=(",", ":")).encode()
-    if len(body) > SIZE - _HEADER:
-        for worker in [worker for worker in value["workers"] if "stopped_s" in worker][1:]:
-            del worker["stopped_s"]
-        measured = [worker for worker in value["workers"] if "inactive_s" in worker]
-        for worker in sorted(measured, key=lambda worker: worker["inactive_s"])[1:]:
-            del worker["inactive_s"]
-        body = json.dumps({"version": 1, **value}, separators=(",", ":")).encode()
-    return body
 
 
 def _codes(beat: Beat) -> dict[str, Any]:
@@ -220,6 +191,8 @@ def _beat(value: dict[str, Any]) -> Beat:
         value = restore_codes(value)
     if UNFIT in value["health"]:
         value["health"][UNFIT] = restore_codes(value["health"][UNFIT])
+    if PACKED in value:
+        value["workers"] = unpacked(value.pop(PACKED))
     _BEAT_KEYS(value)
     value["phase"] = _AGENT_PHASES.get(value["phase"], AgentPhase.UNKNOWN)
     value.setdefault("usual", {})

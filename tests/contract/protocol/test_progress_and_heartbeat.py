@@ -124,7 +124,7 @@ def test_thirty_two_workers_fit_and_too_long_notes_give_way() -> None:
     found = decode(encode(_beat(workers=workers, notes=("x" * 9000,))))
     assert found is not None
     assert found.workers == workers or all(math.isnan(worker.loss) for worker in found.workers)
-    assert found.notes == ("beat: health and notes did not fit",)
+    assert found.notes == ("beat: shortened to fit",)
     failing = (replace(workers[0], save_error="x文" * 500), *workers[1:])
     told = decode(encode(_beat(workers=failing)))
     assert told is not None
