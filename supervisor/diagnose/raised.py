@@ -23,13 +23,13 @@ _HARD = re.compile(
 # Unlike the advice in an error's message ("retry", "fall back"), these report what the program does.
 _HANDLING = re.compile(r"\n.*\b(?:retrying|will retry|falling back|continuing|trying again)\b", re.IGNORECASE)
 _RAY_WRAPPER = "ray.exceptions.RayTaskError"  # it names only the type of the exception that it quotes
-_OF_A_CHILD = re.compile(
-    r"[\w.]*(?:ChildFailedError|CalledProcessError|ProcessRaisedException|Empty)\b|.*by signal: Aborted"
-)
+_OF_A_CHILD = re.compile(r"[\w.]*(?:ChildFailedError|CalledProcessError|ProcessRaisedException|Empty)\b")
 # A launcher's own traceback, where the log ends before its exception.
 _LAUNCHER = re.compile(
     r'(?:/bin/(?:torchrun|accelerate|deepspeed)|distributed.(?:run|launch)\.py|(?:launcher|commands).launch\.py)"'
 )
+# The outer frames of a rank's traceback that DCP's CheckpointException quotes.
+_QUOTED_BY_DCP = re.compile(r'File "[^"]*torch/distributed/checkpoint/utils\.py"')
 
 
 def goes_on(text: str) -> bool:
@@ -58,7 +58,8 @@ def identify(raised: Raised, catalogue: Catalogue, gate: Gate) -> Match | None:
         # The lines that follow an exception may be other output.
         match = catalogue.match(raised.text.partition("\n")[0], raised.frames, keys, raised=True)
     if match is None or match.entry.name == "exception-alone" or match.entry.tier is Tier.HINT:
-        return None
+        quoted = _QUOTED_BY_DCP.match(raised.frames)
+        return Match(entry=catalogue.named("checkpoint-write-failed")) if quoted else None
     if match.entry.tier is Tier.NOISE and raised.uncaught and _OF_A_CHILD.match(raised.text):
         return Match(entry=catalogue.named("child-process-failed"))
     return match

@@ -126,9 +126,11 @@ def _cleared_from(event: Event, end: Event, scans: Sequence[FileScan], exited: b
 
 
 def _only_leaving(event: Event) -> bool:
-    """What processes say while they take their communicators down."""
+    """What processes say while they take their communicators down, short of a report that a signal ended one."""
+    if event.entry.name in {"exit-aborted", "loader-worker-aborted"}:
+        return "terminate called" in event.text
     words = event.entry.tier is Tier.EXIT and event.code is None
-    return words or event.entry.tier in {Tier.VICTIM, Tier.HINT} or event.entry.name == "exit-aborted"
+    return words or event.entry.tier in {Tier.VICTIM, Tier.HINT}
 
 
 def _trained_elsewhere(event: Event, trained: FileScan) -> bool:
