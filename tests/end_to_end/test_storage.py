@@ -2,16 +2,12 @@
 
 import os
 import re
-import shutil
-import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 
 from contract.checkpoints.manifest import directories, examine
 from contract.journaling.events import SaveFailed
+from tests.disks import small_disk
 from tests.end_to_end.conftest import Scene, bodies, wait_for_worker
 from tests.waiting import wait_for
 
@@ -20,27 +16,6 @@ pytestmark = [
     pytest.mark.timeout(400),
     pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root"),
 ]
-
-
-@contextmanager
-def small_disk(place: Path, megabytes: int) -> Iterator[None]:
-    """A file system of its own in this place, with what was there."""
-    aside = place.with_name("aside")
-    shutil.copytree(place, aside)
-    done = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", f"size={megabytes}m", "tmpfs", str(place)],
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=30,
-    )
-    if done.returncode:
-        pytest.skip(f"tmpfs cannot be mounted here: {done.stderr.strip()}")
-    try:
-        shutil.copytree(aside, place, dirs_exist_ok=True)
-        yield
-    finally:
-        subprocess.run(["umount", "-l", str(place)], check=False, timeout=30)
 
 
 @pytest.mark.slow  # test_saving.py and test_fault_matrix.py fill a real disk too
