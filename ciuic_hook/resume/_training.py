@@ -338,6 +338,7 @@ class Training:
         )
 
     def _decide(self, start: Entry, requested: Callable[[], str | None]) -> tuple[Entry, Entry | None]:
+        attempt("finding unrecorded checkpoints", self._job._adopt, start.folder)  # noqa: SLF001
         job, entries = self._job, self._job.entries()
         if not self._ranks.first:  # it decides alone, and rank 0 may be ahead with its own claim
             entries = [item for item in entries if item.at < job.at] + job.starts

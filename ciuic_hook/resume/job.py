@@ -15,15 +15,18 @@ from ciuic_hook._progress import default_store
 from ciuic_hook._runtime.agreement import Ranks as Ranks  # noqa: PLC0414 - a released name
 from ciuic_hook._runtime.agreement import load_secret
 from ciuic_hook._runtime.numerics import watch
-from ciuic_hook.log import _exit_now, note
+from ciuic_hook.log import _exit_now, attempt, note
 from ciuic_hook.record import DIRECTORY_VARIABLE
 from ciuic_hook.resume import entries
 from ciuic_hook.resume._access import access_of
+from ciuic_hook.resume._fallback import store_entries, unrecorded
 from ciuic_hook.resume._releasing import ProcessReleaser
 from ciuic_hook.resume.entries import Entry, EntryReader, Kind, Settings, _doubt, _folders, _trusted
 from ciuic_hook.resume.protection import Protection
 from ciuic_hook.startup import _before_use
 from ciuic_progress import ExitCode
+
+_DURABLE = {Kind.SAVED, Kind.DOUBTED, Kind.FINISHED, Kind.LEFT, Kind.RELEASED}
 
 
 class Job:
@@ -33,7 +36,8 @@ class Job:
         self.settings = settings
         self.at = (int(os.environ["CIUIC_ATTEMPT"]), int(os.environ["CIUIC_GENERATION"]))
         self.launch = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
-        self.protection = Protection(os.environ["CIUIC_RUN_DIR"], self.at)
+        self._run = os.environ["CIUIC_RUN_DIR"]
+        self.protection = Protection(self._run, self.at)
         self.trainings = 0  # begun by Trainer or Lightning in this process
         self.starts: list[Entry] = []  # theirs
         self.depth = 0  # of those that have not returned
@@ -42,6 +46,8 @@ class Job:
         self._reader = EntryReader(mailbox)
         self._unprotected = False
         self._folders: dict[str, set[str]] = {}  # where each training may have copies
+        self._context: dict[str, list[Entry]] = {}  # by training: what is stored with each durable entry
+        self._searched: set[str] = set()  # folders
         self.releaser = ProcessReleaser(self.protection, self.report)
 
     def entries(self) -> list[Entry]:
@@ -52,6 +58,29 @@ class Job:
 
     def report(self, entry: Entry) -> None:
         entries.write_entry(self.mailbox, entry)
+        if entry.kind in _DURABLE:  # the agent may never relay it
+            attempt("storing the record of checkpoints", self._store, entry)
+
+    def _store(self, entry: Entry) -> None:
+        """A training's later saves do not read the entries."""
+        training = entry.training
+        if entry.kind is not Kind.SAVED or training not in self._context:
+            known = self.entries()
+            starts = entries.of_kind(known, Kind.STARTED, training)
+            found = [replace(item, step=None) for item in self.starts if item.training == training]
+            for kind in (Kind.STARTED, Kind.DOUBTED, Kind.FINISHED):
+                found += entries.of_kind(known, kind, training)[-1:]
+            finite = _trusted(known, training)[-1:] if entry.kind is Kind.DOUBTED else []
+            self._context[training] = [item for item in (*starts[:1], *found, *finite) if item != entry]
+        store_entries(self._run, [*self._context[training], entry])
+
+    def _adopt(self, folder: str) -> None:
+        """Report what earlier starts have stored at a folder that the agent may not know or see."""
+        if self.at > (1, 1) and folder not in self._searched:
+            self._searched.add(folder)
+            for item in unrecorded(self._run, [folder], self.entries()):
+                if item.at < self.at:
+                    entries.write_entry(self.mailbox, item)
 
     def saved(self, save: Entry, *, _broken: bool | None = None) -> None:
         """Protect a complete checkpoint in place of the one before, and report it."""

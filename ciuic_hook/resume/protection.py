@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 
 from ciuic_hook.resume._access import is_exposed, make_folders, make_private, tighten
-from ciuic_hook.resume._records import PROTECTED, RECORDS, stores
+from ciuic_hook.resume._records import ENTRIES, PROTECTED, RECORDS, stores
 from ciuic_hook.resume.entries import Entry
 
 IN_RUN_DIRECTORY = PROTECTED
@@ -203,8 +203,8 @@ class Protection:
     ) -> None:
         """Remove the kept checkpoints of a training that wrote to `folders`, except those named or after `until`."""
         for store in self._all_stores(folders):
-            if not but:
-                _remove(store, training, lambda name: not until or name < until, RECORDS)
+            for part in () if but else (RECORDS, ENTRIES):
+                _remove(store, training, lambda name: not until or name < until, part)
             _remove(store, training, lambda name: name not in but and (not until or name < until))
 
     def _release_all(self, trainings: Collection[str], folders: Iterable[str], but: Collection[str]) -> None:
@@ -265,6 +265,8 @@ def _names(directory: str) -> list[str]:
 def _remove(store: str, training: str, unwanted: Callable[[str], bool], part: str = "kept") -> None:
     parent = os.path.join(store, part, training)
     for name in filter(unwanted, _names(parent)):
+        with contextlib.suppress(OSError):
+            os.unlink(os.path.join(parent, name))
         shutil.rmtree(os.path.join(parent, name), ignore_errors=True)
     _remove_if_empty(store, training, part)
 

@@ -20,7 +20,8 @@ from contract.layout import RunDir
 from contract.messages import Message, code_of
 from contract.messages.compose import because
 from contract.protocol.requests import remove_request
-from contract.states import JobState, VerdictKind
+from contract.states import JobState, RunState, VerdictKind
+from slurm.agent._custom.checkpoints.ledger import Ledger
 from supervisor.adapters._executor import ActionExecutor
 from supervisor.adapters.adoption import LostJob, beginning, displacement
 from supervisor.adapters.copiers import Copiers, LastCopies, made
@@ -104,6 +105,7 @@ class _Managed:
     copying: bool = True  # whether a run that is over still waits for its last copies
     complete: bool = False  # whether there has been a complete observation (rule 1)
     logged_verdict: str = ""
+    adopted: int = 0  # the newest ended attempt whose unrecorded checkpoints were looked for
 
 
 class Supervision:
@@ -240,6 +242,8 @@ class Supervision:
         if active.journal.error is not None and is_disk_error(active.journal.error):
             raise active.journal.error
         if self._settled(active):
+            if active.journal.history.state is RunState.COMPLETED:
+                self._adopt_checkpoints(active, completed=True)
             self._log_once(Message("daemon.released"))
             self.release()
         else:
@@ -383,7 +387,14 @@ class Supervision:
 
     def _observe(self, active: _Managed) -> Observation:
         history = active.journal.history
-        job = partial(self._job, active.config, history)
+
+        def job(attempt: int) -> JobLook:
+            found = self._job(active.config, history, attempt)
+            if found.state.ended and active.adopted < attempt:
+                self._adopt_checkpoints(active)
+                active.adopted = attempt
+            return found
+
         observation = active.observer.look(active.config, job, self._world.monotonic())
         observation = with_recorded_resume(observation, history, active.config)
         self._world.regain()
@@ -393,6 +404,16 @@ class Supervision:
             if request.id in active.journal.answered:  # answered before a crash that kept us from removing it
                 remove_request(self.run, request.id)
         return replace(observation, requests=open_requests, neighbours=self._neighbours(history))
+
+    def _adopt_checkpoints(self, active: _Managed, *, completed: bool = False) -> None:
+        """Those that the agents of an ended job could not record. No later agent may follow."""
+        try:
+            if active.config.job.command:
+                Ledger(self.run)._adopt(active.config, completed=completed)  # noqa: SLF001
+        except OSError as error:
+            if is_disk_error(error):
+                raise
+            self._log(Message("resume.keeper_failed", error=str(error)))
 
     def _neighbours(self, history: History) -> tuple[Neighbour, ...]:
         """The other runs that have failed, as long as this one has something to restart."""

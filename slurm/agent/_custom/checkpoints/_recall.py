@@ -22,7 +22,7 @@ from contract.copies.report import read_report
 from contract.copies.store import Store, StoreError, Trouble
 from contract.layout import RunDir
 from contract.messages import Message, join
-from slurm.agent._custom.checkpoints.ledger import Ledger
+from slurm.agent._custom.checkpoints.ledger import Ledger, _named_paths
 
 _EARLIER_RUNS = 20  # of the same name, that a first start looks at
 
@@ -185,10 +185,9 @@ class Recall:
         return True
 
     def _roots(self, saves: list[Entry]) -> Iterator[Path]:
-        job, fixed = self._config.job, re.split(r"[*?\[]", self._config.checkpoint.foreign_glob)[0]
-        named = [fixed.rpartition("/")[0], *(word.rpartition("=")[2] for word in job.command)]
-        for path in ("", *named, *(save.folder for save in saves)):
-            yield Path(os.path.normpath(Path(job.workdir or self._run.path, path)))
+        yield from map(Path, _named_paths(self._run, self._config))
+        for save in saves:
+            yield Path(os.path.normpath(Path(self._config.job.workdir or self._run.path, save.folder)))
 
     def _download(
         self, store: Store, pace: Pace, staging: Path, manifest: Manifest, changed: dict[str, int]

@@ -87,6 +87,7 @@ class Guardian:
 
     def prepare(self, at: tuple[int, int]) -> bool:
         """While no process of the job runs: make the newest checkpoint whole. Whether the job may start."""
+        self._ledger._adopt(self._config)  # noqa: SLF001
         self._discover()
         self._tidy(at)
         self._record_baseline()
@@ -165,7 +166,7 @@ class Guardian:
 
     def clean_up(self) -> None:
         """The run is complete. If it ended in NaN, the last finite checkpoint stays."""
-        entries = self._ledger.read()
+        entries = [*self._ledger.read(), *self._ledger._unrecorded(self._config)]  # noqa: SLF001
         trainings, but = {item.training for item in entries if item.training}, set()
         for training in trainings:
             saves, trusted = of_kind(entries, Kind.SAVED, training), _trusted(entries, training)
@@ -174,6 +175,7 @@ class Guardian:
             kept = [item.name for item in usable if self._protection.find(item)]
             but.update(kept[-1:])
         self._protection._release_all(trainings, {item.folder for item in entries if item.folder}, but)  # noqa: SLF001
+        self._ledger._adopt(self._config, completed=True)  # noqa: SLF001
 
     # -- checkpoints that the pattern finds
 

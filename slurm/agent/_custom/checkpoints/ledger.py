@@ -3,6 +3,8 @@
 import contextlib
 import hmac
 import json
+import os
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
@@ -11,7 +13,8 @@ from pathlib import Path
 from ciuic_hook._runtime.agreement import SECRET
 from ciuic_hook._runtime.trials import MAY_DIVERGE
 from ciuic_hook.resume import entries
-from ciuic_hook.resume.entries import Entry, EntryReader, Kind, Settings, _avoided, _indexed
+from ciuic_hook.resume._fallback import discard_entries, store_entries, unrecorded
+from ciuic_hook.resume.entries import Entry, EntryReader, Kind, Settings, _avoided, _by_training, _indexed
 from contract import _nfs, files
 from contract._run_key import run_key
 from contract.checkpoints._resume import check_from, record_check, record_resume
@@ -28,11 +31,18 @@ def _outdated_by(added: list[Entry], read: Callable[[], list[Entry]]) -> list[En
     return found.released + entries.outdated([item for item in found if item.training in trainings])
 
 
+def _named_paths(run: RunDir, config: RunConfig) -> list[str]:
+    """The working directory, and whatever the pattern and the command's words would name as paths."""
+    job, fixed = config.job, re.split(r"[*?\[]", config.checkpoint.foreign_glob)[0]
+    named = ["", fixed.rpartition("/")[0], *(word.rpartition("=")[2] for word in job.command)]
+    return [os.path.normpath(Path(job.workdir or run.path, path)) for path in named]
+
+
 class Ledger:
     """For one thread."""
 
     def __init__(self, run: RunDir) -> None:
-        self._directory = run.saves
+        self._run, self._directory = run, run.saves
         self._reader = EntryReader(str(run.saves), _nfs.open_shared)
         self._listed: list[Entry] | None = None
 
@@ -54,8 +64,32 @@ class Ledger:
             self._listed = None
 
     def add(self, entry: Entry) -> None:
-        self._write(entry)
-        self._prune_after([entry])
+        try:
+            self._write(entry)
+        except OSError:
+            if entry.kind not in {Kind.SAVED, Kind.DOUBTED} or not self._store([entry]):
+                raise
+        else:
+            self._prune_after([entry])
+
+    def _store(self, own: list[Entry]) -> bool:
+        """Keep entries of one training outside the ledger, for `_adopt`."""
+        start = entries.of_kind(self.read(), Kind.STARTED, own[0].training)[:1]
+        return store_entries(str(self._run.path), start + own)
+
+    def _unrecorded(self, config: RunConfig) -> list[Entry]:
+        return unrecorded(str(self._run.path), self._folders(config), self.read())
+
+    def _adopt(self, config: RunConfig, *, completed: bool = False) -> None:
+        """While no process of the job runs: record what only the stores have. `completed`: then remove it there."""
+        for entry in (found := self._unrecorded(config)):
+            self._write(entry)
+        self._prune_after(found)
+        if completed:
+            discard_entries(str(self._run.path), self._folders(config))
+
+    def _folders(self, config: RunConfig) -> set[str]:
+        return {*(item.folder for item in self.read()), *_named_paths(self._run, config)}
 
     def _write(self, entry: Entry) -> None:
         self._listed = None
@@ -69,6 +103,8 @@ class Ledger:
     def _remove(self, entry: Entry) -> None:
         self._listed = None
         self._path(entry).unlink(missing_ok=True)
+        if entry.kind is Kind.DOUBTED:  # or a doubt that was cleared would be adopted
+            discard_entries(str(self._run.path), [entry.folder], entry)
 
     def _path(self, entry: Entry) -> Path:
         return Path(entries.entry_path(str(self._directory), entry.name))
@@ -145,6 +181,12 @@ class Mailbox:
         return bool(batch)
 
     def remove(self) -> None:
+        """What was not relayed is kept for a later start."""
+        with contextlib.suppress(OSError):
+            found = self._reader.read()
+            done = self._exchanged | {item.name for item in (*self._ledger.read(), *entries.outdated(found))}
+            for own in _by_training(it for it in found if it.training and it.name not in done).values():
+                self._ledger._store(own)  # noqa: SLF001
         shutil.rmtree(self._directory, ignore_errors=True)
         with contextlib.suppress(OSError):
             Path(self._directory).parent.rmdir()
