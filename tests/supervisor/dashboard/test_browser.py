@@ -170,6 +170,7 @@ def test_a_run_that_is_not_there_is_said_so_and_one_that_goes_keeps_its_picture(
         page.ticked()
         view.locator("#age", has_text="The directory of r-1 has been removed").wait_for()
         assert text_of(view, "h1") == "r-1"
+    view.close()  # so that no further answer is reported
     view.trouble[:] = [line for line in view.trouble if "404" not in line]
 
 
