@@ -16,6 +16,7 @@ from slurm.agent._custom.checkpoints.guardian import Guardian
 from slurm.agent._custom.checkpoints.ledger import Ledger
 from tests.disks import fill, small_disk
 from tests.slurm.agent.test_guardian import SIZE, Script
+from tests.waiting import wait_for
 
 pytestmark = pytest.mark.quick
 
@@ -200,14 +201,19 @@ def test_a_flushed_snapshot_is_found_in_a_folder_that_the_ledger_does_not_know(t
 def test_matches_of_a_pattern_are_recorded_once_there_is_room(tmp_path):
     script = Script(tmp_path)
     script.save(10)
+    (script.out / "step-20.json").write_text("{}".ljust(SIZE))
+    script.touch(20)
+
+    def is_protected():
+        with contextlib.suppress(OSError):
+            script.guardian.watch()
+        return [*script.run.path.glob("protected/kept/*/*/step-20.json")]
+
     with full(script.run.saves, script.run.path / "protected/entries"):
-        for step in (20, 30, 40):
-            (script.out / f"step-{step}.json").write_text(f"[{step}]".ljust(SIZE))
-            script.touch(step)
-            with contextlib.suppress(OSError):
-                script.guardian.watch()
+        wait_for(is_protected)
+        assert is_protected()  # a further scan, which tries to record it once more
     assert script.guardian.prepare((1, 2))
-    assert of_kind(Ledger(script.run).read(), Kind.RESTART)[-1].step == 40
+    assert of_kind(Ledger(script.run).read(), Kind.RESTART)[-1].step == 20
 
 
 @pytest.mark.parametrize(("cleared", "step"), [(False, 10), (True, 20)])
