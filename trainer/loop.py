@@ -8,6 +8,7 @@ from functools import cached_property, partial
 from typing import Any
 
 from ciuic_hook._progress import Capability
+from ciuic_hook._runtime.retry import Retry
 from ciuic_hook._runtime.session import Session
 from contract.config import RunConfig
 from contract.data.sampling import Taken
@@ -81,6 +82,10 @@ class Training:
         """The ranks' votes travel with the step's own all-reduce."""
         return Session(self.page, _CAPABILITIES, self.snapshots)
 
+    @cached_property
+    def _retry(self) -> Retry:
+        return Retry.from_environment()
+
     def train(self, progress: Progress) -> ExitCode:
         """Train from `progress` to the run's target, or until all ranks agree to save and leave."""
         compiler = compiler_of(self.engine.module)
@@ -149,6 +154,7 @@ class Training:
             NoMemoryError: not even single samples fit, or this rank must start anew to try smaller portions.
         """
         ordered, due = self.orders.checkpoint_wanted(), self.cadence.due()
+        self._demand_snapshot(progress, saves=ordered or due or self.cadence.due_at(progress.step + 1))
         while True:
             plan = self.control.plan
             self.page.mark(step=progress.step, phase=Phase.DATA)
@@ -175,6 +181,17 @@ class Training:
                 clock.take()
             else:
                 return window, rates, outcome
+
+    def _demand_snapshot(self, before: Progress, *, saves: bool) -> None:
+        """Of the coming step, if a save follows it, or an evaluation or the end follows the step after it."""
+        if self.snapshots is None:
+            return
+        tokens = 2 * self.control.plan.global_batch * self.config.batch.sequence_length
+        later = replace(before, step=before.step + 2, tokens=before.tokens + tokens)
+        evaluates = self.evaluation is not None and not later.step % self.config.data.evaluate_interval_steps
+        urgent = self._retry.approaches(before.step + 1) or self.finished(later)
+        if urgent or saves or evaluates:
+            self.snapshots.pace.demand(always=urgent)
 
     def _window_of(self, position: int, rank: int) -> Window:
         return self.batches.window(position, self.control.plan, rank)

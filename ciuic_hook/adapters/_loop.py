@@ -20,6 +20,7 @@ from ciuic_hook.log import attempt
 from ciuic_hook.resume._checking import FEATURE as _CHECKING
 from ciuic_hook.resume._checking import STEPS
 from ciuic_hook.resume._snapshots import Snapshots
+from ciuic_hook.resume._training import FLUSHED
 from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.entries import Kind, of_kind
 from ciuic_hook.resume.job import Job, _in_framework, current_job
@@ -78,6 +79,7 @@ class Loop:
             self._random = {}
         exits = _Exits()
         try:
+            self._repeat_save(total)
             while self.step < total:
                 self._mark(Phase.UNKNOWN)  # the loop's body may also evaluate
                 self._program.gradients.updated.clear()
@@ -89,14 +91,13 @@ class Loop:
                     and request is not None
                     and attempt(saving.FEATURE, request.due, self.step)
                 )
-                if leaves or self.step == total or (self._save_steps and self.step % self._save_steps == 0):
-                    self._mark(Phase.SAVE)
+                if self._snapshots is not None and not leaves:
+                    self._mark(Phase.UNKNOWN)
+                    self._snapshots.between_steps(self.step, pending=self._saves(total))
+                if leaves or self._saves(total):
                     self._save(whole=bool(leaves))
                 if leaves and request is not None:
                     request.leave(self._barrier)
-                if self._snapshots is not None and self.step < total:
-                    self._mark(Phase.UNKNOWN)
-                    self._snapshots.between_steps(self.step)
         except GeneratorExit:  # `break`, or an exception in the loop's body
             if progress is not None and not exits.called:
                 attempt(_FEATURE, lambda: progress.rank.update(left=True))
@@ -127,7 +128,18 @@ class Loop:
         if self._dist is not None:
             self._dist.barrier()
 
+    def _saves(self, total: int) -> bool:
+        return self.step == total or bool(self._save_steps and self.step % self._save_steps == 0)
+
+    def _repeat_save(self, total: int) -> None:
+        """The snapshot of a step precedes its save."""
+        save = self._training.save
+        done = save is not None and save.step == self.step and save.reason != FLUSHED
+        if self._training.from_snapshot and self._saves(total) and not done:
+            self._save(whole=False)
+
     def _save(self, *, whole: bool) -> None:
+        self._mark(Phase.SAVE)
         path, training = self._program.path(self.step), self._training
         training.before_save(path, str(self.step))
         with _in_framework(self._job):

@@ -140,13 +140,23 @@ class _Call:
         return result
 
     def _train_step(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """A snapshot follows the save and the validation of the step before."""
+        """A snapshot follows the save and the validation of the step before, and precedes a step that has them."""
         if self._snapshots is not None and self._step > self._start:
-            self._snapshots.between_steps(self._step, saved=not self._step % self._manager.interval)
+            wanted = bool(attempt(_RESUMING, self._leads_to_more, self._step + 1))
+            self._snapshots.between_steps(
+                self._step, saved=not self._step % self._manager.interval, wanted=wanted
+            )
         self._mark(Phase.FORWARD)
         result = original(*args, **kwargs)
         self._mark(Phase.UNKNOWN)
         return result
+
+    def _leads_to_more(self, step: int) -> bool:
+        validator = getattr(self._trainer, "validator", None)
+        validates = validator is not None and validator.should_validate(step)
+        return bool(
+            validates or step == self._trainer.config.training.steps or not step % self._manager.interval
+        )
 
     def _forward_backward(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         step = self._step + 1

@@ -22,17 +22,18 @@ from ciuic_hook.adapters._state.trainer import TrainerProgram
 from ciuic_hook.adapters._trainer_loads import SHARD_LOADS, Loads
 from ciuic_hook.adapters._trainer_saves import FEATURE as _SAVES
 from ciuic_hook.adapters._trainer_saves import Saves
+from ciuic_hook.adapters._trainer_snapshots import METHOD, Boundaries
 from ciuic_hook.log import attempt, note
 from ciuic_hook.patching import _wrap_all, wrap
 from ciuic_hook.resume import listing
 from ciuic_hook.resume._checking import FEATURE as _CHECKING
 from ciuic_hook.resume._checking import STEPS
-from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
 from ciuic_hook.resume._snapshots import Snapshots
 from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.entries import Kind
 from ciuic_hook.resume.job import Job, _in_framework, current_job
 from ciuic_hook.training import Training
+from ciuic_progress import Phase
 
 _ARGUMENT = "resume_from_checkpoint"
 _FEATURE = "Trainer progress"
@@ -126,6 +127,8 @@ def _call_event(original: Callable[..., Any], handler: Any, /, *given: Any, **kw
         attempt(_RESUMING, call.after_event, event, state, control)
     if listener is not None:
         listener.after(event, args, state, control)
+    for call in calls if event in {"on_train_begin", "on_epoch_begin"} else ():
+        call.repeat_pending(listener)
     return control
 
 
@@ -225,7 +228,8 @@ class _Call:
         in_memory = self._snapshots.path if self._snapshots else ""
         self._began = False
         self._resumed_at, self._skips = -1, True  # the step, if any are left to do
-        self._step = -1  # of the last call between two steps
+        self._boundaries = Boundaries(trainer, self._program, self._snapshots, _place(trainer)[1])
+        self._pending: dict[str, Any] = {}
         self._own = bool(in_memory or training.save) and job.settings.automatic
         self.checkpoint = in_memory or (
             training.save.path if training.save and self._own else training.requested
@@ -246,9 +250,9 @@ class _Call:
         save = getattr(trainer, "_save_checkpoint", None)
         if outer is None and save is not None:
             self._patch("_save_checkpoint", _saving(trainer, save))
-        between = getattr(trainer, "_maybe_log_save_evaluate", None)
+        between = getattr(trainer, METHOD, None)
         if outer is None and between is not None:
-            self._patch("_maybe_log_save_evaluate", functools.partial(self._between_steps, between))
+            self._patch(METHOD, functools.partial(self._between_steps, between))
         if self._own:
             attempt(_RESUMING, self.loads.prepare)
         attempt(_CHECKING, self._prepare_check)
@@ -354,30 +358,25 @@ class _Call:
         self._skips = False
 
     def _between_steps(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Trainer calls this after each step and each epoch. A snapshot follows the evaluation and the save."""
-        attempt(_SNAPSHOTS, self._program.note_loss, args[0] if args else kwargs.get("tr_loss"))
-        result = original(*args, **kwargs)
-        if self._snapshots is not None and attempt(_SNAPSHOTS, self._can_resume_here):
-            self._snapshots.between_steps(self._step, saved=bool(attempt(_SNAPSHOTS, self._is_save_step)))
-        return result
+        listener = _Listener.active
+        return self._boundaries.around(original, bool(listener and listener.leaving), args, kwargs)
 
-    def _is_save_step(self) -> bool:
-        """By the schedule, which all ranks share."""
-        strategy, state = self._trainer.args.save_strategy, self._trainer.state
-        if strategy == "steps" and state.save_steps:
-            return not state.global_step % state.save_steps
-        return strategy == "epoch" and not state.epoch % 1
+    def repeat_pending(self, listener: _Listener | None) -> None:
+        """Once the resume is checked: the evaluation or the save that its snapshot preceded."""
+        if self._unchecked or not self._pending:
+            return
+        pending, self._pending, self._skips = self._pending, {}, False
+        if listener is not None and (flags := pending.get("flags")):
+            listener.progress.enter(Phase.EVALUATE if flags["should_evaluate"] else Phase.SAVE)
+        self._boundaries.repeat(pending, str(self.checkpoint), self._patch)
+        self._skips = True
+        if self._trainer.control.should_training_stop:
+            self._end_without_step(self._trainer.control)
 
-    def _can_resume_here(self) -> bool:
-        """A resume from an epoch's last step would skip what follows the epoch, so that snapshot waits for it."""
-        state, control = self._trainer.state, self._trainer.control
-        ended, self._step = self._step == state.global_step, state.global_step
-        if control.should_training_stop or not self.entered:
-            return False
-        whole = (state.epoch or 0) % 1 == 0
-        if ended and not whole:
-            self._program.uneven_epochs = True
-        return ended or not (whole or control.should_epoch_stop)
+    def _end_without_step(self, control: Any) -> None:
+        """Trainer would do one more."""
+        control.should_training_stop, self._resumed_at = True, -1
+        self._patch("get_batch_samples", lambda *_args, **_kwargs: ([], None))
 
     def _patch(self, name: str, method: object) -> None:
         """On the instance, so that it surrounds a subclass's method too."""
@@ -414,16 +413,17 @@ class _Call:
 
     def began(self, state: Any, control: Any) -> None:
         step, last = state.global_step, self._training.last_step
+        self._boundaries.start = step if self.entered else None
         if self._started_over:
             attempt(_CHECKING, self.checker.begin, step)
             return
         self._began = self._unchecked = True
         if self.checker.private:
             attempt(_CHECKING, self._program.restore, self.checker.private)
+            self._pending = self.checker.private.get("pending", {})
         stopped_early = last is not None and step >= last
-        if self._own and (step >= state.max_steps or stopped_early):  # Trainer would do one more step
-            control.should_training_stop = True
-            self._patch("get_batch_samples", lambda *_args, **_kwargs: ([], None))
+        if self._own and (step >= state.max_steps or stopped_early):
+            self._end_without_step(control)
         elif self._own:
             self._resumed_at = step
         attempt(_CHECKING, self.checker.begin, step)
@@ -444,6 +444,8 @@ def _saving(trainer: Any, save: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(save)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         call, listener = _calls[id(trainer)], _Listener.active
+        if listener is not None:  # `save_strategy="best"` decides only after the evaluation
+            attempt(_FEATURE, listener.progress.enter, Phase.SAVE)
         attempt("preparing Trainer's saves", call.saves.before_save, bool(listener and listener.leaving))
         result = save(*args, **kwargs)
         attempt(_SAVES, call.saves.after_save)

@@ -199,6 +199,22 @@ class _Fit:
         ends = trainer.should_stop or loop.done or trainer.is_last_batch
         return self._step > max(0, previous) and not (validated or ends)
 
+    def leads_to_more(self, loop: Any) -> bool:
+        """Whether a save, a validation or the end of the epoch or the training follows the next step.
+
+        Lightning cannot resume between the two, so the snapshot for them is taken one step earlier.
+        """
+        trainer, step, done = self._trainer, self._trainer.global_step + 1, loop.batch_idx + 1
+        batches = range(done + 1, done + 1 + trainer.accumulate_grad_batches)
+        every = [getattr(item, "_every_n_train_steps", 0) for item in trainer.checkpoint_callbacks]
+        validates = trainer.enable_validation and trainer.val_check_batch
+        return (
+            step == trainer.max_steps
+            or batches[-1] >= trainer.num_training_batches
+            or any(count and not step % count for count in every)
+            or any(validates and not batch % validates for batch in batches)
+        )
+
     def close(self) -> None:
         self.program.position.close()
         if self.snapshots is not None:
@@ -245,7 +261,9 @@ def _end_batch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs:
         fit.record_again()
     result = original(loop, *args, **kwargs)
     if fit is not None and fit.snapshots is not None and attempt(_SNAPSHOTS, fit.can_resume_here, loop):
-        fit.snapshots.between_steps(loop.trainer.global_step)
+        fit.snapshots.between_steps(
+            loop.trainer.global_step, wanted=bool(attempt(_SNAPSHOTS, fit.leads_to_more, loop))
+        )
     return result
 
 

@@ -59,7 +59,7 @@ def unrecorded(run_directory: str, folders: Iterable[str], known: list[Entry]) -
             return False
         with contextlib.suppress(OSError):
             return item.kind is not Kind.SAVED or bool(
-                item.files and (not damaged(item) or protection._intact(item))  # noqa: SLF001
+                item.files and not (damaged(item) and damaged(item, protection.find(item)))
             )
         return False
 

@@ -94,21 +94,17 @@ class Restoring:
             return {}
         if reason := self._failure(found["name"], found["manifest"]["step"]) or self._program.obstacle():
             return coded(reason)
-        job.report(job.entry(Kind.LOADING, training=training, save=found["name"]))
+        job.report(
+            job.entry(Kind.LOADING, training=training, save=found["name"], step=found["manifest"]["step"])
+        )
         return found
 
     def _failure(self, name: str, step: int) -> str:
-        """How an earlier start has failed with this snapshot, if so."""
-        entries, training = self._job.entries(), self._start.training
-        for item in of_kind(entries, Kind.REJECTED, training):
+        """Why an earlier start has rejected this snapshot, if so. The supervisor judges failures during a load."""
+        for item in of_kind(self._job.entries(), Kind.REJECTED, self._start.training):
             if item.save == name:
                 return _reason("snapshot_program.differs", step=step, names=item.reason)
-        begun = {item.at for item in of_kind(entries, Kind.STARTED, training) if item.step is not None}
-        begun |= {item.at for item in of_kind(entries, Kind.BEHIND, training)}  # it must not start over
-        failed = any(
-            it.save == name and it.at not in begun for it in of_kind(entries, Kind.LOADING, training)
-        )
-        return _reason("snapshot_program.failed_to_load", step=step) if failed else ""
+        return ""
 
     def _open(self, step: int) -> bool:
         found, rank = self._found, self._ranks.rank

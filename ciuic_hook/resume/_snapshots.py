@@ -18,10 +18,11 @@ from typing import Any
 from ciuic_hook import startup
 from ciuic_hook._runtime.agreement import Ranks, Votes
 from ciuic_hook._runtime.numerics import watch
+from ciuic_hook._runtime.retry import Retry
 from ciuic_hook._runtime.session import Session
 from ciuic_hook._runtime.snapshots.client import Client, _reason, coded
 from ciuic_hook._runtime.snapshots.dcp_files import DcpFiles
-from ciuic_hook._runtime.snapshots.names import stored_name, tag_of
+from ciuic_hook._runtime.snapshots.names import AGAIN, stored_name, tag_of
 from ciuic_hook._runtime.snapshots.wire import Fields
 from ciuic_hook._runtime.snapshots.writer import SnapshotWriter, State
 from ciuic_hook.log import attempt, note
@@ -48,14 +49,17 @@ class Snapshots(Restoring):
         program: Program,
         checker: Checker,
         serial: Callable[[], int],
+        retry: Retry,
+        stepped: Callable[[], None],
     ) -> None:
-        """`serial`: that of the entry for a checkpoint written now."""
+        """`serial`: that of the entry for a checkpoint written now. `stepped` is called after the first step."""
         super().__init__(job, ranks, start, program)
-        self._serial, self._checker = serial, checker
+        self._serial, self._checker, self._retry, self._stepped = serial, checker, retry, stepped
         self._writer: SnapshotWriter | None = None
         self._session: Session | None = None
         self._ending = ""  # why this rank votes to end the snapshots
-        self._taken = False
+        self._taken = (-1, 0)  # the step of the last snapshot, and the number of earlier ones of that step
+        self._pending = False  # whether the last snapshot precedes a save or an evaluation
         self._vote_at: float = float("inf") if start.repeat else 0
         self._voted = 0  # the step of the last vote
         self._last = (0, 0.0)  # the last step, and when training went on after it
@@ -64,22 +68,35 @@ class Snapshots(Restoring):
         self._page: WorkerPage = NullPage()
         self._place: Any = None  # a directory by which an agent can tell that it sees the same file system
 
-    def between_steps(self, step: int, *, saved: bool = False) -> None:
+    def between_steps(
+        self, step: int, *, saved: bool = False, wanted: bool = False, pending: bool = False
+    ) -> None:
         """Every rank calls this at the same steps: those from which the framework can continue exactly.
 
         It raises only what the program's next collective would: that another rank is gone.
         `saved`: a checkpoint was just written. The program may be unable to load it, so a snapshot is due too.
+        `wanted`: the training ends, or its next step leads to a save, an evaluation or the end.
+        `pending`: a save or an evaluation of this step follows, which a resume from here must make first.
         """
-        if saved and self._writer is not None and self._vote_at < float("inf"):
-            self._writer.pace.advance()
+        again = self._taken[0] == step
+        urgent = self._retry.approaches(step) or (saved and again and self._pending)
+        if (urgent or saved or wanted or pending or again) and self._vote_at < float("inf"):
             self._vote_at = step
         if step >= self._vote_at and (self._session is not None or attempt(FEATURE, self._begin, step)):
-            self._vote(step)
+            assert self._writer is not None
+            if saved:
+                self._writer.pace.advance()
+            if urgent or wanted or pending:
+                self._writer.pace.demand(always=urgent or (wanted and self._program.is_complete()))
+            phase = self._page.read().phase
+            self._vote(step, pending=pending, at_once=urgent or wanted or pending)
+            self._page.enter(phase)  # its time limit depends on it
         self._last = (step, time.perf_counter())
 
     def _begin(self, step: int) -> bool:
         """After the first step, so every rank has passed `restore` and has loaded."""
         self._close_view()
+        self._stepped()
         rank, settings = startup.current(), self._job.settings
         self._page = page = rank.page if rank else self._page
         resumed = self._found["name"] if self.path else ""
@@ -102,11 +119,13 @@ class Snapshots(Restoring):
             self._hook = register(lambda *_: self._guarded(writer.finish_copy))
         return True
 
-    def _vote(self, step: int) -> None:
+    def _vote(self, step: int, *, pending: bool, at_once: bool) -> None:
+        """`at_once`: a failure may follow, so the snapshot must be complete on all ranks before any goes on."""
         assert self._writer is not None
         assert self._session is not None
         # The last step alone, so that a save or an evaluation spoils few of the samples.
         pace, step_s = self._writer.pace, (time.perf_counter() - self._last[1]) / max(1, step - self._last[0])
+        step_s = pace.step_s if step == self._last[0] else step_s
         pace.stepped(step_s, max(0, step - self._voted - 1))
         votes = self._guarded(self._own_votes) or Votes(no_snapshot=True)
         if self._ending:
@@ -126,7 +145,11 @@ class Snapshots(Restoring):
             return
         takes = self._session.after_step(Votes(*map(bool, agreed)), step_s, last=False).snapshot
         if takes:
+            self._pending = pending
             self._guarded(lambda: self._take(step))
+            if at_once:
+                self._guarded(self._writer.finish_copy)
+                self._ranks.highest([0], self._program.device)
         self._vote_at = step + (1 if self._ending else interval if takes else max(1, remaining))
         self._voted = step
 
@@ -138,13 +161,12 @@ class Snapshots(Restoring):
     def _take(self, step: int) -> None:
         assert self._writer is not None
         started, program, training = time.perf_counter(), self._program, self._start.training
-        phase = None if self._taken else self._page.read().phase
-        self._taken = True
-        if phase is not None:  # as slow as a save, and its length has yet to be learned
+        if self._taken[0] < 0:  # as slow as a save, and its length has yet to be learned
             self._page.enter(Phase.SAVE)
+        self._taken = (step, self._taken[1] + 1 if self._taken[0] == step else 0)
         collect = partial(program.collect, self._folder)
         given, files = self._dcp.collect(collect) if program.uses_dcp else (collect(),) * 2
-        name = "step-{:09d}-a{:04d}-g{:04d}".format(step, *self._job.at)
+        name = "step-{:09d}-a{:04d}-g{:04d}".format(step, *self._job.at) + AGAIN * self._taken[1]
         os.makedirs(logs := os.path.join(self._job.mailbox, "steps"), exist_ok=True)
         own = self._checker.files(given, os.path.join(logs, f"{training}-{name}-{self._ranks.rank}"), step)
         early_paths, early_tensors = program.early(files)
@@ -155,13 +177,14 @@ class Snapshots(Restoring):
             early_tensors,
         )
         self._writer.store(name, None if watch.run(watch.is_broken) else lambda: state, started=started)
-        if phase is not None:
-            self._page.enter(phase)
         if not self._writer.enabled:
             self._ending = self._writer.reason
 
     def _manifest(self, step: int, tag: str) -> Fields:
         start, path = self._start, self._program.flush_path(step)
+        folder, name = os.path.split(path)
+        if self._pending and not name.startswith("ciuic-"):  # the program's save is yet to write that path
+            path = os.path.join(folder, f"ciuic-{name}")
         if not self._ranks.first:
             place = {"anchor": "", "inode": 0}
         elif (place := self._place) is None or not path.startswith(place["anchor"]):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
+import shutil
 import sys
 from collections.abc import Callable
 from dataclasses import asdict, replace
@@ -15,6 +16,7 @@ from ciuic_hook._progress import default_store
 from ciuic_hook._runtime.agreement import Ranks
 from ciuic_hook._runtime.choice import Rules, Tier
 from ciuic_hook._runtime.numerics import watch
+from ciuic_hook._runtime.retry import Retry
 from ciuic_hook._runtime.snapshots.names import RECORD, WEIGHTS_ONLY, record_name
 from ciuic_hook._runtime.snapshots.reading import OF_ONE_RANK
 from ciuic_hook._runtime.verification.result import WEIGHTS, Check
@@ -23,6 +25,7 @@ from ciuic_hook.resume._checking import FEATURE as _CHECKING
 from ciuic_hook.resume._checking import Checker
 from ciuic_hook.resume._claiming import SEARCH, claim
 from ciuic_hook.resume._interrupted import EDITED, complete_saves
+from ciuic_hook.resume._partial import set_aside_partial
 from ciuic_hook.resume._program import Program
 from ciuic_hook.resume._recognition import Identity
 from ciuic_hook.resume._records import find_record, new_record
@@ -38,7 +41,7 @@ from ciuic_hook.resume.entries import (
     of_kind,
     unfinished,
 )
-from ciuic_hook.resume.job import Job, stop
+from ciuic_hook.resume.job import Job, _adopt, stop
 from ciuic_hook.resume.protection import damaged, detach, stamps
 from ciuic_progress import ExitCode
 
@@ -68,6 +71,8 @@ class Training:
         self._snapshots: Snapshots | None = None
         self._newest: Entry | None = None  # on rank 0: the last save, with its files as last seen
         self.needs_check = False  # the program's own load has failed
+        self._retry = Retry.from_environment()
+        self._suspects: list[Entry] = []  # flushed snapshots that this start passes over
         self._key = ""  # of that save, if another rank may report it
 
     def choose(
@@ -87,7 +92,7 @@ class Training:
                     )
                 found = self._decide(replace(start, launch=self._job.launch), requested)
                 decision = [None if item is None else asdict(item) for item in found]
-                decision += [self.changed, self.lost]
+                decision += [self.changed, self.lost, self._retry]
             finally:
                 self._ranks.publish("decision", decision)
         else:
@@ -95,7 +100,8 @@ class Training:
         if decision is None:
             raise RuntimeError("rank 0 could not choose a checkpoint")
         start = entry_from(decision[0])
-        self.changed, self.lost = map(tuple, decision[2:])
+        self.changed, self.lost = map(tuple, decision[2:4])
+        self._retry = Retry(*decision[4])
         self._start, self.result = replace(start, source={}), start.source
         self._job.starts.append(self._start)
         self.requested = self._start.path or None
@@ -129,9 +135,16 @@ class Training:
         if not job.settings.snapshot_socket or start.reason or start.again:
             return None
         serial = partial(self._serial, _FLUSHED)
-        self._snapshots = Snapshots(job, self._ranks, start, program, self.checker, serial)
+        self._snapshots = Snapshots(
+            job, self._ranks, start, program, self.checker, serial, self._retry, self._stepped
+        )
         self._snapshots.restore(self.save, _DECISION_S)
         return self._snapshots
+
+    def _stepped(self) -> None:
+        """Had this start failed too, the snapshots would have remained the newest state."""
+        for item in self._suspects if self._ranks.first else ():
+            self._job.report(self._job.entry(Kind.BYPASSED, training=item.training, save=item.name))
 
     @property
     def from_snapshot(self) -> bool:
@@ -250,6 +263,14 @@ class Training:
         save = replace(save, files=stamps(save.folder, [path]) if shared else {})
         self._job.saved(save)
         self._newest = save if self._ranks.first and shared else None
+        old, name = self.save, f"ciuic-{os.path.basename(path)}"
+        if (
+            old
+            and old.reason == FLUSHED
+            and os.path.basename(old.path) == name
+            and WEIGHTS_ONLY not in save.source
+        ):
+            shutil.rmtree(old.path, ignore_errors=True)  # it stood in for this save
 
     def written(self, path: str, step: int, key: str, source: dict[str, Any], *, needs: str) -> None:
         """On every rank, between the framework's save and its callbacks. `needs`: a file that a resume reads."""
@@ -338,7 +359,7 @@ class Training:
         )
 
     def _decide(self, start: Entry, requested: Callable[[], str | None]) -> tuple[Entry, Entry | None]:
-        attempt("finding unrecorded checkpoints", self._job._adopt, start.folder)  # noqa: SLF001
+        attempt("finding unrecorded checkpoints", _adopt, self._job, start.folder)
         job, entries = self._job, self._job.entries()
         if not self._ranks.first:  # it decides alone, and rank 0 may be ahead with its own claim
             entries = [item for item in entries if item.at < job.at] + job.starts
@@ -359,17 +380,26 @@ class Training:
         rules = Rules(finite_only=job.settings.stop_on_nan, newest_only=job.settings.protect and not end)
         rejected = {item.save for item in of_kind(entries, Kind.REJECTED, training)}
         saves = [item for item in of_kind(entries, Kind.SAVED, training) if item.name not in rejected]
+        flushed = (item for item in saves if item.reason == FLUSHED)
+        self._suspects = [item for item in flushed if 0 < self._retry.suspect_step <= (item.step or 0)]
+        saves = [item for item in saves if item not in self._suspects]
         save, wanted = _resume_point(entries, saves, rules, self._usable)
         if save is None and wanted is not None and rules.newest_only:
             save = job.refusal(Kind.LOST, wanted)
         begun = [item for item in unfinished(entries) if item.training == training]
         for item in begun if self._ranks.first else ():
             if os.path.exists(item.path):
+                place = set_aside_partial(os.environ["CIUIC_RUN_DIR"], job.at, item.path, wanted)
                 note(
-                    f"moved the incomplete {item.path} to {job.protection.set_aside(item.folder, [item.path])}"
+                    f"moved the incomplete {item.path} to {place}"
+                    if place
+                    else f"deleted the incomplete {item.path}"
                 )
         path = requested() or ""
-        if path and not os.path.exists(path):  # the program had found the incomplete one, or now expects one
+        suspect = os.path.abspath(path) in {item.path for item in self._suspects}
+        if path and (
+            suspect or not os.path.exists(path)
+        ):  # the program had found that one, or now expects one
             path = of_kind(entries, Kind.STARTED, training)[0].path
         return replace(start, path=path), save
 

@@ -56,6 +56,9 @@ class Kind(str, Enum):
     RELEASED = "released"  # the program has removed an ended training's checkpoint; its saves do not count
     CHECKED = "checked"  # `source` is a `Check` of the training's resume
     REJECTED = "rejected"  # the state that was loaded from the snapshot `save` differs in `reason`
+    BYPASSED = (
+        "bypassed"  # training has gone on from before the flushed snapshot `save`, which no longer counts
+    )
 
 
 @dataclass(frozen=True)
@@ -172,6 +175,8 @@ def _without_released(entries: _Indexed) -> _Indexed:
     until = {item.training: item.name for item in of_kind(entries, Kind.RELEASED)}
     saves = (item for kind in (Kind.SAVING, Kind.SAVED) for item in of_kind(entries, kind)) if until else ()
     void = {item.name: item for item in saves if item.name < until.get(item.training, "")}
+    if bypassed := {item.save for item in of_kind(entries, Kind.BYPASSED)}:
+        void.update({item.name: item for item in of_kind(entries, Kind.SAVED) if item.name in bypassed})
     if void:
         entries = _Indexed(item for item in entries if item.name not in void)
         entries.released = list(void.values())

@@ -47,7 +47,7 @@ class Job:
         self._unprotected = False
         self._folders: dict[str, set[str]] = {}  # where each training may have copies
         self._context: dict[str, list[Entry]] = {}  # by training: what is stored with each durable entry
-        self._searched: set[str] = set()  # folders
+        self.searched: set[str] = set()  # folders, for unrecorded entries
         self.releaser = ProcessReleaser(self.protection, self.report)
 
     def entries(self) -> list[Entry]:
@@ -73,14 +73,6 @@ class Job:
             finite = _trusted(known, training)[-1:] if entry.kind is Kind.DOUBTED else []
             self._context[training] = [item for item in (*starts[:1], *found, *finite) if item != entry]
         store_entries(self._run, [*self._context[training], entry])
-
-    def _adopt(self, folder: str) -> None:
-        """Report what earlier starts have stored at a folder that the agent may not know or see."""
-        if self.at > (1, 1) and folder not in self._searched:
-            self._searched.add(folder)
-            for item in unrecorded(self._run, [folder], self.entries()):
-                if item.at < self.at:
-                    entries.write_entry(self.mailbox, item)
 
     def saved(self, save: Entry, *, _broken: bool | None = None) -> None:
         """Protect a complete checkpoint in place of the one before, and report it."""
@@ -127,6 +119,15 @@ class Job:
         found = replace(self.entry(kind), training=save.training, path=save.path, step=save.step, kept=kept)
         self.report(found)
         return found
+
+
+def _adopt(job: Job, folder: str) -> None:
+    """Report what earlier starts have stored at a folder that the agent may not know or see."""
+    if job.at > (1, 1) and folder not in job.searched:
+        job.searched.add(folder)
+        for item in unrecorded(os.environ["CIUIC_RUN_DIR"], [folder], job.entries()):
+            if item.at < job.at:
+                entries.write_entry(job.mailbox, item)
 
 
 @contextlib.contextmanager

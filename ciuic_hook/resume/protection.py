@@ -175,12 +175,12 @@ class Protection:
             _duplicate(os.path.join(place, name), target, link=link, private=is_exposed(target, save.access))
         return True
 
-    def set_aside(self, folder: str, paths: Collection[str]) -> str:
+    def set_aside(self, folder: str, paths: Collection[str], *, _suffix: str = "") -> str:
         """Move incomplete files out of the program's sight, and return where to."""
         error = None
         for store in self._usable(folder) if paths else ():
             parent = os.path.join(store, "incomplete")
-            place = os.path.join(parent, "a{:04d}-g{:04d}".format(*self.at), str(time.time_ns()))
+            place = os.path.join(parent, "a{:04d}-g{:04d}".format(*self.at), f"{time.time_ns()}{_suffix}")
             try:
                 make_private(store)
                 make_private(place)  # another process may have removed the empty store meanwhile

@@ -186,7 +186,7 @@ class FlushOrdered(Body):
 
 @dataclass(frozen=True, kw_only=True)
 class FlushFailed(Body):
-    """A flush wrote no checkpoint, or its job ended without a result. `reason` is a whole sentence."""
+    """A flush wrote no checkpoint or waits for room, or its job ended without a result. `reason` is a whole sentence."""
 
     attempt: int
     reason: str

@@ -42,6 +42,7 @@ class GenerationHistory:
     recovered: ev.Recovered | None = None
     evidence: ev.EvidenceKept | None = None
     code_change: ev.CodeChanged | None = None
+    saved: bool = False  # the program has written a checkpoint in it
 
     @property
     def accused(self) -> tuple[tuple[int, ...], str]:

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 from contract.journaling import events as ev
 from contract.journaling import outbox
 from contract.journaling._checks import ResumeChecked
+from contract.journaling._own_error import is_own_error
 from contract.journaling.events import _ColdRestart, _Finding
 from contract.journaling.history import AttemptHistory, Failure, GenerationHistory, History, Notice
 from contract.journaling.outbox import DIGEST, LASTING
@@ -265,6 +266,9 @@ def _failed_warm_start(history: History, body: ev.Judged) -> bool:
         return False
     if body.verdict not in _OF_THE_PROCESSES or body.cause in {Cause.NAN, Cause.DISK_FULL}:
         return False
+    again = (body.signature, body.step) == (before.failure.signature, before.failure.step)
+    if again and body.step > 0 and is_own_error(body) and not before.warm:
+        return False  # a cold start has met it too
     saved = history.newest_checkpoint
     if generation.recovered is None and not (
         saved and (saved.attempt, saved.generation) == (body.attempt, body.generation)
@@ -366,6 +370,8 @@ def _checkpoint_seen(history: History, body: ev.CheckpointSeen, at: float) -> Hi
         history = _on_attempt(history, body.attempt, lambda item: _with(item, flush_pending=False))
     if body.flushed:
         history = _on_attempt(history, body.attempt, lambda item: _with(item, flushed=True))
+    elif (generation := history.generation(body.attempt, body.generation)) and not generation.saved:
+        history = _on_generation(history, body.attempt, body.generation, lambda item: _with(item, saved=True))
     if body.training and body.step_known and progress:
         highest = {**highest, body.training: body.step}
     kept = tuple(item for item in history.failures if not (progress and _is_past(body, item.verdict)))

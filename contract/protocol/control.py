@@ -42,6 +42,7 @@ class Control:
 
     `disk_only`: this generation must not resume from a snapshot, and none from before it is written to disk.
     `warm`: the agents may keep the launchers, and restart only the ranks.
+    `failed_step` and `suspect_step`: see `ciuic_hook._runtime.retry.Retry`.
     """
 
     attempt: int
@@ -58,6 +59,8 @@ class Control:
     disk_only: bool = False
     micro_batch: int = 0  # of a generation on fewer nodes; 0: as configured
     warm: bool = False
+    failed_step: int = 0
+    suspect_step: int = 0
 
     @property
     def at(self) -> tuple[int, int]:
@@ -97,6 +100,8 @@ def read_control(run: RunDir) -> Control | None:
             disk_only=bool(value.get("disk_only")),
             micro_batch=int(value.get("micro_batch", 0)),
             warm=bool(value.get("warm")),
+            failed_step=int(value.get("failed_step", 0)),
+            suspect_step=int(value.get("suspect_step", 0)),
         )
     except (KeyError, TypeError, ValueError) as error:
         raise ValueError(f"{run.control}: {type(error).__name__}: {error}") from error

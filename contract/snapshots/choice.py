@@ -19,17 +19,18 @@ _LISTED = 8
 class Inventory:
     """What one node holds. `held` and `damaged` are pairs of snapshot name and file name.
 
-    `freed`: why the node has given up its snapshots, if it has.
+    `freed`: why the node has given up its snapshots, if it has. `sizes`: of the held files, by `name/file`.
     """
 
     parts: tuple[Part, ...] = ()
     held: frozenset[tuple[str, str]] = frozenset()
     damaged: frozenset[tuple[str, str]] = frozenset()
     freed: str = ""
+    sizes: Mapping[str, int] = field(default_factory=dict, compare=False)
 
     def encode(self) -> dict[str, Any]:
         parts = [part.encode() for part in self.parts]
-        return {"parts": parts, "held": list(self.held), "damaged": list(self.damaged), "freed": self.freed}
+        return {**vars(self), "parts": parts, "held": list(self.held), "damaged": list(self.damaged)}
 
     @classmethod
     def decode(cls, value: Mapping[str, Any]) -> Self:
@@ -38,6 +39,7 @@ class Inventory:
             held=frozenset(map(tuple, value["held"])),
             damaged=frozenset(map(tuple, value["damaged"])),
             freed=value["freed"],
+            sizes=value.get("sizes", {}),
         )
 
 

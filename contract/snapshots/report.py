@@ -22,7 +22,8 @@ class Mode(StrEnum):
 class SnapshotReport:
     """One node's snapshots. `reason`: why the mode is not ON. `step`: of the newest it holds a part of, -1 for none.
 
-    `flushed_bytes` grows while the node writes a snapshot to disk.
+    `flushed_bytes` grows while the node writes a snapshot to disk. `full_folder` and `needed_bytes` are set while
+    that waits for room.
     """
 
     mode: Mode = Mode.ON
@@ -30,9 +31,14 @@ class SnapshotReport:
     step: int = -1
     held_bytes: int = 0
     flushed_bytes: int = 0
+    full_folder: str = ""
+    needed_bytes: int = 0
 
     def encode(self) -> dict[str, Any]:
-        return with_codes({**asdict(self), "reason": self.reason})
+        value = {**asdict(self), "reason": self.reason}
+        if not self.full_folder:
+            del value["full_folder"], value["needed_bytes"]
+        return with_codes(value)
 
 
 def snapshot_report(beat: Beat) -> SnapshotReport | None:
@@ -45,6 +51,8 @@ def snapshot_report(beat: Beat) -> SnapshotReport | None:
             step=int(value["step"]),
             held_bytes=int(value["held_bytes"]),
             flushed_bytes=int(value["flushed_bytes"]),
+            full_folder=str(value.get("full_folder", "")),
+            needed_bytes=int(value.get("needed_bytes", 0)),
         )
     except (AttributeError, KeyError, TypeError, ValueError):
         return None

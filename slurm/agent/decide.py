@@ -37,6 +37,8 @@ class Situation:
     `misconfigured`: this node is `unfit` because the installed software does not suit it.
     `terminated`: this agent must leave now. `sigterm_s`: time since a SIGTERM that may begin a grace time.
     `custom`: a custom script runs. `follows`: another node runs its command, and this one has nothing to report.
+    `overdue`: the workers are not saving, and their step is taking far too long. `unfinished`: the training is known
+    to have steps left.
     """
 
     node: str
@@ -65,6 +67,8 @@ class Situation:
     since_done_s: float = 0.0
     unattended_s: float = 0.0
     orphan_s: float = 1800.0
+    overdue: bool = False
+    unfinished: bool = False
 
     @property
     def orders(self) -> Control | None:

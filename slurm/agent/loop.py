@@ -5,6 +5,7 @@ import time
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.messages import Message
+from contract.states import Phase
 from slurm.agent._inbox import Inbox
 from slurm.agent._runtime.lifecycle import Lifecycle
 from slurm.agent._runtime.program import ProgramRunner
@@ -103,6 +104,12 @@ class Agent:
         done = generation.done_code is not None or any(
             beat.done_code is not None for beat in inbox.peers.values()
         )
+        workers = self._program.workload.watched
+        overdue = self._timers.step_overdue(
+            generation.number,
+            max((worker.position.step for worker in workers), default=0),
+            saving=not workers or any(worker.reading.phase is Phase.SAVE for worker in workers),
+        )
         return Situation(
             node=self.me.node,
             index=self.me.index,
@@ -130,6 +137,8 @@ class Agent:
             since_done_s=self._timers.since_done_s(generation.number, done=done),
             unattended_s=min(self._timers.idle_s(busy=busy), now - inbox.supervisor_moved_at),
             orphan_s=self.config.supervisor.orphan_s,
+            overdue=overdue,
+            unfinished=outlook.unfinished,
         )
 
     def _act(self, action: Action | None, now: float) -> None:

@@ -34,7 +34,7 @@ from supervisor.core.messages.labels import label
 from supervisor.core.model import actions as do
 from supervisor.core.model._warm import is_warm
 from supervisor.core.model.actions import _StartCold
-from supervisor.core.model.snapshots import distrust
+from supervisor.core.model.snapshots import _retry, distrust
 from supervisor.core.policy.nodes.placement import affordable
 
 _KEPT_COMMANDS = 16
@@ -419,6 +419,7 @@ class ActionExecutor:
         except ValueError:  # damaged; what we write now is whole again
             current = None
         generation = self.history.generation(*control.at)
+        failed_step, suspect_step = _retry(self.history, control.at)
         wanted = replace(
             control,
             micro_batch=generation.micro_batch if generation else 0,
@@ -427,6 +428,8 @@ class ActionExecutor:
             skip_windows=self.history.skip_windows,
             disk_only=bool(distrust(self.history, control.at)),
             warm=is_warm(self.history, self.config, control.at),
+            failed_step=failed_step,
+            suspect_step=suspect_step,
             hot=dict(self.history.hot),
             orders=_merge_commands(
                 current.orders if current and current.attempt == control.attempt else (), orders

@@ -60,6 +60,7 @@ _REPORTED = (
     ev.Recovered,
     ev.NoticeOver,
     ev.SaveFailed,
+    ev.FlushFailed,
     ev.NodeLeftOut,
     _Finding,
     ev.AttemptSubmitted,

@@ -106,30 +106,23 @@ def test_a_nan_before_the_first_checkpoint_starts_over_despite_snapshots(
     assert positions(run) == [(step * BATCH, (step + 1) * BATCH) for step in range(15) if step != 10]
 
 
-def with_a_bug(scene: Scene, folder: Path, generations: int) -> RunDir:
+def with_a_bug(scene: Scene, folder: Path) -> RunDir:
     """Step 11 fails, and the checkpoint before it is that of step 8."""
-    bug = (f'job.environment.BUG_AT="{BAD[1] - 1}"', f'job.environment.BUG_GENERATIONS="{generations}"')
+    bug = (f'job.environment.BUG_AT="{BAD[1] - 1}"', 'job.environment.BUG_GENERATIONS="99"')
     settings = ("run.steps=14", "checkpoint.interval_steps=8", "checkpoint.background=false")
-    run = scene.submit(*SETTINGS, *bug, *settings, injected("buggy", folder))
+    run = scene.submit(
+        *SETTINGS[1:], "checkpoint.memory_interval_steps=7", *bug, *settings, injected("buggy", folder)
+    )
     scene.supervise()
     return run
 
 
 @pytest.mark.slow
-def test_a_failure_that_repeats_from_a_snapshot_is_overcome_from_disk(scene: Scene, tmp_path: Path) -> None:
-    run = with_a_bug(scene, tmp_path, generations=2)
-    assert scene.wait_for_end(run) == "completed", scene.story(run)
-    _, (step, tier, _), last = resumes(run)
-    assert (step in {9, 10}, tier, last) == (True, "memory", (8, "disk", "recovery.repeated"))
-    assert list(losses(run)) == list(range(1, 15))
-    assert "repeated from a snapshot" in scene.ciuic("status", run.run_id, "--lang", "en").stdout
-
-
-@pytest.mark.slow
-def test_a_run_that_is_stopped_leaves_its_newest_snapshot_on_disk(scene: Scene, tmp_path: Path) -> None:
-    run = with_a_bug(scene, tmp_path, generations=99)
+def test_an_error_that_repeats_stops_the_run_with_the_step_before_it_on_disk(
+    scene: Scene, tmp_path: Path
+) -> None:
+    run = with_a_bug(scene, tmp_path)
     assert scene.wait_for_end(run) == "failed", scene.story(run)
-    assert [tier for _, tier, _ in resumes(run)] == ["", "memory", "disk"]
-    saved = scene.status(run)["newest_checkpoint"]["step"]
-    assert saved in {9, 10}
-    assert f"newest checkpoint: step {saved}" in alert_with(scene, "Stopped because")
+    assert [tier for _, tier, _ in resumes(run)] == ["", "memory"]
+    assert scene.status(run)["newest_checkpoint"]["step"] == 10
+    assert "newest checkpoint: step 10" in alert_with(scene, "Stopped because")

@@ -1,4 +1,7 @@
-"""A hand-written loop with `ciuic_progress.keep`. DIE, PAUSE: the step of rank 0's death, or of a request to save."""
+"""A hand-written loop with `ciuic_progress.keep`. DIE, PAUSE: the step of rank 0's death, or of a request to save.
+
+FAIL=save-N: the save of step N raises an error.
+"""
 
 import itertools
 import os
@@ -67,6 +70,9 @@ totals, batches = {"loss": 0.0}, epochs()
 state = ciuic_progress.keep(
     model=model, optimizer=optimizer, loader=loader, totals=totals, folder="out", save_steps=10
 )
+if os.environ.get("FAIL"):
+    Path("out").mkdir(exist_ok=True)
+    Path("out", os.environ["FAIL"].replace("save", "step")).touch()  # where the folder belongs
 if "peek" in WANTED:
     next(iter(loader))
 for step in state.steps(24):

@@ -1,4 +1,8 @@
-"""A Trainer script that knows nothing of snapshots. Arguments choose its variants; DIE: the step of rank 0's death."""
+"""A Trainer script that knows nothing of snapshots. Arguments choose its variants; DIE: the step of rank 0's death.
+
+FAIL: where the last rank raises an error until the file `fixed` exists, as `step-12`, `save-10`, `evaluate-16`,
+`end-24` (after the training) or `resume` (in the first step of one).
+"""
 
 import json
 import os
@@ -15,11 +19,27 @@ import gate
 
 WANTED = set(sys.argv[1:])
 FIRST = os.environ.get("RANK", "0") == "0"
+LAST = int(os.environ.get("RANK", "0")) == int(os.environ.get("WORLD_SIZE", "1")) - 1
+
+
+def fail(*place, rank=LAST):
+    if rank and os.environ.get("FAIL") == "-".join(map(str, place)) and not Path("fixed").exists():
+        raise RuntimeError(f"the program fails in its {place[0]}")
 
 
 class Events(TrainerCallback):
+    def on_train_begin(self, _args, state, _control, **_):
+        gate.reach(0, "load")
+        if state.global_step:
+            trainer.model.register_forward_pre_hook(lambda *_: fail("resume"))
+
+    def on_prediction_step(self, _args, state, _control, **_):
+        gate.reach(state.global_step, "evaluate")
+        fail("evaluate", state.global_step)
+
     def on_step_begin(self, _args, state, _control, **_):
         gate.reach(state.global_step)
+        fail("step", state.global_step)
         if FIRST and os.environ.get("DIE") == str(state.global_step):
             if "cuda" in WANTED:  # its copy is finished before the next update
                 return
@@ -54,6 +74,26 @@ class Stateful(TrainerCallback, getattr(transformers.trainer_callback, "Exportab
 
     def state(self):
         return {"args": {}, "attributes": {"seen": getattr(self, "seen", 0)}}
+
+
+class Stopping(TrainerCallback):
+    def on_evaluate(self, _args, state, control, **_):
+        control.should_training_stop = state.global_step >= 15
+
+
+def masking(rows):
+    """Draws random numbers, as a loader does ahead of its step."""
+    ids = torch.stack([row["input_ids"] for row in rows])
+    return {"input_ids": ids * (torch.rand(ids.shape) > 0.2), "labels": ids}
+
+
+def save_state(state, path):
+    """The last file of a checkpoint."""
+    fail("save", state.global_step, rank=True)
+    write_state(state, path)
+
+
+write_state, transformers.TrainerState.save_to_json = transformers.TrainerState.save_to_json, save_state
 
 
 class Extra(TrainerCallback):
@@ -198,14 +238,27 @@ arguments = TrainingArguments(
     ddp_backend="gloo" if "RANK" in os.environ else None,
     report_to=[],
     disable_tqdm=True,
-    **{evaluation: "epoch"},
+    **({evaluation: "steps", "eval_steps": 5} if "evaluating" in WANTED else {evaluation: "epoch"}),
+    **({"save_strategy": "no"} if "unsaved" in WANTED else {}),
     **deepspeed(),
     **fsdp(),
 )
 callbacks = [Events(), Stateful(), *([Extra()] if "extra" in WANTED else [])]
+callbacks += [Stopping()] if "stopping" in WANTED else []
+collator = masking if "evaluating" in WANTED else None
 kind = Counting if "counting" in WANTED else Unloadable if "unloadable" in WANTED else Trainer
-trainer = kind(model=build(), args=arguments, train_dataset=data, eval_dataset=data[:4], callbacks=callbacks)
+trainer = kind(
+    model=build(),
+    args=arguments,
+    data_collator=collator,
+    train_dataset=data,
+    eval_dataset=data[:4],
+    callbacks=callbacks,
+)
 result = trainer.train(os.environ.get("RESUME"))
+fail("end", result.global_step)
+if "unsaved" in WANTED:
+    trainer.save_model("out/final")
 Events().record(f"mean loss {result.training_loss:.5f}, evaluations {getattr(callbacks[1], 'seen', 0)}")
 Events().record(f"count {getattr(trainer, 'count', 0)}")
 if torch.distributed.is_initialized():

@@ -47,7 +47,7 @@ def test_a_timed_exit_is_continued_until_the_total(start, arguments):
 @pytest.mark.parametrize(
     ("program", "arguments", "starts", "said"),
     [
-        ("log", "timed unsaved", [0], "at step 10 of 30, without a new checkpoint"),
+        ("log", "timed unsaved", [0], "at step 10 of 30, without having saved"),
         pytest.param("log", "skips", [0, 10], "at step 10 of 30", marks=slow),
         pytest.param("log", "skips bar", [0, 10], "had reached step 15", marks=slow),
     ],

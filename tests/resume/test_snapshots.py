@@ -208,18 +208,6 @@ def test_a_trainer_that_restarts_its_epoch_takes_none(starts):
 
 
 @slow
-def test_a_snapshot_that_cannot_be_loaded_is_not_tried_again(starts):
-    command = (sys.executable, TRAINER, "unloadable")
-    assert starts.execute(*command, DIE="13")[0]
-    assert "not from here" in starts.execute(*command)[1]
-    assert starts.execute(*command)[0] == 0
-    assert (starts.record["step"], code_of(starts.record["fallback"])) == (
-        10,
-        "snapshot_program.failed_to_load",
-    )
-
-
-@slow
 def test_a_damaged_snapshot_gives_way_to_the_one_before(starts):
     command = (sys.executable, TRAINER)
     assert starts.execute(*command, DIE="14")[0]

@@ -9,6 +9,7 @@ from collections import deque
 SHARE = 0.01  # of the training time
 FREE_S = 0.0  # a released name: no snapshot counts as free
 _SAMPLES = 5
+_DEMANDED_SHARE, _CREDIT_S = 0.05, 10.0
 
 
 def snapshot_interval(cost_s: float, step_s: float, rest_s: float = 0.0) -> int:
@@ -26,6 +27,8 @@ class Pace:
         self._rests: deque[float] = deque(maxlen=_SAMPLES)
         self._steps: deque[float] = deque(maxlen=_SAMPLES)
         self._since = 0
+        self.demanded = False  # one is due after this step, whatever the interval
+        self._credit_s = _CREDIT_S
 
     @property
     def cost_s(self) -> float:
@@ -44,7 +47,7 @@ class Pace:
     @property
     def remaining(self) -> int:
         """Steps after the running one until a snapshot is due."""
-        return max(0, self.interval - self._since - 1)
+        return 0 if self.demanded else max(0, self.interval - self._since - 1)
 
     @property
     def due(self) -> bool:
@@ -64,10 +67,17 @@ class Pace:
     def stepped(self, seconds: float, count: int = 1) -> None:
         self._steps.append(seconds)
         self._since += count
+        most_s = max(_CREDIT_S, 2 * self.cost_s)
+        self._credit_s = min(most_s, self._credit_s + _DEMANDED_SHARE * seconds * count)
 
     def advance(self) -> None:
         """Make one due now, unless the interval is fixed."""
         self._since += 0 if self._fixed else 2 * self.interval
+
+    def demand(self, *, always: bool = True) -> None:
+        """Without `always`, only within a budget of its own, which very frequent evaluations use up."""
+        if always or self._credit_s >= self.cost_s:
+            self.demanded, self._credit_s = True, max(0.0, self._credit_s - self.cost_s)
 
     def taken(self) -> None:
         self._since = 0

@@ -30,7 +30,7 @@ from ciuic_progress import Phase, WorkerPage
 log = logging.getLogger(__name__)
 
 _POLL_S = 0.2
-_FIXED_WAIT_S = 60.0  # for a replication, where the recipe fixes the interval
+_FIXED_WAIT_S = 60.0  # for a replication, where the interval is fixed or a snapshot is demanded
 _PAUSE_FACTOR = 4  # so that a silent server has been replaced before it is asked again
 _UNTYPICAL = 3  # snapshots in a row that map memory; with more, the state keeps changing its shape
 _FIRST_RETRY_S, _LAST_RETRY_S = 0.5, 3600.0
@@ -101,6 +101,7 @@ class SnapshotWriter:
     def due(self, agreed: Any, step_s: float) -> bool:
         """Call after each step. The answer is the same on all ranks."""
         self.pace.stepped(step_s)
+        self.pace.demanded = False
         if not agreed.no_snapshot and not agreed.snapshot_missed:
             self._complete = self._newest
         return not agreed.no_snapshot
@@ -183,9 +184,9 @@ class SnapshotWriter:
             return False
         self._client.waiting = self._moved
         due, wait_s = self.pace.due, 0.0
-        if due and not self._waited:
+        if self.pace.demanded or (due and not self._waited):
             self._waited = True
-            wait_s = _FIXED_WAIT_S if self._fixed else self.pace.spare_s
+            wait_s = _FIXED_WAIT_S if self._fixed or self.pace.demanded else self.pace.spare_s
         if not self._client.sealed(wait_s):  # also asked if none is due: the server may want its memory back
             return False
         if self._measures and (load := self._client.load):

@@ -25,10 +25,15 @@ class Prefetch:
         self._after: dict[str, Any] = {}
 
     def state(self) -> list[dict[str, Any]]:
-        return [self._ahead, random_state()] if self._ahead else []
+        ahead = self._ahead or next(iter(self._restored), {})
+        return [ahead, random_state()] if ahead else []
 
     def restore(self, state: list[dict[str, Any]]) -> None:
         self._restored = state
+
+    def continue_with(self, state: dict[str, Any]) -> None:
+        """An evaluation has drawn numbers between the restore and the first fetch."""
+        self._restored = self._restored and [self._restored[0], state]
 
     def begin(self, loader: Any) -> None:
         _follow_fetches()

@@ -51,6 +51,7 @@ class TrainerProgram(Program):
         self.uses_dcp = self.fsdp is not None
         self.loss: Any = None
         self._unlogged: Any = None
+        self.pending: dict[str, Any] = {}  # what a resume from the snapshot that is being taken must do first
         self.uneven_epochs, self.prefetch = False, Prefetch()
         self.checkpoint = save.path if save else ""
         self.writes_beside = bool(save and save.source.get(BESIDE))
@@ -259,6 +260,7 @@ class TrainerProgram(Program):
         own = vars(self._trainer)
         return {
             "loss": self.loss,
+            "pending": self.pending,
             "prefetch": self.prefetch.state(),
             "counters": {name: own[name] for name in _COUNTERS if name in own},
             "callbacks": {key: item.state().get("attributes", {}) for key, item in self._callbacks().items()},
@@ -272,15 +274,22 @@ class TrainerProgram(Program):
             vars(item).update(private["callbacks"].get(key, {}))
         if (self._trainer.state.epoch or 0) % 1 and not self._trainer.args.ignore_data_skip:
             self.prefetch.restore(private.get("prefetch", []))
-        self._unlogged = private["loss"]
+        self._unlogged = private["loss"] if private["loss"] is None else private["loss"].to(self.device)
         if "_tr_loss" in own:  # before transformers 5 it is a local variable
             self.note_loss(own["_tr_loss"])
 
     def note_loss(self, loss: Any) -> None:
         """Trainer's sum of the losses since its last log line."""
+        if loss is self._unlogged:  # a resume has passed it to the call that the snapshot preceded
+            self.loss = loss
+            return
         self.loss, unlogged, self._unlogged = loss, self._unlogged, None
         if unlogged is not None:
             loss.add_(unlogged.to(loss.device))
+
+    def running_loss(self) -> Any:
+        """That sum, before Trainer has shown its own tensor."""
+        return self.loss if self._unlogged is None else self._unlogged
 
     def _callbacks(self) -> dict[str, Any]:
         """Those that have a state, by their place among them and their class."""

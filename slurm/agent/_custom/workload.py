@@ -12,6 +12,7 @@ from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.messages import Message
 from contract.protocol._peers import SAVE_DUE
+from contract.protocol._training import Training
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import Beat
 from contract.secrets import reveal
@@ -34,7 +35,7 @@ from slurm.agent.heartbeat import Report
 from slurm.agent.identity import Identity
 from slurm.agent.workers._group import WorkerGroup
 from slurm.agent.workers.code_recorder import CodeRecorder
-from slurm.agent.workers.environment import Placement, worker_environment
+from slurm.agent.workers.environment import Placement, _retry_variables, worker_environment
 from slurm.agent.workers.job_processes import JobProcesses
 from slurm.agent.workers.launch import Launch, place_of
 from slurm.agent.workers.output import WorkerOutput, _continue_output
@@ -87,7 +88,14 @@ class CustomScript(Workload):
     @property
     def outlook(self) -> Outlook:
         found = self._watch.outlook if self._watch else Outlook()
-        return replace(found, custom=True, save_due=self._batch is not None and self._batch.save_due)
+        training = self._watch.training if self._watch else Training()
+        short = training.abandoned or (training.certain and training.step < training.total)
+        return replace(
+            found,
+            custom=True,
+            save_due=self._batch is not None and self._batch.save_due,
+            unfinished=bool(short) and not training.finished,
+        )
 
     @property
     def hurried(self) -> bool:
@@ -195,7 +203,8 @@ class CustomScript(Workload):
     def _environment(self, launch: Launch, place: Placement) -> dict[str, str]:
         job, base = self._config.job, self._group.environment
         if job.launch_mode == "once":
-            return command_environment.for_once(self._config, os.environ, base, place, local=self._me.local)
+            own = command_environment.for_once(self._config, os.environ, base, place, local=self._me.local)
+            return own | _retry_variables(launch.control)
         worker = worker_environment(base, place, launch.control, launch.link)
         if job.launch_mode == "node":
             return command_environment.for_node(job, worker, place, launch.go.members, os.environ)

@@ -9,14 +9,16 @@ from pathlib import Path
 
 from ciuic_hook._runtime.snapshots.names import PRIVATE, RECORD, WEIGHTS_ONLY, original_path, record_name
 from ciuic_hook.resume._access import access_of, make_folders, make_private, tighten
-from ciuic_hook.resume._records import new_record
-from ciuic_hook.resume.entries import Entry, Kind, newest
+from ciuic_hook.resume._fallback import unrecorded
+from ciuic_hook.resume._partial import remove_partial
+from ciuic_hook.resume._records import PROTECTED, new_record
+from ciuic_hook.resume.entries import Entry, Kind, newest, unfinished
 from ciuic_hook.resume.protection import Protection, stamps
 from contract import _nfs, files
 from contract.checkpoints import manifest
 from contract.checkpoints.blocks import decode_blocks
 from contract.checkpoints.manifest import Bounds, Manifest, Shard
-from contract.layout import RunDir, checkpoint_name
+from contract.layout import RunDir, checkpoint_name, parse_checkpoint_name
 from contract.messages import Message
 from contract.snapshots.records import FLUSHED, Part
 from contract.snapshots.wire import Fields, SnapshotError
@@ -25,15 +27,35 @@ from slurm.agent.snapshots.buffers import Moved
 
 TEMPORARY = ".flush-"
 _QUIET_S = 2.0
+_SPARE_BYTES = 64 << 20
 
 
 class RunCheckpoint:
     """The built-in trainer's. Files are written to `directory`, and count once they are published."""
 
     def __init__(self, run: RunDir, found: Manifest) -> None:
-        self._run, self._manifest = run, found
+        self._run, self.manifest = run, found
         self.name = checkpoint_name(found.step, found.attempt, found.generation)
         self.directory = run.checkpoints / self.name
+
+    @property
+    def folder(self) -> Path:
+        return self.directory.parent
+
+    def remove_partial(self, before: tuple[int, int]) -> bool:
+        """Delete the half-written saves of this run's earlier generations. True if there were any."""
+        names = ((path, parse_checkpoint_name(path.name)) for path in self.folder.glob("*"))
+        ended = (path for path, name in names if name and name[1:] < before)
+        partial = [path for path in ended if not _nfs.exists(path / manifest.NAME)]
+        for path in partial:
+            shutil.rmtree(path, ignore_errors=True)
+        return bool(partial)
+
+    def fits_elsewhere(self, size: int) -> bool:  # noqa: ARG002
+        return False
+
+    def elsewhere(self) -> "RunCheckpoint":
+        return self
 
     def saved_step(self, before: tuple[int, int]) -> int:
         """Of the newest checkpoint on disk; -1 without one."""
@@ -66,8 +88,8 @@ class RunCheckpoint:
         for leftover in self.directory.glob(f"{TEMPORARY}*"):
             leftover.unlink(missing_ok=True)
         files.sync_directory(self._run.checkpoints)
-        facts = {**self._manifest.facts, FLUSHED: True}
-        manifest.publish(self.directory, replace(self._manifest, shards=shards, facts=facts))
+        facts = {**self.manifest.facts, FLUSHED: True}
+        manifest.publish(self.directory, replace(self.manifest, shards=shards, facts=facts))
 
     def clean_up(self) -> None:
         if not _nfs.exists(self.directory / manifest.NAME):
@@ -83,10 +105,35 @@ class ProgramCheckpoint(RunCheckpoint):
         self.directory = self._path.with_name(f".ciuic-flush-{run.run_id}-{self.name}")
         self.name = str(self._path)
 
+    def remove_partial(self, before: tuple[int, int]) -> bool:
+        ended = (item for item in unfinished(self._entries()) if item.at < before)
+        paths = [item.path for item in ended if Path(item.folder) == self.folder]
+        return remove_partial(str(self._run.path), str(self.folder), paths)
+
+    def _entries(self) -> list[Entry]:
+        """With the saves that a full run directory could not record."""
+        known = Ledger(self._run).read()
+        return sorted(
+            [*known, *unrecorded(str(self._run.path), [str(self.folder)], known)], key=lambda it: it.name
+        )
+
+    def fits_elsewhere(self, size: int) -> bool:
+        """The run directory must keep room for the run's records, and for whatever else is on its disk."""
+        return free_bytes(self._run.path) >= size + max(size // 2, _SPARE_BYTES)
+
+    def elsewhere(self) -> "ProgramCheckpoint":
+        """As its own protected copy: private, and removed once the program has saved again."""
+        found, store = self.manifest, self._run.path / PROTECTED
+        make_private(str(store))
+        name = Entry(Kind.SAVED, found.attempt, found.generation, found.facts["serial"]).name
+        path = store / "kept" / found.facts["training"] / name / self._path.name
+        place = {"path": str(path), "anchor": str(store), "inode": store.stat().st_ino}
+        return ProgramCheckpoint(self._run, replace(found, facts={**found.facts, **place}))
+
     def saved_step(self, before: tuple[int, int]) -> int:  # noqa: ARG002
-        entries, training = Ledger(self._run).read(), self._manifest.facts["training"]
+        entries, training = self._entries(), self.manifest.facts["training"]
         if newest(entries, Kind.RELEASED, training):  # the program does not want its checkpoints
-            return self._manifest.step
+            return self.manifest.step
         save = newest(entries, Kind.SAVED, training)
         if save is None or save.step is None:
             return -1
@@ -94,7 +141,7 @@ class ProgramCheckpoint(RunCheckpoint):
         return save.step - 1 if beside else save.step  # the snapshot of that step has the optimizer too
 
     def path_of(self, file: str) -> Path:
-        path = original_path(file, self._manifest.facts)
+        path = original_path(file, self.manifest.facts)
         self._create()
         target = self.directory / (RECORD if path.startswith(PRIVATE) else "checkpoint") / path
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -107,13 +154,13 @@ class ProgramCheckpoint(RunCheckpoint):
         """Private, since the program's own save may be stricter than the agent's umask."""
         self._check_visible()
         if not self._path.parent.is_dir():
-            save = newest(Ledger(self._run).read(), Kind.SAVED, self._manifest.facts["training"])
+            save = newest(Ledger(self._run).read(), Kind.SAVED, self.manifest.facts["training"])
             if save is not None:
                 make_folders(str(self._path.parent), save.access)
         make_private(str(self.directory))
 
     def publish(self, written: Fields) -> None:  # noqa: ARG002
-        found, folder = self._manifest, self._path.parent
+        found, folder = self.manifest, self._path.parent
         at, facts = (found.attempt, found.generation), found.facts
         for leftover in self.directory.rglob(f"{TEMPORARY}*"):
             leftover.unlink(missing_ok=True)
@@ -137,13 +184,18 @@ class ProgramCheckpoint(RunCheckpoint):
 
     def _check_visible(self) -> None:
         """In a container, or on a node's own disk, the same path may be another directory."""
-        folder, inode = Path(self._manifest.facts["anchor"]), self._manifest.facts["inode"]
+        folder, inode = Path(self.manifest.facts["anchor"]), self.manifest.facts["inode"]
         if not folder.is_dir() or folder.stat().st_ino != inode:
             raise SnapshotError(Message("snapshot_program.invisible", path=folder))
 
 
 def destination_of(run: RunDir, found: Manifest) -> RunCheckpoint:
     return (ProgramCheckpoint if "training" in found.facts else RunCheckpoint)(run, found)
+
+
+def free_bytes(path: Path) -> int:
+    """On the file system of its nearest parent that exists."""
+    return shutil.disk_usage(next(item for item in (path, *path.parents) if item.is_dir())).free
 
 
 def last_taken(parts: Iterable[Part]) -> Manifest | None:

@@ -1,7 +1,10 @@
 """Writes the newest complete snapshot of all nodes as an ordinary checkpoint."""
 
 import contextlib
+import errno
 import secrets
+import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
 
@@ -16,7 +19,13 @@ from contract.messages.compose import aside
 from contract.snapshots.choice import Criteria
 from contract.snapshots.records import decode_manifest, encode_manifest
 from contract.snapshots.wire import Channel, Fields, SnapshotError
-from slurm.agent.snapshots._destinations import TEMPORARY, RunCheckpoint, destination_of, last_taken
+from slurm.agent.snapshots._destinations import (
+    TEMPORARY,
+    RunCheckpoint,
+    destination_of,
+    free_bytes,
+    last_taken,
+)
 from slurm.agent.snapshots.buffers import BLOCK
 from slurm.agent.snapshots.peers import Peers
 from slurm.agent.snapshots.serving import Reply
@@ -25,38 +34,93 @@ from slurm.agent.snapshots.store import Copy
 from slurm.agent.snapshots.survey import Survey
 
 _WRITERS = 8
+_POLL_S = 0.5
+_RETRY_S, _RETRY_FACTOR = 5.0, 10  # under a quota, failed writes take a tenth of the wait at most
+
+
+class _DiskFullError(SnapshotError):
+    """A node has found no room for its files."""
+
+
+def _is_full(error: Exception) -> bool:
+    return isinstance(error, _DiskFullError) or getattr(error, "errno", 0) in {errno.ENOSPC, errno.EDQUOT}
 
 
 class Export:
-    """`run` is the coordinator's side, `write` the request that it sends. `written_bytes`: by this node."""
+    """`run` is the coordinator's side, `write` the request that it sends. `written_bytes`: by this node.
+
+    `awaited_room`: the folder and the bytes for which a flush waits, if it does.
+    """
 
     def __init__(self, state: State, peers: Peers) -> None:
         self.written_bytes = 0
+        self.awaited_room = ("", 0)
+        self._wait_until = 0.0  # it holds for later flushes too, until one has found room
         self._state, self._run = state, state.settings.run
         peers.handlers["write"] = self._write
 
-    def run(self, survey: Survey) -> str:
+    def run(self, survey: Survey, *, ordered: bool = False) -> str:
         """The message that says what was written; empty if the disk has a checkpoint that is as new.
+
+        `ordered`: by the supervisor, so the generation is over.
 
         Raises:
             SnapshotError, OSError, ValueError: nothing was written.
         """
+        inventories, elsewhere = dict(survey.inventories), False
+        retries = self._retries(survey, running=self._state.plan.running and not ordered)
+        try:
+            while True:
+                try:
+                    message, self._wait_until = self._write_newest(survey, elsewhere=elsewhere), 0.0
+                except (OSError, SnapshotError) as error:
+                    survey.inventories = dict(inventories)  # a failed write says nothing about a copy
+                    survey.results.clear()
+                    if not _is_full(error) or (choice := next(retries, None)) is None:
+                        raise
+                    elsewhere = choice
+                else:
+                    return message
+        finally:
+            self.awaited_room = ("", 0)
+
+    def _retries(self, survey: Survey, *, running: bool) -> Iterator[bool]:
+        """After a full disk: yields whenever another try may succeed, True if in the run directory."""
+        if (found := survey.choose(self._criteria(survey)).found) is None:
+            return
+        destination, settings = destination_of(self._run, found.manifest), self._state.settings
+        sizes = {key: size for item in survey.inventories.values() for key, size in item.sizes.items()}
+        size = sum(sizes.get(f"{found.name}/{file}", 0) for file in found.holders)
+        if destination.remove_partial(before=(settings.attempt, self._state.plan.generation + (not running))):
+            yield False
+        if destination.fits_elsewhere(size):
+            yield True
+        self._wait_until, retry_at = self._wait_until or time.monotonic() + settings.room_wait_s, 0.0
+        while (now := time.monotonic()) < self._wait_until:
+            self.awaited_room = (str(destination.folder), size)
+            if now >= retry_at and free_bytes(destination.folder) >= size:  # a quota does not show in that
+                yield False
+                retry_at = now + max(_RETRY_S, _RETRY_FACTOR * (time.monotonic() - now))
+            self._state.progress.moved(1)
+            time.sleep(_POLL_S)
+
+    def _write_newest(self, survey: Survey, *, elsewhere: bool) -> str:
         begun: dict[str, RunCheckpoint] = {}
         try:
             while (search := survey.choose(self._criteria(survey))).found is not None:
                 found = search.found
                 if found.name not in begun:
-                    begun[found.name] = destination_of(self._run, found.manifest)
+                    destination = destination_of(self._run, found.manifest)
+                    begun[found.name] = destination.elsewhere() if elsewhere else destination
                     begun[found.name].prepare(self._state.progress.moved)
                     continue
-                replies = survey.check(search, {"op": "write", "manifest": encode_manifest(found.manifest)})
-                if not replies:
-                    begun[found.name].publish(survey.results[found.name])
-                    return aside(
-                        Message("snapshot_server.flushed", name=begun[found.name].name), search.problem
-                    )
-                if failure := next((reply["failure"] for reply in replies if reply.get("failure")), ""):
-                    raise SnapshotError(failure)
+                destination = begun[found.name]
+                request = {"op": "write", "manifest": encode_manifest(destination.manifest)}
+                if not (replies := survey.check(search, request)):
+                    destination.publish(survey.results[found.name])
+                    return aside(Message("snapshot_server.flushed", name=destination.name), search.problem)
+                if failed := next((reply for reply in replies if reply.get("failure")), None):
+                    raise (_DiskFullError if failed.get("full") else SnapshotError)(failed["failure"])
             if search.problem:
                 raise SnapshotError(search.problem)
             return ""
@@ -87,7 +151,7 @@ class Export:
                 shards = list(threads.map(lambda file: self._write_file(name, file, destination), names))
         except (OSError, ValueError, SnapshotError) as error:
             failure = Message("snapshot_server.write_failed", node=self._state.settings.node, error=error)
-            return Reply({"passed": {}, "failure": failure})
+            return Reply({"passed": {}, "failure": failure, "full": _is_full(error)})
         return Reply({"passed": {shard.path: asdict(shard) for shard in shards if shard is not None}})
 
     def _write_file(self, name: str, file: str, destination: RunCheckpoint) -> Shard | None:

@@ -78,11 +78,11 @@ class Flush:
         for number in range(first, first + _ROUNDS):
             self._followed, claim = number, self._place.flush_claim(number)
             outcome = self._outcomes[number] = Future()  # before the claim: others may ask at once
-            if self._claim(claim):
+            leads, coordinator = self._claim(claim)
+            if leads:
                 outcome.set_result(self._lead(order, number))
                 return outcome.result()
             outcome.set_exception(SnapshotError(Message("snapshot_server.not_coordinator")))
-            coordinator = (files.read_json(claim) or {})["node"]
             if coordinator != me:  # else this server's predecessor
                 with contextlib.suppress(SnapshotError):
                     return self._peers.ask(coordinator, {"op": "outcome", "number": number, "total": True})
@@ -90,20 +90,28 @@ class Flush:
                 return restore_codes(result)
         raise SnapshotError(Message("snapshot_server.no_answer", nodes=coordinator))
 
-    def _claim(self, claim: Path) -> bool:
+    def _claim(self, claim: Path) -> tuple[bool, str]:
+        """Whether this server coordinates, and which node does. If the run directory is full, the first member."""
+        me = self._state.settings.node
         try:
             claim.parent.mkdir(exist_ok=True)
-            return files.create_json(claim, {"node": self._state.settings.node})
-        except OSError:  # a full disk must not keep this node from serving the coordinator
+            if files.create_json(claim, {"node": me}):
+                return True, me
+        except OSError:
             if not _nfs.exists(claim):
-                raise
-            return False
+                first = next(iter(self._state.plan.members), me)
+                return first == me, first
+        return False, (files.read_json(claim) or {})["node"]
 
     def _lead(self, order: str, number: int) -> Fields:
         try:
             survey = Survey(self._peers, self._state.plan.members)
             survey.collect(self._peers.nodes(), {"op": "freeze", "number": number, "order": order})
-            outcome = {"order": order, "failed": False, "message": self.export.run(survey)}
+            outcome = {
+                "order": order,
+                "failed": False,
+                "message": self.export.run(survey, ordered=bool(order)),
+            }
         except Exception as error:  # the other servers wait for an outcome
             outcome = _failure(order, error)
         with contextlib.suppress(OSError):

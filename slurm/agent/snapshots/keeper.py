@@ -12,6 +12,7 @@ from contract.memory._request import bytes_per_node
 from contract.messages import Message, restore_codes, with_codes
 from contract.messages.compose import clip, edited
 from contract.protocol.control import OrderKind
+from contract.snapshots._preservation import Ending, Fate, fate
 from contract.snapshots.records import SOCKET_VARIABLE
 from contract.snapshots.report import SNAPSHOTS, Mode, SnapshotReport
 from contract.snapshots.wire import Fields
@@ -22,7 +23,7 @@ from slurm.agent.heartbeat import Reporter
 from slurm.agent.identity import Identity
 from slurm.agent.snapshots.plan import Plan, Settings
 from slurm.agent.snapshots.process import ServerProcess, _listen
-from slurm.agent.snapshots.rules import flush_due, must_go, plan_of
+from slurm.agent.snapshots.rules import _ending_of, plan_of
 from slurm.agent.startup.common_network import towards
 
 _SILENCE_S = 30.0  # the server reports several times a second
@@ -30,7 +31,7 @@ _STALL_S = 180.0  # of a flush; longer than the servers wait for each other
 _MAX_RESTART_S = 60.0
 _PROMPT_RESTART_S = 5.0  # a longer delay is reported as a lasting problem
 _STABLE_S = 600.0  # a server that has run for so long is restarted at once
-_MAX_REASON = 400
+_MAX_REASON, _MAX_PATH = 400, 200
 _MAX_TURN_S = 1.0  # a longer gap is the agent's own
 
 
@@ -56,6 +57,7 @@ def settings_of(run: RunDir, attempt: int, config: RunConfig, me: Identity) -> S
         cpu_cores=config.checkpoint.memory_cpu_cores,
         network_share=config.checkpoint.memory_network_share,
         on_demand=script,
+        room_wait_s=config.checkpoint.disk_full_wait_s,
     )
 
 
@@ -97,7 +99,7 @@ class Snapshots:
         self._mode: tuple[str, str] = (Mode.ON, "")
         self._asked: set[str] = set()
         self._pending: dict[str, str] = {}  # ticket → the order's id, if it has one
-        self._flushing = False
+        self._flushing = self._holds_any = False
         self._verified = 1  # the newest generation for which the server was told to verify
         self._waiting = _listen(self._address) if settings and settings.on_demand else None
 
@@ -110,11 +112,14 @@ class Snapshots:
             for order in situation.orders.orders if situation.orders else ():
                 if order.kind == OrderKind.FLUSH:
                     self._ask(f"order {order.id}", order.id)
-            if flush_due(situation, action):
-                self._ask(f"generation {situation.generation}", "")
-            ends = isinstance(action, Leave) or (isinstance(action, Wait) and action.done is not None)
+            leaves, outcome = isinstance(action, Leave), fate(ending := _ending_of(situation, action))
+            if outcome is Fate.WRITE:  # after an early flush, the workers may have gone on
+                self._ask(f"generation {situation.generation}{', leaving' * leaves}", "")
+            if leaves and outcome is Fate.KEEP:  # it is not yet known what a SIGTERM means
+                return self._holds_any
+            ends = leaves or (isinstance(action, Wait) and action.done is not None)
             busy = bool(self._pending) or self._flushing
-            return ends and busy and self._stalled_s <= _STALL_S and not must_go(action)
+            return ends and busy and self._stalled_s <= _STALL_S and ending is not Ending.CANCELLED
         return False
 
     @contained("snapshot server")
@@ -183,6 +188,9 @@ class Snapshots:
         """Only a new mode asks for a heartbeat at once."""
         mode, reason = report["mode"], clip(edited(restore_codes(report)["reason"], self._mask), _MAX_REASON)
         changed, self._mode = (mode, reason) != self._mode, (mode, reason)
+        self._holds_any = report["step"] >= 0
+        if "full_folder" in report:
+            report = {**report, "full_folder": self._mask(report["full_folder"])[-_MAX_PATH:]}
         self._reporter.health(SNAPSHOTS, with_codes({**report, "reason": reason}), urgent=changed)
         if changed and mode == Mode.ON:
             self._tell(Message("snapshot_server.on_again"))

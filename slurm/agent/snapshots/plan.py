@@ -28,6 +28,7 @@ class Settings:
     cpu_cores: float = 1.0
     network_share: float = 0.25
     on_demand: bool = False  # start only once a rank of the job asks for a server
+    room_wait_s: float = 0.0  # for how long a flush waits for room on a full disk
 
     @property
     def run(self) -> RunDir:
@@ -51,6 +52,7 @@ class Plan:
     address: str = ""
     flush_since: int = 0
     skip_windows: tuple[tuple[int, int], ...] = ()
+    running: bool = False  # the generation's workers may still save
 
     @classmethod
     def decode(cls, value: Mapping[str, Any]) -> Self:

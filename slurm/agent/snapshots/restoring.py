@@ -90,7 +90,7 @@ class Restoring:
     def _verify_ahead(self, generation: int) -> None:
         """While the workers are replaced: check this node's newest parts, which they will probably ask for."""
         parts = [part for part in self._state.inventory().parts if part.node == self._state.settings.node]
-        newest = max((part.name for part in parts), key=position, default="")
+        newest = max((part.name for part in parts), key=lambda name: (position(name), name), default="")
         if newest and position(newest)[1] < generation:
             files = [file for part in parts if part.name == newest for file in part.files]
             self._verify({"name": newest, "generation": generation, "files": files}, None)

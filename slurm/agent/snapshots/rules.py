@@ -1,8 +1,9 @@
 """What the agent's situation means for its snapshot server. Pure."""
 
 from contract.layout import by_number
+from contract.snapshots._preservation import Ending, Fate, fate
 from contract.states import ControlPhase, ExitCode
-from slurm.agent.decide import TERMINATED, Action, Leave, Situation, Stage, done_code
+from slurm.agent.decide import SETTLE_S, TERMINATED, Action, Leave, Situation, Stage, done_code
 from slurm.agent.snapshots.plan import Plan
 
 
@@ -23,22 +24,29 @@ def plan_of(now: Situation, address: str) -> Plan:
         address=address,
         flush_since=orders.generation if orders is not None and rolls_back else 0,
         skip_windows=orders.skip_windows if orders else (),
+        running=now.stage is Stage.STARTED and bool(now.alive) and done_code(now.codes) is not None,
     )
 
 
 def must_go(action: Action) -> bool:
-    """Whether the job is cancelled or superseded, so that no flush may delay its end."""
+    """Whether the agent leaves for a SIGTERM, or because its attempt is superseded."""
     return isinstance(action, Leave) and action.code in {TERMINATED, ExitCode.REFUSED}
 
 
 def flush_due(now: Situation, action: Action) -> bool:
-    """Whether the job is about to end without the supervisor's order, and without a save by the workers."""
-    if must_go(action) or (now.orders is not None and now.orders.phase is ControlPhase.LEAVE):
-        return False
-    started = now.stage is Stage.STARTED
-    crashed = done_code(now.codes) is None
-    if started and not now.alive and not crashed:
-        return False
-    if isinstance(action, Leave) and action.code not in {ExitCode.FINISHED, ExitCode.SAVED}:
-        return True
-    return now.save and (crashed or not started)
+    """Whether the newest snapshot must be written without the supervisor's order."""
+    return fate(_ending_of(now, action)) is Fate.WRITE
+
+
+def _ending_of(now: Situation, action: Action) -> Ending:
+    """The workers' exit codes do not tell that they have saved, so only a finished training needs no flush."""
+    if now.terminated or (now.orders is not None and now.orders.phase is ControlPhase.LEAVE):
+        return Ending.CANCELLED
+    restarting = now.stage is not Stage.STARTED or done_code(now.codes) is None
+    if not isinstance(action, Leave):
+        return Ending.INTERRUPTED if now.save and (restarting or now.overdue) else Ending.NONE
+    if action.code == TERMINATED and restarting and now.sigterm_s is not None:  # perhaps a grace time
+        return Ending.INTERRUPTED if now.sigterm_s >= SETTLE_S else Ending.NONE
+    if must_go(action):
+        return Ending.CANCELLED
+    return Ending.FINISHED if action.code == ExitCode.FINISHED and not now.unfinished else Ending.INTERRUPTED

@@ -133,12 +133,15 @@ class Server:
             ended = list(self._flushed)  # their notes are in the queue by now
             off = state.off or state.store.freed  # until a later generation has found room
             reason = off or self._replication.problem
+            full_folder, needed_bytes = self._flush.export.awaited_room
             report = SnapshotReport(
                 mode=Mode.OFF if off else Mode.LOCAL if reason else Mode.ON,
                 reason=reason,
                 step=state.store.step,
                 held_bytes=state.store.held_bytes,
                 flushed_bytes=self._flush.export.written_bytes,
+                full_folder=full_folder,
+                needed_bytes=needed_bytes,
             )
             line = {
                 "report": report.encode() | {SERVER: self._peers.published},

@@ -6,6 +6,7 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
+from ciuic_hook._runtime.snapshots.names import AGAIN
 from contract.checkpoints import manifest
 from contract.layout import parse_checkpoint_name
 from contract.messages import Message
@@ -47,7 +48,7 @@ class _Snapshot:
 
 def position(name: str) -> tuple[int, int, int]:
     """(attempt, generation, step): the order in which snapshots are taken."""
-    parsed = parse_checkpoint_name(name)
+    parsed = parse_checkpoint_name(name.rstrip(AGAIN))
     if parsed is None:
         raise SnapshotError(Message("snapshot_server.bad_name", name=repr(name)[:100]))
     return parsed[1], parsed[2], parsed[0]
@@ -149,6 +150,7 @@ class Store:
                 held=frozenset(copies),
                 damaged=frozenset(key for key, copy in copies.items() if copy.damaged),
                 freed=self.freed,
+                sizes={f"{name}/{file}": copy.size for (name, file), copy in copies.items()},
             )
 
     def drop_replicas(self) -> bool:

@@ -7,6 +7,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
+from ciuic_hook._runtime.snapshots.names import AGAIN
 from contract.layout import checkpoint_name
 from contract.messages import Message
 from contract.snapshots.records import Part, decode_manifest
@@ -62,7 +63,7 @@ class Writing:
         if begun is None or begun.name != name or not all(file.startswith(training) for file in begun.copies):
             raise SnapshotError(Message("snapshot_server.unknown", name=name))
         described = checkpoint_name(manifest.step, manifest.attempt, manifest.generation)
-        if described != name or not 0 <= rank < manifest.world_size:
+        if described != name.rstrip(AGAIN) or not 0 <= rank < manifest.world_size:
             raise SnapshotError(Message("manifest.other_checkpoint"))
         part = Part(
             name=name, rank=rank, node=self._state.settings.node, files=(*begun.copies,), manifest=manifest

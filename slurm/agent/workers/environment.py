@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from ciuic_hook._runtime.retry import Retry
 from contract.config import RunConfig
 from contract.data import staged
 from contract.installation import operators_directory
@@ -142,4 +143,9 @@ def worker_environment(
         "CIUIC_SKIP_WINDOWS": json.dumps(windows),
         **({DISK_ONLY_VARIABLE: "1"} if control and control.disk_only else {}),
         **({MICRO_BATCH_VARIABLE: str(control.micro_batch)} if control and control.micro_batch else {}),
+        **_retry_variables(control),
     }
+
+
+def _retry_variables(control: Control | None) -> dict[str, str]:
+    return Retry(control.failed_step, control.suspect_step).variables() if control else {}

@@ -23,6 +23,7 @@ class Outlook:
     follows: bool = False
     custom: bool = False
     save_due: bool = False
+    unfinished: bool = False
 
 
 class Workload:

@@ -27,7 +27,9 @@ class FlushProgress:
         if control is None or not orders:
             return 0.0
         beats = [seen.beat for seen in nodes if seen.beat is not None]
-        written = [report.flushed_bytes for beat in beats if (report := snapshot_report(beat))]
+        reports = ((beat, report) for beat in beats if (report := snapshot_report(beat)))
+        # The server limits its wait for room.
+        written = [(item.flushed_bytes, item.full_folder and beat.sequence) for beat, item in reports]
         seen = (control.attempt, orders[-1], written, sum(orders[-1] in beat.orders_done for beat in beats))
         if seen != self._seen:
             self._seen, self._moved_at = seen, now

@@ -1,6 +1,8 @@
 """Reads what the agents have recorded of a custom script's trainings and checkpoints."""
 
+import contextlib
 import os
+import shutil
 
 from ciuic_hook._runtime.snapshots.names import WEIGHTS_ONLY
 from ciuic_hook.resume.entries import (
@@ -14,6 +16,7 @@ from ciuic_hook.resume.entries import (
     _trusted,
     newest,
     of_kind,
+    unfinished,
 )
 from ciuic_hook.resume.protection import Protection, damaged
 from contract.checkpoints.pattern import CheckpointPattern
@@ -24,6 +27,7 @@ from contract.snapshots.records import FLUSHED
 from supervisor.core.model.observation import CheckpointLook, CheckpointNote, ResumeFacts
 
 _OLDER = 4
+_FULL = 1 << 18  # free bytes
 
 
 class SavesReader:
@@ -128,7 +132,23 @@ class SavesReader:
             unprotected=_note(self._newest_in(at, Kind.UNPROTECTED)),
             finite=self._last_finite(found) if finite else None,
             program=_program(self.entries),
+            loading=self._loading(at),
+            full_folder=self._full_folder(at) if finite else "",
         )
+
+    def _full_folder(self, at: tuple[int, int]) -> str:
+        """Torch reports a full disk as "unexpected pos"."""
+        for item in unfinished(self.entries):
+            with contextlib.suppress(OSError):
+                if item.at == at and (usage := shutil.disk_usage(item.folder)).free < min(_FULL, usage.total):
+                    return item.folder
+        return ""
+
+    def _loading(self, at: tuple[int, int]) -> int:
+        if (load := self._newest_in(at, Kind.LOADING)) is None:
+            return 0
+        starts = of_kind(self.entries, Kind.STARTED, load.training)
+        return 0 if any(item.at == at and item.step is not None for item in starts) else load.step or 0
 
     def _restored_from(self, at: tuple[int, int]) -> str:
         """The copy that was fetched for this generation, "" if none was."""

@@ -229,7 +229,7 @@ def completed(
     )
 
 
-def cancelled(history: History, attempt: int) -> AlertQueued:
+def cancelled(history: History, attempt: int, loss: str = "") -> AlertQueued:
     """Somebody ended the job outside."""
     return build_alert(
         history,
@@ -237,7 +237,7 @@ def cancelled(history: History, attempt: int) -> AlertQueued:
         place=f"a{attempt:04d}",
         severity="warning",
         title=Message("alert.cancelled_title"),
-        lines=[Message("alert.cancelled")],
+        lines=[Message("alert.cancelled"), loss],
     )
 
 

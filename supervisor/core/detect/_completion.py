@@ -122,10 +122,10 @@ def _with_earlier_total(look: Look, training: Training) -> Training:
 
 def _has_saved(look: Look) -> bool:
     observation, saved = look.observation, look.observation.checkpoint
-    return saved is not None and (saved.attempt, saved.generation) == (
-        observation.attempt,
-        observation.generation,
-    )
+    at = (observation.attempt, observation.generation)
+    if saved is not None and saved.flushed:  # that is not the program's doing
+        return look.generation is not None and look.generation.saved
+    return saved is not None and (saved.attempt, saved.generation) == at
 
 
 def _on_request(look: Look, training: Training) -> Verdict:

@@ -40,6 +40,7 @@ from supervisor.core.model._training import training_of
 from supervisor.core.model.context import Look, _kinds, _rank_count, _worker_count, is_training, some
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.signals import has_signal, witnesses
+from supervisor.core.model.snapshots import _LOADING
 from supervisor.core.model.verdict import Verdict
 
 _OUTPUT_NOT_OPENED = "0:53"  # slurmd's I/O error 4021, read as a wait status
@@ -64,7 +65,7 @@ def judge(observation: Observation, history: History, config: RunConfig, now: fl
 
 
 def _after_load(look: Look, verdict: Verdict) -> Verdict:
-    """The hook ends a rank whose loaded state differs from the saved one. Its report says more than the exit."""
+    """The records of a script's loads and saves say more than its exit, as when the loaded state differs."""
     facts, control = look.observation.resume, look.observation.control
     if facts is None or verdict.kind not in {VerdictKind.CRASHED, VerdictKind.REFUSED, VerdictKind.HUNG}:
         return verdict
@@ -74,8 +75,13 @@ def _after_load(look: Look, verdict: Verdict) -> Verdict:
             "resume.not_loaded", checkpoint=facts.behind.path, names=one_line(facts.behind.reason)
         )
         return replace(loaded, reason=reason, entry="ciuic-not-loaded")
+    if facts.full_folder and verdict.entry == "checkpoint-write-failed":
+        full = join([Message("disk.no_space", mount=facts.full_folder), verdict.reason])
+        return replace(verdict, cause=Cause.DISK_FULL, reason=full, entry="disk-full", nodes=())
     if facts.rejected is None:
-        return verdict
+        return (
+            replace(verdict, limits={**verdict.limits, _LOADING: facts.loading}) if facts.loading else verdict
+        )
     reason = Message("resume_check.rejected", names=one_line(facts.rejected.reason))
     # It counts against no budget, unless this start was already told to load from disk.
     limits = verdict.limits if control and control.disk_only else {**verdict.limits, "rejected": True}

@@ -8,11 +8,10 @@ from contract.journaling._happened import as_happened
 from contract.journaling.events import Event, Recovered, SuspensionEnded
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from contract.journaling.replay import apply
-from contract.messages import code_of
 from contract.states import Cause, JobState, RunState
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.signals import knows_step
-from supervisor.core.model.snapshots import restart_step
+from supervisor.core.model.snapshots import _resumed_by_user, restart_step
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -141,9 +140,8 @@ def reached_step(observation: Observation) -> int:
 
 
 def resumed_by_user(attempt: AttemptHistory) -> bool:
-    """Whether `ciuic resume` caused this attempt. Journals of release 0.1.0 have the text without a code."""
-    reason = attempt.reason
-    return code_of(reason) == "request.resumed_by" if code_of(reason) else reason.startswith("resumed by")
+    """Whether `ciuic resume` caused this attempt."""
+    return _resumed_by_user(attempt)
 
 
 def failed_starts(history: History) -> list[tuple[AttemptHistory, GenerationHistory]]:

@@ -116,6 +116,8 @@ class ResumeFacts:
     unprotected: CheckpointNote | None = None
     finite: CheckpointNote | None = None  # the last one without NaN; looked up only after NaN or an exit
     program: Found | None = None  # what its settings or its argument parser say
+    loading: int = 0  # the step of a snapshot whose load has begun and not ended
+    full_folder: str = ""  # of a save that has not ended, if its disk is full; looked up only after an exit
 
 
 @dataclass(frozen=True, kw_only=True)

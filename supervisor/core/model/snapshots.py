@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from contract.journaling.events import Judged
-from contract.journaling.history import GenerationHistory, History
+from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from contract.layout import by_number
 from contract.messages import Message, code_of
 from contract.snapshots.records import Tier
@@ -22,6 +22,11 @@ from supervisor.core.model.signals import STOPPED
 _UNCONTAINED = re.compile(r"(?i)\buncontained\b|\bXid 95\b")
 # They have no signature because the machine may cause them, but so may the state.
 _MAY_BE_THE_STATE = frozenset({Cause.HANG, Cause.COMM_TIMEOUT, Cause.GPU_ERROR, Cause.HOST_OOM})
+_FROM_OUTSIDE = frozenset(
+    {Cause.SIGNAL, Cause.NODE_FAILURE, Cause.TIME_LIMIT, Cause.PREEMPTED, Cause.CANCELLED}
+)
+_IN_MEMORY = frozenset({Tier.MEMORY, Tier.PEER})
+_LOADING = "loading"  # in a failure's limits: the step of the snapshot that a script was loading
 _RESTARTING = "snapshot_server.exited"
 _NO_MEMORY = frozenset(
     {"snapshot_server.no_room", "snapshot_server.pressure", "snapshot_server.allocation_failed"}
@@ -52,46 +57,103 @@ class Degraded:
 
 
 def distrust(history: History, before: tuple[int, int] | None = None) -> str:
-    """Why the generation `before`, by default the next one, must resume from disk; "" if it may use snapshots.
+    """Why the generation `before`, by default the next one, must resume from disk; "" if it may use snapshots."""
+    reasons = (
+        _corrupt(history, item) or failed_from_snapshot(history, item)
+        for item in _since_resume(history, before)
+    )
+    return next(filter(None, reasons), "")
 
-    It holds until a generation has recorded its resume point. From then on the lineage excludes those snapshots.
-    """
+
+def _corruption(history: History) -> str:
+    """Why the snapshots must not even be written to disk; "" if nothing speaks against that."""
+    return next(filter(None, (_corrupt(history, item) for item in _since_resume(history, None))), "")
+
+
+def _since_resume(history: History, before: tuple[int, int] | None) -> Iterator[GenerationHistory]:
+    """Newest first, back to one that has recorded its resume point. The lineage excludes the snapshots before that."""
     for at, generation in newest_first(history):
-        if before is not None and at >= before:
-            continue
-        if reason := _corrupt(history, generation) or failed_from_snapshot(history, generation):
-            return reason
-        if generation.resume_step is not None:
-            break
-    return ""
+        if before is None or at < before:
+            yield generation
+            if generation.resume_step is not None:
+                return
+
+
+def _retry(history: History, at: tuple[int, int]) -> tuple[int, int]:
+    """`failed_step` and `suspect_step` for the generation `at`. A user who resumes gets the newest state."""
+    resumed = max((item.number for item in history.attempts if _resumed_by_user(item)), default=0)
+    failed = (item for item in _since_resume(history, at) if item.failure and item.failure.attempt >= resumed)
+    suspects = (_suspicion(history, item)[1] for item in failed)
+    failures = [it.verdict for it in history.failures if (it.verdict.attempt, it.verdict.generation) < at]
+    kills = [item.step for item in failures if item.cause == Cause.SIGNAL]
+    recurs = (it.step for it in reversed(failures) if _may_recur(it) or kills.count(it.step) > 1)
+    return max(0, next(recurs, 0)), next(filter(None, suspects), 0)
+
+
+def _resumed_by_user(attempt: AttemptHistory) -> bool:
+    """Journals of release 0.1.0 have the text without a code."""
+    reason = attempt.reason
+    return code_of(reason) == "request.resumed_by" if code_of(reason) else reason.startswith("resumed by")
 
 
 def failed_from_snapshot(history: History, generation: GenerationHistory | None) -> str:
     """Why the snapshot that this generation resumed from may have caused its failure; "" if nothing suggests it."""
-    if generation is None or generation.tier not in {Tier.MEMORY, Tier.PEER}:
-        return ""
-    failure, resumed = generation.failure, generation.resume_step or 0
+    return _suspicion(history, generation)[0] if generation else ""
+
+
+def _suspicion(history: History, generation: GenerationHistory) -> tuple[str, int]:
+    """That reason, and the step of the snapshot that is in doubt."""
+    failure = generation.failure
     if failure is None or not _is_own(failure) or shape_failed(history, failure):
-        return ""
+        return "", 0
     if generation.failed_warm_start or failure.entry == "ciuic-refused-checkpoint":  # nothing older is left
-        return ""
-    earlier = (item for at, item in newest_first(history) if at < (failure.attempt, failure.generation))
-    if any(item.failure and _is_same(item.failure, failure) for item in earlier):
-        return Message("recovery.repeated", step=max(failure.step, resumed))
-    return Message("recovery.no_step", step=resumed) if failure.step <= resumed else ""
+        return "", 0
+    if step := failure.limits.get(_LOADING):
+        return Message("snapshot_program.failed_to_load", step=step), step
+    if generation.tier not in _IN_MEMORY or (first := _first_after_snapshot(history, failure)) is None:
+        return "", 0
+    if failure.step <= (loaded := first.resume_step or 0):
+        return Message("recovery.no_step", step=loaded), loaded
+    doubtful = first is not generation and not (first.check and first.check.result == "verified")
+    return (Message("recovery.repeated", step=failure.step), loaded) if doubtful else ("", 0)
+
+
+def _first_after_snapshot(history: History, failure: Judged) -> GenerationHistory | None:
+    """The generation that first failed at this step, if it had loaded a snapshot and an older checkpoint is the newest.
+
+    Otherwise a retry from disk can prove nothing.
+    """
+    chain = [item for at, item in newest_first(history) if at <= (failure.attempt, failure.generation)]
+    place = max(n for n, item in enumerate(chain) if item.failure and _at_same_step(item.failure, failure))
+    saved = any(item.saved for item in chain[: place + 1])
+    return chain[place] if chain[place].tier in _IN_MEMORY and not saved else None
 
 
 def unsaved_step(history: History, observation: Observation) -> int | None:
-    """The step of the newest trusted snapshot of which a live agent holds a part, if no checkpoint is as new."""
-    saved = found.step - found.weights_only if (found := observation.checkpoint) else 0
+    """The step of the newest sound snapshot of which a live agent holds a part, if no checkpoint is as new."""
     steps = [observation.snapshots[node].step for node in holders(history, observation)]
-    return max(steps) if steps and max(steps) > saved and not distrust(history) else None
+    return (
+        max(steps) if steps and max(steps) > _saved_step(observation) and not _corruption(history) else None
+    )
+
+
+def _saved_step(observation: Observation) -> int:
+    return found.step - found.weights_only if (found := observation.checkpoint) else 0
+
+
+def _awaited_room(history: History, observation: Observation) -> str:
+    """What a flush lacks while it waits for room on a disk; "" if none does."""
+    for node, report in observation.snapshots.items():
+        if report.full_folder and node in holders(history, observation):
+            size = report.needed_bytes / 1e9
+            return Message("recovery.no_room", folder=report.full_folder, step=report.step, size=size)
+    return ""
 
 
 def restart_step(history: History, observation: Observation, *, replicated: bool = True) -> int | None:
     """The step of the snapshot that a restart now would probably resume from; None if it would resume from disk."""
     step = unsaved_step(history, observation)
-    if step is None:
+    if step is None or distrust(history):
         return None
     live, reports = holders(history, observation), observation.snapshots
     parts = {node: report.mode for node, report in reports.items() if report.step >= 0}
@@ -191,7 +253,11 @@ def _is_own(failure: Judged) -> bool:
     return bool(failure.signature) or failure.cause in _MAY_BE_THE_STATE
 
 
-def _is_same(earlier: Judged, failure: Judged) -> bool:
-    """A hang may show in another phase or rank each time."""
-    alike = earlier.signature == failure.signature or failure.cause == Cause.HANG
-    return alike and (earlier.cause, earlier.step) == (failure.cause, failure.step) and _is_own(earlier)
+def _may_recur(failure: Judged) -> bool:
+    """Whether it may have to do with its step."""
+    return bool(failure.signature) or failure.cause not in _FROM_OUTSIDE
+
+
+def _at_same_step(other: Judged, failure: Judged) -> bool:
+    """One bad batch may show as a hang, a timeout or an error, and in another rank each time."""
+    return other is failure or (other.step == failure.step > 0 and _may_recur(other))

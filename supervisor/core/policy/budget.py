@@ -3,14 +3,16 @@
 import zlib
 
 from contract.config.sections.supervision import Rule, Supervisor
+from contract.journaling._own_error import is_own_error
 from contract.journaling.events import Judged
-from contract.journaling.history import History
-from contract.messages import Message
+from contract.journaling.history import GenerationHistory, History
+from contract.messages import Message, code_of
+from contract.snapshots.records import Tier
 from contract.states import Cause, VerdictKind
 from supervisor.core.messages.labels import _cause_label
 from supervisor.core.model._warm import failed_warm_start
 from supervisor.core.model.reduced import shape_failed
-from supervisor.core.model.snapshots import failed_from_snapshot
+from supervisor.core.model.snapshots import _IN_MEMORY, _is_own, failed_from_snapshot, newest_first
 from supervisor.core.model.status import failed_step
 from supervisor.core.model.verdict import Stop
 
@@ -38,15 +40,32 @@ def stop_reason(history: History, failure: Judged, policy: Supervisor) -> Stop |
         return Stop.of(Message("policy.never_retry", cause=cause), failure.reason)
     if cause is Cause.CONFIG and rule.retry == "catalogue":
         return Stop.of(Message("policy.config_error"), failure.reason)
-    times = 0 if rule.retry == "always" else _same_in_a_row(history, failure)
-    if times >= policy.same_failure_limit and proves:
-        code = "policy.repeated_at_start" if failed_step(history, failure) is None else "policy.repeated"
-        count = times + _excused(history, failure, times)
-        return Stop.of(
-            Message(code, count=count, step=failure.step, cause=_cause_label(cause, failure.entry)),
-            failure.reason,
-        )
-    return _class_is_spent(history, failure, rule) or _all_is_spent(history, failure, policy)
+    repeated = _repeated(history, failure, policy) if proves and rule.retry != "always" else None
+    return repeated or _class_is_spent(history, failure, rule) or _all_is_spent(history, failure, policy)
+
+
+def _repeated(history: History, failure: Judged, policy: Supervisor) -> Stop | None:
+    cause, times = _cause_label(Cause(failure.cause), failure.entry), _same_in_a_row(history, failure)
+    generation = history.generation(failure.attempt, failure.generation)
+    if generation is not None and _resumes_fail(history, generation, failure):
+        return Stop.of(Message("policy.resumes_fail", cause=cause), failure.reason)
+    # A try from memory is cheap. What a node may have caused gets one more, in which that node can be replaced.
+    cheap = generation is not None and generation.tier in _IN_MEMORY
+    if times < policy.same_failure_limit + (cheap and _is_own(failure) and not is_own_error(failure)):
+        return None
+    code = "policy.repeated_at_start" if failed_step(history, failure) is None else "policy.repeated"
+    count = times + _excused(history, failure, times)
+    return Stop.of(Message(code, count=count, step=failure.step, cause=cause), failure.reason)
+
+
+def _resumes_fail(history: History, generation: GenerationHistory, failure: Judged) -> bool:
+    """Whether it has followed the resume from a snapshot, and now that from a checkpoint, without a step between."""
+    earlier = (item for at, item in newest_first(history) if at < (failure.attempt, failure.generation))
+    if (before := next(earlier, None)) is None or before.failure is None or generation.tier != Tier.DISK:
+        return False
+    same = bool(failure.signature) and failure.signature == before.failure.signature
+    at_once = code_of(failed_from_snapshot(history, before)) == "recovery.no_step"
+    return same and at_once and failure.step <= (generation.resume_step or 0)
 
 
 def _class_is_spent(history: History, failure: Judged, rule: Rule) -> Stop | None:

@@ -14,6 +14,7 @@ from contract.journaling.history import AttemptHistory, History
 from contract.messages import Message, join
 from contract.messages.compose import aside
 from contract.protocol.runaway_output import runaway_output
+from contract.snapshots._preservation import Ending
 from contract.snapshots.report import Mode
 from contract.states import Cause, JobState, RunState, VerdictKind
 from supervisor.core.alerting import failures, warnings
@@ -39,6 +40,7 @@ from supervisor.core.policy.commands.profiles import profile_as_asked
 from supervisor.core.policy.commands.requests import answer_final, refuse_impossible, stop_as_asked
 from supervisor.core.policy.commands.silences import heard
 from supervisor.core.policy.dumps import dump_as_asked
+from supervisor.core.policy.flush import _loss, _warn_of_full_disk
 from supervisor.core.policy.nodes.spares import manage_spares, reason_may_change
 from supervisor.core.policy.restart import answer_failure, submit_again, submit_next
 from supervisor.core.policy.rollback import _to_verified
@@ -67,7 +69,7 @@ def decide(
         return answers
     case = Case(history=history, observation=observation, verdict=verdict, config=config, now=now)
     answers += tuple(Tell(alert=alert) for alert in digests(history, observation, config, now))
-    plan = with_check_alerts(case, _plan(case))
+    plan = (*_warn_of_full_disk(case), *with_check_alerts(case, _plan(case)))
     if not config.supervisor.observe_only:
         return (*answers, *plan)
     refused = tuple(
@@ -121,8 +123,9 @@ def _over(case: Case) -> tuple[Action, ...] | None:
         return None
     # Workers that died of a person's cancel were judged before the queue told of it: its word overrules.
     if case.job_state is JobState.ENDED_CANCELLED and newest.cancel is None:
-        reason = aside(Message("detect.cancelled"), case.observation.job.reason)
-        told = case.tell(failures.cancelled(case.history, newest.number))
+        loss = _loss(case, Ending.CANCELLED)
+        reason = join([aside(Message("detect.cancelled"), case.observation.job.reason), loss])
+        told = case.tell(failures.cancelled(case.history, newest.number, loss))
         return (*told, *case.state(RunState.CANCELLED, reason), *close(case, reason))
     return None
 

@@ -1,22 +1,24 @@
-"""Before a job is given up, its agents write the newest snapshot as a checkpoint."""
+"""The supervisor's side of `contract.snapshots._preservation`: it orders the flush, waits for it, and reports a loss."""
 
 from contract.messages import Message
+from contract.snapshots._preservation import Ending, Fate, fate
 from contract.states import JobState
+from supervisor.core.alerting.full_disk import _no_room, _room_key
 from supervisor.core.model.actions import Action, Flush, Wait
-from supervisor.core.model.snapshots import holders, unsaved_step
+from supervisor.core.model.snapshots import _awaited_room, _corruption, _saved_step, holders, unsaved_step
 from supervisor.core.policy.case import Case
 
 PATIENCE_S = 60.0  # without a byte written; the final fsync on a busy file system takes a while
 
 
-def flush_first(case: Case) -> tuple[Action, ...]:
-    """What comes before the job's end; () when nothing does (any more). The order in control.json is the only state."""
+def flush_first(case: Case, ending: Ending = Ending.INTERRUPTED) -> tuple[Action, ...]:
+    """What comes before the ending; () when nothing does (any more). The order in control.json is the only state."""
     observation, control, newest = case.observation, case.observation.control, case.newest
     if control is None or newest is None or newest.cancel is not None or case.config.supervisor.observe_only:
         return ()
     if not case.seen or case.job_state not in {JobState.RUNNING, JobState.UNKNOWN}:
         return ()
-    if unsaved_step(case.history, observation) is None:
+    if fate(ending, unsaved=_may_be_unsaved(case), corrupt=bool(_corruption(case.history))) is not Fate.WRITE:
         return ()
     order, live = f"flush-g{control.generation:04d}", holders(case.history, observation)
     agents = [(seen, beat) for seen, beat in observation.agents if seen.node in live]
@@ -35,5 +37,43 @@ def flush_first(case: Case) -> tuple[Action, ...]:
     return (_wait(case, left_s),) if left_s > 0 else ()
 
 
+def _may_be_unsaved(case: Case) -> bool:
+    """A script's newest checkpoint may be that of an earlier training, whose steps say nothing."""
+    observation, saved = case.observation, case.observation.checkpoint
+    if saved is None or not saved.training:
+        return unsaved_step(case.history, observation) is not None
+    return any(observation.snapshots[node].step >= 0 for node in holders(case.history, observation))
+
+
 def _wait(case: Case, seconds: float) -> Wait:
-    return Wait(until=case.now + seconds, reason=Message("recovery.flush"))
+    reason = _awaited_room(case.history, case.observation) or Message("recovery.flush")
+    return Wait(until=case.now + seconds, reason=reason)
+
+
+def _warn_of_full_disk(case: Case) -> tuple[Action, ...]:
+    """Also for a flush that the agents have begun by themselves."""
+    problem = case.seen and _awaited_room(case.history, case.observation)
+    wait_s = case.config.checkpoint.disk_full_wait_s
+    return case.tell(_no_room(case.history, problem, wait_s)) if problem else ()
+
+
+def _room_was_made(case: Case) -> bool:
+    """Whether this generation's flush has waited for room, and has found it."""
+    waited = _room_key(case.history) in case.history.open_keys
+    return waited and case.observation.flush_results.get(case.observation.attempt) == ""
+
+
+def _loss(case: Case, ending: Ending = Ending.INTERRUPTED) -> str:
+    """For the message that ends a run: the work that the ending has cost; "" if there is none."""
+    observation, newest = case.observation, case.newest
+    if newest is None or not case.seen or case.config.supervisor.observe_only:
+        return ""
+    step = max((report.step for report in observation.snapshots.values()), default=0)
+    saved, result = _saved_step(observation), observation.flush_results.get(newest.number)
+    outcome = fate(ending, unsaved=step > saved, corrupt=bool(_corruption(case.history)))
+    if outcome is Fate.DISCARD:
+        return Message("recovery.discarded", step=step, steps=step - saved)
+    if outcome is not Fate.WRITE or result == "":  # then no complete snapshot was newer
+        return ""
+    reason = result or newest.flush_failure or Message("recovery.flush_unanswered")
+    return Message("recovery.lost", step=step, steps=step - saved, reason=reason)

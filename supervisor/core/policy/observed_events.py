@@ -26,7 +26,7 @@ from supervisor.core.model._dating import dated, happened_at
 from supervisor.core.model.context import _kinds, is_training, runs_mute
 from supervisor.core.model.goodput import _pace_before, resumed_by_user
 from supervisor.core.model.observation import CheckpointLook, Observation
-from supervisor.core.model.snapshots import distrust
+from supervisor.core.model.snapshots import _awaited_room, distrust
 from supervisor.core.model.status import failed_step
 
 
@@ -185,7 +185,8 @@ def _flush_failed(history: History, observation: Observation) -> tuple[Body, ...
     """A flush that reports a failure, or whose job has ended without a result or a checkpoint."""
     events = []
     for attempt in history.attempts[-2:]:
-        reason = observation.flush_results.get(attempt.number)
+        waiting = _awaited_room(history, observation) if attempt.number == observation.attempt else ""
+        reason = waiting or observation.flush_results.get(attempt.number)
         if reason is None and attempt.ended and not attempt.flush_failure:
             looked_at = observation.attempt == attempt.number or observation.generation <= 1
             if looked_at and _unflushed(history, observation, attempt):

@@ -2,6 +2,7 @@
 
 from contract.journaling.events import Judged
 from contract.messages import Message, code_of, join
+from contract.snapshots._preservation import Ending
 from contract.states import JobState, RunState, VerdictKind
 from supervisor.core.alerting import failures, warnings
 from supervisor.core.detect._non_finite import KEY, last_finite
@@ -10,7 +11,7 @@ from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.actions import Action, Prepare, Submit, Wait
 from supervisor.core.model.context import some
 from supervisor.core.model.observation import Neighbour
-from supervisor.core.model.snapshots import restart_step
+from supervisor.core.model.snapshots import _cannot_write, distrust, restart_step
 from supervisor.core.model.verdict import Stop
 from supervisor.core.policy import resuming, storm
 from supervisor.core.policy._integrity import stop_without_replacement
@@ -18,7 +19,7 @@ from supervisor.core.policy.budget import backoff, jittered, restart_at
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.commands.requests import newest_checkpoint
 from supervisor.core.policy.dumps import evidence_first
-from supervisor.core.policy.flush import flush_first
+from supervisor.core.policy.flush import _loss, _room_was_made, flush_first
 from supervisor.core.policy.nodes.placement import (
     awaited,
     excluded,
@@ -82,7 +83,8 @@ def _new_attempt(case: Case, failure: Judged) -> tuple[Action, ...]:
 
 def answer_failure(case: Case, failure: Judged) -> tuple[Action, ...]:
     """The newest generation has failed: stop, or restart in place, or end the job for a new attempt."""
-    stop = stop_or_go(case.history, failure, case.config) or out_of_gpus(case)
+    cured = _cannot_write(failure) and _room_was_made(case)
+    stop = (None if cured else stop_or_go(case.history, failure, case.config)) or out_of_gpus(case)
     stop = stop or stop_without_replacement(case, failure)
     if stop:
         return evidence_first(case, failure) or flush_first(case) or _give_up(case, failure, stop)
@@ -109,7 +111,8 @@ def _restart(case: Case, failure: Judged) -> tuple[Action, ...]:
             micro_batch=smaller.micro_batch,
         )
         told = _told(case, failure, "in-place", smaller.text)
-        return (*told, *recovering, *_when_due(case, failure, order))
+        ending = Ending.INTERRUPTED if distrust(case.history) else Ending.NONE
+        return (*told, *recovering, *(flush_first(case, ending) or _when_due(case, failure, order)))
     first = evidence_first(case, failure)
     if first:
         return first
@@ -169,11 +172,14 @@ def _when_due(case: Case, failure: Judged, action: Submit | Prepare) -> tuple[Ac
 
 def _give_up(case: Case, failure: Judged, stop: Stop) -> tuple[Action, ...]:
     recorded = can(case.observation, case.config, Capability.RESUME_RECORD)
-    saved = newest_checkpoint(case.observation) if recorded and "verified" not in failure.limits else ""
+    known = recorded or (case.observation.checkpoint is not None and case.history.resume_method == "hook")
+    saved = newest_checkpoint(case.observation) if known and "verified" not in failure.limits else ""
     reason = stop.en
     if KEY in failure.limits:
         saved = last_finite(case.observation.resume)
         reason = join([reason, saved])
+    if loss := _loss(case):
+        reason, saved = join([reason, loss]), join([loss, saved], "lines")
     alert = failures.stopped(case.history, case.config, failure, stop, saved)
     return resuming.await_records(case) or (*case.tell(alert), *case.state(RunState.FAILED, reason))
 

@@ -18,7 +18,7 @@ from supervisor.core.model.signals import has_signal, signal_of
 from supervisor.core.model.status import failed_step
 from supervisor.core.policy.budget import _START_S, _at_start
 from supervisor.core.policy.case import Case
-from supervisor.core.policy.flush import flush_first
+from supervisor.core.policy.flush import _loss, flush_first
 
 NONE = "none"
 _RECORDED_S = 2.0  # an agent records a program's last checkpoint this soon after its end
@@ -129,9 +129,8 @@ def stop_for_checkpoint(case: Case) -> tuple[Action, ...]:
         advice = [kept, settings, Message("resume.allow_start_over")]
     else:
         return ()
-    alert = alerts.stopped(case.history, Message("resume.checkpoint_title"), [reason, *advice])
-    flush = flush_first(case) if behind is not None and behind.reason else ()  # the load is at fault
-    return flush or (*case.tell(alert), *case.state(RunState.FAILED, reason))
+    alert = alerts.stopped(case.history, Message("resume.checkpoint_title"), [reason, _loss(case), *advice])
+    return flush_first(case) or (*case.tell(alert), *case.state(RunState.FAILED, reason))
 
 
 def stop_without_method(case: Case, failure: Judged) -> tuple[Action, ...]:

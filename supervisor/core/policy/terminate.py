@@ -1,18 +1,20 @@
 """Ending jobs: politely, then by force, and closing the attempt once the queue is sure."""
 
 from contract.messages import Message
+from contract.snapshots._preservation import Ending
 from contract.states import JobState, RunState
 from supervisor.core.alerting import warnings
 from supervisor.core.messages.labels import label
 from supervisor.core.model.actions import Action, Cancel, CloseAttempt, Wait
 from supervisor.core.policy.case import Case
+from supervisor.core.policy.flush import flush_first
 
 FORCE_S = 60.0
 STUCK_S = 900.0
 LEAVE_S = 600.0  # agents leave together within this time after the first is done
 
 
-def end_job(case: Case, reason: str) -> tuple[Action, ...]:
+def end_job(case: Case, reason: str, ending: Ending = Ending.INTERRUPTED) -> tuple[Action, ...]:
     """Bring the newest attempt's job to its end. Each stage once: the alerts in the journal are the memory.
 
     Killed between the intent and its effect, the job is not told until the next stage: a minute late, and no harm.
@@ -20,7 +22,7 @@ def end_job(case: Case, reason: str) -> tuple[Action, ...]:
     attempt = case.newest
     assert attempt is not None
     if attempt.cancel is None or attempt.cancelled_at is None:
-        return (Cancel(attempt=attempt.number, reason=reason),)
+        return flush_first(case, ending) or (Cancel(attempt=attempt.number, reason=reason),)
     waited = case.now - attempt.cancelled_at
     for after_s, key in ((STUCK_S, "stuck"), (FORCE_S, "forced")):
         told = case.tell(warnings.will_not_end(case.history, attempt.number, key, waited))
@@ -81,4 +83,6 @@ def _let_go(case: Case) -> tuple[Action, ...]:
         return (Wait(until=since + LEAVE_S, reason=Message("policy.await_agents")),)
     if case.job_state is JobState.ENDING:
         return (Wait(until=case.now + FORCE_S, reason=Message("policy.job_ending")),)
-    return end_job(case, Message("request.state", state=label("state", state)))
+    final = {RunState.COMPLETED: Ending.FINISHED, RunState.CANCELLED: Ending.CANCELLED}
+    reason = Message("request.state", state=label("state", state))
+    return end_job(case, reason, final.get(state, Ending.INTERRUPTED))

@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -10,6 +10,7 @@ from typing import Any
 from ciuic_hook._runtime.choice import Rules, Tier
 from ciuic_hook.resume._access import access_of
 from ciuic_hook.resume._interrupted import complete_saves
+from ciuic_hook.resume._partial import set_aside_partial
 from ciuic_hook.resume._releasing import Releaser
 from ciuic_hook.resume.entries import (
     _OBSERVED,
@@ -447,17 +448,23 @@ class Guardian:
 
     def _set_aside_incomplete(self, entries: list[Entry], save: Entry | None) -> None:
         """A program that takes the highest name, or what `latest` names, must find a complete checkpoint."""
-        paths = [Path(item.path) for item in unfinished(entries)]
+        paths = partial = [Path(item.path) for item in unfinished(entries)]
         if self._scanner is not None and not _hook_resumes(entries):
-            paths += [item.checkpoint for item in self._incomplete(self._scanner, entries, save)]
-        self._set_aside(paths, save, "resume.set_aside")
+            paths = partial + [item.checkpoint for item in self._incomplete(self._scanner, entries, save)]
+        self._set_aside(paths, save, "resume.set_aside", partial)
 
-    def _set_aside(self, paths: list[Path], save: Entry | None, code: str) -> None:
+    def _set_aside(
+        self, paths: list[Path], save: Entry | None, code: str, partial: Collection[Path] = ()
+    ) -> None:
         whole = {Path(save.folder, name) for name in save.files} if save else set()
         for path in dict.fromkeys(paths):
             if path.exists() and not any(file.is_relative_to(path) for file in whole):
-                place = self._protection.set_aside(str(path.parent), [str(path)])
-                self._tell(Message(code, path=str(path), place=place))
+                if path in partial:
+                    place = set_aside_partial(str(self._run.path), self._protection.at, str(path), save)
+                else:
+                    place = self._protection.set_aside(str(path.parent), [str(path)])
+                moved = Message(code, path=str(path), place=place)
+                self._tell(moved if place else Message("resume.partial_removed", path=str(path)))
                 if save is None or save.training == PATTERN:  # DeepSpeed's `latest` has been restored
                     repoint(path, save, self._protection)
 

@@ -6,7 +6,8 @@ from contract.journaling.events import RequestTaken
 from contract.journaling.history import History
 from contract.messages import Message, join
 from contract.protocol.requests import Request, RequestKind
-from contract.states import ControlPhase, JobState, RunState
+from contract.snapshots._preservation import Ending
+from contract.states import ControlPhase, JobState, Phase, RunState, VerdictKind
 from supervisor.core.alerting import failures
 from supervisor.core.detect.exits import DEAF
 from supervisor.core.messages.events import user
@@ -14,10 +15,10 @@ from supervisor.core.messages.labels import label
 from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.actions import Action, Answer, Reconfigure, SaveAndLeave, SetState, Submit, Wait
 from supervisor.core.model.observation import Observation
-from supervisor.core.model.snapshots import distrust
+from supervisor.core.model.snapshots import _corruption, degraded, holders
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.commands.profiles import kept_for
-from supervisor.core.policy.flush import flush_first
+from supervisor.core.policy.flush import _loss
 from supervisor.core.policy.resuming import _advice, _lacks_method, would_start_over
 from supervisor.core.policy.terminate import LEAVE_S, close, end_job
 
@@ -122,11 +123,14 @@ def _stop(case: Case, state: RunState, reason: str, request: Request | None) -> 
     if case.job_over:
         return _stopped(case, state, reason, request, closing=close(case, reason))
     # Agents that are told to save would write their snapshots in place of the dead workers.
-    unsafe = case.failure is not None and bool(case.observation.snapshots) and bool(distrust(case.history))
+    unsafe = case.failure is not None and bool(case.observation.snapshots) and bool(_corruption(case.history))
     if state is RunState.CANCELLED or unsafe:
-        return end_job(case, reason)
-    nobody_saves = case.failure is not None or not (case.pausing or _training(case))
-    return (flush_first(case) if nobody_saves else ()) or _pause(case, reason)
+        return end_job(case, reason, _ending(state))
+    return _pause(case, reason)
+
+
+def _ending(state: RunState) -> Ending:
+    return Ending.CANCELLED if state is RunState.CANCELLED else Ending.INTERRUPTED
 
 
 def _pause(case: Case, reason: str) -> tuple[Action, ...]:
@@ -142,12 +146,24 @@ def _pause(case: Case, reason: str) -> tuple[Action, ...]:
         return (*asked, *end_job(case, reason))
     if asked:
         return asked
-    if case.failure is not None:
-        return end_job(case, Message("request.save_failed", request=reason, reason=case.failure.reason))
+    if case.failure is not None or _stalls_before_save(case):
+        why = (case.failure or case.verdict).reason
+        return end_job(case, Message("request.save_failed", request=reason, reason=why))
     late = case.verdict.detected_s > LEAVE_S and case.verdict.step >= 0 and not _training(case)
     if late or case.deserted:
         return end_job(case, Message("request.agents_linger", request=reason))
     return (Wait(until=case.now + LEAVE_S, reason=Message("request.saving")),)
+
+
+def _stalls_before_save(case: Case) -> bool:
+    """Whether a snapshot must stand in for the save of workers that stand still. Without one, they get their time."""
+    observation, idle = case.observation, not case.verdict.limits.get("working")
+    if case.verdict.kind is not VerdictKind.STALLED or not idle:
+        return False
+    if any(worker.phase is Phase.SAVE for _, worker in observation.workers):
+        return False
+    step = max((observation.snapshots[node].step for node in holders(case.history, observation)), default=-1)
+    return step >= 0 and not degraded(case.history, observation)
 
 
 def _training(case: Case) -> bool:
@@ -196,13 +212,14 @@ def _stopped(
         kept.append(Message("request.program_did_not_save"))
     elif unsaved:
         kept.append(Message("request.signal_ignored", count=len(unsaved)))
+    kept.append(loss := _loss(case, _ending(state)))
     outcome = join([Message("request.state", state=label("state", state)), *kept])
     answers = tuple(
         Answer(request=item, outcome=outcome, ok=item.kind is _asks_for(state))
         for item in case.observation.requests
         if item == request or (state is RunState.CANCELLED and item.kind is RequestKind.PAUSE)
     )
-    alert = failures.ended_by_request(case.history, state, reason)
+    alert = failures.ended_by_request(case.history, state, join([reason, loss]))
     told = case.tell(alert) if alert else ()
     return (*told, *case.state(state, join([reason, *kept])), *closing, *answers)
 

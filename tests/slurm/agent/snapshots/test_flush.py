@@ -9,8 +9,10 @@ import pytest
 
 from contract import files
 from contract.checkpoints import manifest
+from contract.layout import RunDir
 from contract.messages import code_of
 from contract.snapshots.records import FLUSHED
+from tests.disks import fill, small_disk
 from tests.slurm.agent.snapshots.ranks import content, file_of, mark
 from tests.waiting import freeze, wait_for
 
@@ -108,6 +110,49 @@ def test_a_failed_write_leaves_nothing_and_the_next_order_tries_again(nodes, gen
     resource.prlimit(servers.pid("1"), resource.RLIMIT_FSIZE, limit)
     servers.flush()
     assert on_disk(servers) == [1]
+
+
+@pytest.fixture
+def disk(tmp_path, cleanup):
+    """The run's checkpoints have a small disk of their own."""
+    (folder := RunDir(path=tmp_path).checkpoints).mkdir()
+    cleanup.enter_context(small_disk(folder, 1))
+    return folder
+
+
+def test_a_flush_waits_for_room_on_a_full_disk(disk, nodes, generation):
+    servers = nodes(2, room_wait_s=600)
+    generation(servers, 1).take(1)
+    fill(disk / "ballast")
+    servers.flush(wait=False)
+    waiting = wait_for(lambda: [it for it in map(servers.report, servers.nodes) if it.full_folder])
+    assert [(item.full_folder, item.needed_bytes) for item in waiting] == [(str(disk), 10_000)]
+    (disk / "ballast").unlink()
+    wait_for(lambda: all(servers.notes.values()))
+    assert on_disk(servers) == [1]
+    wait_for(lambda: not any(servers.report(node).full_folder for node in servers.nodes))
+
+
+@pytest.mark.parametrize(("writer", "written"), [(1, True), (2, False)], ids=["ended", "running"])
+def test_the_half_written_save_of_an_ended_generation_gives_way(disk, nodes, generation, writer, written):
+    servers = nodes(1)
+    generation(servers, 1).take(1)
+    generation(servers, 2, running=True)
+    (partial := servers.run.checkpoint(2, 1, writer)).mkdir()
+    fill(partial / "shard")
+    servers.flush(order="")
+    assert partial.exists() is not written
+    assert code_of(servers.notes["0"][-1]) == f"snapshot_server.{'flushed' if written else 'flush_failed'}"
+
+
+def test_the_first_member_coordinates_if_no_claim_can_be_written(nodes, generation, cleanup):
+    servers = nodes(1)
+    generation(servers, 1).take(1)
+    (folder := servers.run.attempt(1).flush_claim(1).parent).mkdir(exist_ok=True)
+    cleanup.enter_context(small_disk(folder, 1))
+    fill(folder / "ballast")
+    servers.flush(order="")
+    assert (on_disk(servers), claims(servers)) == ([1], 0)
 
 
 def test_another_server_takes_over_from_a_dead_coordinator(nodes, generation):

@@ -2,13 +2,14 @@
 
 import signal
 from dataclasses import replace
+from itertools import product
 from types import SimpleNamespace
 
 import pytest
 
 from contract.protocol.control import Control, Order, OrderKind
 from contract.states import ControlPhase
-from slurm.agent.decide import Situation, Stage, decide
+from slurm.agent.decide import SETTLE_S, TERMINATED, Leave, Situation, Stage, decide
 from slurm.agent.heartbeat import first_beat
 from slurm.agent.snapshots.rules import flush_due, plan_of
 from slurm.agent.workers._commands import CommandForwarder
@@ -32,10 +33,15 @@ def peer(**fields):
         (CRASHED, False),
         (BETWEEN, False),
         ({"save_signal": True}, False),
-        ({"save_signal": True, "alive": 0, "codes": (75,), "peers": peer(done_code=75)}, False),
+        ({"save_signal": True, "alive": 0, "codes": (75,), "peers": peer(done_code=75)}, True),
+        ({"save_signal": True, "alive": 0, "codes": (75,)}, False),  # a peer may still be saving
+        ({"save_signal": True, "overdue": True}, True),
+        ({"overdue": True}, False),
+        ({"alive": 0, "codes": (0,), "peers": peer(done_code=0), "unfinished": True}, True),
         ({"alive": 0, "codes": (0,), "peers": peer(done_code=0)}, False),
         ({**CRASHED, "terminated": True, "save_signal": True}, False),
-        ({**CRASHED, "sigterm_s": 3.0}, False),
+        ({**CRASHED, "sigterm_s": 1.0}, False),
+        ({**CRASHED, "sigterm_s": 3.0}, True),
         ({**CRASHED, "control": replace(GO, attempt=2)}, False),
         ({**CRASHED, "control": replace(GO, phase=ControlPhase.LEAVE)}, False),
         ({**CRASHED, "unattended_s": 1e6}, True),
@@ -51,6 +57,32 @@ def peer(**fields):
 def test_flush_due(changes, due):
     situation = replace(TRAINING, **changes)
     assert flush_due(situation, decide(situation)) is due
+
+
+def test_no_agent_leaves_without_a_flush_unless_it_is_cancelled_or_the_training_is_complete():
+    choices = {
+        "stage": list(Stage),
+        "control": [replace(GO, phase=phase) for phase in ControlPhase] + [replace(GO, attempt=2)],
+        "alive": [0, 1],
+        "codes": [(), (0,), (75,), (1,), (-signal.SIGUSR1,)],
+        "peers": [{}, *(peer(done_code=code) for code in (0, 1, 75, TERMINATED))],
+        "sigterm_s": [None, SETTLE_S, 1e3],
+        "unattended_s": [0.0, 1e6],
+        "since_done_s": [0.0, 1e6],
+        **{name: [False, True] for name in ("save_signal", "terminated", "unfinished", "hopeless")},
+    }
+    codes = set()
+    for values in product(*choices.values()):
+        now = replace(TRAINING, **dict(zip(choices, values, strict=True)))
+        if not isinstance(action := decide(now), Leave):
+            continue
+        cancelled = now.terminated or now.control.phase is ControlPhase.LEAVE
+        trains = now.stage is Stage.STARTED and set(now.codes) <= {0, 75}
+        removed = action.code == 77 or (action.code == TERMINATED and trains)  # another job or node goes on
+        complete = action.code == 0 and not now.unfinished
+        assert flush_due(now, action) is not (cancelled or removed or complete), now
+        codes.add(action.code)
+    assert codes == {0, 1, 75, 77, TERMINATED}
 
 
 @pytest.mark.parametrize(("changes", "since"), [({}, 0), ({"disk_only": True}, 3), ({"max_step": 0}, 3)])

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from contract.journaling import events as ev
+from contract.journaling._checks import ResumeChecked
 from contract.messages import Message, code_of
 from contract.protocol.control import Order, OrderKind
 from contract.protocol.gpu_health import FaultKind, GpuFault
@@ -16,10 +17,11 @@ from supervisor.core.model import actions as do
 from supervisor.core.model.goodput import lost_time
 from supervisor.core.model.observation import CheckpointLook, JobLook, NodeSeen, Observation
 from supervisor.core.model.serialization import judgement
-from supervisor.core.model.snapshots import distrust
+from supervisor.core.model.snapshots import _retry, distrust
 from supervisor.core.model.status import step_of
 from supervisor.core.policy.flush import PATIENCE_S
 from supervisor.core.policy.observed_events import news
+from supervisor.core.policy.rollback import stop_or_go
 from tests.supervisor.core.make import NOW, bare, control, failure, history, node, seen, worker
 from tests.supervisor.core.policy.test_decide import CONFIG, act, names, only
 from tests.supervisor.core.world import small_config
@@ -69,19 +71,40 @@ def alert_of(actions) -> str:
 AT_LOAD = {"step": 0, "limits": {"phase": "load"}}
 SPIKE = failure(step=52, verdict="diverged", cause="loss-spike")
 FROZEN = replace(HANG, signature="", limits={"os_state": "T"})
+LOADING = {"step": 0, "limits": {"loading": 57}}
+EARLY_KILL = replace(KILL, step=53)
+AFTER_SNAPSHOT = story(EARLY_KILL, ("memory", 52, BUG), ("memory", 56, BUG))
+FLUSHED = replace(SAVED, step=57, generation=3, flushed=True)
 DISTRUST = {
     "a first error": (story(BUG), ""),
     "NaN without a sample window": (story(NAN), "after_divergence"),
     "a loss spike": (story(SPIKE), "after_divergence"),
     "NaN, then a kill before the resume": (story(NAN, (None, 0, KILL)), "after_divergence"),
     "NaN, then a kill after the resume": (story(NAN, ("disk", 50, KILL)), ""),
-    "the same error again": (story(BUG, ("memory", 56, BUG)), "repeated"),
-    "the same error from a peer": (story(BUG, ("peer", 56, BUG)), "repeated"),
-    "the same error across a kill": (story(BUG, ("memory", 55, KILL), ("memory", 56, BUG)), "repeated"),
+    "the same error again": (story(BUG, ("memory", 56, BUG)), ""),
+    "the same error before the first step": (story(BUG, ("memory", 57, BUG)), ""),
+    "another error before the first step": (story(HANG, ("memory", 57, BUG)), ""),
+    "the same error across a kill": (story(BUG, ("memory", 55, KILL), ("memory", 56, BUG)), ""),
+    "an error that began after a snapshot": (AFTER_SNAPSHOT, "repeated"),
+    "the same, from a peer": (story(EARLY_KILL, ("peer", 52, BUG), ("peer", 56, BUG)), "repeated"),
+    "the same, but that resume was verified": (
+        [*AFTER_SNAPSHOT, ResumeChecked(attempt=1, generation=2, step=52)],
+        "",
+    ),
+    "the same, but the program has saved since": (
+        [*AFTER_SNAPSHOT, replace(SAVED, step=55, generation=2)],
+        "",
+    ),
+    "the same, and the snapshot is flushed": ([*AFTER_SNAPSHOT, FLUSHED], "repeated"),
+    "an error while a script loads": (
+        story(KILL, (None, 0, replace(BUG, **LOADING))),
+        "snapshot_program.failed_to_load",
+    ),
+    "a kill while a script loads": (story(KILL, (None, 0, replace(KILL, **LOADING))), ""),
     "the same error from disk": (story(BUG, ("disk", 50, BUG)), ""),
     "the same error at a later step": (story(BUG, ("memory", 57, replace(BUG, step=58))), ""),
     "another error at the same step": (story(BUG, ("memory", 56, replace(BUG, signature="other"))), ""),
-    "a hang again, in another phase": (story(HANG, ("memory", 56, replace(HANG, signature=""))), "repeated"),
+    "a hang again, in another phase": (story(HANG, ("memory", 56, replace(HANG, signature=""))), ""),
     "an error before the first step": (story(KILL, ("memory", 57, BUG)), "no_step"),
     "a hang in the restore": (story(KILL, ("memory", 57, replace(HANG, signature="", **AT_LOAD))), "no_step"),
     "kills at the same step": (story(KILL, ("memory", 57, KILL)), ""),
@@ -112,28 +135,70 @@ def test_a_kill_while_the_loss_diverges_resumes_from_disk() -> None:
 
 
 def test_the_order_of_a_generation_does_not_change_with_its_own_fate() -> None:
-    past = history(*story(NAN, ("disk", 50, KILL), ("memory", 57, BUG)))
+    past = history(*story(NAN, ("disk", 50, replace(KILL, step=55)), ("memory", 55, replace(BUG, step=55))))
     assert [bool(distrust(past, (1, number))) for number in (1, 2, 3, 4)] == [False, True, False, True]
 
 
-def test_a_repeated_failure_is_tried_once_from_disk_before_the_run_stops() -> None:
-    repeated = story(BUG, ("memory", 57, BUG))
-    actions = act(history(*repeated), look(generation=2), NO_WAIT)
-    assert only(actions, do.Prepare).generation == 3
-    assert Message("alert.from_checkpoint", step=50) in alert_of(actions)
-    assert Message("recovery.repeated", step=57) in alert_of(actions)
-    assert "about 7 steps to repeat" in alert_of(actions)
+def written(generation: int, **changes) -> Observation:
+    return look(generation=generation, checkpoint=replace(CHECKPOINT, step=57, flushed=True), **changes)
 
-    again = story(BUG, ("memory", 57, BUG), ("disk", 50, BUG))
-    actions = act(history(*again), look(holder(0, step=50), holder(1, step=50), generation=3), NO_WAIT)
-    assert only(actions, do.SetState).state is RunState.FAILED
+
+def test_the_programs_own_error_stops_the_run_after_one_retry_and_a_flush() -> None:
+    past = history(*story(BUG, ("memory", 55, BUG)))
+    assert names(act(past, look(generation=2), NO_WAIT)) == ["Flush", "Wait"]
+    assert only(act(past, written(2), NO_WAIT), do.SetState).state is RunState.FAILED
+
+
+@pytest.mark.parametrize(
+    ("changes", "tries"),
+    [
+        ({"cause": "gpu-oom"}, 2),
+        ({"cause": "gpu-error", "entry": "cuda-device-assert"}, 2),
+        ({"cause": "hang", "verdict": "hung"}, 3),
+        ({"cause": "host-oom"}, 3),
+        ({"cause": "signal"}, 3),
+        *(({"cause": cause, "signature": ""}, 20) for cause in ("gpu-error", "comm-timeout", "filesystem")),
+    ],
+    ids=str,
+)
+def test_what_a_machine_may_cause_keeps_its_retries_and_none_is_from_disk(changes: dict, tries: int) -> None:
+    failed = replace(BUG, **changes)
+    for count in range(1, tries + 1):
+        past = history(*story(failed, *[("memory", 57, failed)] * (count - 1)))
+        assert not distrust(past)
+        assert (stop_or_go(past, past.failures[-1].verdict, NO_WAIT) is not None) == (count == tries)
+
+
+def test_a_doubtful_snapshot_is_written_before_the_retry_from_disk() -> None:
+    past = history(*AFTER_SNAPSHOT)
+    actions = act(past, look(generation=3), NO_WAIT)
+    assert names(actions) == ["Tell", "SetState", "Flush", "Wait"]
+    assert Message("recovery.repeated", step=57) in alert_of(actions)
+    assert only(act(past, written(3), NO_WAIT), do.Prepare).generation == 4
+    assert _retry(past, (1, 4)) == (57, 52)
+
+    resumed = ev.AttemptIntended(attempt=2, tag="t", reason=Message("request.resumed_by", by="li"))
+    assert _retry(history(*AFTER_SNAPSHOT, ENDED, resumed), (2, 1))[1] == 0
+
+
+def test_a_run_stops_and_says_so_if_only_its_resumes_fail() -> None:
+    past = history(*story(KILL, ("memory", 57, BUG), ("disk", 50, replace(BUG, step=50))))
+    assert "every resume fails before its first step" in alert_of(act(past, written(3), NO_WAIT))
+    further = history(*story(KILL, ("memory", 57, BUG), ("disk", 50, replace(BUG, step=53))))
+    assert "Prepare" in names(act(further, written(3), NO_WAIT))
+
+
+@pytest.mark.parametrize(
+    ("bodies", "step"),
+    [(story(BUG), 57), (story(KILL), 0), (story(LOSS), 0), (story(KILL, ("memory", 50, KILL)), 57)],
+)
+def test_a_restart_is_told_the_step_of_a_failure_that_may_recur(bodies: list[ev.Body], step: int) -> None:
+    assert _retry(history(*bodies), (1, 9))[0] == step
 
 
 def test_a_refused_snapshot_is_tried_from_disk_too() -> None:
     refused = failure(verdict="refused", cause="checkpoint", step=0)
-    assert "Prepare" in names(
-        act(history(*story(KILL, ("memory", 57, refused))), look(generation=2), NO_WAIT)
-    )
+    assert "Prepare" in names(act(history(*story(KILL, ("memory", 57, refused))), written(2), NO_WAIT))
 
 
 def test_the_resume_event_gives_the_reason_for_the_order() -> None:
@@ -213,18 +278,15 @@ def asking(kind: RequestKind) -> tuple[Request, ...]:
     return (Request(id="1", kind=kind, by="li"),)
 
 
-def test_a_pause_flushes_unless_the_workers_can_save() -> None:
-    pause = asking(RequestKind.PAUSE)
-    assert names(act(history(*story(KILL)), look(requests=pause))) == ["Flush", "Wait"]
-    done = look(holder(0, done=True), holder(1, done=True), requests=pause, orders=(FLUSH,))
-    assert names(act(history(*story(KILL)), done)) == ["SaveAndLeave"]
+SAVING = control(phase=ControlPhase.SAVE, members=MEMBERS)
 
-    between = history(
-        *story(KILL), ev.GenerationIntended(attempt=1, generation=2, members=MEMBERS, reason="")
-    )
-    assert names(act(between, look(generation=2, requests=pause))) == ["Flush", "Wait"]
-    training = look(node(0, health=health()), node(1, health=health()), requests=pause)
-    assert names(act(history(SAVED), training)) == ["SaveAndLeave"]
+
+def test_a_pause_flushes_if_the_workers_cannot_save() -> None:
+    pause = asking(RequestKind.PAUSE)
+    assert names(act(history(*story(KILL)), look(requests=pause))) == ["SaveAndLeave"]
+    assert names(act(history(*story(KILL)), look(requests=pause, control=SAVING))) == ["Flush", "Wait"]
+    training = look(node(0, health=health()), node(1, health=health()), requests=pause, control=SAVING)
+    assert names(act(history(SAVED), training)) == ["Wait"]
 
 
 @pytest.mark.parametrize(
@@ -235,9 +297,8 @@ def test_a_pause_flushes_unless_the_workers_can_save() -> None:
         (story(KILL), look(requests=asking(RequestKind.CANCEL))),
         (story(NAN), look()),
         (story(NAN), look(requests=asking(RequestKind.PAUSE))),
-        (story(BUG, ("memory", 57, BUG)), look(generation=2)),
     ],
-    ids=["not newer", "old agents", "cancel", "NaN", "NaN and pause", "repeated"],
+    ids=["not newer", "old agents", "cancel", "NaN", "NaN and pause"],
 )
 def test_what_is_not_flushed(bodies: list[ev.Body], found: Observation) -> None:
     actions = act(history(*bodies), found, small_config(supervisor={"in_place_limit": 0}))

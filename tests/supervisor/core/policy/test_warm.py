@@ -77,7 +77,8 @@ def test_the_reason_of_the_node_that_refuses_is_recorded_and_ends_the_offer():
         ([intended(2)], ""),
         ([intended(2, ("n0", "n2"))], "warm.other_nodes"),
         ([*restart(2, warm=True, step=0), intended(3)], "warm.failed"),
-        ([*restart(2, warm=True, recovers=True, step=50), intended(3)], "warm.failed"),
+        ([*restart(2, warm=True, recovers=True, step=50, signature="other"), intended(3)], "warm.failed"),
+        ([*restart(2, warm=True, recovers=True, step=50), intended(3)], ""),  # the cold start has met it too
         (
             [
                 intended(2),
@@ -90,7 +91,7 @@ def test_the_reason_of_the_node_that_refuses_is_recorded_and_ends_the_offer():
         ),
         ([*restart(2, warm=True, recovers=True, step=80), intended(3)], ""),
         ([*restart(2, warm=True, recovers=True, step=50, **KILLED), intended(3)], ""),
-        ([*restart(2, warm=True, step=50), *restart(3, warm=False, step=50), intended(4)], "warm.recurs"),
+        ([*restart(2, warm=True, step=0), *restart(3, warm=False, step=0), intended(4)], "warm.recurs"),
         ([*restart(2, warm=True, step=0), *restart(3, warm=False, step=90), intended(4)], ""),
         (
             [

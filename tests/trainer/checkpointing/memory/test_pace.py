@@ -82,3 +82,15 @@ def test_a_checkpoint_that_a_failure_interrupted_is_made_up_for(on_disk, owed):
     assert after.due() == owed
     after.saved(0.1, 204)
     assert not after.due()
+
+
+@pytest.mark.parametrize(("every", "always", "taken"), [(100, False, 10), (1, False, 29), (1, True, 1000)])
+def test_snapshots_before_evaluations_cost_a_twentieth_of_the_training_at_most(every, always, taken):
+    pace, count = Pace(0), 0
+    pace.measured(2.0)
+    for step in range(1, 1001):
+        pace.stepped(1.0)
+        if not step % every:
+            pace.demand(always=always)
+        count, pace.demanded = count + pace.demanded, False
+    assert count == taken

@@ -1,0 +1,153 @@
+"""Snapshots before a save, an evaluation and the end, and near a failed step. The interval alone would take none."""
+
+import json
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from ciuic_hook.resume.entries import Kind
+from tests.disks import fill, small_disk
+from tests.resume.test_snapshots import (
+    LIGHTNING,
+    LOOP,
+    TORCHRUN,
+    TRAINER,
+    assert_same_files,
+    events,
+    python_of,
+    unsupervised,
+)
+
+pytestmark = [pytest.mark.train, pytest.mark.timeout(900)]
+slow = pytest.mark.slow
+
+
+@pytest.fixture
+def starts(make_starts):
+    return make_starts(snapshots=True, memory_interval_steps=1000)
+
+
+def once_each(folder):
+    """The line that is logged before a failed save is logged again."""
+    return list(dict.fromkeys(events(folder)))
+
+
+def resumed(starts):
+    return starts.record["step"], starts.record["tier"]
+
+
+@pytest.mark.parametrize(
+    ("python", "words", "places"),
+    [
+        ("", (TRAINER, "evaluating"), "save-10"),
+        pytest.param("", (TRAINER, "evaluating"), "evaluate-5 save-20 end-24", marks=slow),
+        pytest.param("", (TRAINER,), "evaluate-16 save-24", marks=slow),
+        pytest.param("", (TRAINER, "unsaved"), "evaluate-24 end-24", marks=slow),
+        pytest.param("", (TRAINER, "evaluating", "stopping"), "evaluate-15 end-15", marks=slow),
+        pytest.param("", (*TORCHRUN, TRAINER), "evaluate-8 save-10 evaluate-16 save-24", marks=slow),
+        pytest.param("", (*TORCHRUN, TRAINER, "zero2", "evaluating"), "evaluate-5 save-20", marks=slow),
+        pytest.param("", (TRAINER, "lora", "evaluating"), "save-10", marks=slow),
+        pytest.param(
+            "CIUIC_TRANSFORMERS4_PYTHON", (TRAINER, "evaluating"), "evaluate-5 save-10 end-24", marks=slow
+        ),
+    ],
+    ids=lambda value: "-".join(map(str, value[1:])).rpartition("/")[2] if isinstance(value, tuple) else value,
+)
+def test_a_trainer_repeats_the_evaluation_or_save_that_failed_and_no_step(
+    starts, tmp_path, python, words, places
+):
+    command, found = (python_of(python), *words), []
+    for place in (*places.split(), ""):
+        code, output = starts.execute(*command, FAIL=place)
+        assert bool(code) == bool(place)
+        assert "no snapshots for now" not in output
+        found += re.findall(r"resuming from a snapshot in memory \(step (\d+)", output)
+    assert found == re.findall(r"\d+", places)
+    assert all(
+        not any(item.source[key] for key in ("lost", "differs")) for item in starts.entries(Kind.CHECKED)
+    )
+    expected = unsupervised(tmp_path, command)
+    assert once_each(starts.work) == once_each(expected)
+    assert_same_files(starts.work / "out", expected / "out")
+    states = [
+        sorted((folder / "out").glob("*/trainer_state.json"))[-1:] for folder in (starts.work, expected)
+    ]
+    logs = [[json.loads(path.read_text())["log_history"] for path in paths] for paths in states]
+    ours, theirs = (
+        [(row["step"], row.get("loss"), row.get("eval_loss")) for log in item for row in log] for item in logs
+    )
+    assert ours == theirs
+
+
+@slow
+def test_the_save_that_a_resume_has_repeated_is_as_good_as_any(make_starts, tmp_path):
+    """It is written before the resume has fetched a batch, and beside the flushed snapshot."""
+    starts, command = (
+        make_starts(snapshots=True, memory_interval_steps=1000),
+        (sys.executable, TRAINER, "evaluating"),
+    )
+    assert starts.execute(*command, FAIL="save-10")[0]
+    starts.servers.flush()
+    assert (starts.work / "out/ciuic-checkpoint-10/trainer_state.json").exists()
+    starts.new_attempt()
+    assert starts.execute(*command, DIE="11")[0]
+    starts.new_attempt()
+    assert (starts.execute(*command)[0], resumed(starts)) == (0, (10, "disk"))
+    assert not (starts.work / "out/ciuic-checkpoint-10").exists()
+    assert starts.entries(Kind.SAVED)[1].path.endswith("out/checkpoint-10")
+    assert once_each(starts.work) == events(unsupervised(tmp_path, command))
+
+
+@slow
+def test_a_kill_after_a_save_repeats_neither_it_nor_the_evaluation(starts, tmp_path):
+    command = (sys.executable, TRAINER, "evaluating")
+    assert starts.execute(*command, DIE="10")[0]
+    assert (starts.execute(*command)[0], resumed(starts)) == (0, (10, "memory"))
+    assert events(starts.work) == events(unsupervised(tmp_path, command))
+
+
+@slow
+@pytest.mark.parametrize("step", [10, 24])
+def test_a_loop_repeats_the_save_that_failed_and_no_step(starts, tmp_path, step):
+    command = (sys.executable, LOOP)
+    assert starts.execute(*command, FAIL=f"save-{step}")[0]
+    assert bool(starts.execute(*command, DIE=str(step + 1))[0]) == (step < 24)
+    assert resumed(starts) == (step, "memory")
+    starts.new_attempt()
+    assert (starts.execute(*command)[0], resumed(starts)) == (0, (step, "disk"))
+    assert once_each(starts.work) == events(unsupervised(tmp_path, command))
+
+
+@slow
+def test_lightning_has_a_snapshot_of_the_step_before_the_end_of_an_epoch(starts):
+    assert starts.execute(sys.executable, LIGHTNING, DIE="15")[0]
+    assert (starts.execute(sys.executable, LIGHTNING)[0], resumed(starts)) == (0, (15, "memory"))
+
+
+@slow
+@pytest.mark.parametrize("program", [LOOP, LIGHTNING], ids=["loop", "lightning"])
+def test_a_restart_has_a_snapshot_of_the_step_before_the_one_that_failed(starts, program):
+    assert starts.execute(sys.executable, program, DIE="13", CIUIC_FAILED_STEP="13")[0]
+    assert (starts.execute(sys.executable, program)[0], resumed(starts)) == (0, (13, "memory"))
+
+
+def test_on_a_full_disk_the_snapshot_goes_to_the_run_directory_until_the_next_save(starts, tmp_path):
+
+    command, out = (sys.executable, LOOP), starts.work / "out"
+    out.mkdir()
+    with small_disk(out, 1):
+        assert starts.execute(*command, DIE="13", CIUIC_FAILED_STEP="13")[0]
+        fill(out / "ballast")
+        starts.servers.flush()
+        rescued = Path(starts.entries(Kind.SAVED)[-1].path)
+        assert rescued.is_relative_to(starts.run.path / "protected")
+        assert not any(path.stat().st_mode & 0o077 for path in (rescued, starts.run.path / "protected"))
+        assert sorted(path.name for path in out.glob("*step*")) == ["step-10"]
+        (out / "ballast").unlink()
+        starts.new_attempt()
+        assert (starts.execute(*command)[0], resumed(starts)) == (0, (13, "disk"))
+        assert not rescued.exists()
+        expected = unsupervised(tmp_path, command)
+        assert events(starts.work) == events(expected)
