@@ -158,7 +158,10 @@ def test_one_lost_helper_makes_the_restart_cold_on_every_node(scene, tmp_path, v
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["raise RuntimeError('forked')", "time.sleep(999)"], ids=["crash", "hang"])
 def test_a_failed_warm_start_is_followed_by_a_cold_one_and_does_not_count(scene, tmp_path, fault):
-    lines = f"pid = os.getpid()\nopen('parked', 'w').close()\nif pid != os.getpid(): {fault}"
+    """`os.getpid` would park the copy before it returns."""
+    lines = (
+        f"from posix import getpid\npid = getpid()\nopen('parked', 'w').close()\nif pid != getpid(): {fault}"
+    )
     job = Job(scene, tmp_path, "--set=supervisor.max_failures=2", after_imports=lines)
     restarted = job.restart(generations=2)
     assert restarted.cold.code == "warm.failed"
