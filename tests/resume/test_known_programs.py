@@ -64,7 +64,8 @@ def test_megatron_continues_from_what_its_marker_names(start, arguments, setting
 
 def test_a_lost_checkpoint_and_its_marker_are_put_back(start):
     run = start(MEGATRON, f"{RESUMING} --hold 25", files={"do-kill-25": "x"})
-    wait_for(lambda: run.kept("iter_0000020"), what="the protected copy")
+    complete = "protected/kept/*/a*/iter_0000020"  # not `partial-*`, which is still being copied
+    wait_for(lambda: list(run.run.path.glob(complete)), what="the protected copy")
     shutil.rmtree(run.project / "out/iter_0000020")
     (run.project / "out" / MARKER).write_text("")
     (run.project / "go").touch()
