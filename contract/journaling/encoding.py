@@ -13,6 +13,7 @@ from typing import Any, get_args, get_origin
 
 from contract.journaling import events as ev
 from contract.journaling._checks import ResumeChecked
+from contract.journaling._warnings import Warned
 from contract.journaling.events import _ColdRestart, _Finding
 from contract.masking import sanitize_json
 from contract.messages import restore_codes, with_codes
@@ -51,6 +52,7 @@ KINDS: Mapping[str, type[ev.Body]] = {
     "save-failed": ev.SaveFailed,
     "node-left-out": ev.NodeLeftOut,
     "finding": _Finding,
+    "warned": Warned,
     "batch-changed": ev.BatchChanged,
     "state-changed": ev.StateChanged,
     "bounds-set": ev.BoundsSet,
@@ -81,6 +83,7 @@ _QUOTING = frozenset(
         "outcome",
         "changes",
         "fallback",
+        "advice",
     )
     for suffix in ("", "_args")
 )

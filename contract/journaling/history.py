@@ -6,6 +6,7 @@ from typing import Any
 
 from contract.journaling import events as ev
 from contract.journaling._checks import ResumeChecked
+from contract.journaling._warnings import Warned
 from contract.journaling.events import _Finding
 from contract.journaling.outbox import AlertState
 from contract.states import RunState
@@ -203,6 +204,9 @@ class History:
     )  # order → the wish, the newest
     profiles: tuple[ev.ProfileKept, ...] = ()  # the newest
     slow_profiles: int = 0  # made because the run was slow, over its whole life
+    warnings: Mapping[str, Warned] = field(default_factory=dict)  # by topic
+    unalerted: tuple[Warned, ...] = ()
+    warnings_alerted: int = 0
 
     @property
     def newest(self) -> AttemptHistory | None:

@@ -9,6 +9,7 @@ from contract.journaling import events as ev
 from contract.journaling import outbox
 from contract.journaling._checks import ResumeChecked
 from contract.journaling._own_error import is_own_error
+from contract.journaling._warnings import KEY, Warned
 from contract.journaling.events import _ColdRestart, _Finding
 from contract.journaling.history import AttemptHistory, Failure, GenerationHistory, History, Notice
 from contract.journaling.outbox import DIGEST, LASTING
@@ -411,6 +412,15 @@ def _finding(history: History, body: _Finding, at: float) -> History:
     return _with(history, findings=(*history.findings, (at, body))[-_KEPT_LEFT_OUT:], replayed=replayed)
 
 
+def _warned(history: History, body: Warned, at: float) -> History:
+    del at
+    if not body.reason:
+        return _with(history, warnings=_without(history.warnings, body.topic))
+    return _with(
+        history, warnings={**history.warnings, body.topic: body}, unalerted=(*history.unalerted, body)
+    )
+
+
 def _batch_changed(history: History, body: ev.BatchChanged, at: float) -> History:
     del at
     return _with(history, batch_change=body)
@@ -439,9 +449,9 @@ def _state_changed(history: History, body: ev.StateChanged, at: float) -> Histor
         state_happened_at=body.happened_at,
     )
     if history.state is RunState.PENDING:  # resumed by a person: a new budget, and alerts speak again
-        history = _with(
-            _incident_over(history), failures=(), replayed=None, notices={}, open_keys=frozenset()
-        )
+        lasting = {topic: item for topic, item in history.warnings.items() if item.lasting}
+        history = _with(_incident_over(history), failures=(), replayed=None, warnings=lasting)
+        history = _with(history, notices={}, open_keys=frozenset())
     return history
 
 
@@ -525,6 +535,9 @@ def _alert_queued(history: History, body: ev.AlertQueued, at: float) -> History:
         incident_keys=history.incident_keys | incident,
         alerts_failed=history.alerts_failed + given_up,
     )
+    if body.key.startswith(KEY):
+        rest = tuple(item for item in history.unalerted if KEY + item.topic != body.key)
+        return _with(history, unalerted=rest, warnings_alerted=history.warnings_alerted + 1)
     if told := re.fullmatch(r"(?:recovered|checked):(\d+)\.(\d+)", body.key):
         return _on_generation(history, int(told[1]), int(told[2]), lambda it: _with(it, check_told=it.check))
     return _digest_queued(history, body, at) if body.key.startswith(DIGEST) else history
@@ -599,6 +612,7 @@ _RULES: Mapping[type[ev.Body], Callable[[History, Any, float], History]] = Mappi
         ev.SaveFailed: _save_failed,
         ev.NodeLeftOut: _left_out,
         _Finding: _finding,
+        Warned: _warned,
         ev.BatchChanged: _batch_changed,
         ev.StateChanged: _state_changed,
         ev.BoundsSet: _bounds_set,

@@ -17,6 +17,7 @@ from contract.config._receivers import set_in
 from contract.errors import plainly
 from contract.journaling import events as ev
 from contract.journaling._checks import ResumeChecked
+from contract.journaling._warnings import Warned
 from contract.journaling.events import _Finding
 from contract.journaling.history import History
 from contract.journaling.journal import JournalReader
@@ -63,6 +64,7 @@ _REPORTED = (
     ev.FlushFailed,
     ev.NodeLeftOut,
     _Finding,
+    Warned,
     ev.AttemptSubmitted,
     ev.SubmitFailed,
     ev.AlertFailed,
@@ -254,7 +256,7 @@ class _Follower:
         view = view_of(reading, now, supervised=self._supervises)
         if slurm and waiting:
             self._say_once(situation(view, spoken()))
-        for problem in problem_lines({**_facts(view), "resume_problem": None}, spoken()):
+        for problem in problem_lines({**_facts(view), "resume_problem": None, "warning": None}, spoken()):
             self._say_once(problem)
         self._progress = (
             "" if config.job.command or view.state is not RunState.RUNNING else self._trained(view)

@@ -178,7 +178,7 @@ def problem_lines(facts: Facts, lang: str) -> list[str]:
     )
     saves = [text("view.save_problem", lang, why=facts["save_problem"])] if facts.get("save_problem") else []
     saves += [facts["finding"]] if (facts.get("finding") or "") not in (facts.get("reason") or "") else []
-    saves += [facts["resume_problem"]] if facts.get("resume_problem") else []
+    saves += [facts[key] for key in ("resume_problem", "warning") if facts.get(key)]
     if skipped := _skipped_samples(facts.get("skipped_samples", ())):
         saves.append(one_line(localize(skipped, lang)))
     return disk + saves + [localize(line, lang) for line in flood] + size + queue_lines(facts, lang)

@@ -42,11 +42,12 @@ from supervisor.core.detect.judge import judge
 from supervisor.core.messages.labels import verdict_label
 from supervisor.core.model import actions as do
 from supervisor.core.model._dating import dated
-from supervisor.core.model.context import with_recorded_resume
+from supervisor.core.model.context import Look, with_recorded_resume
 from supervisor.core.model.observation import JobLook, Neighbour, Observation
 from supervisor.core.model.serialization import judgement
 from supervisor.core.model.verdict import Verdict
 from supervisor.core.policy import (
+    _warnings,
     notices,
     observed_events,
     replication,
@@ -437,7 +438,10 @@ class Supervision:
             journal.append(body)
         for body in suspensions.news(journal.history, observation, self._world.clock()):
             journal.append(body)
-        for body in notices.over(journal.history, observation, active.config):
+        look = Look(
+            observation=observation, history=journal.history, config=active.config, now=self._world.clock()
+        )
+        for body in (*notices.over(journal.history, observation, active.config), *_warnings.news(look)):
             journal.append(body)
         for kept in evidence_news(self.run, journal.history, observation, active.config, self._world.clock()):
             journal.append(kept)

@@ -23,6 +23,7 @@ _MESSAGES = frozenset(
         "output_problem",
         "finding",
         "resume_problem",
+        "warning",
         "journal_problems",
     }
 )
@@ -180,6 +181,7 @@ class RunRow(Summary):
     output_problem: str | None
     finding: NotRequired[str | None]
     resume_problem: NotRequired[str | None]
+    warning: NotRequired[str | None]
     skipped_samples: NotRequired[list[list[int]]]
     watched: bool
     observe_only: bool

@@ -5,8 +5,9 @@ from collections.abc import Sequence
 from contract.copies.report import Report
 from contract.copies.target import Kind
 from contract.journaling.history import AttemptHistory, GenerationHistory
+from contract.messages import join
 from contract.protocol._capabilities import words_of
-from supervisor.core.messages._checks import lasting
+from supervisor.core.messages._checks import inexact
 from supervisor.core.model._capabilities import capabilities
 from supervisor.core.model.actions import Action
 from supervisor.core.model.goodput import reached_step
@@ -70,7 +71,8 @@ def run_row(view: RunView) -> RunRow:
         "queue_problem": {"since": queue[0], "reason": queue[1]} if queue else None,
         "save_problem": view.save_problem,
         "finding": view._finding,  # noqa: SLF001
-        "resume_problem": lasting(view.history) or None,
+        "resume_problem": inexact(view.history) or None,
+        "warning": join(item.reason for item in view.history.warnings.values()) or None,
         "skipped_samples": [list(window) for window in view.history.skip_windows],
         "disk_problem": view.disk_problem or None,
         "output_problem": view.output_problem,

@@ -67,6 +67,11 @@ def event_line(check: ResumeChecked) -> str:
 
 
 def lasting(history: History) -> str:
+    """What the reader of a run's result must know."""
+    return join([inexact(history), *(item.reason for item in history.warnings.values() if item.lasting)])
+
+
+def inexact(history: History) -> str:
     """What all resumes of the run have lost, and the first repeated step that differed."""
     checks = (item.check for attempt in history.attempts for item in attempt.generations)
     if not (found := [check for check in checks if check and check.result == "inexact"]):

@@ -7,6 +7,7 @@ from typing import Any
 
 from contract.journaling import events as ev
 from contract.journaling._checks import ResumeChecked
+from contract.journaling._warnings import Warned
 from contract.journaling.events import _ColdRestart, _Finding
 from contract.messages import Message, join, localize
 from contract.messages.compose import aside, because, bilingual
@@ -153,6 +154,13 @@ def _muted(body: ev.AlertsSilenced) -> str:
     return Message("event.muted", by=body.by, until=until)
 
 
+def _warned(body: Warned) -> str:
+    title = label("warning", body.topic.partition(":")[0])
+    if not body.reason:
+        return Message("event.withdrawn", title=title)
+    return join([because(title, body.reason), body.advice])
+
+
 def _from_fields(code: str) -> Callable[[ev.Body], str]:
     return lambda body: Message(code, **vars(body))
 
@@ -202,6 +210,7 @@ DESCRIPTIONS: Mapping[type[ev.Body], Callable[[Any], str]] = MappingProxyType(
         ),
         ev.NodeLeftOut: _from_fields("event.node_excluded"),
         _Finding: lambda body: body.reason,
+        Warned: _warned,
         ev.BatchChanged: _from_fields("event.batch"),
         ev.StateChanged: lambda body: because(
             Message("event.state", state=label("state", body.state)), body.reason

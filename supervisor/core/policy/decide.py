@@ -29,7 +29,7 @@ from supervisor.core.model.actions import Action, Answer, Go, Prepare, Submit, T
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.snapshots import degraded
 from supervisor.core.model.verdict import Verdict
-from supervisor.core.policy import replication, resuming, stalls
+from supervisor.core.policy import _warnings, replication, resuming, stalls
 from supervisor.core.policy._checks import with_check_alerts
 from supervisor.core.policy._integrity import alert_findings
 from supervisor.core.policy._non_finite import gets_all_clear, warn_of_non_finite
@@ -69,7 +69,7 @@ def decide(
         return answers
     case = Case(history=history, observation=observation, verdict=verdict, config=config, now=now)
     answers += tuple(Tell(alert=alert) for alert in digests(history, observation, config, now))
-    plan = (*_warn_of_full_disk(case), *with_check_alerts(case, _plan(case)))
+    plan = (*_warnings.alerts(history), *_warn_of_full_disk(case), *with_check_alerts(case, _plan(case)))
     if not config.supervisor.observe_only:
         return (*answers, *plan)
     refused = tuple(

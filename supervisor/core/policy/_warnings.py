@@ -1,0 +1,37 @@
+"""Journals and alerts each warning once, until it is withdrawn."""
+
+from collections.abc import Callable, Iterable, Iterator
+
+from contract.journaling._warnings import KEY, Warned
+from contract.journaling.history import History
+from contract.messages import Message
+from supervisor.core.alerting.alert import build_alert
+from supervisor.core.messages.labels import label
+from supervisor.core.model.actions import Action, Tell
+from supervisor.core.model.context import Look
+
+# Each yields what holds now: a warning, or its withdrawal. A topic that it leaves out stays as it is.
+SOURCES: tuple[Callable[[Look], Iterable[Warned]], ...] = ()
+
+
+def news(look: Look) -> Iterator[Warned]:
+    for source in SOURCES:
+        yield from (
+            item for item in source(look) if bool(item.reason) != (item.topic in look.history.warnings)
+        )
+
+
+def alerts(history: History) -> tuple[Action, ...]:
+    return tuple(
+        Tell(
+            alert=build_alert(
+                history,
+                key=KEY + item.topic,
+                place=f"n{number}",
+                severity="warning",
+                title=label("warning", item.topic.partition(":")[0]),
+                lines=[item.reason, item.advice and Message("alert.fix", fix=item.advice)],
+            )
+        )
+        for number, item in enumerate(history.unalerted, history.warnings_alerted + 1)
+    )
