@@ -577,9 +577,11 @@ class KeptState:
     def steps(self, total: int) -> Iterator[int]:
         """The remaining steps of `range(total)`. Between two of them the state is saved, if that is due."""
         for step in self._loop.steps(total) if self._loop else range(self.step, total):
+            self.step = step  # the hook may have skipped one
             self._page.mark(step=step, phase=Phase.UNKNOWN)
             yield step
             self.step = step + 1
+        self.step = max(self.step, total)
         self._page.mark(step=self.step, phase=Phase.EXIT)
 
     def batch(self) -> Any:

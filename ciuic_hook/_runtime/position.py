@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any
 
+from ciuic_hook._runtime.batches import rereading
 from ciuic_hook._runtime.snapshots.capture import replaced
 
 
@@ -59,6 +60,7 @@ class Position:
         )  # of the last pass: as the program set it, and as it was used
         self._shifts = False  # the program counts its epochs from 0 again
         self.fetched: Callable[[Any], object] | None = None  # sees each batch
+        self.discard = 0  # the batches of a skipped step that are yet to be taken
         _positions.append(self)
 
     def state(self, unused: int = 0) -> dict[str, Any]:
@@ -67,10 +69,10 @@ class Position:
             batches.this for batches in (item() for item in self._open) if batches and not batches.ended
         )
         found = self._restored or next(running, self._pass)
-        return {**found, "count": found["count"] - unused} if found else {}
+        return {**found, "count": found["count"] - unused, "discard": self.discard} if found else {}
 
     def restore(self, state: dict[str, Any]) -> None:
-        self._restored = state
+        self._restored, self.discard = state, state.get("discard", 0)
 
     def close(self) -> None:
         if self in _positions:
@@ -128,7 +130,8 @@ class Position:
                 if skipping is not None:
                     skipping.skip()
                 else:
-                    deque(islice(inner, this["count"]), 0)
+                    with rereading():
+                        deque(islice(inner, this["count"]), 0)
         else:
             this["next"] = _order(loader)
         with _as_then(loader, this["epoch"], None):
@@ -174,6 +177,16 @@ class _Batches:
         return self
 
     def __next__(self) -> Any:
+        while self._position.discard:
+            with rereading():
+                self._take()
+            self._position.discard -= 1
+        batch = self._take()
+        if self._position.fetched is not None:
+            self._position.fetched(batch)
+        return batch
+
+    def _take(self) -> Any:
         take, self._next = self._next, self._inner.__next__
         try:
             batch = take()
@@ -181,8 +194,6 @@ class _Batches:
             self.ended = True
             raise
         self.this["count"] += 1
-        if self._position.fetched is not None:
-            self._position.fetched(batch)
         return batch
 
     def __len__(self) -> int:

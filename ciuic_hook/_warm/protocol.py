@@ -12,7 +12,7 @@ HOLD, START, RELEASE = "hold", "start", "release"
 CHANGING = frozenset(
     f"CIUIC_{name}"
     for name in ("GENERATION", "RANKS", "CHECKPOINT", "MIN_STEP", "MAX_STEP", "SKIP_WINDOWS", "DISK_ONLY")
-) | {"CIUIC_FAILED_STEP", "CIUIC_SUSPECT_STEP", "SLURM_RESTART_COUNT"}
+) | {"CIUIC_FAILED_STEP", "CIUIC_SUSPECT_STEP", "CIUIC_SKIP_STEPS", "SLURM_RESTART_COUNT"}
 
 
 def order_path(folder: str, keeper: int) -> str:

@@ -7,11 +7,14 @@ import os
 import shutil
 import sys
 from collections.abc import Iterator, Mapping
+from functools import partial
 from importlib import import_module
 from typing import Any, NoReturn
 
 from ciuic_hook import saving
 from ciuic_hook._progress import default_store
+from ciuic_hook._runtime.batches import FEATURE as _BATCHES
+from ciuic_hook._runtime.batches import Batches
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.position import set_random_state
 from ciuic_hook.adapters._state.identity import of_loop
@@ -73,7 +76,10 @@ class Loop:
         request = attempt(saving.FEATURE, saving.SaveRequest.listen, progress.rank) if progress else None
         if progress is not None:
             attempt(_FEATURE, progress.begin, self.step, int(total))
-        self._program.begin(lambda batch: attempt(STEPS, self._checker.note_batch, self.step + 1, batch))
+        batches = self._training.follow_batches(lambda: self._program.loader, lambda: self.step)
+        batches.can_skip, position = self._program.can_skip, self._program.position
+        batches.is_behind = lambda: position and position.discard
+        self._program.begin(partial(self._fetched, batches))
         if self._random:
             set_random_state(self._random)
             self._random = {}
@@ -83,9 +89,7 @@ class Loop:
             while self.step < total:
                 self._mark(Phase.UNKNOWN)  # the loop's body may also evaluate
                 self._program.gradients.updated.clear()
-                yield self.step
-                self.step += 1
-                attempt(STEPS, self._checker.note_loss, self.step, None)  # unless it was reported
+                yield from self._step(batches)
                 leaves = (
                     self.step < total
                     and request is not None
@@ -106,7 +110,7 @@ class Loop:
             exits.close()
             self._program.begin(None)  # or the loader's position would keep the model in memory
             self._mark(Phase.UNKNOWN)
-            for item in filter(None, (progress, request)):
+            for item in filter(None, (progress, request, batches)):
                 attempt("closing a training", item.close)
         watch.run(watch.finish)
         self._training.left()
@@ -119,6 +123,20 @@ class Loop:
                 self._progress.report_tensor if hasattr(loss, "device") else self._progress.report,
                 loss,
             )
+
+    def _step(self, batches: Batches) -> Iterator[int]:
+        if count := batches.skipped(self.step + 1):
+            self._program.skip(self.step, count)
+        else:
+            attempt(_BATCHES, batches.begin_step)
+            yield self.step
+            attempt(STEPS, self._checker.note_loss, self.step + 1, None)  # unless it was reported
+        self.step += 1
+
+    def _fetched(self, batches: Batches, trains: bool, batch: Any) -> None:
+        attempt(STEPS, self._checker.note_batch, self.step + 1, batch)
+        if trains:
+            attempt(_BATCHES, batches.use, batch)
 
     def _mark(self, phase: Phase) -> None:
         if self._progress is not None:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
-from ciuic_hook._runtime import activity
+from ciuic_hook._runtime import activity, batches
 from ciuic_hook._runtime.numerics import Watch, watch
 from ciuic_hook._runtime.snapshots import capture
 from ciuic_hook._runtime.trials import MAY_DIVERGE
@@ -39,6 +39,7 @@ def instrument(torch: Any) -> None:
     arounds: dict[str, Callable[..., Any]] = {
         "optim.Optimizer.__init__": _construct_optimizer,
         "utils.data.dataloader._BaseDataLoaderIter.__next__": _next_batch,
+        "utils.data.dataloader._BaseDataLoaderIter._next_index": batches.next_index,
         "autograd.backward": _backward,
         "nn.utils.clip_grad_norm_": _clip,
         f"{scaler}.scale": _scale,
@@ -92,8 +93,8 @@ def _construct_optimizer(original: Callable[..., None], optimizer: Any, /, *args
     activity.optimizer_created()
 
 
-def _next_batch(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    result = original(*args, **kwargs)
+def _next_batch(original: Callable[..., Any], iterator: Any, /) -> Any:
+    result = batches.next_batch(original, iterator)
     activity.tick()
     return result
 

@@ -16,12 +16,14 @@ from typing import Any
 
 from ciuic_hook import saving
 from ciuic_hook._progress import TrainerEvents, default_store
+from ciuic_hook._runtime.batches import FEATURE as _BATCHES
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook.adapters._state.identity import of_trainer
 from ciuic_hook.adapters._state.trainer import TrainerProgram
 from ciuic_hook.adapters._trainer_loads import SHARD_LOADS, Loads
 from ciuic_hook.adapters._trainer_saves import FEATURE as _SAVES
 from ciuic_hook.adapters._trainer_saves import Saves
+from ciuic_hook.adapters._trainer_skips import Skips
 from ciuic_hook.adapters._trainer_snapshots import METHOD, Boundaries
 from ciuic_hook.log import attempt, note
 from ciuic_hook.patching import _wrap_all, wrap
@@ -242,6 +244,12 @@ class _Call:
         self.replaces = self._own or (bool(argument) and job.at != (1, 1))
         if self._own and getattr(args, "resume_only_model", False):  # ms-swift's; meant for the named one
             args.resume_only_model = False
+        self._batches = training.follow_batches(
+            lambda: trainer.callback_handler.train_dataloader,
+            lambda: trainer.state.global_step,
+            args.gradient_accumulation_steps,
+        )
+        self._skipping = Skips(trainer, self._batches)
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -269,6 +277,7 @@ class _Call:
             attempt(_SAVES, self.saves.complete)
             raise
         finally:
+            self._batches.close()
             if self._snapshots is not None:
                 attempt("closing snapshots", self._snapshots.close)
             for name, before in self._patched.items():
@@ -285,6 +294,9 @@ class _Call:
         self._observe("get_batch_samples", lambda *_: prefetch.begin(handler.train_dataloader), self._fetched)
         self._observe("_load_rng_state", after=lambda *_: prefetch.generators_loaded())
         self._observe("training_step", self._before_step, self.checker.note_loss)
+        if self._batches.skips:  # outermost, so that a skipped step is not compared with its first pass
+            skip = functools.partial(self._skipping.training_step, self._trainer.training_step)
+            self._patch("training_step", skip)
 
     def _observe(self, name: str, before: Any = None, after: Any = None) -> None:
         """They get the number of the step, and the method's arguments or its result."""
@@ -308,9 +320,11 @@ class _Call:
         self._program.prefetch.end()
         if batches := result[0]:
             self.checker.note_batch(step, batches[:1])
+        attempt(_BATCHES, self._batches.fetched, len(batches))
 
     def _before_step(self, step: int, arguments: tuple[Any, ...]) -> None:
         self.checker.note_batch(step, arguments[1:2])  # before 4.46, there is no `get_batch_samples`
+        attempt(_BATCHES, self._batches.use, arguments[1:2])
 
     def _finished(self) -> None:
         self.checker.forget_steps()
@@ -390,6 +404,8 @@ class _Call:
             self.check()
         elif event == "on_epoch_end":
             self.epoch_ends(state, control)
+        elif event == "on_step_end":
+            self._skipping.end_step()
 
     def after_event(self, event: str, state: Any, control: Any) -> None:
         if event == "on_train_begin":

@@ -16,8 +16,11 @@ from functools import cache, partial
 from typing import Any
 
 from ciuic_hook import saving
+from ciuic_hook._runtime.batches import FEATURE as _BATCHES
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.position import random_state, set_random_state
+from ciuic_hook._runtime.snapshots.capture import replaced
+from ciuic_hook.adapters._state.common import nothing
 from ciuic_hook.adapters._state.identity import is_search, of_lightning
 from ciuic_hook.adapters._state.lightning import PREFIX, LightningProgram, add_supplement, checkpoint_path
 from ciuic_hook.adapters._state.weights import SUPPLEMENT
@@ -148,6 +151,8 @@ class _Fit:
         self.batch_step, self.saved = 0, ""  # of the current batch: its step, and a checkpoint
         self._trainer, self._step = trainer, snapshots.step if snapshots else -1
         self._begun = self._checked = self._has_metrics = False
+        self.batches = training.follow_batches(self.program.loader, lambda: trainer.global_step)
+        self.skipping = False  # the current batch
 
     def begin(self, *, trains: bool) -> None:
         """After the callbacks that begin the training, or in their place."""
@@ -188,6 +193,7 @@ class _Fit:
             self.batch_step, self.saved = self._trainer.global_step + 1, ""
             self.program.gradients.updated.clear()
             self.training.checker.note_batch(self.batch_step, arguments[0])
+            attempt(_BATCHES, self.batches.use, arguments[0])
         elif event == "on_before_backward":
             self.training.checker.note_loss(self.batch_step, arguments[0])
 
@@ -217,6 +223,7 @@ class _Fit:
 
     def close(self) -> None:
         self.program.position.close()
+        self.batches.close()
         if self.snapshots is not None:
             self.snapshots.close()
 
@@ -253,6 +260,28 @@ def _begin_epoch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwarg
         rest = bool(loop.batch_progress.current.ready)
         attempt("restoring the data position", partial(fit.program.before_epoch, rest=rest))
     return original(loop, *args, **kwargs)
+
+
+def _run_batch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """A skipped step has no pass and no update. Of its hooks, which expect an output, only those that save run."""
+    trainer = loop.trainer
+    if (fit := _fits.get(id(trainer))) is None or not fit.batches.skipped(trainer.global_step + 1):
+        return original(loop, *args, **kwargs)
+    module = trainer.lightning_module
+    runner = loop.automatic_optimization if module.automatic_optimization else loop.manual_optimization
+
+    def count(*_: Any, **__: Any) -> None:
+        if not module.automatic_optimization:
+            runner.optim_step_progress.increment_by(1)
+        elif not loop._should_accumulate():  # noqa: SLF001
+            runner.optim_progress.optimizer.step.increment_by(1)
+
+    fit.skipping = True
+    try:
+        with replaced(runner, run=count), replaced(module, **dict.fromkeys(_EACH_STEP, nothing)):
+            return original(loop, *args, **kwargs)
+    finally:
+        fit.skipping = False
 
 
 def _end_batch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -316,7 +345,8 @@ def instrument(module: Any) -> None:
     _wrap_all(results, {"_ResultMetric.__init__": _new_metric})
     loops = sys.modules.get(module.__package__.replace(".trainer", ".loops.training_epoch_loop"))
     if loops is not None:
-        _wrap_all(loops._TrainingEpochLoop, {"on_run_start": _begin_epoch, "on_advance_end": _end_batch})  # noqa: SLF001
+        arounds = {"on_run_start": _begin_epoch, "advance": _run_batch, "on_advance_end": _end_batch}
+        _wrap_all(loops._TrainingEpochLoop, arounds)  # noqa: SLF001
 
 
 def _run(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -363,7 +393,9 @@ def _call_hooks(original: Callable[..., Any], trainer: Any, event: str, /, *args
     step = trainer.global_step if event in _EACH_STEP else None
     if training is not None:
         attempt(_SAVES, training.before_callbacks, step)
-    result = original(trainer, event, *args, **kwargs)
+    skipping = fit is not None and fit.skipping and event in _EACH_STEP
+    with replaced(trainer, callbacks=trainer.checkpoint_callbacks) if skipping else contextlib.nullcontext():
+        result = original(trainer, event, *args, **kwargs)
     if training is not None:
         attempt(_SAVES, training.after_callbacks, step)
     if event == "on_train_batch_end" and (path := attempt(saving.FEATURE, listener.checkpoint_due)):

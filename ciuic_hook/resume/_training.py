@@ -14,6 +14,7 @@ from typing import Any
 
 from ciuic_hook._progress import default_store
 from ciuic_hook._runtime.agreement import Ranks
+from ciuic_hook._runtime.batches import Batches
 from ciuic_hook._runtime.choice import Rules, Tier
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.retry import Retry
@@ -129,6 +130,12 @@ class Training:
             checker.saved = checker.read(self._record_of(self.save))
         checker.earlier = checker.read(self._record_of(self.own_save) if self.from_snapshot else "")
         return snapshots
+
+    def follow_batches(
+        self, loader: Callable[[], Any], step: Callable[[], int], per_step: int = 0
+    ) -> Batches:
+        """After `choose`. The caller closes it."""
+        return Batches(self._start.training, self._retry.skips, loader, step, per_step)
 
     def _open_snapshots(self, program: Program) -> Snapshots | None:
         job, start = self._job, self._start

@@ -3,12 +3,14 @@
 from contract.journaling.events import Judged
 from contract.states import Cause
 
-# Not a fatal signal, a hang, a lack of host memory or a failed write: a node or the storage may cause those.
+# Not a fatal signal, a hang outside the loader, a lack of host memory or a failed write: a node or the storage may cause those.
 _CAUSES = frozenset(
     {Cause.TRACEBACK, Cause.GPU_OOM, Cause.DATA, Cause.DATALOADER, Cause.CONFIG, Cause.IMPORT}
 )
 _ASSERTIONS = frozenset({"cuda-device-assert", "cuda-assert-line"})  # of the failure catalogue
+LOADER_HANG = "hang|loader"  # a signature
 
 
 def is_own_error(failure: Judged) -> bool:
-    return bool(failure.signature) and (failure.cause in _CAUSES or failure.entry in _ASSERTIONS)
+    own = failure.cause in _CAUSES or failure.entry in _ASSERTIONS or failure.signature == LOADER_HANG
+    return bool(failure.signature) and own

@@ -223,7 +223,8 @@ class EvidenceKept(Body):
 
     `nodes` have kept theirs, `missing` have not (yet). `digest`: language → two lines that say what it means.
     `suspects`, `phase`: who kept the others waiting and in what, where it tells more than the pages did.
-    `waiting`: ranks that wait in a collective. `mismatch`: the calls that prove a deadlock. Both only for an order.
+    `waiting`: ranks that wait in a collective. `mismatch`: the calls that prove a deadlock. Both only for an order, as are
+    `loading`, the ranks that wait for a batch and for neither storage nor network, and `batch`, the first waiting one's.
     """
 
     attempt: int
@@ -237,6 +238,8 @@ class EvidenceKept(Body):
     phase: str = ""
     waiting: tuple[int, ...] = ()
     mismatch: str = ""
+    loading: tuple[int, ...] = ()
+    batch: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -348,12 +351,16 @@ class StateChanged(Body):
 
 @dataclass(frozen=True, kw_only=True)
 class BoundsSet(Body):
-    """From where generations may resume, and which sampler positions they jump over."""
+    """From where generations may resume, and which sampler positions they jump over.
+
+    `skip`: one more batch whose step is skipped, with `by` (a user, or "") and `after` (attempt and generation).
+    """
 
     min_step: int
     max_step: int
     skip_windows: tuple[tuple[int, int], ...] = ()
     reason: str = ""
+    skip: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -207,6 +207,7 @@ class History:
     warnings: Mapping[str, Warned] = field(default_factory=dict)  # by topic
     unalerted: tuple[Warned, ...] = ()
     warnings_alerted: int = 0
+    skips: tuple[Mapping[str, Any], ...] = ()  # see `BoundsSet.skip`
 
     @property
     def newest(self) -> AttemptHistory | None:

@@ -478,6 +478,10 @@ def _supervisor_started(history: History, body: ev.SupervisorStarted, at: float)
 
 def _bounds_set(history: History, body: ev.BoundsSet, at: float) -> History:
     del at
+    if body.skip:  # the failures that it answers count no longer
+        step = body.skip.get("step")
+        rest = (it for it in history.failures if it.verdict.limits.get("batch", {}).get("step") != step)
+        history = _with(history, skips=(*history.skips, body.skip), failures=tuple(rest))
     return _with(history, min_step=body.min_step, max_step=body.max_step, skip_windows=body.skip_windows)
 
 

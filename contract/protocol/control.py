@@ -42,7 +42,7 @@ class Control:
 
     `disk_only`: this generation must not resume from a snapshot, and none from before it is written to disk.
     `warm`: the agents may keep the launchers, and restart only the ranks.
-    `failed_step` and `suspect_step`: see `ciuic_hook._runtime.retry.Retry`.
+    `failed_step`, `suspect_step` and `skips`: see `ciuic_hook._runtime.retry.Retry`.
     """
 
     attempt: int
@@ -61,6 +61,7 @@ class Control:
     warm: bool = False
     failed_step: int = 0
     suspect_step: int = 0
+    skips: tuple[tuple[Any, ...], ...] = ()
 
     @property
     def at(self) -> tuple[int, int]:
@@ -102,6 +103,7 @@ def read_control(run: RunDir) -> Control | None:
             warm=bool(value.get("warm")),
             failed_step=int(value.get("failed_step", 0)),
             suspect_step=int(value.get("suspect_step", 0)),
+            skips=tuple(map(tuple, value.get("skips", ()))),
         )
     except (KeyError, TypeError, ValueError) as error:
         raise ValueError(f"{run.control}: {type(error).__name__}: {error}") from error

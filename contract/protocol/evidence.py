@@ -98,6 +98,14 @@ class NodeEvidence:
     problems: tuple[str, ...] = ()
     files: tuple[str, ...] = field(default=())
     at: float = 0.0  # UTC seconds at which the collection began, by the clock of `Collective.at`; 0: unknown
+    loaders: tuple[WorkerEvidence, ...] = ()  # the busy loader processes of ranks that wait for a batch
+    batches: Mapping[str, str] = field(default_factory=dict)  # those ranks → a `_batch.Batch` as JSON
+
+
+def _reads_batch(worker: WorkerEvidence) -> bool:
+    """Whether its main thread is inside a DataLoader of torch."""
+    frames = worker.threads[0].frames if worker.threads else ()
+    return any(frame.file.endswith(("/data/dataloader.py", "/_utils/fetch.py")) for frame in frames)
 
 
 def write_evidence(directory: Path, found: NodeEvidence) -> None:
@@ -138,6 +146,8 @@ def read_evidence(directory: Path, node: str) -> NodeEvidence | None:
             problems=tuple(str(item) for item in value["problems"]),
             files=tuple(str(item) for item in value["files"]),
             at=float(value.get("at", 0.0)),
+            loaders=tuple(map(_worker, value.get("loaders", ()))),
+            batches=dict(value.get("batches", {})),
         )
     except (KeyError, TypeError, ValueError) as error:
         raise ValueError(f"{path}: {type(error).__name__}: {error}") from error

@@ -37,6 +37,7 @@ class WorkerExit:
     source: Source = Source.PROGRAM  # of `step` and `phase`
     stand_in: bool = False  # the command that starts the ranks; `rank` is its node's index
     unrequested: bool = False  # it has exited with 75 although its agent had no signal to save
+    batch: str = ""  # a `_batch.Batch` as JSON
 
     @property
     def what(self) -> str:
@@ -111,4 +112,5 @@ def _exit(item: dict[str, Any]) -> WorkerExit:
         source=Source.of(item.get("source", Source.PROGRAM.value)),
         stand_in=bool(item.get("stand_in")),
         unrequested=bool(item.get("unrequested")),
+        batch=str(item.get("batch", "")),
     )

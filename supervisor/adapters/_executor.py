@@ -128,6 +128,7 @@ class ActionExecutor:
                         max_step=action.max_step,
                         skip_windows=action.skip_windows,
                         reason=action.reason,
+                        skip=action.skip,
                     )
                 )
             case do.SetState():
@@ -430,6 +431,9 @@ class ActionExecutor:
             warm=is_warm(self.history, self.config, control.at),
             failed_step=failed_step,
             suspect_step=suspect_step,
+            skips=tuple(
+                (it["training"], it["step"], it["checksum"], it["per_step"]) for it in self.history.skips
+            ),
             hot=dict(self.history.hot),
             orders=_merge_commands(
                 current.orders if current and current.attempt == control.attempt else (), orders

@@ -196,7 +196,9 @@ class _Follower:
         """The lines for the new events. What a command has journalled itself, it has also printed."""
         news: list[str] = []
         for event in self._journal.new():
-            self._history = apply(self._history, event)
+            before, self._history = self._history.resume_method, apply(self._history, event)
+            if event.seq > self._followed.seq and isinstance(event.body, ev.ResumeMethodFound):
+                news += _method_news(before, event.body)
             if type(event.body) is ev.Judged:
                 self._failure = event.body
             restarted = isinstance(event.body, ev.GenerationWent) and self._history.open_failure
@@ -347,6 +349,13 @@ class _Follower:
         if message and message not in self._said:
             self._said.add(message)
             self._terminal.say(message)
+
+
+def _method_news(before: str, body: ev.ResumeMethodFound) -> list[str]:
+    """That a failure would end the run, and the all-clear."""
+    if body.method == "none":
+        return [Message("resume.no_method", why=body.reason)]
+    return [Message("resume.method_found")] if before == "none" else []
 
 
 def _is_news(body: ev.Body) -> bool:

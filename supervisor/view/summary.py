@@ -8,7 +8,9 @@ from contract.slurm_reasons import never_clears, remedy, setting_of, subject_of
 from contract.states import Cause, JobState, RunState, VerdictKind
 from supervisor.core.alerting.alert import _verifiable, advice
 from supervisor.core.detect._non_finite import how_to_go_on
+from supervisor.core.messages._batches import batch_line, way_on
 from supervisor.core.messages.labels import label, verdict_label
+from supervisor.core.model._batches import last_failure
 from supervisor.core.model._replay import unrepaired
 from supervisor.core.model.actions import Action, SetState
 from supervisor.core.policy.resuming import _advice, would_start_over
@@ -87,6 +89,9 @@ def _next_step(view: RunView, code: str, ciuic: str, run: str) -> str:
     fix = ""
     if cause and (cause.verdict.cause == Cause.IMPORT or f"entry_{cause.verdict.entry}" in catalog("label")):
         fix = advice(cause.verdict) if view.state is RunState.FAILED else ""
+    last = last_failure(view.history)
+    if code == "view.fix" and last and (way := way_on(view.history, last, ciuic, run)):
+        return join([batch_line(last), way])
     if code == "view.fix" and fix:
         return Message("view.fix_known", fix=fix, ciuic=ciuic, run=run)
     if code == "resume.declare" and view.config:

@@ -1,11 +1,14 @@
 """What one rank computes in one optimizer step."""
 
+import os
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 import torch
 
 from ciuic_hook._runtime.background import Background
+from ciuic_hook._runtime.batches import Record
 from contract.data.sampling import Sampler, Taken
 from trainer.batch.plan import Plan
 from trainer.data.corpora import Reader
@@ -51,6 +54,15 @@ class Batches:
         self._portions: tuple[range, ...] = ()
         self._next: Background[Window] | None = None
         self._next_is: tuple[int, Plan] | None = None
+
+    @cached_property
+    def _record(self) -> Record:
+        return Record(os.environ.get("CIUIC_PAGE", ""))
+
+    def announce(self, step: int, position: int, plan: Plan) -> None:
+        """Record the samples of this step, so that a failure can name them."""
+        taken = self._sampler.take(position, plan.global_batch)
+        self._record.write(step=step, window=[taken.start, taken.end], can_skip=True)
 
     def window(self, position: int, plan: Plan, rank: int | None = None) -> Window:
         """This rank's part, or that of `rank`, of the step that starts at this sampler position and is cut like this.

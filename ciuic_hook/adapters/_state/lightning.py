@@ -195,9 +195,12 @@ class LightningProgram(Program):
         combined = getattr(self._trainer.fit_loop, "_combined_loader", None)
         return [] if combined is None else list(combined.flattened)
 
+    def loader(self) -> Any:
+        """None unless the training has exactly one."""
+        return loaders[0] if len(loaders := self._loaders) == 1 else None
+
     def _is_train_loader(self, loader: Any) -> bool:
-        loaders = self._loaders
-        return len(loaders) == 1 and loaders[0] is loader and not is_stateful(loader)
+        return self.loader() is loader and not is_stateful(loader)
 
     @cached_property
     def _unsupported(self) -> str:

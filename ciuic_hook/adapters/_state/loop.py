@@ -11,6 +11,7 @@ from itertools import chain
 from operator import is_
 from typing import Any
 
+from ciuic_hook._runtime.batches import skip_engine_step
 from ciuic_hook._runtime.position import Position, follow, is_stateful, random_state
 from ciuic_hook._runtime.snapshots.capture import Files, capture, capturing
 from ciuic_hook._runtime.snapshots.client import _reason
@@ -45,14 +46,28 @@ class LoopProgram(Program):
         )
         self._weights = TrainedWeights(modules, lambda: optimizers)
         self.gradients = Gradients(optimizers)
-        self._data = by_class(
-            it.dataset for it in objects.values() if isinstance(it, torch.utils.data.DataLoader)
-        )
+        loaders = {name: it for name, it in objects.items() if isinstance(it, torch.utils.data.DataLoader)}
+        self._data = by_class(it.dataset for it in loaders.values())
+        name = next(iter(loaders)) if len(loaders) == 1 else "loader"
+        self.loader, position = loaders.get(name), self._objects.get(name)  # the one that it trains on
+        self.position = position if isinstance(position, Position) else None
+        self.can_skip = self.position is not None or not loaders
 
-    def begin(self, fetched: Callable[[Any], object] | None) -> None:
+    def begin(self, fetched: Callable[[bool, Any], object] | None) -> None:
+        """`fetched` gets each batch, after whether it is one of `loader`."""
         for item in self._objects.values():
             if isinstance(item, Position):
-                item.waits, item.fetched = False, fetched
+                item.waits, item.fetched = False, fetched and partial(fetched, item is self.position)
+
+    def skip(self, step: int, batches: int) -> None:
+        """Move on as if the step after `step` had been trained: in the data, and in the schedules that count steps."""
+        if self.position is not None:
+            self.position.discard += batches
+        for item in self._objects.values():
+            if getattr(item, "last_epoch", None) == step > 0 and not hasattr(item, "patience"):
+                item.step()
+        for engine in self._engines.values():
+            skip_engine_step(engine)
 
     def path(self, step: int) -> str:
         return os.path.join(self._folder, f"step-{step}")

@@ -69,3 +69,5 @@ class Supervisor(Section):
     """Seconds after a failure until the agents end the job if no supervisor responds."""
     observe_only: bool = False
     """Detect failures and send alerts, but take no action."""
+    max_skipped_batches: Annotated[int, Field(ge=0, le=1000)] = 0
+    """Skip up to this many steps in the whole run whose batch has failed twice, instead of stopping."""

@@ -11,7 +11,7 @@ import os
 import sys
 import time
 import traceback
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -19,10 +19,19 @@ from typing import Any
 
 from contract.masking import masker
 from contract.messages import Message
-from contract.protocol.evidence import STACKS, Frame, NodeEvidence, Thread, WorkerEvidence, write_evidence
+from contract.protocol._batch import read_batch
+from contract.protocol.evidence import (
+    STACKS,
+    Frame,
+    NodeEvidence,
+    Thread,
+    WorkerEvidence,
+    _reads_batch,
+    write_evidence,
+)
 from slurm.agent.diagnostics import devices, flight_recorder, stacks
 from slurm.agent.workers.fork_server import die_with_parent
-from slurm.process_tree import _thread_state
+from slurm.process_tree import _thread_state, descendants, read_table
 
 _STACKS_S = 1.0
 _NATIVE_S = 3.0  # the worker is paused meanwhile
@@ -32,6 +41,7 @@ _LOOKING = 0.75  # share of the time; the rest is for writing on a slow file sys
 _TEXT = 1024 * 1024  # bytes of the text for people
 _INDEX_LINES = 5  # the index is read by a supervisor that has thousands of nodes; the text has all
 _INDEX_THREADS = 4
+_LOADERS = 16  # processes of one rank
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,7 +95,10 @@ def collect(task: Task) -> tuple[NodeEvidence, str]:
     health: Future[Any] | None = None
     if task.gpus:
         health = pool.submit(devices.ask, seconds=_left(deadline))
-    looks = [pool.submit(_look, item, deep=task.deep, deadline=deadline) for item in task.workers]
+    loaders: list[WorkerEvidence] = []
+    looks = [
+        pool.submit(_look, item, deep=task.deep, deadline=deadline, loaders=loaders) for item in task.workers
+    ]
     found = [_result(look, item) for look, item in zip(looks, task.workers, strict=True)]
     pool.shutdown(wait=False)
     problems = [f"rank {item.rank}: {item.problem}" for item, _ in found if item.problem]
@@ -103,9 +116,19 @@ def collect(task: Task) -> tuple[NodeEvidence, str]:
         gpus=gpus,
         problems=tuple(problems),
         at=at,
+        loaders=tuple(sorted(loaders, key=lambda item: (item.rank, item.pid))),
+        batches={
+            str(subject.rank): read_batch(subject.page, subject.rank)
+            for subject, (item, _) in zip(task.workers, found, strict=True)
+            if _reads_batch(item)
+        },
     )
     lines = {item.rank: item.lines for item in task.workers}
     parts = [_text(item, more, lines[item.rank]) for item, more in found]
+    parts += [
+        f"=== loader worker of rank {item.rank}, pid {item.pid}, state {item.os_state}\n{_stack(item.threads[0])}\n"
+        for item in index.loaders
+    ]
     return index, "\n".join(part[: _TEXT // max(1, len(parts))] for part in parts)
 
 
@@ -128,8 +151,21 @@ def _known(subject: Subject) -> WorkerEvidence:
     )
 
 
-def _look(subject: Subject, *, deep: bool, deadline: float) -> tuple[WorkerEvidence, str]:
-    """One worker: what goes into the index, and its native stacks as text."""
+def _loaders_of(subject: Subject, deadline: float) -> Iterator[WorkerEvidence]:
+    """Those of its processes that are reading samples."""
+    below = [item.pid for item in descendants(read_table(), [subject.pid]) if item.pid != subject.pid]
+    for pid in sorted(below)[:_LOADERS]:
+        if time.monotonic() < deadline:
+            loader = replace(subject, pid=pid, lines=())
+            found = _with_stacks(_known(loader), loader, deadline)
+            if _reads_batch(found):
+                yield replace(found, threads=found.threads[:1], problem="")
+
+
+def _look(
+    subject: Subject, *, deep: bool, deadline: float, loaders: list[WorkerEvidence] | None = None
+) -> tuple[WorkerEvidence, str]:
+    """One worker: what goes into the index, and its native stacks as text. It adds to `loaders`."""
     found = _known(subject)
     state = found.os_state
     if not state:
@@ -137,6 +173,8 @@ def _look(subject: Subject, *, deep: bool, deadline: float) -> tuple[WorkerEvide
     page = Path(subject.recorder or subject.page)
     nccl = deep and flight_recorder.ask_nccl(page, subject.rank)  # first, because its answer takes longest
     found = _with_stacks(found, subject, deadline)
+    if loaders is not None and _reads_batch(found):
+        loaders.extend(_loaders_of(subject, deadline))
     if not deep:
         return found, ""
     if state in {"T", "t"}:

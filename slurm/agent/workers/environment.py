@@ -148,4 +148,4 @@ def worker_environment(
 
 
 def _retry_variables(control: Control | None) -> dict[str, str]:
-    return Retry(control.failed_step, control.suspect_step).variables() if control else {}
+    return Retry(control.failed_step, control.suspect_step, control.skips).variables() if control else {}

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
+from contract.protocol._batch import read_batch
 from contract.protocol._capabilities import words_of
 from contract.protocol.exits import KERNEL_OOM, WorkerExit
 from contract.protocol.heartbeat import WorkerBeat
@@ -171,6 +172,7 @@ class Watched:
             last_lines=self.output.last_lines,
             source=self.position.source,
             stand_in=self.stand_in,
+            batch=read_batch(self.page_path, self.rank) if code and not ordered else "",
         )
         return self.exit
 

@@ -44,10 +44,13 @@ def resume(
     ] = None,
     lang: Lang = "",
     follow: Follow = False,
+    skip_batch: Annotated[
+        bool, typer.Option("--skip-batch", help="Pass over the step whose batch has failed, on all ranks.")
+    ] = False,
 ) -> None:
     """Resume a paused, failed or cancelled run."""
     if not follow:
-        _ask(run, "resume", root, wait, language(lang), overrides or ())
+        _ask(run, "resume", root, wait, language(lang), overrides or (), skip_batch=skip_batch)
         return
     from supervisor.adapters.runs import NoSuchRunError, root_of
     from supervisor.cli import _follow
@@ -57,10 +60,19 @@ def resume(
         followed = _follow.from_now(found, Interrupts())
     except (NoSuchRunError, OSError) as error:
         fail("resume", error)
-    if followed.tail and not overrides:
+    if followed.tail and not (overrides or skip_batch):
         typer.echo(text("follow.already_active", run=found.run_id), err=True)
     else:
-        _ask(str(found.path), "resume", root, wait, language(lang), overrides or (), follow=True)
+        _ask(
+            str(found.path),
+            "resume",
+            root,
+            wait,
+            language(lang),
+            overrides or (),
+            follow=True,
+            skip_batch=skip_batch,
+        )
     raise typer.Exit(_follow.follow(followed))
 
 
@@ -172,6 +184,7 @@ def _ask(  # noqa: PLR0913 - the options of seven commands
     until: float | None = None,
     job_ended: bool = False,
     follow: bool = False,
+    skip_batch: bool = False,
 ) -> None:
     from contract.config import ConfigError, read_resolved
     from contract.protocol.live_settings import checked
@@ -203,6 +216,7 @@ def _ask(  # noqa: PLR0913 - the options of seven commands
         asked = {
             **({} if until is None else {"until": until}),
             **({"set": list(settings)} if settings else {}),
+            **({"skip_batch": True} if skip_batch else {}),
         }
         senders: dict[str, Callable[..., Outcome]] = {
             "cancel": partial(cancel_run, job_ended=job_ended),

@@ -86,7 +86,7 @@ def advice(failure: Judged, language: str = "en") -> str:
         return localize(Message("stall.fix_limit", setting=setting), language)
     if failure.cause == Cause.GPU_OOM and failure.limits.get("phase") == Phase.EVALUATE.word:
         return localize(Message("alert.fix_evaluation_memory"), language)
-    entry = known_entry(failure.entry)
+    entry = None if failure.entry == "exception-alone" else known_entry(failure.entry)  # it is about a paste
     if entry and (
         failure.cause != Cause.NAN or answer_of(failure) == Answer.NODE
     ):  # for NaN, our settings say more

@@ -17,6 +17,7 @@ from supervisor.core.detect.causes import _telling
 from supervisor.core.detect.divergence import jumped_window
 from supervisor.core.detect.evidence import order_for
 from supervisor.core.messages import failures, snapshots
+from supervisor.core.messages._batches import batch_line, way_on
 from supervisor.core.messages._checks import lasting, resume_lines
 from supervisor.core.messages.events import other_waits, summary
 from supervisor.core.messages.labels import _cause_label, label
@@ -79,6 +80,7 @@ def failed(
     )
     lines = [
         description(failure),
+        batch_line(failure),
         _last_line(failure),
         Message(
             f"alert.action_{way}", generation=failure.generation + 1, attempt=next_attempt, origin=origin
@@ -123,9 +125,11 @@ def stopped(history: History, config: RunConfig, failure: Judged, stop: Stop, sa
         title=aside(title, Message("alert.only_observed") if config.supervisor.observe_only else ""),
         lines=[
             description(failure),
+            batch_line(failure),
             _last_line(failure),
             Message("alert.stopped", reason=bilingual(without(stop.en, {failure.reason}), stop.zh)),
             _despite_nan(history, config, failure, starts_over=False),
+            way_on(history, failure, "ciuic", _run_arguments(history, config)),
             saved,
             Message("alert.fix", fix=advice(failure)),
             Message("view.fix_checkpoint", ciuic="ciuic", run=history.run)
@@ -353,9 +357,12 @@ def _attempt_directory(history: History, config: RunConfig, attempt: int) -> Att
 
 
 def _despite_nan(history: History, config: RunConfig, failure: Judged, *, starts_over: bool) -> str:
+    return how_to_go_on(failure, "ciuic", _run_arguments(history, config), starts_over=starts_over)
+
+
+def _run_arguments(history: History, config: RunConfig) -> str:
     root = Path(history.moved_to).parent if history.moved_to else config.run.root
-    run = shlex.join([history.run, "--root", str(root)])
-    return how_to_go_on(failure, "ciuic", run, starts_over=starts_over)
+    return shlex.join([history.run, "--root", str(root)])
 
 
 def _seen_then(history: History, found: Recovered) -> list[str]:

@@ -1,5 +1,6 @@
 """Summarises the stack dumps and flight recorders of all nodes in two lines."""
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -7,17 +8,18 @@ from typing import Any
 from contract.journaling.events import Judged
 from contract.messages import Message, join
 from contract.messages.compose import aside, because
-from contract.protocol.evidence import NodeEvidence, WorkerEvidence
+from contract.protocol.evidence import NodeEvidence, WorkerEvidence, _reads_batch
 from contract.protocol.gpu_health import LOST, query_errors
 from contract.states import Cause, VerdictKind
 from supervisor.core.detect.flight_recorder import Fault, Finding, findings
-from supervisor.core.detect.stacks import Group, groups
+from supervisor.core.detect.stacks import Group, groups, place
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.legacy import translate
 from supervisor.core.messages.ranks import some_ranks
 
 _GROUPS = 4
 _LONGEST = 400
+_NETWORK = re.compile(r"/(?:socket\.py|ssl\.py|fsspec/|urllib3/|httpcore/|botocore/|aiohttp/|grpc/)")
 COLLECTIVE = "collective"  # no phase of a page: programs need not mark where they wait for each other
 
 
@@ -26,7 +28,8 @@ def digest(found: Sequence[NodeEvidence]) -> Mapping[str, str]:
     workers = [worker for node in found for worker in node.workers if worker.os_state]
     if not workers and not any(device_troubles(gpu) for node in found for gpu in node.gpus):
         return {}
-    lines = _stacks(workers), _recorders_and_devices(found, workers)
+    loaders = dict.fromkeys(_loader(item) for node in found for item in node.loaders)
+    lines = join([*list(loaders)[:2], _stacks(workers)]), _recorders_and_devices(found, workers)
     return {lang: "\n".join(translate(line, lang)[:_LONGEST] for line in lines) for lang in ("zh", "en")}
 
 
@@ -54,6 +57,20 @@ def accused(found: Sequence[NodeEvidence]) -> Accused:
     if told.fault is Fault.MISMATCH:
         return Accused(ranks=told.ranks, phase=COLLECTIVE)
     return Accused(ranks=told.ranks, phase=_phase(there))
+
+
+def loading_ranks(found: Sequence[NodeEvidence]) -> tuple[int, ...]:
+    """The ranks that wait for their DataLoader; none if any of them or their loaders waits for storage or the network."""
+    ranks = [worker for node in found for worker in node.workers if _reads_batch(worker)]
+    for item in (*ranks, *(loader for node in found for loader in node.loaders)):
+        if item.os_state == "D" or any(_NETWORK.search(frame.file) for frame in item.threads[0].frames):
+            return ()
+    return tuple(sorted(worker.rank for worker in ranks))
+
+
+def _loader(worker: WorkerEvidence) -> str:
+    doing, where = place(worker.threads[0].frames)
+    return Message("evidence.loader_in", rank=worker.rank, function=doing, where=where)
 
 
 def _phase(workers: Sequence[WorkerEvidence]) -> str:

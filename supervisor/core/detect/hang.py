@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, replace
 
+from contract.journaling._own_error import LOADER_HANG
 from contract.messages import Message, join
 from contract.protocol._training import Training
 from contract.protocol.heartbeat import WorkerBeat
@@ -10,6 +11,7 @@ from supervisor.core.detect.stall import (
     _MARGIN,
     Deadline,
     deadline,
+    loader_hang_at,
     stall_evidence,
     usual_without_stalls,
     with_learned_stalls,
@@ -75,6 +77,7 @@ def judge_hang(look: Look) -> Verdict | None:
     found = None if _all_moving(look) else standstill_of(look)
     if found is None:
         return None
+    found = _after_loader_hang(look, found)
     first = found.stall or found.timeout
     stall = look.history.open_stall  # only progress ends it: our own dump moves bytes
     lasts = found.stall is not None and stall is not None and found.idle_s >= stall.seen.limits["stalled_s"]
@@ -86,6 +89,16 @@ def judge_hang(look: Look) -> Verdict | None:
         return _judge_stall(look, found, found.stall)
     # Eyes that were shut judge nothing: the standstill must lie within what we have watched.
     return _hung(look, found, first) if look.observation.watched_s > first.seconds else None
+
+
+def _after_loader_hang(look: Look, found: Standstill) -> Standstill:
+    """A restart begins at the step of that hang, where the long limit of a first step would apply."""
+    before, monitor = loader_hang_at(look.history, found.worker.step), look.config.monitor
+    if before is None or not (found.worker.phase.in_step or found.worker.phase is Phase.UNKNOWN):
+        return found
+    seconds = max(monitor.hang_floor_s, before.limits["limit_s"] - monitor.grace_s)
+    limit = replace(found.timeout, seconds=min(seconds, found.timeout.seconds))
+    return replace(found, stall=limit, learned=limit if found.inferred else None)
 
 
 def _all_moving(look: Look) -> bool:
@@ -344,6 +357,9 @@ def _hung(look: Look, found: Standstill, limit: Limit) -> Verdict:
         return _verdict(look, found, limit)
     setting = f"monitor.{limit.setting}"
     verdict = _verdict(look, found, limit, Message("stall.setting", setting=setting))
+    evidence = stall_evidence(look.history)
+    if evidence and evidence.loading and knows_step(found.worker) and verdict.step > 0:
+        verdict = replace(verdict, signature=LOADER_HANG)
     return replace(verdict, limits={**verdict.limits, "setting": setting})
 
 

@@ -9,6 +9,7 @@ from contract.journaling.history import History
 from contract.messages import Message, join
 from contract.messages.compose import aside, because
 from contract.states import Cause, JobState, VerdictKind
+from supervisor.core.detect._batches import with_batch
 from supervisor.core.detect._completion import with_exited_rank, with_total
 from supervisor.core.detect._non_finite import judge_non_finite, qualified
 from supervisor.core.detect._unwatched import with_unwatched
@@ -60,7 +61,8 @@ def judge(observation: Observation, history: History, config: RunConfig, now: fl
         verdict = rule(look)
         if verdict is not None:
             verdict = with_exited_rank(look, with_logs(qualified(verdict, observation), observation))
-            return with_unwatched(look, confirmed(look, with_total(look, _after_load(look, verdict))))
+            verdict = with_batch(look, _after_load(look, verdict))
+            return with_unwatched(look, confirmed(look, with_total(look, verdict)))
     return with_unwatched(look, _healthy(look))
 
 

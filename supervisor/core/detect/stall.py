@@ -3,7 +3,8 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from contract.journaling.events import EvidenceKept
+from contract.journaling._own_error import LOADER_HANG
+from contract.journaling.events import EvidenceKept, Judged
 from contract.journaling.history import History
 from contract.protocol.heartbeat import WorkerBeat
 from contract.states import Cause, Phase
@@ -61,6 +62,12 @@ def stalled_before(history: History, step: int) -> bool:
     )
 
 
+def loader_hang_at(history: History, step: int) -> Judged | None:
+    """The newest failure, if it was a hang in the data loader at this step. A user's resume forgets it."""
+    last = history.failures[-1].verdict if history.failures else None
+    return last if last and (last.signature, last.step) == (LOADER_HANG, step) else None
+
+
 def _hung_last(history: History) -> bool:
     """Without steps, the stall after a restart for an unproved hang may be the same wait."""
     last = history.failures[-1].verdict if history.failures else None
@@ -92,6 +99,7 @@ def deadline(look: Look, worker: WorkerBeat, limit: Limit, others_s: float | Non
     seconds = max(limit.seconds, worker.idle_s - inactive_s) + monitor.grace_s
     working = inactive_s < min(_RECENT_S, worker.idle_s / 2)
     again = stalled_before(look.history, worker.step) if knows_step(worker) else _hung_last(look.history)
+    again = again and not (evidence and evidence.loading and loader_hang_at(look.history, worker.step))
     if working or seconds >= ceiling.seconds or again:
         seconds, setting = ceiling.seconds, ceiling.setting
     else:

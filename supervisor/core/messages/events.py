@@ -13,6 +13,7 @@ from contract.messages import Message, join, localize
 from contract.messages.compose import aside, because, bilingual
 from contract.protocol.live_settings import told
 from contract.states import Cause
+from supervisor.core.messages._batches import batch_line
 from supervisor.core.messages._checks import event_line
 from supervisor.core.messages.labels import _cause_label, label
 from supervisor.core.messages.ranks import some_ranks, suspicion
@@ -95,7 +96,7 @@ def _judged(body: ev.Judged) -> str:
         "event.judged_late" if body.happened_at else "event.judged",
         verdict=verdict,
         cause=body.cause if localize(cause, "zh") == localize(verdict, "zh") else cause,
-        reason=body.reason,
+        reason=join([body.reason, batch_line(body)]),
     )
 
 

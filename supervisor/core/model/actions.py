@@ -1,6 +1,8 @@
 """What the supervisor can do. A closed union; the shell carries each out, intent journalled first."""
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
 
 from contract.journaling.events import AlertQueued, Body
 from contract.protocol.control import OrderKind
@@ -115,6 +117,7 @@ class SetBounds:
     max_step: int
     skip_windows: tuple[tuple[int, int], ...]
     reason: str
+    skip: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -15,6 +15,7 @@ from supervisor.core.model.snapshots import _cannot_write, distrust, restart_ste
 from supervisor.core.model.verdict import Stop
 from supervisor.core.policy import resuming, storm
 from supervisor.core.policy._integrity import stop_without_replacement
+from supervisor.core.policy._skipping import skip_instead
 from supervisor.core.policy.budget import backoff, jittered, restart_at
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.commands.requests import newest_checkpoint
@@ -72,7 +73,7 @@ def submit_next(case: Case) -> tuple[Action, ...]:
         return (Submit(attempt=case.next_attempt, reason=reason, exclude=excluded(case)),)
     stop = stop_or_go(case.history, failure, case.config)
     if stop:
-        return _give_up(case, failure, stop)
+        return skip_instead(case, failure, stop) or _give_up(case, failure, stop)
     return resuming.stop_without_method(case, failure) or _new_attempt(case, failure)
 
 
@@ -87,7 +88,12 @@ def answer_failure(case: Case, failure: Judged) -> tuple[Action, ...]:
     stop = (None if cured else stop_or_go(case.history, failure, case.config)) or out_of_gpus(case)
     stop = stop or stop_without_replacement(case, failure)
     if stop:
-        return evidence_first(case, failure) or flush_first(case) or _give_up(case, failure, stop)
+        return (
+            skip_instead(case, failure, stop)
+            or evidence_first(case, failure)
+            or flush_first(case)
+            or _give_up(case, failure, stop)
+        )
     if stopping := resuming.stop_without_method(case, failure):
         return evidence_first(case, failure) or stopping
     return _restart(case, failure)

@@ -207,13 +207,15 @@ def _advice(
 ) -> str:
     """What exactly to add or change so that the program resumes; "" if that is not known."""
     facts = observation.resume or ResumeFacts()
-    program = facts.program
+    program, run = facts.program, run or history.run
+    if facts.obstacle and _is_resumed(facts.framework):  # no setting makes its framework load that
+        why = _OBSTACLES.get(facts.obstacle, facts.obstacle)
+        return Message("resume.remove_obstacle", why=why, ciuic=ciuic, run=run)
     if program is None or facts.obstacle or facts.unmatched:
         return ""
     if program.obstacle:
         return alerts._change_setting(program)  # noqa: SLF001
     seen = config.checkpoint.foreign_glob or program.folder or facts.framework or observation.checkpoint
-    run = run or history.run
     return alerts._add_arguments(program, run, ciuic, pattern=not seen) if program.arguments else ""  # noqa: SLF001
 
 

@@ -16,6 +16,7 @@ from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model.actions import Action, Answer, Reconfigure, SaveAndLeave, SetState, Submit, Wait
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.snapshots import _corruption, degraded, holders
+from supervisor.core.policy._skipping import refuse_skip, skip_as_asked
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.commands.profiles import kept_for
 from supervisor.core.policy.flush import _loss
@@ -94,6 +95,8 @@ def _resume(case: Case, request: Request) -> tuple[Action, ...]:
     newest = case.newest
     if newest is not None and newest.ended is None and not (case.unborn and not case.job_state.alive):
         return ()  # never two attempts alive: first the old job's end is recorded
+    if refused := refuse_skip(case, request):
+        return refused
     if request.settings and case.history.changed_for != request.id:
         return (Reconfigure(request=request),)  # what follows is decided with the new settings
     if would_start_over(case.observation, case.history, case.config):
@@ -102,6 +105,8 @@ def _resume(case: Case, request: Request) -> tuple[Action, ...]:
             "resume.refused", advice=exact or Message("resume.declare", ciuic="ciuic", run=case.history.run)
         )
         return (Answer(request=request, outcome=refusal, ok=False),)
+    if skipping := skip_as_asked(case, request):
+        return skipping
     reason = Message("request.resumed_by", by=user(request.by))
     anew = case.history.resume_method in {"", "none"} and _lacks_method(
         case.observation, case.history, case.config
