@@ -158,8 +158,7 @@ class Training:
         while True:
             plan = self.control.plan
             self.page.mark(step=progress.step, phase=Phase.DATA)
-            self.batches.announce(progress.step + 1, progress.position, plan)
-            window = self.batches.window(progress.position, plan)
+            window = self.batches.window(progress.position, plan, step=progress.step + 1)
             tokens = progress.tokens + plan.global_batch * self.config.batch.sequence_length
             rates = self.rates.write(self.engine, tokens, self.control.rate_factor() * self.hot.rate_factor)
             wishes = replace(

@@ -31,7 +31,9 @@ class Record:
     """One line of JSON. What follows it in the file is left over from a longer one."""
 
     def __init__(self, page: str) -> None:
-        self._file = os.open(page + SUFFIX, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600) if page else -1
+        self._file = -1
+        with contextlib.suppress(OSError):
+            self._file = os.open(page and page + SUFFIX, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
 
     def write(self, **facts: Any) -> None:
         with contextlib.suppress(OSError):

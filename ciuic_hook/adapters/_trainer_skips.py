@@ -20,6 +20,7 @@ class Skips:
     def training_step(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         trainer = self._trainer
         if not self._batches.skipped(trainer.state.global_step + 1):
+            self.end_step()  # whatever has gone wrong, updates must not stay off
             return original(*args, **kwargs)
         zero = sys.modules["torch"].zeros((), device=trainer.args.device)
         if self._step is None:  # a loss scaler refuses to clip or update without gradients

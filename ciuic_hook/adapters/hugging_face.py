@@ -278,6 +278,7 @@ class _Call:
             raise
         finally:
             self._batches.close()
+            attempt("skipping a step", self._skipping.end_step)
             if self._snapshots is not None:
                 attempt("closing snapshots", self._snapshots.close)
             for name, before in self._patched.items():

@@ -20,7 +20,6 @@ from ciuic_hook._runtime.batches import FEATURE as _BATCHES
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.position import random_state, set_random_state
 from ciuic_hook._runtime.snapshots.capture import replaced
-from ciuic_hook.adapters._state.common import nothing
 from ciuic_hook.adapters._state.identity import is_search, of_lightning
 from ciuic_hook.adapters._state.lightning import PREFIX, LightningProgram, add_supplement, checkpoint_path
 from ciuic_hook.adapters._state.weights import SUPPLEMENT
@@ -267,7 +266,8 @@ def _run_batch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs:
     trainer = loop.trainer
     if (fit := _fits.get(id(trainer))) is None or not fit.batches.skipped(trainer.global_step + 1):
         return original(loop, *args, **kwargs)
-    module = trainer.lightning_module
+    module, calls = trainer.lightning_module, sys.modules[type(loop).__module__].call
+    call_hook = calls._call_lightning_module_hook  # noqa: SLF001
     runner = loop.automatic_optimization if module.automatic_optimization else loop.manual_optimization
 
     def count(*_: Any, **__: Any) -> None:
@@ -276,9 +276,12 @@ def _run_batch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs:
         elif not loop._should_accumulate():  # noqa: SLF001
             runner.optim_progress.optimizer.step.increment_by(1)
 
+    def other_hooks(owner: Any, name: str, /, *given: Any, **named: Any) -> Any:
+        return None if name in _EACH_STEP else call_hook(owner, name, *given, **named)
+
     fit.skipping = True
     try:
-        with replaced(runner, run=count), replaced(module, **dict.fromkeys(_EACH_STEP, nothing)):
+        with replaced(runner, run=count), replaced(calls, _call_lightning_module_hook=other_hooks):
             return original(loop, *args, **kwargs)
     finally:
         fit.skipping = False
@@ -394,8 +397,7 @@ def _call_hooks(original: Callable[..., Any], trainer: Any, event: str, /, *args
     if training is not None:
         attempt(_SAVES, training.before_callbacks, step)
     skipping = fit is not None and fit.skipping and event in _EACH_STEP
-    with replaced(trainer, callbacks=trainer.checkpoint_callbacks) if skipping else contextlib.nullcontext():
-        result = original(trainer, event, *args, **kwargs)
+    result = (_call_savers if skipping else original)(trainer, event, *args, **kwargs)
     if training is not None:
         attempt(_SAVES, training.after_callbacks, step)
     if event == "on_train_batch_end" and (path := attempt(saving.FEATURE, listener.checkpoint_due)):
@@ -404,6 +406,11 @@ def _call_hooks(original: Callable[..., Any], trainer: Any, event: str, /, *args
         listener.save_and_leave(path)
     attempt(_FEATURE, listener.after, event)
     return result
+
+
+def _call_savers(trainer: Any, event: str, /, *args: Any, **kwargs: Any) -> None:
+    for callback in trainer.checkpoint_callbacks:
+        getattr(callback, event)(trainer, trainer.lightning_module, *args, **kwargs)
 
 
 def _restore(original: Callable[..., None], connector: Any, /, *args: Any, **kwargs: Any) -> None:

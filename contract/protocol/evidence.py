@@ -105,7 +105,7 @@ class NodeEvidence:
 def _reads_batch(worker: WorkerEvidence) -> bool:
     """Whether its main thread is inside a DataLoader of torch."""
     frames = worker.threads[0].frames if worker.threads else ()
-    return any(frame.file.endswith(("/data/dataloader.py", "/_utils/fetch.py")) for frame in frames)
+    return any(frame.file.endswith("/data/dataloader.py") for frame in frames)
 
 
 def write_evidence(directory: Path, found: NodeEvidence) -> None:

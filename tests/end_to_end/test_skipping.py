@@ -1,5 +1,6 @@
 """A bad batch is named, and its step can be skipped. The control computes that step and leaves out its update."""
 
+import re
 import sys
 from pathlib import Path
 
@@ -122,7 +123,9 @@ def test_a_second_hang_in_the_loader_stops_the_run_and_shows_where(harness, word
     assert [item.cause for item in run.events(ev.Judged) if item.verdict == "hung"] == ["hang"] * 2
     text = alert(run, "--skip-batch")
     assert f"{READING} 7 (samples 12, 13)" in text
-    assert f"{'a loader worker of ' * ('workers' in words)}rank 0 in __getitem__ (train.py:" in text
+    assert re.search(
+        rf"\n{'a loader worker of ' * ('workers' in words)}rank 0 in \S*__getitem__ \(train", text
+    )
     assert saved_step(run) == (5 if "trainer" in words else 6)
     harness.ciuic("resume", run.id, "--skip-batch")
     assert_only_skipped(harness, run, words, [7])

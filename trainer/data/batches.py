@@ -2,7 +2,6 @@
 
 import os
 from dataclasses import dataclass
-from functools import cached_property
 
 import numpy as np
 import torch
@@ -54,22 +53,19 @@ class Batches:
         self._portions: tuple[range, ...] = ()
         self._next: Background[Window] | None = None
         self._next_is: tuple[int, Plan] | None = None
+        self._record = Record(os.environ.get("CIUIC_PAGE", ""))
 
-    @cached_property
-    def _record(self) -> Record:
-        return Record(os.environ.get("CIUIC_PAGE", ""))
-
-    def announce(self, step: int, position: int, plan: Plan) -> None:
-        """Record the samples of this step, so that a failure can name them."""
-        taken = self._sampler.take(position, plan.global_batch)
-        self._record.write(step=step, window=[taken.start, taken.end], can_skip=True)
-
-    def window(self, position: int, plan: Plan, rank: int | None = None) -> Window:
+    def window(self, position: int, plan: Plan, rank: int | None = None, step: int = 0) -> Window:
         """This rank's part, or that of `rank`, of the step that starts at this sampler position and is cut like this.
+
+        With `step`, the samples are first recorded as that step's, so that a failure can name them.
 
         Raises:
             OSError: its samples cannot be read.
         """
+        if step:
+            taken = self._sampler.take(position, plan.global_batch)
+            self._record.write(step=step, window=[taken.start, taken.end], can_skip=True)
         ahead, expected = self._next, self._next_is == (position, plan)
         if ahead is not None:
             ahead.wait()  # one at a time reads

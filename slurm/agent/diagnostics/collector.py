@@ -158,7 +158,8 @@ def _loaders_of(subject: Subject, deadline: float) -> Iterator[WorkerEvidence]:
         if time.monotonic() < deadline:
             loader = replace(subject, pid=pid, lines=())
             found = _with_stacks(_known(loader), loader, deadline)
-            if _reads_batch(found):
+            frames = (frame for thread in found.threads[:1] for frame in thread.frames)
+            if any(frame.file.endswith("/data/_utils/fetch.py") for frame in frames):
                 yield replace(found, threads=found.threads[:1], problem="")
 
 

@@ -10,7 +10,7 @@ from contract.protocol.control import OrderKind
 from contract.protocol.evidence import NodeEvidence, evidence_nodes, read_evidence
 from contract.states import VerdictKind
 from supervisor.core.detect.deadlock import mismatch, waiting_ranks
-from supervisor.core.detect.evidence import accused, digest, loading_ranks
+from supervisor.core.detect.evidence import _loading_ranks, accused, digest
 from supervisor.core.model.observation import Observation
 from supervisor.core.policy.dumps import PATIENCE_S, carried_out
 
@@ -48,7 +48,7 @@ def _asked(run: RunDir, history: History, observation: Observation, config: RunC
         kept, read = _kept(run, observation.attempt, at, observation.members, first, order.id)
         kept = replace(kept, waiting=waiting_ranks(read), mismatch=mismatch(read))
         batch = next((text for node in read for text in node.batches.values() if text), "")
-        found.append(replace(kept, loading=loading_ranks(read)[:_NAMED], batch=batch))
+        found.append(replace(kept, loading=_loading_ranks(read)[:_NAMED], batch=batch))
     return found
 
 

@@ -59,7 +59,7 @@ def accused(found: Sequence[NodeEvidence]) -> Accused:
     return Accused(ranks=told.ranks, phase=_phase(there))
 
 
-def loading_ranks(found: Sequence[NodeEvidence]) -> tuple[int, ...]:
+def _loading_ranks(found: Sequence[NodeEvidence]) -> tuple[int, ...]:
     """The ranks that wait for their DataLoader; none if any of them or their loaders waits for storage or the network."""
     ranks = [worker for node in found for worker in node.workers if _reads_batch(worker)]
     for item in (*ranks, *(loader for node in found for loader in node.loaders)):

@@ -10,8 +10,8 @@ from contract.states import Cause, Phase, Source, VerdictKind
 from supervisor.core.detect.stall import (
     _MARGIN,
     Deadline,
+    _loader_hang_at,
     deadline,
-    loader_hang_at,
     stall_evidence,
     usual_without_stalls,
     with_learned_stalls,
@@ -93,7 +93,7 @@ def judge_hang(look: Look) -> Verdict | None:
 
 def _after_loader_hang(look: Look, found: Standstill) -> Standstill:
     """A restart begins at the step of that hang, where the long limit of a first step would apply."""
-    before, monitor = loader_hang_at(look.history, found.worker.step), look.config.monitor
+    before, monitor = _loader_hang_at(look.history, found.worker.step), look.config.monitor
     if before is None or not (found.worker.phase.in_step or found.worker.phase is Phase.UNKNOWN):
         return found
     seconds = max(monitor.hang_floor_s, before.limits["limit_s"] - monitor.grace_s)

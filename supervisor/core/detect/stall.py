@@ -62,7 +62,7 @@ def stalled_before(history: History, step: int) -> bool:
     )
 
 
-def loader_hang_at(history: History, step: int) -> Judged | None:
+def _loader_hang_at(history: History, step: int) -> Judged | None:
     """The newest failure, if it was a hang in the data loader at this step. A user's resume forgets it."""
     last = history.failures[-1].verdict if history.failures else None
     return last if last and (last.signature, last.step) == (LOADER_HANG, step) else None
@@ -99,7 +99,8 @@ def deadline(look: Look, worker: WorkerBeat, limit: Limit, others_s: float | Non
     seconds = max(limit.seconds, worker.idle_s - inactive_s) + monitor.grace_s
     working = inactive_s < min(_RECENT_S, worker.idle_s / 2)
     again = stalled_before(look.history, worker.step) if knows_step(worker) else _hung_last(look.history)
-    again = again and not (evidence and evidence.loading and loader_hang_at(look.history, worker.step))
+    if _loader_hang_at(look.history, worker.step):
+        again = not evidence.loading if evidence else worker.idle_s > seconds  # it ends only on evidence
     if working or seconds >= ceiling.seconds or again:
         seconds, setting = ceiling.seconds, ceiling.setting
     else:

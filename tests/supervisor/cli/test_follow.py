@@ -287,3 +287,17 @@ def test_a_restart_that_completes_without_showing_a_step_is_a_recovery(place):
     past = history(only_run(place))
     assert past.faults[0].happened_at < past.state_at - 1, "at the restart, not at the end"
     assert "with 1 recovery" in bodies(only_run(place), ev.AlertQueued)[-1].text["en"]
+
+
+@pytest.mark.slow
+def test_that_a_program_cannot_be_resumed_is_shown_while_it_trains(place, tmp_path):
+    loop = (
+        "import ciuic_progress, pathlib, time\nprogress, step = ciuic_progress.page_from_environment(), 0\n"
+    )
+    loop += "while not pathlib.Path('seen').exists():\n step += 1; progress.mark(step=step, phase=5); time.sleep(0.1)"
+    (tmp_path / "loop.py").write_text(loop)
+    command = ["run", "--follow", "--executor=local", "--", sys.executable, "loop.py"]
+    with Terminal(CIUIC, *command, env={"PATH": os.environ["PATH"]}, cwd=tmp_path) as shell:
+        shell.expect("cannot resume this program")
+        (tmp_path / "seen").touch()
+        assert shell.exit_code() == 0

@@ -12,15 +12,16 @@ from contract.protocol._batch import Batch
 from contract.protocol.evidence import Frame, NodeEvidence, Thread, WorkerEvidence
 from contract.protocol.requests import Request, RequestKind
 from contract.states import JobState, Phase
-from supervisor.core.detect.evidence import digest, loading_ranks
+from supervisor.core.detect.evidence import _loading_ranks, digest
 from supervisor.core.detect.judge import judge
 from supervisor.core.messages._batches import batch_line, way_on
 from supervisor.core.messages._checks import lasting
 from supervisor.core.model import actions as do
 from supervisor.core.model._batches import batch_of
 from supervisor.core.model.context import Look
-from supervisor.core.model.observation import JobLook
+from supervisor.core.model.observation import JobLook, ResumeFacts
 from supervisor.core.policy import _warnings
+from supervisor.core.policy.resuming import _advice
 from tests.supervisor.core.detect.test_stalls import HUNG, STALLED, Run
 from tests.supervisor.core.make import NOW, bare, exit_of, failure, history, seen
 from tests.supervisor.core.policy.test_decide import CONFIG, act, names, only
@@ -173,7 +174,7 @@ FETCH = "/site-packages/torch/utils/data/_utils/fetch.py"
 )
 def test_a_loader_that_waits_for_storage_or_the_network_is_not_to_blame(rank, loader, own):
     found = [NodeEvidence(node="n", attempt=1, generation=1, why="", workers=(rank,), loaders=(loader,))]
-    assert loading_ranks(found) == ((1,) if own else ())
+    assert _loading_ranks(found) == ((1,) if own else ())
     assert "a loader worker of rank 1 in read (data.py:3)" in digest(found)["en"]
 
 
@@ -190,3 +191,19 @@ def test_the_second_hang_in_the_loader_gets_no_longer_than_the_first(loading, ki
     assert again.pause(160, **stuck).kind is STALLED
     again.stacks(loading=loading)
     assert again.pause(200, **stuck).kind is kind
+
+
+@pytest.mark.parametrize(("steps", "warns"), [((57, 57, 57), True), ((57, 57), False), ((56, 57, 57), False)])
+def test_three_kills_at_one_place_are_a_warning(steps, warns):
+    limits = {"exit_code": -9, "phase": "save"}
+    kills = [failure(step=step, cause="signal", signature="", limits=limits) for step in steps]
+    past = history(*story(kills[0], *(("memory", 57, item) for item in kills[1:])))
+    found = list(_warnings.news(Look(observation=seen(), history=past, config=CONFIG, now=NOW)))
+    assert ["3 times in a row after step 57 (phase: save)" in item.reason for item in found] == [True] * warns
+
+
+def test_a_checkpoint_that_the_framework_cannot_load_gets_no_advice_about_settings():
+    facts = ResumeFacts(framework="lightning", obstacle="save_weights_only")
+    advice = _advice(seen(resume=facts), history(), CONFIG)
+    assert "add a ModelCheckpoint" in advice
+    assert "foreign_glob" not in advice
