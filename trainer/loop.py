@@ -1,6 +1,7 @@
 """The training loop. `train` is the whole story of a run; each line's detail has a module of its own."""
 
 import logging
+import os
 import time
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
@@ -8,6 +9,7 @@ from functools import cached_property, partial
 from typing import Any
 
 from ciuic_hook._progress import Capability
+from ciuic_hook._runtime.batches import Record
 from ciuic_hook._runtime.retry import Retry
 from ciuic_hook._runtime.session import Session
 from contract.config import RunConfig
@@ -22,7 +24,7 @@ from trainer.batch.control import BatchControl
 from trainer.checkpointing.interval import Cadence
 from trainer.checkpointing.manager import Checkpoints
 from trainer.checkpointing.memory.snapshots import Snapshots
-from trainer.data.batches import Batches, Window
+from trainer.data.batches import Batches, Window, _span
 from trainer.engine import lower_scale
 from trainer.evaluate import Evaluation
 from trainer.live_settings import HotSettings
@@ -85,6 +87,10 @@ class Training:
     @cached_property
     def _retry(self) -> Retry:
         return Retry.from_environment()
+
+    @cached_property
+    def _batch_record(self) -> Record:
+        return Record(os.environ.get("CIUIC_PAGE", ""))
 
     def train(self, progress: Progress) -> ExitCode:
         """Train from `progress` to the run's target, or until all ranks agree to save and leave."""
@@ -158,7 +164,9 @@ class Training:
         while True:
             plan = self.control.plan
             self.page.mark(step=progress.step, phase=Phase.DATA)
-            window = self.batches.window(progress.position, plan, step=progress.step + 1)
+            span = _span(self.batches, progress.position, plan)
+            self._batch_record.write(step=progress.step + 1, window=span, can_skip=True)
+            window = self.batches.window(progress.position, plan)
             tokens = progress.tokens + plan.global_batch * self.config.batch.sequence_length
             rates = self.rates.write(self.engine, tokens, self.control.rate_factor() * self.hot.rate_factor)
             wishes = replace(

@@ -1,13 +1,11 @@
 """What one rank computes in one optimizer step."""
 
-import os
 from dataclasses import dataclass
 
 import numpy as np
 import torch
 
 from ciuic_hook._runtime.background import Background
-from ciuic_hook._runtime.batches import Record
 from contract.data.sampling import Sampler, Taken
 from trainer.batch.plan import Plan
 from trainer.data.corpora import Reader
@@ -53,19 +51,13 @@ class Batches:
         self._portions: tuple[range, ...] = ()
         self._next: Background[Window] | None = None
         self._next_is: tuple[int, Plan] | None = None
-        self._record = Record(os.environ.get("CIUIC_PAGE", ""))
 
-    def window(self, position: int, plan: Plan, rank: int | None = None, step: int = 0) -> Window:
+    def window(self, position: int, plan: Plan, rank: int | None = None) -> Window:
         """This rank's part, or that of `rank`, of the step that starts at this sampler position and is cut like this.
-
-        With `step`, the samples are first recorded as that step's, so that a failure can name them.
 
         Raises:
             OSError: its samples cannot be read.
         """
-        if step:
-            taken = self._sampler.take(position, plan.global_batch)
-            self._record.write(step=step, window=[taken.start, taken.end], can_skip=True)
         ahead, expected = self._next, self._next_is == (position, plan)
         if ahead is not None:
             ahead.wait()  # one at a time reads
@@ -105,6 +97,12 @@ class Batches:
             self._device
         ):  # a new thread stands at the first one, and would claim memory there
             return batch.pin_memory()
+
+
+def _span(batches: Batches, position: int, plan: Plan) -> tuple[int, int]:
+    """The sampler positions of that step, without reading its samples."""
+    taken = batches._sampler.take(position, plan.global_batch)  # noqa: SLF001
+    return taken.start, taken.end
 
 
 def micro_batch(samples: torch.Tensor) -> torch.Tensor | Packed:
