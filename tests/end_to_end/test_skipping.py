@@ -39,7 +39,7 @@ def assert_only_skipped(harness, run, words, steps, launcher=()):
         assert ours == theirs
     assert len(theirs) >= 8
     assert all(f"step {step} is skipped" in run.status()["warning"] for step in steps)
-    assert f"step {steps[-1]} is skipped" in alert(run, "Batch skipped")
+    assert f"step {steps[0]} is skipped" in alert(run, "Batch skipped")
     assert not any(item.differs for item in run.events(ResumeChecked))
 
 
