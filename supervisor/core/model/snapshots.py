@@ -229,6 +229,7 @@ def _corrupt(history: History, generation: GenerationHistory) -> str:
         return Message("integrity.not_verified")
     diverging = any(
         notice.seen.verdict == VerdictKind.DIVERGING
+        and notice.seen.cause != Cause.LOSS_SPIKE  # it may never end, and the program saves that state too
         and notice.at <= at
         and (notice.over_at is None or at < notice.over_at)
         for notice in history.notices.values()

@@ -129,9 +129,13 @@ def test_only_an_uncontained_gpu_error_distrusts_them(xid: str, *, trusted: bool
 
 
 def test_a_kill_while_the_loss_diverges_resumes_from_disk() -> None:
-    noticed = ev.Noticed(**vars(replace(SPIKE, verdict="diverging")))
+    noticed = ev.Noticed(**vars(replace(SPIKE, verdict="diverging", cause="nan")))
     assert code_of(distrust(history(noticed, KILL))) == "recovery.after_divergence"
-    assert not distrust(history(noticed, ev.NoticeOver(cause="loss-spike", reason="", step=55), KILL))
+    assert not distrust(history(noticed, ev.NoticeOver(cause="nan", reason="", step=55), KILL))
+
+
+def test_a_spike_that_was_only_alerted_costs_no_snapshot() -> None:
+    assert not distrust(history(ev.Noticed(**vars(replace(SPIKE, verdict="diverging"))), KILL))
 
 
 def test_the_order_of_a_generation_does_not_change_with_its_own_fate() -> None:
