@@ -118,6 +118,8 @@ class Training:
             self.settle(outcome, window.taken, progress)
             progress = progress.after(window.taken, outcome.tokens)
             self.page.report(loss=outcome.loss, tokens=progress.tokens)
+            if self.checkpoints.jumps and outcome.fault is None:
+                self.checkpoints.jumps.add(progress.step, outcome.loss, rates["lr"])
             seconds = time.perf_counter() - started
             forward_s, worked_s = clock.take()
             self.control.observe(forward_s=forward_s, worked_s=worked_s, seconds=seconds)

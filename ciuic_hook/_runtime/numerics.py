@@ -186,6 +186,13 @@ class Watch:
         found, self._bad_loss = self._bad_loss, False
         return found
 
+    def updates_and_rate(self) -> tuple[list[int], float]:
+        """The updates of each optimizer, and the first one's learning rate unless that is a tensor."""
+        watched = self._watched()
+        groups = getattr(watched[0][0], "param_groups", None) if watched else None
+        rate = groups[0].get("lr") if groups else None
+        return [weights.updates for _, weights in watched], rate if isinstance(rate, float) else 0.0
+
     # -- trials
 
     def _follow_trial(self, owner: Any, weights: Weights) -> None:

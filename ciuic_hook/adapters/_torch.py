@@ -14,7 +14,7 @@ from ciuic_hook._runtime import activity, batches
 from ciuic_hook._runtime.numerics import Watch, watch
 from ciuic_hook._runtime.snapshots import capture
 from ciuic_hook._runtime.trials import MAY_DIVERGE
-from ciuic_hook.adapters import _observed
+from ciuic_hook.adapters import _loss, _observed
 from ciuic_hook.adapters import _steps as counting
 from ciuic_hook.adapters._steps import Steps, steps
 from ciuic_hook.imports import after_import
@@ -129,6 +129,7 @@ def _backward(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> No
     loss = args[0] if args else kwargs.get("tensors")
     loss = loss[0] if isinstance(loss, (list, tuple)) and len(loss) == 1 else loss
     watch.run(watch.backward, loss)
+    attempt(_loss.FEATURE, _loss.note, loss)
     attempt(counting.FEATURE, steps.backward, loss)
     return None
 
@@ -140,7 +141,8 @@ def _clip(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
 
 
 def _scale(original: Callable[..., Any], scaler: Any, /, *args: Any, **kwargs: Any) -> Any:
-    attempt(counting.FEATURE, steps.loss, args[0] if args else kwargs.get("outputs"))
+    attempt(counting.FEATURE, steps.loss, loss := args[0] if args else kwargs.get("outputs"))
+    attempt(_loss.FEATURE, _loss.scaling, loss)
     return original(scaler, *args, **kwargs)
 
 

@@ -11,7 +11,7 @@ from functools import cache, partial
 from typing import Any
 
 from ciuic_hook._runtime.numerics import watch
-from ciuic_hook.adapters import _observed
+from ciuic_hook.adapters import _loss, _observed
 from ciuic_hook.adapters._observed import FEATURE as _RECORDING
 from ciuic_hook.adapters._observed import Call, Observer
 from ciuic_hook.adapters._repeating import renamer, repeater
@@ -137,7 +137,10 @@ def _forward(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs:
 
 
 def _backward(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: Any) -> Any:
-    attempt(_FEATURE, _follower.trains, engine, Phase.BACKWARD, args[0] if args else kwargs.get("loss"))
+    attempt(
+        _FEATURE, _follower.trains, engine, Phase.BACKWARD, loss := args[0] if args else kwargs.get("loss")
+    )
+    attempt(_loss.FEATURE, _loss.scaling, loss)
     return original(engine, *args, **kwargs)
 
 

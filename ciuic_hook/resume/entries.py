@@ -24,6 +24,8 @@ ENGINE = "deepspeed"  # the same for a script that drives the DeepSpeed engine i
 _ACCELERATE, _DCP = "accelerate", "dcp"  # and for a loop that saves through these
 _OBSERVED = OBSERVED
 SETTINGS = "settings"
+_BEFORE_JUMP = "-before-jump"  # after a training's name: the place of the checkpoint that is kept for JUMPED
+_JUMPS = "jumps"  # in the run directory: the built-in trainer's JUMPED entries
 _SUFFIX = ".json"
 _KEPT_SAVES = 5
 _FEW = 100  # so many entries are listed at every poll
@@ -56,6 +58,7 @@ class Kind(str, Enum):
     RELEASED = "released"  # the program has removed an ended training's checkpoint; its saves do not count
     CHECKED = "checked"  # `source` is a `Check` of the training's resume
     REJECTED = "rejected"  # the state that was loaded from the snapshot `save` differs in `reason`
+    JUMPED = "jumped"  # `source`: see `LossLevel`; the checkpoint of `step` is at `kept`
     BYPASSED = (
         "bypassed"  # training has gone on from before the flushed snapshot `save`, which no longer counts
     )
@@ -107,6 +110,7 @@ class Settings:
     stop_on_nan: bool = False  # whether weights that are not finite end a rank
     snapshot_socket: str = ""  # of this node's snapshot server, if it has one
     snapshot_interval: int = 0  # in steps; 0 adapts it
+    jumps: bool = True  # whether to watch for a jump of the loss
 
 
 def mailbox(directory: str, node: str) -> str:
@@ -278,6 +282,11 @@ def _trusted(entries: list[Entry], training: str | None = None) -> list[Entry]:
     """The checkpoints with no sign of NaN, the oldest first."""
     doubted = {item.save for item in of_kind(entries, Kind.DOUBTED, training)}
     return [item for item in of_kind(entries, Kind.SAVED, training) if item.name not in doubted]
+
+
+def _jumps(entries: list[Entry]) -> list[Entry]:
+    """The newest JUMPED of each training."""
+    return list({item.training: item for item in of_kind(entries, Kind.JUMPED)}.values())
 
 
 def _end(entries: list[Entry], training: str) -> Entry | None:

@@ -49,6 +49,7 @@ class Job:
         self._context: dict[str, list[Entry]] = {}  # by training: what is stored with each durable entry
         self.searched: set[str] = set()  # folders, for unrecorded entries
         self.releaser = ProcessReleaser(self.protection, self.report)
+        self.on_report: Callable[[Entry], object] = bool
 
     def entries(self) -> list[Entry]:
         return self._reader.read(shared=True)
@@ -57,6 +58,7 @@ class Job:
         return Entry(kind=kind, attempt=self.at[0], generation=self.at[1], **facts)
 
     def report(self, entry: Entry) -> None:
+        self.on_report(entry)
         entries.write_entry(self.mailbox, entry)
         if entry.kind in _DURABLE:  # the agent may never relay it
             attempt("storing the record of checkpoints", self._store, entry)

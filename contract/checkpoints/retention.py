@@ -25,6 +25,7 @@ class Keep:
     every_steps: int = 0
     best: int = 0
     verified: int | None = None  # the newest checkpoint up to this step stays too
+    before_jump: int | None = None  # likewise
 
 
 def rule_of(config: Checkpoint) -> Keep:
@@ -43,8 +44,8 @@ def doomed(found: Sequence[Kept], keep: Keep, *, newest_writer: tuple[int, int])
     if len(counting) < keep.last:
         return ()
     kept = {item.name for item in counting[: keep.last]} | _for_ever(counting, keep) | _best(counting, keep)
-    if keep.verified is not None:
-        kept.update([item.name for item in counting if item.step <= keep.verified][:1])
+    for step in (keep.verified, keep.before_jump):
+        kept.update([item.name for item in counting if step is not None and item.step <= step][:1])
     oldest = _age(counting[keep.last - 1])
     gone = [
         item

@@ -26,6 +26,7 @@ from contract.layout import checkpoint_name
 from contract.protocol.progress_record import WorkerPage
 from contract.states import Phase
 from trainer.checkpointing._check import ResumeCheck
+from trainer.checkpointing._jumps import Jumps
 from trainer.checkpointing.commit import FencedError, Place, prune, publish
 from trainer.checkpointing.memory.reader import SnapshotFiles, detach_optimizer, opened
 from trainer.checkpointing.provenance import CONFIG_NAME, code_version, config_digest
@@ -89,6 +90,7 @@ class Checkpoints:
         self._proven = False  # a save has been written whole: its longest standstill says what is usual here
         self._stuck_told = False
         self._verified: int | None = None
+        self.jumps = Jumps(worker) if worker.leads and config.monitor.on_loss_spike != "ignore" else None
         self._check: ResumeCheck | None = None
         self._constant: dict[str, Any] = {}  # of a rank's own state
         self._loaded: dict[str, Any] = {}  # a rank's own state at the resume point, until it is restored
@@ -278,7 +280,11 @@ class Checkpoints:
             return Saved(name=name, error=str(error), fenced=True)
         except OSError as error:
             return self._given_up(name, [f"manifest: {error}"])
-        keep = replace(rule_of(self._wanted), verified=self._verified)
+        keep = replace(
+            rule_of(self._wanted),
+            verified=self._verified,
+            before_jump=self.jumps.last_good if self.jumps else None,
+        )
         pruned = prune(run, keep, at=(self._worker.attempt, self._worker.generation))
         if pruned.problem:
             log.warning("old checkpoints could not be removed: %s", pruned.problem)

@@ -177,6 +177,7 @@ class Observer:
             job_lines=job_lines,
             job_output=() if any(seen.beat for seen in nodes) else job_output,
             copies=self._copies(config),
+            jumps=self._try(self._saves._loss_jumps, ()),  # noqa: SLF001
         )
 
     def _resumed(

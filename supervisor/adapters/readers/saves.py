@@ -6,12 +6,14 @@ import shutil
 
 from ciuic_hook._runtime.snapshots.names import WEIGHTS_ONLY
 from ciuic_hook.resume.entries import (
+    _JUMPS,
     PATTERN,
     Entry,
     EntryReader,
     Kind,
     _avoided,
     _Indexed,
+    _jumps,
     _program,
     _trusted,
     newest,
@@ -24,7 +26,7 @@ from contract.layout import RunDir
 from contract.messages import restore_codes
 from contract.protocol._non_finite import NonFinite
 from contract.snapshots.records import FLUSHED
-from supervisor.core.model.observation import CheckpointLook, CheckpointNote, ResumeFacts
+from supervisor.core.model.observation import CheckpointLook, CheckpointNote, ResumeFacts, _Jump
 
 _OLDER = 4
 _FULL = 1 << 18  # free bytes
@@ -35,6 +37,7 @@ class SavesReader:
 
     def __init__(self, run: RunDir) -> None:
         self._reader = EntryReader(str(run.saves))
+        self._built_in = EntryReader(str(run.path / _JUMPS))
         self._protection = Protection(str(run.path))
         self._given: tuple[str, CheckpointNote | None] = ("", None)
         self.entries: list[Entry] = []
@@ -135,6 +138,11 @@ class SavesReader:
             loading=self._loading(at),
             full_folder=self._full_folder(at) if finite else "",
         )
+
+    def _loss_jumps(self) -> tuple[_Jump, ...]:
+        """Also of the built-in trainer."""
+        found = _jumps(self.entries) or _jumps(self._built_in.read())
+        return tuple(_Jump(training=it.training, step=it.step, kept=it.kept, **it.source) for it in found)
 
     def _full_folder(self, at: tuple[int, int]) -> str:
         """Torch reports a full disk as "unexpected pos"."""

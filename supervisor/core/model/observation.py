@@ -121,6 +121,18 @@ class ResumeFacts:
 
 
 @dataclass(frozen=True, kw_only=True)
+class _Jump:
+    """A training's loss rose at `since`; `high` is 0 once it is back. The checkpoint of `step` is at `kept`."""
+
+    training: str
+    since: int
+    usual: float
+    high: float
+    step: int | None
+    kept: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class Neighbour:
     """Another run of the same supervisor that has failed. Times are the journals'.
 
@@ -204,6 +216,7 @@ class Observation:
     unlisted_beating: int = 0
     model: ModelFacts | None = None  # for the memory estimate; only with job.min_nodes
     neighbours: tuple[Neighbour, ...] = ()  # looked at only while this run has failed
+    jumps: tuple[_Jump, ...] = ()
 
     @cached_property
     def agents(self) -> tuple[tuple[NodeSeen, Beat], ...]:

@@ -91,6 +91,7 @@ def bounded(observation: Observation, verdict: Verdict) -> dict[str, Any]:
         exits=tuple(exits[:EXITS]),
         requests=(),
         checks=(),
+        jumps=(),
         copies={},
         model=None,
         neighbours=(),  # no verdict rests on them

@@ -35,6 +35,7 @@ def test_rules_by_example() -> None:
     assert gone("vvv-vvvvv", Keep(last=2, every_steps=4)) == {"s1", "s2", "s3", "s6", "s7"}, (
         "the first from 4 on"
     )
+    assert gone("vxvvvv", Keep(last=2, before_jump=2)) == {"s2", "s3", "s4"}
     losses = (3.0, 1.0, 2.0, None, 9.0, 9.0)
     assert gone("vvvvvv", Keep(last=2, best=1), losses) == {"s1", "s3", "s4"}
     assert gone("vvvvvv", Keep(last=2, best=2), losses) == {"s1", "s4"}

@@ -13,6 +13,7 @@ from ciuic_hook.resume._interrupted import complete_saves
 from ciuic_hook.resume._partial import set_aside_partial
 from ciuic_hook.resume._releasing import Releaser
 from ciuic_hook.resume.entries import (
+    _BEFORE_JUMP,
     _OBSERVED,
     PATTERN,
     Entry,
@@ -21,6 +22,7 @@ from ciuic_hook.resume.entries import (
     _doubt,
     _folders,
     _is_resumed,
+    _jumps,
     _program,
     _resume_point,
     _trusted,
@@ -166,7 +168,7 @@ class Guardian:
             self._add(Kind.ENDED, path=pattern.text, files={path: stamp(path) or [] for path in paths})
 
     def clean_up(self) -> None:
-        """The run is complete. If it ended in NaN, the last finite checkpoint stays."""
+        """The run is complete. The last checkpoint before NaN or before a jump of the loss stays."""
         entries = [*self._ledger.read(), *self._ledger._unrecorded(self._config)]  # noqa: SLF001
         trainings, but = {item.training for item in entries if item.training}, set()
         for training in trainings:
@@ -175,6 +177,8 @@ class Guardian:
             usable = [*filter(None, [self._first_doubted]), *trusted] if in_doubt else []
             kept = [item.name for item in usable if self._protection.find(item)]
             but.update(kept[-1:])
+        jumped = {item.training for item in _jumps(entries) if item.source["high"]}
+        trainings |= {training + _BEFORE_JUMP for training in trainings - jumped}
         self._protection._release_all(trainings, {item.folder for item in entries if item.folder}, but)  # noqa: SLF001
         self._ledger._adopt(self._config, completed=True)  # noqa: SLF001
 

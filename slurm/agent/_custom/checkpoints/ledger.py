@@ -145,6 +145,7 @@ class Mailbox:
                 not alerts_only(self._config),
                 self._socket,
                 checkpoint.memory_interval_steps,
+                self._config.monitor.on_loss_spike != "ignore",
             )
             entries.write_json(str(path), asdict(settings))
         found = self._ledger._poll() if periodic else self._ledger.read()  # noqa: SLF001
