@@ -17,6 +17,7 @@ from ciuic_hook._runtime.batches import FEATURE as _BATCHES
 from ciuic_hook._runtime.batches import Batches
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.position import set_random_state
+from ciuic_hook.adapters import _loss
 from ciuic_hook.adapters._state.identity import of_loop
 from ciuic_hook.adapters._state.loop import LoopProgram
 from ciuic_hook.log import attempt
@@ -117,6 +118,7 @@ class Loop:
 
     def report(self, loss: Any) -> None:
         attempt(STEPS, self._checker.note_loss, self.step + 1, loss)
+        attempt(_loss.FEATURE, _loss.note, loss, True)
         if self._progress is not None:
             attempt(
                 _FEATURE,
