@@ -19,5 +19,5 @@ def test_a_jump_in_the_step_of_a_save_is_found_without_waiting_for_the_device(ma
     assert code == 0, output
     (jump,) = starts.entries(Kind.JUMPED)
     assert (jump.source["since"], jump.step, Path(jump.kept).is_dir()) == (40, 20, True)
-    waits = device.Trace(tmp_path).select("sync")
-    assert not [item for item in waits if "_loss.py" in item["site"] or "readback.py" in item["site"]]
+    waits = {Path(item["site"]).name.partition(":")[0] for item in device.Trace(tmp_path).select("sync")}
+    assert waits.isdisjoint({"_loss.py", "readback.py"})
