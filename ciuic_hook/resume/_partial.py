@@ -6,6 +6,7 @@ import os
 import shutil
 
 from ciuic_hook.resume._records import own_stores
+from ciuic_hook.resume._space import free_space
 from ciuic_hook.resume.entries import Entry
 from ciuic_hook.resume.protection import _SMALL, Protection, _names, _size, stamps
 
@@ -16,7 +17,7 @@ def set_aside_partial(run_directory: str, at: tuple[int, int], path: str, save: 
     """Where it now is. Without room for two more checkpoints like it or `save`, it is deleted, and that is ""."""
     folder = os.path.dirname(path)
     size = sum(size for size, _ in stamps(folder, [path]).values())
-    if shutil.disk_usage(folder).free >= 2 * max(size, _size(save) if save else 0, _SMALL):
+    if free_space(folder) >= 2 * max(size, _size(save) if save else 0, _SMALL):
         return Protection(run_directory, at).set_aside(folder, [path], _suffix=_SUFFIX)
     remove_partial(run_directory, folder, [path])
     return ""

@@ -13,6 +13,7 @@ from dataclasses import replace
 
 from ciuic_hook.resume._access import is_exposed, make_folders, make_private, tighten
 from ciuic_hook.resume._records import ENTRIES, PROTECTED, RECORDS, stores
+from ciuic_hook.resume._space import free_space
 from ciuic_hook.resume.entries import Entry
 
 IN_RUN_DIRECTORY = PROTECTED
@@ -69,7 +70,8 @@ def _clone(source: str, target: str, reserve: int) -> None:
         with open(source, "rb") as old, open(target, "wb") as new:
             fcntl.ioctl(new.fileno(), _FICLONE, old.fileno())
     except OSError:
-        size, free = os.path.getsize(source), shutil.disk_usage(os.path.dirname(target)).free
+        size, folder = os.path.getsize(source), os.path.dirname(target)
+        free = free_space(folder) if reserve and size >= _SMALL else shutil.disk_usage(folder).free
         if size + reserve > free > 0:
             raise OSError(f"{free} bytes are free, too few for a copy of {source} and another save") from None
         shutil.copyfile(source, target)

@@ -12,6 +12,7 @@ from ciuic_hook.resume._access import access_of, make_folders, make_private, tig
 from ciuic_hook.resume._fallback import unrecorded
 from ciuic_hook.resume._partial import remove_partial
 from ciuic_hook.resume._records import PROTECTED, new_record
+from ciuic_hook.resume._space import free_space
 from ciuic_hook.resume.entries import Entry, Kind, newest, unfinished
 from ciuic_hook.resume.protection import Protection, stamps
 from contract import _nfs, files
@@ -119,7 +120,7 @@ class ProgramCheckpoint(RunCheckpoint):
 
     def fits_elsewhere(self, size: int) -> bool:
         """The run directory must keep room for the run's records, and for whatever else is on its disk."""
-        return free_bytes(self._run.path) >= size + max(size // 2, _SPARE_BYTES)
+        return free_space(str(self._run.path)) >= size + max(size // 2, _SPARE_BYTES)
 
     def elsewhere(self) -> "ProgramCheckpoint":
         """As its own protected copy: private, and removed once the program has saved again."""
