@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import os
 import re
 import shutil
@@ -16,11 +17,13 @@ from ciuic_hook.adapters._state.weights import SUPPLEMENT
 from ciuic_hook.adapters._trainer_loads import has_optimizer
 from ciuic_hook.log import attempt
 from ciuic_hook.resume._access import make_private
+from ciuic_hook.resume._space import PLAN
 from ciuic_hook.resume._training import Training
 from ciuic_hook.resume.protection import files_under
 
 FEATURE = "recording Trainer's saves"
 _STATE = "trainer_state.json"
+_PLANNING = "reading the settings of saves"
 _REQUESTED = "completing a save on request"
 _TRAINING_STATE = re.compile(r"optimizer|scheduler|scaler|rng_state|global_step|latest|trainer_state|ciuic-")
 _EACH_STEP = {"on_step_begin", "on_step_end", "on_log"}
@@ -125,9 +128,23 @@ class Saves:
         path, source = found
         if os.path.exists(os.path.join(path, _STATE)):
             source.update({} if has_optimizer(path) else {WEIGHTS_ONLY: True})
+            source.update(attempt(_PLANNING, _plan, self._trainer, os.path.dirname(path)) or {})
             self._training.saved(path, save.step, shared=self._shared, source=source)
         elif len(self._counts) == 1:
             self._training.cannot_resume("no_trainer_state")
+
+
+def _plan(trainer: Any, folder: str) -> dict[str, Any]:
+    args, state = trainer.args, trainer.state
+    every = state.save_steps if args.save_strategy == "steps" else 0
+    if args.save_strategy == "epoch" and state.epoch:
+        every = round(state.global_step / state.epoch)
+    held, limit = (
+        len(glob.glob(os.path.join(glob.escape(folder), "checkpoint-*"))),
+        args.save_total_limit or 0,
+    )
+    last = state.global_step if args.save_strategy == "no" else None
+    return {PLAN: [int(every), last, limit - held if limit > 0 else None if every else 0]}
 
 
 def _beside(path: str) -> set[str]:

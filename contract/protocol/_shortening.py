@@ -11,6 +11,7 @@ from typing import Any
 NEEDED_HEALTH: dict[str, tuple[str, ...]] = {
     "cold": (),
     "comparison": (),
+    "disk": (),
     "missing_secrets": (),
     "network": (),
     "preflight": ("notes", "problems", "write_ms", "offset_s"),

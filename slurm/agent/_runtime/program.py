@@ -12,6 +12,7 @@ from contract.messages import Message
 from contract.protocol._peers import SAVE_DUE
 from contract.protocol.control import Control, Go
 from contract.protocol.heartbeat import Beat
+from contract.states import ExitCode
 from slurm.agent._custom.workload import workload_of
 from slurm.agent._network import Link
 from slurm.agent._runtime.exits import ExitRecorder
@@ -23,12 +24,14 @@ from slurm.agent.identity import Identity
 from slurm.agent.termination import Termination
 from slurm.agent.wakeup import Wake
 from slurm.agent.workers._commands import CommandForwarder
+from slurm.agent.workers._disk import DiskWatch
 from slurm.agent.workers._group import WorkerGroup, program_of
 from slurm.agent.workers._kept_files import KeptFiles
 from slurm.agent.workers.launch import Launch, cpus_of, threads_of, told_of
 from slurm.agent.workers.progress_records import make_page_directory, page_directory, remove_pages
 
 _RECENT_OUTPUT_S = 10.0
+_DISK_LOCAL_S, _DISK_S = 0.5, 5.0
 
 
 class ProgramRunner:
@@ -69,6 +72,8 @@ class ProgramRunner:
             ),
         )
         self._commands = CommandForwarder()
+        self._disk, self._leads = DiskWatch(run, config), False
+        self._disk.start(_DISK_LOCAL_S if me.local else _DISK_S)
         self._generation = 0  # of the workers, which lags behind the agent's during a restart
         self._cpus = cpus_of(config, services.environment)
         if self._cpus:
@@ -84,6 +89,7 @@ class ProgramRunner:
         self, go: Go, control: Control | None, link: Link, listener: socket.socket | None, now: float
     ) -> None:
         self._generation, job = go.generation, self._config.job
+        self._leads = go.members[0] == self._node
         launch = Launch(
             go=go,
             control=control,
@@ -149,11 +155,14 @@ class ProgramRunner:
         self.workload.changed = False
         if self._signals.save and self.workload.outlook.save_due:
             heartbeat.health(SAVE_DUE, {"signal": "USR1"})
+        if (facts := self._disk.facts) is not None:
+            heartbeat.health("disk", facts, urgent=False)
 
     def report(self, generation: int, now: float) -> Report:
         """Without an older generation's workers, whose exits would look like a new failure."""
         empty = Report(launched=self._config.job.launch_mode != "rank")
         report = self.workload.report(now) if generation == self._generation else empty
+        self._disk.seen = ((self._attempt, generation), report if self._leads else empty)
         return replace(report, parked=self.workload.parked)
 
     def descriptors(self, now: float) -> Iterator[int]:
@@ -177,6 +186,8 @@ class ProgramRunner:
     def finish(self, code: int) -> None:
         """Complete the records before the agent's last heartbeat."""
         self.workload.wind_up(code)
+        if self._disk.facts and code == ExitCode.FINISHED:
+            self._disk.facts = {}
         self._exits.finish()
 
     def close(self) -> None:

@@ -40,6 +40,14 @@ def health_with(text):
     return {
         "cold": cold_report(9, Message("agent.unreadable", error=text)),
         "comparison": {"began": True},
+        "disk": {
+            "folder": text,
+            "step": 10**9,
+            "next": False,
+            "free": 10**15,
+            "size": 10**13,
+            "needed": 10**16,
+        },
         "missing_secrets": {"names": [text] * 20},
         "network": {f"enp{index}s0f0np0": link | {"sinks": {ADDRESS: 65535}} for index in range(6)},
         "preflight": {"notes": [text] * 9, "problems": [text] * 9, "gpu_mib": 81559, "host_mib": 2_000_000},

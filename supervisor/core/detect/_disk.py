@@ -1,0 +1,27 @@
+"""Warns of a save that will not fit the disk, as the first node's agent forecasts it."""
+
+from collections.abc import Iterator
+
+from contract.journaling._warnings import Warned
+from contract.messages import Message
+from supervisor.core.model.context import Look
+
+_NEXT, _LATER = "disk", "disk_later"
+
+
+def disk_warnings(look: Look) -> Iterator[Warned]:
+    first = (beat for seen, beat in look.observation.agents if seen.node in look.members[:1])
+    if (facts := next((beat.health.get("disk") for beat in first), None)) is None:
+        return
+    if not facts.get("next"):
+        yield Warned(topic=_NEXT, reason="")
+    if not facts:
+        yield Warned(topic=_LATER, reason="")
+        return
+    free, size, needed = (facts[name] / 1e9 for name in ("free", "size", "needed"))
+    save = Message("space.save_at", step=facts["step"]) if facts["step"] else Message("space.next_save")
+    yield Warned(
+        topic=_NEXT if facts["next"] else _LATER,
+        reason=Message("space.short", save=save, folder=facts["folder"], free=free, size=size, needed=needed),
+        advice=Message("space.advice", missing=needed - free),
+    )
