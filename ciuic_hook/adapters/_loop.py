@@ -24,6 +24,7 @@ from ciuic_hook.log import attempt
 from ciuic_hook.resume._checking import FEATURE as _CHECKING
 from ciuic_hook.resume._checking import STEPS
 from ciuic_hook.resume._snapshots import Snapshots
+from ciuic_hook.resume._space import PLAN
 from ciuic_hook.resume._training import FLUSHED
 from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.entries import Kind, of_kind
@@ -167,7 +168,9 @@ class Loop:
             source = training.record(path, self.step, whole=whole)
         self._barrier()
         if self._first:
-            training.saved(path, self.step, source=source)
+            more = _KEPT - 1 if not training.save and self.step <= self._save_steps else 0
+            plan = [self._save_steps or sys.maxsize, None, more]
+            training.saved(path, self.step, source={**source, PLAN: plan})
             saves = of_kind(self._job.entries(), Kind.SAVED)
             own = [
                 item.path

@@ -29,6 +29,7 @@ from ciuic_hook.resume._checking import FEATURE as _CHECKING
 from ciuic_hook.resume._checking import STEPS
 from ciuic_hook.resume._claiming import SEARCH
 from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
+from ciuic_hook.resume._space import PLAN
 from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.entries import Kind
 from ciuic_hook.resume.job import Job, _in_framework, current_job
@@ -503,10 +504,21 @@ def _save_checkpoint(
         fit.saved = "" if trainer.validating else path  # a resume then completes the epoch
         source = training.record(path, trainer.global_step, whole=bool(listener and listener.leaving))
     if training is not None and trainer.is_global_zero:
+        source.update(attempt("reading the settings of saves", _plan, trainer) or {})
         attempt(_SAVES, _saved, partial(training.saved, source=source), trainer, path)
     if listener is not None:
         attempt(_FEATURE, listener.progress.enter, Phase.UNKNOWN)
     return result
+
+
+def _plan(trainer: Any) -> dict[str, Any]:
+    """A callback that ranks its checkpoints has already listed the one that it is saving."""
+    callbacks = [item for item in trainer.checkpoint_callbacks if getattr(item, "save_top_k", 0)]
+    intervals = [item._every_n_train_steps for item in callbacks]  # noqa: SLF001
+    every = min(intervals, default=0)
+    more = sum(item.save_top_k - max(1, len(item.best_k_models)) for item in callbacks)
+    last = max(_total(trainer) // count * count for count in intervals) if every else None
+    return {PLAN: [every, last, None if any(item.save_top_k < 0 for item in callbacks) else more]}
 
 
 def _key(trainer: Any, path: str) -> str:
