@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contract.journaling._warnings import Warned
 from contract.messages import Message
 from supervisor.core.model.context import Look
+from supervisor.core.model.verdict import Verdict
 
 _NEXT, _LATER = "disk", "disk_later"
 
@@ -25,3 +26,12 @@ def disk_warnings(look: Look) -> Iterator[Warned]:
         reason=Message("space.short", save=save, folder=facts["folder"], free=free, size=size, needed=needed),
         advice=Message("space.advice", missing=needed - free),
     )
+
+
+def full_disk(look: Look, verdict: Verdict) -> str:
+    """Why a failed write is a full disk, if it is. Torch's errors do not say so, and only the node sees a quota."""
+    facts, unwritten = look.observation.resume, verdict.entry == "checkpoint-write-failed"
+    if unwritten and facts and facts.full_folder:
+        return Message("disk.no_space", mount=facts.full_folder)
+    warned = _NEXT in look.history.warnings and (unwritten or "iostream error" in verdict.reason)
+    return Message("space.as_warned") if warned else ""

@@ -11,6 +11,7 @@ from contract.messages.compose import aside, because
 from contract.states import Cause, JobState, VerdictKind
 from supervisor.core.detect._batches import with_batch
 from supervisor.core.detect._completion import with_exited_rank, with_total
+from supervisor.core.detect._disk import full_disk
 from supervisor.core.detect._non_finite import judge_non_finite, qualified
 from supervisor.core.detect._unwatched import with_unwatched
 from supervisor.core.detect._warm import judge_warm_start
@@ -77,8 +78,8 @@ def _after_load(look: Look, verdict: Verdict) -> Verdict:
             "resume.not_loaded", checkpoint=facts.behind.path, names=one_line(facts.behind.reason)
         )
         return replace(loaded, reason=reason, entry="ciuic-not-loaded")
-    if facts.full_folder and verdict.entry == "checkpoint-write-failed":
-        full = join([Message("disk.no_space", mount=facts.full_folder), verdict.reason])
+    if no_room := full_disk(look, verdict):
+        full = join([no_room, verdict.reason])
         return replace(verdict, cause=Cause.DISK_FULL, reason=full, entry="disk-full", nodes=())
     if facts.rejected is None:
         return (

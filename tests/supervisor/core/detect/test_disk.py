@@ -2,10 +2,14 @@
 
 import pytest
 
+from contract.journaling._warnings import Warned
 from contract.messages import localize
+from contract.states import Cause
 from supervisor.core.detect._disk import disk_warnings
+from supervisor.core.detect.judge import judge
 from supervisor.core.model.context import Look
-from tests.supervisor.core.make import history, node, seen
+from supervisor.core.model.observation import LogLine, ResumeFacts
+from tests.supervisor.core.make import NOW, exit_of, history, node, seen, worker
 from tests.supervisor.core.world import small_config
 
 LATER = {
@@ -47,3 +51,26 @@ def test_the_warning_says_where_when_and_how_much():
     )
     assert found.advice.startswith("Free 7 GB")
     assert localize(found.reason, "zh").startswith("第 30 步的保存将会失败")
+
+
+@pytest.mark.parametrize(
+    ("entry", "error", "explained"),
+    [
+        ("checkpoint-write-failed", "RuntimeError: unexpected pos 1472 vs 1364", True),
+        ("python-exception", "RuntimeError: basic_ios::clear: iostream error", True),
+        ("python-exception", "ValueError: bad sample", False),
+    ],
+)
+def test_a_failed_write_after_the_warning_is_a_full_disk(entry, error, explained):
+    line = LogLine(entry=entry, node="n1", rank=1, text=error)
+    failed = seen(
+        node(0),
+        node(1, worker(1, exit_code=1, exit_age_s=60.0)),
+        exits=(exit_of(1, 1),),
+        exits_seen_s=60.0,
+        logs=(line,),
+        resume=ResumeFacts(),
+    )
+    assert judge(failed, history(), small_config(), NOW).cause != Cause.DISK_FULL
+    warned = history(Warned(topic="disk", reason="no room"))
+    assert (judge(failed, warned, small_config(), NOW).cause == Cause.DISK_FULL) == explained
