@@ -11,6 +11,7 @@ NEWER = ("user-mode-linux", "slurmctld", "slurmd", "slurm-client")
 PACKAGES = ",".join(f"{name}/{NEWER_SUITE}" for name in NEWER) + (
     ",systemd,systemd-sysv,dbus,dbus-user-session,libpam-systemd,udev,kmod,cron,openssh-server,munge"
     ",nfs-kernel-server,nfs-common,iproute2,procps,strace,hostname,tzdata,util-linux,mount,passwd"
+    ",quota,e2fsprogs"
 )
 INIT = """\
 #!/bin/sh -e

@@ -1,0 +1,81 @@
+"""Saves about 3 MB every 10 of 40 steps, in `out`. Arguments: trainer, lightning, keep or plain; how many it keeps (0: all)."""
+
+import shutil
+import sys
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).parent))
+import gate
+
+KIND, KEPT, STEPS, EVERY = sys.argv[1], int(sys.argv[2]), 40, 10
+
+
+def plain():
+    from ciuic_progress import Phase, page_from_environment
+
+    page, out = page_from_environment(), Path("out")
+    for step in range(1, STEPS + 1):
+        gate.reach(step - 1)
+        page.mark(step=step, phase=Phase.FORWARD)
+        if step % EVERY == 0:
+            (out / "partial").write_bytes(bytes([step]) * 3_000_000)
+            gate.reach(step, "save")
+            (out / f"step-{step}").mkdir()
+            (out / "partial").rename(out / f"step-{step}/state.bin")
+            if KEPT:
+                shutil.rmtree(out / f"step-{step - KEPT * EVERY}", ignore_errors=True)
+
+
+def keep():
+    import ciuic_progress
+
+    model = torch.nn.Linear(500, 500)
+    optimizer = torch.optim.AdamW(model.parameters())
+    for step in ciuic_progress.keep(model=model, optimizer=optimizer, folder="out", save_steps=EVERY).steps(
+        STEPS
+    ):
+        gate.reach(step)
+        model(torch.ones(500)).square().mean().backward()
+        optimizer.step()
+
+
+def trainer():
+    from transformers import Trainer, TrainingArguments
+
+    class Model(torch.nn.Linear):
+        def forward(self, inputs, labels):
+            gate.reach(made.state.global_step)
+            return {"loss": (super().forward(inputs) - labels).square().mean()}
+
+    saves = {"save_steps": EVERY, "save_total_limit": KEPT or None}
+    arguments = TrainingArguments("out", max_steps=STEPS, use_cpu=True, report_to=[], **saves)
+    data = [{"inputs": row, "labels": row} for row in torch.ones(64, 500)]
+    made = Trainer(model=Model(500, 500), args=arguments, train_dataset=data)
+    made.train()
+
+
+def lightning():
+    from lightning.pytorch import LightningModule, Trainer, callbacks
+
+    class Model(LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = torch.nn.Linear(500, 500)
+
+        def training_step(self, batch):
+            gate.reach(self.global_step)
+            return self.layer(batch).square().mean()
+
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters())
+
+    saves = callbacks.ModelCheckpoint(
+        "out", every_n_train_steps=EVERY, monitor="step", mode="max", save_top_k=KEPT or -1
+    )
+    made = Trainer(accelerator="cpu", max_steps=STEPS, logger=False, callbacks=[saves])
+    made.fit(Model(), torch.utils.data.DataLoader(torch.ones(64, 500)))
+
+
+if KIND != "plain":
+    import torch
+globals()[KIND]()
