@@ -7,17 +7,20 @@ from contract.journaling.history import History
 from contract.messages import Message
 from supervisor.core.alerting.alert import build_alert
 from supervisor.core.detect._batches import skip_warnings
+from supervisor.core.detect._disk import disk_warnings
 from supervisor.core.detect._kills import kill_warnings
 from supervisor.core.detect._loss_jump import loss_jumps
-from supervisor.core.detect._disk import disk_warnings
 from supervisor.core.messages.labels import label
 from supervisor.core.model.actions import Action, Tell
 from supervisor.core.model.context import Look
 
 # Each yields what holds now: a warning, or its withdrawal. A topic that it leaves out stays as it is.
-SOURCES: tuple[Callable[[Look], Iterable[Warned]], ...] = (skip_warnings, kill_warnings)
-SOURCES: tuple[Callable[[Look], Iterable[Warned]], ...] = (loss_jumps,)
-SOURCES: tuple[Callable[[Look], Iterable[Warned]], ...] = (disk_warnings,)
+SOURCES: tuple[Callable[[Look], Iterable[Warned]], ...] = (
+    skip_warnings,
+    kill_warnings,
+    loss_jumps,
+    disk_warnings,
+)
 
 
 def news(look: Look) -> Iterator[Warned]:
