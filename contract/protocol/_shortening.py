@@ -12,6 +12,7 @@ NEEDED_HEALTH: dict[str, tuple[str, ...]] = {
     "cold": (),
     "comparison": (),
     "disk": (),
+    "memory": (),
     "missing_secrets": (),
     "network": (),
     "preflight": ("notes", "problems", "write_ms", "offset_s"),

@@ -2,6 +2,7 @@
 
 import os
 import threading
+import time
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -12,6 +13,7 @@ from contract.layout import RunDir
 from contract.masking import masker
 from contract.messages.compose import edited
 from contract.protocol.runaway_output import RUNAWAY_OUTPUT
+from slurm.agent._runtime.memory import MemoryTrend
 from slurm.agent.containment import contained, or_withheld, report_failures
 from slurm.agent.heartbeat import Report, Reporter, first_beat
 from slurm.agent.identity import Identity
@@ -32,6 +34,7 @@ class NodeReporter:
         if not me.local and config.job.launch_mode != "once":
             beat = replace(beat, task=me.index)
         self.heartbeat = Reporter(path=place.beat(me.node), period_s=config.monitor.beat_s, beat=beat)
+        self._memory = MemoryTrend(config, self.heartbeat, time.monotonic())
 
     @contained("the heartbeat's thread")
     def start(self) -> None:
@@ -60,4 +63,5 @@ class NodeReporter:
             replace(item, save_error=self.mask(item.save_error)) if item.save_error else item
             for item in report.workers
         )
+        self._memory.observe(report, self.heartbeat.beat.generation, now)
         self.heartbeat.send(replace(report, workers=workers), usual, now)

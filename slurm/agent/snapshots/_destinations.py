@@ -13,7 +13,7 @@ from ciuic_hook.resume._fallback import unrecorded
 from ciuic_hook.resume._partial import remove_partial
 from ciuic_hook.resume._records import PROTECTED, new_record
 from ciuic_hook.resume._space import free_space
-from ciuic_hook.resume.entries import Entry, Kind, newest, unfinished
+from ciuic_hook.resume.entries import Entry, Kind, newest, of_kind, unfinished
 from ciuic_hook.resume.protection import Protection, stamps
 from contract import _nfs, files
 from contract.checkpoints import manifest
@@ -29,6 +29,7 @@ from slurm.agent.snapshots.buffers import Moved
 TEMPORARY = ".flush-"
 _QUIET_S = 2.0
 _SPARE_BYTES = 64 << 20
+_EARLY_SERIALS = 16  # the last of those that the hook leaves free between a save and its snapshots
 
 
 class RunCheckpoint:
@@ -56,6 +57,9 @@ class RunCheckpoint:
         return False
 
     def elsewhere(self) -> "RunCheckpoint":
+        return self
+
+    def early(self) -> "RunCheckpoint":
         return self
 
     def saved_step(self, before: tuple[int, int]) -> int:
@@ -130,6 +134,13 @@ class ProgramCheckpoint(RunCheckpoint):
         path = store / "kept" / found.facts["training"] / name / self._path.name
         place = {"path": str(path), "anchor": str(store), "inode": store.stat().st_ino}
         return ProgramCheckpoint(self._run, replace(found, facts={**found.facts, **place}))
+
+    def early(self) -> "ProgramCheckpoint":
+        """An entry is read only once, so the snapshot's serial stays free for a flush that follows before a save."""
+        found, own = self.manifest, self.manifest.facts["serial"]
+        saves = of_kind(self._entries(), Kind.SAVED, found.facts["training"])
+        serial = max([own - _EARLY_SERIALS, *(it.serial + 1 for it in saves if it.serial < own)])
+        return ProgramCheckpoint(self._run, replace(found, facts={**found.facts, "serial": serial}))
 
     def saved_step(self, before: tuple[int, int]) -> int:  # noqa: ARG002
         entries, training = self._entries(), self.manifest.facts["training"]

@@ -59,10 +59,10 @@ class Export:
         self._state, self._run = state, state.settings.run
         peers.handlers["write"] = self._write
 
-    def run(self, survey: Survey, *, ordered: bool = False) -> str:
+    def run(self, survey: Survey, *, ordered: bool = False, early: bool = False) -> str:
         """The message that says what was written; empty if the disk has a checkpoint that is as new.
 
-        `ordered`: by the supervisor, so the generation is over.
+        `ordered`: by the supervisor, so the generation is over, unless `early`: then a full disk is left alone.
 
         Raises:
             SnapshotError, OSError, ValueError: nothing was written.
@@ -72,11 +72,14 @@ class Export:
         try:
             while True:
                 try:
-                    message, self._wait_until = self._write_newest(survey, elsewhere=elsewhere), 0.0
+                    message, self._wait_until = (
+                        self._write_newest(survey, elsewhere=elsewhere, early=early),
+                        0.0,
+                    )
                 except (OSError, SnapshotError) as error:
                     survey.inventories = dict(inventories)  # a failed write says nothing about a copy
                     survey.results.clear()
-                    if not _is_full(error) or (choice := next(retries, None)) is None:
+                    if early or not _is_full(error) or (choice := next(retries, None)) is None:
                         raise
                     elsewhere = choice
                 else:
@@ -104,13 +107,14 @@ class Export:
             self._state.progress.moved(1)
             time.sleep(_POLL_S)
 
-    def _write_newest(self, survey: Survey, *, elsewhere: bool) -> str:
+    def _write_newest(self, survey: Survey, *, elsewhere: bool, early: bool) -> str:
         begun: dict[str, RunCheckpoint] = {}
         try:
             while (search := survey.choose(self._criteria(survey))).found is not None:
                 found = search.found
                 if found.name not in begun:
                     destination = destination_of(self._run, found.manifest)
+                    destination = destination.early() if early else destination
                     begun[found.name] = destination.elsewhere() if elsewhere else destination
                     begun[found.name].prepare(self._state.progress.moved)
                     continue

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from contract import _nfs, files
 from contract.messages import Message, restore_codes, with_codes
+from contract.protocol._memory import EARLY
 from contract.snapshots.wire import Channel, Fields, SnapshotError
 from slurm.agent.snapshots.export import Export
 from slurm.agent.snapshots.peers import Peers
@@ -63,7 +64,8 @@ class Flush:
             outcome = _failure(order, error)
         finally:
             self.running -= 1
-        self._last, self._covered = outcome, changes
+        untried = outcome["failed"] and outcome["order"].startswith(EARLY)  # a later one may wait for room
+        self._last, self._covered = outcome, -1 if untried else changes
         if outcome["message"]:
             self._state.notes.put(outcome["message"])
 
@@ -110,7 +112,7 @@ class Flush:
             outcome = {
                 "order": order,
                 "failed": False,
-                "message": self.export.run(survey, ordered=bool(order)),
+                "message": self.export.run(survey, ordered=bool(order), early=order.startswith(EARLY)),
             }
         except Exception as error:  # the other servers wait for an outcome
             outcome = _failure(order, error)

@@ -133,19 +133,25 @@ def _advice(source: Source) -> str:
 
 def read_limits(settings: Settings, held: int, root: Path = Path("/")) -> list[Limit]:
     """The limits that apply now."""
-    limits = [Limit(source=Source.JOB, total=total, left=left) for total, left in memory_headroom(root)]
-    machine = _kilobyte_fields(root / "proc/meminfo")
-    if "MemAvailable" in machine:
-        limits = [limit for limit in limits if limit.total < machine["MemTotal"]]
-    requested = settings.requested_bytes
-    if requested and not any(limit.total <= requested for limit in limits):
-        limits.append(Limit(source=Source.JOB, total=requested, left=requested - held - _job_bytes()))
-    if "MemAvailable" in machine:
-        limits.append(Limit(source=Source.MACHINE, total=machine["MemTotal"], left=machine["MemAvailable"]))
+    limits, requested = _enforced_limits(root), settings.requested_bytes
+    totals = [limit.total for limit in limits if limit.source is Source.JOB]
+    if requested and not any(total <= requested for total in totals):
+        left = requested - held - _job_bytes()
+        limits.insert(len(totals), Limit(source=Source.JOB, total=requested, left=left))
     if settings.limit_bytes:
         limits.append(
             Limit(source=Source.SETTING, total=settings.limit_bytes, left=settings.limit_bytes - held)
         )
+    return limits
+
+
+def _enforced_limits(root: Path = Path("/")) -> list[Limit]:
+    """Those at which the kernel kills: of the control groups, and of the machine."""
+    limits = [Limit(source=Source.JOB, total=total, left=left) for total, left in memory_headroom(root)]
+    machine = _kilobyte_fields(root / "proc/meminfo")
+    if "MemAvailable" in machine:
+        limits = [limit for limit in limits if limit.total < machine["MemTotal"]]
+        limits.append(Limit(source=Source.MACHINE, total=machine["MemTotal"], left=machine["MemAvailable"]))
     return limits
 
 

@@ -84,6 +84,7 @@ class Writing:
         self._state.check_on()
         if committed.error:
             raise SnapshotError(committed.error)
+        sealed = sealed and not self._state._frozen  # noqa: SLF001 - the ranks train on, and do not wait for a flush
         return Reply({"sealed": sealed, "load": committed.load})
 
     def abandon(self) -> None:

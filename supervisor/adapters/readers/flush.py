@@ -9,6 +9,7 @@ from contract.layout import RunDir
 from contract.masking import masker
 from contract.messages import restore_codes
 from contract.messages.compose import edited
+from contract.protocol._memory import EARLY
 from contract.protocol.control import Control, OrderKind
 from contract.snapshots.report import snapshot_report
 from supervisor.core.model.observation import NodeSeen
@@ -44,5 +45,6 @@ def read_flush_results(run: RunDir, attempt: int, generation: int) -> dict[int, 
         unclaimed = next(flush for flush in itertools.count(1) if not _nfs.exists(place.flush_claim(flush)))
         if unclaimed > 1 and (result := read_json(place.flush_result(unclaimed - 1))) is not None:
             failure = str(restore_codes(result).get("message", "")) if result.get("failed") else ""
-            results[number] = failure and edited(failure, masker(os.environ))
+            if failure or not str(result.get("order")).startswith(EARLY):  # training went on after that one
+                results[number] = failure and edited(failure, masker(os.environ))
     return results

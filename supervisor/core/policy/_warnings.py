@@ -10,6 +10,7 @@ from supervisor.core.detect._batches import skip_warnings
 from supervisor.core.detect._disk import disk_warnings
 from supervisor.core.detect._kills import kill_warnings
 from supervisor.core.detect._loss_jump import loss_jumps
+from supervisor.core.detect._memory import memory_warning
 from supervisor.core.messages.labels import label
 from supervisor.core.model.actions import Action, Tell
 from supervisor.core.model.context import Look
@@ -21,6 +22,7 @@ SOURCES: tuple[Callable[[Look], Iterable[Warned]], ...] = (
     loss_jumps,
     disk_warnings,
 )
+SOURCES: tuple[Callable[[Look], Iterable[Warned]], ...] = (memory_warning,)
 
 
 def news(look: Look) -> Iterator[Warned]:

@@ -40,7 +40,7 @@ from supervisor.core.policy.commands.profiles import profile_as_asked
 from supervisor.core.policy.commands.requests import answer_final, refuse_impossible, stop_as_asked
 from supervisor.core.policy.commands.silences import heard
 from supervisor.core.policy.dumps import dump_as_asked
-from supervisor.core.policy.flush import _loss, _warn_of_full_disk
+from supervisor.core.policy.flush import _loss, _warn_of_full_disk, _write_early
 from supervisor.core.policy.nodes.spares import manage_spares, reason_may_change
 from supervisor.core.policy.restart import answer_failure, submit_again, submit_next
 from supervisor.core.policy.rollback import _to_verified
@@ -158,7 +158,7 @@ def _keep_training(case: Case, newest: AttemptHistory) -> tuple[Action, ...]:
         # We ended it for a wish that nobody remembers: what was wanted is that it ends.
         reason = newest.cancel.reason
         return (*case.state(RunState.CANCELLED, reason), *close(case, reason))
-    return _prepare_again(case) or (*_progress(case), *_go(case))
+    return _prepare_again(case) or (*_progress(case), *_go(case), *_write_early(case))
 
 
 def _prepare_again(case: Case) -> tuple[Action, ...]:

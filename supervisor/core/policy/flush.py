@@ -1,10 +1,14 @@
 """The supervisor's side of `contract.snapshots._preservation`: it orders the flush, waits for it, and reports a loss."""
 
 from contract.messages import Message
+from contract.protocol._memory import EARLY
+from contract.protocol.control import OrderKind
 from contract.snapshots._preservation import Ending, Fate, fate
+from contract.snapshots.report import Mode
 from contract.states import JobState
 from supervisor.core.alerting.full_disk import _no_room, _room_key
-from supervisor.core.model.actions import Action, Flush, Wait
+from supervisor.core.detect._memory import threatened
+from supervisor.core.model.actions import Action, Flush, PassOn, Wait
 from supervisor.core.model.snapshots import _awaited_room, _corruption, _saved_step, holders, unsaved_step
 from supervisor.core.policy.case import Case
 
@@ -35,6 +39,19 @@ def flush_first(case: Case, ending: Ending = Ending.INTERRUPTED) -> tuple[Action
     )
     left_s = (PATIENCE_S if busy else 0.0) + observation.lag_s - observation.flush_idle_s
     return (_wait(case, left_s),) if left_s > 0 else ()
+
+
+def _write_early(case: Case) -> tuple[Action, ...]:
+    """Just before a node's memory runs out: the snapshot, or else a save, while training continues."""
+    observation, control = case.observation, case.observation.control
+    writes = max((item["writes"] for item in threatened(observation).values()), default=0)
+    order = f"{EARLY}g{observation.generation:04d}-{writes}"
+    if not writes or not case.seen or control is None or any(item.id == order for item in control.orders):
+        return ()
+    reports = [observation.snapshots.get(node) for node in observation.members]
+    held = all(item and item.mode is not Mode.OFF and item.step >= 0 for item in reports)
+    kind = OrderKind.FLUSH if held else OrderKind.CHECKPOINT
+    return (PassOn(attempt=control.attempt, order=order, kind=kind, reason=Message("host_memory.write")),)
 
 
 def _may_be_unsaved(case: Case) -> bool:

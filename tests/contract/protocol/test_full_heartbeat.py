@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from contract.messages import Message, code_of
+from contract.protocol._memory import Forecast, MemoryReport
 from contract.protocol._non_finite import WEIGHTS, NonFinite
 from contract.protocol._peers import facts_of
 from contract.protocol._shortening import INFORMATIVE_HEALTH, NEEDED_HEALTH, PACKED
@@ -37,6 +38,7 @@ def health_with(text):
         mode=Mode.LOCAL, reason=reason, step=10**9, held_bytes=10**13, flushed_bytes=10**13
     )
     link = {"addresses": [f"{ADDRESS}/64"], "tier": 1, "rate": 4e5, "default": False, "under": ["mlx5_0"]}
+    forecast = Forecast(used=10**13, limit=10**13, machine=False, rate=10**9, left_s=10**6)
     return {
         "cold": cold_report(9, Message("agent.unreadable", error=text)),
         "comparison": {"began": True},
@@ -48,6 +50,7 @@ def health_with(text):
             "size": 10**13,
             "needed": 10**16,
         },
+        "memory": MemoryReport(generation=9, ends_s=10**9, writes=9, forecast=forecast),
         "missing_secrets": {"names": [text] * 20},
         "network": {f"enp{index}s0f0np0": link | {"sinks": {ADDRESS: 65535}} for index in range(6)},
         "preflight": {"notes": [text] * 9, "problems": [text] * 9, "gpu_mib": 81559, "host_mib": 2_000_000},

@@ -11,7 +11,9 @@ from contract import files
 from contract.checkpoints import manifest
 from contract.layout import RunDir
 from contract.messages import code_of
+from contract.protocol._memory import EARLY
 from contract.snapshots.records import FLUSHED
+from supervisor.adapters.readers.flush import read_flush_results
 from tests.disks import fill, small_disk
 from tests.slurm.agent.snapshots.ranks import content, file_of, mark
 from tests.waiting import freeze, wait_for
@@ -182,3 +184,30 @@ def test_live_ranks_cannot_replace_or_free_the_snapshot_during_a_flush(nodes, ge
         assert str(beginning.exception()) == "no more"
     assert on_disk(servers) == [1]
     wait_for(lambda: not servers.files("0"))
+
+
+def test_ranks_take_no_snapshot_during_a_flush_and_so_do_not_wait_for_it(nodes, generation):
+    servers = nodes(2)
+    ranks = generation(servers, 1, ("0",))
+    ranks.take(1)
+    freeze(servers.pid("1"))  # keeps the coordinator waiting
+    servers.flush(["0"], order=f"{EARLY}1", wait=False)
+    wait_for(servers.run.attempt(1).flush_claim(1).exists)
+    assert not ranks.clients[0].sealed(60)
+    servers.kill("1")
+    wait_for(lambda: ranks.clients[0].sealed(60))
+    assert on_disk(servers) == [1]
+    assert read_flush_results(servers.run, 1, 1) == {}  # it says nothing about the end of the job
+
+
+def test_an_early_flush_leaves_a_full_disk_and_a_running_save_alone(disk, nodes, generation):
+    servers = nodes(1, room_wait_s=600)
+    generation(servers, 1).take(1)
+    (saving := servers.run.checkpoint(2, 1, 1)).mkdir()
+    fill(disk / "ballast")
+    servers.flush(order=f"{EARLY}1")
+    assert code_of(read_flush_results(servers.run, 1, 1)[1]) == "snapshot_server.flush_failed"
+    saving.rmdir()
+    (disk / "ballast").unlink()
+    servers.flush(order="")
+    assert on_disk(servers) == [1]

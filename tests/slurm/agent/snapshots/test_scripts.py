@@ -8,8 +8,11 @@ import pytest
 from ciuic_hook._runtime.snapshots.client import Client
 from ciuic_hook._runtime.snapshots.names import original_path, stored_name, tag_of
 from ciuic_hook._runtime.snapshots.wire import SnapshotError
+from ciuic_hook.resume.entries import Kind, newest
 from contract.layout import RunDir, checkpoint_name
 from contract.messages import code_of
+from contract.protocol._memory import EARLY
+from slurm.agent._custom.checkpoints.ledger import Ledger
 from tests.snapshots import Servers
 from tests.waiting import wait_for
 
@@ -100,3 +103,14 @@ def test_a_flush_writes_nothing_in_the_wrong_place(servers, tmp_path, path, chan
     servers.flush()
     assert words in servers.notes["0"][-1]
     assert not list(out.iterdir())
+
+
+def test_a_reader_sees_every_flush_between_two_saves(servers, tmp_path):
+    (out := tmp_path / "out").mkdir()
+    ledger = Ledger(servers.run)
+    with connect(servers) as client:
+        for step, order in ((5, f"{EARLY}1"), (6, f"{EARLY}2"), (7, "flush")):
+            begin(client, "one", step)
+            commit(client, "one", step, out, serial=62)
+            servers.flush(order=order)
+            assert newest(ledger.read(), Kind.SAVED).path == str(out / f"checkpoint-{step}")
