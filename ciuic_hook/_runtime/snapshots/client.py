@@ -47,6 +47,7 @@ class Client:
     """Called several times a second, in the caller's thread, while a request takes long. No request takes for ever."""
     load: Fields
     """What the server spent on the last sealed part: `cpu_s` of its `cores`, and the `rest_s` that its caps ask for."""
+    _wanted = False  # the server asks for a snapshot now
 
     def __init__(self, address: str, rank: int, generation: int, training: str = "") -> None:
         self.moved_bytes, self.load = 0, {}
@@ -90,7 +91,7 @@ class Client:
         if not (name := self._committed):
             return True
         reply, _ = self._ask("sealed", name=name, wait_s=wait_s)
-        self.load = reply.get("load", {})
+        self.load, self._wanted = reply.get("load", {}), bool(reply.get("wanted"))
         return bool(reply["sealed"])
 
     def wake(self) -> None:

@@ -2,6 +2,7 @@
 
 from bisect import bisect_left
 from itertools import pairwise
+from statistics import median
 from typing import NamedTuple
 
 from contract.config import RunConfig
@@ -14,7 +15,7 @@ from slurm.agent.snapshots.sizing import Source, _enforced_limits
 
 _SAMPLE_S, _MOST_SAMPLES = 0.9, 400
 _PARTS, _SHORTEST_S, _SHRINK = 6, 12.0, 0.8  # of a window
-_LEAD_S, _WRITE_RATE = 8.0, 100e6  # for the command to arrive; bytes a second on a slow disk
+_LEAD_S, _WRITE_RATE = 12.0, 100e6  # for the command and a new snapshot; bytes a second on a slow disk
 
 
 class Sample(NamedTuple):
@@ -48,10 +49,9 @@ def growth(samples: list[Sample]) -> tuple[float, float] | None:
         parts = [samples[start:end] for start, end in pairwise([*edges, len(samples)])]
         if all(parts):
             floors = [min(part, key=lambda item: item.low) for part in parts]
-            rate = (floors[-1].low - floors[0].low) / (floors[-1].at - floors[0].at)
-            even = all(
-                b.low - a.low > rate * span / _PARTS / 2 > 0 for a, b in pairwise([*floors, samples[-1]])
-            )
+            rate = median((b.low - a.low) / (b.at - a.at) for a, b in pairwise(floors))
+            least = rate * span / _PARTS / 3
+            even = all(b.low - a.low > least > 0 for a, b in pairwise([*floors, samples[-1]]))
             threatens = even and rate * span >= -max(item.high for item in parts[-1])
             if threatens and all(item.high < floors[-1].low for item in samples[: edges[0]]):
                 found = (rate, span)
@@ -72,7 +72,8 @@ class MemoryTrend:
         self._samples: list[Sample] = []
         self._high = self._written = float("-inf")
         self._origin = (0.0, 1.0)  # a time, and the share of the training that was done then
-        self._rate = self._span = self._found_at = 0.0
+        self._rate = self._span = self._holds_until = self._clock = 0.0
+        self._sampled_at, self._gap_s = float("-inf"), float("inf")
 
     @contained("memory forecast")
     def observe(self, report: Report, generation: int, now: float) -> None:
@@ -84,31 +85,29 @@ class MemoryTrend:
             return
         snapshots = snapshot_report(self._heartbeat.beat)
         held = snapshots.held_bytes if snapshots else 0
-        level, gap_s = -limit.left - held, now - self._samples[-1].at if self._samples else _SAMPLE_S
-        self._high = max(self._high, level)
-        if step == self._step or gap_s < _SAMPLE_S:
+        self._high = max(self._high, level := -limit.left - held)
+        if step == self._step or now - self._sampled_at < _SAMPLE_S:
             return
-        self._samples = thinned([*self._samples, Sample(now, level, self._high)])
-        self._step, self._high = step, float("-inf")
+        if self._samples:  # this clock leaves out most of a pause, such as an evaluation
+            self._gap_s = min(now - self._sampled_at, 2 * self._gap_s)
+            self._clock += self._gap_s
+        self._samples = thinned([*self._samples, Sample(self._clock, level, self._high)])
+        self._step, self._high, self._sampled_at = step, float("-inf"), now
         if found := growth(self._samples):
-            (self._rate, self._span), self._found_at = found, now
+            self._rate, self._span = found
+            self._holds_until = self._clock + max(_SHORTEST_S, self._span / 4)
         facts = MemoryReport(generation=generation, ends_s=self._ends_s(report, now), writes=self._writes)
-        if now - self._found_at < self._span / 4:  # a short pause does not end the growth
-            peak = max(item.high for item in self._samples if item.at >= now - self._span / _PARTS)
+        if self._clock < self._holds_until:  # growth in blocks is not found at every step
+            peak = max(item.high for item in self._samples if item.at >= self._clock - self._span / _PARTS)
             left, used = max(0.0, -peak - held), limit.total - limit.left
             # Snapshots are given up before the limit. Without one, a save is taken to be an eighth of what is used.
-            due = self._rate * (_LEAD_S + 2 * gap_s + (held or used / 4) / 2 / _WRITE_RATE)
+            due = self._rate * (_LEAD_S + 2 * self._gap_s + (held or used / 4) / 2 / _WRITE_RATE)
             if left - limit.margin(held) / 2 <= due and peak > self._written + due:
                 self._written, self._writes = peak, self._writes + 1
-            facts["writes"], facts["forecast"] = (
-                self._writes,
-                Forecast(
-                    used=used,
-                    limit=limit.total,
-                    machine=limit.source is Source.MACHINE,
-                    rate=round(self._rate),
-                    left_s=round(left / self._rate),
-                ),
+                facts["writes"] = self._writes
+            machine, left_s = limit.source is Source.MACHINE, round(left / self._rate)
+            facts["forecast"] = Forecast(
+                used=used, limit=limit.total, machine=machine, rate=round(self._rate), left_s=left_s
             )
         self._heartbeat.health(MEMORY, facts, urgent=False)
 

@@ -37,6 +37,8 @@ class Flush:
         """Returns when the flush has ended, well or not. `order` is the supervisor's; empty if the agent leaves."""
         if not order and not self._needed_before_leaving():
             return
+        if order.startswith(EARLY):
+            self._state._refresh()  # noqa: SLF001
         with self._state.frozen(), self._one_at_a_time:
             self._state.inventory()
             unchanged = self._covered == self._state.store.changes

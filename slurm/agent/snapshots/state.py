@@ -3,6 +3,7 @@
 import contextlib
 import queue
 import threading
+import time
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
@@ -22,7 +23,7 @@ from slurm.agent.snapshots.sizing import (
 from slurm.agent.snapshots.store import Copy, Store, check_files, position
 
 _PLAN_WAIT_S = 5.0  # a worker may be faster than the agent's message about its generation
-_FROZEN_WAIT_S = 30.0
+_FROZEN_WAIT_S, _FRESH_WAIT_S = 30.0, 10.0
 _AWAITS_CHECKPOINT = "snapshot_program.awaits_checkpoint"  # from ranks of 0.2; it ends within a training
 _GROWTH = 1.05  # of a part, before it must be admitted again
 
@@ -50,6 +51,7 @@ class State:
         self._frozen = self._hashing = 0
         self._incoming = 0  # bytes of the fetches under way
         self._most_members = 0
+        self._wanted = False  # the ranks are to take a snapshot whenever they can
         self._changed = threading.Condition()
 
     def follow(self, plan: Plan) -> None:
@@ -174,6 +176,14 @@ class State:
                 self._changed.notify_all()
                 if self.off:
                     self.switch_off(self.off)
+
+    def _refresh(self) -> None:
+        """Wait for two more snapshots: a second one begins only when the first is complete on all nodes."""
+        with self._changed:
+            steps, self._wanted, until = {self.store.step}, True, time.monotonic() + _FRESH_WAIT_S
+            while len(steps) < 3 and self._changed.wait(until - time.monotonic()):
+                steps.add(self.store.step)
+            self._wanted = False
 
     def count_hashing(self, change: int) -> None:
         """Committed parts that have no checksums yet."""

@@ -84,8 +84,9 @@ class Writing:
         self._state.check_on()
         if committed.error:
             raise SnapshotError(committed.error)
-        sealed = sealed and not self._state._frozen  # noqa: SLF001 - the ranks train on, and do not wait for a flush
-        return Reply({"sealed": sealed, "load": committed.load})
+        flushing, wanted = self._state._frozen, self._state._wanted  # noqa: SLF001
+        # During a flush the ranks train on without a snapshot: `begin` would make them wait.
+        return Reply({"sealed": sealed and not flushing, "load": committed.load, "wanted": wanted})
 
     def abandon(self) -> None:
         """Forget the parts that have been begun and will never be committed."""

@@ -106,6 +106,7 @@ LEAKS = {
     "late": (lambda at: 20 + max(0, at - 1500) / 5, 1900),
     "under a saw-tooth": (lambda at: 20 + at / 25 + at % 50 / 5, 1790),
     "under the peaks of saves": (lambda at: 20 + at / 25 + 20 * (at % 50 > 45), 1500),
+    "with a jump at the first save": (lambda at: 20 + at / 25 + 20 * (at > 500), 1500),
     "within a minute": (lambda at: 20 + 2 * at, 40),
 }
 
@@ -125,9 +126,18 @@ def test_the_state_is_written_once_before_snapshots_are_given_up_and_once_before
         lambda at: 20 + at / 25, 2000, held=lambda at: 20 * (at < 1437)
     )  # 2.5 GB are left then
     first, second = writes(reports)
-    assert 1437 - 120 < first < 1437 - 100  # 10 GB take 100 s
+    assert 1437 - 125 < first < 1437 - 100  # 10 GB take 100 s
     assert 2000 - 150 < second < 2000 - 100
     assert forecasts(reports) == list(range(forecasts(reports)[0], 2000))
+
+
+def test_a_long_evaluation_does_not_interrupt_the_forecast(node):
+    def step(at):
+        return min(at, 250) + max(0, at - 450)
+
+    reports = node.run(lambda at: 20 + step(at) / 5, 600, step=step)
+    assert forecasts(reports) == list(range(forecasts(reports)[0], 600))
+    assert forecasts(reports)[0] < 250
 
 
 def test_long_steps_leave_time_for_the_write(node):

@@ -186,6 +186,7 @@ def test_live_ranks_cannot_replace_or_free_the_snapshot_during_a_flush(nodes, ge
     wait_for(lambda: not servers.files("0"))
 
 
+@pytest.mark.slow
 def test_ranks_take_no_snapshot_during_a_flush_and_so_do_not_wait_for_it(nodes, generation):
     servers = nodes(2)
     ranks = generation(servers, 1, ("0",))
@@ -200,6 +201,20 @@ def test_ranks_take_no_snapshot_during_a_flush_and_so_do_not_wait_for_it(nodes, 
     assert read_flush_results(servers.run, 1, 1) == {}  # it says nothing about the end of the job
 
 
+def test_an_early_flush_asks_the_ranks_for_a_new_snapshot(nodes, generation):
+    servers = nodes(2)
+    ranks = generation(servers, 1)
+    ranks.take(1)
+    assert not any(client._wanted for client in ranks.clients)
+    servers.flush(order=f"{EARLY}1", wait=False)
+    wait_for(lambda: all(client.sealed(60) and client._wanted for client in ranks.clients))
+    ranks.take(90)
+    ranks.write(91, 0)  # the other node is slower
+    wait_for(lambda: all(servers.notes.values()))
+    assert on_disk(servers) == [90]
+
+
+@pytest.mark.slow
 def test_an_early_flush_leaves_a_full_disk_and_a_running_save_alone(disk, nodes, generation):
     servers = nodes(1, room_wait_s=600)
     generation(servers, 1).take(1)

@@ -105,6 +105,7 @@ def test_a_flush_writes_nothing_in_the_wrong_place(servers, tmp_path, path, chan
     assert not list(out.iterdir())
 
 
+@pytest.mark.slow
 def test_a_reader_sees_every_flush_between_two_saves(servers, tmp_path):
     (out := tmp_path / "out").mkdir()
     ledger = Ledger(servers.run)
