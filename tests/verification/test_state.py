@@ -181,3 +181,11 @@ def test_settings_that_a_load_turns_from_a_tuple_into_a_list_are_the_same():
     for betas, lost in (([0.9, 0.999], []), ([0.9, 0.99], ["optimizer"])):
         optimizer.param_groups[0]["betas"] = betas
         assert Optimizers([optimizer], []).compare(record) == lost
+
+
+def test_a_list_that_leaks_bytes_is_named_and_not_copied():
+    state = begun(owner := SimpleNamespace(kept=[]))
+    owner.kept += [bytes([number]) * (1 << 20) for number in range(17)]
+    torch.save(state.record(), file := io.BytesIO())
+    assert file.tell() < 1 << 16
+    assert restart(state, SimpleNamespace(kept=[]))[1] == ["owner.kept"]

@@ -32,7 +32,7 @@ HANDLE, IGNORED = "handle", "ignored"  # these are no training state; a time has
 
 _SCALARS = {type(None), bool, int, float, str, bytes}
 _DATA, _LARGEST, _DEEPEST = 1024, 100_000, 10  # a collection that begins with more items is taken for data
-_ADDRESS = 1 << 40
+_ADDRESS, _MOST_TEXT = 1 << 40, 16 << 20  # so is one with more text: a record copies it several times
 _CLOSES = ("close", "shutdown", "release", "remove", "join", "finish", "stop", "synchronize", "put")
 
 
@@ -179,7 +179,8 @@ class Reachable:
         name, mapping = name_of(type(value)), isinstance(value, Mapping)
         weights = mapping and self._torch.is_tensor(next(iter(value.values()), None))
         large = len(value) > self._limit or len(self.nodes) > _LARGEST + self._limit
-        if path in self.data or (large and not weights):
+        texts = (len(it) for it in (value.values() if mapping else value) if type(it) in (str, bytes))
+        if path in self.data or (not weights and (large or sum(texts) > _MOST_TEXT)):
             self.data.add(path)
             return (OPAQUE, len(value))
         if mapping:
