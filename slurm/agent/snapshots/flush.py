@@ -32,6 +32,18 @@ class Flush:
         self._followed = 0  # its number
         self._one_at_a_time = threading.Lock()
         peers.handlers.update(freeze=self._freeze, outcome=self._outcome)
+        state._write_first = self._write_first  # noqa: SLF001
+
+    def _write_first(self) -> None:
+        """Returns at once. The snapshots stay until the newest is written."""
+
+        def write() -> None:
+            with frozen:
+                self.request(f"{EARLY}g{self._state.plan.generation:04d}")
+
+        if self._state.store.step >= 0:
+            (frozen := contextlib.ExitStack()).enter_context(self._state.frozen())
+            spawn(write)
 
     def request(self, order: str) -> None:
         """Returns when the flush has ended, well or not. `order` is the supervisor's; empty if the agent leaves."""

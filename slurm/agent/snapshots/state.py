@@ -4,7 +4,7 @@ import contextlib
 import queue
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 from contract.messages import Message, code_of
@@ -51,6 +51,7 @@ class State:
         self._frozen = self._hashing = 0
         self._incoming = 0  # bytes of the fetches under way
         self._most_members = 0
+        self._write_first: Callable[[], None] = lambda: None  # before a state that has grown is refused
         self._wanted = False  # the ranks are to take a snapshot whenever they can
         self._changed = threading.Condition()
 
@@ -85,7 +86,9 @@ class State:
         """Allocated buffers for a rank's part, if there is room."""
         check_files(sizes)
         with self._changed:
-            if not self._changed.wait_for(lambda: not self._frozen, 0 if replica else _FROZEN_WAIT_S):
+            if not self._changed.wait_for(
+                lambda: self.off or not self._frozen, 0 if replica else _FROZEN_WAIT_S
+            ):
                 raise SnapshotError(Message("snapshot_server.frozen"))
             attempt, generation, _ = position(name)
             if attempt != self.settings.attempt or generation < self.plan.generation:
@@ -124,6 +127,7 @@ class State:
                 self._drop_replicas()
                 reason = reason if replica else self._shortage()
             if reason and not replica:
+                self._write_first()
                 self.switch_off(reason)
             if reason:
                 raise SnapshotError(reason)
@@ -181,7 +185,7 @@ class State:
         """Wait for two more snapshots: a second one begins only when the first is complete on all nodes."""
         with self._changed:
             steps, self._wanted, until = {self.store.step}, True, time.monotonic() + _FRESH_WAIT_S
-            while len(steps) < 3 and self._changed.wait(until - time.monotonic()):
+            while len(steps) < 3 and not self.off and self._changed.wait(until - time.monotonic()):
                 steps.add(self.store.step)
             self._wanted = False
 

@@ -13,6 +13,7 @@ from contract.layout import RunDir
 from contract.messages import code_of
 from contract.protocol._memory import EARLY
 from contract.snapshots.records import FLUSHED
+from contract.snapshots.wire import SnapshotError
 from supervisor.adapters.readers.flush import read_flush_results
 from tests.disks import fill, small_disk
 from tests.slurm.agent.snapshots.ranks import content, file_of, mark
@@ -199,6 +200,17 @@ def test_ranks_take_no_snapshot_during_a_flush_and_so_do_not_wait_for_it(nodes, 
     wait_for(lambda: ranks.clients[0].sealed(60))
     assert on_disk(servers) == [1]
     assert read_flush_results(servers.run, 1, 1) == {}  # it says nothing about the end of the job
+
+
+def test_a_state_that_outgrows_its_room_is_written_before_it_is_given_up(nodes, generation):
+    servers = nodes(1, limit_bytes=20_000)
+    ranks = generation(servers, 1)
+    ranks.take(1, 2)
+    ranks.size = 15_000
+    with pytest.raises(SnapshotError):
+        ranks.begin(3, 0)
+    wait_for(lambda: not servers.files("0"))
+    assert on_disk(servers) == [2]
 
 
 def test_an_early_flush_asks_the_ranks_for_a_new_snapshot(nodes, generation):
