@@ -47,7 +47,6 @@ class Client:
     """Called several times a second, in the caller's thread, while a request takes long. No request takes for ever."""
     load: Fields
     """What the server spent on the last sealed part: `cpu_s` of its `cores`, and the `rest_s` that its caps ask for."""
-    _wanted = False  # the server asks for a snapshot now
 
     def __init__(self, address: str, rank: int, generation: int, training: str = "") -> None:
         self.moved_bytes, self.load = 0, {}
@@ -91,7 +90,7 @@ class Client:
         if not (name := self._committed):
             return True
         reply, _ = self._ask("sealed", name=name, wait_s=wait_s)
-        self.load, self._wanted = reply.get("load", {}), bool(reply.get("wanted"))
+        self.load = reply.get("load", {})
         return bool(reply["sealed"])
 
     def wake(self) -> None:

@@ -195,7 +195,7 @@ class SnapshotWriter:
             self.pace.served(load["cpu_s"] / cores, load["rest_s"])
             self._measures = False
             self._log_interval()
-        return self.pace.due or self._client._wanted  # noqa: SLF001
+        return self.pace.due or bool(self._client.load.get("wanted"))  # the server asks for one now
 
     def report(self, reason: str) -> None:
         """Have the node show why there are no snapshots."""

@@ -86,7 +86,8 @@ class Writing:
             raise SnapshotError(committed.error)
         flushing, wanted = self._state._frozen, self._state._wanted  # noqa: SLF001
         # During a flush the ranks train on without a snapshot: `begin` would make them wait.
-        return Reply({"sealed": sealed and not flushing, "load": committed.load, "wanted": wanted})
+        load = committed.load and committed.load | {"wanted": wanted}
+        return Reply({"sealed": sealed and not flushing, "load": load})
 
     def abandon(self) -> None:
         """Forget the parts that have been begun and will never be committed."""

@@ -217,9 +217,9 @@ def test_an_early_flush_asks_the_ranks_for_a_new_snapshot(nodes, generation):
     servers = nodes(2)
     ranks = generation(servers, 1)
     ranks.take(1)
-    assert not any(client._wanted for client in ranks.clients)
+    assert not any(client.load["wanted"] for client in ranks.clients)
     servers.flush(order=f"{EARLY}1", wait=False)
-    wait_for(lambda: all(client.sealed(60) and client._wanted for client in ranks.clients))
+    wait_for(lambda: all(client.sealed(60) and client.load["wanted"] for client in ranks.clients))
     ranks.take(90)
     ranks.write(91, 0)  # the other node is slower
     wait_for(lambda: all(servers.notes.values()))
