@@ -15,6 +15,7 @@ class Program:
 
     device: Device
     uses_dcp = False  # whether `collect` returns a `DcpState`
+    save_error = ""  # what the program's save will raise, as far as `collect` has found
 
     def path(self, step: int) -> str:
         """Where a checkpoint of this step belongs."""
@@ -22,6 +23,14 @@ class Program:
 
     def flush_path(self, step: int) -> str:
         return self.path(step)
+
+    def next_save(self, step: int) -> int | None:  # noqa: ARG002
+        """After this step; 0 if its step is unknown. None unless the framework's own code is known to make one."""
+        return None
+
+    def saves_optimizer(self) -> bool:
+        """Whether that save pickles all that `collect` returns."""
+        return True
 
     def obstacle(self) -> str:
         """Why there can be no snapshot, if so."""

@@ -20,6 +20,7 @@ from ciuic_hook._runtime.agreement import Ranks, Votes
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.retry import Retry
 from ciuic_hook._runtime.session import Session
+from ciuic_hook._runtime.snapshots.capture import Files
 from ciuic_hook._runtime.snapshots.client import Client, _reason, coded
 from ciuic_hook._runtime.snapshots.dcp_files import DcpFiles
 from ciuic_hook._runtime.snapshots.names import AGAIN, stored_name, tag_of
@@ -29,7 +30,8 @@ from ciuic_hook.log import attempt, note
 from ciuic_hook.resume._checking import Checker
 from ciuic_hook.resume._program import Program
 from ciuic_hook.resume._restoring import Restoring
-from ciuic_hook.resume.entries import Entry
+from ciuic_hook.resume._save_errors import TRIAL, pickle_error
+from ciuic_hook.resume.entries import Entry, Kind
 from ciuic_hook.resume.job import Job
 from ciuic_progress import NullPage, Phase, WorkerPage
 
@@ -60,6 +62,7 @@ class Snapshots(Restoring):
         self._ending = ""  # why this rank votes to end the snapshots
         self._taken = (-1, 0)  # the step of the last snapshot, and the number of earlier ones of that step
         self._pending = False  # whether the last snapshot precedes a save or an evaluation
+        self._warned = False  # that the program's save will fail
         self._vote_at: float = float("inf") if start.repeat else 0
         self._voted = 0  # the step of the last vote
         self._last = (0, 0.0)  # the last step, and when training went on after it
@@ -179,6 +182,17 @@ class Snapshots(Restoring):
         self._writer.store(name, None if watch.run(watch.is_broken) else lambda: state, started=started)
         if not self._writer.enabled:
             self._ending = self._writer.reason
+        if self._ranks.first and not self._warned:
+            attempt(TRIAL, self._report_save_error, step, given)
+
+    def _report_save_error(self, step: int, files: Files) -> None:
+        """A snapshot also fails for reasons of its own, so the program's files are then pickled as in a save."""
+        program, error = self._program, self._program.save_error
+        if self._ending and not error and program.saves_optimizer():
+            error = pickle_error([item for item in files.values() if isinstance(item, dict)])
+        if error and (due := program.next_save(step - self._pending)) is not None:
+            self._warned = True
+            self._job.report(self._job.entry(Kind.SAVE_ERROR, serial=self._serial(), step=due, reason=error))
 
     def _manifest(self, step: int, tag: str) -> Fields:
         start, path = self._start, self._program.flush_path(step)

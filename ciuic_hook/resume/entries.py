@@ -62,6 +62,7 @@ class Kind(str, Enum):
     BYPASSED = (
         "bypassed"  # training has gone on from before the flushed snapshot `save`, which no longer counts
     )
+    SAVE_ERROR = "save-error"  # the program's next save, at `step` if that is not 0, will raise `reason`
 
 
 @dataclass(frozen=True)

@@ -25,6 +25,7 @@ from ciuic_hook._runtime.verification.tensors import differing, sample
 from ciuic_hook.adapters._state.common import by_class, overridden
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.resume._program import Program
+from ciuic_hook.resume._save_errors import next_multiple, pickle_error
 
 PREFIX = "ciuic-step="
 _STRATEGIES = {"SingleDeviceStrategy", "DDPStrategy"}
@@ -58,6 +59,17 @@ class LightningProgram(Program):
 
     def path(self, step: int) -> str:
         return os.path.abspath(checkpoint_path(self._trainer, step))
+
+    def next_save(self, step: int) -> int | None:
+        trainer = self._trainer
+        due = [
+            next_multiple(step, item._every_n_train_steps)  # noqa: SLF001
+            for item in trainer.checkpoint_callbacks
+            if hasattr(item, "save_top_k") and not overridden(item, "_save_checkpoint")
+            if item.save_last or item.save_top_k
+            if item._every_n_train_steps or item.every_n_epochs or item._train_time_interval  # noqa: SLF001
+        ]
+        return min((item for item in due if not 0 <= trainer.max_steps < item), default=None)
 
     def models(self) -> dict[str, Any]:
         return {"model": self._trainer.lightning_module}
@@ -115,6 +127,11 @@ class LightningProgram(Program):
     def collect(self, folder: str) -> Files:  # noqa: ARG002
         checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(False)  # noqa: SLF001
         add_supplement(checkpoint, self.weights)
+        for values in map(checkpoint.get, ("datamodule_hyper_parameters", "hyper_parameters")):
+            for name in list(values) if type(values) is dict else ():  # a copy, which a resume does not need
+                if error := pickle_error(values[name]):
+                    self.save_error = error
+                    del values[name]
         return {"": checkpoint} if self._trainer.is_global_zero else {}
 
     def private(self) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from ciuic_hook._runtime.verification.optimizers import Gradients, Optimizers
 from ciuic_hook.adapters._state.common import by_class, engine_obstacle, trimmed
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.resume._program import Program
+from ciuic_hook.resume._save_errors import next_multiple
 
 _SHARED = "shared.pt"
 
@@ -30,6 +31,7 @@ class LoopProgram(Program):
         torch = sys.modules["torch"]
         self._folder, self._own = folder, f"rank-{rank}.pt"
         self._first = rank == 0
+        self.save_steps = self.total = 0
         self._engines = {name: item for name, item in objects.items() if hasattr(item, "checkpoint_engine")}
         self._objects = {name: item for name, item in objects.items() if name not in self._engines}
         for name, item in self._objects.items():
@@ -71,6 +73,9 @@ class LoopProgram(Program):
 
     def path(self, step: int) -> str:
         return os.path.join(self._folder, f"step-{step}")
+
+    def next_save(self, step: int) -> int:
+        return min(next_multiple(step, self.save_steps) or self.total, self.total)
 
     def models(self) -> dict[str, Any]:
         torch, given = sys.modules["torch"], {**self._objects, **self._engines}

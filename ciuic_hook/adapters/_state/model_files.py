@@ -8,18 +8,21 @@ import io
 import os
 import sys
 import warnings
+from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import Any
 
 from ciuic_hook._runtime.snapshots.arena import Tensor
-from ciuic_hook._runtime.snapshots.capture import Files, capture
+from ciuic_hook._runtime.snapshots.capture import Files, capture, replaced
 from ciuic_hook._runtime.snapshots.image import Safetensors
 from ciuic_hook.adapters._state.common import library_method, overridden
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
+from ciuic_hook.resume._save_errors import error_of
 
 _Layout = dict[str, dict[str, str]]  # by file and name in it: the key in the model's `state_dict`
 _SAVES = ("save_pretrained", "_save_pretrained", "save_vocabulary", "to_json_file")
+_HAVE_TOKENIZER = ("processing_class", "tokenizer", "data_collator")
 _EMPTY = Safetensors({}, {"format": "pt"})
 
 
@@ -31,9 +34,13 @@ class ModelFiles:
         self._model = getattr(trainer.model, "_orig_mod", trainer.model)  # torch.compile
         engine = getattr(trainer, "deepspeed", None)
         self._in_engine = engine is not None  # DeepSpeed resumes from its own files
-        sharded = engine is not None and engine.zero_optimization_stage() == 3
+        sharded = self._sharded = engine is not None and engine.zero_optimization_stage() == 3
         self._is_adapter = bool(getattr(self._model, "peft_config", None))
         self._live = {} if sharded else self._state_dict()
+        model, collator = self._model, getattr(trainer.data_collator, "tokenizer", None)
+        self._tokenizer = vars(trainer).get("processing_class") or vars(trainer).get("tokenizer") or collator
+        configs = list(model.peft_config.values()) if self._is_adapter else [getattr(model, "config", None)]
+        self._configs = [*configs, getattr(model, "generation_config", None)]
         saved = self._library_files(sharded=sharded)
         self._constants = {
             path: data
@@ -89,33 +96,46 @@ class ModelFiles:
             if key in self._live and key not in saved and item.dim() <= int(item.is_floating_point())
         ]
 
+    def save_error(self) -> str:
+        """What Trainer's own save of the model raises. It gets only the tensors that it may refuse."""
+        trainer, own = self._trainer, any(overridden(item, *_SAVES) for item in (self._model, *self._configs))
+        if own or (self._sharded and self._is_adapter) or not (save := library_method(trainer, "_save")):
+            return ""
+        hidden = _HAVE_TOKENIZER if overridden(self._tokenizer, *_SAVES) else ()
+        tensors = None if self._is_adapter else {} if self._in_engine else _unusual(self._live)
+
+        def trial() -> None:
+            with replaced(trainer, **dict.fromkeys(hidden)):
+                files = self._quietly(lambda path: save(path, state_dict=tensors))
+            for content in files.values():
+                if isinstance(content, Safetensors):
+                    sys.modules["safetensors.torch"].save(_unusual(content.tensors))
+
+        return error_of(trial)
+
     def _library_files(self, *, sharded: bool) -> Files:
         trainer, model = self._trainer, self._model
-        collator = getattr(trainer.data_collator, "tokenizer", None)
-        tokenizer = vars(trainer).get("processing_class") or vars(trainer).get("tokenizer") or collator
-        configs = list(model.peft_config.values()) if self._is_adapter else [getattr(model, "config", None)]
         files = self._try(
             lambda path: sys.modules["torch"].save(trainer.args, os.path.join(path, "training_args.bin"))
         )
-        for item in (tokenizer, *(configs if sharded else ())):
+        for item in (self._tokenizer, *(self._configs[:-1] if sharded else ())):
             if not overridden(item, *_SAVES) and (save := library_method(item, "save_pretrained")):
                 files.update(self._try(save))
-        configs.append(getattr(model, "generation_config", None))
-        own = any(overridden(item, *_SAVES) for item in configs)
+        own = any(overridden(item, *_SAVES) for item in self._configs)
         if own or (sharded and self._is_adapter) or not (save := library_method(model, "save_pretrained")):
             return files
         options: dict[str, Any] = {} if self._is_adapter else {"state_dict": {}}
         return {**files, **self._try(lambda path: save(path, **options))}
 
     def _try(self, save: Callable[[str], object]) -> Files:
-        with (
-            contextlib.suppress(Exception),
-            contextlib.redirect_stderr(io.StringIO()),
-            warnings.catch_warnings(),
-        ):
+        with contextlib.suppress(Exception):
+            return self._quietly(save)
+        return {}
+
+    def _quietly(self, save: Callable[[str], object]) -> Files:
+        with contextlib.redirect_stderr(io.StringIO()), warnings.catch_warnings():
             warnings.simplefilter("ignore")
             return capture(self._folder, save)
-        return {}
 
     def _adapter_layout(self, saved: Files) -> _Layout:
         """Empty unless each tensor of PEFT's files is one of the model's."""
@@ -141,6 +161,16 @@ class ModelFiles:
             hasattr(live[key], "is_complex") and not live[key].is_complex() for key in keys
         )
         return {"model.safetensors" if safe else "pytorch_model.bin": {key: key for key in keys}}
+
+
+def _unusual(tensors: Mapping[str, Any]) -> dict[str, Any]:
+    """What is no dense tensor, tensors that begin at one address, and the first that is not contiguous."""
+    kinds = ((torch := sys.modules["torch"]).Tensor, torch.nn.Parameter)
+    odd = {key: it for key, it in tensors.items() if getattr(it, "layout", None) != torch.strided}
+    plain = [key for key, it in tensors.items() if type(it) in kinds and key not in odd]
+    starts = Counter(filter(None, (tensors[key].data_ptr() for key in plain)))
+    strided = [key for key in plain if not tensors[key].is_contiguous()][:1]
+    return odd | {key: tensors[key] for key in plain if key in strided or starts[tensors[key].data_ptr()] > 1}
 
 
 def _same_memory(item: Any, parameter: Tensor | None) -> bool:

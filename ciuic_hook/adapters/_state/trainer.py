@@ -10,7 +10,7 @@ import re
 import sys
 import tempfile
 from collections.abc import Collection
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 from ciuic_hook._runtime.snapshots.capture import Files, capture, replaced
@@ -29,7 +29,9 @@ from ciuic_hook.adapters._state.fsdp import Fsdp2
 from ciuic_hook.adapters._state.model_files import ModelFiles
 from ciuic_hook.adapters._state.prefetch import Prefetch
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
+from ciuic_hook.log import attempt
 from ciuic_hook.resume._program import Program
+from ciuic_hook.resume._save_errors import TRIAL, error_of, next_multiple
 from ciuic_hook.resume.entries import Entry
 from ciuic_hook.resume.protection import files_under
 
@@ -93,6 +95,22 @@ class TrainerProgram(Program):
         unusual = (self._own_save and self._adds_files[1]) or (self.fsdp and not self.fsdp.is_ordinary)
         taken = self.checkpoint == self.path(step)  # by one that may lack the optimizer
         return os.path.join(folder, f"ciuic-{name}" if unusual or taken else name)
+
+    def next_save(self, step: int) -> int | None:
+        trainer, state, args = self._trainer, self._trainer.state, self._trainer.args
+        module = type(trainer)._save_checkpoint.__module__  # noqa: SLF001 - TRL's only adds a model card
+        own = not module.startswith("trl.") and overridden(trainer, "_save_checkpoint")
+        if own or self._own_model_save or overridden(state, "save_to_json") or args.save_strategy == "no":
+            return None
+        whole = args.save_strategy == "epoch" and args.max_steps <= 0 and not args.num_train_epochs % 1
+        epoch = state.max_steps // state.num_train_epochs if whole else 0
+        due = next_multiple(step, state.save_steps if args.save_strategy == "steps" else epoch)
+        if due <= state.max_steps:
+            return due
+        return int(state.max_steps) if hasattr(state, "stateful_callbacks") else None  # transformers 4.41
+
+    def saves_optimizer(self) -> bool:
+        return not (vars(self._trainer.args).get("save_only_model") or overridden(self._trainer, *_SAVES))
 
     def _has_more_than(self, paths: Collection[str]) -> bool:
         """Whether the program's checkpoint has other files, or may have."""
@@ -222,6 +240,7 @@ class TrainerProgram(Program):
         if self._model_files is None:
             self._constants = {path: data for path, data in files.items() if path.endswith(".py")}
             self._model_files = ModelFiles(trainer, self.weights, folder)
+            self.save_error = attempt(TRIAL, self._model_files.save_error) or ""
         files = {**self._constants, **self._model_files.collect(), **files, _STATE: self._state()}
         self._paths = set(files)
         return files
@@ -304,15 +323,21 @@ class TrainerProgram(Program):
         if "stateful_callbacks" in fields:
             callbacks = [*self._callbacks().values(), trainer.control]
             fields["stateful_callbacks"] = type(state)(stateful_callbacks=callbacks).stateful_callbacks
-        log = fields.pop("log_history")
+        log, dumps = fields.pop("log_history"), partial(json.dumps, default=self._plain)
         if len(log) <= self._logged:
             self._log, self._logged = b"", 0
-        self._log += b"".join(json.dumps(entry).encode() + b",\n" for entry in log[self._logged : -1])
+        self._log += b"".join(dumps(entry).encode() + b",\n" for entry in log[self._logged : -1])
         self._logged = max(0, len(log) - 1)
-        last = json.dumps(log[-1]) if log else ""
+        last = dumps(log[-1]) if log else ""
         return b"".join(
-            (json.dumps(fields)[:-1].encode(), b', "log_history": [\n', self._log, last.encode(), b"]}\n")
+            (dumps(fields)[:-1].encode(), b', "log_history": [\n', self._log, last.encode(), b"]}\n")
         )
+
+    def _plain(self, value: Any) -> Any:
+        """For what JSON cannot hold, such as a logged tensor."""
+        state = type(self._trainer.state)(log_history=[value])
+        self.save_error = self.save_error or error_of(lambda: json.dumps(dataclasses.asdict(state)))
+        return value.tolist() if hasattr(value, "tolist") else str(value)
 
 
 def _files_in(folder: str) -> list[str]:

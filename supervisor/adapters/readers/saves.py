@@ -23,6 +23,7 @@ from ciuic_hook.resume.entries import (
 from ciuic_hook.resume.protection import Protection, damaged
 from contract.checkpoints.pattern import CheckpointPattern
 from contract.layout import RunDir
+from contract.masking import masker, strip_escapes
 from contract.messages import restore_codes
 from contract.protocol._non_finite import NonFinite
 from contract.snapshots.records import FLUSHED
@@ -137,12 +138,20 @@ class SavesReader:
             program=_program(self.entries),
             loading=self._loading(at),
             full_folder=self._full_folder(at) if finite else "",
+            failing_save=self._failing_save(at),
         )
 
     def _loss_jumps(self) -> tuple[_Jump, ...]:
         """Also of the built-in trainer."""
         found = _jumps(self.entries) or _jumps(self._built_in.read())
         return tuple(_Jump(training=it.training, step=it.step, kept=it.kept, **it.source) for it in found)
+
+    def _failing_save(self, at: tuple[int, int]) -> CheckpointNote | None:
+        found, saves = self._newest_in(at, Kind.SAVE_ERROR), of_kind(self.entries, Kind.SAVED)
+        if found is None or any(item.name > found.name and item.reason != FLUSHED for item in saves):
+            return None
+        error = " ".join(masker(os.environ)(strip_escapes(found.reason)).split())
+        return CheckpointNote(path="", step=found.step, reason=error[:400])
 
     def _full_folder(self, at: tuple[int, int]) -> str:
         """Torch reports a full disk as "unexpected pos"."""

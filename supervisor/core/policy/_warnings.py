@@ -11,6 +11,7 @@ from supervisor.core.detect._disk import disk_warnings
 from supervisor.core.detect._kills import kill_warnings
 from supervisor.core.detect._loss_jump import loss_jumps
 from supervisor.core.detect._memory import memory_warning
+from supervisor.core.detect._failing_save import failing_save
 from supervisor.core.messages.labels import label
 from supervisor.core.model.actions import Action, Tell
 from supervisor.core.model.context import Look
@@ -23,6 +24,7 @@ SOURCES: tuple[Callable[[Look], Iterable[Warned]], ...] = (
     disk_warnings,
 )
 SOURCES: tuple[Callable[[Look], Iterable[Warned]], ...] = (memory_warning,)
+SOURCES: tuple[Callable[[Look], Iterable[Warned]], ...] = (failing_save,)
 
 
 def news(look: Look) -> Iterator[Warned]:
