@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import inspect
 import io
 import os
 import sys
@@ -109,7 +110,7 @@ class ModelFiles:
                 files = self._quietly(lambda path: save(path, state_dict=tensors))
             for content in files.values():
                 if isinstance(content, Safetensors):
-                    sys.modules["safetensors.torch"].save(_unusual(content.tensors))
+                    inspect.unwrap(sys.modules["safetensors.torch"].save)(_unusual(content.tensors))
 
         return error_of(trial)
 
