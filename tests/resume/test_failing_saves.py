@@ -2,13 +2,13 @@
 
 import json
 import re
-import sys
 from pathlib import Path
 
 import pytest
 
 from ciuic_hook.resume._save_errors import error_of
 from ciuic_hook.resume.entries import Kind
+from tests.resume.test_snapshots import python_of
 
 PROGRAM = Path(__file__).parents[1] / "programs/failing_saves.py"
 # By case: the announced step, 0 if it is unknown, or None if the save succeeds or is never made.
@@ -61,13 +61,16 @@ def comparable(error):
 @pytest.mark.train
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    "cases",
-    [TRAINER, DEEPSPEED, LIGHTNING, WITHOUT_SNAPSHOTS],
-    ids=["trainer", "deepspeed", "lightning", "off"],
+    ("cases", "python"),
+    [
+        *((cases, "") for cases in (TRAINER, DEEPSPEED, LIGHTNING, WITHOUT_SNAPSHOTS)),
+        ({name: step for name, step in TRAINER.items() if "trl" not in name}, "CIUIC_TRANSFORMERS4_PYTHON"),
+    ],
+    ids=["trainer", "deepspeed", "lightning", "off", "transformers4"],
 )
-def test_the_announced_error_is_that_of_the_save(make_starts, cases):
+def test_the_announced_error_is_that_of_the_save(make_starts, cases, python):
     starts = make_starts(snapshots=True, memory_interval_steps=1)
-    code, log = starts.execute(sys.executable, PROGRAM, *cases, CATCH="1")
+    code, log = starts.execute(python_of(python), PROGRAM, *cases, CATCH="1")
     assert code == 0
     errors, begun = json.loads((starts.work / "errors.json").read_text()), starts.entries(Kind.STARTED)
     found = {}

@@ -129,13 +129,13 @@ class ModelFiles:
         return {**files, **self._try(lambda path: save(path, **options))}
 
     def _try(self, save: Callable[[str], object]) -> Files:
-        with contextlib.suppress(Exception):
+        with contextlib.suppress(Exception), warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # transformers 4 refuses a generation configuration that warns
             return self._quietly(save)
         return {}
 
     def _quietly(self, save: Callable[[str], object]) -> Files:
-        with contextlib.redirect_stderr(io.StringIO()), warnings.catch_warnings():
-            warnings.simplefilter("ignore")
+        with contextlib.redirect_stderr(io.StringIO()), warnings.catch_warnings(record=True):
             return capture(self._folder, save)
 
     def _adapter_layout(self, saved: Files) -> _Layout:
