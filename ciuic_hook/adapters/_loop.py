@@ -82,7 +82,6 @@ class Loop:
         batches.can_skip, position = self._program.can_skip, self._program.position
         batches.is_behind = lambda: position and position.discard
         self._program.begin(partial(self._fetched, batches))
-        self._program.begin(lambda batch: attempt(STEPS, self._checker.note_batch, self.step + 1, batch))
         self._program.save_steps, self._program.total = self._save_steps, total
         if self._random:
             set_random_state(self._random)

@@ -8,10 +8,10 @@ from contract.messages import Message
 from supervisor.core.alerting.alert import build_alert
 from supervisor.core.detect._batches import skip_warnings
 from supervisor.core.detect._disk import disk_warnings
+from supervisor.core.detect._failing_save import failing_save
 from supervisor.core.detect._kills import kill_warnings
 from supervisor.core.detect._loss_jump import loss_jumps
 from supervisor.core.detect._memory import memory_warning
-from supervisor.core.detect._failing_save import failing_save
 from supervisor.core.messages.labels import label
 from supervisor.core.model.actions import Action, Tell
 from supervisor.core.model.context import Look
@@ -22,9 +22,9 @@ SOURCES: tuple[Callable[[Look], Iterable[Warned]], ...] = (
     kill_warnings,
     loss_jumps,
     disk_warnings,
+    memory_warning,
+    failing_save,
 )
-SOURCES: tuple[Callable[[Look], Iterable[Warned]], ...] = (memory_warning,)
-SOURCES: tuple[Callable[[Look], Iterable[Warned]], ...] = (failing_save,)
 
 
 def news(look: Look) -> Iterator[Warned]:
