@@ -30,7 +30,7 @@ class Batch:
     @classmethod
     def of(cls, value: Any) -> Self | None:
         """From JSON; None if it names no step. A field of the wrong type counts as missing."""
-        found = {}
+        found: dict[str, Any] = {}
         for item in fields(cls) if isinstance(value, Mapping) else ():
             given = value.get(item.name)
             given = tuple(given) if isinstance(given, list) else given
