@@ -26,7 +26,7 @@ INFORMATIVE_HEALTH = frozenset({"stage"})
 QUOTED_NOTES = 3  # the last ones, which the supervisor gives as the reason why an agent has left
 PACKED = "packed_workers"  # all workers, compressed; `workers` then holds as many as fit, for older readers
 _SHORTENED = "beat: shortened to fit"
-_TEXT_BYTES = 100  # more than any message code or address
+_TEXT_BYTES = 72  # more than any message code or address
 _QUOTED_LISTS = {"missing_secrets": "names", "runaway_output": "files"}
 _QUOTED_ITEMS = 4
 

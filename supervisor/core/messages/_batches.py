@@ -30,7 +30,8 @@ def way_on(history: History, failure: Judged, ciuic: str, run: str) -> str:
     if may_help(history, failure):
         return Message("skip.offer", ciuic=ciuic, run=run)
     why = obstacle(history, failure)
-    if why == "outside_step" and is_own_error(failure) and history.saved_step:
+    own = is_own_error(failure) or failure.limits.get("mismatch")
+    if why == "outside_step" and own and history.saved_step:
         phase = label("phase", failure.limits["phase"])
         return Message("skip.fix_script", phase=phase, ciuic=ciuic, run=run, step=history.saved_step)
     return Message("skip.fix_step", why=refusal(why), ciuic=ciuic, run=run) if why == "tried" else ""
