@@ -7,6 +7,7 @@ from contract.messages.compose import without
 from contract.slurm_reasons import never_clears, remedy, setting_of, subject_of
 from contract.states import Cause, JobState, RunState, VerdictKind
 from supervisor.core.alerting.alert import _verifiable, advice
+from supervisor.core.detect import _kills
 from supervisor.core.detect._non_finite import how_to_go_on
 from supervisor.core.messages._batches import batch_line, way_on
 from supervisor.core.messages.labels import label, verdict_label
@@ -89,6 +90,8 @@ def _next_step(view: RunView, code: str, ciuic: str, run: str) -> str:
     fix = ""
     if cause and (cause.verdict.cause == Cause.IMPORT or f"entry_{cause.verdict.entry}" in catalog("label")):
         fix = advice(cause.verdict) if view.state is RunState.FAILED else ""
+    if kills := view.history.warnings.get(_kills.TOPIC):
+        fix = kills.advice
     last = last_failure(view.history)
     if code == "view.fix" and last and (way := way_on(view.history, last, ciuic, run)):
         return join([batch_line(last), way])

@@ -9,7 +9,7 @@ from contract.states import Cause
 from supervisor.core.messages.labels import label
 from supervisor.core.model.context import Look
 
-_TOPIC = "kills"
+TOPIC = "kills"
 _TIMES = 3
 
 
@@ -20,6 +20,6 @@ def kill_warnings(look: Look) -> Iterator[Warned]:
     if len(kills) == _TIMES and len(places) == 1 and kills[0].step > 0:
         phase = label("phase", kills[0].limits.get("phase") or "unknown")
         reason = Message("detect.killed_again", count=_TIMES, step=kills[0].step, phase=phase)
-        yield Warned(topic=_TOPIC, reason=reason, advice=Message("detect.fix_killed_again"))
+        yield Warned(topic=TOPIC, reason=reason, advice=Message("detect.fix_killed_again"))
     elif not kills:
-        yield Warned(topic=_TOPIC, reason="")
+        yield Warned(topic=TOPIC, reason="")

@@ -159,7 +159,7 @@ def _warned(body: Warned) -> str:
     title = label("warning", body.topic.partition(":")[0])
     if not body.reason:
         return Message("event.withdrawn", title=title)
-    return join([because(title, body.reason), body.advice])
+    return join([because(title, body.reason), body.advice and Message("alert.fix", fix=body.advice)])
 
 
 def _from_fields(code: str) -> Callable[[ev.Body], str]:
