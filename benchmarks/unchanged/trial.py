@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from benchmarks.unchanged.programs import INTERVAL, Program
 from contract.journaling import events
+from contract.journaling._warnings import Warned
 from contract.journaling.journal import JournalReader
 from contract.layout import RunDir
 from tests.cluster.slurm_cluster import Cluster
@@ -191,6 +192,7 @@ class Trial:
         self._between_checkpoints()
         require(all(step.finite for step in self._current()), "the weights are not finite")
         wait_for(lambda: self._state() == "running", 30, lambda: f"it trains, but is {self._state()}")
+        require(not (warned := self._events(Warned)), f"false warning: {warned[:1]}")
 
     def end(self) -> None:
         self.ciuic("cancel", self.run.run_id)
