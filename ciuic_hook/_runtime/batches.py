@@ -24,7 +24,7 @@ from ciuic_hook.log import attempt
 FEATURE = "naming batches"
 SUFFIX = ".batch"  # after the path of the rank's progress record
 _INDICES, _FIELDS = 32, 3  # that a record names
-_RECENT = 64  # batches from which the usual one is taken
+_FEWEST, _RECENT = 3, 64  # batches from which the usual one is taken
 
 
 class Record:
@@ -76,6 +76,7 @@ class Batches:
         self._per_step, self._counts = per_step, not per_step
         self._used = (0, 0)  # a step, and the number of its batches so far
         self._record: Record | None = None
+        self._named = 0  # the step in it
         self._pass, self._fetched = _Pass(), deque[list[int]]()
         self._recent, self._usual = deque[tuple[int, str]](maxlen=_RECENT), (0, "")
         self._outer, Batches.active = Batches.active, self
@@ -106,13 +107,21 @@ class Batches:
         (size, shapes), (usual_size, usual) = _shapes(batch), self._usual
         self._write(step, self._fetched.popleft(), shapes=shapes, usual=usual, larger=size > usual_size)
         self._recent.append((size, shapes))
-        self._usual = sorted(self._recent)[(len(self._recent) - 1) // 2]
+        if len(self._recent) >= _FEWEST:
+            self._usual = sorted(self._recent)[len(self._recent) // 2]
 
     def begin_step(self) -> None:
-        """For a loop that may have no loader."""
-        self._write(self._step() + 1, [])
+        """Without a loader, the step stands for its batch."""
+        if self._loader() is None:
+            self._write(self._step() + 1, [])
+
+    def updated(self) -> None:
+        """What follows, such as a loop's own validation, is not the batch's doing."""
+        if self._named:  # some programs have an optimizer for each parameter
+            self._write(0, [])
 
     def _write(self, step: int, indices: list[int], **facts: Any) -> None:
+        self._named = step
         if self._record is None and (rank := startup.current()) is not None:
             self._record = Record(rank.record.page)
         if self._record is not None:

@@ -107,6 +107,8 @@ def _after_optimizer_step(optimizer: Any, *_: object) -> None:
         if counts:
             attempt(counting.FEATURE, steps.advance)
         activity.optimizer_stepped()
+        if (followed := batches.Batches.active) is not None:
+            attempt(batches.FEATURE, followed.updated)
 
 
 def _begin_count(optimizer: Any) -> bool:

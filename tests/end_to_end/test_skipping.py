@@ -161,3 +161,10 @@ def test_the_built_in_trainer_passes_over_the_samples_of_the_step(harness, corpu
     run.wait_for_end()
     assert run.status()["skipped_samples"] == [[80, 96]]
     assert "the samples of step 6 are skipped" in alert(run, "completed")
+
+
+@slow
+def test_an_error_after_a_loops_update_is_not_blamed_on_its_batch(harness):
+    run = begin(harness, ["keep", "validating"], "")
+    run.wait_for_end("failed")
+    assert "batch" not in alert(run, "Stopped because").partition("Location")[0]

@@ -174,6 +174,8 @@ def with_keep():
         before_update(step)
         optimizer.step()
         scheduler.step()
+        if "validating" in WANTED and step == 4:
+            raise ValueError("a validation sample is broken")
 
 
 torch.manual_seed(0)

@@ -220,7 +220,7 @@ def _own_words(end: End) -> str:
     """The exception as Python prints it. Its text may begin with its type already."""
     if not end.exception_type or end.exception_text.startswith(end.exception_type):
         return end.exception_text if end.exception_type else ""
-    return f"{end.exception_type}: {end.exception_text}"
+    return f"{end.exception_type}: {end.exception_text.lstrip()}"
 
 
 def _last(end: End, said: str = "") -> str:

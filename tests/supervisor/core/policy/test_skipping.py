@@ -8,10 +8,12 @@ import pytest
 from contract.journaling import events as ev
 from contract.journaling._own_error import LOADER_HANG
 from contract.journaling._warnings import Warned
+from contract.messages import Message
 from contract.protocol._batch import Batch
 from contract.protocol.evidence import Frame, NodeEvidence, Thread, WorkerEvidence
 from contract.protocol.requests import Request, RequestKind
 from contract.states import JobState, Phase
+from supervisor.core.detect.causes import cause_in
 from supervisor.core.detect.evidence import _loading_ranks, digest
 from supervisor.core.detect.judge import judge
 from supervisor.core.messages._batches import batch_line, way_on
@@ -94,8 +96,8 @@ def test_a_damaged_record_names_no_batch(value):
         (failing(replace(BATCH, step=1)), ""),
         (failing(replace(BATCH, can_skip=False)), ""),
         (failing(None), ""),
-        (failing(None, "save"), "fix the script, then continue from step 50"),
-        (failing(None, "evaluate"), "fix the script, then continue from step 50"),
+        (failing(None, "save"), "or its data, then continue from step 50"),
+        (failing(None, "evaluate"), "or its data, then continue from step 50"),
     ],
 )
 def test_a_skip_is_offered_and_made_automatically_only_where_it_may_help(failed, words):
@@ -207,3 +209,16 @@ def test_a_checkpoint_that_the_framework_cannot_load_gets_no_advice_about_settin
     advice = _advice(seen(resume=facts), history(), CONFIG)
     assert "add a ModelCheckpoint" in advice
     assert "foreign_glob" not in advice
+
+
+def test_an_exception_that_begins_with_an_empty_line_is_the_programs_own():
+    text = "\n    Some tensors share memory: [{'a', 'b'}].\n    Use `save_model`.\n    "
+    lines = ("RuntimeError: ", *text.splitlines())
+    ended = exit_of(1, 1, exception_type="RuntimeError", exception_text=text, last_lines=lines)
+    assert judge(seen(exits=(ended,)), history(), CONFIG, NOW).cause == "traceback"
+
+
+def test_setting_a_half_written_save_aside_is_no_sign_of_a_corrupt_checkpoint():
+    note = Message("resume.set_aside", path="out/checkpoint-3", place="protected/incomplete/1")
+    assert cause_in(f"OSError: {note}") != "checkpoint"
+    assert cause_in("OSError: found the incomplete checkpoint out/checkpoint-3") == "checkpoint"
