@@ -32,6 +32,15 @@ def _exit_now(code: int, why: str) -> NoReturn:
     os._exit(code)
 
 
+def _from_a_signal(error: BaseException) -> bool:
+    """Whether a signal handler has raised it, as torch's does for a dead loader worker. Then it is the program's."""
+    signals, trace = __import__("_signal"), error.__traceback__
+    handlers = [getattr(signals.getsignal(number), "__code__", None) for number in range(1, 32)]
+    while trace is not None and trace.tb_frame.f_code not in handlers:
+        trace = trace.tb_next
+    return trace is not None
+
+
 def attempt(feature: str, function: Callable[..., Any], *arguments: Any) -> Any:
     """Call the function. Its first error is noted and turns the feature off; the result is then None."""
     if feature in _failed:
@@ -39,6 +48,8 @@ def attempt(feature: str, function: Callable[..., Any], *arguments: Any) -> Any:
     try:
         return function(*arguments)
     except Exception as error:
+        if _from_a_signal(error):
+            raise
         _failed.add(feature)
         note(f"{feature} is off in process {os.getpid()}: {type(error).__name__}: {error}")
         return None

@@ -168,7 +168,7 @@ def _save(guarded: bool, function: str, original: Callable[..., Any], /, *args: 
         attempt(_GUARDING, guard.saving, target)
     result = original(*args, **kwargs)
     if guard is not None:
-        attempt(_GUARDING, guard.saved, target)
+        attempt(_GUARDING, guard.saved, target, _observed.nested())
     watch.run(_saved, target)
     if not _observed.nested():
         _observed.tell(_DCP, _observed.Observer.saved_otherwise)

@@ -26,7 +26,7 @@ from ciuic_hook._runtime.snapshots.dcp_files import DcpFiles
 from ciuic_hook._runtime.snapshots.names import AGAIN, stored_name, tag_of
 from ciuic_hook._runtime.snapshots.wire import Fields
 from ciuic_hook._runtime.snapshots.writer import SnapshotWriter, State
-from ciuic_hook.log import attempt, note
+from ciuic_hook.log import _from_a_signal, attempt, note
 from ciuic_hook.resume._checking import Checker
 from ciuic_hook.resume._program import Program
 from ciuic_hook.resume._restoring import Restoring
@@ -232,6 +232,8 @@ class Snapshots(Restoring):
         try:
             return work()
         except Exception as error:  # the next vote ends the snapshots
+            if _from_a_signal(error):
+                raise
             note(f"snapshots end: {type(error).__name__}: {error}")
             self._ending = self._ending or Client.failure(error)
             return None

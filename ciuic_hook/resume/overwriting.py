@@ -24,7 +24,7 @@ class _Guard:
         save, restart = newest(entries, Kind.SAVED, PATTERN), newest(entries, Kind.RESTART)
         self._job = job
         self._save = save if job.settings.protect and save and restart and restart.save == save.name else None
-        self._awaits_first = job.settings.pattern and newest(entries, Kind.SAVED) is None
+        self._awaits_first = newest(entries, Kind.SAVED) is None
         self.protects = self._save is not None
         self._folder, files = (os.path.realpath(save.folder), save.files) if save else ("", {})
         self._files = tuple(os.path.join(self._folder, name) for name in files)
@@ -32,9 +32,12 @@ class _Guard:
         self._loaded = False
         self._flag = os.path.join(job.mailbox, f"loaded-{job.at[0]}-{job.at[1]}")  # another process may save
 
-    def saved(self, target: object) -> None:
+    def saved(self, target: object, observed: bool = False) -> None:
         """Report the first, so that a pattern that misses it is noticed before a restart begins at step 0."""
-        if self._awaits_first and STEPPED.is_set() and isinstance(target, (str, os.PathLike)):
+        unknown = self._job.settings.pattern or not (
+            self._job.starts or observed
+        )  # else it is recorded anyway
+        if self._awaits_first and unknown and STEPPED.is_set() and isinstance(target, (str, os.PathLike)):
             self._awaits_first = False
             self._job.report(self._job.entry(Kind.WROTE, serial=0, path=os.path.abspath(target)))
 

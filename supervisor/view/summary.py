@@ -14,11 +14,12 @@ from supervisor.core.messages.labels import label, verdict_label
 from supervisor.core.model._batches import last_failure
 from supervisor.core.model._replay import unrepaired
 from supervisor.core.model.actions import Action, SetState
-from supervisor.core.policy.resuming import _advice, would_start_over
+from supervisor.core.policy.resuming import _advice, _declare, would_start_over
 from supervisor.view.effective_state import kept_true
 from supervisor.view.run_view import RunView
 
 _OWN_ERRORS = frozenset({Cause.TRACEBACK, Cause.UNEXPLAINED})
+_ADVISED = frozenset({Cause.IMPORT, Cause.LOSS_SCALE, Cause.HOST_OOM, Cause.GPU_OOM})
 _RESUME_ADVICE = {
     "resume.behind": "resume.fix_behind",
     "resume.not_loaded": "resume.fix_not_loaded",
@@ -88,7 +89,7 @@ def recommendation(view: RunView, ciuic: str, options: str = "") -> str:
 def _next_step(view: RunView, code: str, ciuic: str, run: str) -> str:
     cause = view.history.failures[-1] if view.history.failures else view.history.open_failure
     fix = ""
-    if cause and (cause.verdict.cause == Cause.IMPORT or f"entry_{cause.verdict.entry}" in catalog("label")):
+    if cause and (cause.verdict.cause in _ADVISED or f"entry_{cause.verdict.entry}" in catalog("label")):
         fix = advice(cause.verdict) if view.state is RunState.FAILED else ""
     if kills := view.history.warnings.get(_kills.TOPIC):
         fix = kills.advice
@@ -100,7 +101,7 @@ def _next_step(view: RunView, code: str, ciuic: str, run: str) -> str:
     if code == "resume.declare" and view.config:
         how = _advice(view.observation, view.history, view.config, ciuic, run)
         own = view.state is RunState.FAILED and cause and cause.verdict.cause in _OWN_ERRORS
-        steps = [Message("view.fix_first") if own else "", how or Message(code, ciuic=ciuic, run=run)]
+        steps = [Message("view.fix_first") if own else "", how or _declare(view.observation, ciuic, run)]
         return join([fix, join(steps)], "space")
     if code == "limits.resume_with":
         subject = subject_of(view.observation.job.reason)

@@ -138,6 +138,7 @@ class SavesReader:
             program=_program(self.entries),
             loading=self._loading(at),
             full_folder=self._full_folder(at) if finite else "",
+            wrote=wrote.path if (wrote := newest(self.entries, Kind.WROTE)) else "",
             failing_save=self._failing_save(at),
         )
 

@@ -15,7 +15,7 @@ from supervisor.core.model.snapshots import newest_first
 from supervisor.core.model.verdict import Verdict
 
 _IN_A_PASS = frozenset({"", *(it.word for it in (Phase.UNKNOWN, Phase.DATA, Phase.FORWARD, Phase.BACKWARD))})
-_NOT_THE_BATCH = frozenset({Cause.NAN, Cause.DISK_FULL, Cause.CHECKPOINT})
+_NOT_THE_BATCH = frozenset({Cause.NAN, Cause.LOSS_SCALE, Cause.DISK_FULL, Cause.CHECKPOINT})
 
 
 def with_batch(look: Look, verdict: Verdict) -> Verdict:

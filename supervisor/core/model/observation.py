@@ -118,6 +118,7 @@ class ResumeFacts:
     program: Found | None = None  # what its settings or its argument parser say
     loading: int = 0  # the step of a snapshot whose load has begun and not ended
     full_folder: str = ""  # of a save that has not ended, if its disk is full; looked up only after an exit
+    wrote: str = ""  # the first file that it has saved in a way that ciuic does not follow
     failing_save: CheckpointNote | None = None  # one that is yet to come; `reason` is its error
 
 

@@ -51,11 +51,25 @@ def _repeated(history: History, failure: Judged, policy: Supervisor) -> Stop | N
         return Stop.of(Message("policy.resumes_fail", cause=cause), failure.reason)
     # A try from memory is cheap. What a node may have caused gets one more, in which that node can be replaced.
     cheap = generation is not None and generation.tier in _IN_MEMORY
-    if times < policy.same_failure_limit + (cheap and _is_own(failure) and not is_own_error(failure)):
+    spare = cheap and _is_own(failure) and not is_own_error(failure)
+    if times < policy.same_failure_limit + spare:
+        times = _same_without_steps(history, failure) if failed_step(history, failure) is None else 0
+        spare = True
+    if times < policy.same_failure_limit + spare:
         return None
     code = "policy.repeated_at_start" if failed_step(history, failure) is None else "policy.repeated"
     count = times + _excused(history, failure, times)
     return Stop.of(Message(code, count=count, step=failure.step, cause=cause), failure.reason)
+
+
+def _same_without_steps(history: History, failure: Judged) -> int:
+    """How often the program's own error has come in a row. Only a checkpoint between two would show progress."""
+    if history.newest_checkpoint is None or not is_own_error(failure):
+        return 0
+    signatures = [item.verdict.signature for item in reversed(history.failures)]
+    return next(
+        (count for count, item in enumerate(signatures) if item != failure.signature), len(signatures)
+    )
 
 
 def _resumes_fail(history: History, generation: GenerationHistory, failure: Judged) -> bool:

@@ -1,5 +1,9 @@
 """How a custom script resumes, and when its run is stopped so that no checkpoint is lost."""
 
+import glob
+import re
+import shlex
+
 from ciuic_hook._programs import Found
 from ciuic_hook.resume.entries import _OBSERVED, _is_resumed
 from contract.config import RunConfig
@@ -23,6 +27,10 @@ from supervisor.core.policy.flush import _loss, flush_first
 NONE = "none"
 _RECORDED_S = 2.0  # an agent records a program's last checkpoint this soon after its end
 _BEFORE_TRAINING = frozenset({Cause.IMPORT, Cause.CONFIG, Cause.LAUNCH})
+# A number after a word for steps in the last two names, or after a separator in the last. Others may tell runs apart.
+_STEP_IN_PATH = re.compile(
+    r"((?:step|iter|epoch|ckpt|checkpoint)[-_=]?)\d+(?=[^/]*(?:/[^/]*)?$)|([-_])\d+(?=\.\w+$)"
+)
 _OBSTACLES = {
     "save_only_model": Message("resume.save_only_model"),
     "save_weights_only": Message("resume.save_weights_only"),
@@ -217,6 +225,15 @@ def _advice(
         return alerts._change_setting(program)  # noqa: SLF001
     seen = config.checkpoint.foreign_glob or program.folder or facts.framework or observation.checkpoint
     return alerts._add_arguments(program, run, ciuic, pattern=not seen) if program.arguments else ""  # noqa: SLF001
+
+
+def _declare(observation: Observation, ciuic: str, run: str) -> str:
+    """The settings for an unknown program, with a pattern for what it has saved if that is known."""
+    if not (observation.resume and (path := observation.resume.wrote)):
+        return Message("resume.declare", ciuic=ciuic, run=run)
+    pattern = _STEP_IN_PATH.sub(r"\1\2*", glob.escape(path))
+    option = shlex.quote(f"checkpoint.foreign_glob={pattern}")
+    return Message("resume.declare_found", ciuic=ciuic, run=run, path=path, option=option)
 
 
 def _undeclared(config: RunConfig) -> str:

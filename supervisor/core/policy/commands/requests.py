@@ -20,7 +20,7 @@ from supervisor.core.policy._skipping import refuse_skip, skip_as_asked
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.commands.profiles import kept_for
 from supervisor.core.policy.flush import _loss
-from supervisor.core.policy.resuming import _advice, _lacks_method, would_start_over
+from supervisor.core.policy.resuming import _advice, _declare, _lacks_method, would_start_over
 from supervisor.core.policy.terminate import LEAVE_S, close, end_job
 
 _LASTING = frozenset({RequestKind.PAUSE, RequestKind.CANCEL, RequestKind.RESUME})
@@ -102,7 +102,7 @@ def _resume(case: Case, request: Request) -> tuple[Action, ...]:
     if would_start_over(case.observation, case.history, case.config):
         exact = _advice(case.observation, case.history, case.config)
         refusal = Message(
-            "resume.refused", advice=exact or Message("resume.declare", ciuic="ciuic", run=case.history.run)
+            "resume.refused", advice=exact or _declare(case.observation, "ciuic", case.history.run)
         )
         return (Answer(request=request, outcome=refusal, ok=False),)
     if skipping := skip_as_asked(case, request):

@@ -1,6 +1,7 @@
 """Which failures get a batch, when its skip is offered, made or refused, and how a hang in the loader is judged."""
 
 import json
+import shlex
 from dataclasses import replace
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from contract.journaling import events as ev
 from contract.journaling._own_error import LOADER_HANG
 from contract.journaling._warnings import Warned
+from contract.journaling.replay import fold
 from contract.messages import Message
 from contract.protocol._batch import Batch
 from contract.protocol.evidence import Frame, NodeEvidence, Thread, WorkerEvidence
@@ -23,9 +25,10 @@ from supervisor.core.model._batches import batch_of
 from supervisor.core.model.context import Look
 from supervisor.core.model.observation import JobLook, ResumeFacts
 from supervisor.core.policy import _warnings
-from supervisor.core.policy.resuming import _advice
+from supervisor.core.policy.resuming import _advice, _declare
+from supervisor.core.policy.rollback import stop_or_go
 from tests.supervisor.core.detect.test_stalls import HUNG, STALLED, Run
-from tests.supervisor.core.make import NOW, bare, exit_of, failure, history, seen
+from tests.supervisor.core.make import BEGUN, NOW, bare, events, exit_of, failure, history, seen
 from tests.supervisor.core.policy.test_decide import CONFIG, act, names, only
 from tests.supervisor.core.policy.test_snapshots import SAVED, look, story
 from tests.supervisor.core.world import small_config
@@ -222,3 +225,27 @@ def test_setting_a_half_written_save_aside_is_no_sign_of_a_corrupt_checkpoint():
     note = Message("resume.set_aside", path="out/checkpoint-3", place="protected/incomplete/1")
     assert cause_in(f"OSError: {note}") != "checkpoint"
     assert cause_in("OSError: found the incomplete checkpoint out/checkpoint-3") == "checkpoint"
+
+
+@pytest.mark.parametrize(("count", "saves", "stops"), [(2, True, False), (3, True, True), (3, False, False)])
+def test_an_error_at_unknown_steps_stops_the_run_at_its_third_time(count, saves, stops):
+    failed = failure(step=0, limits={"step_known": False})
+    past = [SAVED] * saves
+    for number in range(1, count + 1):
+        past += [replace(BEGUN[3], generation=number), replace(failed, generation=number)]
+    journal = [replace(item, time=100.0 * item.seq) for item in events(*BEGUN, *past)]
+    assert (stop_or_go(fold(journal), past[-1], CONFIG) is not None) == stops
+
+
+@pytest.mark.parametrize(
+    ("path", "pattern"),
+    [
+        ("/u1/run_3/last.pt", "/u1/run_3/last.pt"),
+        ("/o/step40/fp32.pt", "/o/step*/fp32.pt"),
+        ("/o/m_40.pt", "/o/m_*.pt"),
+        ("/u1/out/v2-step-40.pt", "/u1/out/v2-step-*.pt"),
+    ],
+)
+def test_the_advice_for_an_unknown_program_names_what_it_has_saved(path, pattern):
+    advice = _declare(seen(resume=ResumeFacts(wrote=path)), "ciuic", "r")
+    assert f"--set {shlex.quote(f'checkpoint.foreign_glob={pattern}')} " in advice
