@@ -183,8 +183,8 @@ def test_live_ranks_cannot_replace_or_free_the_snapshot_during_a_flush(nodes, ge
         ranks.clients[1].switch_off("no more")
         servers.kill("1")
         assert str(beginning.exception()) == "no more"
+    wait_for(lambda: not servers.files("0"))  # the refusal does not wait for the flush
     assert on_disk(servers) == [1]
-    wait_for(lambda: not servers.files("0"))
 
 
 @pytest.mark.slow
