@@ -19,7 +19,7 @@ from supervisor.view.effective_state import kept_true
 from supervisor.view.run_view import RunView
 
 _OWN_ERRORS = frozenset({Cause.TRACEBACK, Cause.UNEXPLAINED})
-_ADVISED = frozenset({Cause.IMPORT, Cause.LOSS_SCALE, Cause.HOST_OOM, Cause.GPU_OOM})
+_ADVISED = frozenset({Cause.IMPORT, Cause.HOST_OOM, Cause.GPU_OOM})
 _RESUME_ADVICE = {
     "resume.behind": "resume.fix_behind",
     "resume.not_loaded": "resume.fix_not_loaded",
