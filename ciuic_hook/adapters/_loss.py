@@ -13,9 +13,10 @@ from ciuic_hook._runtime.loss_level import LossLevel
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.readback import Readback, capturing, readable
 from ciuic_hook.log import attempt
+from ciuic_hook.resume._space import free_space
 from ciuic_hook.resume.entries import _BEFORE_JUMP, Entry, Kind, _folders, _trusted, newest
 from ciuic_hook.resume.job import Job, current_job
-from ciuic_hook.resume.protection import damaged
+from ciuic_hook.resume.protection import _size, damaged
 from ciuic_hook.training import Training
 
 FEATURE = "watching for a jump of the loss"
@@ -94,7 +95,8 @@ class _Jumps:
             self._reads.poll()
             self._end_step()
             if entry.kind is Kind.SAVING and self._level.since and not self._level.high:
-                self._hold()
+                if (held := self._hold()) and free_space(held.folder) < _size(held):
+                    self._release()  # the save needs its room, and the jump is not yet certain
             elif self._held and not self._level.high:
                 self._release()
 
@@ -107,9 +109,10 @@ class _Jumps:
             source = job.protection.find(save)
             if self._held is None and not damaged(save, source):
                 with contextlib.suppress(OSError):  # the alert then says that none is kept
-                    held = replace(save, training=save.training + _BEFORE_JUMP)
-                    job.protection.keep(held, link=True, source=source)
-                    self._held = held
+                    if free_space(save.folder) >= 2 * _size(save):  # or it would take a later save's room
+                        held = replace(save, training=save.training + _BEFORE_JUMP)
+                        job.protection.keep(held, link=True, source=source)
+                        self._held = held
         return self._held
 
     def _release(self) -> None:

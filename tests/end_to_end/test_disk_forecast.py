@@ -118,3 +118,12 @@ def test_the_built_in_trainer_counts_keep_last(harness, corpus):
         (harness.root.path / "ballast").unlink()
         run.wait(lambda: not run.history().warnings, "the withdrawal")
         harness.ciuic("cancel", run.id)
+
+
+def test_the_checkpoint_before_a_rise_of_the_loss_never_takes_the_room_of_a_save(harness, out):
+    leave(out, 3.6 * SIZE)
+    harness.add("large_saves.py")
+    run = harness.run(sys.executable, "train.py", "keep", "2", "rising")
+    harness.supervise()
+    run.wait_for_end()
+    assert not run.history().faults

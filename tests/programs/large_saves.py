@@ -35,7 +35,8 @@ def keep():
         STEPS
     ):
         gate.reach(step)
-        model(torch.ones(500)).square().mean().backward()
+        level = 5 if step >= 17 and "rising" in sys.argv else 2
+        (0 * model(torch.ones(500)).mean() + level).backward()
         optimizer.step()
 
 
