@@ -193,6 +193,7 @@ class History:
         default_factory=dict
     )  # receiver → its newest day, and when
     sent_at: tuple[tuple[str, float], ...] = ()  # receiver and time of the newest tries, for the rate budget
+    delivered_at: tuple[tuple[str, float], ...] = ()  # the same for the tries that were accepted
     alerts_sent: int = 0
     alerts_failed: int = 0
     faults: tuple[ev.Recovered, ...] = ()

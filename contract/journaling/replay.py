@@ -559,9 +559,10 @@ def _alert_tried(history: History, body: ev.AlertTried, at: float) -> History:
 
 
 def _alert_delivered(history: History, body: ev.AlertDelivered, at: float) -> History:
-    del at
     kept, gone = outbox.done(history.outbox, body)
-    return _with(history, outbox=kept, alerts_sent=history.alerts_sent + gone)
+    at = dict(history.sent_at).get(body.receiver, at)  # the time of the try is the same in all its runs
+    delivered = (*history.delivered_at, (body.receiver, at))[-_KEPT_TRIES:]
+    return _with(history, outbox=kept, delivered_at=delivered, alerts_sent=history.alerts_sent + gone)
 
 
 def _alert_failed(history: History, body: ev.AlertFailed, at: float) -> History:

@@ -28,11 +28,13 @@ _KEPT_S = 3600.0
 
 @dataclass(kw_only=True)
 class _Channel:
-    """One receiver, shared by all runs. `sent_at` holds the times of recent messages, for its rate limit."""
+    """One receiver, shared by all runs. It keeps the times of recent tries, and of those that were accepted."""
 
     receiver: Receiver
     sender: Sender = field(default_factory=Sender)
     sent_at: set[float] = field(default_factory=set)
+    delivered_at: set[float] = field(default_factory=set)
+    tried_at: float = 0.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,6 +72,7 @@ class AlertDispatcher:
             channel = self._channel(receiver)
             names = {receiver.name, ""} if number == 0 else {receiver.name}
             channel.sent_at |= {at for name, at in book.history.sent_at if name in names}
+            channel.delivered_at |= {at for name, at in book.history.delivered_at if name in names}
 
     def leave(self, run_id: str) -> None:
         """The run's journal is closed: what is still on its way counts as unanswered."""
@@ -108,7 +111,7 @@ class AlertDispatcher:
         for channel in self._channels.values():
             result = channel.sender.collect()
             if result is not None:
-                self._record(channel.receiver, result)
+                self._record(channel, result)
 
     def deliver(self, book: EventLog, receivers: Sequence[Receiver], now: float) -> None:
         """Record finished deliveries, then send the next due message to each idle receiver of this run."""
@@ -123,9 +126,10 @@ class AlertDispatcher:
             if bot.problem or channel.sender.busy:
                 continue
             channel.sent_at = {at for at in channel.sent_at if now - at < _KEPT_S}
-            alone = len(self._runs) < 2
+            channel.delivered_at = {at for at in channel.delivered_at if now - at < _KEPT_S}
+            sent, alone = sorted(channel.sent_at), len(self._runs) < 2
             planned = next_delivery(
-                self._pending(receiver), sorted(channel.sent_at), receiver, now, alone=alone
+                self._pending(receiver), sent, receiver, now, alone=alone, delivered_at=channel.delivered_at
             )
             if isinstance(planned, Deliver):
                 self._send(channel, planned, bot, now)
@@ -149,6 +153,7 @@ class AlertDispatcher:
         if not parts:
             return
         channel.sent_at.add(now)
+        channel.tried_at = now
         message = Letter(
             text=planned.text,
             mentions=planned.mentions,
@@ -159,8 +164,8 @@ class AlertDispatcher:
         )
         channel.sender.start(Delivery(parts=parts, send=lambda: bot.send(message)))
 
-    def _record(self, receiver: Receiver, result: DeliveryResult) -> None:
-        answer = result.answer
+    def _record(self, channel: _Channel, result: DeliveryResult) -> None:
+        receiver, answer = channel.receiver, result.answer
         for (run_id, name), ids in result.parts.items():
             fate = classify(
                 answer.errcode,
@@ -170,6 +175,7 @@ class AlertDispatcher:
                 reason=answer.reason,
             )
             if fate is Fate.SENT:
+                channel.delivered_at.add(channel.tried_at)
                 self._write(run_id, ev.AlertDelivered(id=ids[0], also=ids[1:], receiver=name))
                 self._logged.discard(receiver.name)
                 continue
@@ -252,7 +258,9 @@ def held_back(history: History, receivers: Sequence[Receiver], now: float) -> Wa
         names = names_of(receivers, receiver)
         mine = waiting(history.run, history, names)
         sent = sorted(at for name, at in history.sent_at if name in names)
-        planned = next_delivery([mine], sent, in_effect([receiver], {})[0], now) if mine else None
+        delivered = [at for name, at in history.delivered_at if name in names]
+        effective = in_effect([receiver], {})[0]
+        planned = next_delivery([mine], sent, effective, now, delivered_at=delivered) if mine else None
         if isinstance(planned, Wait) and planned.reason:
             return planned
     return None

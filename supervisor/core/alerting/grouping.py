@@ -33,6 +33,7 @@ class Entry:
     closed: bool = False
     outdated: bool = False
     root: str = ""
+    trouble: str = ""  # a verdict that is shown instead of `run_state`
 
     @property
     def critical(self) -> bool:
@@ -54,7 +55,7 @@ class Entry:
         return self.state.alert.key.startswith(DIGEST)
 
 
-def compose(entries: Sequence[Entry], language: str, limit: int) -> str:
+def compose(entries: Sequence[Entry], language: str, limit: int, *, late: bool = False) -> str:
     """The text in at most `limit` bytes. `entries`: one, or what is folded, in the order in which it happened."""
     newest = entries[-1]
     if any(entry.run != newest.run for entry in entries):
@@ -62,6 +63,8 @@ def compose(entries: Sequence[Entry], language: str, limit: int) -> str:
     else:
         verb = "explain" if newest.outdated else subcommand(newest.state.alert)
         command = command_line(newest.root, verb, newest.run)
+        if late:  # a message about several runs always lists their states
+            command = f"\n{localize(_present(newest), language)}{command}"
     command = command if size(command) < limit else ""
     return _body(entries, language, limit - size(command)) + command
 
@@ -84,7 +87,8 @@ def title_of(entry: Entry, language: str) -> str:
 
 
 def _present(entry: Entry) -> str:
-    return Message("notify.present_state", state=label("state", entry.run_state))
+    state = label("verdict", entry.trouble) if entry.trouble else label("state", entry.run_state)
+    return Message("notify.present_state", state=state)
 
 
 def _one_run(entries: Sequence[Entry], language: str, limit: int) -> str:

@@ -26,13 +26,14 @@ _WINDOW_S = 60.0
 _HOUR_S = 3600.0
 _FIRST_RETRY_S = 2.0
 _LAST_RETRY_S = 60.0
+_AHEAD_S = 60.0  # a failure is journalled after `now` was read; further ahead, the clock was set back
 _CRITICAL, _ASKS, _NEWS, _DIGEST = range(4)
 _SINGLY = 4  # more than so many waiting messages of one rank of urgency are folded into one
 _FEW_RUNS = 2
 # Runs that fail together fail within seconds of each other: the first waits a little for the others.
 _GATHER_S = 3.0
 _GATHER_MOST_S = 15.0
-# (messages within the last hour, least time between two): a storm of news becomes a handful. What somebody must act
+# (deliveries within the last hour, least time between two): a storm of news becomes a handful. What somebody must act
 # on (critical, or `asks`) never waits for this, and stays within the robot's minute all the same.
 _SPACING = ((12, 600.0), (8, 60.0))
 # How the keys of alerts about a run's end begin, and the state that they announce.
@@ -63,6 +64,7 @@ class Waiting:
     silenced_until: float = 0.0
     state_at: float = 0.0
     root: str = ""  # for the command that ends a message
+    trouble: str = ""  # the verdict, if the run is suspended or stalled
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,12 +105,15 @@ def waiting(run: str, history: History, names: frozenset[str]) -> Waiting | None
     mine = tuple(state for state in history.outbox.values() if state.receiver in names)
     if not mine:
         return None
+    suspended = history.newest is not None and history.newest.suspended_at is not None
+    stalled = any(item.seen.verdict == "stalled" and not item.over for item in history.notices.values())
     return Waiting(
         run=run,
         state=history.state,
         alerts=mine,
         silenced_until=history.silenced_until,
         state_at=history.state_at,
+        trouble="suspended" if suspended else "stalled" if stalled else "",
     )
 
 
@@ -119,11 +124,12 @@ def next_delivery(
     now: float,
     *,
     alone: bool = True,
+    delivered_at: Iterable[float] | None = None,
 ) -> Deliver | Wait | None:
     """The next message, or when to ask again, or None: nothing is waiting.
 
     `sent_at`: when the newest messages left through this robot, of whatever run. `alone`: the supervisor has one run
-    only, so that nothing need be gathered.
+    only, so that nothing need be gathered. `delivered_at`: those of `sent_at` that were accepted; by default all.
     """
     service = SERVICES[receiver.service]
     pending = _in_order(boxes)
@@ -142,7 +148,8 @@ def next_delivery(
     rank = min(ranks[id(entry)] for entry in free)
     group = [entry for entry in free if ranks[id(entry)] == rank]
     head = group[0]
-    spaced_at, why = _spaced_at(group, sent_at, now) if rank > _ASKS else (now, "")
+    delivered = sent_at if delivered_at is None else delivered_at
+    spaced_at, why = _spaced_at(group, delivered, now) if rank > _ASKS else (now, "")
     ready_at = max(
         _free_at(sent_at, receiver, service, now),
         _retry_at(head.state, now),
@@ -153,7 +160,10 @@ def next_delivery(
     if ready_at > now:
         turn = Message("notify.queued", id=head.state.alert.id)
         return Wait(until=ready_at, reason=why if spaced_at == ready_at else turn)
-    return _message(_carried(group, pending), receiver, service)
+    late = rank == _NEWS and any(
+        why or entry.state.tries or (entry.outdated and not entry.closed) for entry in group
+    )
+    return _message(_carried(group, pending, late=late), receiver, service, late=late)
 
 
 def _in_order(boxes: Sequence[Waiting]) -> list[Entry]:
@@ -176,11 +186,19 @@ def _entries(box: Waiting) -> list[Entry]:
         holds = endings[at] is not None and (endings[at] is box.state or not earlier[at])
         digest = state.alert.key.startswith(DIGEST)
         outdated = box.state.final and state.queued_at < box.state_at if digest else at <= last and not holds
+        if state.alert.key.startswith("recovered:") and state.queued_at < box.state_at:
+            outdated |= box.state is not RunState.RUNNING
         closed = at <= last and not digest
         present = (endings[at] if holds and at == last else None) or box.state
         found.append(
             Entry(
-                run=box.run, run_state=present, state=state, closed=closed, outdated=outdated, root=box.root
+                run=box.run,
+                run_state=present,
+                state=state,
+                closed=closed,
+                outdated=outdated,
+                root=box.root,
+                trouble=box.trouble if present is RunState.RUNNING else "",
             )
         )
     return found
@@ -209,15 +227,15 @@ def _rank_of(entry: Entry, over: frozenset[Topic]) -> int:
     return _DIGEST if entry.digest else _NEWS
 
 
-def _carried(group: Sequence[Entry], pending: Sequence[Entry]) -> list[Entry]:
-    """The first of the group, with its end if it has one; or all of them, if they are many.
+def _carried(group: Sequence[Entry], pending: Sequence[Entry], *, late: bool) -> list[Entry]:
+    """The first of the group, with its end if it has one; or all of them, if they are many or late.
 
     An older alert of the same run goes along if it would be untrue after this message.
     """
     head = group[0]
     topics = {entry.topic for entry in group if entry.closed}
     count = len(topics) + sum(not entry.closed for entry in group)
-    if count > _SINGLY or len({entry.run for entry in group}) > _FEW_RUNS or head.digest:
+    if late or count > _SINGLY or len({entry.run for entry in group}) > _FEW_RUNS or head.digest:
         chosen = {id(entry) for entry in group}
     elif head.closed or head.topic in _over(pending):
         chosen = {id(entry) for entry in group if entry.topic == head.topic}
@@ -254,7 +272,7 @@ def _retry_at(state: AlertState, now: float) -> float:
     if state.tries == 0 or state.tried_at is None:
         return now
     wait = min(_LAST_RETRY_S, _FIRST_RETRY_S * 2.0 ** min(state.tries - 1, 10))
-    return min(state.tried_at, now) + wait if state.tried_at <= now else now
+    return state.tried_at + wait if state.tried_at <= now + _AHEAD_S else now
 
 
 def _pause_until(pending: Sequence[Entry], service: Service, now: float) -> float:
@@ -266,7 +284,7 @@ def _pause_until(pending: Sequence[Entry], service: Service, now: float) -> floa
         and not entry.state.unanswered
         and entry.state.tried_at is not None
     ]
-    return max((at + service.pause_s for at in refused if at <= now), default=now)
+    return max((at + service.pause_s for at in refused if at <= now + _AHEAD_S), default=now)
 
 
 def _gathered_at(group: Sequence[Entry], now: float) -> float:
@@ -278,9 +296,9 @@ def _gathered_at(group: Sequence[Entry], now: float) -> float:
     return until if last <= now else now
 
 
-def _spaced_at(group: Sequence[Entry], sent_at: Sequence[float], now: float) -> tuple[float, str]:
+def _spaced_at(group: Sequence[Entry], delivered_at: Iterable[float], now: float) -> tuple[float, str]:
     """The more has been said within the hour, the longer the rest gathers, and why. A run's last words wait less."""
-    recent = [min(at, now) for at in sent_at if now - at < _HOUR_S]
+    recent = [min(at, now) for at in delivered_at if now - at < _HOUR_S]
     for count, gap in _SPACING:
         if len(recent) >= count:
             final = any(entry.run_state.final for entry in group)
@@ -290,12 +308,13 @@ def _spaced_at(group: Sequence[Entry], sent_at: Sequence[float], now: float) -> 
     return now, ""
 
 
-def _message(carried: Sequence[Entry], receiver: Receiver, service: Service) -> Deliver:
+def _message(carried: Sequence[Entry], receiver: Receiver, service: Service, *, late: bool) -> Deliver:
     """One alert as it is (or with its end), or many folded into one message."""
     # Only a try that the robot did not answer may have arrived. Folded ones are marked if any of them is one.
     maybe = any(_may_have_arrived(entry.state) for entry in carried)
     mark = localize(Message("notify.maybe_repeat"), receiver.language) if maybe else ""
-    text = compose(carried, receiver.language, service.text_bytes - len((mark + receiver.keyword).encode()))
+    room = service.text_bytes - len((mark + receiver.keyword).encode())
+    text = compose(carried, receiver.language, room, late=late)
     if receiver.keyword and receiver.keyword not in text:
         text = receiver.keyword + text
     parts: dict[tuple[str, str], tuple[str, ...]] = {}

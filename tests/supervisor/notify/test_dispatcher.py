@@ -450,6 +450,7 @@ def test_a_silenced_run_is_quiet_until_the_end_and_then_tells_in_one_message(roo
 
 def test_status_says_why_a_message_waits() -> None:
     told = [ev.AlertTried(id=f"x{number}", at=1000.0 + number) for number in range(12)]
+    told = [event for tried in told for event in (tried, ev.AlertDelivered(id=tried.id))]
     news = ev.AlertQueued(id="a", key="a", severity="info", title={"en": "a"}, text={"en": "a"})
     history = fold(
         ev.Event(seq=number, time=1100.0, epoch=1, body=body)
