@@ -11,7 +11,9 @@ _FOREIGN_MIB = 1024  # less is a display, a monitor, a server that shares the de
 _UNSEEN = 0.1  # share of a GPU's memory: more than an idle driver keeps for itself
 _MEMORY = (512 << 20, 0.1)  # bytes below which nothing starts; share of all below which people are told
 _JOB_MEMORY = 2 << 30  # a job's limit is told below this, or below the memory of its GPUs
-_SPACE = (64 << 20, 1 << 30)  # of /dev/shm and the temporary directory: the same two
+# Free bytes in /dev/shm and the temporary directory: the same two. ciuic keeps only small files there, no snapshots.
+_SPACE = (1 << 20, 1 << 30)
+_SHM = "/dev/shm"  # noqa: S108
 _SLOW_S = 1.0  # one small synced write in the shared directory
 _CLOCK_S = 1.0
 
@@ -44,7 +46,7 @@ class Figures:
     """What was seen. `gpus` as `slurm.agent.diagnostics.devices` gives them; `gpus_problem`: why there are none.
 
     `memory` and `memory_free` are the machine's, `memory_limit` is the job's. `cuda`: why torch cannot use the GPUs.
-    `removes_ipc`: logind empties the user's part of /dev/shm at a logout.
+    `removes_ipc`: logind empties the user's part of /dev/shm at a logout. `shm_size`: its capacity, 0 if unknown.
     """
 
     gpus_wanted: int = 0
@@ -58,6 +60,7 @@ class Figures:
     memory_limit: int | None = None
     cuda: Mismatch | None = None
     removes_ipc: bool = False
+    shm_size: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -154,7 +157,9 @@ def _memory_limit(seen: Figures) -> Iterator[tuple[bool, str]]:
 def _space(seen: Figures) -> Iterator[tuple[bool, str]]:
     least, few = _SPACE
     for place, free in seen.space.items():
-        if free < few:
+        if place == _SHM and 0 < seen.shm_size < few:
+            yield free < least, Message("preflight.small_shm", size=seen.shm_size >> 20, free=free / 2**20)
+        elif free < few:
             yield free < least, Message("preflight.low_space", path=place, free=free / 1000000000.0)
     if seen.removes_ipc:
         yield False, Message("preflight.remove_ipc")

@@ -26,7 +26,7 @@ from slurm.agent.diagnostics import devices
 from slurm.node._logind import read_logind, shm_is_private
 from slurm.node.gpu_health import visible
 from slurm.node.memory_limit import memory_limit
-from slurm.node.preflight import Figures, Foreign, Shared, judge
+from slurm.node.preflight import _SHM, Figures, Foreign, Shared, judge
 
 _GPUS_S = 30.0
 _WRITES = 3
@@ -70,9 +70,10 @@ def _memory() -> Mapping[str, int]:
 
 def _space() -> dict[str, int]:
     found = {}
-    for place in dict.fromkeys(("/dev/shm", tempfile.gettempdir())):  # noqa: S108 - where worker pages are
+    for place in dict.fromkeys((_SHM, tempfile.gettempdir())):
         try:
-            found[place] = shutil.disk_usage(place).free
+            if (usage := shutil.disk_usage(place)).total:  # a tmpfs without a limit reports zeros
+                found[place] = usage.free
         except OSError:
             found[place] = 0
     return found
@@ -107,6 +108,7 @@ def look(directory: Path, node: str, gpus: int, allowed: str, *, cuda: bool = Fa
         memory_limit=memory_limit(),
         cuda=judge_cuda(measure_cuda()) if cuda else None,
         space=_space(),
+        shm_size=shutil.disk_usage(_SHM).total if os.access(_SHM, os.F_OK) else 0,
         removes_ipc=logind is not None and logind.removes_ipc and not shm_is_private(),
         shared=probe_directory(directory, node),
     )
