@@ -12,6 +12,7 @@ NEEDED_HEALTH: dict[str, tuple[str, ...]] = {
     "cold": (),
     "comparison": (),
     "disk": (),
+    "folder": (),
     "memory": (),
     "missing_secrets": (),
     "network": (),

@@ -27,11 +27,13 @@ from slurm.agent.workers._commands import CommandForwarder
 from slurm.agent.workers._disk import DiskWatch
 from slurm.agent.workers._group import WorkerGroup, program_of
 from slurm.agent.workers._kept_files import KeptFiles
+from slurm.agent.workers._shared_folder import FolderWatch
 from slurm.agent.workers.launch import Launch, cpus_of, threads_of, told_of
 from slurm.agent.workers.progress_records import make_page_directory, page_directory, remove_pages
 
 _RECENT_OUTPUT_S = 10.0
 _DISK_LOCAL_S, _DISK_S = 0.5, 5.0
+_FOLDER_LOCAL_S, _FOLDER_S = 1.0, 10.0
 
 
 class ProgramRunner:
@@ -74,6 +76,9 @@ class ProgramRunner:
         self._commands = CommandForwarder()
         self._disk, self._leads = DiskWatch(run, config), False
         self._disk.start(_DISK_LOCAL_S if me.local else _DISK_S)
+        self._folder = FolderWatch(run, _FOLDER_LOCAL_S if me.local else _FOLDER_S)
+        if config.job.command:
+            self._folder.start()
         self._generation = 0  # of the workers, which lags behind the agent's during a restart
         self._cpus = cpus_of(config, services.environment)
         if self._cpus:
@@ -157,12 +162,15 @@ class ProgramRunner:
             heartbeat.health(SAVE_DUE, {"signal": "USR1"})
         if (facts := self._disk.facts) is not None:
             heartbeat.health("disk", facts, urgent=False)
+        if (shared := self._folder.facts) is not None:
+            heartbeat.health("folder", shared, urgent=False)
 
     def report(self, generation: int, now: float) -> Report:
         """Without an older generation's workers, whose exits would look like a new failure."""
         empty = Report(launched=self._config.job.launch_mode != "rank")
         report = self.workload.report(now) if generation == self._generation else empty
         self._disk.seen = ((self._attempt, generation), report if self._leads else empty)
+        self._folder.active = self._leads and any(item.exit_code is None for item in report.workers)
         return replace(report, parked=self.workload.parked)
 
     def descriptors(self, now: float) -> Iterator[int]:
@@ -191,5 +199,7 @@ class ProgramRunner:
         self._exits.finish()
 
     def close(self) -> None:
+        self._folder.active = False
         self.workload.close()
+        self._folder.remove_markers()
         remove_pages(self._run, self._node)

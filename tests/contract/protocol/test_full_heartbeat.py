@@ -50,6 +50,7 @@ def health_with(text):
             "size": 10**13,
             "needed": 10**16,
         },
+        "folder": {"folder": text, "run": text},
         "memory": MemoryReport(generation=9, ends_s=10**9, writes=9, forecast=forecast),
         "missing_secrets": {"names": [text] * 20},
         "network": {f"enp{index}s0f0np0": link | {"sinks": {ADDRESS: 65535}} for index in range(6)},
