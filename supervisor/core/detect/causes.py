@@ -152,6 +152,8 @@ def _explain(end: End) -> Explained:
         where=f"step {end.step}, {end.phase}",
     )
     found = diagnose_lines(tuple(lines))
+    if found.cause is Cause.NONE and end.code:  # such as 143. Only a pause has no cause, so nobody would act
+        return Explained(cause=Cause.SIGNAL, what=_exit_status(end.code), signature="", entry="exit-killed")
     end = _with_own_words(end, found.text)
     by_code = found.cause in {Cause.UNEXPLAINED, Cause.SIGNAL} or found.entry.name == "exit-not-found"
     last = _last(end, "" if by_code else found.text)
