@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 
 from ciuic_hook import saving
 from ciuic_hook._progress import default_store
+from ciuic_hook._run_name import unique_name
 from ciuic_hook._runtime.batches import FEATURE as _BATCHES
 from ciuic_hook._runtime.batches import Batches
 from ciuic_hook._runtime.numerics import watch
@@ -43,9 +44,7 @@ class Loop:
         dist = import_module("torch").distributed
         self._dist = dist if default_store() is not None else None
         rank, size = (dist.get_rank(), dist.get_world_size()) if self._dist else (0, 1)
-        name = os.path.basename(os.environ["CIUIC_RUN_DIR"]) + (
-            f"-{job.trainings + 1}" if job.trainings else ""
-        )
+        name = unique_name(os.environ["CIUIC_RUN_DIR"]) + (f"-{job.trainings + 1}" if job.trainings else "")
         folder = os.path.abspath(folder or os.path.join("ciuic-checkpoints", name))
         self._job, self._first, self._save_steps = job, rank == 0, save_steps
         self._program = LoopProgram(objects, folder, rank)

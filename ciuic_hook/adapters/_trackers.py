@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ciuic_hook import lineage
+from ciuic_hook._run_name import unique_name
 from ciuic_hook.log import attempt, note
 
 _PLACE = ("project", "entity", "workspace")
@@ -60,7 +61,7 @@ def _claim(tracker: Any, init: Callable[..., Any], args: tuple[Any, ...], kwargs
     # Reading the generation parks the copy for warm restarts, before anything is claimed.
     start = f"{os.environ['CIUIC_ATTEMPT']}-{os.environ['CIUIC_GENERATION']}"
     run_dir = os.environ["CIUIC_RUN_DIR"]
-    owner = _digest(os.path.basename(run_dir), tracker.__name__, _process(), *map(given.get, _PLACE))
+    owner = _digest(unique_name(run_dir), tracker.__name__, _process(), *map(given.get, _PLACE))
     folder = os.path.join(run_dir, "trackers", owner)
     os.makedirs(folder, exist_ok=True)
     with open("/proc/self/cmdline", "rb") as file:

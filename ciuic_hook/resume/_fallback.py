@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import asdict
 from functools import partial
 
+from ciuic_hook._run_name import unique_name
 from ciuic_hook.resume._records import ENTRIES, own_stores, write_in_store
 from ciuic_hook.resume.entries import Entry, Kind, _avoided, entry_from, entry_names, entry_path, of_kind
 from ciuic_hook.resume.protection import Protection, _names, _remove, damaged
@@ -26,7 +27,7 @@ def store_entries(run_directory: str, entries: list[Entry]) -> bool:
 
 
 def _write(run_directory: str, entries: list[Entry], parent: str) -> None:
-    content = json.dumps({"run": os.path.basename(run_directory), "entries": [*map(asdict, entries)]})
+    content = json.dumps({"run": unique_name(run_directory), "entries": [*map(asdict, entries)]})
     path = entry_path(parent, entries[-1].name)
     aside = f"{path}.{os.getpid()}"
     try:
@@ -80,5 +81,5 @@ def _read(run_directory: str, folders: Iterable[str], known: set[str]) -> Iterat
             for name in entry_names(parent) - known if os.path.isdir(parent) else ():
                 skipped = contextlib.suppress(OSError, ValueError, KeyError, TypeError)
                 with skipped, open(entry_path(parent, name), "rb") as file:
-                    if (content := json.load(file))["run"] == os.path.basename(run_directory):
+                    if (content := json.load(file))["run"] == unique_name(run_directory):
                         yield from [*map(entry_from, content["entries"])]

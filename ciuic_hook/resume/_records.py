@@ -8,6 +8,7 @@ import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 
+from ciuic_hook._run_name import unique_name
 from ciuic_hook.resume._access import make_private
 
 PROTECTED, RECORDS, ENTRIES = "protected", "records", "entries"
@@ -16,7 +17,7 @@ _KEPT = 3
 
 def stores(run_directory: str, folder: str) -> list[str]:
     """The places for what ciuic keeps of the checkpoints in `folder`. A container may not see the first."""
-    hidden = f".ciuic-{os.path.basename(run_directory)}"
+    hidden = f".ciuic-{unique_name(run_directory)}"
     beside = os.path.join(os.path.dirname(folder), hidden)
     return [os.path.join(run_directory, PROTECTED), beside, os.path.join(folder, hidden)]
 

@@ -12,11 +12,12 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from contract._run_id import supervisor_root
 from contract.config import ConfigError, read_resolved
 from contract.copies.report import lock_path
 from contract.copies.target import Kind
 from contract.files import FileLock
-from contract.layout import Root, RunDir
+from contract.layout import RunDir
 from supervisor.copies.copier import Clocks, Copier
 
 BUSY = 75
@@ -35,7 +36,7 @@ def main(arguments: Sequence[str]) -> int:
     run, kind = RunDir(path=Path(arguments[0])), Kind(arguments[1])
     epoch, parent = int(arguments[2]), int(arguments[3])
     _stay_in_the_background(parent)
-    next_epoch = Root(path=run.path.parent).supervisor(os.getuid()).epoch(epoch + 1)
+    next_epoch = supervisor_root(run).supervisor(os.getuid()).epoch(epoch + 1)
 
     def guard() -> None:
         if next_epoch.exists():

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from dataclasses import asdict, replace
 from pathlib import Path
 
+from ciuic_hook._run_name import unique_name
 from ciuic_hook.resume.entries import Entry, Kind, _trusted
 from ciuic_hook.resume.protection import Protection, damaged
 from contract.checkpoints.manifest import Checkpoint, Manifest, ManifestError, Shard, decode, digest_file
@@ -50,7 +51,7 @@ def described(run: RunDir, config: RunConfig, entries: list[Entry], save: Entry,
     )
     step = max(0, save.step or 0)
     manifest = Manifest(
-        run=run.run_id,
+        run=unique_name(run.path),
         step=step,
         attempt=max(1, save.attempt),  # 0: taken over from another run
         generation=max(1, save.generation),

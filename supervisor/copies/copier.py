@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
+from ciuic_hook._run_name import unique_name
 from ciuic_hook.resume.entries import Entry, EntryReader, _trusted, of_kind
 from ciuic_hook.resume.entries import Kind as EntryKind
 from contract.checkpoints import manifest
@@ -63,7 +64,7 @@ class Copier:
             return True
         self._say(behind_since=self._report.behind_since or self._clocks.utc())
         try:
-            store = open_store(self._config, self._kind, self._run.run_id, environment)
+            store = open_store(self._config, self._kind, unique_name(self._run.path), environment)
             if isinstance(store, FolderStore) and self._report.newest and self._report.where == store.where:
                 store.must_be_known()
             self._say(where=store.where)

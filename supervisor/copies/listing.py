@@ -5,6 +5,7 @@ from typing import Literal
 
 from typing_extensions import TypedDict
 
+from ciuic_hook._run_name import unique_name
 from contract.checkpoints.manifest import Checkpoint, in_lineage, read_resumes
 from contract.config import read_resolved
 from contract.copies.fetch import examine
@@ -52,7 +53,7 @@ def copy_rows(run: RunDir, *, deep: bool, now: float) -> tuple[list[CheckpointRo
     rows, unreadable = [], []
     for kind in wanted(config):
         try:
-            store = open_store(config, kind, run.run_id, os.environ)
+            store = open_store(config, kind, unique_name(run.path), os.environ)
             names = sorted(
                 store.names(), key=lambda name: parse_checkpoint_name(name) or (0, 0, 0), reverse=True
             )

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
+from ciuic_hook._run_name import unique_name
 from ciuic_hook._runtime.choice import Candidate, Rules, Tier, resolve
 from contract.checkpoints import manifest
 from contract.checkpoints.manifest import Checkpoint, ManifestError, Shard, read_resumes
@@ -86,7 +87,9 @@ class Recall:
 
     def _list(self, kind: Kind) -> list[Candidate]:
         try:
-            store = self._stores[kind] = open_store(self._config, kind, self._run.run_id, os.environ)
+            store = self._stores[kind] = open_store(
+                self._config, kind, unique_name(self._run.path), os.environ
+            )
             return _listed(store.names(), Tier.COPY, kind)
         except (StoreError, OSError) as error:
             self._pass_over(f"{kind}: {error}")
@@ -134,7 +137,7 @@ class Recall:
         """
         wrong = left = damaged_shards(self.team, directory, shards)
         if self.team.member.size > 1 and not settings_of(self._config, kind).bandwidth_mb_s:
-            task = partial(_stage_share, self._config, kind, self._run.run_id, directory, wrong)
+            task = partial(_stage_share, self._config, kind, unique_name(self._run.path), directory, wrong)
             left = [shard for failed in self.team.on_all(task) for shard in failed]
 
         def stage_the_rest(member: Member) -> None:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from ciuic_hook._run_name import unique_name
 from contract import files
 from contract.config.sections.trackers import Trackers
 from contract.layout import RunDir
@@ -112,7 +113,7 @@ def _wandb(run: RunDir, wanted: Trackers) -> Link:
     found = wandb.init(
         project=wanted.wandb_project,
         entity=wanted.wandb_entity or None,
-        id=run.run_id,
+        id=unique_name(run.path)[-64:],
         name=run.run_id,
         resume="allow",
         dir=str(run.trackers),
@@ -128,7 +129,7 @@ def _swanlab(run: RunDir, wanted: Trackers) -> Link:
         project=wanted.swanlab_project,
         workspace=wanted.swanlab_workspace or None,
         experiment_name=run.run_id,
-        id=hashlib.sha256(run.run_id.encode()).hexdigest()[:21],  # it wants 21 characters
+        id=hashlib.sha256(unique_name(run.path).encode()).hexdigest()[:21],  # it wants 21 characters
         resume="allow",
         logdir=str(run.trackers),
     )

@@ -174,7 +174,7 @@ def _source() -> list[object]:
 def _resumes() -> object:
     """Where a container hides the journal, any new attempt may be a person's."""
     with contextlib.suppress(OSError), Path(os.environ["CIUIC_RUN_DIR"], "journal.jsonl").open("rb") as lines:
-        return sum(b'"request": "resume"' in line for line in lines)
+        return sum(b'"request": "resume"' in line and b'"automatic": true' not in line for line in lines)
     return os.environ["CIUIC_ATTEMPT"]
 
 

@@ -1,10 +1,12 @@
 """The location of the progress records: shared memory, one directory per generation."""
 
 import contextlib
+import functools
 import os
 import shutil
 from pathlib import Path
 
+from ciuic_hook._run_name import unique_name
 from ciuic_hook.lineage import AGENT_PREFIX
 from ciuic_hook.record import read_records
 from ciuic_hook.resume._access import tighten
@@ -13,6 +15,7 @@ from contract.messages import Message
 from slurm.process_tree import read_process
 
 _SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - the directory of our user in it is private
+_name_of = functools.cache(unique_name)  # an agent may outlive its run directory
 
 
 def page_directory(run: RunDir, attempt: int, generation: int) -> Path:
@@ -94,4 +97,4 @@ def _make_user_directory() -> Path:
 
 
 def _run_directory(run: RunDir) -> Path:
-    return _user_directory() / run.run_id
+    return _user_directory() / _name_of(run.path)

@@ -8,10 +8,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
+from ciuic_hook._run_name import unique_name
 from ciuic_hook.resume._access import access_of, make_folders, make_private, restore_access
 from ciuic_hook.resume.entries import Entry, Kind, _trusted, newest, of_kind
 from ciuic_hook.resume.protection import Protection, damaged, stamps
 from contract import files
+from contract._run_id import has_id
 from contract.checkpoints.manifest import Manifest, ManifestError
 from contract.config import RunConfig
 from contract.copies import target
@@ -65,12 +67,12 @@ class Recall:
             return local
         touched = local is wanted and not damaged(wanted, exact=False)  # only its own copy is better
         whole = [item for item in _trusted(self._entries, wanted.training) if not damaged(item)]
-        for store, pace, name in self._copies(self._run.run_id):
+        for store, pace, name in self._copies(own := unique_name(self._run.path)):
             if not counts(name, self._entries, wanted) or (touched and name != copy_name(wanted)):
                 continue
             if whole and age(name) <= age(copy_name(whole[-1])):
                 return self._in_place_of(wanted, whole[-1])
-            if save := self._fetch(self._run.run_id, store, pace, name, wanted.training):
+            if save := self._fetch(own, store, pace, name, wanted.training):
                 same = name == copy_name(wanted) and save.folder == wanted.folder
                 return wanted if same else self._in_place_of(wanted, save)
         why = Message("copies.not_restored", path=wanted.path, why=self._why())
@@ -109,7 +111,10 @@ class Recall:
 
     def _look_for_lost_run(self) -> None:
         """The same command may be meant to start over, so its user decides."""
-        alike, own = re.compile(re.escape(self._config.run.name) + r"-\d{8}t\d{6}-\w+"), self._run.run_id
+        own = self._run.run_id
+        alike = re.compile(
+            re.escape(own if has_id(self._run) else self._config.run.name) + r"-\d{8}t\d{6}-\w+"
+        )
         for kind in self._kinds:
             try:
                 runs = target.open_store(self._config, kind, own, os.environ)._runs()  # noqa: SLF001
@@ -118,7 +123,8 @@ class Recall:
                     name = next(filter(store.manifest, copies_in(store)), "")
                     origin = origin_of(_manifest(store, name)[0]) if name else None
                     if origin and origin.command == command_digest(self._run, self._config):
-                        if not os.path.isdir(origin.directory):  # noqa: PTH112 - never raises
+                        reused = has_id(self._run) and unique_name(origin.directory) != run
+                        if reused or not os.path.isdir(origin.directory):  # noqa: PTH112 - never raises
                             self.refusal = Message("copies.lost_run", origin=run, where=store.where, run=own)
                         break
             except (StoreError, ManifestError) as error:
@@ -153,7 +159,7 @@ class Recall:
             inside = Path(origin.save.path).relative_to(origin.save.folder)
             if ".." in inside.parts:
                 raise ManifestError(Message("manifest.shard_outside", path=repr(origin.save.path)))
-            folder = Path(os.path.normpath(origin.save.folder.replace(run_id, self._run.run_id)))
+            folder = Path(os.path.normpath(origin.save.folder.replace(run_id, unique_name(self._run.path))))
             if not self._may_write(folder, manifest):
                 folder = self._run.path / "restored" / name
                 make_private(str(folder.parent))
