@@ -1,6 +1,7 @@
 """The command line: mounts each program's commands. Importing it takes no torch and no submitit."""
 
 import os
+import signal
 import sys
 from contextlib import suppress
 from io import TextIOWrapper
@@ -82,6 +83,8 @@ def _anchor_python_path() -> None:
 
 def main() -> None:
     """Entry point of `ciuic`."""
+    if os.getpid() == 1:  # the kernel drops a signal for which a container's first process has no handler
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     pin_packages()
     _anchor_python_path()
     for stream in (sys.stdout, sys.stderr):

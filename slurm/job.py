@@ -7,6 +7,7 @@ from pathlib import Path
 
 from contract import files
 from contract.layout import RunDir
+from slurm._machine import is_here, pid_namespace
 from slurm.processes import boot_id
 
 VERSION = 1
@@ -21,8 +22,9 @@ class JobRecord:
     job_id: str
     host: str
     boot: str
-    ended: bool = field(default=False, compare=False)  # by the user's word
+    ended: bool = field(default=False, compare=False)  # by the user's word, or by its silence
     allocation: str = ""  # the user's own job, of which the attempt is a step
+    namespace: int = field(default=0, compare=False)  # of the submitter's pids
 
     @property
     def this_boot(self) -> bool:
@@ -50,16 +52,26 @@ def write_job(
 ) -> None:
     host = socket.gethostname()
     record = JobRecord(
-        tag=tag, executor=executor, job_id=job_id, host=host, boot=boot_id(), allocation=allocation
+        tag=tag,
+        executor=executor,
+        job_id=job_id,
+        host=host,
+        boot=boot_id(),
+        allocation=allocation,
+        namespace=pid_namespace(),
     )
     files.replace_json(run.attempt(attempt).job, {"version": VERSION, **asdict(record)})
 
 
 def declare_ended(run: RunDir, attempt: int) -> None:
-    """Record the user's word that a local job on another machine is over."""
+    """Record that a local job on another machine is over."""
     with contextlib.suppress(ValueError):
         record = read_job(run, attempt)
-        if record is not None and record.executor == "local" and record.elsewhere:
+        if (
+            record is not None
+            and record.executor == "local"
+            and not is_here(record.host, record.boot, record.namespace)
+        ):
             files.replace_json(
                 run.attempt(attempt).job, {"version": VERSION, **asdict(replace(record, ended=True))}
             )
@@ -84,6 +96,7 @@ def read_job(run: RunDir, attempt: int) -> JobRecord | None:
             boot=str(value["boot"]),
             ended=bool(value.get("ended")),
             allocation=str(value.get("allocation", "")),
+            namespace=int(value.get("namespace", 0)),
         )
     except KeyError as error:
         raise ValueError(f"{path}: {error} is missing") from error

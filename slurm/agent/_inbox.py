@@ -6,7 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from contract import _nfs, files
-from contract.layout import Root, RunDir
+from contract._run_id import supervisor_root
+from contract.layout import RunDir
 from contract.messages import Message
 from contract.protocol.control import Control, Go, read_control, read_go
 from contract.protocol.heartbeat import Beat
@@ -65,7 +66,7 @@ class Inbox:
         self._summary = _PollSchedule(shortest_s=max(LOCAL_S, shortest_s), longest_s=longest_s)
         self._awaited = 0
         self._stamp: tuple[int, int] | None = None
-        self._supervisor_beat = Root(path=run.path.parent).supervisor(os.getuid()).beat
+        self._supervisor_beat = supervisor_root(run).supervisor(os.getuid()).beat
         self._supervisor_s = supervisor_s
         self._counter: bytes | None = None
         self._opened_at = self._supervisor_at = float("-inf")

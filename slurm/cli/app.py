@@ -8,7 +8,7 @@ import typer
 from contract.errors import warning
 from contract.messages import Message, localize
 from contract.options import Lang, echo
-from slurm.cli._follow import Follow, Followed
+from slurm.cli._follow import Follow, Followed, RunId
 from slurm.cli.bench import app as bench
 from slurm.cli.options import DryRun, Overrides, RootPath
 from slurm.cli.run import run
@@ -86,7 +86,7 @@ def check(
         typer.echo(f"  {localize(line)}")
 
 
-def submit(
+def submit(  # noqa: PLR0913 - each is an option of the command
     config: ConfigPath,
     overrides: Overrides = None,
     root: RootPath = None,
@@ -96,6 +96,7 @@ def submit(
     arguments: ScriptArguments = None,
     sbatch_options: SbatchOptions = None,
     follow: Follow = False,
+    run_id: RunId = None,
 ) -> Followed | None:
     """Create a run from a recipe or sbatch script and submit it. The last line of the output is the run id."""
     from slurm.cli._allocation import enclosing, placed_in
@@ -104,7 +105,15 @@ def submit(
     loaded, store = _load_file(config, sbatch_options, arguments, overrides)
     if follow and loaded.job.executor == "slurm":
         loaded = placed_in(loaded, enclosing(overrides or ()))
-    return submit_run(loaded, source=str(config), root=root, dry_run=dry_run, store=store, follow=follow)
+    return submit_run(
+        loaded,
+        source=str(config),
+        root=root,
+        dry_run=dry_run,
+        store=store,
+        follow=follow,
+        run_id=run_id or "",
+    )
 
 
 def _plot(path: Path, overrides: list[str] | None, *, json_output: bool) -> None:

@@ -13,7 +13,7 @@ import typer
 from contract.errors import located, warning
 from contract.messages import Message
 from contract.options import Lang, echo
-from slurm.cli._follow import Follow, Followed
+from slurm.cli._follow import Follow, Followed, RunId
 from slurm.cli.options import DryRun, Overrides, RootPath
 
 if TYPE_CHECKING:
@@ -63,6 +63,7 @@ def run(  # noqa: PLR0913 - each is an option of the command
     root: RootPath = None,
     dry_run: DryRun = False,
     follow: Follow = False,
+    run_id: RunId = None,
     lang: Lang = "",  # noqa: ARG001 - its callback sets the language
 ) -> Followed | None:
     """Run a command under supervision.
@@ -94,8 +95,15 @@ def run(  # noqa: PLR0913 - each is an option of the command
         config = _load(settings, overrides or (), follow=follow)
         if not dry_run:
             _require_script(config.job, _SOURCE)
-    _describe(config.job)
-    return submit_run(config, source=_SOURCE, root=root, dry_run=dry_run, follow=follow)
+    return submit_run(
+        config,
+        source=_SOURCE,
+        root=root,
+        dry_run=dry_run,
+        follow=follow,
+        run_id=run_id or "",
+        announce=lambda: _describe(config.job),
+    )
 
 
 def _load(settings: dict[str, Any], overrides: Sequence[str], *, follow: bool = False) -> "RunConfig":

@@ -96,8 +96,12 @@ def _split_arguments(words: Sequence[str], own: Mapping[str, bool]) -> tuple[lis
         length = 2 if own.get(words[index]) else 1
         group = words[index : index + length]
         name, _, value = "=".join(group).partition("=")
-        ours = name in own and name not in {"--help", "--follow"} and (name != "--set" or _is_setting(value))
-        if name == "--follow" and name in own:  # a script may have this option
+        ours = (
+            name in own
+            and name not in {"--help", "--follow", "--id"}
+            and (name != "--set" or _is_setting(value))
+        )
+        if name in {"--follow", "--id"} and name in own:  # a script may have this option
             echo(Message("run_command.option_passed", option=name), err=True)
         groups.append((name if ours else "", group))
         index += length

@@ -1,5 +1,6 @@
 """What `ciuic submit` and `ciuic run` share: load the settings, create the run, submit it and report."""
 
+import errno
 import os
 import shlex
 import shutil
@@ -14,6 +15,7 @@ from typing import Any
 import typer
 
 from contract import _streams, files
+from contract._run_id import has_own_supervisor, normalized, supervisor_root
 from contract.config import ConfigError, Problem, RunConfig, parse
 from contract.config.load import override
 from contract.errors import plainly, warning
@@ -24,6 +26,7 @@ from contract.options import echo
 from contract.secrets import conceal_words, concealed_names, is_secret
 from contract.states import ExitCode
 from contract.variables import referenced
+from slurm.cli._existing import run_with_id, warn_of_same_command
 from slurm.cli._follow import Followed, Interrupts
 from slurm.cli.command_warnings import _restart_warnings
 from slurm.cli.job_defaults import with_defaults
@@ -33,6 +36,7 @@ from slurm.cli.site_check import check_site
 from slurm.scheduler.timeouts import telling
 from slurm.submission import environment
 from slurm.submission._allocation import read_allocation, step_command
+from slurm.submission._identity import record_command
 from slurm.submission.create import FIND_S, Outcome, create_run, first_attempt, submission_problems
 from slurm.submission.request import build_request
 from slurm.submission.submit import local_dry_run, render_dry_run
@@ -128,30 +132,55 @@ def submit_run(
     dry_run: bool,
     store: Callable[[RunDir], None] = lambda _: None,
     follow: bool = False,
+    run_id: str = "",
+    announce: Callable[[], None] = lambda: None,
 ) -> Followed | None:
     """Create the run, submit its first attempt and print its id last. `store` adds files to the new directory.
 
-    With `follow` the run is returned instead, and nothing is printed to stdout.
+    With `follow` the run is returned instead, and nothing is printed to stdout. With `run_id` it is returned too, and
+    may exist already. `announce` is called only for a new run.
     """
     config = without_secrets(config)
     if follow and sys.stdout.isatty():  # without a terminal, progress bars take their size from these
         os.environ.update(zip(("COLUMNS", "LINES"), map(str, shutil.get_terminal_size()), strict=True))
-    if not dry_run:
-        _require_trainer(config)
-    warn(config)
     place = Path(root or os.environ.get("CIUIC_ROOT") or config.run.root).expanduser().resolve()
+
+    def existing() -> RunDir | None:
+        return run_with_id(place, run_id, config, store) if run_id else None
+
     try:
         with refusing():
+            if run := existing():
+                return _repeated(run, dry_run=dry_run, follow=follow)
+            announce()
+            if not dry_run:
+                _require_trainer(config)
+            warn(config)
             check_site(config, store, source=source, refuse=not dry_run)
             if dry_run:
                 _print_dry_run(config, place, source, store)
                 return None
-            outcome, interrupts = _create_and_submit(config, place, store, follow=follow)
+            try:
+                outcome, interrupts = _create_and_submit(config, place, store, follow=follow, run_id=run_id)
+            except OSError as error:  # the same command may have been quicker
+                if error.errno in {errno.ENOTEMPTY, errno.EEXIST} and (run := existing()):
+                    return _repeated(run, dry_run=False, follow=follow)
+                raise
     except OSError as error:
         echo(Message("submit.create_failed", place=place, why=plainly(error)), err=True)
         raise typer.Exit(ExitCode.FAILED) from error
     _report(outcome, config, follow=follow)
-    return Followed(run=outcome.run, interrupts=interrupts) if follow else None
+    if not (follow or run_id):
+        return None
+    return Followed(run=outcome.run, interrupts=interrupts, continues=True, detached=not follow)
+
+
+def _repeated(run: RunDir, *, dry_run: bool, follow: bool) -> Followed | None:
+    if dry_run:
+        echo(Message("run_id.exists", path=run.path))
+        return None
+    interrupts = Interrupts(saves=True) if follow else None
+    return Followed(run=run, interrupts=interrupts, continues=True, repeated=True, detached=not follow)
 
 
 def _print_dry_run(config: RunConfig, root: Path, source: str, store: Callable[[RunDir], None]) -> None:
@@ -175,20 +204,24 @@ def _print_dry_run(config: RunConfig, root: Path, source: str, store: Callable[[
 
 
 def _create_and_submit(
-    config: RunConfig, root: Path, store: Callable[[RunDir], None], *, follow: bool
+    config: RunConfig, root: Path, store: Callable[[RunDir], None], *, follow: bool, run_id: str = ""
 ) -> tuple[Outcome, Interrupts | None]:
     """The run is locked before a supervisor can see it, because only this process is sure to have the secrets."""
     locks: list[files.FileLock] = []
 
     def prepare(run: RunDir) -> None:
         store(run)
+        if run_id:
+            record_command(run, run_id, config)
         if follow:
             _streams.request(run)
         locks.append(files.FileLock(run.lock))
         locks[0].acquire(f"submit pid {os.getpid()}\n")
 
-    run = create_run(config, root, prepare)
-    interrupts = Interrupts() if follow else None  # from here on, Ctrl-C must not leave a job behind
+    run = create_run(config, root, prepare, normalized(run_id))
+    # From here on, Ctrl-C must not leave a job behind.
+    interrupts = Interrupts(saves=bool(run_id)) if follow else None
+    warn_of_same_command(run, config)
     if config.job.executor != "slurm":
         return first_attempt(run, config, locks[0]), interrupts
     most_s = config.supervisor.submit_timeout_s + FIND_S
@@ -197,13 +230,14 @@ def _create_and_submit(
 
 
 def _report(outcome: Outcome, config: RunConfig, *, follow: bool = False) -> None:
-    run, supervised = outcome.run, _supervised(Root(path=outcome.run.path.parent))
-    if supervised or not follow:
+    run, supervised = outcome.run, _supervised(supervisor_root(outcome.run))
+    starts_one = follow or has_own_supervisor(run)
+    if supervised or not starts_one:
         _name_secrets(config)
     for doubt in () if outcome.problem else _restart_warnings(config):
         echo(doubt, err=True)
     program = "ciuic" if shutil.which("ciuic") else str(Path(sys.executable).with_name("ciuic"))
-    if not (supervised or follow):
+    if not (supervised or starts_one):
         command = shlex.join([program, "supervise", "--root", str(run.path.parent)])
         echo(Message("run_command.no_supervisor", command=command), err=True)
     if outcome.problem:

@@ -54,14 +54,16 @@ class Outcome:
     retried: bool = False
 
 
-def create_run(config: RunConfig, root: Path, prepare: Callable[[RunDir], None] = lambda _: None) -> RunDir:
+def create_run(
+    config: RunConfig, root: Path, prepare: Callable[[RunDir], None] = lambda _: None, run_id: str = ""
+) -> RunDir:
     """Make the directory of a new run: configuration, control.json and journal, complete or not at all.
 
     `prepare` is called with the directory before it gets its final name.
 
     Raises:
         ConfigError: the configuration asks for what cannot be submitted from here, or the model cannot be downloaded.
-        OSError: the directory cannot be written.
+        OSError: the directory cannot be written, or one with this `run_id` exists.
     """
     problems = submission_problems(config, root) or _fetch_model(config)
     if problems:
@@ -69,8 +71,9 @@ def create_run(config: RunConfig, root: Path, prepare: Callable[[RunDir], None] 
     root.mkdir(parents=True, exist_ok=True)
     # What was asked for may be relative, or another place than --root: alerts name files by what stands here.
     config = config.model_copy(update={"run": config.run.model_copy(update={"root": str(root.absolute())})})
-    run_id = new_run_id(config.run.name, datetime.now(UTC), secrets.token_hex(2))
-    aside = RunDir(path=root / f".{run_id}")  # whoever looks through the root sees it only when it is whole
+    run_id = run_id or new_run_id(config.run.name, datetime.now(UTC), secrets.token_hex(2))
+    # Whoever looks through the root sees it only when it is whole.
+    aside = RunDir(path=root / f".{run_id}.{secrets.token_hex(4)}")
     try:
         aside.path.mkdir()
         _fill(aside, run_id, config)

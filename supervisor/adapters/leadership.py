@@ -18,6 +18,7 @@ from typing import Any
 from contract import _nfs, files
 from contract.layout import Root, SupervisorDir
 from contract.messages import Message, join
+from slurm._machine import pid_namespace
 from slurm.processes import boot_id
 from supervisor.adapters.disk import describe, is_disk_error, probe
 
@@ -47,6 +48,7 @@ class Holder:
     epoch: int
     since: float
     command: str = ""
+    namespace: int = 0  # of the pid
 
     def __str__(self) -> str:
         since = datetime.fromtimestamp(self.since, tz=UTC).strftime("%Y-%m-%d %H:%M:%SZ")
@@ -264,7 +266,13 @@ def _with_next_epoch(
 ) -> Leadership:
     number = 1 + max((_number(path.name) for path in place.path.iterdir()), default=0)
     holder = Holder(
-        host=socket.gethostname(), boot=boot_id(), pid=os.getpid(), epoch=number, since=now, command=command
+        host=socket.gethostname(),
+        boot=boot_id(),
+        pid=os.getpid(),
+        epoch=number,
+        since=now,
+        command=command,
+        namespace=pid_namespace(),
     )
     text = json.dumps(asdict(holder)).encode()
     if not files.create_file(place.epoch(number), text + b"\n"):

@@ -11,14 +11,16 @@ from typing import NoReturn
 
 import typer
 
+from ciuic_hook._run_name import SUFFIX
 from contract import _nfs
+from contract._run_id import normalized
 from contract.journaling.journal import JournalReader
 from contract.journaling.replay import fold
 from contract.layout import RUN_ID, Root, RunDir
 from contract.messages import Message, text
 from slurm.location import _of_first_event
 
-_STAMP = re.compile(r"-\d{8}t\d{6}-[0-9a-f]{4}\Z")  # what `submit` puts behind a run's name
+_STAMP = re.compile(SUFFIX + r"\Z")  # what `submit` puts behind a run's name
 
 
 class NoSuchRunError(LookupError):
@@ -98,7 +100,7 @@ def _matching(root: Root, name: str) -> list[RunDir]:
 def _match_ids(name: str, ids: Collection[str]) -> list[str]:
     """The ids that `name` stands for; the most exact kind of match wins."""
     kinds = (
-        [run_id for run_id in ids if run_id == name],
+        [run_id for run_id in ids if run_id == normalized(name)],
         [run_id for run_id in ids if _STAMP.sub("", run_id) == name],  # tiny, beside tiny-2
         [run_id for run_id in ids if name and run_id.startswith(name)],
         [run_id for run_id in ids if run_id.endswith(f"-{name}")],

@@ -12,9 +12,10 @@ from functools import partial
 import typer
 
 from contract import _streams
+from contract._run_id import has_id, has_own_supervisor, supervisor_root
 from contract.config import read_resolved
 from contract.config._receivers import set_in
-from contract.errors import plainly
+from contract.errors import plainly, warning
 from contract.journaling import events as ev
 from contract.journaling._checks import ResumeChecked
 from contract.journaling._warnings import Warned
@@ -27,13 +28,14 @@ from contract.layout import Root, RunDir
 from contract.messages import Message, code_of, join, localize
 from contract.protocol.requests import RequestKind
 from contract.states import ExitCode, RunState
+from slurm._machine import reap_orphans, sigterm_is_lost, wrappers
 from slurm.cli._follow import Followed, Interrupts
 from slurm.scheduler.timeouts import Patience
 from supervisor.adapters.adoption import run_arguments
 from supervisor.adapters.leadership import current_holder
 from supervisor.adapters.readers.rundir import Observer
 from supervisor.cli._terminal import Terminal
-from supervisor.cli.common import _root_option
+from supervisor.cli.common import _root_option, _supervising
 from supervisor.cli.log_merge import _ProgramOutput
 from supervisor.cli.sparkline import read_trend
 from supervisor.cli.tables import problem_lines, progress_line
@@ -43,6 +45,7 @@ from supervisor.core.messages.truncate import duration, one_line
 from supervisor.core.model.goodput import _lost_s, steps_recorded
 from supervisor.core.model.serialization import judgement
 from supervisor.core.policy.guards import ended
+from supervisor.service._continuation import Continuation
 from supervisor.service._deleted import still_running
 from supervisor.service._foreground import ForegroundSupervisor
 from supervisor.service.cancel import cancel
@@ -94,18 +97,27 @@ def from_now(run: RunDir, interrupts: Interrupts | None) -> Followed:
 def follow(followed: Followed) -> int:
     """The exit code. Without `interrupts` no output is shown, and Ctrl-C only ends the waiting."""
     terminal, supervisor = Terminal(), ForegroundSupervisor(followed.run)
-    for number in (signal.SIGHUP, signal.SIGTERM):
-        if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
+    interrupts, follower = followed.interrupts, None
+    for number, handled in ((signal.SIGHUP, interrupts), (signal.SIGTERM, interrupts and interrupts.saves)):
+        if not handled and signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
             signal.signal(number, _leave)
-    follower = None
     try:
+        if lost := read_journal(followed.run)[1].lost:
+            terminal.say(plainly(ValueError(lost)))
+            return ExitCode.REFUSED if followed.repeated else ExitCode.FAILED
+        if followed.repeated:
+            start = from_now(followed.run, interrupts)
+            followed = replace(followed, seq=start.seq, attempt=start.attempt, tail=start.tail)
         follower = _Follower(followed, terminal, supervisor)
-        return follower.run()
+        return follower.start() if followed.detached else follower.run()
     except (KeyboardInterrupt, typer.Exit) as leaving:
+        code: int = getattr(leaving, "exit_code", _SIGNAL + signal.SIGINT)
+        if follower is not None and follower.supervises and code == _SIGNAL + signal.SIGHUP:
+            supervisor.detach()
         if follower is not None and follower.code is not None:
             return follower.code
         terminal.say(Message("follow.left", ciuic=command_name(), run=run_arguments(followed.run)))
-        return getattr(leaving, "exit_code", _SIGNAL + signal.SIGINT)
+        return code
     except (OSError, ValueError) as error:
         terminal.say(plainly(error))
         return ExitCode.FAILED
@@ -160,10 +172,43 @@ class _Follower:
         self._said: set[str] = set()
         self._resumes: dict[tuple[int, int], str] = {}
         self._queue_at = time.monotonic() + _QUEUE_S[0]
+        self._by_id = followed.continues and has_id(run)
+        self._ends_container = wrappers() is not None
+        self._continuation = Continuation(followed, self._say_once)
+        if followed.repeated:
+            terminal.say(Message("run_id.exists", path=run.path))
+            if self._output and followed.tail:  # a dead job's last lines would read as the present
+                self._output.new()
+
+    @property
+    def supervises(self) -> bool:
+        return self._supervises and self._continuation.may_supervise
+
+    def start(self) -> int:
+        """`--id` without `--follow`: return once the run is under way."""
+        continuation = self._continuation
+        while self._followed.repeated:
+            continuation.poll()
+            if not continuation.pending:
+                break
+            if self.supervises:
+                self._say_once(self._supervisor.ensure())
+            time.sleep(0.1)
+        self._show(self._read_journal())
+        if self._followed.repeated:
+            typer.echo(self._run.run_id)
+        if self._history.state.final:
+            return self._exit_code(self._summarize())
+        if self.supervises and has_own_supervisor(self._run):
+            self._supervisor.detach()
+        elif self._followed.repeated and self.supervises and not current_holder(supervisor_root(self._run)):
+            command = f"{command_name()} {_supervising(self._run)}"
+            self._terminal.say(Message("run_command.no_supervisor", command=command))
+        return ExitCode.FINISHED
 
     def run(self) -> int:
-        if lost := read_journal(self._run)[1].lost:
-            raise ValueError(lost)
+        if self._by_id and sigterm_is_lost():
+            self._terminal.say(warning(Message("run_id.behind_shell")))
         try:
             self._until_ended()
         except (OSError, ValueError):
@@ -175,7 +220,20 @@ class _Follower:
         view = self._summarize()
         if view.verdict.failed and not kept_true(self._config):
             self._failure = judgement(view.observation, view.verdict)
-        return self._finish(exit_code(view.history, self._failure, interrupted=self._answered > 0))
+        return self._finish(self._exit_code(view))
+
+    def _exit_code(self, view: RunView) -> int:
+        """With `--id`, a platform must be able to tell a run that its restart would continue from all others."""
+        code = exit_code(view.history, self._failure, interrupted=self._answered > 0)
+        if code == ExitCode.FINISHED or self._answered:
+            return code
+        continuation = self._continuation
+        if continuation.by_sigterm and (self._by_id or continuation.stopped):
+            return _SIGNAL + signal.SIGTERM
+        if not self._by_id:
+            return code
+        self._terminal.say(Message("run_id.stays_stopped"))
+        return ExitCode.REFUSED
 
     def _until_ended(self) -> None:
         job = self._config.job
@@ -184,11 +242,14 @@ class _Follower:
         while not over:
             self._run.config.stat()
             news = self._read_journal()  # before the logs, which then hold what led to it
-            over = ended(self._history)
+            self._continuation.poll()
+            current = self._continuation.history
+            over = ended(self._history) and ended(current) and not self._continuation.pending
             if not over and time.monotonic() - observed_at >= max(1.0, 2 * pause_s):
                 observed_at, over = time.monotonic(), self._observe()
             self._show(news)
             if not over:
+                self._answer_signals()
                 self._answer_interrupts()
                 time.sleep(pause_s)
 
@@ -247,8 +308,10 @@ class _Follower:
     def _observe(self) -> bool:
         """Keep the run supervised, and note its progress and problems. True if it has ended without a record."""
         now, config, slurm = time.time(), self._config, None
-        if self._supervises:
+        if self.supervises:
             self._say_once(self._supervisor.ensure() or self._supervised_elsewhere())
+        if os.getpid() == 1:
+            reap_orphans(but=self._supervisor.pid)
         waiting = config.job.executor == "slurm" and not self._run.attempt(self._history.at[0]).claim.exists()
         if (waiting or not self._supervises) and time.monotonic() >= self._queue_at:
             self._queue_at, slurm = time.monotonic() + _QUEUE_S[1], Patience(LOOK_S)
@@ -263,10 +326,12 @@ class _Follower:
         self._progress = (
             "" if config.job.command or view.state is not RunState.RUNNING else self._trained(view)
         )
-        return not kept_true(config) and (view.state.final or view.verdict.failed)
+        return not (kept_true(config) or self._continuation.pending) and (
+            view.state.final or view.verdict.failed
+        )
 
     def _supervised_elsewhere(self) -> str:
-        holder = current_holder(Root(path=self._run.path.parent))
+        holder = None if has_own_supervisor(self._run) else current_holder(supervisor_root(self._run))
         foreign = holder and holder.host != socket.gethostname() and self._config.job.executor == "local"
         return Message("follow.other_host", holder=holder) if foreign else ""
 
@@ -283,6 +348,18 @@ class _Follower:
         if view.left_s is not None:
             parts.append(Message("follow.time_left", time=duration(view.left_s, spoken())))
         return "   ".join(map(localize, parts))
+
+    def _answer_signals(self) -> None:
+        interrupts, continuation = self._followed.interrupts, self._continuation
+        if continuation.stopped and not continuation.history.state.final:
+            raise typer.Exit(_SIGNAL + signal.SIGTERM)
+        if (
+            interrupts
+            and interrupts.hung_up
+            and not (continuation.pending or interrupts.terminated or self._ends_container)
+        ):
+            self._answer_interrupts()
+            raise typer.Exit(_SIGNAL + signal.SIGHUP)
 
     def _answer_interrupts(self) -> None:
         interrupts = self._followed.interrupts
@@ -323,6 +400,8 @@ class _Follower:
         advice = recommendation(view, ciuic, root)
         if view.state.final and code_of(advice) != "view.fix_checkpoint":  # the others name only `resume`
             advice = recommendation(view, ciuic, f"--follow {root}")
+        if self._by_id and self._continuation.by_sigterm and code_of(advice) == "view.resume":
+            advice = Message("run_id.repeat")
         for line in (
             join([self._run.run_id, one_line(situation(view, lang), 4 * _LINE_BYTES)], "colon"),
             "   ".join(localize(item) for item in figures if item),
@@ -341,6 +420,10 @@ class _Follower:
             if time.monotonic() - began > LOOK_S:
                 self._say_once(Message("follow.finishing"))
             time.sleep(0.05)
+            for line in self._read_journal():
+                self._terminal.say(line)
+            if not self._history.state.final and self._run.config.exists():  # another command has resumed it
+                self._supervisor.detach()
         for line in self._read_journal():
             self._terminal.say(line)
         return code

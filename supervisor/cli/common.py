@@ -14,6 +14,7 @@ from contract.messages import code_of, text
 from contract.options import echo
 
 if TYPE_CHECKING:
+    from contract.layout import RunDir
     from supervisor.view.load import Reading
     from supervisor.view.run_view import RunView
 
@@ -97,14 +98,22 @@ def _report_deleted(root: Path | None) -> None:
 
 def unwatched_s(root: Path | None, reading: Any, now: float) -> float | None:
     """The age of the last journal entry if no supervisor is running; None if one is, or the run has finished."""
-    from contract.layout import Root
+    from contract._run_id import supervisor_root
     from supervisor.adapters.leadership import current_holder
 
     del root  # a run that was named by its directory may be under another one
-    if reading.history.state.final or current_holder(Root(path=reading.run.path.parent)) is not None:
+    if reading.history.state.final or current_holder(supervisor_root(reading.run)) is not None:
         return None
     since: float = reading.events[-1].time if reading.events else now
     return max(0.0, now - since)
+
+
+def _supervising(run: "RunDir") -> str:
+    """The arguments of the command that gives this run a supervisor."""
+    from contract._run_id import has_own_supervisor
+
+    words = ["resume", "--follow", run.run_id] if has_own_supervisor(run) else ["supervise"]
+    return shlex.join([*words, "--root", str(run.path.parent)])
 
 
 def view_for(root: Path | None, reading: "Reading", now: float) -> "RunView":

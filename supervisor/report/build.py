@@ -2,7 +2,8 @@
 
 from functools import partial
 
-from contract.layout import Root, RunDir
+from contract._run_id import supervisor_root
+from contract.layout import RunDir
 from slurm.scheduler.timeouts import Patience
 from supervisor.adapters.leadership import current_holder
 from supervisor.report.curves import read_curves
@@ -23,7 +24,7 @@ def report_facts(
         ConfigError: run.toml cannot be read.
     """
     reading = read(run, now, monotonic, slurm=slurm)
-    view = view_of(reading, now, supervised=current_holder(Root(path=run.path.parent)) is not None)
+    view = view_of(reading, now, supervised=current_holder(supervisor_root(run)) is not None)
     output = report_output(
         view, reading.events, read_curves(run, view.history if reading.config.job.command else None)
     )

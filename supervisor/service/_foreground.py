@@ -1,29 +1,41 @@
-"""The supervisor that a command starts while it waits for a run: `python -m supervisor.service._foreground RUN_DIR PID`.
+"""The supervisor that a command starts while it waits for a run: `python -m supervisor.service._foreground RUN_DIR`.
 
-It is a process of its own, so that a blocked terminal or Ctrl-Z delays no recovery. It serves the whole root, ends with
-its command, and gives way to `ciuic supervise`.
+It is a process of its own, so that a blocked terminal or Ctrl-Z delays no recovery. It serves the whole root, or only
+a run that has its own supervisor, and stands by while another does. It ends with the run, unless its command stops it.
 """
 
 import contextlib
-import ctypes
 import os
-import signal
 import subprocess
 import sys
 import time
+from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 from contract import _nfs
+from contract._run_id import has_own_supervisor, supervisor_root
 from contract.installation import module_command
+from contract.journaling.history import History
+from contract.journaling.journal import JournalReader
+from contract.journaling.replay import fold
 from contract.language import spoken
 from contract.layout import Root, RunDir
 from contract.messages import Message
-from supervisor.adapters.leadership import _WANTED, RefusedError, current_holder, take, take_or_defer
+from supervisor.adapters.leadership import (
+    _WANTED,
+    AnyLeadership,
+    RefusedError,
+    current_holder,
+    take,
+    take_or_defer,
+)
 from supervisor.core.policy.guards import ended
+from supervisor.service._takeover import job_elsewhere
 from supervisor.service.daemon import Daemon, Options
 from supervisor.service.log import line_log
 
-_PR_SET_PDEATHSIG = 1
+_STANDBY_S, _POLL_S = 3.0, 0.5
 _ALERTS_S = 20.0  # after the run's end; what is undelivered then stays in the outbox
 _RESTART_S = (2.0, 60.0)  # after its exit: at first, and at most
 
@@ -32,7 +44,7 @@ class ForegroundSupervisor:
     """The command's side: keeps that process alive while the root has no other supervisor."""
 
     def __init__(self, run: RunDir) -> None:
-        self._run, self._root = run, Root(path=run.path.parent)
+        self._run, self._root = run, supervisor_root(run)
         self._process: subprocess.Popen[bytes] | None = None
         self._due_at, self._pause_s = 0.0, _RESTART_S[0]
 
@@ -40,25 +52,40 @@ class ForegroundSupervisor:
     def running(self) -> bool:
         return self._process is not None and self._process.poll() is None
 
+    @property
+    def pid(self) -> int:
+        return self._process.pid if self._process else 0
+
     def ensure(self) -> str:
         """Start it if that is due. Returns why the run is not supervised, if something is wrong."""
         if self.running:
             return ""
         if self._process is not None:
             failed, self._process = self._process.returncode, None
-            self._due_at = time.monotonic() + self._pause_s
-            self._pause_s = min(2 * self._pause_s, _RESTART_S[1])
-            return Message("follow.supervisor_failed", log=_log_of(self._root)) if failed else ""
+            if failed:
+                self._due_at = time.monotonic() + self._pause_s
+                self._pause_s = min(2 * self._pause_s, _RESTART_S[1])
+                return Message("follow.supervisor_failed", log=_log_of(self._root))
         if time.monotonic() >= self._due_at and current_holder(self._root) is None:
+            self._start()
+        return ""
+
+    def detach(self) -> None:
+        """Leave one behind, also beside another supervisor of the root, which may end before this run."""
+        if not (has_own_supervisor(self._run) and current_holder(self._root)):
+            self._start()
+        self._process = None
+
+    def _start(self) -> None:
+        if not self.running:
             self._process = subprocess.Popen(
-                module_command(__name__, self._run.path, os.getpid()),
+                module_command(__name__, self._run.path),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
                 env={**os.environ, "CIUIC_LANG": spoken()},
                 start_new_session=True,  # the terminal's signals are for the command
             )
-        return ""
 
     def stop(self) -> None:
         """It still records the alerts that are on their way."""
@@ -71,17 +98,26 @@ class ForegroundSupervisor:
 class _ForegroundDaemon(Daemon):
     """Ends when its run is at rest, or when another supervisor waits for the root."""
 
-    followed = ""
-    _ended_s = 0.0
+    def __init__(self, run: RunDir, leadership: AnyLeadership, say: Callable[[str], None]) -> None:
+        super().__init__(supervisor_root(run), leadership, Options(), say)
+        self.gave_way = False
+        self._followed, self._ended_s = run, 0.0
+        self._world = replace(self._world, dedicated=has_own_supervisor(run))
+
+    def _listed(self) -> list[RunDir]:
+        if not self._world.dedicated:
+            return super()._listed()
+        return [self._followed] if _nfs.exists(self._followed.config) else []
 
     def _finished(self, elapsed_s: float) -> bool:
-        if _nfs.exists(self._root.supervisor(os.getuid()).path / _WANTED):
+        self.gave_way = _nfs.exists(self._root.supervisor(os.getuid()).path / _WANTED)
+        run = self._runs.get(self._followed.run_id)
+        if self.gave_way or (run and self._world.dedicated and job_elsewhere(run.run, run.history)):
             return True
-        run = self._runs.get(self.followed)
         if run is None:
             settled, resting = True, not self._deleted.pending
         else:
-            settled = run.looked and ended(run.history) and not run._copying  # noqa: SLF001
+            settled = run.looked and _at_rest(run.run, run.history) and not run._copying  # noqa: SLF001
             resting = run.resting
         self._ended_s = self._ended_s if settled else elapsed_s
         return settled and (resting or elapsed_s - self._ended_s > _ALERTS_S)
@@ -91,23 +127,31 @@ def _log_of(root: Root) -> Path:
     return root.supervisor(os.getuid()).path / "follow.log"
 
 
-def main(run_dir: str, parent: str) -> int:
-    """0 also if somebody else supervises the root."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
-    if os.getppid() != int(parent):
-        return 0
-    root = Root(path=Path(run_dir).parent)
+def _at_rest(run: RunDir, history: History) -> bool:
+    return ended(history) and not _nfs.names(run.requests)
+
+
+def main(run_dir: str, _parent: str = "") -> int:
+    """A command of an older release also passes its pid."""
+    run = RunDir(path=Path(run_dir))
+    root, journal, history = supervisor_root(run), JournalReader(run.journal), History()
     with contextlib.suppress(OSError):
+        run.config.stat()
         _log_of(root).parent.mkdir(parents=True, exist_ok=True)
-    say = line_log(spoken(), _log_of(root))
-    try:
-        leadership = take_or_defer(root, lambda: take(root, command="--follow"), say)
-    except RefusedError as error:
-        say(str(error))
-        return 0
-    daemon = _ForegroundDaemon(root, leadership, Options(), say)
-    daemon.followed = Path(run_dir).name
-    return daemon.run()
+    say, due_at = line_log(spoken(), _log_of(root)), 0.0
+    while _nfs.exists(run.config):
+        history = fold(journal.new(), history)
+        if (due_at and _at_rest(run, history)) or (has_own_supervisor(run) and job_elsewhere(run, history)):
+            break
+        if time.monotonic() >= due_at:
+            with contextlib.suppress(RefusedError):
+                leadership = take_or_defer(root, lambda: take(root, command="--follow"), say)
+                daemon = _ForegroundDaemon(run, leadership, say)
+                if (code := daemon.run()) or not daemon.gave_way:
+                    return code
+            due_at = time.monotonic() + _STANDBY_S
+        time.sleep(_POLL_S)
+    return 0
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ import math
 import time
 from collections.abc import Callable
 
+from contract._run_id import supervisor_root
 from contract.config import ConfigError, read_resolved
 from contract.errors import plainly
 from contract.journaling.history import History
@@ -56,7 +57,7 @@ def _cancel_by_request(
     except OSError as error:
         return _cancel_without_request(run, jobs, error)
     try:
-        fallback = _Fallback(root, request, jobs, wait_s)
+        fallback = _Fallback(supervisor_root(run), request, jobs, wait_s)
         answer = await_answer(root, run, request, RequestKind.CANCEL, wait_s, say, meanwhile=fallback)
     except (OSError, OvertakenError) as error:  # this command cannot act as the supervisor
         say(plainly(error))

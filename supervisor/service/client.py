@@ -5,9 +5,10 @@ import getpass
 import os
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
+from contract._run_id import has_own_supervisor, supervisor_root
 from contract.config import ConfigError, read_resolved
 from contract.files import FileLock, lock_is_held
 from contract.journaling.events import Event, EvidenceKept, ProfileKept, RequestDone
@@ -79,9 +80,16 @@ def check_owner(run: RunDir, kind: RequestKind) -> None:
 
 def send(run: RunDir, kind: RequestKind, args: Mapping[str, Any] | None = None) -> str:
     """Write a request and return its id."""
-    request = Request(id=new_id(time.time()), kind=kind, by=getpass.getuser(), args=args or {})
+    request = Request(id=new_id(time.time()), kind=kind, by=_user_name(), args=args or {})
     write_request(run, request)
     return request.id
+
+
+def _user_name() -> str:
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):  # a container may run as a uid that its image does not know
+        return str(os.getuid())
 
 
 def await_answer(
@@ -95,6 +103,7 @@ def await_answer(
     meanwhile: Callable[[History], Outcome | None] = lambda _: None,
 ) -> Outcome:
     """`meanwhile` is called while there is no answer, and may give one."""
+    root = supervisor_root(run) if has_own_supervisor(run) else root
     watch = _Watch(run, request_id, meanwhile)
     deadline = time.monotonic() + wait_s
     with telling(say, Message(f"request.await_{_waited_for(run, kind)}", seconds=wait_s)):
@@ -163,7 +172,8 @@ def _ourselves(
     """Be the supervisor of this one run until the wish is carried out."""
     say(Message("request.no_supervisor"))
     logged: list[str] = []  # in one iteration; a refusal is printed without them
-    world = make_world(leadership, logged.append)
+    own = has_own_supervisor(run)  # its jobs start where its command runs, which may not be here
+    world = replace(make_world(leadership, logged.append), dedicated=own, submits=not own)
     supervision = Supervision(run, world)
     try:
         while time.monotonic() < deadline:
@@ -175,7 +185,7 @@ def _ourselves(
                 logged.clear()
             while logged:
                 say(logged.pop(0))
-            if done is not None and (not done.ok or (watch.at_rest and watch.passed_on)):
+            if done is not None and (not done.ok or ((own or watch.at_rest) and watch.passed_on)):
                 return watch.outcome(done)
             if done is None and (outcome := watch.meanwhile()):
                 return outcome

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from contract import _nfs
 from contract.journaling.history import History
-from contract.layout import Root
+from contract.layout import Root, RunDir
 from contract.messages import Message, join
 from supervisor.adapters.leadership import AnyLeadership, OvertakenError
 from supervisor.adapters.queues import Queues
@@ -238,12 +238,15 @@ class Daemon:
         if self._discovered_at is not None and now - self._discovered_at < _DISCOVER_S:
             return
         self._discovered_at = now
-        found = {run.run_id: run for run in runs_under(self._root)}
+        found = {run.run_id: run for run in self._listed()}
         for name in [name for name in self._runs if name not in found and not self._lanes.is_late(name)]:
             self._drop(name)
         for name, run in found.items():
             if name not in self._runs:
                 self._runs[name] = Supervision(run, self._world)
+
+    def _listed(self) -> list[RunDir]:
+        return runs_under(self._root)
 
     def _sleep(self, stop: StopSignal) -> None:
         """Until the next pass, which a probe may bring forward."""

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
+from contract._run_id import has_own_supervisor
 from contract.config import RunConfig, read_resolved
 from contract.files import FileLock
 from contract.journaling import events as ev
@@ -91,6 +92,8 @@ class World:
     """Call before using a shared part: reacquires the lock that an iteration loses when it blocks too long."""
     version: str = ""
     histories: Callable[[], Iterable[History]] = tuple  # of all its runs
+    dedicated: bool = False  # the leadership is that of one run's own supervisor
+    submits: bool = True  # whether new attempts may start from this process
 
 
 @dataclass(kw_only=True)
@@ -340,6 +343,8 @@ class Supervision:
         if owner != os.getuid():
             return Message("daemon.other_owner", owner=owner, uid=os.getuid())
         self._history = fold(self._reader.new(), self._history)
+        if not self._world.dedicated and has_own_supervisor(self.run):
+            return Message("run_id.own_supervisor")
         trouble = self._lost_job.obstacle(self._history)
         return Message("policy.unmanaged", reason=trouble) if trouble else ""
 
@@ -370,7 +375,11 @@ class Supervision:
     def _observe_unmanaged(self) -> None:
         """Keep `shown` current for an unmanaged run that has not ended."""
         over = self.shown is not None and self.shown.state is not None and self.shown.state.final
-        if not self._history.state.final and not over:
+        if has_own_supervisor(
+            self.run
+        ):  # its state changes without us; readers refresh a run that has no snapshot
+            self.shown = None
+        elif not self._history.state.final and not over:
             self._onlooker = self._onlooker or Onlooker(self.run)
             self.shown = self._onlooker.look(self._world.clock(), self._world.monotonic())
 
@@ -495,7 +504,8 @@ class Supervision:
         for action in actions:
             if isinstance(action, do.Wait) and code_of(action.reason) in _STORM_REASONS:
                 self._log_once(Message("daemon.storm"))
-            active.executor.execute(action)
+            if self._world.submits or not isinstance(action, do.Submit) or observation.job.state.alive:
+                active.executor.execute(action)
         active.config = active.executor.config  # a request may have changed it
         case = Case(
             history=active.journal.history,

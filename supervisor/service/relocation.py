@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from contract._run_id import has_id, supervisor_root
 from contract.config import ConfigError, read_resolved
 from contract.files import FileLock, lock_is_held
 from contract.journaling import events as ev
@@ -101,7 +102,10 @@ def _prepare_resume(run: RunDir) -> str:
         return describe(remote, run)
     newest = fold(JournalReader(run.journal).new()).newest
     if location.kind is not Kind.ORIGINAL or (newest and newest.ended):
-        others = jobs_named(location.origin.run_id, slurm=slurm)
+        unrelated = (
+            has_id(run) and not slurm and location.kind is Kind.ORIGINAL
+        )  # another root may use the id
+        others = [] if unrelated else jobs_named(location.origin.run_id, slurm=slurm)
         if others and not running_jobs(run):
             return Message("location.same_name", run=location.origin.run_id, jobs=" ".join(others))
     if location.kind is not Kind.ORIGINAL or _abandoned(run, location.origin):
@@ -118,7 +122,7 @@ def _is_active(run: RunDir) -> bool:
 
 def _abandoned(run: RunDir, origin: RunDir) -> bool:
     """Whether the run was moved in mid-training, and has neither a job nor a supervisor here."""
-    supervised = Root(path=run.path.parent).supervisor(os.getuid()).beat.exists() or lock_is_held(run.lock)
+    supervised = supervisor_root(run).supervisor(os.getuid()).beat.exists() or lock_is_held(run.lock)
     if supervised or os.access(origin.config, os.F_OK):
         return False
     return not fold(JournalReader(run.journal).new()).state.final and not running_jobs(run)

@@ -14,7 +14,7 @@ from typing import Self
 class StopSignal:
     """`asked` turns true; `wait` ends at once then. Afterwards the signals mean what they meant before.
 
-    `reload`: whether SIGHUP is a wish too. It is where systemd sends it; from a terminal it still is the end.
+    `reload`: whether SIGHUP is a wish too. It is where systemd sends it; from a closed terminal it is ignored.
     """
 
     def __init__(self, *, reload: bool = False) -> None:
@@ -24,8 +24,9 @@ class StopSignal:
         self._before = {
             number: signal.signal(number, self._ask) for number in (signal.SIGTERM, signal.SIGINT)
         }
-        if reload:
-            self._before[signal.SIGHUP] = signal.signal(signal.SIGHUP, self._ask_reload)
+        self._before[signal.SIGHUP] = signal.signal(
+            signal.SIGHUP, self._ask_reload if reload else lambda *_: None
+        )
 
     def reload_asked(self) -> bool:
         """Whether a fresh start was asked for since the last question."""

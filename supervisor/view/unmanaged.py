@@ -8,11 +8,13 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from contract._run_id import has_own_supervisor, supervisor_root
 from contract.config import read_resolved
 from contract.config._receivers import in_effect
 from contract.errors import plainly
 from contract.journaling.history import History
 from contract.layout import Root, RunDir
+from supervisor.adapters.leadership import current_holder
 from supervisor.adapters.readers.rundir import Observer
 from supervisor.notify.webhooks import robot_for
 from supervisor.view.effective_state import snapshot
@@ -99,7 +101,8 @@ class Refresher:
             if item.seen.state.final:
                 item.check_journal(run)
             reading = observe(run, config, item.history(item.seen), now, time.monotonic())
-            item.seen = replace(item.seen, shown=snapshot(reading, now))
+            supervised = has_own_supervisor(run) and current_holder(supervisor_root(run)) is not None
+            item.seen = replace(item.seen, shown=snapshot(reading, now, supervised=supervised))
         except Exception as error:  # damage of any kind affects only this run
             item.seen = replace(item.seen, problem=plainly(error))
         item.cost_s, item.read_at = time.thread_time(), time.monotonic()

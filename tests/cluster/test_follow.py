@@ -208,3 +208,42 @@ def test_an_allocation_is_read_from_scontrol(fields, gpus):
     assert (found.nodes, found.gpus_per_node, found.left_s) == (("n1", "n2"), gpus, 85_800)
     assert parse_allocation(line.replace("1-00:00:00", "UNLIMITED")).left_s is None
     assert parse_allocation(line.replace("RUNNING", "COMPLETING")) is None
+
+
+@pytest.mark.slow
+def test_an_id_submits_one_run_and_sigterm_pauses_it_until_the_command_is_repeated(field, tmp_path):
+    words = ["submit", "--id=job", f"--root={field.root.path}", recipe(field, tmp_path)]
+    place = {"env": field.environment, "cwd": tmp_path}
+    assert [run_ciuic(*words, **place).stdout.split()[-1] for _ in range(2)] == ["job", "job"]
+    run = only_run(field)
+    (job,) = jobs(field)
+    elsewhere = run_ciuic(*words, f"--root={tmp_path / 'other'}", **place)
+    assert (elsewhere.returncode, f"Slurm job {job}" in elsewhere.stderr) == (78, True)
+    with Terminal(CIUIC, *words, "--follow", **place) as shell:
+        wait_for(lambda: history(run).state == "running", what="training")
+        shell.process.terminate()
+        assert shell.exit_code() == 143
+    saved = history(run).saved_step
+    assert saved
+    assert not jobs(field)
+    assert run_ciuic(*words, **place).returncode == 0
+    (job,) = jobs(field)
+    with Terminal(CIUIC, *words, "--follow", **place) as shell:
+        wait_for(lambda: history(run).state == "running", what="training")
+        field.cluster.run("scancel", job)
+        assert shell.exit_code() == 77
+    assert history(run).generation(2, 1).resume_step == saved
+    assert run_ciuic(*words, **place).returncode == 77
+    assert not jobs(field)
+
+
+@pytest.mark.slow
+def test_an_id_refuses_an_edited_script(field, tmp_path):
+    (script := tmp_path / "job.sbatch").write_text("#!/bin/bash\necho one >> done\n")
+    words = ["submit", "--follow", "--id=script", f"--root={field.root.path}", *QUICK, script]
+    place = {"env": field.environment, "cwd": tmp_path}
+    assert [run_ciuic(*words, **place).returncode for _ in range(2)] == [0, 0]
+    script.write_text("#!/bin/bash\necho two >> done\n")
+    refused = run_ciuic(*words, **place)
+    assert (refused.returncode, "+echo two" in refused.stderr) == (78, True)
+    assert (tmp_path / "done").read_text() == "one\n"

@@ -29,7 +29,7 @@ WALKTHROUGHS = {
     "published model": block("docs/en/models.md", "hf_config"),
 }
 NOT_RUN = {
-    r"demo|doctor$|service install|supervise --metrics-port": "other tests run it, with their own options",
+    r"demo|doctor$|service install|supervise --metrics-port|\w+ --follow --id": "other tests run it, with their own options",
     r"trainer build-ops": "changes the installation",
     r"submit (--set \S+ |--follow )?job.sbatch|run (--nodes|--set)|(doctor --config|submit) CONFIG": "needs the reader's job",
     r"trainer prepare-data data/(web|ads|books|code|split)": "needs the reader's data",

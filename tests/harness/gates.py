@@ -56,6 +56,10 @@ class Gate:
         arrivals = (Arrival(**json.loads(line)) for line in lines)
         return {item.rank: item for item in arrivals if item.process}
 
+    def arrivals(self) -> int:
+        """How many ranks have come here. Unlike `held`, it also counts those in a container."""
+        return self._arrivals.read_text().count("\n")
+
     def wait(self, ranks=1, seconds=200) -> None:
         """Until so many ranks are held. Under ciuic, use `Run.wait_at`."""
         wait_for(lambda: len(self.held()) >= ranks, seconds, f"{ranks} ranks at {self}")

@@ -25,6 +25,7 @@ from contract.layout import Root, RunDir
 from slurm.agent.workers.progress_records import page_directory
 from supervisor.demo.webhook_server import Robot
 from tests.cli import run_ciuic
+from tests.harness.containers import Container
 from tests.harness.gates import Gate
 from tests.harness.run import Run, is_running
 from tests.ports import NO_PROVIDERS
@@ -59,6 +60,7 @@ class Harness:
         self._supervisors: list[subprocess.Popen] = []
         self.gates: list[Gate] = []
         self._runs: list[Run] = []
+        self._containers: list[Container] = []
 
     # The program
 
@@ -99,6 +101,10 @@ class Harness:
         self.add("gate_trainer.py", "sitecustomize.py")
         gated = f"job.environment.PYTHONPATH={json.dumps(str(self.project))}"
         return self.submit(recipe, gated, *settings, python=python)
+
+    def container(self, *command, **machine) -> Container:
+        self._containers.append(Container(self, *command, **machine))
+        return self._containers[-1]
 
     def adopt(self, directory: RunDir) -> Run:
         """A run that was put into the root in another way."""
@@ -174,6 +180,9 @@ class Harness:
                 shared_memory = page_directory(run.directory, 1, 1).parent
                 afterwards.callback(shutil.rmtree, shared_memory, ignore_errors=True)
                 afterwards.callback(self._end, run)
+            for container in self._containers:
+                print(f"--- container\n{container.output()[-3000:]}")
+                afterwards.callback(container.kill)
             for gate in self.gates:
                 afterwards.callback(gate.open)
             for process in self._supervisors:

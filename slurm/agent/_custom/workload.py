@@ -8,6 +8,7 @@ from pathlib import Path
 
 from ciuic_hook._warm import protocol
 from ciuic_hook.resume.entries import EntryReader, mailbox
+from contract._run_id import SIGTERM_MARKER
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.messages import Message
@@ -279,7 +280,10 @@ class CustomScript(Workload):
     def ask_to_save(self, now: float, *, pause: bool) -> None:
         del now
         if self._save is not None:
-            self._save.ask(pause=pause, grace=self.grace)
+            sigterm = self._me.local and os.access(
+                self._run.attempt(self._attempt).submission / SIGTERM_MARKER, os.F_OK
+            )
+            self._save.ask(pause=pause, grace=self.grace, sigterm=sigterm)
 
     def writing(self, now: float) -> bool:
         return self._save is not None and self._save.writing(now)

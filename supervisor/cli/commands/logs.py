@@ -62,10 +62,10 @@ def logs(  # noqa: PLR0913, PLR0917 - each is an option of the command
 
 def _until_ended(run: "RunDir") -> Callable[[], bool]:
     """Waits for the next poll. False one poll after the run's end, which brings its last lines."""
+    from contract._run_id import supervisor_root
     from contract.journaling.history import History
     from contract.journaling.journal import JournalReader
     from contract.journaling.replay import fold
-    from contract.layout import Root
     from contract.protocol.heartbeat import read_beat
     from supervisor.adapters.leadership import current_holder
     from supervisor.core.policy.guards import ended
@@ -78,7 +78,7 @@ def _until_ended(run: "RunDir") -> Callable[[], bool]:
             return False
         history = fold(journal.new(), history)
         over = ended(history) or not run.config.exists()
-        if not over and current_holder(Root(path=run.path.parent)) is None:  # then nobody records the end
+        if not over and current_holder(supervisor_root(run)) is None:  # then nobody records the end
             paths = list(run.attempt(history.at[0]).beats.glob("*"))
             over = bool(paths) and all(beat and beat.done_code is not None for beat in map(read_beat, paths))
         return wait(_LOOK_S)

@@ -1,16 +1,19 @@
 """`ciuic pause`, `resume`, `cancel`, `dump`, `set`, `ack` and `silence`: send a request and print its outcome."""
 
 import errno
+import os
 import re
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from contract._run_id import has_id, has_own_supervisor
 from contract.errors import plainly
 from contract.language import language
 from contract.messages import Message, join, localize, text
@@ -50,14 +53,16 @@ def resume(
 ) -> None:
     """Resume a paused, failed or cancelled run."""
     if not follow:
-        _ask(run, "resume", root, wait, language(lang), overrides or (), skip_batch=skip_batch)
+        found = _ask(run, "resume", root, wait, language(lang), overrides or (), skip_batch=skip_batch)
+        if has_own_supervisor(found):
+            _start_if_here(found)
         return
     from supervisor.adapters.runs import NoSuchRunError, root_of
     from supervisor.cli import _follow
 
     try:
         found = _target(root_of(root), run)[1]
-        followed = _follow.from_now(found, Interrupts())
+        followed = replace(_follow.from_now(found, Interrupts(saves=has_id(found))), continues=True)
     except (NoSuchRunError, OSError) as error:
         fail("resume", error)
     if followed.tail and not (overrides or skip_batch):
@@ -185,7 +190,7 @@ def _ask(  # noqa: PLR0913 - the options of seven commands
     job_ended: bool = False,
     follow: bool = False,
     skip_batch: bool = False,
-) -> None:
+) -> "RunDir":
     from contract.config import ConfigError, read_resolved
     from contract.protocol.live_settings import checked
     from contract.protocol.requests import RequestKind
@@ -203,6 +208,7 @@ def _ask(  # noqa: PLR0913 - the options of seven commands
         def say(message: str) -> None:
             typer.echo(translate(message, lang), err=True)
 
+        _release_lost_machine(found)
         changes: Sequence[object] = ()
         saved = None
         if kind in {"set", "resume"}:
@@ -235,6 +241,29 @@ def _ask(  # noqa: PLR0913 - the options of seven commands
     typer.echo(localize(join([found.run_id, outcome.told(lang)], "colon"), lang), err=follow)
     if not outcome.ok:
         raise typer.Exit(1)
+    return found
+
+
+def _release_lost_machine(run: "RunDir") -> None:
+    """The container of a run with `--id` comes and goes, so nobody has to vouch for its end."""
+    from supervisor.service._takeover import Takeover
+    from supervisor.view.load import read_journal
+
+    with suppress(OSError, ValueError):  # the request reports what is wrong with the directory
+        if has_own_supervisor(run) and run.path.stat().st_uid == os.getuid():
+            Takeover(run).settle(read_journal(run)[1])
+
+
+def _start_if_here(run: "RunDir") -> None:
+    """A resume from a login node or a short-lived container must not train there."""
+    from supervisor.service._foreground import ForegroundSupervisor
+    from supervisor.service._takeover import last_job, ran_here
+    from supervisor.view.load import read_journal
+
+    if os.getpid() != 1 and ran_here(last_job(run, read_journal(run)[1])):
+        ForegroundSupervisor(run).detach()
+    else:
+        typer.echo(text("view.next", text=Message("run_id.repeat")), err=True)
 
 
 def _target(root: "Root", name: str) -> tuple["Root", "RunDir"]:

@@ -1,8 +1,7 @@
 """`ciuic status`: the run list, or one run in detail."""
 
-import shlex
 import time
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -15,6 +14,7 @@ from supervisor.cli.common import (
     Where,
     _report_deleted,
     _root_option,
+    _supervising,
     find,
     out,
     patience,
@@ -113,7 +113,9 @@ def _details(
     age = unwatched_s(root, reading, now) if reading.events else None
     advice = recommendation(view, command_name(), _root_option(root))
     if not advice and age is not None and view.verdict.failed and not view.state.final:
-        advice = text("view.start_supervisor", lang, ciuic=command_name(), root=shlex.quote(str(root)))
+        advice = text(
+            "view.start_supervisor", lang, ciuic=command_name(), arguments=_supervising(reading.run)
+        )
     return facts, read_trend(reading.run), lang, age, advice
 
 
@@ -121,6 +123,7 @@ def _all_facts(
     root: Path | None, slurm: Any, watched: dict[str, Any] | None = None, lang: str = "en"
 ) -> tuple[list["RunRow | UnreadableRun"], Path, Any]:
     """One row per run. A run that cannot be read or formatted is listed as unknown, with the error."""
+    from contract._run_id import supervisor_root
     from contract.errors import plainly
     from supervisor.adapters.leadership import current_holder
     from supervisor.adapters.runs import root_of, runs_under
@@ -131,16 +134,19 @@ def _all_facts(
     from supervisor.view.status import run_row
 
     place = root_of(root)
-    holder = current_holder(place)
+    holder_of = cache(current_holder)
+    active = []  # the supervisor of each run that needs one
     rows: list[RunRow | UnreadableRun] = []
     for run in runs_under(place):
         now = time.time()
         try:
+            holder = holder_of(supervisor_root(run))
             view = view_of(read_of(run, now, slurm, watched), now, supervised=holder is not None)
+            active += [] if view.state.final else [holder]
             row = rendered(run_row(view), partial(view.translate, lang=lang))
             plain_cells(row, lang)  # fail here, not when the whole table is printed
             rows.append(row)
         except Exception as error:
             reason = one_line(plainly(error, lang), 2000)
             rows.append(UnreadableRun(run=run.run_id, state="unknown", reason=reason))
-    return rows, place.path, holder
+    return rows, place.path, holder_of(place) or (active[0] if active and all(active) else None)

@@ -150,7 +150,7 @@ def stop_without_method(case: Case, failure: Judged) -> tuple[Action, ...]:
         return ()
     method, why = _method(case.observation, case.history, config)
     facts = case.observation.resume or ResumeFacts()
-    if method not in {NONE, ""} or (not method and facts.expected):
+    if method not in {NONE, ""} or (not method and (facts.expected or _lost_at_start(case, failure))):
         return ()
     reason = Message("resume.not_restarted", why=why or _undeclared(config), failure=failure.reason)
     exact = _advice(case.observation, case.history, config)
@@ -165,6 +165,13 @@ def stop_without_method(case: Case, failure: Judged) -> tuple[Action, ...]:
         harmless=harmless,
     )
     return await_records(case) or (*case.tell(alert), *case.state(RunState.FAILED, reason))
+
+
+def _lost_at_start(case: Case, failure: Judged) -> bool:
+    """Whether the machine went down before the program could show how it resumes, or save anything."""
+    facts, workers = case.observation.resume or ResumeFacts(), case.observation.workers
+    young = all(not has_signal(worker) and worker.idle_s < _START_S for _, worker in workers)
+    return case.local and failure.cause == Cause.NODE_FAILURE and young and not facts.wrote
 
 
 def await_records(case: Case) -> tuple[Action, ...]:

@@ -136,14 +136,16 @@ def test_a_second_ctrl_c_cancels(place):
     assert not alive(run)
 
 
-def test_a_closed_terminal_leaves_the_job_to_the_next_command(place, tmp_path):
+def test_a_closed_terminal_leaves_the_job_supervised(place, tmp_path):
     with terminal(place, "submit", "--follow", recipe(place)) as shell:
         run = only_run(place)
         wait_for_state(run, "running")
         shell.close()
         assert shell.exit_code() == 129
-    assert current_holder(place.root) is None
-    wait_for_step(run, wait_for_step(run, 1).step + 3)
+    hurt(wait_for_step(run, 7, rank=1), signal.SIGKILL)
+    wait_for(lambda: bodies(run, ev.Recovered), what="the recovery")
+    os.kill(current_holder(place.root).pid, signal.SIGTERM)
+    wait_for(lambda: not current_holder(place.root), what="the exit of that supervisor")
     with terminal(place, "wait") as shell:
         wait_for(lambda: current_holder(place.root), what="its supervisor")
         shell.ctrl_c()

@@ -33,7 +33,10 @@ class SaveRequest:
         self._watch, self._batch, self._released = watch, batch, released
         self._signals, self._files = watch.signals, WriteWatch()
         self._in_advance: list[Process] = []
-        self._asked = self._pause = self._grace = self._warned = self._surveyed = self._begun = False
+        self._asked = self._pause = self._grace = self._warned = self._surveyed = self._begun = (
+            self._sigterm
+        ) = False
+        self._by_sigterm: set[int] = set()
 
     @property
     def hurried(self) -> bool:
@@ -44,8 +47,9 @@ class SaveRequest:
             rank.record is None or not rank.record.saves for rank in ranks
         )
 
-    def ask(self, *, pause: bool, grace: bool = False) -> None:
-        self._asked, self._pause, self._grace = True, pause, grace
+    def ask(self, *, pause: bool, grace: bool = False, sigterm: bool = False) -> None:
+        """`sigterm`: ciuic has got the signal on which the program would have saved by itself."""
+        self._asked, self._pause, self._grace, self._sigterm = True, pause, grace, sigterm
 
     def writing(self, now: float) -> bool:
         """Whether a process that was not given up on seems to be writing a checkpoint."""
@@ -91,20 +95,20 @@ class SaveRequest:
 
     def _signal(self, pid: int, now: float) -> None:
         if (process := read_process(pid)) is not None:
-            number = _exit_signal(pid)
+            number = signal.SIGTERM if pid in self._by_sigterm else _exit_signal(pid)
             self._signals.sent(pid, now, exits_with_zero=bool(number))
             send(process, number or signal.SIGUSR1)
 
     def _before_exits(self, due: Collection[int], now: float) -> None:
         """Keep the launcher from seeing an exit. Ranks that vote on the step need its store."""
         watch = self._watch
-        self._hold_launchers(every=watch.some_rank_exits)
+        self._hold_launchers(every=watch.some_rank_exits, due=due)
         if not self._signals.signalled:
             ranks = [rank for pid, rank in watch.tracker.ranks.items() if pid in due]
             votes = any(rank.worker.page.read().capabilities & Capability.SAVE_ON_REQUEST for rank in ranks)
             if not watch.some_rank_exits and not votes:
                 before = set(self.held)
-                self._hold_launchers(every=True)
+                self._hold_launchers(every=True, due=due)
                 self._in_advance = [watch.survey.table[pid] for pid in self.held - before]
         elif not watch.some_rank_exits and now - min(self._signals.signalled.values()) > _QUICK_EXIT_S:
             while self._in_advance:
@@ -164,6 +168,10 @@ class SaveRequest:
             and not (watch.launched and programs[pid].shell)
             and (_exit_signal(pid) or catches(pid, signal.SIGUSR1))
         ]
+        if self._sigterm and not listeners:
+            own = (pid for pid in candidates if pid in programs and not programs[pid].launcher)
+            listeners = [pid for pid in own if catches(pid, signal.SIGTERM)]
+            self._by_sigterm.update(listeners)
         pid = next(
             (pid for pid in candidates if pid in self._signals.signalled),
             listeners[0] if listeners else worker.pid,
@@ -173,7 +181,7 @@ class SaveRequest:
         young = (process := read_process(worker.pid)) is not None and process.age_s < _STARTING_S
         stopped = watch.survey.stopped(worker.pid, now, self.held)
         record = watch.record_of(worker)
-        promised = trusted or source is Source.PROGRAM or pid in self._signals.exit_saved
+        promised = trusted or source is Source.PROGRAM or pid in self._signals.exit_saved - self._by_sigterm
         return Saver(
             pid=pid,
             listens=bool(listeners),
@@ -183,11 +191,11 @@ class SaveRequest:
             signalled_s=now - self._signals.signalled[pid] if pid in self._signals.signalled else None,
         )
 
-    def _hold_launchers(self, *, every: bool) -> None:
+    def _hold_launchers(self, *, every: bool, due: Collection[int] = ()) -> None:
         """Shells react at once, so they are held first. A launcher serves the ranks' store until one of them exits."""
         watch = self._watch
         table, programs = watch.survey.table, watch.survey.programs
-        ranks = {*watch.tracker.ranks, *self._signals.signalled}
+        ranks = {*watch.tracker.ranks, *self._signals.signalled, *due}
         above = [parent for pid in (*ranks, *watch.tracker.past) for parent in ancestors(table, pid)]
         above += [table[one.pid] for one in watch.commands if one.pid in table]
         above += [process for process in table.values() if programs[process.pid].launcher]

@@ -18,6 +18,7 @@ from supervisor.core.model.observation import Observation
 from supervisor.core.model.snapshots import _corruption, degraded, holders
 from supervisor.core.policy._skipping import refuse_skip, skip_as_asked
 from supervisor.core.policy.case import Case
+from supervisor.core.policy.commands._sigterm import AUTOMATIC, SIGTERM, continued_alert, paused_alert
 from supervisor.core.policy.commands.profiles import kept_for
 from supervisor.core.policy.flush import _loss
 from supervisor.core.policy.resuming import _advice, _declare, _lacks_method, would_start_over
@@ -57,6 +58,7 @@ def stop_as_asked(case: Case) -> tuple[Action, ...] | None:
     pause = _first(case, RequestKind.PAUSE)
     if pause is not None or case.pausing:
         by = Message("request.paused_by", by=user(pause.by)) if pause else label("state", RunState.PAUSED)
+        by = Message("run_id.paused") if pause and SIGTERM in pause.args else by
         return _stop(case, RunState.PAUSED, by, pause)
     return None
 
@@ -107,13 +109,15 @@ def _resume(case: Case, request: Request) -> tuple[Action, ...]:
         return (Answer(request=request, outcome=refusal, ok=False),)
     if skipping := skip_as_asked(case, request):
         return skipping
-    reason = Message("request.resumed_by", by=user(request.by))
+    automatic = AUTOMATIC in request.args
+    reason = Message("run_id.continued") if automatic else Message("request.resumed_by", by=user(request.by))
     anew = case.history.resume_method in {"", "none"} and _lacks_method(
         case.observation, case.history, case.config
     )
     outcome = join([Message("request.resumed"), Message("resume.from_the_beginning") if anew else ""])
     return (
         SetState(state=RunState.PENDING, reason=reason),
+        *(case.tell(continued_alert(case.history)) if automatic else ()),
         Answer(request=request, outcome=outcome, ok=True),
     )
 
@@ -225,6 +229,8 @@ def _stopped(
         if item == request or (state is RunState.CANCELLED and item.kind is RequestKind.PAUSE)
     )
     alert = failures.ended_by_request(case.history, state, join([reason, loss]))
+    if request and SIGTERM in request.args:
+        alert = paused_alert(case.history, join([reason, *kept]))
     told = case.tell(alert) if alert else ()
     return (*told, *case.state(state, join([reason, *kept])), *closing, *answers)
 

@@ -1,0 +1,121 @@
+"""What a run with `--id` records of its command, and how a later command differs from that."""
+
+import contextlib
+import difflib
+import os
+import secrets
+import shlex
+from collections.abc import Callable, Iterator, Mapping
+from datetime import UTC, datetime
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from ciuic_hook._run_name import SUFFIX_FILE
+from contract import files
+from contract._run_id import command_record, own_supervisor_folder
+from contract.config import Problem, RunConfig, read_resolved
+from contract.layout import Root, RunDir
+from contract.masking import masker
+from contract.messages import Message
+from slurm import search_paths
+from slurm._machine import is_here
+from slurm.sbatch.stored import read_script, read_submission
+from slurm.submission import environment
+from slurm.submission.create import new_run_id
+
+VERSION = 1
+_INCIDENTAL = frozenset({"run.root", "job.allocation"})
+_SHOWN_LINES = 10
+
+
+def record_command(run: RunDir, given_id: str, config: RunConfig) -> None:
+    """Fill a run directory that is still being created."""
+    value = {"version": VERSION, "id": given_id, "settings": settings_of(config, defaults=False)}
+    files.replace_json(command_record(run), value)
+    files.replace_file(
+        run.path / SUFFIX_FILE, new_run_id("", datetime.now(UTC), secrets.token_hex(2)).encode()
+    )
+    managed = config.metadata.watched and not config.supervisor.observe_only
+    if config.job.executor == "local" and managed and not _daemon_runs_here(Root(path=run.path.parent)):
+        own_supervisor_folder(run).mkdir()
+
+
+def _daemon_runs_here(root: Root) -> bool:
+    """A service has the alerts' secrets, and continues its runs after a reboot."""
+    lock = root.supervisor(os.getuid()).lock
+    with contextlib.suppress(OSError, ValueError, KeyError):
+        if files.lock_is_held(lock) and (holder := files.read_json(lock)) and not holder.get("command"):
+            return is_here(holder["host"], holder["boot"], holder.get("namespace", 0))
+    return False
+
+
+def settings_of(config: RunConfig, *, defaults: bool = True) -> dict[str, Any]:
+    """By dotted key. Without the defaults, an upgrade that changes one does not change the command."""
+    found = _flattened(config.model_dump(mode="json", exclude_defaults=not defaults))
+    return {key: value for key, value in found if key not in _INCIDENTAL}
+
+
+def _flattened(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for key, value in table.items():
+        if isinstance(value, list) and value and isinstance(value[0], dict):
+            yield from _flattened({str(index): item for index, item in enumerate(value)}, f"{prefix}{key}.")
+        elif isinstance(value, dict):
+            yield from _flattened(value, f"{prefix}{key}.")
+        else:
+            yield prefix + key, value
+
+
+def differences(
+    run: RunDir, given_id: str, config: RunConfig, store: Callable[[RunDir], None]
+) -> list[Problem]:
+    """A setting may have the value of the first command, or the one that `resume --set` has given it since.
+
+    Raises:
+        ValueError: the run's records are damaged.
+    """
+    record, mask = files.read_json(command_record(run)) or {}, masker(os.environ)
+    first, asked = record.get("settings", {}), settings_of(config, defaults=False)
+    current, wanted = settings_of(read_resolved(run.config)), settings_of(config)
+    pairs = {
+        "--id": (record.get("id"), given_id),
+        **{
+            key: (current.get(key), wanted.get(key))
+            for key in sorted({*first, *asked})
+            if first.get(key) != asked.get(key)
+        },
+    }
+    found = [
+        Problem(where=key, what=Message("run_id.differs", old=mask(_shown(old)), new=mask(_shown(new))))
+        for key, (old, new) in pairs.items()
+        if old != new
+    ]
+    if not found and config.job.script:
+        with TemporaryDirectory() as folder:
+            store(scratch := RunDir(path=Path(folder)))
+            changed = list(difflib.unified_diff(_script(run), _script(scratch), n=0))[2:]
+        lines = [line for line in changed if not line.startswith("@@")][:_SHOWN_LINES]
+        found = [Problem(where=Path(config.job.script).name, what=mask(line)) for line in lines]
+    return found
+
+
+def _shown(value: object) -> str:
+    return "-" if value is None else shlex.join(map(str, value if isinstance(value, list) else [value]))
+
+
+def _script(run: RunDir) -> list[str]:
+    submission = read_submission(run)
+    options = [f"sbatch --{item.name}={item.value}" for item in submission.options] if submission else []
+    return [*read_script(run).splitlines(), *options]
+
+
+def renew_environment(run: RunDir) -> None:
+    """Later attempts get this process's variables: a new container has other GPUs, addresses and paths."""
+    config = read_resolved(run.config)
+    with TemporaryDirectory(dir=run.path, prefix=".") as folder:
+        scratch = RunDir(path=Path(folder))
+        search_paths.keep(scratch, config.job, os.environ)
+        if config.job.inherit_environment:
+            environment.store(scratch, config, os.environ)
+        for path in list(scratch.path.iterdir()):
+            path.replace(run.path / path.name)

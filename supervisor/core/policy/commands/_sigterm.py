@@ -1,0 +1,63 @@
+"""A pause that stands for a platform's SIGTERM. Unlike a person's, it lasts only until the command is repeated."""
+
+from collections.abc import Collection, Mapping
+
+from contract.journaling.events import AlertQueued, Body, RequestTaken, StateChanged
+from contract.journaling.history import History
+from contract.messages import Message, code_of
+from contract.protocol.requests import RequestKind
+from contract.states import RunState
+from supervisor.core.alerting.alert import build_alert
+from supervisor.core.messages.labels import label
+
+SIGTERM = "sigterm"  # an argument of the pause: the machine that got the signal
+AUTOMATIC = "automatic"  # an argument of the resume that follows it
+
+Pauses = Mapping[str, str]  # request id → the machine that got SIGTERM; empty for a person's request
+
+
+def pauses_after(pauses: Pauses, body: Body, history: History) -> Pauses:
+    """The pauses in force after this event. A resume lifts those that are done."""
+    if isinstance(body, RequestTaken) and body.request == RequestKind.PAUSE:
+        return {**pauses, body.id: str(body.args.get(SIGTERM, ""))}
+    if isinstance(body, StateChanged) and body.state == RunState.PENDING:
+        return {request: machine for request, machine in pauses.items() if request in history.requests}
+    return pauses
+
+
+def may_continue(history: History, pauses: Pauses, *, earlier: Collection[str], machine: str) -> bool:
+    """Whether a command on `machine` lifts the pause. `earlier`: the requests from before it started.
+
+    A later SIGTERM on the same machine ends it too. One elsewhere means that this command is the replacement.
+    """
+    lifted = (where and (request in earlier or where != machine) for request, where in pauses.items())
+    return history.state is RunState.PAUSED and bool(pauses) and all(lifted)
+
+
+def lost_allocation(history: History, pauses: Pauses) -> bool:
+    """Whether the run is paused only because the allocation that its command ran in is over."""
+    over = code_of(history.reason) in {"allocation.ended", "allocation.ending"}
+    return history.state is RunState.PAUSED and over and all(pauses.values())
+
+
+def paused_alert(history: History, reason: str) -> AlertQueued:
+    return build_alert(
+        history,
+        key=f"paused:{history.at[0]}",
+        place=f"a{history.at[0]:04d}",
+        severity="warning",
+        title=label("state", RunState.PAUSED),
+        lines=[reason, Message("run_id.how_it_continues")],
+    )
+
+
+def continued_alert(history: History) -> AlertQueued:
+    return build_alert(
+        history,
+        key=f"continued:{history.at[0]}",
+        place=f"a{history.at[0]:04d}",
+        severity="info",
+        answers="warning",
+        title=Message("run_id.continued_title"),
+        lines=[Message("run_id.continued")],
+    )

@@ -1,0 +1,149 @@
+"""Carries a run from one start of its command to the next: a save on SIGTERM, and the resume when it is repeated."""
+
+import contextlib
+import os
+import socket
+import time
+from collections.abc import Callable, Mapping
+
+from contract import _nfs
+from contract._run_id import SIGTERM_MARKER, has_id, has_own_supervisor, supervisor_root
+from contract.config import read_resolved
+from contract.errors import plainly
+from contract.journaling.events import RequestDone
+from contract.journaling.history import History
+from contract.journaling.journal import JournalReader
+from contract.journaling.replay import apply
+from contract.messages import Message
+from contract.protocol.requests import Request, RequestKind, new_id, read_requests, write_request
+from contract.states import RunState
+from slurm._machine import pid_namespace
+from slurm.cli._allocation import for_resume
+from slurm.cli._follow import Followed
+from slurm.processes import boot_id
+from slurm.scheduler.queue import Job, LocalQueue
+from slurm.submission._identity import renew_environment
+from supervisor.core.policy.commands._sigterm import (
+    AUTOMATIC,
+    SIGTERM,
+    Pauses,
+    lost_allocation,
+    may_continue,
+    pauses_after,
+)
+from supervisor.core.policy.guards import ended
+from supervisor.service._takeover import Takeover, job_elsewhere, last_job, ran_here
+from supervisor.service.client import await_answer
+from supervisor.view.effective_state import kept_true
+
+_ANSWER_S = 600.0
+
+
+class Continuation:
+    """`pending`: the command has yet to get the run going. `stopped`: its SIGTERM has been dealt with."""
+
+    def __init__(self, followed: Followed, say: Callable[[str], None]) -> None:
+        self.history, self.pending, self.stopped = History(), False, False
+        self._followed, self._run, self._say = followed, followed.run, say
+        self._config = read_resolved(self._run.config)
+        self._local, self._own = self._config.job.executor == "local", has_own_supervisor(self._run)
+        self._ours = self._run.path.stat().st_uid == os.getuid()
+        self._journal, self._takeover = JournalReader(self._run.journal), Takeover(self._run)
+        self._machine = f"{socket.gethostname()} {boot_id()} {pid_namespace()}"
+        self._pauses: Pauses = {}
+        self._pause = self._resume = ""  # our requests, until they are answered
+        self._refused, self._renews = False, followed.repeated and self._local
+        waiting = [request.id for request in read_requests(self._run)]
+        self._read()
+        self._earlier = {*waiting, *self._pauses}
+        self._reallocates = followed.repeated and lost_allocation(self.history, self._pauses)
+
+    @property
+    def may_supervise(self) -> bool:
+        """A run's own supervisor starts its jobs, so it belongs on the machine that trains."""
+        if self._followed.continues:
+            return not self._takeover.host or (self._takeover.alive and not self._own) or bool(self._pause)
+        return not self._own or ran_here(last_job(self._run, self.history))
+
+    @property
+    def by_sigterm(self) -> bool:
+        """Whether the next start of the command would continue the run."""
+        lifted = may_continue(self.history, self._pauses, earlier=self._pauses, machine="")
+        return not self._refused and (lifted or lost_allocation(self.history, self._pauses))
+
+    def poll(self) -> None:
+        waiting = bool(_nfs.names(self._run.requests))  # first: a request is removed after its answer
+        self._read()
+        if self._followed.interrupts and self._followed.interrupts.terminated:
+            self._save()
+        elif self._followed.continues and self._ours:
+            try:
+                self._continue(waiting=waiting)
+            except OSError as error:  # such as a full disk; a container's exit would kill its job
+                if self._followed.detached or self.history.state.final:
+                    raise
+                self._say(plainly(error))
+
+    def _read(self) -> None:
+        for event in self._journal.new():
+            self.history = apply(self.history, event)
+            self._pauses = pauses_after(self._pauses, event.body, self.history)
+            if isinstance(event.body, RequestDone):
+                self.stopped |= event.body.id == self._pause
+                if event.body.id == self._resume:
+                    self._resume, self._refused = "", self.history.state is RunState.PAUSED
+
+    def _save(self) -> None:
+        """A job on another machine is not this command's to stop, nor is a Slurm job without `--id`."""
+        if not (self._pause or self.stopped):
+            here = (
+                self._local
+                and not job_elsewhere(self._run, self.history)
+                and not (self._own and self._takeover.host)
+            )
+            owned = here if self._local else self._followed.continues and has_id(self._run)
+            self.stopped = not (self._ours and owned) or (ended(self.history) and not self._resume)
+            if not self.stopped:
+                self._say(Message("run_id.saving"))
+                with contextlib.suppress(OSError):
+                    (self._run.attempt(self.history.at[0]).submission / SIGTERM_MARKER).touch()
+                self._pause = self._send(RequestKind.PAUSE, {SIGTERM: self._machine})
+        self.pending = not self.stopped
+
+    def _continue(self, *, waiting: bool) -> None:
+        history, takeover = self.history, self._takeover
+        lifts = self._reallocates or may_continue(
+            history, self._pauses, earlier=self._earlier, machine=self._machine
+        )
+        lifts = lifts and not self._refused
+        if self._local and (lifts or waiting or not ended(history)):
+            takeover.poll(history)
+            if takeover.host and (self._own or job_elsewhere(self._run, history)):
+                self._say(
+                    Message("run_id.elsewhere" if takeover.alive else "run_id.checking", host=takeover.host)
+                )
+                self.pending, self._renews = lifts or not takeover.alive, self._followed.repeated
+                return
+            self._renew()
+        if lifts and ended(history) and not (waiting or self._resume):
+            job, self._reallocates = read_resolved(self._run.config).job, False
+            settings = for_resume(job, (), follow=not self._followed.detached)
+            self._resume = self._send(RequestKind.RESUME, {AUTOMATIC: True, "set": settings})
+        unfinished = waiting and (history.state.final or self._followed.detached) and kept_true(self._config)
+        self.pending = lifts or unfinished or bool(self._resume)
+
+    def _renew(self) -> None:
+        """Not while a job runs here: a second terminal only follows it."""
+        if self._renews:
+            job, self._renews = Job(run=self._run, attempt=self.history.at[0]), False
+            if self._pauses or not LocalQueue().look([job])[job.key].state.alive:
+                renew_environment(self._run)
+
+    def _send(self, kind: RequestKind, args: Mapping[str, object]) -> str:
+        request = Request(id=new_id(time.time()), kind=kind, by="ciuic", args=args)
+        write_request(self._run, request)
+        if not kept_true(self._config) or (
+            self._followed.detached and not self._own
+        ):  # we start no supervisor
+            await_answer(supervisor_root(self._run), self._run, request.id, kind, _ANSWER_S, lambda _: None)
+        return request.id
