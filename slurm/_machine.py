@@ -28,9 +28,13 @@ def is_here(host: str, boot: str, namespace: int) -> bool:
 
 def wrappers() -> list[int] | None:
     """If this is a container's command, whose exit kills everything in it: the shells above it. Otherwise None."""
-    above = ancestors(read_table(), os.getpid())
+    above = ancestors(table := read_table(), os.getpid())
     if os.getpid() != 1 and not (above and above[-1].pid == 1):
         return None
+    if above and above[-1].name.startswith(_CONTAINER_INITS):  # its later children are orphans
+        first = min((item.started, item.pid) for item in table.values() if item.parent == 1)[1]
+        if first not in {os.getpid(), *(item.pid for item in above)}:
+            return None
     shells = [item.pid for item in above if not item.name.startswith(_CONTAINER_INITS)]
     return shells if all(map(_is_script, shells)) else None
 

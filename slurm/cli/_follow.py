@@ -10,6 +10,7 @@ import typer
 from contract._run_id import VALID_ID
 from contract.layout import RunDir
 from contract.messages import text
+from slurm._machine import wrappers
 
 Follow = Annotated[
     bool,
@@ -40,12 +41,12 @@ RunId = Annotated[
 class Interrupts:
     """Notes signals from now on. Of Ctrl-C, the first two are requests to the run; only a third ends this command.
 
-    `saves`: SIGTERM is a request too. It always is for PID 1, whose exit kills a local job.
+    `saves`: SIGTERM is a request too. It always is for a container's command, whose exit kills a local job.
     """
 
     def __init__(self, *, saves: bool = False) -> None:
         self.count, self.terminated, self.hung_up = 0, False, False
-        self.saves = saves or os.getpid() == 1
+        self.saves = saves or wrappers() == []
         self._terminals = list(filter(os.isatty, (1, 2)))
         signal.signal(signal.SIGINT, self._take)
         if self.saves:

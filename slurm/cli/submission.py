@@ -15,7 +15,7 @@ from typing import Any
 import typer
 
 from contract import _streams, files
-from contract._run_id import has_own_supervisor, normalized, supervisor_root
+from contract._run_id import has_id, has_own_supervisor, normalized, supervisor_root
 from contract.config import ConfigError, Problem, RunConfig, parse
 from contract.config.load import override
 from contract.errors import plainly, warning
@@ -36,7 +36,7 @@ from slurm.cli.site_check import check_site
 from slurm.scheduler.timeouts import telling
 from slurm.submission import environment
 from slurm.submission._allocation import read_allocation, step_command
-from slurm.submission._identity import record_command
+from slurm.submission._identity import choose_supervisor, record_command
 from slurm.submission.create import FIND_S, Outcome, create_run, first_attempt, submission_problems
 from slurm.submission.request import build_request
 from slurm.submission.submit import local_dry_run, render_dry_run
@@ -213,6 +213,8 @@ def _create_and_submit(
         store(run)
         if run_id:
             record_command(run, run_id, config)
+        if run_id or follow:
+            choose_supervisor(run, config)
         if follow:
             _streams.request(run)
         locks.append(files.FileLock(run.lock))
@@ -243,7 +245,7 @@ def _report(outcome: Outcome, config: RunConfig, *, follow: bool = False) -> Non
     if outcome.problem:
         code = "submit.unconfirmed" if outcome.doubtful else "submit.not_queued"
         echo(Message(code, run=run.run_id, why=outcome.problem), err=True)
-        if outcome.retried:
+        if outcome.retried and not has_id(run):
             command = shlex.join([program, "cancel", run.run_id, "--root", str(run.path.parent)])
             echo(Message("submit.retried", command=command), err=True)
     elif outcome.left_to_supervisor:

@@ -15,6 +15,7 @@ from contract.states import ExitCode, JobState
 from slurm import processes
 from slurm.job import JobRecord, _allocation_of, read_job
 from slurm.location import job_paths
+from slurm.sbatch.shell import ENDING
 from slurm.sbatch.stored import job_name
 from slurm.scheduler import _steps, nodes, squeue
 from slurm.scheduler.job_states import Row
@@ -82,6 +83,8 @@ class LocalQueue:
 
     def cancel(self, job: Job, *, force: bool) -> bool:
         for run in job_paths(job.run):
+            with contextlib.suppress(OSError):
+                (run.attempt(job.attempt).submission / ENDING).touch()
             self._signal(replace(job, run=run), force=force)
         return True
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from ciuic_hook._run_name import SUFFIX_FILE
 from contract import files
-from contract._run_id import command_record, own_supervisor_folder
+from contract._run_id import command_record, has_id, own_supervisor_folder
 from contract.config import Problem, RunConfig, read_resolved
 from contract.layout import Root, RunDir
 from contract.masking import masker
@@ -36,18 +36,25 @@ def record_command(run: RunDir, given_id: str, config: RunConfig) -> None:
     files.replace_file(
         run.path / SUFFIX_FILE, new_run_id("", datetime.now(UTC), secrets.token_hex(2)).encode()
     )
-    managed = config.metadata.watched and not config.supervisor.observe_only
-    if config.job.executor == "local" and managed and not _daemon_runs_here(Root(path=run.path.parent)):
-        own_supervisor_folder(run).mkdir()
 
 
-def _daemon_runs_here(root: Root) -> bool:
-    """A service has the alerts' secrets, and continues its runs after a reboot."""
-    lock = root.supervisor(os.getuid()).lock
+def choose_supervisor(run: RunDir, config: RunConfig) -> None:
+    """Give a new local run a supervisor of its own if the root's is, or may later be, in another container.
+
+    A service on this machine keeps it: that has the alerts' secrets, and continues its runs after a reboot.
+    """
+    lock, own = Root(path=run.path.parent).supervisor(os.getuid()).lock, has_id(run)
     with contextlib.suppress(OSError, ValueError, KeyError):
-        if files.lock_is_held(lock) and (holder := files.read_json(lock)) and not holder.get("command"):
-            return is_here(holder["host"], holder["boot"], holder.get("namespace", 0))
-    return False
+        if files.lock_is_held(lock) and (holder := files.read_json(lock)):
+            here = is_here(holder["host"], holder["boot"], holder.get("namespace", 0))
+            own = not here or (own and bool(holder.get("command")))
+    if (
+        own
+        and config.job.executor == "local"
+        and config.metadata.watched
+        and not config.supervisor.observe_only
+    ):
+        own_supervisor_folder(run).mkdir()
 
 
 def settings_of(config: RunConfig, *, defaults: bool = True) -> dict[str, Any]:

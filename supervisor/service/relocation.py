@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from contract._run_id import has_id, supervisor_root
+from contract._run_id import has_id, has_own_supervisor, supervisor_root
 from contract.config import ConfigError, read_resolved
 from contract.files import FileLock, lock_is_held
 from contract.journaling import events as ev
@@ -96,7 +96,7 @@ def _prepare_resume(run: RunDir) -> str:
     slurm = config.job.executor == "slurm"
     if (
         location.kind is Kind.ORIGINAL
-        and not slurm
+        and not (slurm or has_own_supervisor(run))
         and (remote := [job for job in running_jobs(run) if job.host])
     ):
         return describe(remote, run)

@@ -356,3 +356,39 @@ def test_supervise_outlives_its_terminal(harness):
         gate.wait()
         gate.kill()
         run.wait_for_end()
+
+
+@slow
+@pytest.mark.parametrize("launch", ["once", "rank"])
+def test_a_shutdown_leaves_the_program_time_to_save_and_its_exit_with_0_completes_nothing(harness, launch):
+    words = command(
+        harness, *PROGRAM[:2], "SIGTERM", "0", settings=["checkpoint.resume=self", f"job.launch={launch}"]
+    )
+    box, gate = held_at(harness, 7, words)
+    box.signal(signal.SIGTERM, everyone=True)
+    box.wait(lambda: read_control(the_run(harness).directory).phase == "save", "the request to save")
+    gate.open()
+    assert box.exit_code() == 143
+    assert harness.container(*words).exit_code() == 0
+    assert steps(harness) == list(range(20))
+
+
+@slow
+def test_without_an_id_a_second_container_on_the_root_saves_under_tini(harness):
+    other = harness.container(*command(harness, "sleep", "infinity", options=["--follow"]), host="other")
+    other.wait(lambda: current_holder(harness.root), "the root's supervisor")
+    box, gate = held_at(harness, 7, ["tini", "--", *command(harness, options=["--follow"])])
+    ask_to_stop(harness, box)
+    gate.open()
+    assert box.exit_code() == 143
+    assert (harness.project / "saved").read_text() == "7"
+
+
+@slow
+def test_after_its_first_minute_a_program_that_cannot_resume_is_not_started_again(harness):
+    words = command(harness, "sh", "-c", "echo >> starts; while sleep 1; do echo busy; done", settings=())
+    box = harness.container(*words)
+    box.expect("busy\n" * 65)
+    box.kill()
+    assert harness.container(*words).exit_code() == 77
+    assert (harness.project / "starts").read_text() == "\n"

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from slurm.process_tree import descendants, read_table, send
 from tests.waiting import wait_for
 
 UNSHARE = (
@@ -73,9 +74,13 @@ class Container:
     def expect(self, text: str) -> None:
         self.wait(lambda: text in self.output(), repr(text))
 
-    def signal(self, number: int) -> None:
+    def signal(self, number: int, *, everyone=False) -> None:
         children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children")
-        os.kill(int(self.wait(children.read_text, "its first process")), number)
+        first = int(self.wait(children.read_text, "its first process"))
+        others = descendants(read_table(), [first]) if everyone else []
+        os.kill(first, number)
+        for process in others:
+            send(process, number)
 
     def kill(self) -> None:
         """Returns when all its processes are gone."""

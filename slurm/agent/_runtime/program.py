@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
+from contract._run_id import has_id
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.messages import Message
@@ -53,6 +54,7 @@ class ProgramRunner:
         self._run, self._attempt, self._config, self._node = run, attempt, config, me.node
         self._signals, self._evidence, self._reporter = signals, services.evidence, reporter
         self.termination = Termination(run.attempt(attempt), me)
+        self._outlives_machine = me.local and has_id(run)
         self.group = WorkerGroup(
             node=me.node,
             program=program_of(config),
@@ -113,6 +115,7 @@ class ProgramRunner:
         """Read Slurm's signals, and the workers' output, progress and exits."""
         self.termination.poll(now, self._signals, peers)
         self.group.terminated = self._terminated
+        self.group.shutdown = self._outlives_machine and self.termination._is_shutdown(now)  # noqa: SLF001
         with contained("shared memory"):
             if self._shared_memory.restore(now, self.workload._reinstall):  # noqa: SLF001
                 self._reporter.notify(Message("agent.shared_memory_removed"))
@@ -135,7 +138,7 @@ class ProgramRunner:
     def delays_kill(self, now: float) -> bool:
         """Whether killing the workers must wait for their evidence, or for a checkpoint that they are writing."""
         if self._terminated:
-            return False
+            return self.group.shutdown and bool(self.group.alive or self.workload.watched)
         return (bool(self.workload.watched) and self._evidence.delays_kill(now)) or self.workload.writing(now)
 
     def set_grace(self, grace: bool) -> None:

@@ -55,6 +55,7 @@ class WorkerGroup:
     clock: Callable[[], float]
     tell: Callable[[str], None]
     terminated: bool = False
+    shutdown: bool = False  # the machine goes down; a program that saves then may exit with any code
     memory: MemoryWatch = field(default_factory=MemoryWatch)
     workers: dict[int, Worker] = field(default_factory=dict)
     _warm: WarmProcess | None = None
@@ -242,6 +243,6 @@ class WorkerGroup:
 
     def _ended(self, worker: Worker, *, code: int, ordered: bool) -> WorkerExit:
         # A cancelled job's processes get SIGTERM all at once, we too: such an end explains nothing either.
-        ordered = ordered or (self.terminated and code in {-signal.SIGTERM, -signal.SIGKILL})
+        ordered = ordered or self.shutdown or (self.terminated and code in {-signal.SIGTERM, -signal.SIGKILL})
         oom = self.memory.killed()
         return worker.ended(code=code, ordered=ordered, node=self.node, now=self.clock(), oom=oom)

@@ -260,7 +260,7 @@ def _start_if_here(run: "RunDir") -> None:
     from supervisor.service._takeover import last_job, ran_here
     from supervisor.view.load import read_journal
 
-    if os.getpid() != 1 and ran_here(last_job(run, read_journal(run)[1])):
+    if not has_id(run) or (os.getpid() != 1 and ran_here(last_job(run, read_journal(run)[1]))):
         ForegroundSupervisor(run).detach()
     else:
         typer.echo(text("view.next", text=Message("run_id.repeat")), err=True)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from contract._run_id import has_id, has_own_supervisor
 from contract.messages import text
 from contract.options import Lang
 from supervisor.cli.common import (
@@ -116,6 +117,14 @@ def _details(
         advice = text(
             "view.start_supervisor", lang, ciuic=command_name(), arguments=_supervising(reading.run)
         )
+    elif (
+        not advice
+        and age is not None
+        and not view.state.final
+        and has_id(reading.run)
+        and has_own_supervisor(reading.run)
+    ):
+        advice = text("run_id.repeat", lang)
     return facts, read_trend(reading.run), lang, age, advice
 
 

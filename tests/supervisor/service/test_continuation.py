@@ -19,7 +19,7 @@ from contract.states import Cause
 from slurm.agent.workers.progress_records import page_directory
 from slurm.cli._existing import warn_of_same_command
 from slurm.job import read_job, write_job
-from slurm.submission._identity import differences, record_command
+from slurm.submission._identity import choose_supervisor, differences, record_command
 from slurm.submission.create import create_run
 from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.leadership import take
@@ -34,7 +34,11 @@ def config(command=("train",), **sections):
 
 
 def create(root, settings, given="job"):
-    return create_run(settings, root, lambda run: record_command(run, given, settings), given.lower())
+    def prepare(run):
+        record_command(run, given, settings)
+        choose_supervisor(run, settings)
+
+    return create_run(settings, root, prepare, given.lower())
 
 
 def test_a_setting_may_have_its_first_or_its_present_value(tmp_path):

@@ -51,7 +51,7 @@ def paused_alert(history: History, reason: str) -> AlertQueued:
     )
 
 
-def continued_alert(history: History) -> AlertQueued:
+def continued_alert(history: History, *, anew: bool) -> AlertQueued:
     return build_alert(
         history,
         key=f"continued:{history.at[0]}",
@@ -59,5 +59,5 @@ def continued_alert(history: History) -> AlertQueued:
         severity="info",
         answers="warning",
         title=Message("run_id.continued_title"),
-        lines=[Message("run_id.continued")],
+        lines=[Message("run_id.continued"), Message("resume.from_the_beginning") if anew else ""],
     )

@@ -117,7 +117,7 @@ def _resume(case: Case, request: Request) -> tuple[Action, ...]:
     outcome = join([Message("request.resumed"), Message("resume.from_the_beginning") if anew else ""])
     return (
         SetState(state=RunState.PENDING, reason=reason),
-        *(case.tell(continued_alert(case.history)) if automatic else ()),
+        *(case.tell(continued_alert(case.history, anew=anew)) if automatic else ()),
         Answer(request=request, outcome=outcome, ok=True),
     )
 
