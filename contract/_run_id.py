@@ -8,7 +8,7 @@ from contract.layout import Root, RunDir
 
 VALID_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 SIGTERM_MARKER = "sigterm"
-"""A file in an attempt's submission folder: its pause stands for a SIGTERM that was meant for the program."""
+"""A file in the directory of a run that saves on SIGTERM, and in the submission folder of an attempt that does so."""
 
 
 def normalized(given: str) -> str:

@@ -20,7 +20,6 @@ GRACE = (
     "grace-time"  # a file in the submission folder, written by the step that a job on one node has for this
 )
 _LIST_S = 0.25
-_SHUTDOWN_S = 120.0
 
 
 class Termination:
@@ -47,11 +46,6 @@ class Termination:
             elif not self.final and now - self._listed_at >= _LIST_S:
                 self._listed_at = now
                 self.final = _nfs.exists(self._folder / ENDING)
-
-    def _is_shutdown(self, now: float) -> bool:
-        """Whether a local job has got a SIGTERM that is not ciuic's. Its program then has it too, and time to save."""
-        recent = self.at is not None and now - self.at < _SHUTDOWN_S
-        return recent and os.access(self._folder, os.F_OK) and not os.access(self._folder / ENDING, os.F_OK)
 
     def _steps_terminated(self, peers: Mapping[str, Beat]) -> bool:
         others = [beat.signal for node, beat in peers.items() if node != self._me.node]

@@ -15,7 +15,7 @@ from typing import Any
 import typer
 
 from contract import _streams, files
-from contract._run_id import has_id, has_own_supervisor, normalized, supervisor_root
+from contract._run_id import SIGTERM_MARKER, has_id, has_own_supervisor, normalized, supervisor_root
 from contract.config import ConfigError, Problem, RunConfig, parse
 from contract.config.load import override
 from contract.errors import plainly, warning
@@ -26,6 +26,7 @@ from contract.options import echo
 from contract.secrets import conceal_words, concealed_names, is_secret
 from contract.states import ExitCode
 from contract.variables import referenced
+from slurm._machine import wrappers
 from slurm.cli._existing import run_with_id, warn_of_same_command
 from slurm.cli._follow import Followed, Interrupts
 from slurm.cli.command_warnings import _restart_warnings
@@ -141,6 +142,8 @@ def submit_run(
     may exist already. `announce` is called only for a new run.
     """
     config = without_secrets(config)
+    # The exit of a container's command would kill the job, and report success.
+    follow = follow or (bool(run_id) and config.job.executor == "local" and wrappers() == [])
     if follow and sys.stdout.isatty():  # without a terminal, progress bars take their size from these
         os.environ.update(zip(("COLUMNS", "LINES"), map(str, shutil.get_terminal_size()), strict=True))
     place = Path(root or os.environ.get("CIUIC_ROOT") or config.run.root).expanduser().resolve()
@@ -213,6 +216,8 @@ def _create_and_submit(
         store(run)
         if run_id:
             record_command(run, run_id, config)
+        if run_id or (follow and wrappers() == []):
+            (run.path / SIGTERM_MARKER).touch()
         if run_id or follow:
             choose_supervisor(run, config)
         if follow:

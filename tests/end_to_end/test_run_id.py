@@ -13,6 +13,7 @@ from ciuic_hook._run_name import unique_name
 from contract._run_id import supervisor_root
 from contract.journaling import events as ev
 from contract.protocol.control import read_control
+from slurm.process_tree import arguments_of, current, send
 from supervisor.adapters.leadership import current_holder
 from supervisor.adapters.runs import runs_under
 from tests.harness.harness import TORCHRUN
@@ -28,7 +29,7 @@ import gate
 asked, saved = [], pathlib.Path("saved")
 signal.signal(getattr(signal, sys.argv[1]), lambda *_: (asked.append(1), pathlib.Path("asked").touch()))
 signal.signal(signal.SIGCONT, lambda *_: pathlib.Path("was-stopped").touch())
-for step in range(int(saved.read_text()) if saved.exists() else 0, 20):
+for step in range(int(saved.read_text() or 0) if saved.exists() else 0, 20):
     gate.reach(step)
     if asked or step % 5 == 0:
         saved.write_text(str(step))
@@ -392,3 +393,46 @@ def test_after_its_first_minute_a_program_that_cannot_resume_is_not_started_agai
     box.kill()
     assert harness.container(*words).exit_code() == 77
     assert (harness.project / "starts").read_text() == "\n"
+
+
+@slow
+def test_a_shutdown_spares_a_shells_child_also_without_an_id(harness):
+    script = shlex.join([*PROGRAM[:2], "SIGTERM", "0"]) + "; true"
+    box, gate = held_at(harness, 7, command(harness, "bash", "-c", script, options=["--follow"]))
+    box.signal(signal.SIGTERM, everyone=True)
+    box.wait(lambda: read_control(the_run(harness).directory).phase == "save", "the request to save")
+    gate.open()
+    assert box.exit_code() == 143
+    assert (harness.project / "saved").read_text() == "7"
+
+
+@slow
+@pytest.mark.parametrize("launch", ["once", "rank"])
+def test_an_exit_with_0_just_before_ciuic_gets_the_signal_completes_nothing(harness, launch):
+    settings = ["checkpoint.resume=self", f"job.launch={launch}"]
+    words = command(harness, *PROGRAM[:2], "SIGTERM", "0", options=["--id=job"], settings=settings)
+    box, gate = held_at(harness, 7, words)
+    (program,) = (item for item in box.processes() if arguments_of(item.pid)[1:2] == ["counter.py"])
+    send(program, signal.SIGTERM)
+    gate.open()
+    box.wait(lambda: not current(program), "the program's exit")
+    box.signal(signal.SIGTERM, everyone=True)
+    assert box.exit_code() == 143
+
+
+@slow
+@pytest.mark.train
+def test_a_rank_that_exits_with_143_after_its_save_does_not_cut_off_a_slower_one(harness):
+    fast, late = harness.gate(7, rank=0), harness.gate(7, rank=1)
+    box = harness.container(*command(harness, sys.executable, *TORCHRUN, "counter.py", "SIGTERM", "143"))
+    box.wait(lambda: fast.arrivals() and late.arrivals(), "both ranks")
+    ask_to_stop(harness, box)
+    fast.open()
+    before = the_run(harness).heartbeats()[0].sequence
+    box.wait(
+        lambda: the_run(harness).heartbeats()[0].sequence > before + 40, "more than a launcher's short hold"
+    )
+    late.open()
+    assert box.exit_code() == 143
+    assert "closing signal" not in box.output()
+    assert "did not save" not in box.output()

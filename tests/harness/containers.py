@@ -74,13 +74,17 @@ class Container:
     def expect(self, text: str) -> None:
         self.wait(lambda: text in self.output(), repr(text))
 
+    def processes(self) -> list:
+        """Parents first, with their pids on this machine."""
+        return descendants(read_table(), [self._process.pid])
+
     def signal(self, number: int, *, everyone=False) -> None:
         children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children")
         first = int(self.wait(children.read_text, "its first process"))
-        others = descendants(read_table(), [first]) if everyone else []
-        os.kill(first, number)
-        for process in others:
+        others = self.processes()[1:] if everyone else []
+        for process in reversed(others):  # ciuic learns of it last
             send(process, number)
+        os.kill(first, number)
 
     def kill(self) -> None:
         """Returns when all its processes are gone."""

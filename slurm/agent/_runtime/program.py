@@ -6,7 +6,6 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
-from contract._run_id import has_id
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.messages import Message
@@ -19,6 +18,7 @@ from slurm.agent._network import Link
 from slurm.agent._runtime.exits import ExitRecorder
 from slurm.agent._runtime.reporting import NodeReporter
 from slurm.agent._runtime.services import NodeServices
+from slurm.agent._runtime.shutdown import Shutdown
 from slurm.agent.containment import contained
 from slurm.agent.heartbeat import Report
 from slurm.agent.identity import Identity
@@ -29,6 +29,8 @@ from slurm.agent.workers._disk import DiskWatch
 from slurm.agent.workers._group import WorkerGroup, program_of
 from slurm.agent.workers._kept_files import KeptFiles
 from slurm.agent.workers._shared_folder import FolderWatch
+from slurm.agent.workers.fork_server import _SHUTDOWN
+from slurm.agent.workers.job_processes import JobProcesses
 from slurm.agent.workers.launch import Launch, cpus_of, threads_of, told_of
 from slurm.agent.workers.progress_records import make_page_directory, page_directory, remove_pages
 
@@ -54,11 +56,13 @@ class ProgramRunner:
         self._run, self._attempt, self._config, self._node = run, attempt, config, me.node
         self._signals, self._evidence, self._reporter = signals, services.evidence, reporter
         self.termination = Termination(run.attempt(attempt), me)
-        self._outlives_machine = me.local and has_id(run)
+        self._shutdown = Shutdown(run, attempt, signals, local_script=me.local and bool(config.job.command))
+        self._processes = JobProcesses(run, attempt, me)
         self.group = WorkerGroup(
             node=me.node,
             program=program_of(config),
-            environment=services.environment,
+            environment=services.environment | ({_SHUTDOWN: "1"} if self._shutdown.expected else {}),
+            by_shutdown=self._shutdown.explains,
             clock=time.monotonic,
             tell=reporter.notify,
         )
@@ -115,11 +119,12 @@ class ProgramRunner:
         """Read Slurm's signals, and the workers' output, progress and exits."""
         self.termination.poll(now, self._signals, peers)
         self.group.terminated = self._terminated
-        self.group.shutdown = self._outlives_machine and self.termination._is_shutdown(now)  # noqa: SLF001
         with contained("shared memory"):
             if self._shared_memory.restore(now, self.workload._reinstall):  # noqa: SLF001
                 self._reporter.notify(Message("agent.shared_memory_removed"))
         exits = self.workload.poll(now, generation, peers, signalled=self._signals.save)
+        if self._shutdown.in_progress():  # it may have begun during that poll
+            self.termination.poll(now, self._signals, peers)
         self._exits.record(exits, self._generation)
 
     def collect_evidence(self, now: float, generation: int, control: Control | None) -> None:
@@ -138,7 +143,9 @@ class ProgramRunner:
     def delays_kill(self, now: float) -> bool:
         """Whether killing the workers must wait for their evidence, or for a checkpoint that they are writing."""
         if self._terminated:
-            return self.group.shutdown and bool(self.group.alive or self.workload.watched)
+            return self._shutdown.in_progress() and bool(
+                self._processes.table(self.group.server, steps=False)
+            )
         return (bool(self.workload.watched) and self._evidence.delays_kill(now)) or self.workload.writing(now)
 
     def set_grace(self, grace: bool) -> None:

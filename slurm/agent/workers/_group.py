@@ -55,7 +55,7 @@ class WorkerGroup:
     clock: Callable[[], float]
     tell: Callable[[str], None]
     terminated: bool = False
-    shutdown: bool = False  # the machine goes down; a program that saves then may exit with any code
+    by_shutdown: Callable[[int], bool] = lambda _: False  # whether that has caused an exit with this code
     memory: MemoryWatch = field(default_factory=MemoryWatch)
     workers: dict[int, Worker] = field(default_factory=dict)
     _warm: WarmProcess | None = None
@@ -242,7 +242,9 @@ class WorkerGroup:
         return found
 
     def _ended(self, worker: Worker, *, code: int, ordered: bool) -> WorkerExit:
+        if self.by_shutdown(code):
+            ordered = self.terminated = True
         # A cancelled job's processes get SIGTERM all at once, we too: such an end explains nothing either.
-        ordered = ordered or self.shutdown or (self.terminated and code in {-signal.SIGTERM, -signal.SIGKILL})
+        ordered = ordered or (self.terminated and code in {-signal.SIGTERM, -signal.SIGKILL})
         oom = self.memory.killed()
         return worker.ended(code=code, ordered=ordered, node=self.node, now=self.clock(), oom=oom)

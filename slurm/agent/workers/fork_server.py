@@ -33,6 +33,7 @@ MASTER_FD = "CIUIC_MASTER_FD"
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _PR_SET_PTRACER = 0x59616D61
+_SHUTDOWN = "CIUIC_SAVES_ON_SIGTERM"  # a shell dies of it at once, while its child saves
 _KILL_EVERY_S = 0.05
 
 
@@ -159,16 +160,17 @@ class Spawner:
         killable = kill_descendants() if self._ending else True
         try:
             while (seen := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is not None:
-                self._reap_one(seen.si_pid)
+                terminated = (seen.si_code, seen.si_status) == (os.CLD_KILLED, signal.SIGTERM)
+                self._reap_one(seen.si_pid, spare_group=terminated and _SHUTDOWN in os.environ)
         except ChildProcessError:  # a subreaper without children has no descendants
             killable = False
         if self._ending and not self._children and not killable:
             self._ending = False
             self.report(event="ended")
 
-    def _reap_one(self, pid: int) -> None:
+    def _reap_one(self, pid: int, *, spare_group: bool) -> None:
         worker = self._children.pop(pid, None)
-        if worker is not None:
+        if worker is not None and not spare_group:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(
                     pid, signal.SIGKILL

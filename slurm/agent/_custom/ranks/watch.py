@@ -455,6 +455,8 @@ class ScriptWatch:
             self._take_rank_exit(item, times[item.pid], now)
 
     def _take_rank_exit(self, item: Settled, at: float, now: float) -> None:
+        if item.pid in self.signals.exit_saved and item.code == UNSAVED:  # its handler has passed SIGTERM on
+            item = replace(item, code=ExitCode.SAVED)
         rank = self.tracker.retire(item.pid, item.code, now)
         node, oom = self._launch.node, self._group.memory.killed()
         found = rank.worker.ended(code=item.code, ordered=item.ordered, node=node, now=at, oom=oom)
