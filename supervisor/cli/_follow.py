@@ -35,7 +35,7 @@ from supervisor.adapters.adoption import run_arguments
 from supervisor.adapters.leadership import current_holder
 from supervisor.adapters.readers.rundir import Observer
 from supervisor.cli._terminal import Terminal
-from supervisor.cli.common import _root_option, _supervising
+from supervisor.cli.common import _root_option
 from supervisor.cli.log_merge import _ProgramOutput
 from supervisor.cli.sparkline import read_trend
 from supervisor.cli.tables import problem_lines, progress_line
@@ -202,7 +202,7 @@ class _Follower:
         if self.supervises and has_own_supervisor(self._run):
             self._supervisor.detach()
         elif self._followed.repeated and self.supervises and not current_holder(supervisor_root(self._run)):
-            command = f"{command_name()} {_supervising(self._run)}"
+            command = f"{command_name()} supervise {_root_option(self._run.path.parent)}".rstrip()
             self._terminal.say(Message("run_command.no_supervisor", command=command))
         return ExitCode.FINISHED
 

@@ -108,12 +108,20 @@ def unwatched_s(root: Path | None, reading: Any, now: float) -> float | None:
     return max(0.0, now - since)
 
 
-def _supervising(run: "RunDir") -> str:
-    """The arguments of the command that gives this run a supervisor."""
-    from contract._run_id import has_own_supervisor
+def _start_own_supervisor(run: "RunDir", lang: str) -> str:
+    """Advice for a run that `ciuic supervise` would not manage; empty for any other."""
+    from contract._run_id import has_id, has_own_supervisor
+    from contract.messages import text
+    from supervisor.adapters.adoption import run_arguments
+    from supervisor.view.labels import command_name
 
-    words = ["resume", "--follow", run.run_id] if has_own_supervisor(run) else ["supervise"]
-    return shlex.join([*words, "--root", str(run.path.parent)])
+    if not has_own_supervisor(run):
+        return ""
+    return (
+        text("run_id.repeat", lang)
+        if has_id(run)
+        else f"{command_name()} resume --follow {run_arguments(run)}"
+    )
 
 
 def view_for(root: Path | None, reading: "Reading", now: float) -> "RunView":

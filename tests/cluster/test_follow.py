@@ -247,3 +247,16 @@ def test_an_id_refuses_an_edited_script(field, tmp_path):
     refused = run_ciuic(*words, **place)
     assert (refused.returncode, "+echo two" in refused.stderr) == (78, True)
     assert (tmp_path / "done").read_text() == "one\n"
+
+
+@pytest.mark.slow
+def test_an_id_continues_in_the_next_allocation(field, allocate, tmp_path):
+    words = ["submit", "--follow", "--id=job", recipe(field, tmp_path)]
+    first = allocate("--nodes=2", "--time=1")
+    assert run_ciuic(*words, env=first, cwd=tmp_path).returncode == 143
+    field.cluster.run("scancel", first["SLURM_JOB_ID"])
+    field.hurry.touch()
+    second = allocate("--nodes=2")
+    done = run_ciuic(*words, env=second, cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert history(only_run(field)).newest.job_id.startswith(second["SLURM_JOB_ID"] + ".")

@@ -146,6 +146,7 @@ def test_only_resume_undoes_a_persons_stop_and_it_trains_nothing_on_another_mach
     assert again.exit_code() == 77
     assert "only `ciuic resume` does" in again.output()
     assert "command again" in harness.ciuic("resume", "job", "--set=supervisor.max_failures=3").stderr
+    assert all("command again" in harness.ciuic(name, "job").stdout for name in ("status", "explain"))
     assert len(the_run(harness).history().attempts) == 1
     assert harness.container(*command(harness)).exit_code() == 0
     assert steps(harness)[-1] == 19

@@ -1,5 +1,6 @@
 """`ciuic explain`: a run's timeline, its current state and the next action."""
 
+import shlex
 import time
 
 import typer
@@ -10,7 +11,7 @@ from supervisor.cli.common import (
     Where,
     _NameOrNewest,
     _root_option,
-    _supervising,
+    _start_own_supervisor,
     out,
     patience,
     read,
@@ -27,6 +28,7 @@ def explain(run: _NameOrNewest = "", root: Where = None, as_json: Json = False, 
     from contract.language import language
     from contract.messages import text
     from supervisor.adapters.readers.code_changes import with_code_changes
+    from supervisor.adapters.runs import root_of
     from supervisor.cli.tables import problem_lines, progress_line
     from supervisor.core.messages.truncate import one_line
     from supervisor.core.model.actions import Wait
@@ -50,9 +52,9 @@ def explain(run: _NameOrNewest = "", root: Where = None, as_json: Json = False, 
     what = one_line(next_line(view, actions, lang), _SENTENCE_BYTES)
     what = what or recommendation(view, command_name(), _root_option(root)) or text("view.nothing", lang)
     if any(not isinstance(item, Wait) for item in actions) and unwatched_s(root, reading, now) is not None:
-        what = text(
-            "view.once_supervised", lang, what=what, ciuic=command_name(), arguments=_supervising(reading.run)
-        )
+        place = shlex.quote(str(root_of(root).path))
+        own = _start_own_supervisor(reading.run, lang)
+        what = own or text("view.once_supervised", lang, what=what, ciuic=command_name(), root=place)
     for line in (
         *(text("view.damaged", lang, what=problem) for problem in facts["journal_problems"]),
         *story(events, lang),

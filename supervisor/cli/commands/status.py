@@ -1,5 +1,6 @@
 """`ciuic status`: the run list, or one run in detail."""
 
+import shlex
 import time
 from functools import cache, partial
 from pathlib import Path
@@ -7,7 +8,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from contract._run_id import has_id, has_own_supervisor
 from contract.messages import text
 from contract.options import Lang
 from supervisor.cli.common import (
@@ -15,7 +15,7 @@ from supervisor.cli.common import (
     Where,
     _report_deleted,
     _root_option,
-    _supervising,
+    _start_own_supervisor,
     find,
     out,
     patience,
@@ -113,18 +113,10 @@ def _details(
     facts = rendered(status_output(view), partial(view.translate, lang=lang))
     age = unwatched_s(root, reading, now) if reading.events else None
     advice = recommendation(view, command_name(), _root_option(root))
-    if not advice and age is not None and view.verdict.failed and not view.state.final:
-        advice = text(
-            "view.start_supervisor", lang, ciuic=command_name(), arguments=_supervising(reading.run)
-        )
-    elif (
-        not advice
-        and age is not None
-        and not view.state.final
-        and has_id(reading.run)
-        and has_own_supervisor(reading.run)
-    ):
-        advice = text("run_id.repeat", lang)
+    if not advice and age is not None and not view.state.final:
+        advice = _start_own_supervisor(reading.run, lang)
+        if not advice and view.verdict.failed:
+            advice = text("view.start_supervisor", lang, ciuic=command_name(), root=shlex.quote(str(root)))
     return facts, read_trend(reading.run), lang, age, advice
 
 
