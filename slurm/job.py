@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 from contract import files
+from contract._executors import executor_of
 from contract.layout import RunDir
 from slurm._machine import is_here, pid_namespace
 from slurm.processes import boot_id
@@ -69,7 +70,7 @@ def declare_ended(run: RunDir, attempt: int) -> None:
         record = read_job(run, attempt)
         if (
             record is not None
-            and record.executor == "local"
+            and executor_of(record).one_machine
             and not is_here(record.host, record.boot, record.namespace)
         ):
             files.replace_json(

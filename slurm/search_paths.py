@@ -7,6 +7,7 @@ import os
 from collections.abc import Mapping
 
 from contract import files
+from contract._executors import executor_of
 from contract.config.sections.job import Job
 from contract.layout import RunDir
 from slurm.submission.environment import on_node
@@ -18,7 +19,7 @@ VERSION = 1
 def keep(run: RunDir, job: Job, environment: Mapping[str, str]) -> None:
     """Write down the directories and GPUs that the first attempt inherits. No other variable: it may be a secret."""
     names = ["PATH", "LD_LIBRARY_PATH"]
-    if job.executor == "local" or "PYTHONPATH" in job.inherited:
+    if not executor_of(job).scheduler or "PYTHONPATH" in job.inherited:
         names.append("PYTHONPATH")
     paths = {name: environment[name] for name in names if environment.get(name)}
     # Variables such as SCRATCH that job.environment refers to. The name of an existing directory is not a secret.

@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
+from contract._executors import executor_of
 from contract.config.launchers import Launcher, launcher_of
 from contract.config.sections.job import Job
 from contract.errors import located
@@ -22,7 +23,7 @@ def start_problems(job: Job) -> list[str]:
     found += [located("job.command", text) for text in _program_problems(job)]
     if job.workdir and not job.image and not os.path.isdir(job.workdir):  # noqa: PTH112 - never raises
         found.append(located("job.workdir", Message("launchers.no_directory", path=job.workdir)))
-    if job.launch == "once" and job.executor == "slurm" and job.image:
+    if job.launch == "once" and executor_of(job).scheduler and job.image:
         found.append(located("job.image", Message("launchers.not_with_once")))
     return found
 
@@ -100,7 +101,7 @@ def _confining_option(job: Job, launcher: Launcher) -> str:
     backend, endpoint = launcher.option("rdzv_backend") or "static", launcher.option("rdzv_endpoint")
     if backend == "static" and (rank := launcher.option("node_rank") or "").isdecimal():
         return f"--node_rank {rank}"
-    if job.executor == "local":
+    if executor_of(job).one_machine:
         return ""
     if backend == "c10d" and not endpoint:
         return "--rdzv_backend c10d"

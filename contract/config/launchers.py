@@ -7,6 +7,7 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import Literal
 
+from contract._executors import executor_of
 from contract.config.recipe.shell import simple_commands
 from contract.config.sections.job import Job
 
@@ -91,7 +92,7 @@ class Launcher:
 def launcher_of(job: Job) -> Launcher | None:
     """The launcher that the job's command calls, directly or in the shell scripts that it names."""
     found = list(_Search(directory=Path(job.workdir) if job.workdir else None).command(job.command))
-    if job.executor == "local":  # a script may have one branch for Slurm and one for a single machine
+    if not executor_of(job).scheduler:  # a script may have one branch for Slurm and one for a single machine
         found.sort(key=lambda launcher: launcher.name == "srun")
     elif job.nodes > 1:
         found.sort(key=lambda launcher: not launcher.spans_nodes)

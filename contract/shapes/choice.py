@@ -4,6 +4,7 @@ import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
+from contract._executors import executor_of
 from contract.config import RunConfig
 from contract.memory.capacity import GIB, USABLE_GPU
 from contract.memory.estimate import Estimate, ModelFacts, estimate_from
@@ -111,7 +112,9 @@ class _Memory:
         if (need := found.device.total) > max(self._usable, full.device.total):
             return Message("shapes.gpu", need=need / GIB, usable=self._usable / GIB, micro=micro_batch)
         job = self._config.job
-        sharing, at_full_size = (nodes, job.nodes) if job.executor == "local" else (1, 1)  # nodes on one host
+        sharing, at_full_size = (
+            (nodes, job.nodes) if executor_of(job).one_machine else (1, 1)
+        )  # nodes on one host
         if host and (need := found.node * sharing) > max(host, full.node * at_full_size):
             return Message("shapes.host", need=need / GIB, size=host / GIB, micro=micro_batch)
         return ""

@@ -3,6 +3,7 @@
 import os
 from collections.abc import Sequence
 
+from contract._executors import executor_of
 from contract.config import ConfigError, Problem, RunConfig
 from contract.config.sections.job import Job
 from contract.errors import warning
@@ -56,7 +57,7 @@ def placed_in(config: RunConfig, allocation: Allocation | None) -> RunConfig:
 
 def for_resume(job: Job, overrides: Sequence[str], *, follow: bool) -> list[str]:
     """The setting that moves a run into the enclosing allocation, or out of one that cannot take it any more."""
-    if job.executor != "slurm" or _is_set(overrides):
+    if not executor_of(job).scheduler or _is_set(overrides):
         return []
     wanted = job.allocation
     if follow and (allocation := enclosing(overrides)):

@@ -11,6 +11,7 @@ from typing import NoReturn
 import typer
 
 from contract import _nfs, files
+from contract._executors import executor_of
 from contract._run_id import has_id, has_own_supervisor, normalized, supervisor_root
 from contract.config import ConfigError, Problem, RunConfig, read_resolved
 from contract.errors import plainly, warning
@@ -33,7 +34,7 @@ def run_with_id(
     root: Path, given_id: str, config: RunConfig, store: Callable[[RunDir], None]
 ) -> RunDir | None:
     """The run that this command continues; None if it is to create one. Exits if the id is another command's."""
-    run, slurm = RunDir(path=root / normalized(given_id)), config.job.executor == "slurm"
+    run, slurm = RunDir(path=root / normalized(given_id)), executor_of(config.job).scheduler
     if not slurm and (variable := several_nodes(os.environ)):
         _refuse(Message("run_id.several_nodes", variable=variable))
     # Slurm first: a run's directory exists before its job.
@@ -103,7 +104,7 @@ def _pause_if_abandoned(run: RunDir, history: History) -> bool:
     """After a reboot, the new run's supervisor would restart this one beside it."""
     job = Job(run=run, attempt=history.at[0])
     with contextlib.suppress(OSError, ValueError):
-        local = read_resolved(run.config).job.executor == "local" and not has_own_supervisor(run)
+        local = executor_of(read_resolved(run.config).job).one_machine and not has_own_supervisor(run)
         attended = any(map(files.lock_is_held, (run.lock, supervisor_root(run).supervisor(os.getuid()).lock)))
         if (
             local

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from contract._executors import executor_of
 from contract.errors import warning
 from contract.messages import Message, localize
 from contract.options import Lang, echo
@@ -103,7 +104,7 @@ def submit(  # noqa: PLR0913 - each is an option of the command
     from slurm.cli.submission import submit_run
 
     loaded, store = _load_file(config, sbatch_options, arguments, overrides)
-    if follow and loaded.job.executor == "slurm":
+    if follow and executor_of(loaded.job).scheduler:
         loaded = placed_in(loaded, enclosing(overrides or ()))
     return submit_run(
         loaded,

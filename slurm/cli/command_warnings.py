@@ -10,6 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from ciuic_hook._programs import PROGRAMS, describe, settings_in
+from contract._executors import executor_of
 from contract.config import ConfigError, Problem, RunConfig
 from contract.config.launch_problems import launcher_problems
 from contract.config.launchers import launcher_of
@@ -44,7 +45,7 @@ def command_warnings(job: Job) -> Iterator[str]:
     if job.workdir and job.expand_variables:
         homes = [word for word in job.command[1:] if word.startswith("~/") or "=~/" in word]
         found += [located("job.command", Message("launchers.home_literal", word=word)) for word in homes]
-    if job.executor == "slurm" and not job.script:
+    if executor_of(job).scheduler and not job.script:
         found += _sbatch_collisions(job)
     prompts = (number for number, line in command_lines(_shell_script(job)) if _PROMPT.search(line))
     found += [Message("launchers.prompt", line=number) for number in prompts]
@@ -118,7 +119,7 @@ def _text_of(job: Job, name: str) -> str:
 def _require_script(job: Job, source: str) -> None:
     """Raise ConfigError for a local job whose script certainly does not exist."""
     if (
-        job.executor != "local"
+        executor_of(job).scheduler
         or job.setup
         or job.image
         or job.expand_variables

@@ -4,6 +4,7 @@ import os
 import re
 from collections.abc import Iterator
 
+from contract._executors import executor_of
 from contract.config import RunConfig
 from contract.config.sections.job import Job
 from contract.errors import located, warning
@@ -24,7 +25,7 @@ _NVML_S = 5.0
 def gpu_warnings(config: RunConfig) -> Iterator[str]:
     """For `check` and `submit`."""
     job = config.job
-    found = [*_slurm_request(job), *_precision(config)] if job.executor == "slurm" else [*_local_gpus(job)]
+    found = [*_slurm_request(job), *_precision(config)] if executor_of(job).scheduler else [*_local_gpus(job)]
     if not job.command and job.ranks_per_node < job.gpus_per_node:
         idle = Message("check.idle_gpus", ranks=job.ranks_per_node, gpus=job.gpus_per_node)
         found.append(located("job.ranks_per_node", idle))

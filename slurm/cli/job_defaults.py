@@ -7,6 +7,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from contract._executors import executor_named
 from contract.config.launchers import Launcher, launcher_of
 from contract.config.recipe.values import coerce
 from contract.config.sections.job import Job
@@ -24,7 +25,7 @@ def with_defaults(settings: Mapping[str, Any], ask: Ask | None = None) -> dict[s
     """The [job] table with what is missing. Invalid values are left for validation to report."""
     job: dict[str, Any] = coerce(settings, Job, "job")
     ask = ask or Patience(SLURM_S)
-    if job.get("executor") != "slurm":
+    if not executor_named(job.get("executor")).scheduler:
         job.setdefault("time_limit_min", _minutes("unlimited"))
     elif "cpus_per_node" not in job and not job.get("script"):
         job["cpus_per_node"] = _cpus(job, ask)

@@ -3,6 +3,7 @@
 import os
 from collections.abc import Iterator
 
+from contract._executors import executor_of
 from contract.config import Problem, RunConfig
 from contract.config.sections.job import Job
 from contract.errors import warning
@@ -29,8 +30,8 @@ class MemoryReport:
         self._estimate = None if job.command else estimate_memory(config)
         known = isinstance(self._estimate, Estimate)
         self._gpu = _gpu_capacity(job) if known and job.gpus_per_node else None
-        self._host = requested_memory(job) if job.executor == "slurm" else _this_machine()
-        self._nodes = 1 if job.executor == "slurm" else job.nodes  # that share a host
+        self._host = requested_memory(job) if executor_of(job).scheduler else _this_machine()
+        self._nodes = 1 if not executor_of(job).one_machine else job.nodes  # that share a host
         self._shapes = self._smaller_shapes() if job.min_nodes else []
 
     def lines(self) -> Iterator[str]:
@@ -92,7 +93,7 @@ class MemoryReport:
             yield warning(
                 Message(
                     "memory.host_exceeded"
-                    if self._config.job.executor == "slurm"
+                    if executor_of(self._config.job).scheduler
                     else "memory.machine_exceeded",
                     need=need / GIB,
                     size=host.size / GIB,
@@ -108,8 +109,8 @@ def _v4_problem(config: RunConfig) -> Problem | None:
     if job.command or model.family != "deepseek_v4":
         return None
     each = FP32 * 3 * model.layers * model.routed_experts * model.hidden_size * model.moe_intermediate_size
-    need = each * (job.ranks_per_node if job.executor == "slurm" else job.world_size)
-    host = requested_memory(job) if job.executor == "slurm" else _this_machine()
+    need = each * (job.ranks_per_node if not executor_of(job).one_machine else job.world_size)
+    host = requested_memory(job) if executor_of(job).scheduler else _this_machine()
     assumed = (_LARGEST_NODE, Message("memory.largest_node"))
     size, source = (host.size, host.source) if host and host.size else assumed
     what = Message("memory.v4_whole", rank=each / GIB, need=need / GIB, size=size / GIB, source=source)
@@ -127,10 +128,10 @@ def _v4_problem(config: RunConfig) -> Problem | None:
 def _gpu_capacity(job: Job) -> Capacity:
     if job.gpu_memory_gib:
         return Capacity(size=int(job.gpu_memory_gib * GIB), source="job.gpu_memory_gib")
-    if job.executor == "slurm" and (named := named_gpu(job)):
+    if executor_of(job).scheduler and (named := named_gpu(job)):
         return Capacity(size=named.size, source=Message("memory.gpu_named", name=named.source))
     if size := _smallest_local_gpu(
-        os.environ.get("CUDA_VISIBLE_DEVICES") if job.executor == "local" else None
+        os.environ.get("CUDA_VISIBLE_DEVICES") if not executor_of(job).scheduler else None
     ):
         return Capacity(size=size, source=Message("memory.gpu_here"))
     return Capacity(size=_ASSUMED_GIB * GIB, source=Message("memory.gpu_assumed"))

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from pydantic import ValidationError
 
+from contract._executors import executor_of
 from contract.config import ConfigError, Problem, RunConfig, load
 from contract.config.load import as_problems, problem_of
 from contract.config.recipe.values import coerce
@@ -25,7 +26,7 @@ def load_recipe(
         ConfigError: with every problem found.
     """
     config = load(path, overrides, warn=warn)
-    if config.job.executor != "slurm":
+    if not executor_of(config.job).scheduler:
         return config
     table = config.job.model_dump(exclude_unset=True)
     for problem in apply_variables(table, os.environ):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from contract._executors import executor_named, executor_of
 from contract.errors import located, warning
 from contract.messages import Message
 from contract.options import Lang, echo
@@ -118,7 +119,7 @@ def _load(settings: dict[str, Any], overrides: Sequence[str], *, follow: bool = 
 
     def complete(job: dict[str, Any]) -> None:
         nonlocal allocation
-        if follow and job.get("executor") == "slurm" and (allocation := enclosing(overrides)):
+        if follow and executor_named(job.get("executor")).scheduler and (allocation := enclosing(overrides)):
             spares = job.get("spare_nodes")
             job.setdefault(
                 "nodes", max(1, len(allocation.nodes) - (spares if isinstance(spares, int) else 0))
@@ -130,7 +131,7 @@ def _load(settings: dict[str, Any], overrides: Sequence[str], *, follow: bool = 
     job = config.job
     problems = [text for text, certain in launcher_problems(job) if certain]
     # Compute nodes, and the lines of job.setup, may have programs that are not found here.
-    if job.executor == "local" and job.command and not job.setup and not program_exists(job):
+    if not executor_of(job).scheduler and job.command and not job.setup and not program_exists(job):
         problems += [located("job.command", Message("run_command.program_missing", program=job.command[0]))]
     if problems:
         raise ConfigError(_SOURCE, as_problems(problems))
@@ -158,9 +159,9 @@ def _describe(job: "Job") -> None:
     echo(Message("run_command.starting", executor=job.executor, how=launch_line(job)), err=True)
     if job.allocation:
         return
-    if job.executor == "local" and job.nodes > 1:
+    if executor_of(job).one_machine and job.nodes > 1:
         echo(warning(Message("run_command.local_nodes", count=job.nodes)), err=True)
-    if job.executor == "slurm":
+    if executor_of(job).scheduler:
         cpus = job.cpus_per_node or Message("run_command.site_default")
         echo(
             Message("run_command.resources", gpus=job.gpus_per_node, cpus=cpus, minutes=job.time_limit_min),

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
+from contract._executors import executor_named
 from contract.config import Problem
 from contract.config.sections.job import OWNED_BY_US
 from contract.memory.capacity import HOST_OPTIONS
@@ -23,7 +24,7 @@ _UNSUPPORTED = frozenset({"get-user-env", "input", "container"})
 
 def apply_variables(job: dict[str, Any], environment: Mapping[str, str]) -> list[Problem]:
     """Fill in what a [job] table that is not validated yet leaves open. Returns a warning for each unused variable."""
-    if job.get("executor") != "slurm" or not isinstance(job.get("sbatch", {}), dict):
+    if not executor_named(job.get("executor")).scheduler or not isinstance(job.get("sbatch", {}), dict):
         return []
     given = {str(key).replace("_", "-"): value for key, value in job.get("sbatch", {}).items()}
     given |= {option: job[key] for option, key in (_SETTINGS | _COUNTS).items() if job.get(key)}

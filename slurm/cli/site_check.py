@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from contract._executors import executor_of
 from contract.config import ConfigError, Problem, RunConfig
 from contract.config.sections.job import Job
 from contract.errors import located, warning
@@ -30,7 +31,7 @@ def check_site(config: RunConfig, store: Callable[[RunDir], None], *, source: st
     Raises:
         ConfigError: with `refuse`, the job can certainly never start.
     """
-    if config.job.executor != "slurm" or config.job.allocation:
+    if not executor_of(config.job).scheduler or config.job.allocation:
         return
     ask = Patience(SLURM_S)
     if no_cluster := _no_cluster(ask):

@@ -15,6 +15,7 @@ from typing import Any
 import typer
 
 from contract import _streams, files
+from contract._executors import executor_of
 from contract._run_id import SIGTERM_MARKER, has_id, has_own_supervisor, normalized, supervisor_root
 from contract.config import ConfigError, Problem, RunConfig, parse
 from contract.config.load import override
@@ -143,7 +144,7 @@ def submit_run(
     """
     config = without_secrets(config)
     # The exit of a container's command would kill the job, and report success.
-    follow = follow or (bool(run_id) and config.job.executor == "local" and wrappers() == [])
+    follow = follow or (bool(run_id) and not executor_of(config.job).scheduler and wrappers() == [])
     if follow and sys.stdout.isatty():  # without a terminal, progress bars take their size from these
         os.environ.update(zip(("COLUMNS", "LINES"), map(str, shutil.get_terminal_size()), strict=True))
     place = Path(root or os.environ.get("CIUIC_ROOT") or config.run.root).expanduser().resolve()
@@ -190,7 +191,7 @@ def _print_dry_run(config: RunConfig, root: Path, source: str, store: Callable[[
     if problems := submission_problems(config, root):
         raise ConfigError(source, problems)
     run = RunDir(path=root / f"{config.run.name}-dry-run")
-    if config.job.executor == "local":
+    if not executor_of(config.job).scheduler:
         for line in local_dry_run(run, config):
             echo(line)
     elif config.job.allocation and (allocation := read_allocation(config.job.allocation)):
@@ -229,7 +230,7 @@ def _create_and_submit(
     # From here on, Ctrl-C must not leave a job behind.
     interrupts = Interrupts(saves=bool(run_id)) if follow else None
     warn_of_same_command(run, config)
-    if config.job.executor != "slurm":
+    if not executor_of(config.job).scheduler:
         return first_attempt(run, config, locks[0]), interrupts
     most_s = config.supervisor.submit_timeout_s + FIND_S
     with telling(partial(echo, err=True), Message("submit.waiting", seconds=most_s)):
@@ -282,6 +283,10 @@ def _supervised(root: Root) -> bool:
 def _require_trainer(config: RunConfig) -> None:
     """Refuse a local run that cannot start. Slurm's nodes may have packages that this machine lacks."""
     job = config.job
-    if job.executor == "local" and not job.command and (missing := missing_in_job(job, *TRAINER_MODULES)):
+    if (
+        not executor_of(job).scheduler
+        and not job.command
+        and (missing := missing_in_job(job, *TRAINER_MODULES))
+    ):
         echo(missing, err=True)
         raise typer.Exit(ExitCode.CONFIG)

@@ -5,6 +5,7 @@ import time
 from dataclasses import dataclass
 from enum import StrEnum
 
+from contract._executors import executor_of
 from contract.files import lock_is_held
 from contract.layout import RunDir
 from contract.messages import Message
@@ -57,7 +58,7 @@ def _find_recorded(run: RunDir, attempt: int, record: JobRecord, ask: squeue.Ask
         return _find_step(run, attempt, record, ask, claimed=claim is not None)
     if claim is not None:  # it ran, or runs: even if nothing of it is left, its number is used up
         return Found(finding=Finding.FOUND, job_id=record.job_id or claim.job_id)
-    if record.executor == "local":
+    if executor_of(record).one_machine:
         return _find_here(run, attempt, record)
     if record.job_id:
         return Found(finding=Finding.FOUND, job_id=record.job_id)

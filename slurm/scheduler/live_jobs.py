@@ -7,6 +7,7 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from contract._executors import executor_of
 from contract.files import lock_is_held
 from contract.layout import RunDir
 from contract.messages import Message
@@ -67,7 +68,7 @@ def live_jobs(
         settled = number in ended or number != numbers[-1]
         if _allocation_of(run, number, job.job_id):
             jobs = _in_allocation(job, ask, settled=settled)
-        elif record.executor == "slurm" if record else slurm:
+        elif executor_of(record).scheduler if record else slurm:
             jobs = _in_slurm(run, job, squeue.jobs_or_reason(ask), settled=settled)
         else:
             jobs = _local(run, job, record, settled=settled)

@@ -13,6 +13,7 @@ from typing import Any
 
 from ciuic_hook._run_name import SUFFIX_FILE
 from contract import files
+from contract._executors import executor_of
 from contract._run_id import command_record, has_id, own_supervisor_folder
 from contract.config import Problem, RunConfig, read_resolved
 from contract.layout import Root, RunDir
@@ -50,7 +51,7 @@ def choose_supervisor(run: RunDir, config: RunConfig) -> None:
             own = not here or (own and bool(holder.get("command")))
     if (
         own
-        and config.job.executor == "local"
+        and not executor_of(config.job).scheduler
         and config.metadata.watched
         and not config.supervisor.observe_only
     ):

@@ -1,5 +1,6 @@
 """sbatch's `--clusters`. The supervisor watches one queue, and would take a job in another for gone."""
 
+from contract._executors import executor_of
 from contract.config import Problem
 from contract.config.sections.job import Job
 from contract.messages import Message
@@ -12,7 +13,7 @@ _OPTIONS = ("cluster", "clusters")
 
 def cluster_problems(job: Job, ask: Ask | None = None) -> list[Problem]:
     """Unless the job names no cluster or the local one."""
-    named = {key: job.sbatch[key] for key in _OPTIONS if key in job.sbatch and job.executor == "slurm"}
+    named = {key: job.sbatch[key] for key in _OPTIONS if key in job.sbatch and executor_of(job).scheduler}
     local = local_cluster(ask or Patience(SLURM_S)) if named else ""
     code = "sbatch.other_cluster" if local else "limits.cluster_unknown"
     return [

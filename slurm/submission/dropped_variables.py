@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 
+from contract._executors import executor_of
 from contract.config.sections.job import Job
 from contract.errors import located, warning
 from contract.messages import Message
@@ -19,5 +20,5 @@ def dropped_variable_warnings(job: Job, environment: Mapping[str, str]) -> Itera
         for name in environment
         if name.startswith(_PREFIXES) and not name.endswith(_INSTALLATION) and name not in passed
     )
-    if names and job.executor == "slurm" and not job.inherit_environment:
+    if names and executor_of(job).scheduler and not job.inherit_environment:
         yield warning(located("job.export", Message("launch.variables_dropped", names=", ".join(names))))

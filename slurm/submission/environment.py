@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from contract import files
+from contract._executors import executor_of
 from contract.config import RunConfig
 from contract.config.sections.job import Job
 from contract.layout import RunDir
@@ -45,7 +46,7 @@ def select(config: RunConfig, environment: Mapping[str, str]) -> Inherited:
     job = config.job
     dropped = [_SESSION]
     if "SLURM_JOB_ID" in environment:
-        dropped += [_ENCLOSING_JOB, _ENCLOSING_NODE] if job.executor == "slurm" else [_ENCLOSING_JOB]
+        dropped += [_ENCLOSING_JOB, _ENCLOSING_NODE] if executor_of(job).scheduler else [_ENCLOSING_JOB]
     secret = {*secret_variables(environment), *job.export}
     passed = {
         name: value
@@ -101,12 +102,12 @@ def on_node(run: RunDir, job: Job, environment: Mapping[str, str]) -> dict[str, 
     inherited = read(run) if job.inherit_environment else None
     if inherited is None:
         return found
-    if job.executor == "local" and not job.gpus_per_node:
+    if executor_of(job).one_machine and not job.gpus_per_node:
         found.pop("CUDA_VISIBLE_DEVICES", None)  # submitit's local executor has emptied it
     if job.workdir:
         found["PWD"] = job.workdir
     # Input variables of sbatch and srun were withheld from the submission, but the command's own calls need them.
-    withheld = ("SLURM_", "SBATCH_", "SQUEUE_", "SRUN_", *(["CUDA_"] if job.executor == "local" else []))
+    withheld = ("SLURM_", "SBATCH_", "SQUEUE_", "SRUN_", *(["CUDA_"] if executor_of(job).one_machine else []))
     return {name: value for name, value in inherited.variables.items() if name.startswith(withheld)} | found
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from itertools import takewhile
 
+from contract._executors import executor_of
 from contract.config import Problem
 from contract.config.sections.job import Job
 from contract.messages import Message
@@ -13,7 +14,7 @@ _ORDER = "CUDA_DEVICE_ORDER"  # decides which GPU a number means
 
 def gpu_variables(job: Job, environment: Mapping[str, str]) -> dict[str, str]:
     """The variables that select the same GPUs in every attempt; {} for a Slurm job or a job without GPUs."""
-    if job.executor != "local" or not job.gpus_per_node:
+    if executor_of(job).scheduler or not job.gpus_per_node:
         return {}
     found = {_ORDER: environment[_ORDER]} if _ORDER in environment else {}
     if _VISIBLE in environment:

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from contract._executors import executor_of
 from contract.config import RunConfig, dump
 from contract.files import FileLock
 from contract.installation import module_command
@@ -135,7 +136,12 @@ def submit_attempt(  # noqa: PLR0911 - one for each way to fail
             answer = start_step(run, config, attempt, exclude, allocation=allocation, environment=environment)
         else:
             answer = _run_submitter(
-                run, attempt, exclude, lock, environment, patience=(timeout_s, executor == "slurm")
+                run,
+                attempt,
+                exclude,
+                lock,
+                environment,
+                patience=(timeout_s, executor_of(config.job).scheduler),
             )
     except subprocess.TimeoutExpired:
         return SubmitFailed(reason=Message("submit.timeout", seconds=timeout_s), doubtful=True)
@@ -152,7 +158,7 @@ def submit_attempt(  # noqa: PLR0911 - one for each way to fail
 
 def _allocation_or_refusal(config: RunConfig, exclude: Sequence[str]) -> Allocation | SubmitFailed | None:
     job = config.job
-    if not job.allocation or job.executor != "slurm":
+    if not job.allocation or not executor_of(job).scheduler:
         return None
     try:
         allocation = read_allocation(job.allocation)

@@ -17,6 +17,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from contract._executors import executor_of
 from contract.config import RunConfig, read_resolved
 from contract.config.sections.job import Job
 from contract.layout import RunDir
@@ -101,11 +102,11 @@ def main(arguments: list[str]) -> int:
         config = read_resolved(run.config)
     request = build_request(run, config, attempt, exclude)
     answer: dict[str, Any]
-    if order == "render" and config.job.executor == "slurm" and config.job.launch_mode == "once":
+    if order == "render" and executor_of(config.job).scheduler and config.job.launch_mode == "once":
         answer = {"script": BatchSubmission(run, config.job, request, attempt).script()}
     elif order == "render":
         answer = _render(request)
-    elif config.job.executor == "slurm":
+    elif executor_of(config.job).scheduler:
         answer = _submit_to_slurm(request, run, attempt, config.job)
     else:
         answer = _submit(request, run, attempt, "local")

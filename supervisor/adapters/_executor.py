@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from threading import Thread
 from typing import Any, assert_never
 
+from contract._executors import executor_of
 from contract.config import RunConfig
 from contract.config._receivers import in_effect
 from contract.journaling import events as ev
@@ -241,7 +242,7 @@ class ActionExecutor:
 
     def _absence_is_certain(self, attempt: int) -> bool:
         """Whether one "not there" is enough. What Slurm was just asked to take may show itself a moment later."""
-        if self.config.job.executor == "local" or attempt in self._refused:
+        if not executor_of(self.config.job).scheduler or attempt in self._refused:
             return True
         return self.clock() - self._absent.setdefault(attempt, self.clock()) >= _LOOKUP_INTERVAL_S
 
@@ -368,7 +369,7 @@ class ActionExecutor:
         """In the background, store Slurm's state of the failed nodes as evidence, and release lost ones."""
         known = self.history.generation(attempt, generation)
         failure = known.failure if known else None
-        if failure is None or not failure.nodes or self.config.job.executor == "local":
+        if failure is None or not failure.nodes or not executor_of(self.config.job).scheduler:
             return
         path = self._journal.run.attempt(attempt).evidence(generation) / "scheduler.txt"
         Thread(target=keep_facts, args=(failure.nodes, path), daemon=True).start()

@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from contract._executors import executor_of
 from contract.config import RunConfig
 from contract.journaling.history import History
 from contract.layout import RunDir
@@ -59,14 +60,14 @@ class Queues:
         self._answer_s = 0.0
 
     def client(self, config: RunConfig) -> QueueClient:
-        return self._slurm if config.job.executor == "slurm" else self._local
+        return self._slurm if executor_of(config.job).scheduler else self._local
 
     def look(self, run: RunDir, config: RunConfig, attempt: int, job_id: str) -> JobLook:
         """The queue's newest word on this attempt."""
         if attempt == 0:
             return JobLook(state=JobState.GONE, reason=Message("detect.no_attempt"))
         job = Job(run=run, attempt=attempt, job_id=job_id)
-        if config.job.executor == "local":
+        if not executor_of(config.job).scheduler:
             return look_of(self._local.look([job])[job.key], 0.0)
         return self._look_slurm(job, config.supervisor.queue_s)
 

@@ -12,6 +12,7 @@ from functools import partial
 import typer
 
 from contract import _streams
+from contract._executors import executor_of
 from contract._run_id import has_id, has_own_supervisor, supervisor_root
 from contract.config import read_resolved
 from contract.config._receivers import set_in
@@ -237,7 +238,7 @@ class _Follower:
 
     def _until_ended(self) -> None:
         job = self._config.job
-        pause_s = max(0.1 if job.executor == "local" else 0.5, job.nodes / _READS_PER_S)
+        pause_s = max(0.1 if executor_of(job).one_machine else 0.5, job.nodes / _READS_PER_S)
         observed_at, over = -math.inf, False
         while not over:
             self._run.config.stat()
@@ -312,7 +313,9 @@ class _Follower:
             self._say_once(self._supervisor.ensure() or self._supervised_elsewhere())
         if os.getpid() == 1:
             reap_orphans(but=self._supervisor.pid)
-        waiting = config.job.executor == "slurm" and not self._run.attempt(self._history.at[0]).claim.exists()
+        waiting = (
+            executor_of(config.job).scheduler and not self._run.attempt(self._history.at[0]).claim.exists()
+        )
         if (waiting or not self._supervises) and time.monotonic() >= self._queue_at:
             self._queue_at, slurm = time.monotonic() + _QUEUE_S[1], Patience(LOOK_S)
         reading = observe(
@@ -332,7 +335,7 @@ class _Follower:
 
     def _supervised_elsewhere(self) -> str:
         holder = None if has_own_supervisor(self._run) else current_holder(supervisor_root(self._run))
-        foreign = holder and holder.host != socket.gethostname() and self._config.job.executor == "local"
+        foreign = holder and holder.host != socket.gethostname() and executor_of(self._config.job).one_machine
         return Message("follow.other_host", holder=holder) if foreign else ""
 
     def _trained(self, view: RunView) -> str:

@@ -2,6 +2,7 @@
 
 import os
 
+from contract._executors import executor_of
 from contract.config import RunConfig
 from contract.cuda_version import CudaSeen, judge_cuda, measure_cuda
 from contract.messages import Message
@@ -28,7 +29,7 @@ def cuda_finding(seen: CudaSeen, config: RunConfig | None) -> Finding:
         return skipped(_ID, Message("doctor.cuda_no_torch"))
     if (mismatch := judge_cuda(seen)) and (config or driver):
         ours = config is not None and not config.job.command
-        here = config is not None and (config.job.executor == "local" or "SLURM_JOB_ID" in os.environ)
+        here = config is not None and (not executor_of(config.job).scheduler or "SLURM_JOB_ID" in os.environ)
         return Finding(
             id=_ID,
             state=State.FAIL if ours and (here or mismatch.everywhere) else State.WARN,

@@ -6,6 +6,7 @@ import subprocess
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from contract._executors import executor_of
 from contract.config import RunConfig
 from contract.messages import Message
 from slurm.limits.site import parse_config, read_site
@@ -51,7 +52,7 @@ def measure_slurm(which: Callable[[str], str | None] = shutil.which) -> SlurmSee
 
 def probe_slurm(config: RunConfig | None) -> list[Finding]:
     """What concerns this recipe, or, without one, any that will be run."""
-    if config is not None and config.job.executor != "slurm":
+    if config is not None and not executor_of(config.job).scheduler:
         return [skipped("slurm.clients", Message("doctor.slurm_not_needed", executor=config.job.executor))]
     seen = measure_slurm()
     found = judge_slurm(seen, config)
@@ -62,7 +63,7 @@ def probe_slurm(config: RunConfig | None) -> list[Finding]:
 
 def judge_slurm(seen: SlurmSeen, config: RunConfig | None) -> list[Finding]:
     """What the settings mean for a run; all is said as a warning when no recipe asks for Slurm."""
-    needed = config is not None and config.job.executor == "slurm"
+    needed = config is not None and executor_of(config.job).scheduler
     if len(seen.missing) == len(_CLIENTS) and not needed:
         return [skipped("slurm.clients", Message("doctor.no_slurm"))]
     if seen.missing:

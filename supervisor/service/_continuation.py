@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 
 from contract import _nfs
+from contract._executors import executor_of
 from contract._run_id import SIGTERM_MARKER, has_id, has_own_supervisor, supervisor_root
 from contract.config import read_resolved
 from contract.errors import plainly
@@ -46,7 +47,7 @@ class Continuation:
         self.history, self.pending, self.stopped = History(), False, False
         self._followed, self._run, self._say = followed, followed.run, say
         self._config = read_resolved(self._run.config)
-        self._local, self._own = self._config.job.executor == "local", has_own_supervisor(self._run)
+        self._local, self._own = executor_of(self._config.job).one_machine, has_own_supervisor(self._run)
         self._ours = self._run.path.stat().st_uid == os.getuid()
         self._journal, self._takeover = JournalReader(self._run.journal), Takeover(self._run)
         self._machine = f"{socket.gethostname()} {boot_id()} {pid_namespace()}"

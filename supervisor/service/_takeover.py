@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from contract import _nfs, files
+from contract._executors import executor_of
 from contract._run_id import has_own_supervisor, supervisor_root
 from contract.config import read_resolved
 from contract.journaling.history import History
@@ -38,7 +39,9 @@ def job_elsewhere(run: RunDir, history: History) -> JobRecord | None:
     """The local job that may still run on another machine, or in another container."""
     record = last_job(run, history) if history.newest and history.newest.ended is None else None
     return (
-        record if record and record.executor == "local" and not (record.ended or ran_here(record)) else None
+        record
+        if record and executor_of(record).one_machine and not (record.ended or ran_here(record))
+        else None
     )
 
 

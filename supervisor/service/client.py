@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from contract._executors import executor_of
 from contract._run_id import has_own_supervisor, supervisor_root
 from contract.config import ConfigError, read_resolved
 from contract.files import FileLock, lock_is_held
@@ -117,7 +118,7 @@ def _waited_for(run: RunDir, kind: RequestKind) -> str:
     if kind in {RequestKind.PROFILE, RequestKind.DUMP}:
         return "job"
     with contextlib.suppress(ConfigError):
-        return "slurm" if read_resolved(run.config).job.executor == "slurm" else "job"
+        return "slurm" if executor_of(read_resolved(run.config).job).scheduler else "job"
     return "outcome"
 
 

@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from contract._executors import executor_of
 from contract._run_id import has_id, has_own_supervisor, supervisor_root
 from contract.config import ConfigError, read_resolved
 from contract.files import FileLock, lock_is_held
@@ -28,7 +29,7 @@ def running_jobs(run: RunDir) -> list[LiveJob]:
     history = fold(JournalReader(run.journal).new())
     ended = {attempt.number for attempt in history.attempts if attempt.ended or attempt.submit_impossible}
     try:
-        slurm = read_resolved(run.config).job.executor == "slurm"
+        slurm = executor_of(read_resolved(run.config).job).scheduler
     except ConfigError:
         slurm = False
     journalled = {attempt.number: attempt.job_id for attempt in history.attempts if attempt.job_id}
@@ -93,7 +94,7 @@ def _prepare_resume(run: RunDir) -> str:
         )
     if active := next(filter(_is_active, relatives(run)), None):
         return Message("location.copy_in_use", copy=active.path, run=run_arguments(active))
-    slurm = config.job.executor == "slurm"
+    slurm = executor_of(config.job).scheduler
     if (
         location.kind is Kind.ORIGINAL
         and not (slurm or has_own_supervisor(run))

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, replace
 
+from contract._executors import executor_of
 from contract.config import RunConfig, read_resolved
 from contract.journaling.events import AlertDelivered, AlertFailed, AlertTried, Event
 from contract.journaling.history import History
@@ -176,6 +177,6 @@ def _job(run: RunDir, config: RunConfig, history: History, attempt: int, slurm: 
     if slurm is None:
         return JobLook(state=JobState.UNKNOWN, job_id=job_id_of(history, attempt))
     job = Job(run=run, attempt=attempt, job_id=job_id_of(history, attempt))
-    queue = SlurmQueue(slurm) if config.job.executor == "slurm" else LocalQueue()
+    queue = SlurmQueue(slurm) if executor_of(config.job).scheduler else LocalQueue()
     seen = queue.look([job])[job.key]
     return look_of(seen, 0.0)

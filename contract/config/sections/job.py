@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 from pydantic import Field, StringConstraints
 
 from contract import variables
+from contract._executors import executor_of
 from contract.config.sections._scope import CUSTOM, NOT_SBATCH, TRAINER
 from contract.config.sections.base import Section
 from contract.errors import located
@@ -43,8 +44,9 @@ OWNED_BY_US = frozenset(
 
 
 class Job(Section):
-    executor: Literal["local", "slurm"] = "local"
-    """`slurm` submits a job; `local` starts the same agents on this machine, without Slurm."""
+    executor: Literal["local", "slurm", "platform"] = "local"
+    """`slurm` submits a job; `local` starts the same agents on this machine, without Slurm. `--id` sets `platform`
+    when the same command is started on several nodes."""
     nodes: Annotated[int, Field(ge=1, le=100_000)] = 1
     """Nodes that train. With `local` each "node" is one agent process on this machine."""
     spare_nodes: Annotated[int, Field(ge=0, le=1000)] = 0
@@ -174,7 +176,7 @@ class Job(Section):
                     ),
                 )
             )
-        if self.image and self.executor == "local":
+        if self.image and not executor_of(self).scheduler:
             found.append(located("image", Message("config.local_container")))
         taken = sorted(key for key in self.sbatch if key.replace("-", "_") in OWNED_BY_US)
         found += [located(f"sbatch.{key}", Message("config.reserved_sbatch_option")) for key in taken]

@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from contract._executors import executor_of
 from contract.config import RunConfig
 from contract.config.launchers import launcher_of, launcher_variables
 from contract.config.sections.job import Job
@@ -107,6 +108,6 @@ def _node_variables(
         ("NNODES", "JOB_NUM_NODES", "STEP_NUM_NODES"): place.nodes,
         ("GTIDS",): ",".join(map(str, range(first, first + per_node))),
     }
-    if job.spare_nodes and job.executor == "slurm":  # scripts take the first name as their master
+    if job.spare_nodes and executor_of(job).scheduler:  # scripts take the first name as their master
         values["NODELIST", "JOB_NODELIST", "STEP_NODELIST"] = ",".join(members)
     return found | {f"SLURM_{name}": str(value) for names, value in values.items() for name in names}

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from contract._executors import executor_of
 from contract.config import RunConfig
 from contract.messages import Message
 from contract.protocol.control import Control, Go
@@ -61,7 +62,7 @@ def threads_of(config: RunConfig, environment: Mapping[str, str], cpus: Sequence
         return ()
     allowed = os.sched_getaffinity(0)
     own = [parsed(bound) or allowed for bound in cpus or [""] * job.ranks_per_node]
-    agents = job.nodes if job.executor == "local" else 1
+    agents = job.nodes if executor_of(job).one_machine else 1
     # Where Slurm does not bind tasks, the affinity includes the CPUs of other jobs.
     granted = job.cpus_per_node * agents or int(environment.get("SLURM_CPUS_ON_NODE") or len(allowed))
     return thread_counts(own, limit=min(granted, cpu_quota()), agents=agents)

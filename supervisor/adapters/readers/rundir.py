@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from ciuic_hook.resume.entries import _is_resumed
 from contract import _nfs
+from contract._executors import executor_of
 from contract.checkpoints.pattern import CheckpointPattern
 from contract.config import RunConfig
 from contract.copies.report import Report, read_report
@@ -121,8 +122,8 @@ class Observer:
         self._beat_s = config.monitor.beat_s
         self._lag_s = self._lag.seconds(config.monitor.beat_s, now)
         self._stall_s = max(_STALL_S, _STALL_BEATS * max(config.monitor.beat_s, config.supervisor.tick_s))
-        nodes = self._nodes(place, attempt, now, local=config.job.executor == "local")
-        if config.job.executor != "local" and not queue.state.ended:
+        nodes = self._nodes(place, attempt, now, local=executor_of(config.job).one_machine)
+        if executor_of(config.job).scheduler and not queue.state.ended:
             nodes = self._with_slurms_account(place, nodes, set(members), config.monitor.node_silent_s)
         at = (attempt, generation)
         nobody: tuple[WorkerExit, ...] = ()

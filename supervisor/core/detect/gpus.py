@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from contract._executors import executor_of
 from contract.messages import Message, join
 from contract.protocol.gpu_health import FaultKind, GpuFault
 from contract.protocol.heartbeat import Beat
@@ -35,7 +36,7 @@ def judge_gpus(look: Look) -> Verdict | None:
     ]
     if look.members:
         faulty = [(seen, beat) for seen, beat in faulty if seen.node in look.member_set]
-    elif job.executor != "local" or len(faulty) <= job.spare_nodes:
+    elif executor_of(job).chooses_nodes or len(faulty) <= job.spare_nodes:
         return None  # before the first start such a node leaves, as after a failed preflight check
     if not faulty or look.ending:
         return None

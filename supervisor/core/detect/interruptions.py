@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from contract._executors import executor_of
 from contract.messages import Message
 from contract.states import Cause, ExitCode, JobState, VerdictKind
 from supervisor.core.model.context import Look
@@ -30,7 +31,7 @@ def judge_suspended(look: Look) -> Verdict | None:
 def job_terminated(look: Look) -> bool:
     """Whether SIGTERM has come to all steps. A script's first agent, in the batch step, learns of it last."""
     told = [beat.signal == "TERM" for seen, beat in look.observation.agents if seen.node in look.member_set]
-    if look.config.job.executor == "local" or not told:
+    if not executor_of(look.config.job).scheduler or not told:
         return False
     return all(told) or (look.config.job.launch_mode == "once" and len(told) > 1 and all(_others(look)))
 
@@ -69,7 +70,7 @@ def confirmed(look: Look, verdict: Verdict) -> Verdict:
 def _cause_unknown(look: Look) -> bool:
     """The same signal can stand for a time limit, a preemption or a cancel; Slurm says which when the job is over."""
     observation, job = look.observation, look.observation.job
-    if look.config.job.executor == "local" or not any(beat.signal for _, beat in observation.agents):
+    if not executor_of(look.config.job).scheduler or not any(beat.signal for _, beat in observation.agents):
         return False
     if look.job_over:
         return job.state is JobState.ENDED_CANCELLED
@@ -79,7 +80,11 @@ def _cause_unknown(look: Look) -> bool:
 
 def looks_stopped(look: Look) -> bool:
     """Whether a script's job looks as after `scancel --signal=STOP`, which spares the agent in the batch step."""
-    if look.config.job.launch_mode != "once" or look.config.job.executor == "local" or not look.members:
+    if (
+        look.config.job.launch_mode != "once"
+        or not executor_of(look.config.job).scheduler
+        or not look.members
+    ):
         return False
     others = [seen for seen in look.member_nodes if seen.node != look.members[0]]
     if others:

@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from types import MappingProxyType
 
+from contract._executors import executor_of
 from contract.config import RunConfig
 from contract.journaling.history import History
 from contract.messages import Message, join
@@ -219,7 +220,7 @@ def _waiting_in_queue(look: Look) -> Verdict | None:
     job = look.observation.job
     if look.beating or job.state not in {JobState.PENDING, JobState.HELD}:
         return None
-    if look.config.job.executor == "local":  # there is no queue
+    if not executor_of(look.config.job).scheduler:  # there is no queue
         return Verdict(
             kind=VerdictKind.PENDING,
             reason=Message(

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from contract._executors import executor_of
 from contract.messages import Message, join
 from contract.messages.compose import aside
 from contract.states import AgentPhase, Cause, ControlPhase, ExitCode, JobState, VerdictKind
@@ -172,7 +173,7 @@ def judge_gave_up(look: Look) -> Verdict | None:
     said = join(map(one_line, notes[-3:])) or Message("phrase.exit_code", code=code)
     names = tuple(seen.node for seen, _ in needed)
     # Software that has trained on other nodes of this cluster may do so again.
-    trained = look.config.job.executor != "local" and any(
+    trained = executor_of(look.config.job).chooses_nodes and any(
         generation.went_at is not None
         for attempt in look.history.attempts
         if attempt.number < observation.attempt

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
+from contract._executors import executor_of
 from contract.config import RunConfig
 from contract.journaling.events import AlertQueued, Judged
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
@@ -124,7 +125,8 @@ class Case:
 
     @property
     def local(self) -> bool:
-        return self.config.job.executor == "local"
+        """Whether the run must do with the machines that it has."""
+        return not executor_of(self.config.job).chooses_nodes
 
     @property
     def fresh_s(self) -> float:
