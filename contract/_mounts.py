@@ -7,6 +7,7 @@ from pathlib import Path
 
 _OWN = Path("/proc/self/mountinfo")
 _LINE = re.compile(r"^\d+ \d+ (\d+):(\d+) [^ \n]+ ([^ \n]+) (\S+).*? - (\S+) ?[^ \n]* ?(.*)", re.MULTILINE)
+_LOCAL_DISKS = frozenset({"ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "tmpfs", "overlay"})
 _OCTAL = re.compile(r"\\([0-7]{3})")
 
 
@@ -45,3 +46,9 @@ def mount_holding(path: str | Path, mountinfo: str) -> MountEntry | None:
     real = os.path.realpath(path) + "/"
     above = [item for item in parse_mounts(mountinfo) if real.startswith(item.point.rstrip("/") + "/")]
     return max(reversed(above), key=lambda item: len(item.point), default=None)
+
+
+def on_local_disk(path: Path) -> bool:
+    """Whether only this machine reaches the path, unless it exports it."""
+    mount = mount_holding(path, read_mountinfo())
+    return mount is not None and mount.kind in _LOCAL_DISKS

@@ -4,6 +4,7 @@ import contextlib
 import os
 import signal
 import socket
+from collections.abc import Container
 from pathlib import Path
 
 from slurm.process_tree import ancestors, arguments_of, catches, read_table
@@ -49,8 +50,10 @@ def _is_script(pid: int) -> bool:
     return Path(program).name in _SHELLS and any(not word.startswith("-") for word in arguments)
 
 
-def reap_orphans(but: int) -> None:
+def reap_orphans(but: Container[int]) -> None:
     """PID 1 inherits every process whose parent has exited."""
     with contextlib.suppress(ChildProcessError):
-        while (child := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) and child.si_pid != but:
+        while (
+            child := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        ) and child.si_pid not in but:
             os.waitpid(child.si_pid, 0)

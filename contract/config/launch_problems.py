@@ -54,7 +54,12 @@ def launcher_problems(job: Job) -> Iterator[tuple[str, bool]]:
         return
     if job.ranks_per_node > 1 and (text := _wrong_count(job, launcher)):
         yield located("job.ranks_per_node", text), False
-    if job.nodes > 1 and not launcher.spans_nodes and (text := _unconnected(job, launcher)):
+    own_arguments = executor_of(job).nodes_join and not launcher.single_node_option
+    if (
+        job.nodes > 1
+        and not (launcher.spans_nodes or own_arguments)
+        and (text := _unconnected(job, launcher))
+    ):
         configured = launcher.option("config_file", "accelerate_config") is not None
         yield located("job.command", text), not (launcher.script or configured)
 

@@ -111,6 +111,8 @@ def automatic_mode(job: Job) -> Mode:
     launcher = launcher_of(job)
     if launcher is None:
         return "rank"
+    if executor_of(job).nodes_join:
+        return "node"
     return "once" if launcher.name == "srun" or (launcher.spans_nodes and job.nodes > 1) else "node"
 
 

@@ -1,6 +1,8 @@
 """`python -P -m slurm.agent RUN_DIR ATTEMPT`: the one process per node that the executor starts."""
 
+import contextlib
 import ctypes
+import os
 import subprocess
 import sys
 import time
@@ -19,6 +21,7 @@ from slurm.agent.identity import Identity, identify
 from slurm.agent.loop import Agent
 from slurm.node.settings import raise_limits
 from slurm.sbatch.shell import NO_DEPENDENTS
+from slurm.scheduler._platform import IDENTITY, exit_marker
 
 _PR_SET_CHILD_SUBREAPER = 36
 _LOCK_PATIENCE_S = 5.0  # whoever asks whether the lock is held, holds it for a moment
@@ -30,7 +33,11 @@ def main(arguments: Sequence[str]) -> int:
         run, attempt = RunDir(path=Path(arguments[0])), int(arguments[1])
         me = identify()
         config = read_resolved(run.config)
-        search_paths.restore(run, config.job)
+        if me.joined:  # it has its node's own environment
+            del os.environ[IDENTITY]
+            config = config.model_copy(update={"job": config.job.model_copy(update={"command": me.command})})
+        else:
+            search_paths.restore(run, config.job)
     except (IndexError, ValueError, KeyError, ConfigError) as error:
         sys.stderr.write(f"slurm.agent: {type(error).__name__}: {error}\n")
         return ExitCode.CONFIG
@@ -47,6 +54,9 @@ def main(arguments: Sequence[str]) -> int:
         return ExitCode.REFUSED
     with in_allocation(run, attempt, config, me) as allocated:
         code = _work(run, attempt, allocated, me)
+    if me.joined:
+        with contextlib.suppress(OSError):  # then its silence tells
+            exit_marker(run.attempt(attempt), me.node).touch()
     if me.batch and code == ExitCode.SAVED:  # it would be the job's
         return code if subprocess.run(["/bin/bash", "-c", NO_DEPENDENTS], check=False).returncode else 0
     return code

@@ -1,18 +1,21 @@
-"""Who this agent is: from the variables of Slurm, or of submitit's local executor."""
+"""Who this agent is: from the variables of Slurm, of submitit's local executor, or of its node's command."""
 
+import json
 import os
 import socket
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from slurm.sbatch.request import ROLE
+from slurm.scheduler._platform import IDENTITY
 
 
 @dataclass(frozen=True, kw_only=True)
 class Identity:
     """`index` is the task's number in the job; agent 0 starts generation 1. `restart`: Slurm's count of requeues.
 
-    `batch`: this agent runs in the batch step, where it starts a command in `once` mode.
+    `batch`: this agent runs in the batch step, where it starts a command in `once` mode. `joined`: a node's own
+    command has started it, and `command` is the program as that node has named it.
     """
 
     node: str
@@ -22,6 +25,8 @@ class Identity:
     host: str
     local: bool
     batch: bool = False
+    joined: bool = False
+    command: Sequence[str] = ()
 
 
 def identify(environment: Mapping[str, str] = os.environ) -> Identity:
@@ -31,6 +36,8 @@ def identify(environment: Mapping[str, str] = os.environ) -> Identity:
         KeyError: neither Slurm nor submitit's local executor started us; names the variable that is missing.
     """
     host = socket.gethostname()
+    if given := environment.get(IDENTITY):
+        return Identity(**json.loads(given), restart=0, host=host, local=False, joined=True)
     if environment.get("SUBMITIT_EXECUTOR") == "local":
         index = environment["SUBMITIT_LOCAL_GLOBALID"]
         job_id = environment["SUBMITIT_LOCAL_JOB_ID"]

@@ -15,6 +15,7 @@ from slurm.agent._runtime.timers import WaitTimers
 from slurm.agent.decide import Action, Situation, Stage, awaited, decide, done_code
 from slurm.agent.identity import Identity
 from slurm.agent.wakeup import Wake
+from slurm.scheduler._platform import current
 
 _POLL_S = 0.1
 _URGENT_POLL_S = 0.01
@@ -101,9 +102,8 @@ class Agent:
         generation, comparison = self._lifecycle.generation, self._lifecycle.rendezvous.comparison
         inbox, outlook, termination = self._inbox, self._program.workload.outlook, self._program.termination
         busy = generation.stage is Stage.STARTED and done_code(outlook.codes) is not None
-        done = generation.done_code is not None or any(
-            beat.done_code is not None for beat in inbox.peers.values()
-        )
+        peers = {node: inbox.peers[node] for node in current(inbox.peers)} if self.me.joined else inbox.peers
+        done = generation.done_code is not None or any(beat.done_code is not None for beat in peers.values())
         workers = self._program.workload.watched
         overdue = self._timers.step_overdue(
             generation.number,
@@ -120,7 +120,7 @@ class Agent:
             stage=generation.stage,
             control=inbox.control,
             go=inbox.go,
-            peers=inbox.peers,
+            peers=peers,
             alive=outlook.alive,
             codes=outlook.codes,
             custom=outlook.custom,

@@ -20,6 +20,7 @@ GRACE = (
     "grace-time"  # a file in the submission folder, written by the step that a job on one node has for this
 )
 _LIST_S = 0.25
+_CANCEL_S = 1.0
 
 
 class Termination:
@@ -34,12 +35,16 @@ class Termination:
         self._listed_at = float("-inf")
 
     def poll(self, now: float, wake: Wake, peers: Mapping[str, Beat]) -> None:
+        if self._me.joined and now - self._listed_at >= _CANCEL_S:  # no signal reaches another machine
+            self._listed_at = now
+            with contextlib.suppress(OSError):
+                wake.terminated |= _nfs.exists(self._folder / ENDING)
         if self.at is None and (wake.terminated or (self._me.batch and self._steps_terminated(peers))):
             self.at = now
         self.signal = "TERM" if self.at is not None else "USR1" if wake.save and self._has_grace else ""
         if self.final or not wake.terminated:
             return
-        self.final = self._me.local or self._me.batch or wake.interrupted
+        self.final = self._me.local or self._me.joined or self._me.batch or wake.interrupted
         with contextlib.suppress(OSError):
             if self._me.batch:
                 (self._folder / ENDING).touch()

@@ -27,16 +27,20 @@ from slurm.location import Kind, locate
 from slurm.scheduler.live_jobs import jobs_named
 from slurm.scheduler.queue import Job, LocalQueue, read_beats
 from slurm.submission._identity import differences, settings_of
-from slurm.submission._platforms import several_nodes
+from slurm.submission._platforms import Position
+from slurm.submission._storage import storage_problems
+from slurm.submission.create import _fetch_model
 
 
 def run_with_id(
-    root: Path, given_id: str, config: RunConfig, store: Callable[[RunDir], None]
+    root: Path,
+    given_id: str,
+    config: RunConfig,
+    store: Callable[[RunDir], None],
+    node: Position | None = None,
 ) -> RunDir | None:
     """The run that this command continues; None if it is to create one. Exits if the id is another command's."""
     run, slurm = RunDir(path=root / normalized(given_id)), executor_of(config.job).scheduler
-    if not slurm and (variable := several_nodes(os.environ)):
-        _refuse(Message("run_id.several_nodes", variable=variable))
     # Slurm first: a run's directory exists before its job.
     jobs = jobs_named(run.run_id, slurm=True) if slurm and not has_id(run) else []
     if not (_nfs.exists(run.path) and (run.path.is_file() or any(run.path.iterdir()))):
@@ -48,7 +52,7 @@ def run_with_id(
     if (owner := run.path.stat().st_uid) != os.getuid():
         _refuse(Message("daemon.other_owner", owner=owner, uid=os.getuid()))
     try:
-        found = differences(run, given_id, config, store)
+        found = differences(run, given_id, config, store, node)
     except ValueError as error:
         _refuse(plainly(error))
     if found:
@@ -57,6 +61,10 @@ def run_with_id(
             echo(Message("config.problem", where=item.where, what=item.what), err=True)
         echo(Message("run_id.change", run=_arguments(run)), err=True)
         raise typer.Exit(ExitCode.CONFIG)
+    if node and (location := locate(run)).kind is not Kind.ORIGINAL:
+        _refuse(Message("platform.other_path", path=run.path, origin=location.origin.path))
+    if node and (problems := storage_problems(root) or _fetch_model(config)):  # each node has its own mounts
+        raise ConfigError("ciuic", problems)
     return run
 
 

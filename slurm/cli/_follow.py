@@ -36,6 +36,16 @@ RunId = Annotated[
         help="Create the run with this id, or follow or continue it if it exists. SIGTERM then saves.",
     ),
 ]
+NodeRank = Annotated[
+    int | None,
+    typer.Option(
+        min=0, help="With --id on several nodes: this node's index. Default: the platform's variables."
+    ),
+]
+MasterAddress = Annotated[
+    str,
+    typer.Option(metavar="HOST[:PORT]", help="With --id on several nodes: where the program reaches node 0."),
+]
 
 
 class Interrupts:
@@ -76,7 +86,8 @@ class Followed:
     """A run to follow from the event after `seq` and from this attempt; with `tail`, from its last lines.
 
     `continues`: if the run was interrupted, it continues on this machine. `repeated`: `--id` has found it.
-    `detached`: `--id` without `--follow`, which returns once the run is under way.
+    `detached`: `--id` without `--follow`, which returns once the run is under way. `node_rank`: of the node that this
+    command is, among several.
     """
 
     run: RunDir
@@ -87,3 +98,5 @@ class Followed:
     continues: bool = False
     repeated: bool = False
     detached: bool = False
+    node_rank: int | None = None
+    command: tuple[str, ...] = ()  # that node's own

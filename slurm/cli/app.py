@@ -9,7 +9,7 @@ from contract._executors import executor_of
 from contract.errors import warning
 from contract.messages import Message, localize
 from contract.options import Lang, echo
-from slurm.cli._follow import Follow, Followed, RunId
+from slurm.cli._follow import Follow, Followed, MasterAddress, NodeRank, RunId
 from slurm.cli.bench import app as bench
 from slurm.cli.options import DryRun, Overrides, RootPath
 from slurm.cli.run import run
@@ -98,12 +98,27 @@ def submit(  # noqa: PLR0913 - each is an option of the command
     sbatch_options: SbatchOptions = None,
     follow: Follow = False,
     run_id: RunId = None,
+    node_rank: NodeRank = None,
+    master_addr: MasterAddress = "",
 ) -> Followed | None:
     """Create a run from a recipe or sbatch script and submit it. The last line of the output is the run id."""
     from slurm.cli._allocation import enclosing, placed_in
-    from slurm.cli.submission import submit_run
+    from slurm.cli._nodes import joining_recipe, refuse_missing_nodes, settings_for
+    from slurm.cli.submission import refusing, submit_run
 
-    loaded, store = _load_file(config, sbatch_options, arguments, overrides)
+    node = None
+    with refusing():
+        if run_id and not is_script(config):
+            node = joining_recipe(config, overrides or (), rank=node_rank, master=master_addr)
+        if node:
+            overrides = [
+                *(overrides or ()),
+                *(f"job.{key}={value}" for key, value in settings_for(node).items()),
+            ]
+        loaded, store = _load_file(config, sbatch_options, arguments, overrides)
+        refuse_missing_nodes(
+            loaded.job, node, has_id=bool(run_id), options=node_rank is not None or bool(master_addr)
+        )
     if follow and executor_of(loaded.job).scheduler:
         loaded = placed_in(loaded, enclosing(overrides or ()))
     return submit_run(
@@ -114,6 +129,7 @@ def submit(  # noqa: PLR0913 - each is an option of the command
         store=store,
         follow=follow,
         run_id=run_id or "",
+        node=node,
     )
 
 

@@ -3,7 +3,7 @@
 import os
 import re
 import shutil
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -14,7 +14,7 @@ from contract._executors import executor_named, executor_of
 from contract.errors import located, warning
 from contract.messages import Message
 from contract.options import Lang, echo
-from slurm.cli._follow import Follow, Followed, RunId
+from slurm.cli._follow import Follow, Followed, MasterAddress, NodeRank, RunId
 from slurm.cli.options import DryRun, Overrides, RootPath
 
 if TYPE_CHECKING:
@@ -65,6 +65,8 @@ def run(  # noqa: PLR0913 - each is an option of the command
     dry_run: DryRun = False,
     follow: Follow = False,
     run_id: RunId = None,
+    node_rank: NodeRank = None,
+    master_addr: MasterAddress = "",
     lang: Lang = "",  # noqa: ARG001 - its callback sets the language
 ) -> Followed | None:
     """Run a command under supervision.
@@ -72,11 +74,13 @@ def run(  # noqa: PLR0913 - each is an option of the command
     It starts in this directory and environment. The last line of the output is the run id.
     """
     from contract.config.recipe.names import run_name
+    from slurm.cli._nodes import joining, refuse_missing_nodes, settings_for, started_by_platform
     from slurm.cli.command_warnings import _require_script
+    from slurm.cli.job_defaults import launcher_in
     from slurm.cli.submission import refusing, submit_run
 
     job: dict[str, Any] = {
-        "executor": str(executor or ("slurm" if shutil.which("sbatch") else "local")),
+        "executor": executor and str(executor),
         "command": command,
         "nodes": nodes,
         "gpus_per_node": gpus_per_node,
@@ -92,8 +96,25 @@ def run(  # noqa: PLR0913 - each is an option of the command
         "run": {"name": run_name(name or _program_name(command))},
         "job": {key: value for key, value in job.items() if value is not None},
     }
+    node = None
+
+    def place(job: dict[str, Any]) -> None:
+        nonlocal node
+        launcher = launcher_in(job)
+        given = started_by_platform(node_rank, launcher)
+        slurm = shutil.which("sbatch") and not (given and (run_id or "nodes" not in job))
+        if not executor_named(job.setdefault("executor", "slurm" if slurm else "local")).scheduler and run_id:
+            node = joining(launcher, nodes=job.get("nodes"), rank=node_rank, master=master_addr)
+        if node:
+            job.update(settings_for(node))
+            if node.source[0] != "-" and not (job.get("ranks_per_node") or job.get("gpus_per_node")):
+                job.setdefault("launch", "node")  # as the platform would start it
+
     with refusing():
-        config = _load(settings, overrides or (), follow=follow)
+        config = _load(settings, overrides or (), follow=follow, place=place)
+        refuse_missing_nodes(
+            config.job, node, has_id=bool(run_id), options=node_rank is not None or bool(master_addr)
+        )
         if not dry_run:
             _require_script(config.job, _SOURCE)
     return submit_run(
@@ -103,11 +124,18 @@ def run(  # noqa: PLR0913 - each is an option of the command
         dry_run=dry_run,
         follow=follow,
         run_id=run_id or "",
+        node=node,
         announce=lambda: _describe(config.job),
     )
 
 
-def _load(settings: dict[str, Any], overrides: Sequence[str], *, follow: bool = False) -> "RunConfig":
+def _load(
+    settings: dict[str, Any],
+    overrides: Sequence[str],
+    *,
+    follow: bool = False,
+    place: Callable[[dict[str, Any]], None] = lambda _: None,
+) -> "RunConfig":
     from contract.config import ConfigError
     from contract.config.launch_problems import launcher_problems
     from contract.config.load import as_problems
@@ -119,6 +147,7 @@ def _load(settings: dict[str, Any], overrides: Sequence[str], *, follow: bool = 
 
     def complete(job: dict[str, Any]) -> None:
         nonlocal allocation
+        place(job)
         if follow and executor_named(job.get("executor")).scheduler and (allocation := enclosing(overrides)):
             spares = job.get("spare_nodes")
             job.setdefault(

@@ -98,7 +98,7 @@ def _split_arguments(words: Sequence[str], own: Mapping[str, bool]) -> tuple[lis
         name, _, value = "=".join(group).partition("=")
         ours = (
             name in own
-            and name not in {"--help", "--follow", "--id"}
+            and name not in {"--help", "--follow", "--id", "--node-rank", "--master-addr"}
             and (name != "--set" or _is_setting(value))
         )
         if name in {"--follow", "--id"} and name in own:  # a script may have this option

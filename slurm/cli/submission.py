@@ -39,6 +39,7 @@ from slurm.scheduler.timeouts import telling
 from slurm.submission import environment
 from slurm.submission._allocation import read_allocation, step_command
 from slurm.submission._identity import choose_supervisor, record_command
+from slurm.submission._platforms import Position
 from slurm.submission.create import FIND_S, Outcome, create_run, first_attempt, submission_problems
 from slurm.submission.request import build_request
 from slurm.submission.submit import local_dry_run, render_dry_run
@@ -126,7 +127,7 @@ def warn(config: RunConfig) -> MemoryReport:
     return memory
 
 
-def submit_run(
+def submit_run(  # noqa: PLR0913 - the options of two commands
     config: RunConfig,
     *,
     source: str,
@@ -135,27 +136,38 @@ def submit_run(
     store: Callable[[RunDir], None] = lambda _: None,
     follow: bool = False,
     run_id: str = "",
+    node: Position | None = None,
     announce: Callable[[], None] = lambda: None,
 ) -> Followed | None:
     """Create the run, submit its first attempt and print its id last. `store` adds files to the new directory.
 
     With `follow` the run is returned instead, and nothing is printed to stdout. With `run_id` it is returned too, and
-    may exist already. `announce` is called only for a new run.
+    may exist already. `announce` is called only for a new run. `node`: the command is one of several.
     """
     config = without_secrets(config)
     # The exit of a container's command would kill the job, and report success.
-    follow = follow or (bool(run_id) and not executor_of(config.job).scheduler and wrappers() == [])
+    follow = (
+        follow or bool(node) or (bool(run_id) and not executor_of(config.job).scheduler and wrappers() == [])
+    )
     if follow and sys.stdout.isatty():  # without a terminal, progress bars take their size from these
         os.environ.update(zip(("COLUMNS", "LINES"), map(str, shutil.get_terminal_size()), strict=True))
     place = Path(root or os.environ.get("CIUIC_ROOT") or config.run.root).expanduser().resolve()
 
+    followed = partial(
+        Followed,
+        continues=True,
+        detached=not follow,
+        node_rank=node.rank if node else None,
+        command=tuple(config.job.command),
+    )
+
     def existing() -> RunDir | None:
-        return run_with_id(place, run_id, config, store) if run_id else None
+        return run_with_id(place, run_id, config, store, node) if run_id else None
 
     try:
         with refusing():
             if run := existing():
-                return _repeated(run, dry_run=dry_run, follow=follow)
+                return _repeated(run, followed, dry_run=dry_run, follow=follow)
             announce()
             if not dry_run:
                 _require_trainer(config)
@@ -165,10 +177,12 @@ def submit_run(
                 _print_dry_run(config, place, source, store)
                 return None
             try:
-                outcome, interrupts = _create_and_submit(config, place, store, follow=follow, run_id=run_id)
+                outcome, interrupts = _create_and_submit(
+                    config, place, store, follow=follow, run_id=run_id, node=node
+                )
             except OSError as error:  # the same command may have been quicker
                 if error.errno in {errno.ENOTEMPTY, errno.EEXIST} and (run := existing()):
-                    return _repeated(run, dry_run=False, follow=follow)
+                    return _repeated(run, followed, dry_run=False, follow=follow)
                 raise
     except OSError as error:
         echo(Message("submit.create_failed", place=place, why=plainly(error)), err=True)
@@ -176,15 +190,17 @@ def submit_run(
     _report(outcome, config, follow=follow)
     if not (follow or run_id):
         return None
-    return Followed(run=outcome.run, interrupts=interrupts, continues=True, detached=not follow)
+    return followed(run=outcome.run, interrupts=interrupts)
 
 
-def _repeated(run: RunDir, *, dry_run: bool, follow: bool) -> Followed | None:
+def _repeated(
+    run: RunDir, followed: Callable[..., Followed], *, dry_run: bool, follow: bool
+) -> Followed | None:
     if dry_run:
         echo(Message("run_id.exists", path=run.path))
         return None
     interrupts = Interrupts(saves=True) if follow else None
-    return Followed(run=run, interrupts=interrupts, continues=True, repeated=True, detached=not follow)
+    return followed(run=run, interrupts=interrupts, repeated=True)
 
 
 def _print_dry_run(config: RunConfig, root: Path, source: str, store: Callable[[RunDir], None]) -> None:
@@ -208,7 +224,13 @@ def _print_dry_run(config: RunConfig, root: Path, source: str, store: Callable[[
 
 
 def _create_and_submit(
-    config: RunConfig, root: Path, store: Callable[[RunDir], None], *, follow: bool, run_id: str = ""
+    config: RunConfig,
+    root: Path,
+    store: Callable[[RunDir], None],
+    *,
+    follow: bool,
+    run_id: str = "",
+    node: Position | None = None,
 ) -> tuple[Outcome, Interrupts | None]:
     """The run is locked before a supervisor can see it, because only this process is sure to have the secrets."""
     locks: list[files.FileLock] = []
@@ -216,7 +238,7 @@ def _create_and_submit(
     def prepare(run: RunDir) -> None:
         store(run)
         if run_id:
-            record_command(run, run_id, config)
+            record_command(run, run_id, config, node)
         if run_id or (follow and wrappers() == []):
             (run.path / SIGTERM_MARKER).touch()
         if run_id or follow:
@@ -254,6 +276,8 @@ def _report(outcome: Outcome, config: RunConfig, *, follow: bool = False) -> Non
         if outcome.retried and not has_id(run):
             command = shlex.join([program, "cancel", run.run_id, "--root", str(run.path.parent)])
             echo(Message("submit.retried", command=command), err=True)
+    elif executor_of(config.job).nodes_join:
+        echo(Message("platform.created", path=run.path), err=True)
     elif outcome.left_to_supervisor:
         echo(Message("submit.delegated", path=run.path), err=follow)
     else:

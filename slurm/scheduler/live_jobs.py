@@ -18,12 +18,14 @@ from slurm.job import JobRecord, _allocation_of, read_job, submission_lock
 from slurm.location import attempt_numbers, submitted_as
 from slurm.sbatch.stored import job_name
 from slurm.scheduler import _steps, squeue
+from slurm.scheduler._platform import PlatformQueue
 from slurm.scheduler.job_states import Row
 from slurm.scheduler.queue import Job, LocalQueue, SlurmQueue, of_attempt
 from slurm.scheduler.timeouts import Patience
 
 ASK_S = 5.0
 EXIT_S = 5.0
+_PLATFORM = PlatformQueue()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,6 +41,7 @@ class LiveJob:
     pids: tuple[int, ...] = ()
     host: str = ""
     doubt: str = ""
+    joined: bool = False  # by nodes that a platform has started
 
     def end(self, *, force: bool) -> None:
         """Signal a job that was seen. In doubt its id may belong to another job by now."""
@@ -46,6 +49,8 @@ class LiveJob:
             SlurmQueue().cancel(self.job, force=force)
         elif self.pids:
             LocalQueue().cancel(self.job, force=force)
+        elif self.joined:
+            _PLATFORM.cancel(self.job, force=force)
 
 
 def live_jobs(
@@ -70,6 +75,10 @@ def live_jobs(
             jobs = _in_allocation(job, ask, settled=settled)
         elif executor_of(record).scheduler if record else slurm:
             jobs = _in_slurm(run, job, squeue.jobs_or_reason(ask), settled=settled)
+        elif record and executor_of(record).nodes_join:
+            job = Job(run=run, attempt=number, job_id=job.job_id)
+            over = settled or _PLATFORM.look([job])[job.key].state.ended
+            jobs = [] if over else [LiveJob(job=job, slurm=False, joined=True)]
         else:
             jobs = _local(run, job, record, settled=settled)
         if not jobs and lock_is_held(submission_lock(run, number)):

@@ -3,9 +3,11 @@
 import contextlib
 import difflib
 import os
+import re
 import secrets
 import shlex
-from collections.abc import Callable, Iterator, Mapping
+import socket
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -23,17 +25,19 @@ from slurm import search_paths
 from slurm._machine import is_here
 from slurm.sbatch.stored import read_script, read_submission
 from slurm.submission import environment
+from slurm.submission._platforms import Position
 from slurm.submission.create import new_run_id
 
 VERSION = 1
 _INCIDENTAL = frozenset({"run.root", "job.allocation"})
 _SHOWN_LINES = 10
+_ADDRESS = r"localhost|\d+\.\d+\.\d+\.\d+"
 
 
-def record_command(run: RunDir, given_id: str, config: RunConfig) -> None:
+def record_command(run: RunDir, given_id: str, config: RunConfig, node: Position | None = None) -> None:
     """Fill a run directory that is still being created."""
     value = {"version": VERSION, "id": given_id, "settings": settings_of(config, defaults=False)}
-    files.replace_json(command_record(run), value)
+    files.replace_json(command_record(run), value | ({"node": _own_values(node)} if node else {}))
     files.replace_file(
         run.path / SUFFIX_FILE, new_run_id("", datetime.now(UTC), secrets.token_hex(2)).encode()
     )
@@ -50,7 +54,7 @@ def choose_supervisor(run: RunDir, config: RunConfig) -> None:
             here = is_here(holder["host"], holder["boot"], holder.get("namespace", 0))
             own = not here or (own and bool(holder.get("command")))
     if (
-        own
+        (own or executor_of(config.job).nodes_join)
         and not executor_of(config.job).scheduler
         and config.metadata.watched
         and not config.supervisor.observe_only
@@ -75,7 +79,11 @@ def _flattened(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str
 
 
 def differences(
-    run: RunDir, given_id: str, config: RunConfig, store: Callable[[RunDir], None]
+    run: RunDir,
+    given_id: str,
+    config: RunConfig,
+    store: Callable[[RunDir], None],
+    node: Position | None = None,
 ) -> list[Problem]:
     """A setting may have the value of the first command, or the one that `resume --set` has given it since.
 
@@ -93,6 +101,12 @@ def differences(
             if first.get(key) != asked.get(key)
         },
     }
+    if node and "node" in record:  # it runs its own command, so that must be the current one
+        commands = current["job.command"], wanted["job.command"]
+        alike = same_on_its_node(*commands, list(zip(record["node"], _own_values(node), strict=False)))
+        pairs["job.command"] = (None, None) if alike else commands
+    if node:  # `resume --set` cannot change what the platform starts
+        pairs["job.nodes"] = (current["job.nodes"], node.nodes)
     found = [
         Problem(where=key, what=Message("run_id.differs", old=mask(_shown(old)), new=mask(_shown(new))))
         for key, (old, new) in pairs.items()
@@ -105,6 +119,23 @@ def differences(
         lines = [line for line in changed if not line.startswith("@@")][:_SHOWN_LINES]
         found = [Problem(where=Path(config.job.script).name, what=mask(line)) for line in lines]
     return found
+
+
+def _own_values(node: Position) -> list[str]:
+    return [str(node.rank), node.master, str(node.port or ""), socket.gethostname()]
+
+
+def same_on_its_node(recorded: Sequence[str], own: Sequence[str], values: Sequence[tuple[str, str]]) -> bool:
+    """Whether two commands differ only in addresses, and in `values`: what a shell has expanded for each of them."""
+    known = sorted({old for old, _ in values if old}, key=len, reverse=True)
+    variable = "|".join([_ADDRESS, *map(re.escape, known)])
+    parts = re.split(rf"(?<!\d)(?<!\d\.)({variable})(?!\.?\d)", "\0".join(recorded))
+    pattern = re.escape(parts[0])
+    for found, following in zip(parts[1::2], parts[2::2], strict=True):
+        choices = {re.escape(new) for old, new in values if old == found and new}
+        choices.add(_ADDRESS if re.fullmatch(_ADDRESS, found) else re.escape(found))
+        pattern += f"(?:{'|'.join(choices)}){re.escape(following)}"
+    return re.fullmatch(pattern, "\0".join(own)) is not None
 
 
 def _shown(value: object) -> str:

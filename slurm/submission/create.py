@@ -29,6 +29,7 @@ from slurm import search_paths
 from slurm.scheduler.find import Finding, find_attempt
 from slurm.scheduler.timeouts import Patience
 from slurm.submission import environment, submit
+from slurm.submission._storage import storage_problems
 from slurm.submission.clusters import cluster_problems
 from slurm.submission.container import inside
 from slurm.submission.local_gpus import gpu_problems
@@ -69,6 +70,8 @@ def create_run(
     if problems:
         raise ConfigError(config.run.name, problems)
     root.mkdir(parents=True, exist_ok=True)
+    if problems := storage_problems(root):
+        raise ConfigError(config.run.name, problems)
     # What was asked for may be relative, or another place than --root: alerts name files by what stands here.
     config = config.model_copy(update={"run": config.run.model_copy(update={"root": str(root.absolute())})})
     run_id = run_id or new_run_id(config.run.name, datetime.now(UTC), secrets.token_hex(2))

@@ -18,7 +18,7 @@ def gpu_variables(job: Job, environment: Mapping[str, str]) -> dict[str, str]:
         return {}
     found = {_ORDER: environment[_ORDER]} if _ORDER in environment else {}
     if _VISIBLE in environment:
-        found[_VISIBLE] = ",".join(_names(environment[_VISIBLE])[: job.nodes * job.gpus_per_node])
+        found[_VISIBLE] = ",".join(_names(environment[_VISIBLE])[: _needed(job)])
     return found
 
 
@@ -27,11 +27,15 @@ def gpu_problems(job: Job, environment: Mapping[str, str]) -> list[Problem]:
     selected = gpu_variables(job, environment).get(_VISIBLE)
     if selected is None or _VISIBLE in job.environment:
         return []
-    count, needed = len(_names(selected)), job.nodes * job.gpus_per_node
+    count, needed = len(_names(selected)), _needed(job)
     if count >= needed:
         return []
     what = Message("launch.too_few_visible_gpus", needed=needed, count=count, value=environment[_VISIBLE])
     return [Problem(where="job.gpus_per_node", what=what)]
+
+
+def _needed(job: Job) -> int:
+    return job.gpus_per_node * (job.nodes if executor_of(job).one_machine else 1)
 
 
 def _names(value: str) -> list[str]:

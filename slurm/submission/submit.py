@@ -131,6 +131,9 @@ def submit_attempt(  # noqa: PLR0911 - one for each way to fail
             return SubmitFailed(reason=Message("submit.in_progress"), doubtful=True)
         record_location(run)
         record_image(run, attempt, config.job)
+        if executor_of(config.job).nodes_join:  # each starts its agent when it sees the record
+            record(job_id=(name := f"{run.run_id}-{attempt}"))
+            return Submitted(job_id=name)
         record(job_id="")
         if allocation is not None:
             answer = start_step(run, config, attempt, exclude, allocation=allocation, environment=environment)
@@ -217,6 +220,8 @@ def local_dry_run(run: RunDir, config: RunConfig) -> list[str]:
     """In lines, what the first attempt of a run with `executor = "local"` starts: processes of this machine, no script."""
     job = config.job
     command = shlex.join(job.command or module_command("trainer"))
+    if executor_of(job).nodes_join:
+        return [Message("platform.dry_run", nodes=job.nodes, command=command)]
     agents = job.nodes + job.spare_nodes
     starts = {"rank": job.world_size, "node": job.nodes, "once": 1}[job.launch_mode]
     return [

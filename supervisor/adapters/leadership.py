@@ -16,14 +16,16 @@ from pathlib import Path
 from typing import Any
 
 from contract import _nfs, files
-from contract.layout import Root, SupervisorDir
+from contract._mounts import on_local_disk
+from contract.layout import Root, RunDir, SupervisorDir
 from contract.messages import Message, join
-from slurm._machine import pid_namespace
+from slurm._machine import is_here, pid_namespace
 from slurm.processes import boot_id
 from supervisor.adapters.disk import describe, is_disk_error, probe
 
 STILL_S = 60.0
 _POLL_S = 0.5
+_FRESH_S = 5.0
 _WANTED = "wanted"  # a file beside the lock: a supervisor waits for the command that holds it
 
 
@@ -209,12 +211,24 @@ def take(
 
 
 def current_holder(root: Root) -> Holder | None:
-    """Who supervises this root now, None when nobody on this machine holds the lock. Changes nothing."""
+    """Who supervises this root now, None when nobody is seen to. Changes nothing."""
     place = root.supervisor(os.getuid())
     try:
-        return read_holder(place.lock) if files.lock_is_held(place.lock) else None
+        if files.lock_is_held(place.lock):
+            return read_holder(place.lock)
+        holder = read_holder(place.lock) if RunDir(path=root.path).config.exists() else None
+        return holder if holder and _beats_elsewhere(place, holder) else None
     except OSError:
         return None
+
+
+def _beats_elsewhere(place: SupervisorDir, holder: Holder) -> bool:
+    """A run's own supervisor is on one of its nodes, whose locks may not reach this machine."""
+    if is_here(holder.host, holder.boot, holder.namespace) or (
+        holder.boot == boot_id() and on_local_disk(place.path)
+    ):
+        return False
+    return bool(_counter(place)) and abs(time.time() - place.beat.stat().st_mtime) < _FRESH_S
 
 
 def _wait_until_still(

@@ -16,6 +16,7 @@ from contract.layout import RunDir
 from contract.messages import Message
 from contract.messages.compose import aside
 from contract.states import JobState
+from slurm.scheduler._platform import PlatformQueue
 from slurm.scheduler.queue import Job, JobSeen, LocalQueue, QueueClient, SlurmQueue
 from supervisor.core.messages.labels import label
 from supervisor.core.model.observation import JobLook
@@ -39,11 +40,12 @@ class _Known:
 
 
 class Queues:
-    """Both queues. `clock` is monotonic."""
+    """The queue of each executor. `clock` is monotonic."""
 
     def __init__(self, clock: Callable[[], float], slurm: QueueClient | None = None) -> None:
         self._clock = clock
         self._local: QueueClient = LocalQueue()
+        self._platform: QueueClient = PlatformQueue(clock)
         self._slurm: QueueClient = slurm or SlurmQueue()
         self._wanted: dict[tuple[str, int], Job] = {}
         # By job, not by attempt: what was said of an attempt before it was handed in is no word on its job.
@@ -60,7 +62,8 @@ class Queues:
         self._answer_s = 0.0
 
     def client(self, config: RunConfig) -> QueueClient:
-        return self._slurm if executor_of(config.job).scheduler else self._local
+        executor = executor_of(config.job)
+        return self._slurm if executor.scheduler else self._platform if executor.nodes_join else self._local
 
     def look(self, run: RunDir, config: RunConfig, attempt: int, job_id: str) -> JobLook:
         """The queue's newest word on this attempt."""
@@ -68,7 +71,7 @@ class Queues:
             return JobLook(state=JobState.GONE, reason=Message("detect.no_attempt"))
         job = Job(run=run, attempt=attempt, job_id=job_id)
         if not executor_of(config.job).scheduler:
-            return look_of(self._local.look([job])[job.key], 0.0)
+            return look_of(self.client(config).look([job])[job.key], 0.0)
         return self._look_slurm(job, config.supervisor.queue_s)
 
     def forget(self, run: RunDir) -> None:

@@ -49,6 +49,7 @@ from supervisor.core.policy.guards import ended
 from supervisor.service._continuation import Continuation
 from supervisor.service._deleted import still_running
 from supervisor.service._foreground import ForegroundSupervisor
+from supervisor.service._node.continuation import NodeContinuation
 from supervisor.service.cancel import cancel
 from supervisor.service.client import send
 from supervisor.view.effective_state import kept_true
@@ -79,6 +80,7 @@ _LINE_BYTES = 1000
 _TAIL = 20
 _QUEUE_S = (5.0, 30.0)  # a job that has not started is looked up in Slurm after so long, and then so often
 _READS_PER_S = 200  # of the nodes' logs
+_NODE_POLL_S = 0.3
 _CANCEL_S = 600.0
 _SIGNAL = 128
 _TRACEBACK = ("Traceback (most recent call last):", '  File "')  # the lines of several ranks may be mixed
@@ -99,9 +101,7 @@ def follow(followed: Followed) -> int:
     """The exit code. Without `interrupts` no output is shown, and Ctrl-C only ends the waiting."""
     terminal, supervisor = Terminal(), ForegroundSupervisor(followed.run)
     interrupts, follower = followed.interrupts, None
-    for number, handled in ((signal.SIGHUP, interrupts), (signal.SIGTERM, interrupts and interrupts.saves)):
-        if not handled and signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
-            signal.signal(number, _leave)
+    _leave_on_signals(interrupts)
     try:
         if lost := read_journal(followed.run)[1].lost:
             terminal.say(plainly(ValueError(lost)))
@@ -117,7 +117,8 @@ def follow(followed: Followed) -> int:
             supervisor.detach()
         if follower is not None and follower.code is not None:
             return follower.code
-        terminal.say(Message("follow.left", ciuic=command_name(), run=run_arguments(followed.run)))
+        if followed.node_rank is None:
+            terminal.say(Message("follow.left", ciuic=command_name(), run=run_arguments(followed.run)))
         return code
     except (OSError, ValueError) as error:
         terminal.say(plainly(error))
@@ -125,6 +126,14 @@ def follow(followed: Followed) -> int:
     finally:
         terminal.draw("")
         supervisor.stop()
+        if follower is not None and follower.node is not None:
+            follower.node.member.close(wait=follower.code == ExitCode.FINISHED)
+
+
+def _leave_on_signals(interrupts: Interrupts | None) -> None:
+    for number, handled in ((signal.SIGHUP, interrupts), (signal.SIGTERM, interrupts and interrupts.saves)):
+        if not handled and signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
+            signal.signal(number, _leave)
 
 
 def _leave(number: int, _frame: object) -> None:
@@ -161,7 +170,9 @@ class _Follower:
         if separate := bool(self._config.job.command) and _streams.differ():
             terminal.bars = sys.stderr
         self._output = (
-            _ProgramOutput(run, followed.attempt, followed.tail, separate=separate)
+            _ProgramOutput(
+                run, followed.attempt, followed.tail * (followed.node_rank is None), separate=separate
+            )
             if followed.interrupts
             else None
         )
@@ -175,10 +186,14 @@ class _Follower:
         self._queue_at = time.monotonic() + _QUEUE_S[0]
         self._by_id = followed.continues and has_id(run)
         self._ends_container = wrappers() is not None
-        self._continuation = Continuation(followed, self._say_once)
+        rank = followed.node_rank
+        self.node = None if rank is None else NodeContinuation(followed, rank, supervisor, self._say_once)
+        self._continuation = self.node or Continuation(followed, self._say_once)
         if followed.repeated:
             terminal.say(Message("run_id.exists", path=run.path))
-            if self._output and followed.tail:  # a dead job's last lines would read as the present
+            if (
+                self._output and followed.tail and not self.node
+            ):  # a dead job's last lines would read as the present
                 self._output.new()
 
     @property
@@ -238,7 +253,11 @@ class _Follower:
 
     def _until_ended(self) -> None:
         job = self._config.job
-        pause_s = max(0.1 if executor_of(job).one_machine else 0.5, job.nodes / _READS_PER_S)
+        pause_s = (
+            _NODE_POLL_S
+            if self.node
+            else max(0.1 if executor_of(job).one_machine else 0.5, job.nodes / _READS_PER_S)
+        )
         observed_at, over = -math.inf, False
         while not over:
             self._run.config.stat()
@@ -291,6 +310,8 @@ class _Follower:
 
     def _show(self, news: list[str]) -> None:
         if self._output is not None:
+            if self.node:  # each shows its own output, as it would without ciuic
+                self._output.only(self.node.member.attempt, self.node.member.name)
             written = self._output.new()
             self._terminal.output([line for line in written.merged if not self._is_trainer_frame(line)])
             self._terminal.write(sys.stdout, written.stdout)
@@ -312,7 +333,9 @@ class _Follower:
         if self.supervises:
             self._say_once(self._supervisor.ensure() or self._supervised_elsewhere())
         if os.getpid() == 1:
-            reap_orphans(but=self._supervisor.pid)
+            reap_orphans(but=(self._supervisor.pid, self.node.member.pid if self.node else 0))
+        if self._followed.node_rank and self._supervises:  # only node 0 reads all heartbeats
+            return False
         waiting = (
             executor_of(config.job).scheduler and not self._run.attempt(self._history.at[0]).claim.exists()
         )
@@ -356,8 +379,11 @@ class _Follower:
         interrupts, continuation = self._followed.interrupts, self._continuation
         if continuation.stopped and not continuation.history.state.final:
             raise typer.Exit(_SIGNAL + signal.SIGTERM)
+        if self.node and self.node.exit_code:
+            raise typer.Exit(self.node.exit_code)
         if (
             interrupts
+            and not self.node
             and interrupts.hung_up
             and not (continuation.pending or interrupts.terminated or self._ends_container)
         ):
@@ -426,6 +452,8 @@ class _Follower:
             for line in self._read_journal():
                 self._terminal.say(line)
             if not self._history.state.final and self._run.config.exists():  # another command has resumed it
+                if self.node:
+                    break
                 self._supervisor.detach()
         for line in self._read_journal():
             self._terminal.say(line)

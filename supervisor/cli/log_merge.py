@@ -169,13 +169,17 @@ class _Logs:
 
     def __init__(self, run: RunDir, wanted: Wanted, oldest: int, *, separate: bool = False) -> None:
         self._separate = separate
+        self.own: dict[Path, int] | None = None  # the only logs to read, with their attempts
         self.found: list[tuple[int, list[Path]]] = []
         self._run, self._wanted, self._oldest = run, wanted, oldest
         self._places: dict[Path, list[_Place]] = {}
 
     def new(self) -> list[tuple[Path, str]]:
         """The lines since the last call, merged by time."""
-        self.found = [item for item in _paths(self._run, self._wanted) if item[0] >= self._oldest]
+        if self.own is None:
+            self.found = [item for item in _paths(self._run, self._wanted) if item[0] >= self._oldest]
+        else:
+            self.found = [(number, [path]) for path, number in list(self.own.items())[-2:] if path.exists()]
         fresh: list[tuple[str, Path, str]] = []
         for path in (path for _, paths in self.found for path in paths):
             if path not in self._places:
@@ -202,7 +206,14 @@ class _ProgramOutput:
     """What the program itself has written, without stamps and the agents' lines. `tail`: of what is there already."""
 
     def __init__(self, run: RunDir, attempt: int, tail: int, *, separate: bool = False) -> None:
+        self._run = run
         self._logs, self._tail = _Logs(run, Wanted(attempt=-1), attempt, separate=separate), tail
+
+    def only(self, attempt: int, node: str) -> None:
+        """Read this node's log from now on, and no other node's."""
+        self._logs.own = (self._logs.own or {}) | (
+            {self._run.attempt(attempt).log(node): attempt} if node else {}
+        )
 
     def new(self) -> _Written:
         both, errors, output, notes = [], [], [], []
@@ -241,9 +252,12 @@ class _ProgramOutput:
     def unfinished(self) -> str:
         """The present state of a progress bar, on the first node that has one."""
         for _, paths in self._logs.found[-1:]:
-            for path in sorted(
-                paths[0].parent.glob(f"*{_UNFINISHED}"), key=lambda path: by_number(path.name)
-            )[:4]:
+            found = (
+                [paths[0].with_suffix(_UNFINISHED)]
+                if self._logs.own
+                else paths[0].parent.glob(f"*{_UNFINISHED}")
+            )
+            for path in sorted(found, key=lambda path: by_number(path.name))[:4]:
                 if text := (files.read_bytes(path) or b"").partition(b"\0")[0].decode(errors="ignore"):
                     return text
         return ""

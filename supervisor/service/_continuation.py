@@ -62,6 +62,8 @@ class Continuation:
     @property
     def may_supervise(self) -> bool:
         """A run's own supervisor starts its jobs, so it belongs on the machine that trains."""
+        if executor_of(self._config.job).nodes_join:  # they elect one
+            return False
         if self._followed.continues:
             return not self._takeover.host or (self._takeover.alive and not self._own) or bool(self._pause)
         return not self._own or ran_here(last_job(self._run, self.history))
@@ -90,9 +92,12 @@ class Continuation:
             self.history = apply(self.history, event)
             self._pauses = pauses_after(self._pauses, event.body, self.history)
             if isinstance(event.body, RequestDone):
-                self.stopped |= event.body.id == self._pause
-                if event.body.id == self._resume:
-                    self._resume, self._refused = "", self.history.state is RunState.PAUSED
+                self._answered(event.body)
+
+    def _answered(self, answer: RequestDone) -> None:
+        self.stopped |= answer.id == self._pause
+        if answer.id == self._resume:
+            self._resume, self._refused = "", self.history.state is RunState.PAUSED
 
     def _save(self) -> None:
         """A job on another machine is not this command's to stop, nor is a Slurm job without `--id`."""
@@ -105,11 +110,14 @@ class Continuation:
             owned = here if self._local else self._followed.continues and has_id(self._run)
             self.stopped = not (self._ours and owned) or (ended(self.history) and not self._resume)
             if not self.stopped:
-                self._say(Message("run_id.saving"))
-                with contextlib.suppress(OSError):
-                    (self._run.attempt(self.history.at[0]).submission / SIGTERM_MARKER).touch()
-                self._pause = self._send(RequestKind.PAUSE, {SIGTERM: self._machine})
+                self._ask_to_save()
         self.pending = not self.stopped
+
+    def _ask_to_save(self) -> None:
+        self._say(Message("run_id.saving"))
+        with contextlib.suppress(OSError):
+            (self._run.attempt(self.history.at[0]).submission / SIGTERM_MARKER).touch()
+        self._pause = self._send(RequestKind.PAUSE, {SIGTERM: self._machine})
 
     def _continue(self, *, waiting: bool) -> None:
         history, takeover = self.history, self._takeover

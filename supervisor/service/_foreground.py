@@ -14,7 +14,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from contract import _nfs
+from contract._executors import executor_of
 from contract._run_id import has_own_supervisor, supervisor_root
+from contract.config import read_resolved
 from contract.installation import module_command
 from contract.journaling.history import History
 from contract.journaling.journal import JournalReader
@@ -69,6 +71,17 @@ class ForegroundSupervisor:
         if time.monotonic() >= self._due_at and current_holder(self._root) is None:
             self._start()
         return ""
+
+    def restart(self) -> str:
+        """Start it now, in place of one that is stuck. Returns that the last one has failed, if it has."""
+        failed = self._process is not None and (self._process.poll() or 0) > 0
+        if self._process is not None:
+            self._process.kill()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.wait(_STANDBY_S)
+        self._process = None
+        self._start()
+        return Message("follow.supervisor_failed", log=_log_of(self._root)) if failed else ""
 
     def detach(self) -> None:
         """Leave one behind, also beside another supervisor of the root, which may end before this run."""
@@ -149,6 +162,10 @@ def main(run_dir: str, _parent: str = "") -> int:
                 daemon = _ForegroundDaemon(run, leadership, say)
                 if (code := daemon.run()) or not daemon.gave_way:
                     return code
+            if (
+                has_own_supervisor(run) and executor_of(read_resolved(run.config).job).nodes_join
+            ):  # the nodes elect the next one
+                break
             due_at = time.monotonic() + _STANDBY_S
         time.sleep(_POLL_S)
     return 0

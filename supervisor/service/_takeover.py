@@ -4,11 +4,11 @@ import contextlib
 import os
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 from contract import _nfs, files
 from contract._executors import executor_of
+from contract._mounts import on_local_disk
 from contract._run_id import has_own_supervisor, supervisor_root
 from contract.config import read_resolved
 from contract.journaling.history import History
@@ -16,14 +16,12 @@ from contract.layout import RunDir
 from slurm._machine import is_here
 from slurm.job import JobRecord, declare_ended, read_job, submission_lock
 from slurm.processes import boot_id
-from supervisor.adapters.lag import mount_of
+from slurm.scheduler._platform import Silence
 from supervisor.adapters.leadership import STILL_S, Holder, read_holder
 
-_LOCAL_DISKS = frozenset({"ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "tmpfs", "overlay"})
 _SHARED_S = 15.0
 _LOCKED_S = 120.0  # beyond NFS 4's lease. NFS 3 never releases the locks of a host that does not come back
 _POLL_S = 0.2
-_LONGEST_POLL_S = 2.0  # a longer gap was a stall of our own, and says nothing about others
 
 
 def silence_needed_s(
@@ -55,23 +53,15 @@ def ran_here(process: JobRecord | Holder | None) -> bool:
     return process is not None and is_here(process.host, process.boot, process.namespace)
 
 
-@dataclass(kw_only=True)
-class _Silence:
-    heartbeats: list[bytes | None]
-    read_at: float
-    seconds: float = 0.0
-    moved: bool = False
-
-
 class Takeover:
     """`host`: where the run may still be in use, or empty. `alive`: that is certain, and not only being checked."""
 
     def __init__(self, run: RunDir) -> None:
         self.host, self.alive = "", False
         self._run, self._place = run, supervisor_root(run).supervisor(os.getuid())
-        self._local_disk = mount_of(run.path).kind in _LOCAL_DISKS
+        self._local_disk = on_local_disk(run.path)
         self._beat_s = read_resolved(run.config).monitor.beat_s
-        self._silences: dict[JobRecord | Holder, _Silence] = {}
+        self._silences: dict[JobRecord | Holder, Silence] = {}
 
     def settle(self, history: History) -> None:
         """Poll until the answer is known."""
@@ -116,12 +106,9 @@ class Takeover:
     def _is_gone(
         self, process: JobRecord | Holder, heartbeats: Sequence[Path], locks: Sequence[Path]
     ) -> bool:
-        content, now = list(map(files.read_bytes, heartbeats)), time.monotonic()
-        silence = self._silences.setdefault(process, _Silence(heartbeats=content, read_at=now))
-        if content != silence.heartbeats:
-            silence = self._silences[process] = _Silence(heartbeats=content, read_at=now, moved=True)
-        silence.seconds += min(_LONGEST_POLL_S, now - silence.read_at)
-        silence.read_at, locked = now, any(map(files.lock_is_held, locks))
+        silence = self._silences.setdefault(process, Silence(time.monotonic))
+        silence.update(list(map(files.read_bytes, heartbeats)))
+        locked = any(map(files.lock_is_held, locks))
         needed_s = silence_needed_s(
             local_disk=self._local_disk and (locked or bool(heartbeats)),  # a starting agent has neither
             same_boot=process.boot == boot_id(),

@@ -123,7 +123,7 @@ class _Jobs:
 
     def signal(self) -> None:
         """Signal what the last look found, unless that was done a moment ago."""
-        reachable = any(item.pids or (item.slurm and not item.doubt) for item in self.live)
+        reachable = any(item.pids or item.joined or (item.slurm and not item.doubt) for item in self.live)
         if reachable and time.monotonic() - self._signalled_at >= _REPEAT_S:
             self._signalled_at = time.monotonic()
             for item in self.live:

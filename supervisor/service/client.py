@@ -25,7 +25,7 @@ from contract.states import JobState
 from slurm.scheduler.timeouts import telling
 from supervisor.adapters.adoption import displacement
 from supervisor.adapters.journal import JournalWriter
-from supervisor.adapters.leadership import Leadership, RefusedError, take
+from supervisor.adapters.leadership import Leadership, RefusedError, current_holder, take
 from supervisor.adapters.requests import answer
 from supervisor.core.messages.labels import label
 from supervisor.core.messages.legacy import translate_answer
@@ -132,7 +132,7 @@ def _outcome(
             return watch.outcome(done)
         if outcome := watch.meanwhile():
             return outcome
-        if not lock_is_held(root.supervisor(owner).lock):
+        if not (lock_is_held(root.supervisor(owner).lock) or current_holder(root)):
             leadership = _lead(root, kind, say)
             if leadership is not None and kind.only_told:
                 _hear_ourselves(run, leadership, say)

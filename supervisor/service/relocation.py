@@ -53,7 +53,7 @@ def _describe(live: LiveJob, run: RunDir) -> str:
         return Message("cancel.other_host", host=live.host, run=run_arguments(run))
     if live.pids:
         return Message("cancel.processes", pids=" ".join(map(str, live.pids)))
-    return Message("cancel.submitting", attempt=job.attempt)
+    return Message("platform.still_running" if live.joined else "cancel.submitting", attempt=job.attempt)
 
 
 def original_in_use(run: RunDir, origin: RunDir) -> str:

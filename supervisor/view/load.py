@@ -1,8 +1,8 @@
 """Reads and judges a run as the daemon does, without taking a lock or writing."""
 
+import time
 from dataclasses import dataclass, replace
 
-from contract._executors import executor_of
 from contract.config import RunConfig, read_resolved
 from contract.journaling.events import AlertDelivered, AlertFailed, AlertTried, Event
 from contract.journaling.history import History
@@ -12,11 +12,11 @@ from contract.layout import RunDir
 from contract.messages import Message, join
 from contract.protocol.metrics import merged
 from contract.states import JobState, RunState, VerdictKind
-from slurm.scheduler.queue import Job, LocalQueue, SlurmQueue
+from slurm.scheduler.queue import Job, SlurmQueue
 from slurm.scheduler.timeouts import Patience
 from supervisor.adapters.adoption import displacement
 from supervisor.adapters.journal import journal_trouble
-from supervisor.adapters.queues import job_id_of, look_of, recorded_end
+from supervisor.adapters.queues import Queues, job_id_of, look_of, recorded_end
 from supervisor.adapters.readers.rundir import Observer
 from supervisor.core.detect.judge import judge
 from supervisor.core.model._capabilities import Capability, can
@@ -177,6 +177,5 @@ def _job(run: RunDir, config: RunConfig, history: History, attempt: int, slurm: 
     if slurm is None:
         return JobLook(state=JobState.UNKNOWN, job_id=job_id_of(history, attempt))
     job = Job(run=run, attempt=attempt, job_id=job_id_of(history, attempt))
-    queue = SlurmQueue(slurm) if executor_of(config.job).scheduler else LocalQueue()
-    seen = queue.look([job])[job.key]
+    seen = Queues(time.monotonic, SlurmQueue(slurm)).client(config).look([job])[job.key]
     return look_of(seen, 0.0)

@@ -178,6 +178,11 @@ class Job(Section):
             )
         if self.image and not executor_of(self).scheduler:
             found.append(located("image", Message("config.local_container")))
+        if executor_of(self).nodes_join:
+            unusable = {"spare_nodes": self.spare_nodes, "launch": self.launch == "once"}
+            found += [
+                located(key, Message("platform.every_node_trains")) for key in unusable if unusable[key]
+            ]
         taken = sorted(key for key in self.sbatch if key.replace("-", "_") in OWNED_BY_US)
         found += [located(f"sbatch.{key}", Message("config.reserved_sbatch_option")) for key in taken]
         return found

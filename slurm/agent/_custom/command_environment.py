@@ -1,6 +1,7 @@
 """The environment of a custom script in each launch mode."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from contract._executors import executor_of
@@ -8,11 +9,20 @@ from contract.config import RunConfig
 from contract.config.launchers import launcher_of, launcher_variables
 from contract.config.sections.job import Job
 from contract.data import staged
-from slurm.agent.workers.environment import NCCL_LOGGING, Placement
+from slurm.agent.workers.environment import (
+    NCCL_LOGGING,
+    Placement,
+    _retry_variables,
+    network_variables,
+    worker_environment,
+)
+from slurm.agent.workers.launch import Launch
+from slurm.submission._platforms import position
 
 _THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS")
 _SIZES = ("TORCH_NCCL_TRACE_BUFFER_SIZE", "TORCH_FR_BUFFER_SIZE")
 _DUMP_PATHS = ("TORCH_NCCL_DEBUG_INFO_PIPE_FILE", "TORCH_FR_DUMP_TEMP_FILE")
+_TORCHRUN_PORT = 29500
 _OF_A_RANK = ("LOCAL_RANK", "LOCAL_WORLD_SIZE", "LOCAL_SIZE")
 
 
@@ -70,6 +80,35 @@ def for_once(
         ours |= {} if config.monitor.hook else {"CIUIC_PAGE": place.page}
     ours |= {name: base[name] for name in (staged.VARIABLE,) if name in base}
     return NCCL_LOGGING | _recorder_sizes(kept | config.job.environment_on(kept)) | ours
+
+
+def for_joined(
+    config: RunConfig, agent: Mapping[str, str], base: Mapping[str, str], place: Placement, launch: Launch
+) -> dict[str, str]:
+    """The node's own variables, unchanged, and what they lack for forming one group."""
+    job, own = config.job, for_once(config, agent, base, place, local=True)
+    launcher = launcher_of(job)
+    given = position(own, launcher)
+    port = given.port or (_TORCHRUN_PORT if given.master else place.port)
+    place = replace(place, master=given.master or place.master, port=port)
+    if job.launch_mode == "rank":  # ciuic is the launcher
+        return for_rank(
+            job, worker_environment(base, place, launch.control, launch.link), place, launch.go.members
+        )
+    shape = {
+        "NNODES": place.nodes,
+        "NODE_RANK": place.node_rank,
+        "MASTER_ADDR": place.master,
+        "MASTER_PORT": port,
+    }
+    added = launcher_variables(job, place.node_rank, place.master, port)
+    if not (launcher and launcher.single_node_option):
+        added |= {prefix + name: str(value) for name, value in shape.items() for prefix in ("", "PET_")}
+    if launcher is None and own.keys().isdisjoint({"RANK", "WORLD_SIZE"}):
+        added |= {"RANK": str(place.node_rank), "WORLD_SIZE": str(place.nodes)}
+    if config.node.interface or not given.master:
+        added |= network_variables(own, launch.link)
+    return added | own | _retry_variables(launch.control)
 
 
 def _with_recorder(job: Job, worker: Mapping[str, str]) -> dict[str, str]:

@@ -8,9 +8,10 @@ from pathlib import Path
 
 from ciuic_hook._warm import protocol
 from ciuic_hook.resume.entries import EntryReader, mailbox
+from contract import _nfs
 from contract._run_id import SIGTERM_MARKER
 from contract.config import RunConfig
-from contract.layout import RunDir
+from contract.layout import AttemptDir, RunDir
 from contract.messages import Message
 from contract.protocol._peers import SAVE_DUE
 from contract.protocol._training import Training
@@ -144,7 +145,7 @@ class CustomScript(Workload):
             raise ValueError(resume.refusal)
         bar = BarMemory(self._run.saves, self._watch._output._bar, resume.step)  # noqa: SLF001
         self._bar = bar if leads else None
-        if not self._me.local:
+        if not (self._me.local or self._me.joined):
             counted = restart_variables(self._run, (self._attempt, generation))
             resume = replace(resume, environment={**resume.environment, **counted})
         self._keeper.poll(now, generation, running=True)
@@ -203,6 +204,8 @@ class CustomScript(Workload):
 
     def _environment(self, launch: Launch, place: Placement) -> dict[str, str]:
         job, base = self._config.job, self._group.environment
+        if self._me.joined:
+            return command_environment.for_joined(self._config, os.environ, base, place, launch)
         if job.launch_mode == "once":
             own = command_environment.for_once(self._config, os.environ, base, place, local=self._me.local)
             return own | _retry_variables(launch.control)
@@ -280,8 +283,8 @@ class CustomScript(Workload):
     def ask_to_save(self, now: float, *, pause: bool) -> None:
         del now
         if self._save is not None:
-            sigterm = self._me.local and os.access(
-                self._run.attempt(self._attempt).submission / SIGTERM_MARKER, os.F_OK
+            sigterm = (self._me.local or self._me.joined) and _sigterm_was_sent(
+                self._run.attempt(self._attempt)
             )
             self._save.ask(pause=pause, grace=self.grace, sigterm=sigterm)
 
@@ -360,6 +363,11 @@ class CustomScript(Workload):
     def close(self) -> None:
         super().close()
         remove_hook(self._run, self._attempt)
+
+
+def _sigterm_was_sent(place: AttemptDir) -> bool:
+    _nfs.refresh(place.submission)  # to another node, perhaps
+    return os.access(place.submission / SIGTERM_MARKER, os.F_OK)
 
 
 def workload_of(

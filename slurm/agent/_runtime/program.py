@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
+from contract._executors import executor_of
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.messages import Message
@@ -56,7 +57,12 @@ class ProgramRunner:
         self._run, self._attempt, self._config, self._node = run, attempt, config, me.node
         self._signals, self._evidence, self._reporter = signals, services.evidence, reporter
         self.termination = Termination(run.attempt(attempt), me)
-        self._shutdown = Shutdown(run, attempt, signals, local_script=me.local and bool(config.job.command))
+        self._shutdown = Shutdown(
+            run,
+            attempt,
+            signals,
+            local_script=not executor_of(config.job).scheduler and bool(config.job.command),
+        )
         self._processes = JobProcesses(run, attempt, me)
         self.group = WorkerGroup(
             node=me.node,

@@ -41,7 +41,7 @@ class NodeServices:
         self.gpus = GpuMonitor(
             environment["CUDA_VISIBLE_DEVICES"] if gpus else "",
             notify,
-            pending_remap_fails=config.node.preflight and not me.local,
+            pending_remap_fails=config.node.preflight and not (me.local or me.joined),
         )
         self.evidence = EvidenceCollector(
             Place(attempt=place, number=attempt, node=me.node, gpus=gpus, environment=environment)

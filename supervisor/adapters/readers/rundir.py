@@ -28,6 +28,7 @@ from contract.protocol.heartbeat import Beat, read_beat
 from contract.protocol.requests import read_requests
 from contract.states import AgentPhase, ControlPhase, JobState
 from slurm.sbatch.job_output import _task_lines, last_lines, launch_lines
+from slurm.scheduler._platform import current
 from supervisor.adapters.lag import BeatLag
 from supervisor.adapters.readers.checkpoints import CheckpointReader, ResumeReader
 from supervisor.adapters.readers.custom_script import ForeignProgram, written
@@ -125,6 +126,9 @@ class Observer:
         nodes = self._nodes(place, attempt, now, local=executor_of(config.job).one_machine)
         if executor_of(config.job).scheduler and not queue.state.ended:
             nodes = self._with_slurms_account(place, nodes, set(members), config.monitor.node_silent_s)
+        if executor_of(config.job).nodes_join:
+            newest = set(current(seen.node for seen in nodes))
+            nodes = tuple(seen if seen.node in newest else replace(seen, alive=False) for seen in nodes)
         at = (attempt, generation)
         nobody: tuple[WorkerExit, ...] = ()
         exits = self._try(lambda: read_exits(self._run, attempt, generation), nobody)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from contract._executors import executor_of
 from contract._run_id import has_id, has_own_supervisor
 from contract.errors import plainly
 from contract.language import language
@@ -57,6 +58,7 @@ def resume(
         if has_own_supervisor(found):
             _start_if_here(found)
         return
+    from contract.config import read_resolved
     from supervisor.adapters.runs import NoSuchRunError, root_of
     from supervisor.cli import _follow
 
@@ -78,6 +80,8 @@ def resume(
             follow=True,
             skip_batch=skip_batch,
         )
+        if executor_of(read_resolved(found.config).job).nodes_join:
+            typer.echo(text("view.next", text=Message("run_id.repeat")), err=True)
     raise typer.Exit(_follow.follow(followed))
 
 
@@ -260,7 +264,8 @@ def _start_if_here(run: "RunDir") -> None:
     from supervisor.service._takeover import last_job, ran_here
     from supervisor.view.load import read_journal
 
-    if not has_id(run) or (os.getpid() != 1 and ran_here(last_job(run, read_journal(run)[1]))):
+    job = last_job(run, read_journal(run)[1])
+    if not has_id(run) or (os.getpid() != 1 and job and executor_of(job).one_machine and ran_here(job)):
         ForegroundSupervisor(run).detach()
     else:
         typer.echo(text("view.next", text=Message("run_id.repeat")), err=True)

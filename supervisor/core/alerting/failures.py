@@ -88,7 +88,7 @@ def failed(
         "" if observed else _size(restart.reduced),
         Message(cost, seconds=failure.detected_s, steps=max(0, failure.step - saved)),
         *([] if observed else _precautions(config, failure, avoided)),
-        Message("alert.intervene") if observed else _to_do(failure),
+        Message("alert.intervene") if observed else _to_do(failure, way),
         location(history, config, failure),
     ]
     skipped = failure.limits["first_sample"] if answer_of(failure) == Answer.DATA else ""
@@ -103,7 +103,9 @@ def failed(
     return replace(found, asks=observed)
 
 
-def _to_do(failure: Judged) -> str:
+def _to_do(failure: Judged, way: str) -> str:
+    if way == "replacement":
+        return Message("platform.restart_node")
     if blames_node(failure):
         return Message("integrity.advice_replaced", nodes=some(failure.nodes))
     return Message("alert.check_space" if _cannot_write(failure) else "alert.no_action_needed")

@@ -201,6 +201,13 @@ def _ended(look: Look, cause: Cause, reason: str) -> Verdict:
     )
 
 
+def _waiting_for_nodes(look: Look) -> Verdict | None:
+    """A platform starts its nodes one by one."""
+    job = look.observation.job
+    waiting = executor_of(look.config.job).nodes_join and job.state is JobState.PENDING
+    return Verdict(kind=VerdictKind.PENDING, reason=job.reason) if waiting else None
+
+
 def _requeued(look: Look) -> Verdict | None:
     """The job has run, and is pending again: requeued by an administrator or by preemption, against our wish.
 
@@ -326,6 +333,7 @@ RULES: tuple[Callable[[Look], Verdict | None], ...] = (
     judge_saved_early,
     _job_ended,  # the queue is sure; only the workers' own words are better
     judge_suspended,
+    _waiting_for_nodes,
     _requeued,  # before the next: what has run already does not wait for its turn
     _waiting_in_queue,
     judge_taken,  # the queue's word on a node, whatever the node itself says

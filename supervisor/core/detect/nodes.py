@@ -88,14 +88,15 @@ def _may_return(look: Look, seen: NodeSeen) -> bool:
 
 
 def judge_taken(look: Look) -> Verdict | None:
-    """NODE_LOST: Slurm has taken a member out of the running job, whatever still runs there.
+    """NODE_LOST: Slurm has taken a member out of the running job, or a platform has replaced it, whatever runs there.
 
     Its node daemon is dead. Should it come back, it ends what it finds of the job; until then that is a zombie.
     """
     job = look.observation.job
     if job.state is not JobState.RUNNING or not job.nodes:
         return None
-    if not look.members and max(len(job.nodes), len(look.beating)) < look.config.job.nodes:
+    joined = executor_of(look.config.job).nodes_join
+    if not (look.members or joined) and max(len(job.nodes), len(look.beating)) < look.config.job.nodes:
         reason = Message(
             "detect.too_few_nodes", job=job.job_id, count=len(job.nodes), total=look.config.job.nodes
         )
@@ -112,7 +113,7 @@ def judge_taken(look: Look) -> Verdict | None:
     return Verdict(
         kind=VerdictKind.NODE_LOST,
         reason=Message(
-            "detect.node_removed",
+            "platform.node_replaced" if joined else "detect.node_removed",
             nodes=some(names),
             count=len(names),
             job=job.job_id,

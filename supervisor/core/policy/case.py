@@ -93,7 +93,12 @@ class Case:
         if not self.seen:
             return JobState.UNKNOWN
         state = self.observation.job.state
-        if state is JobState.PENDING and any(self.is_fresh(seen) for seen in self.observation.nodes):
+        together = not executor_of(self.config.job).nodes_join
+        if (
+            state is JobState.PENDING
+            and together
+            and any(self.is_fresh(seen) for seen in self.observation.nodes)
+        ):
             return JobState.RUNNING  # the answer is older than the agents
         return state
 

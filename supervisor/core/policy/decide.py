@@ -8,6 +8,7 @@ on the world as it then is, this goes on from there, and on an unchanged world i
 
 from dataclasses import replace
 
+from contract._executors import executor_of
 from contract.config import RunConfig
 from contract.journaling.events import StateChanged
 from contract.journaling.history import AttemptHistory, History
@@ -35,6 +36,7 @@ from supervisor.core.policy._integrity import alert_findings
 from supervisor.core.policy._non_finite import gets_all_clear, warn_of_non_finite
 from supervisor.core.policy._warm import go_warm_or_cold
 from supervisor.core.policy.case import Case
+from supervisor.core.policy.commands._sigterm import pause_without_nodes
 from supervisor.core.policy.commands.live_settings import set_as_asked
 from supervisor.core.policy.commands.profiles import profile_as_asked
 from supervisor.core.policy.commands.requests import answer_final, refuse_impossible, stop_as_asked
@@ -158,6 +160,8 @@ def _keep_training(case: Case, newest: AttemptHistory) -> tuple[Action, ...]:
         # We ended it for a wish that nobody remembers: what was wanted is that it ends.
         reason = newest.cancel.reason
         return (*case.state(RunState.CANCELLED, reason), *close(case, reason))
+    if executor_of(case.config.job).nodes_join and case.job_state is JobState.PENDING:
+        return pause_without_nodes(case, case.verdict.reason, newest.intended_at) or _progress(case)
     return _prepare_again(case) or (*_progress(case), *_go(case), *_write_early(case))
 
 

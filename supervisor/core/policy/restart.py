@@ -18,10 +18,12 @@ from supervisor.core.policy._integrity import stop_without_replacement
 from supervisor.core.policy._skipping import skip_instead
 from supervisor.core.policy.budget import backoff, jittered, restart_at
 from supervisor.core.policy.case import Case
+from supervisor.core.policy.commands._sigterm import pause_without_nodes
 from supervisor.core.policy.commands.requests import newest_checkpoint
 from supervisor.core.policy.dumps import evidence_first
 from supervisor.core.policy.flush import _loss, _room_was_made, flush_first
 from supervisor.core.policy.nodes.placement import (
+    _to_be_replaced,
     awaited,
     excluded,
     held_by_dead_nodes,
@@ -119,6 +121,8 @@ def _restart(case: Case, failure: Judged) -> tuple[Action, ...]:
         told = _told(case, failure, "in-place", smaller.text)
         ending = Ending.INTERRUPTED if distrust(case.history) else Ending.NONE
         return (*told, *recovering, *(flush_first(case, ending) or _when_due(case, failure, order)))
+    if absent := _to_be_replaced(case, failure):
+        return _await_replacement(case, failure, absent)
     first = evidence_first(case, failure)
     if first:
         return first
@@ -127,6 +131,18 @@ def _restart(case: Case, failure: Judged) -> tuple[Action, ...]:
         reason = Message("policy.await_heartbeat", nodes=some(late))
         return (*recovering, Wait(until=case.now + case.config.monitor.beat_s, reason=reason))
     return (*_told(case, failure, "attempt"), *recovering, *(flush_first(case) or _leave(case, failure)))
+
+
+def _await_replacement(case: Case, failure: Judged, absent: tuple[str, ...]) -> tuple[Action, ...]:
+    """The attempt stays, with the snapshots in its memory. They are also written, in case the other nodes go too."""
+    reason = Message("platform.waiting", nodes=some(absent), count=len(absent), total=case.config.job.nodes)
+    lost = any(seen.node in absent and not case.is_fresh(seen) for seen, _ in case.observation.agents)
+    wait = Wait(until=case.now + case.config.monitor.beat_s, reason=reason)
+    return pause_without_nodes(case, reason, case.failed_at) or (
+        *_told(case, failure, "replacement" if lost else "in-place"),
+        *case.state(RunState.RECOVERING, failure.reason),
+        *((lost and flush_first(case)) or (wait,)),
+    )
 
 
 def _leave(case: Case, failure: Judged) -> tuple[Action, ...]:

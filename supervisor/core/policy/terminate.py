@@ -1,12 +1,13 @@
 """Ending jobs: politely, then by force, and closing the attempt once the queue is sure."""
 
-from contract.messages import Message
+from contract.messages import Message, code_of
 from contract.snapshots._preservation import Ending
 from contract.states import JobState, RunState
 from supervisor.core.alerting import warnings
 from supervisor.core.messages.labels import label
 from supervisor.core.model.actions import Action, Cancel, CloseAttempt, Wait
 from supervisor.core.policy.case import Case
+from supervisor.core.policy.commands._sigterm import NODES_MISSING
 from supervisor.core.policy.flush import flush_first
 
 FORCE_S = 60.0
@@ -78,7 +79,9 @@ def clean_up(case: Case) -> tuple[Action, ...]:
 
 def _let_go(case: Case) -> tuple[Action, ...]:
     state, since = case.history.state, case.history.state_at
-    leaves_by_itself = state in {RunState.COMPLETED, RunState.PAUSED}
+    leaves_by_itself = (
+        state in {RunState.COMPLETED, RunState.PAUSED} and code_of(case.history.reason) != NODES_MISSING
+    )
     if leaves_by_itself and 0 <= case.now - since < LEAVE_S and not case.deserted:
         return (Wait(until=since + LEAVE_S, reason=Message("policy.await_agents")),)
     if case.job_state is JobState.ENDING:

@@ -70,7 +70,7 @@ def test_the_same_id_in_two_roots_shares_nothing_even_if_a_rank_cannot_see_its_r
         ("../job", {}, 2, "is not an id"),
         ("data", {}, 78, "is not a run"),
         ("job", {"PET_NNODES": "2:4"}, 78, "PET_NNODES=2:4"),
-        ("job", {"WORLD_SIZE": "2", "RANK": "1"}, 78, "WORLD_SIZE=2"),
+        ("job", {"WORLD_SIZE": "2", "RANK": "2"}, 78, "index is 2"),
     ],
 )
 def test_a_refused_id_changes_nothing(tmp_path, given, variables, code, words):
@@ -142,7 +142,7 @@ def test_another_machine_is_gone_only_after_its_silence(
     tmp_path, monkeypatch, disk, locked, beats, poll_s, polls
 ):
     run = create(tmp_path, config())
-    attempt, clock = run.attempt(1), SimpleNamespace(monotonic=float)
+    attempt, clock = run.attempt(1), SimpleNamespace(now=0, monotonic=lambda: clock.now)
     attempt.alive.mkdir(parents=True)
     attempt.beats.mkdir()
     with monkeypatch.context() as patch:
@@ -153,11 +153,11 @@ def test_another_machine_is_gone_only_after_its_silence(
     agent = files.FileLock(attempt.alive_of("0"))
     agent.acquire() if locked else supervisor._lock.release()
     monkeypatch.setattr(_takeover, "time", clock)
-    monkeypatch.setattr(_takeover, "mount_of", lambda _: SimpleNamespace(kind=disk))
+    monkeypatch.setattr(_takeover, "on_local_disk", lambda _: disk == "ext4")
     takeover = _takeover.Takeover(run)
 
     def gone_at(poll):
-        clock.monotonic = lambda: poll * poll_s
+        clock.now = poll * poll_s
         attempt.beat("0").write_text(str(min(poll, beats)))
         takeover.poll(History(attempts=(AttemptHistory(number=1, tag="", reason="", intended_at=0.0),)))
         return not takeover.host

@@ -58,7 +58,7 @@ class JobIdLinks:
         self._notes: list[str] = []
         self._missing = ""  # a path under which the command will not find what it has saved
         self._thread = threading.Thread(target=self._work, name="job-id-links", daemon=True)
-        if attempt > 1 and me.index == 0 and not me.local:
+        if attempt > 1 and me.index == 0 and not (me.local or me.joined):
             self._thread.start()
 
     def ready(self, generation: int) -> bool:

@@ -9,9 +9,12 @@ from contract.protocol.requests import RequestKind
 from contract.states import RunState
 from supervisor.core.alerting.alert import build_alert
 from supervisor.core.messages.labels import label
+from supervisor.core.model.actions import Action
+from supervisor.core.policy.case import Case
 
 SIGTERM = "sigterm"  # an argument of the pause: the machine that got the signal
 AUTOMATIC = "automatic"  # an argument of the resume that follows it
+NODES_MISSING = "platform.gave_up"
 
 Pauses = Mapping[str, str]  # request id → the machine that got SIGTERM; empty for a person's request
 
@@ -35,9 +38,18 @@ def may_continue(history: History, pauses: Pauses, *, earlier: Collection[str], 
 
 
 def lost_allocation(history: History, pauses: Pauses) -> bool:
-    """Whether the run is paused only because the allocation that its command ran in is over."""
-    over = code_of(history.reason) in {"allocation.ended", "allocation.ending"}
+    """Whether the run is paused only because the allocation that its command ran in is over, or lacks nodes."""
+    over = code_of(history.reason) in {"allocation.ended", "allocation.ending", NODES_MISSING}
     return history.state is RunState.PAUSED and over and all(pauses.values())
+
+
+def pause_without_nodes(case: Case, awaited: str, since: float) -> tuple[Action, ...]:
+    """Nodes that wait for others hold their GPUs, and a platform may start nothing until all have exited."""
+    limit_s = case.config.supervisor.orphan_s
+    if min(case.now - since, case.observation.watched_s) < limit_s:
+        return ()
+    reason = Message("platform.gave_up", awaited=awaited, seconds=limit_s)
+    return (*case.tell(paused_alert(case.history, reason)), *case.state(RunState.PAUSED, reason))
 
 
 def paused_alert(history: History, reason: str) -> AlertQueued:

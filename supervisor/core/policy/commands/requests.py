@@ -45,7 +45,7 @@ def refuse_impossible(case: Case) -> tuple[Action, ...]:
     return tuple(
         _not_possible(case, request)
         for request in case.observation.requests
-        if request.kind in kinds
+        if (request.kind in kinds or (AUTOMATIC in request.args and case.history.state is RunState.PENDING))
         and not (request.kind is RequestKind.RESUME and cancel and cancel.id < request.id)
     )
 
@@ -226,7 +226,8 @@ def _stopped(
     answers = tuple(
         Answer(request=item, outcome=outcome, ok=item.kind is _asks_for(state))
         for item in case.observation.requests
-        if item == request or (state is RunState.CANCELLED and item.kind is RequestKind.PAUSE)
+        if item == request
+        or (item.kind is RequestKind.PAUSE and (state is RunState.CANCELLED or SIGTERM in item.args))
     )
     alert = failures.ended_by_request(case.history, state, join([reason, loss]))
     if request and SIGTERM in request.args:
@@ -252,7 +253,10 @@ def _not_possible(case: Case, request: Request) -> Answer:
             not state.final and case.history.changed_for != request.id and request.settings
         ):
             code = "request.pause_first"
-        case RequestKind.RESUME if state is RunState.PENDING:  # a resume that was interrupted halfway
+        # A resume that was interrupted halfway, or that of another node.
+        case RequestKind.RESUME if state is RunState.PENDING or (
+            AUTOMATIC in request.args and not state.final
+        ):
             return Answer(request=request, outcome=Message("request.resumed"), ok=True)
         case RequestKind.RESUME:
             code = "request.not_resumable"

@@ -1,5 +1,6 @@
 """Which nodes carry the next generation, or are kept out of the next attempt. Node blame is soft (rule 13)."""
 
+from contract._executors import executor_of
 from contract.journaling.events import Judged
 from contract.layout import by_number
 from contract.messages import Message, join
@@ -75,6 +76,18 @@ def why_not_in_place(case: Case, failure: Judged) -> str:
     )
     details = join([*named, reduction_in_place(case, failure).text])
     return aside(Message("policy.too_few_nodes", count=len(fit), needed=needed), details)
+
+
+def _to_be_replaced(case: Case, failure: Judged) -> tuple[str, ...]:
+    """The nodes whose command must start again, or is starting, if nothing else prevents a restart in place."""
+    if not executor_of(case.config.job).nodes_join or _barred(case, failure):
+        return ()
+    unfit = set(case.observation.job.nodes) - _fit(case, failure)
+    lost = failure.nodes if failure.verdict == VerdictKind.NODE_LOST else ()
+    usable = {*lost, *(seen.node for seen in _unspoilt(case, failure))}
+    if any(seen.node in unfit and seen.node not in usable for seen, _ in case.observation.agents):
+        return ()
+    return tuple(sorted(unfit, key=by_number))
 
 
 def out_of_gpus(case: Case) -> Stop | None:
@@ -180,6 +193,8 @@ def _size(case: Case, usable: int) -> int:
 def _usable(case: Case, failure: Judged) -> list[str]:
     """The fit members in their order, suspects too (blame is soft: better they than none), then the fit spares."""
     fit, members = _fit(case, failure), case.generation.members if case.generation else ()
+    if executor_of(case.config.job).nodes_join:  # each has its rank from the platform
+        return sorted(fit, key=by_number)
     spares = sorted(fit - set(members) - case.suspects.keys(), key=by_number)
     return [*(node for node in members if node in fit), *spares]
 
@@ -205,7 +220,11 @@ def _barred(case: Case, failure: Judged) -> str:
 def _fit(case: Case, failure: Judged) -> set[str]:
     """Nodes whose agent lives, beats and has no thought of leaving."""
     fresh_s = case.fresh_s
-    return {seen.node for seen in _unspoilt(case, failure) if seen.silent_s <= fresh_s}
+    # Without a scheduler or a lock to vouch for it, a new supervisor must see a heartbeat change.
+    vouched = not executor_of(case.config.job).nodes_join
+    return {
+        seen.node for seen in _unspoilt(case, failure) if seen.silent_s <= fresh_s and (vouched or seen.moved)
+    }
 
 
 def _unspoilt(case: Case, failure: Judged) -> list[NodeSeen]:

@@ -1,0 +1,126 @@
+"""A node's part in the run from one start of its command to the next.
+
+SIGTERM to any node pauses the run, so that all save. The other nodes stay, and the replacement resumes it.
+"""
+
+import time
+from collections.abc import Callable
+
+from contract import _nfs
+from contract._mounts import on_local_disk
+from contract.errors import plainly
+from contract.journaling.events import RequestDone
+from contract.messages import Message, code_of
+from contract.protocol.requests import RequestKind, read_requests
+from contract.states import ExitCode
+from slurm.agent.decide import TERMINATED
+from slurm.cli._follow import Followed
+from slurm.scheduler._platform import current, missing
+from supervisor.adapters.lag import mount_of
+from supervisor.core.policy.commands._sigterm import AUTOMATIC, lost_allocation
+from supervisor.core.policy.guards import ended
+from supervisor.service._continuation import Continuation
+from supervisor.service._foreground import ForegroundSupervisor
+from supervisor.service._node.election import START_S, Election
+from supervisor.service._node.membership import Membership
+
+_LIST_S = 5.0
+# For how long a first node waits for a second, where its folder is probably or almost certainly not shared.
+_LOCAL_DISK_S, _PRIVATE_S = 90.0, 45.0
+
+
+class NodeContinuation(Continuation):
+    """`exit_code`: set when this command must leave a run that has not ended."""
+
+    def __init__(
+        self, followed: Followed, rank: int, supervisor: ForegroundSupervisor, say: Callable[[str], None]
+    ) -> None:
+        super().__init__(followed, say)
+        self.exit_code = 0
+        self.member = Membership(self._run, self._config, rank, followed.command, say)
+        self._supervisor, self._election = supervisor, Election(self._run)
+        self._began_at = self._listed_at = self._active_at = time.monotonic()
+
+    def _answered(self, answer: RequestDone) -> None:
+        """A refusal to the replacement is one to the nodes that wait for it."""
+        super()._answered(answer)
+        self._refused |= self.pending and code_of(answer.outcome) == "resume.refused"
+
+    def poll(self) -> None:
+        try:
+            requests = {item.kind for item in read_requests(self._run)}
+            super().poll()
+            self._supervise(needed=bool(requests) or not ended(self.history))
+            stopping = (
+                not requests.isdisjoint({RequestKind.PAUSE, RequestKind.CANCEL}) or self.history.state.final
+            )
+            if self.member.pid or not self.stopped:
+                self.member.poll(self.history.newest, may_join=not (stopping or self._pause))
+            self._report_missing_nodes()
+        except OSError as error:  # this command's exit would end the node
+            self._say(plainly(error))
+        if self.member.replaced:
+            self._say(Message("platform.replaced", node=self.member.name))
+            self.exit_code = TERMINATED
+
+    def _supervise(self, *, needed: bool) -> None:
+        """The node that creates the run writes its first attempt into the journal, perhaps under a lock of its own."""
+        first = self.history.attempt(1)
+        created = (first and first.submitted_at is not None) or time.monotonic() - self._began_at > START_S
+        if self._own and needed and created and not self.stopped and self._election.won():
+            self._say(self._supervisor.restart())
+
+    def _save(self) -> None:
+        """A command that stands by has nothing to save."""
+        joined = self.history.attempt(self.member.attempt)
+        self.stopped |= joined is None or joined.ended is not None
+        if not (
+            self.stopped
+            or self._pause
+            or self._pauses
+            or self.history.state.final
+            or self.member.superseded()
+        ):
+            self._ask_to_save()
+        self.pending = not self.stopped
+
+    def _continue(self, *, waiting: bool) -> None:
+        history, now = self.history, time.monotonic()
+        continues = self.by_sigterm
+        if not (continues and ended(history)):
+            self._active_at = now
+        elif self.member.attempt != history.at[0] or not self._earlier.isdisjoint(self._pauses):
+            if not (waiting or self._resume):
+                self._resume = self._send(RequestKind.RESUME, {AUTOMATIC: True})
+        elif (
+            lost_allocation(history, self._pauses) or now - self._active_at > self._config.supervisor.orphan_s
+        ):
+            continues = False
+        else:
+            self._say(
+                Message(
+                    "platform.paused_by_peer", attempt=history.at[0], seconds=self._config.supervisor.orphan_s
+                )
+            )
+        self.pending = continues or bool(self._resume) or (waiting and history.state.final and self._own)
+
+    def _report_missing_nodes(self) -> None:
+        """Only other nodes can prove that the folder is shared."""
+        now, attempts = time.monotonic(), self.history.attempts
+        started = [
+            item.number for item in attempts if any(one.went_at is not None for one in item.generations)
+        ]
+        if not self.member.pid or self.member.attempt in started or now - self._listed_at < _LIST_S:
+            return
+        self._listed_at, names = now, current(_nfs.names(self._run.attempt(self.member.attempt).alive))
+        self._say(missing(names, self._config.job.nodes))
+        if len(names) > 1 or started:
+            return
+        root, monitor = self._run.path.parent, self._config.monitor
+        kind, local, limit_s = mount_of(root).kind, on_local_disk(root), monitor.start_s
+        if local and monitor.is_default("start_s"):
+            limit_s = _PRIVATE_S if kind in {"overlay", "tmpfs"} else _LOCAL_DISK_S
+        self._say(Message("platform.must_be_shared", path=root, kind=kind, seconds=limit_s))
+        if now - self._began_at > limit_s:
+            self._say(Message("platform.not_shared", path=root, kind=kind, seconds=limit_s))
+            self.exit_code = ExitCode.CONFIG if local else ExitCode.FAILED

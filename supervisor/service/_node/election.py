@@ -1,0 +1,53 @@
+"""Which node starts the run's supervisor. It needs no lock across nodes, only an exclusive link."""
+
+import os
+import time
+from collections.abc import Callable
+
+from contract import files
+from contract._mounts import on_local_disk
+from contract._run_id import supervisor_root
+from contract.layout import RunDir
+from slurm._machine import is_here
+from slurm.processes import boot_id
+from slurm.scheduler._platform import Silence
+from supervisor.adapters.leadership import read_holder
+
+SILENT_S = 10.0  # a supervisor that was only slow finds a newer epoch, and exits
+START_S = 15.0  # for the winner to start one
+
+
+class Election:
+    def __init__(self, run: RunDir, clock: Callable[[], float] = time.monotonic) -> None:
+        self._run, self._place, self._clock = run, supervisor_root(run).supervisor(os.getuid()), clock
+        self._local_disk, self._silence = on_local_disk(run.path), Silence(clock)
+        self._epoch, self._round, self._due_at = 0, 0, float("-inf")
+
+    def won(self) -> bool:
+        """Call it often. True on one node when the run has lost its supervisor, or has had none."""
+        place = self._place
+        holder, counter = read_holder(place.lock), files.read_bytes(place.beat)
+        silent_s, epoch = self._silence.update((holder, counter)), holder.epoch if holder else 0
+        if holder and epoch != self._epoch:
+            self._epoch, self._round, self._due_at = epoch, 0, float("-inf")
+        if silent_s < SILENT_S:
+            if counter is None:  # it has ended cleanly, or is just starting
+                gone = silent_s > 0
+            else:
+                gone = holder is not None and (
+                    is_here(holder.host, holder.boot, holder.namespace)
+                    or (self._local_disk and holder.boot == boot_id())
+                )
+            if not gone or files.lock_is_held(place.lock):
+                return False
+        if self._clock() < self._due_at:
+            return False
+        self._round, self._due_at = self._round + 1, self._clock() + START_S
+        place.path.mkdir(parents=True, exist_ok=True)
+        if not files.create_file(place.path / f"claim-{self._epoch + 1}-{self._round}", b""):
+            return False
+        # NFS keeps the locks of a dead host, and a frozen process keeps its own.
+        for path in filter(files.lock_is_held, (place.lock, self._run.lock)):
+            files.replace_file(path, files.read_bytes(path) or b"")
+        place.beat.unlink(missing_ok=True)
+        return True

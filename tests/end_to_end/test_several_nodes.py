@@ -1,0 +1,315 @@
+"""The same command in several containers, which the test starts, stops and replaces as a platform would."""
+
+import shutil
+import signal
+import sys
+import uuid
+
+import pytest
+
+from contract._run_id import supervisor_root
+from contract.journaling import events as ev
+from contract.protocol.control import read_control
+from slurm.process_tree import arguments_of, environment_of, send
+from supervisor.adapters.leadership import read_holder
+from tests.harness.run import Run
+from tests.terminal import CIUIC
+from tests.waiting import wait_for
+
+slow = pytest.mark.slow
+TRAIN = (sys.executable, "-m", "torch.distributed.run", "train.py")
+# Each node counts by itself. It saves every fifth step, and on request.
+COUNTER = """
+import os, pathlib, signal, sys
+import gate
+node = os.environ["NODE_RANK"]
+asked, saved = [], pathlib.Path(f"saved-{node}")
+signal.signal(signal.SIGUSR1, lambda *_: (asked.append(1), pathlib.Path(f"asked-{node}").touch()))
+print("output of node", node)
+for step in range(int(saved.read_text() or 0) if saved.exists() else 0, 20):
+    gate.reach(step)
+    if asked or step % 5 == 0:
+        saved.write_text(str(step))
+    if asked:
+        sys.exit(75)
+    with open(f"steps-{node}", "a") as file:
+        print(step, file=file)
+"""
+
+
+class Job:
+    """`nolock`: each node has its own boot id, and a mount whose locks reach no other."""
+
+    def __init__(self, harness, *program, count=2, settings=(), nolock=False, verb="run"):
+        if nolock and not shutil.which("bindfs"):
+            pytest.skip("needs bindfs")
+        if not program:
+            (harness.project / "counter.py").write_text(COUNTER)
+            program, settings = (sys.executable, "counter.py"), ("checkpoint.resume=self", *settings)
+        options = harness._options(["node.interface=lo", "monitor.node_silent_s=8", *settings])
+        self.words = [CIUIC, verb, "--follow", "--id=job", *options, "--", *program]
+        self.harness, self.count, self.nolock, self.nodes = harness, count, nolock, {}
+        self.run = Run(harness, harness.root.run("job"))
+
+    def start(self, *ranks, variables="PET_NODE_RANK={rank} PET_NNODES={count}", before=()):
+        for rank in ranks or range(self.count):
+            given = variables.format(rank=rank, count=self.count).split()
+            words = [str(word).replace("$RANK", str(rank)) for word in self.words]
+            boot = str(uuid.uuid4()) if self.nolock else ""
+            self.nodes[rank] = self.harness.container(
+                *before, "env", *given, *words, host=f"pod{rank}", boot=boot, nolock=self.nolock
+            )
+
+    def hold(self, step):
+        gate = self.harness.gate(step)
+        self.start()
+        self.reach(gate)
+        self.wait(lambda: self.run.events(ev.GenerationWent), "the record of the start")
+        return gate
+
+    def wait(self, condition, what):
+        return wait_for(condition, 200, what)
+
+    def reach(self, gate):
+        self.nodes[0].wait(lambda: gate.arrivals() >= self.count, str(gate))
+
+    def supervising(self) -> int:
+        lock = supervisor_root(self.run.directory).supervisor(0).lock
+        return int(self.wait(lambda: read_holder(lock), "a supervisor").host.removeprefix("pod"))
+
+    def asked(self):
+        self.wait(
+            lambda: len(list(self.harness.project.glob("asked-*"))) == self.count, "the signals to save"
+        )
+
+    def exit_codes(self):
+        return [node.exit_code() for node in self.nodes.values()]
+
+    def causes(self):
+        return [item.cause for item in self.run.events(ev.Judged)]
+
+    def steps(self):
+        """Those of every node, which must be the same."""
+        (text,) = {(self.harness.project / f"steps-{rank}").read_text() for rank in range(self.count)}
+        return list(map(int, text.split()))
+
+    def alerts(self, text):
+        return sum(text in item for item in self.harness.bot.texts())
+
+
+def have_snapshots(job):
+    return all(beat.health.get("snapshots", {}).get("step", 0) > 0 for beat in job.run.heartbeats())
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("nolock", [False, pytest.param(True, marks=slow)])
+def test_a_killed_rank_a_replaced_node_and_sigterm_leave_the_losses_of_an_undisturbed_run(harness, nolock):
+    harness.add("snapshot_loop.py")
+    job = Job(harness, *TRAIN, settings=["checkpoint.memory_interval_steps=1"], nolock=nolock)
+    first, second, third = harness.gate(4), harness.gate(8), harness.gate(14)
+    job.start()
+    job.reach(first)
+    send(
+        [item for item in job.nodes[1].processes() if "LOCAL_RANK" in environment_of(item.pid)][-1],
+        signal.SIGKILL,
+    )
+    first.open()
+
+    job.reach(second)
+    job.wait(lambda: job.run.events(ev.Recovered) and have_snapshots(job), "snapshots")
+    job.nodes[lost := job.supervising()].kill()
+    second.open()
+    job.start(lost)
+
+    job.reach(third)
+    job.wait(lambda: len(job.run.events(ev.Recovered)) == 2, "the second recovery")
+    before = len((harness.project / "events").read_text().splitlines())
+    job.nodes[1].signal(signal.SIGTERM)
+    job.wait(lambda: read_control(job.run.directory).phase == "save", "the request to save")
+    sequence = max(beat.sequence for beat in job.run.heartbeats())
+    job.wait(
+        lambda: max(beat.sequence for beat in job.run.heartbeats()) > sequence + 15, "the agents' next polls"
+    )
+    third.open()
+    assert job.nodes[1].exit_code() == 143
+    job.start(1)
+    assert job.exit_codes() == [0, 0]
+
+    control = (
+        harness.control(*TRAIN[:3], "--standalone", "--nproc_per_node=2", "train.py") / "events"
+    ).read_text()
+    losses = (harness.project / "events").read_text().splitlines()
+    assert list(dict.fromkeys(losses)) == control.splitlines()
+    assert losses[before:] == control.splitlines()[14:]
+    assert job.causes() == ["killed", "node-failure"]
+    assert [item.warm for item in job.run.events(ev.GenerationWent)] == [False, True, False, False]
+    assert [item.tier for item in job.run.events(ev.GenerationResumed)][1:] == ["memory", "peer", "disk"]
+    assert (job.alerts("Action:"), job.alerts("paused by SIGTERM")) == (2, 1)
+    said = "".join([*harness.bot.texts(), *(node.output() for node in job.nodes.values())]).lower()
+    assert [word for word in ("slurm", "queue") if word in said] == []
+
+
+def test_each_node_keeps_its_variables_arguments_and_output(harness):
+    script = (
+        'echo "saw $0 $RANK $WORLD_SIZE $MASTER_ADDR:$MASTER_PORT $PET_NODE_RANK $OWN ${LOCAL_RANK-none}"'
+    )
+    job = Job(harness, "sh", "-c", script.replace("$RANK", "${RANK}"), "--rank=$RANK", count=3)
+    variables = "RANK={rank} WORLD_SIZE=3 MASTER_ADDR=localhost MASTER_PORT=1234 OWN=x{rank}"
+    job.start(2, 1, variables=variables)
+    job.nodes[2].expect("waiting for node 0 to start")
+    assert "waiting for node 0" in harness.ciuic("status", "job").stdout
+    job.start(0, variables=variables)
+    assert job.exit_codes() == [0, 0, 0]
+    for rank, node in job.nodes.items():
+        seen = [line for line in node.output().splitlines() if line.startswith("saw")]
+        assert seen == [f"saw --rank={rank} {rank} 3 localhost:1234 {rank} x{rank} none"]
+    job.start(0, variables=variables)
+    job.start(1, variables="RANK=1 WORLD_SIZE=2")
+    job.words.append("--lr=2")
+    job.start(2, variables=variables)
+    assert job.exit_codes() == [78, 78, 0]
+    assert (job.causes(), len(job.run.history().attempts)) == ([], 1)
+
+
+@slow
+@pytest.mark.parametrize("nolock", [False, True])
+@pytest.mark.parametrize("ending", ["sigterm", "kill", "kill-while-saving"])
+def test_all_nodes_end_and_start_again(harness, ending, nolock):
+    job = Job(harness, count=3, nolock=nolock)
+    gate = job.hold(7)
+    if ending != "kill":
+        for node in job.nodes.values():
+            node.signal(signal.SIGTERM)
+        job.asked()
+    for node in job.nodes.values() if ending != "sigterm" else ():
+        node.kill()
+    gate.open()
+    assert ending != "sigterm" or job.exit_codes() == [143] * 3
+    job.start()
+    assert job.exit_codes() == [0] * 3
+    assert job.steps() == [*range(7), *range(7 if ending == "sigterm" else 5, 20)]
+    assert job.causes() == ["node-failure"] * (ending == "kill")
+    assert job.alerts("paused by SIGTERM") == job.alerts("command was started again") == (ending != "kill")
+
+
+@slow
+@pytest.mark.parametrize("nolock", [False, True])
+def test_an_early_replacement_lets_its_predecessor_save(harness, nolock):
+    job = Job(harness, nolock=nolock)
+    gate = job.hold(7)
+    old = job.nodes[rank := job.supervising()]
+    job.start(rank)
+    job.nodes[rank].expect("takes its place when it ends")
+    job.nodes[rank].signal(signal.SIGTERM)
+    assert (job.nodes[rank].exit_code(), job.run.events(ev.RequestTaken)) == (143, [])
+    job.start(rank)
+    job.nodes[rank].expect("takes its place when it ends")
+    old.signal(signal.SIGTERM)
+    job.asked()
+    gate.open()
+    assert [old.exit_code(), *job.exit_codes()] == [143, 0, 0]
+    assert (job.steps(), job.causes()) == (list(range(20)), [])
+
+
+@slow
+@pytest.mark.parametrize("replaced", [False, True])
+def test_a_frozen_node_that_wakes_up_joins_again_or_leaves_its_replacement_alone(harness, replaced):
+    job = Job(harness)
+    first = harness.gate(7, generation=1)
+    job.start()
+    job.reach(first)
+    second, old = harness.gate(12), job.nodes[rank := job.supervising()]
+    old.signal(signal.SIGSTOP, everyone=True)
+    job.wait(lambda: job.alerts("start the same command"), "the alert of the node that has taken over")
+    if replaced:
+        job.start(rank)
+        job.reach(second)
+        old.signal(signal.SIGTERM)
+    old.signal(signal.SIGCONT, everyone=True)
+    assert not replaced or old.exit_code() == 143
+    second.open()
+    assert job.exit_codes() == [0, 0]
+    assert (job.steps(), job.causes()) == ([*range(7), *range(5, 20)], ["node-failure"])
+    assert len(job.run.history().attempts) == 1
+
+
+@slow
+@pytest.mark.parametrize("limit", [4, 0])
+def test_a_killed_agent_is_started_again_also_after_the_terminal_has_closed(harness, limit):
+    job = Job(harness, settings=[f"supervisor.in_place_limit={limit}"])
+    gate = harness.gate(7, attempt=1, generation=1)
+    job.start()
+    job.reach(gate)
+    job.nodes[1].signal(signal.SIGHUP)
+    send(
+        next(item for item in job.nodes[1].processes() if "slurm.agent" in arguments_of(item.pid)),
+        signal.SIGKILL,
+    )
+    assert job.exit_codes() == [0, 0]
+    assert (job.steps(), job.causes()) == ([*range(7), *range(5, 20)], ["node-failure"])
+
+
+@slow
+@pytest.mark.parametrize("ending", ["kill", "sigterm"])
+def test_nodes_do_not_wait_for_ever_and_the_run_continues_when_all_are_back(harness, ending):
+    job = Job(harness, settings=["supervisor.orphan_s=20"])
+    gate = job.hold(7)
+    lost = 1 - job.supervising()
+    job.nodes[lost].signal(signal.SIGKILL if ending == "kill" else signal.SIGTERM)
+    if ending == "sigterm":
+        job.asked()
+        gate.open()
+    assert job.nodes[1 - lost].exit_code() == 143
+    gate.open()
+    job.start(lost)
+    assert job.nodes[lost].exit_code() == 143
+    assert job.alerts(f"still waiting for node {1 - lost}") == 1
+    job.start()
+    assert job.exit_codes() == [0, 0]
+    assert job.steps()[-1] == 19
+
+
+@slow
+@pytest.mark.parametrize("stop", ["pause", "cancel"])
+def test_a_persons_stop_ends_all_nodes_until_resume(harness, stop):
+    job = Job(harness, nolock=True)
+    gate = job.hold(7)
+    assert "command again" not in harness.ciuic("status", "job").stdout
+    person = harness.container(CIUIC, stop, "job", boot="login", nolock=True)
+    if stop == "pause":
+        job.asked()
+        gate.open()
+    assert [person.exit_code(), *job.exit_codes()] == [0, 77, 77]
+    gate.open()
+    job.start()
+    assert job.exit_codes() == [77, 77]
+    assert "command again" in harness.ciuic("resume", "job").stderr
+    job.start()
+    assert (job.exit_codes(), job.causes()) == ([0, 0], [])
+
+
+@slow
+def test_a_run_whose_nodes_are_all_dead_can_be_cancelled(harness):
+    job = Job(harness)
+    job.hold(7)
+    for node in job.nodes.values():
+        node.kill()
+    harness.ciuic("cancel", "job")
+    assert job.run.history().state == "cancelled"
+
+
+@slow
+@pytest.mark.parametrize("settings", [[], ['metadata.labels={"ciuic.io/watchdog"="false"}']])
+def test_a_failure_on_one_node_is_never_a_success_on_another(harness, settings):
+    job = Job(harness, "sh", "-c", "exit $NODE_RANK", settings=settings)
+    job.start()
+    assert job.exit_codes() == [77, 77]
+
+
+@slow
+def test_a_folder_that_is_not_shared_is_refused_on_every_node(harness):
+    job = Job(harness, settings=["monitor.start_s=5"])
+    job.start(before=["sh", "-c", 'mount -t tmpfs own "$CIUIC_ROOT" && exec "$@"', "sh"])
+    assert job.exit_codes() == [78, 78]
+    assert all("(tmpfs) is not shared" in node.output() for node in job.nodes.values())
+    assert not list(harness.project.glob("steps-*"))
