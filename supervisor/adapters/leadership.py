@@ -22,10 +22,12 @@ from contract.messages import Message, join
 from slurm._machine import is_here, pid_namespace
 from slurm.processes import boot_id
 from supervisor.adapters.disk import describe, is_disk_error, probe
+from supervisor.adapters.lag import mount_of
 
 STILL_S = 60.0
 _POLL_S = 0.5
 _FRESH_S = 5.0
+_FUSE_CACHE_S = 1.5
 _WANTED = "wanted"  # a file beside the lock: a supervisor waits for the command that holds it
 
 
@@ -202,6 +204,12 @@ def take(
     try:
         (place.path / _WANTED).unlink(missing_ok=True)
         former = read_holder(place.lock)
+        if (
+            former
+            and not is_here(former.host, former.boot, former.namespace)
+            and mount_of(root.path).kind.startswith("fuse")
+        ):
+            wait(_FUSE_CACHE_S)  # until this mount shows its last writes
         if former is not None and not takeover and former.boot != boot_id():
             _wait_until_still(root, place, former, wait, still_s)
         return _with_next_epoch(root, place, lock, command, clock())

@@ -291,7 +291,7 @@ class _Follower:
                 line = one_line(costed or DESCRIPTIONS[type(body)](body), _LINE_BYTES)
                 if isinstance(event.body, ev.AlertFailed):  # at each retry
                     self._say_once(line)
-                else:
+                elif not (self.node and isinstance(event.body, ev.AttemptSubmitted)):
                     news.append(line)
             if event.seq > self._followed.seq:
                 news += self._resume_news(event.body)
@@ -427,7 +427,10 @@ class _Follower:
         root = _root_option(self._run.path.parent)
         details = f"{ciuic} {'export' if trained_here else 'explain'} {self._run.run_id} {root}".rstrip()
         advice = recommendation(view, ciuic, root)
-        if view.state.final and code_of(advice) != "view.fix_checkpoint":  # the others name only `resume`
+        can_follow = not executor_of(self._config.job).nodes_join
+        if (
+            view.state.final and can_follow and code_of(advice) != "view.fix_checkpoint"
+        ):  # the others name `resume`
             advice = recommendation(view, ciuic, f"--follow {root}")
         if self._by_id and self._continuation.by_sigterm and code_of(advice) == "view.resume":
             advice = Message("run_id.repeat")

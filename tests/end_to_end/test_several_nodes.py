@@ -10,7 +10,7 @@ import pytest
 from contract._run_id import supervisor_root
 from contract.journaling import events as ev
 from contract.protocol.control import read_control
-from slurm.process_tree import arguments_of, environment_of, send
+from slurm.process_tree import arguments_of, send
 from supervisor.adapters.leadership import read_holder
 from tests.harness.run import Run
 from tests.terminal import CIUIC
@@ -68,7 +68,7 @@ class Job:
         return gate
 
     def wait(self, condition, what):
-        return wait_for(condition, 200, what)
+        return wait_for(condition, 120, what)
 
     def reach(self, gate):
         self.nodes[0].wait(lambda: gate.arrivals() >= self.count, str(gate))
@@ -109,10 +109,7 @@ def test_a_killed_rank_a_replaced_node_and_sigterm_leave_the_losses_of_an_undist
     first, second, third = harness.gate(4), harness.gate(8), harness.gate(14)
     job.start()
     job.reach(first)
-    send(
-        [item for item in job.nodes[1].processes() if "LOCAL_RANK" in environment_of(item.pid)][-1],
-        signal.SIGKILL,
-    )
+    job.nodes[1].kill_rank(first, 1)
     first.open()
 
     job.reach(second)

@@ -86,6 +86,12 @@ class Container:
             send(process, number)
         os.kill(first, number)
 
+    def kill_rank(self, gate, rank: int) -> None:
+        """The gate knows its pid in the container."""
+        pid = [item.pid for item in gate.arrived() if item.rank == rank][-1]
+        inside = ["nsenter", "--pid", f"--target={self.processes()[0].pid}"]
+        subprocess.run([*inside, "sh", "-c", f"kill -KILL {pid}"], check=True)
+
     def kill(self) -> None:
         """Returns when all its processes are gone."""
         if self._process.poll() is None:

@@ -52,9 +52,11 @@ class Gate:
     def held(self) -> dict[int, Arrival]:
         """The living ranks at the gate."""
         assert self.closed, f"{self} was opened for good; make one gate for each fault"
+        return {item.rank: item for item in self.arrived() if item.process}
+
+    def arrived(self) -> list[Arrival]:
         *lines, _unfinished = self._arrivals.read_text().split("\n")
-        arrivals = (Arrival(**json.loads(line)) for line in lines)
-        return {item.rank: item for item in arrivals if item.process}
+        return [Arrival(**json.loads(line)) for line in lines]
 
     def arrivals(self) -> int:
         """How many ranks have come here. Unlike `held`, it also counts those in a container."""
