@@ -138,7 +138,7 @@ def test_a_killed_rank_a_replaced_node_and_sigterm_leave_the_losses_of_an_undist
     losses = (harness.project / "events").read_text().splitlines()
     assert list(dict.fromkeys(losses)) == control.splitlines()
     assert losses[before:] == control.splitlines()[14:]
-    assert job.causes() == ["killed", "node-failure"]
+    assert job.causes() == ["signal", "node-failure"]
     assert [item.warm for item in job.run.events(ev.GenerationWent)] == [False, True, False, False]
     assert [item.tier for item in job.run.events(ev.GenerationResumed)][1:] == ["memory", "peer", "disk"]
     assert (job.alerts("Action:"), job.alerts("paused by SIGTERM")) == (2, 1)
