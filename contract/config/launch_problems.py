@@ -54,6 +54,12 @@ def launcher_problems(job: Job) -> Iterator[tuple[str, bool]]:
         return
     if job.ranks_per_node > 1 and (text := _wrong_count(job, launcher)):
         yield located("job.ranks_per_node", text), False
+    count = launcher.option("nnodes") or ""
+    if launcher.script and job.nodes == 1 and count.isdecimal() and int(count) > 1:
+        yield (
+            located("job.nodes", Message("platform.script_has_nodes", script=launcher.script, nodes=count)),
+            False,
+        )
     own_arguments = executor_of(job).nodes_join and not launcher.single_node_option
     if (
         job.nodes > 1

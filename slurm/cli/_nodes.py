@@ -91,14 +91,17 @@ def refuse_missing_nodes(job: Job, node: Position | None, *, has_id: bool, optio
         return
     if executor.nodes_join or (options and (executor.scheduler or not has_id)):
         _refuse(Message("platform.needs_id"))
-    launcher = launcher_of(job)
-    if job.script or (launcher and launcher.option("standalone") is not None and not launcher.script):
+    if job.script or (has_id and not executor.scheduler):
         return
+    launcher = launcher_of(job)
     found = position(os.environ if job.inherit_environment or not executor.scheduler else {}, launcher)
-    if executor.scheduler:
-        if found.nodes > job.nodes and (found.rank is not None or found.source.startswith("-")):
-            _refuse(Message("platform.more_than_job", source=found.source, nodes=found.nodes), "job.nodes")
-    elif not has_id and found.nodes > (1 if found.rank else job.nodes):
+    if executor.scheduler:  # a login shell may have a number of nodes from some other job
+        alone = found.nodes > job.nodes and (found.rank is not None or found.source.startswith("-"))
+    else:
+        alone = found.nodes > (1 if found.rank else job.nodes)
+    if alone and executor.scheduler and (has_id or not started_by_platform(None, launcher)):
+        _refuse(Message("platform.more_than_job", source=found.source, nodes=found.nodes), "job.nodes")
+    if alone:
         _refuse(Message("platform.would_train_alone", source=found.source, command=_with_id()), "job.nodes")
 
 

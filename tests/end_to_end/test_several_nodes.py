@@ -1,5 +1,6 @@
 """The same command in several containers, which the test starts, stops and replaces as a platform would."""
 
+import random
 import shutil
 import signal
 import sys
@@ -12,6 +13,8 @@ from contract.journaling import events as ev
 from contract.protocol.control import read_control
 from slurm.process_tree import arguments_of, send
 from supervisor.adapters.leadership import read_holder
+from tests.end_to_end.conftest import RECIPE
+from tests.end_to_end.small import SMALL
 from tests.harness.run import Run
 from tests.terminal import CIUIC
 from tests.waiting import wait_for
@@ -310,3 +313,57 @@ def test_a_folder_that_is_not_shared_is_refused_on_every_node(harness):
     assert job.exit_codes() == [78, 78]
     assert all("(tmpfs) is not shared" in node.output() for node in job.nodes.values())
     assert not list(harness.project.glob("steps-*"))
+
+
+@slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("program", ["transformers", "builtin"])
+def test_ten_random_losses_change_no_loss(harness, corpus, program, seed):
+    chance, settings = (
+        random.Random(f"{program} {seed}"),
+        ["supervisor.max_failures=30", "checkpoint.memory_interval_steps=1"],
+    )
+    if program == "builtin":
+        settings += [
+            *SMALL,
+            f"data.path={corpus}",
+            "run.steps=24",
+            "checkpoint.interval_steps=5",
+            "job.ranks_per_node=1",
+        ]
+        control = harness.train(RECIPE, *settings, "job.nodes=2")
+        harness.ciuic("wait", control.id)
+        settings.append(f"job.environment.PYTHONPATH={harness.project}")
+        job = Job(harness, RECIPE, settings=settings, verb="submit", nolock=seed == 2)
+    else:
+        harness.add("snapshot_trainer.py")
+        control = harness.control(*TRAIN[:3], "--standalone", "--nproc_per_node=2", "train.py")
+        job = Job(harness, *TRAIN, settings=settings, nolock=seed == 2)
+    gates = [harness.gate(step) for step in range(3, 23, 2)]
+    job.start()
+    for gate in gates:
+        job.reach(gate)
+        at = {(item.attempt, item.generation) for item in gate.arrived()}
+        assert (gate.arrivals(), len(at)) == (2, 1), "one training at a time"
+        lost = chance.choice([(), (0,), (1,), (0, 1)])
+        print(gate, "lost nodes:", lost)
+        if not lost:
+            job.nodes[rank := chance.randrange(2)].kill_rank(gate, rank)
+        for rank in lost:
+            job.nodes[rank].kill()
+        gate.open()
+        for rank in lost:
+            job.start(rank)
+    assert job.exit_codes() == [0, 0]
+    assert len(job.causes()) == len(gates)
+    if program == "builtin":
+        assert job.run.losses() == control.losses() != {}
+    else:
+        ours, plain = (
+            {line for line in (folder / "events").read_text().splitlines() if line.startswith("loss")}
+            for folder in (harness.project, control)
+        )
+        saved = [folder / "out/checkpoint-24/model.safetensors" for folder in (harness.project, control)]
+        assert saved[0].read_bytes() == saved[1].read_bytes()
+        assert ours == plain != set()

@@ -104,6 +104,9 @@ def for_joined(
     added = launcher_variables(job, place.node_rank, place.master, port)
     if not (launcher and launcher.single_node_option):
         added |= {prefix + name: str(value) for name, value in shape.items() for prefix in ("", "PET_")}
+    for name in shape:  # a script's other calls of torchrun may be meant for one node
+        if launcher and launcher.option(name.lower()) is not None:
+            added.pop(f"PET_{name}", None)
     if launcher is None and own.keys().isdisjoint({"RANK", "WORLD_SIZE"}):
         added |= {"RANK": str(place.node_rank), "WORLD_SIZE": str(place.nodes)}
     if config.node.interface or not given.master:
