@@ -172,7 +172,8 @@ def _fill(place: RunDir, run_id: str, config: RunConfig) -> None:
 
 
 def _submit_first(run: RunDir, config: RunConfig, journal: Journal) -> Outcome:
-    journal.append(AttemptIntended(attempt=1, tag=attempt_tag(run.run_id, 1), reason="ciuic submit"))
+    reason = Message("policy.first_attempt")
+    journal.append(AttemptIntended(attempt=1, tag=attempt_tag(run.run_id, 1), reason=reason))
     answer = submit.submit_attempt(run, config, 1)
     # Only here: for a later attempt, the same error means that the supervisor's environment lacks SLURM_CONF.
     if isinstance(answer, submit.SubmitFailed) and (why := submit._unconfigured(answer.reason)):  # noqa: SLF001

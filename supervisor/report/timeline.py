@@ -124,7 +124,9 @@ def visible(suspensions: Sequence[Facts], length: float) -> list[tuple[float, fl
 
 
 def _told(item: Facts, language: str) -> str:
-    return f"{localize(label('verdict', item['verdict']), language)} ({localize(label('cause', item['cause']), language)}): {item['failure']}"
+    verdict, cause = (localize(label(kind, item[kind]), language) for kind in ("verdict", "cause"))
+    what = verdict if cause == verdict else f"{verdict} ({cause})"
+    return f"{what}: {item['failure']}"
 
 
 def _labels(across: Scale) -> list[tuple[float, str]]:

@@ -48,7 +48,7 @@ def next_line(view: RunView, actions: Sequence[Action], lang: str) -> str:
     """The actions in one line. It follows the current state, so it repeats neither that reason nor its own."""
     if view.disk_problem:
         return localize(Message("disk.advice"), lang)
-    # "ciuic submit" is the recorded reason of the first attempt, and would read as a command to run.
+    # "ciuic submit" is the reason of the first attempt in older journals, and would read as a command to run.
     known, parts = {view.reason, view.verdict.reason, "ciuic submit"}, []
     for action in [item for item in actions if not isinstance(item, SetState)] or actions:
         reason = getattr(action, "reason", "")

@@ -4,6 +4,7 @@ import shlex
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from contract._executors import executor_of
 from contract.config import RunConfig
 from contract.journaling.events import AlertQueued, EvidenceKept, Judged, Recovered
 from contract.journaling.history import History
@@ -33,6 +34,12 @@ from supervisor.core.model.status import failed_step
 from supervisor.core.model.verdict import Stop, Suspect
 
 _PLANNED = frozenset({Cause.TIME_LIMIT, Cause.PREEMPTED, Cause.EARLY_EXIT})
+# The catalogue's advice for these entries needs Slurm's accounting.
+_FIXES_WITHOUT_SLURM = {
+    "exit-killed": "alert.fix_killed",
+    "ciuic-told-to-end": "alert.fix_signalled",
+    "launcher-told-to-end": "alert.fix_signalled",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -111,6 +118,11 @@ def _to_do(failure: Judged, way: str) -> str:
     return Message("alert.check_space" if _cannot_write(failure) else "alert.no_action_needed")
 
 
+def _fix(config: RunConfig, failure: Judged) -> str:
+    code = None if executor_of(config.job).scheduler else _FIXES_WITHOUT_SLURM.get(failure.entry)
+    return Message(code) if code else advice(failure)
+
+
 def stopped(history: History, config: RunConfig, failure: Judged, stop: Stop, saved: str = "") -> AlertQueued:
     """The end: somebody must act. `saved` names the checkpoint that `ciuic resume` would start from."""
     refused = failure.verdict == VerdictKind.REFUSED
@@ -133,7 +145,7 @@ def stopped(history: History, config: RunConfig, failure: Judged, stop: Stop, sa
             _despite_nan(history, config, failure, starts_over=False),
             way_on(history, failure, "ciuic", _run_arguments(history, config)),
             saved,
-            Message("alert.fix", fix=advice(failure)),
+            Message("alert.fix", fix=_fix(config, failure)),
             Message("view.fix_checkpoint", ciuic="ciuic", run=history.run)
             if _verifiable(config, failure)
             else "",
@@ -146,13 +158,14 @@ def stopped_before_start(history: History, config: RunConfig, reason: str) -> Al
     """The queue will never take this job."""
     number = history.newest.number if history.newest else 0
     evidence = str(_attempt_directory(history, config, number).path)
+    fix = "alert.rejected" if executor_of(config.job).scheduler else "alert.not_started"
     return build_alert(
         history,
         key=f"impossible:{number}",
         place=f"a{number:04d}",
         severity="critical",
         title=Message("alert.rejected_title"),
-        lines=[one_line(reason, 800), Message("alert.rejected", path=evidence)],
+        lines=[one_line(reason, 800), Message(fix, path=evidence)],
     )
 
 

@@ -10,8 +10,8 @@ from contract.config import RunConfig
 from contract.journaling.events import AlertQueued, Judged
 from contract.journaling.history import History
 from contract.messages import Message
-from supervisor.core.alerting.alert import advice, build_alert, description
-from supervisor.core.alerting.failures import _despite_nan, location
+from supervisor.core.alerting.alert import build_alert, description
+from supervisor.core.alerting.failures import _despite_nan, _fix, location
 from supervisor.core.detect._non_finite import KEY
 from supervisor.core.messages.labels import _cause_label
 from supervisor.core.messages.truncate import one_line
@@ -101,7 +101,7 @@ def not_restarted(
         description(failure),
         _despite_nan(history, config, failure, starts_over=not harmless),
         finite if KEY in failure.limits else "",
-        Message("alert.fix", fix=advice(failure))
+        Message("alert.fix", fix=_fix(config, failure))
         if harmless or failure.signature or KEY in failure.limits
         else "",
         *([Message("resume.failed_at_start", run=history.run)] if harmless else policy),

@@ -92,11 +92,17 @@ def other_waits(queue_s: float, suspended_s: float) -> str:
 
 def _judged(body: ev.Judged) -> str:
     verdict, cause = label("verdict", body.verdict), _cause(body.cause, body.entry)
+    reason = join([body.reason, batch_line(body)])
+    if (shared := localize(cause, "zh")) == localize(verdict, "zh"):  # Chinese has one word for both
+        what = bilingual(f"{verdict} ({cause})", shared)
+        return Message(
+            "event.detected_late" if body.happened_at else "event.detected", what=what, reason=reason
+        )
     return Message(
         "event.judged_late" if body.happened_at else "event.judged",
         verdict=verdict,
-        cause=body.cause if localize(cause, "zh") == localize(verdict, "zh") else cause,
-        reason=join([body.reason, batch_line(body)]),
+        cause=cause,
+        reason=reason,
     )
 
 

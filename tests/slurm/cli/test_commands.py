@@ -74,7 +74,7 @@ def test_what_sbatch_refuses_is_told_in_its_own_words_and_one_line(tmp_path, mon
     recipe.write_text(dump(config_of(job={"executor": "slurm", "partition": "nopart"})))
     done = ciuic("submit", recipe, "--root", "runs", cwd=tmp_path)
     assert done.returncode == 1
-    [said] = [line for line in done.stderr.splitlines() if "not in the queue" in line]
+    [said] = [line for line in done.stderr.splitlines() if "but has no job" in line]
     assert "sbatch: error: Batch job submission failed: Invalid partition name specified" in said
     assert "FailedJobError" not in done.stderr
     assert "cancel it" not in done.stderr
@@ -111,7 +111,7 @@ def test_submit_says_that_it_waits_for_slurm_and_for_how_long(tmp_path, monkeypa
     done = ciuic("submit", recipe, "--root", "runs", cwd=tmp_path)
     assert done.stderr.splitlines()[0] == "waiting up to 9 s for Slurm"
     assert "timed out after 4 s" in done.stderr
-    assert "the supervisor will determine whether it is in the queue" in done.stderr
+    assert "the supervisor will determine whether its job exists" in done.stderr
 
 
 def test_make_submit_without_a_recipe_submits_nothing():

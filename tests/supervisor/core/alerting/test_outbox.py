@@ -100,7 +100,7 @@ def test_a_dropped_one_is_not_sent_again() -> None:
 def test_a_try_without_an_outcome_is_repeated_with_a_mark() -> None:
     found = after(box((1, alert("a")), (2, ev.AlertTried(id="a"))))
     assert found.maybe_duplicate
-    assert found.text == "（可能重复）正文a\n现在：排队中"
+    assert found.text == "（可能重复）正文a\n现在：等待中"
 
 
 @pytest.mark.parametrize(("errcode", "marked"), [(0, True), (504, True), (-1, False), (45009, False)])

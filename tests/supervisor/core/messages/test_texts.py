@@ -567,8 +567,8 @@ def test_the_story_tells_every_kind_in_both_languages() -> None:
 @pytest.mark.parametrize(
     ("verdict", "cause", "shown"),
     [
-        ("hung", "hang", "卡住（hang）"),
-        ("node-lost", "node-failure", "节点失联（node-failure）"),
+        ("hung", "hang", "故障：卡住：x"),
+        ("node-lost", "node-failure", "故障：节点失联：x"),
         ("crashed", "signal", "（进程被信号杀死）"),
     ],
 )
