@@ -76,11 +76,13 @@ def settings_for(node: Position) -> dict[str, object]:
     return {"executor": PLATFORM, "nodes": node.nodes}
 
 
-def started_by_platform(rank: int | None, launcher: Launcher | None) -> bool:
+def started_by_platform(rank: int | None, launcher: Launcher | None, nodes: object = 1) -> bool:
     """Whether an installed sbatch is beside the point."""
     found = position(os.environ, launcher)
     return rank is not None or (
-        found.nodes > 1 and found.rank is not None and "SLURM_JOB_ID" not in os.environ
+        (found.nodes > 1 if found.source else nodes != 1)
+        and found.rank is not None
+        and "SLURM_JOB_ID" not in os.environ
     )
 
 

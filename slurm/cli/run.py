@@ -101,7 +101,9 @@ def run(  # noqa: PLR0913 - each is an option of the command
     def place(job: dict[str, Any]) -> None:
         nonlocal node
         launcher = launcher_in(job)
-        slurm = shutil.which("sbatch") and not (run_id and started_by_platform(node_rank, launcher))
+        slurm = shutil.which("sbatch") and not (
+            run_id and started_by_platform(node_rank, launcher, job.get("nodes", 1))
+        )
         if not executor_named(job.setdefault("executor", "slurm" if slurm else "local")).scheduler and run_id:
             node = joining(launcher, nodes=job.get("nodes"), rank=node_rank, master=master_addr)
         if node:

@@ -66,6 +66,8 @@ def _options(launcher: Launcher | None) -> Iterator[tuple[str, Names]]:
         for names in _OPTIONS:
             values = (launcher.option(name) or "" for name in names)
             yield f"--{names.nodes} ", Names(*("" if "$" in value else value for value in values))
+        if endpoint := re.fullmatch(r"([\w.-]+)(?::(\d+))?", launcher.option("rdzv_endpoint") or ""):
+            yield "--rdzv_endpoint ", Names("", "", endpoint[1], endpoint[2] or "")
 
 
 def _variables(environment: Mapping[str, str]) -> Iterator[tuple[str, Names]]:

@@ -295,6 +295,12 @@ class _Follower:
                     news.append(line)
             if event.seq > self._followed.seq:
                 news += self._resume_news(event.body)
+                if (
+                    self.node
+                    and isinstance(event.body, ev.Judged)
+                    and code_of(event.body.reason) == "detect.heartbeat_lost"
+                ):
+                    news.append(Message("platform.restart_node"))
         return news
 
     def _resume_news(self, body: ev.Body) -> list[str]:
@@ -345,6 +351,8 @@ class _Follower:
             self._run, config, self._history, now, time.monotonic(), slurm=slurm, observer=self._observer
         )
         view = view_of(reading, now, supervised=self._supervises)
+        if self.node and self._followed.node_rank == 0:
+            self.node.leave_if_finished(reading.observation)
         if slurm and waiting:
             self._say_once(situation(view, spoken()))
         for problem in problem_lines({**_facts(view), "resume_problem": None, "warning": None}, spoken()):
@@ -379,7 +387,7 @@ class _Follower:
         interrupts, continuation = self._followed.interrupts, self._continuation
         if continuation.stopped and not continuation.history.state.final:
             raise typer.Exit(_SIGNAL + signal.SIGTERM)
-        if self.node and self.node.exit_code:
+        if self.node and self.node.exit_code is not None:
             raise typer.Exit(self.node.exit_code)
         if (
             interrupts

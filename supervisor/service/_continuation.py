@@ -117,7 +117,8 @@ class Continuation:
         self._say(Message("run_id.saving"))
         with contextlib.suppress(OSError):
             (self._run.attempt(self.history.at[0]).submission / SIGTERM_MARKER).touch()
-        self._pause = self._send(RequestKind.PAUSE, {SIGTERM: self._machine})
+        node = {} if self._followed.node_rank is None else {"node": self._followed.node_rank}
+        self._pause = self._send(RequestKind.PAUSE, {SIGTERM: self._machine, **node})
 
     def _continue(self, *, waiting: bool) -> None:
         history, takeover = self.history, self._takeover

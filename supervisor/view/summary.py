@@ -79,11 +79,18 @@ def recommendation(view: RunView, ciuic: str, options: str = "") -> str:
         )
     else:
         step, cause = _next_step(view, _manual_step(view), ciuic, run), view.history.open_failure
+        if code_of(step) == "view.resume" and _awaits_nodes(view.history.reason):
+            step = Message("platform.restart_node")
         if view.state is RunState.FAILED and cause:
             other = how_to_go_on(cause.verdict, ciuic, run, starts_over=_would_start_over(view))
             step = join([step, other]) if other else step
         return step
     return Message(code, ciuic=ciuic, run=run)
+
+
+def _awaits_nodes(reason: str) -> bool:
+    first = reason.args.get("parts", [reason])[0] if isinstance(reason, Message) else reason
+    return code_of(first) in {"platform.paused", "platform.gave_up"}
 
 
 def _next_step(view: RunView, code: str, ciuic: str, run: str) -> str:

@@ -8,8 +8,8 @@ import uuid
 
 import pytest
 
-from contract._run_id import supervisor_root
 from contract.journaling import events as ev
+from contract.layout import Root
 from contract.protocol.control import read_control
 from slurm.process_tree import arguments_of, send
 from supervisor.adapters.leadership import read_holder
@@ -77,7 +77,7 @@ class Job:
         self.nodes[0].wait(lambda: gate.arrivals() >= self.count, str(gate))
 
     def supervising(self) -> int:
-        lock = supervisor_root(self.run.directory).supervisor(0).lock
+        lock = Root(path=self.run.directory.path).supervisor(0).lock
         return int(self.wait(lambda: read_holder(lock), "a supervisor").host.removeprefix("pod"))
 
     def asked(self):
@@ -132,6 +132,8 @@ def test_a_killed_rank_a_replaced_node_and_sigterm_leave_the_losses_of_an_undist
     )
     third.open()
     assert job.nodes[1].exit_code() == 143
+    status = " ".join(harness.ciuic("status", "job").stdout.split())
+    assert all(words in status for words in ("SIGTERM to node 1", "start the same command"))
     job.start(1)
     assert job.exit_codes() == [0, 0]
 
@@ -367,3 +369,34 @@ def test_ten_random_losses_change_no_loss(harness, corpus, program, seed):
         saved = [folder / "out/checkpoint-24/model.safetensors" for folder in (harness.project, control)]
         assert saved[0].read_bytes() == saved[1].read_bytes()
         assert ours == plain != set()
+
+
+@slow
+def test_nodes_lost_together_are_named_together_and_the_survivor_gets_the_new_master(harness):
+    script = f'echo "master $MASTER_ADDR"; exec {sys.executable} counter.py'
+    (harness.project / "counter.py").write_text(COUNTER)
+    job = Job(harness, "sh", "-c", script, count=3, settings=["checkpoint.resume=self"])
+    gate, variables = harness.gate(7, generation=1), "NODE_RANK={rank} NNODES=3 MASTER_ADDR="
+    job.start(2, variables=variables + "127.0.0.2")
+    assert job.supervising() == 2
+    job.start(0, 1, variables=variables + "127.0.0.2")
+    job.reach(gate)
+    job.nodes[0].kill()
+    job.nodes[1].kill()
+    job.nodes[2].expect("start the same command")
+    job.start(0, 1, variables=variables + "127.0.0.3")
+    assert job.exit_codes() == [0, 0, 0]
+    assert [item.nodes for item in job.run.events(ev.Judged)] == [("0", "1")]
+    seen = [line for line in job.nodes[2].output().splitlines() if line.startswith("master")]
+    assert seen == ["master 127.0.0.2", "master 127.0.0.1"]
+
+
+@slow
+def test_node_0_exits_with_its_program_and_leaves_a_serving_node_running(harness):
+    job = Job(harness, "sh", "-c", 'until test "$NODE_RANK" = 0 -o -e over; do sleep 0.1; done')
+    job.start(0)
+    assert job.supervising() == 0
+    job.start(1)
+    assert job.nodes[0].exit_code() == 0
+    (harness.project / "over").touch()
+    assert (job.nodes[1].exit_code(), job.run.history().state) == (0, "completed")

@@ -91,10 +91,6 @@ def for_joined(
     given = position(own, launcher)
     port = given.port or (_TORCHRUN_PORT if given.master else place.port)
     place = replace(place, master=given.master or place.master, port=port)
-    if job.launch_mode == "rank":  # ciuic is the launcher
-        return for_rank(
-            job, worker_environment(base, place, launch.control, launch.link), place, launch.go.members
-        )
     shape = {
         "NNODES": place.nodes,
         "NODE_RANK": place.node_rank,
@@ -107,6 +103,10 @@ def for_joined(
     for name in shape:  # a script's other calls of torchrun may be meant for one node
         if launcher and launcher.option(name.lower()) is not None:
             added.pop(f"PET_{name}", None)
+    if job.launch_mode == "rank":  # ciuic is the launcher
+        return added | for_rank(
+            job, worker_environment(base, place, launch.control, launch.link), place, launch.go.members
+        )
     if launcher is None and own.keys().isdisjoint({"RANK", "WORLD_SIZE"}):
         added |= {"RANK": str(place.node_rank), "WORLD_SIZE": str(place.nodes)}
     if config.node.interface or not given.master:

@@ -47,6 +47,7 @@ from slurm.agent.workers.workload import Outlook, Workload
 from slurm.process_tree import read_process
 from slurm.sbatch._commands import starts_work_through_ssh
 from slurm.sbatch.stored import read_script
+from slurm.submission._master import with_present_master
 
 
 class CustomScript(Workload):
@@ -176,6 +177,10 @@ class CustomScript(Workload):
         self, launch: Launch, place: Placement, watch: ScriptWatch, resume: Resume, now: float
     ) -> None:
         job = self._config.job
+        if self._me.joined:
+            job, variables = with_present_master(self._run, job, os.environ, place.master)
+            if (job, variables) != (self._config.job, dict(os.environ)):
+                self._group.tell(Message("platform.master_moved", address=place.master))
         output = WorkerOutput(launch.log, place.generation, place.rank)
         worker = new_worker(Path(place.page), output, rank=place.rank, local_rank=place.local_rank, now=now)
         environment = self._environment(launch, place) | dict(resume.environment)
@@ -205,7 +210,10 @@ class CustomScript(Workload):
     def _environment(self, launch: Launch, place: Placement) -> dict[str, str]:
         job, base = self._config.job, self._group.environment
         if self._me.joined:
-            return command_environment.for_joined(self._config, os.environ, base, place, launch)
+            job, variables = with_present_master(self._run, job, os.environ, place.master)
+            return command_environment.for_joined(
+                self._config.model_copy(update={"job": job}), variables, base, place, launch
+            )
         if job.launch_mode == "once":
             own = command_environment.for_once(self._config, os.environ, base, place, local=self._me.local)
             return own | _retry_variables(launch.control)

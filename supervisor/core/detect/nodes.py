@@ -25,6 +25,7 @@ def judge_lost(look: Look) -> Verdict | None:
     lost = [seen for seen in look.member_nodes if _is_lost(look, seen)]
     if not lost:
         return None
+    lost = _with_silent(look, lost)
     names = tuple(seen.node for seen in lost)
     ranks = tuple(
         worker.rank for seen in lost if seen.beat for worker in seen.beat.workers if not worker.stand_in
@@ -53,6 +54,17 @@ def judge_lost(look: Look) -> Verdict | None:
         "detect.agent_out_of_memory", nodes=some(names), count=len(names), progress=after, line=line
     )
     return replace(verdict, cause=Cause.HOST_OOM, entry="slurm-step-oom", reason=reason, lines=(line,))
+
+
+def _with_silent(look: Look, lost: list[NodeSeen]) -> list[NodeSeen]:
+    """Somebody may have to start each lost node, so those that fell silent a moment later are named too."""
+    if not executor_of(look.config.job).nodes_join:
+        return lost
+    return [
+        seen
+        for seen in look.member_nodes
+        if (seen.beat and seen.beat.done_code is None and not look.is_fresh(seen)) or seen in lost
+    ]
 
 
 def _reached(look: Look, lost: tuple[str, ...]) -> tuple[int, str]:
@@ -108,6 +120,9 @@ def judge_taken(look: Look) -> Verdict | None:
     if not names:
         return None
     taken = [seen for seen in look.member_nodes if seen.node in names]
+    if joined:
+        taken = _with_silent(look, taken)
+        names = tuple(dict.fromkeys([*names, *(seen.node for seen in taken)]))
     silent_s = max((seen.silent_s for seen in taken), default=0.0)
     step, after = _reached(look, names)
     return Verdict(

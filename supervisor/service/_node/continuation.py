@@ -17,6 +17,8 @@ from slurm.agent.decide import TERMINATED
 from slurm.cli._follow import Followed
 from slurm.scheduler._platform import current, missing
 from supervisor.adapters.lag import mount_of
+from supervisor.core.model._training import training_of
+from supervisor.core.model.observation import Observation
 from supervisor.core.policy.commands._sigterm import AUTOMATIC, lost_allocation
 from supervisor.core.policy.guards import ended
 from supervisor.service._continuation import Continuation
@@ -25,6 +27,7 @@ from supervisor.service._node.election import START_S, Election
 from supervisor.service._node.membership import Membership
 
 _LIST_S = 5.0
+_FINISHED_S = 30.0
 # For how long a first node waits for a second, where its folder is probably or almost certainly not shared.
 _LOCAL_DISK_S, _PRIVATE_S = 90.0, 45.0
 
@@ -36,10 +39,10 @@ class NodeContinuation(Continuation):
         self, followed: Followed, rank: int, supervisor: ForegroundSupervisor, say: Callable[[str], None]
     ) -> None:
         super().__init__(followed, say)
-        self.exit_code = 0
+        self.exit_code: int | None = None
         self.member = Membership(self._run, self._config, rank, followed.command, say)
         self._supervisor, self._election = supervisor, Election(self._run)
-        self._began_at = self._listed_at = self._active_at = time.monotonic()
+        self._began_at = self._listed_at = self._active_at = self._working_at = time.monotonic()
 
     def _answered(self, answer: RequestDone) -> None:
         """A refusal to the replacement is one to the nodes that wait for it."""
@@ -62,6 +65,25 @@ class NodeContinuation(Continuation):
         if self.member.replaced:
             self._say(Message("platform.replaced", node=self.member.name))
             self.exit_code = TERMINATED
+
+    def leave_if_finished(self, observation: Observation) -> None:
+        """For node 0. Where the others only serve it, as Ray's workers do, a platform ends the job on its exit."""
+        own = [beat.done_code for seen, beat in observation.agents if seen.node == self.member.name]
+        alive = [worker for _, worker in observation.workers if worker.exit_code is None]
+        training = training_of(observation)
+        short = training is not None and not training.finished and bool(training.total or training.abandoned)
+        others_serve = bool(alive) and all(worker.stand_in for worker in alive)
+        attempt = self.history.newest
+        disturbed = (
+            self._pauses
+            or self.history.state.final
+            or (attempt and attempt.newest and attempt.newest.failure)
+        )
+        if own != [ExitCode.FINISHED] or not others_serve or short or disturbed:
+            self._working_at = time.monotonic()
+        elif time.monotonic() - self._working_at > _FINISHED_S:
+            self._say(Message("platform.first_node_finished"))
+            self.exit_code = ExitCode.FINISHED
 
     def _supervise(self, *, needed: bool) -> None:
         """The node that creates the run writes its first attempt into the journal, perhaps under a lock of its own."""
@@ -99,7 +121,10 @@ class NodeContinuation(Continuation):
         else:
             self._say(
                 Message(
-                    "platform.paused_by_peer", attempt=history.at[0], seconds=self._config.supervisor.orphan_s
+                    "platform.paused_by_peer",
+                    attempt=history.at[0],
+                    reason=history.reason,
+                    seconds=self._config.supervisor.orphan_s,
                 )
             )
         self.pending = continues or bool(self._resume) or (waiting and history.state.final and self._own)

@@ -12,6 +12,7 @@ from itertools import count
 from contract import _nfs, files
 from contract._mounts import on_local_disk
 from contract.config import RunConfig
+from contract.config.launchers import launcher_of
 from contract.installation import module_command
 from contract.journaling.history import AttemptHistory
 from contract.layout import RunDir
@@ -21,6 +22,8 @@ from contract.states import VerdictKind
 from slurm.process_tree import descendants, environment_of, read_table, send
 from slurm.processes import started_for
 from slurm.scheduler._platform import IDENTITY, Silence, exit_marker, node_name
+from slurm.submission._master import record_master
+from slurm.submission._platforms import position
 from slurm.submission.submit import submitter_environment
 from supervisor.core.model.context import fresh_s
 from supervisor.core.policy.terminate import FORCE_S
@@ -102,6 +105,9 @@ class Membership:
         place.alive.mkdir(exist_ok=True)
         if may_join and files.create_file(place.alive_of(name), b""):
             self.attempt, self.name, self._restarts = newest.number, name, restarts
+            if self._rank == 0:
+                job = self._config.job.model_copy(update={"command": self._command})
+                record_master(self._run, position(os.environ, launcher_of(job)).master)
             me = {"node": name, "index": self._rank, "job_id": newest.job_id, "command": self._command}
             self._agent = subprocess.Popen(
                 module_command("slurm.agent", self._run.path, newest.number),

@@ -19,6 +19,7 @@ from slurm.agent.workers.launch import place_of
 from slurm.cli._follow import Followed
 from slurm.scheduler._platform import PlatformQueue, current, exit_marker, node_name
 from slurm.scheduler.queue import Job
+from slurm.submission import _master
 from slurm.submission._identity import choose_supervisor, same_on_its_node
 from slurm.submission._platforms import position
 from slurm.submission.create import create_run, first_attempt
@@ -245,3 +246,48 @@ def test_a_node_reads_no_more_in_a_large_job(tmp_path, monkeypatch):
         return sum(str(run.path) in str(item[0]) for item in seen)
 
     assert calls(200) == calls(3) > 0
+
+
+@pytest.mark.parametrize(
+    ("starts", "outdated"),
+    [
+        ([("a", True), ("a", True)], False),
+        ([("a", False), ("a", False)], False),  # a name, or a service's address
+        ([("localhost", False)], False),
+        ([("a", True), ("a", False)], True),
+        ([("a", False), ("b", False), ("c", True)], True),
+        ([("a", True), ("b", True), ("a", True)], False),
+    ],
+)
+def test_a_master_is_replaced_only_after_node_0_has_left_it(tmp_path, monkeypatch, starts, outdated):
+    run = submitted(tmp_path)
+    for master, own in starts:
+        monkeypatch.setattr(_master, "_is_own_address", lambda _, own=own: own)
+        _master.record_master(run, master)
+    command, given = (
+        "torchrun --rdzv-endpoint={0}:1 --master_addr {0} t.py --out a",
+        "MASTER_ADDR={0} OTHER=a",
+    )
+    job, found = _master.with_present_master(
+        run, config(command.format("a")).job, variables(given.format("a")), "new"
+    )
+    master = "new" if outdated else "a"
+    assert (job.command, found) == (command.format(master).split(), variables(given.format(master)))
+
+
+@pytest.mark.parametrize(
+    ("given", "executor"), [("JOB_COMPLETION_INDEX=1", "platform"), ("NNODES=2", "slurm")]
+)
+def test_an_installed_sbatch_is_not_used_by_a_node_with_an_index(tmp_path, given, executor):
+    for name in ("sbatch", "true"):
+        (tmp_path / name).symlink_to("/bin/true")
+    done = run_ciuic(
+        "run",
+        "--dry-run",
+        "--id=a",
+        "--nodes=2",
+        "true",
+        env={"PATH": str(tmp_path), **variables(given)},
+        cwd=tmp_path,
+    )
+    assert f"executor {executor}" in done.stderr

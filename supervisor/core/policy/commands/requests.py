@@ -59,6 +59,7 @@ def stop_as_asked(case: Case) -> tuple[Action, ...] | None:
     if pause is not None or case.pausing:
         by = Message("request.paused_by", by=user(pause.by)) if pause else label("state", RunState.PAUSED)
         by = Message("run_id.paused") if pause and SIGTERM in pause.args else by
+        by = Message("platform.paused", node=pause.args["node"]) if pause and "node" in pause.args else by
         return _stop(case, RunState.PAUSED, by, pause)
     return None
 
