@@ -150,6 +150,8 @@ def next_delivery(
     head = group[0]
     delivered = sent_at if delivered_at is None else delivered_at
     spaced_at, why = _spaced_at(group, delivered, now) if rank > _ASKS else (now, "")
+    if alone and head.closed and head.run_state.final:  # the supervisor may end with its only run
+        spaced_at = now
     ready_at = max(
         _free_at(sent_at, receiver, service, now),
         _retry_at(head.state, now),

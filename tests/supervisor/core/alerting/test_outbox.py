@@ -343,3 +343,13 @@ def test_what_happened_several_times_is_a_line_with_its_count() -> None:
         bodies.append((float(number), again))
     found = after(box(*bodies))
     assert "- rank 3：卡住 ×11" in found.text
+
+
+@pytest.mark.parametrize(("alone", "outcome"), [(True, Deliver), (False, Wait)])
+def test_the_end_of_a_supervisors_only_run_is_not_spaced(alone, outcome):
+    end = ev.StateChanged(state=RunState.COMPLETED, reason="")
+    history = box(
+        (NOW - 40, alert("recovered:1", "info")), (NOW - 30, alert("completed", "info")), (NOW - 30, end)
+    )
+    sent = [NOW - 100 * count for count in range(12, 0, -1)]
+    assert isinstance(next_delivery(boxes(history), sent, WECOM, NOW, alone=alone), outcome)
