@@ -3,6 +3,7 @@
 import random
 import shutil
 import signal
+import socket
 import sys
 import uuid
 
@@ -400,3 +401,41 @@ def test_node_0_exits_with_its_program_and_leaves_a_serving_node_running(harness
     assert job.nodes[0].exit_code() == 0
     (harness.project / "over").touch()
     assert (job.nodes[1].exit_code(), job.run.history().state) == (0, "completed")
+
+
+@slow
+def test_a_command_that_a_process_manager_restarts_takes_over_its_node_and_can_save(harness):
+    job, gate = Job(harness), harness.gate(7)
+    job.start(0)
+    job.start(1, before=["sh", "-c", '"$@"; exec "$@"', "sh"])
+    job.reach(gate)
+    send(job.nodes[1].processes()[1], signal.SIGKILL)
+    job.nodes[1].expect("this command takes it over")
+    job.nodes[1].signal(signal.SIGTERM)
+    job.asked()
+    gate.open()
+    assert job.nodes[1].exit_code() == 143
+    job.start(1)
+    assert (job.exit_codes(), job.steps(), job.causes()) == ([0, 0], list(range(20)), [])
+
+
+@slow
+def test_ranks_that_torchrun_ends_when_it_loses_its_rendezvous_are_not_blamed(harness):
+    harness.add("snapshot_loop.py")
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        endpoint = f"--rdzv_endpoint=127.0.0.1:{free.getsockname()[1]}"
+    job = Job(
+        harness,
+        *TRAIN[:3],
+        "--rdzv_backend=c10d",
+        endpoint,
+        "--rdzv_conf=is_host=$RANK",
+        "--local_addr=127.0.0.1",
+        "train.py",
+    )
+    gate = job.hold(12)
+    job.nodes[1].kill()
+    job.wait(job.causes, "a verdict")
+    gate.open()
+    job.start(1)
+    assert (job.exit_codes(), job.causes()) == ([0, 0], ["node-failure"])

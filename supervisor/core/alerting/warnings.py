@@ -131,8 +131,8 @@ def saves_again(history: History) -> AlertQueued:
     )
 
 
-def left_out(history: History, found: NodeLeftOut) -> AlertQueued:
-    """A node that is not fit, and the run goes on without it."""
+def left_out(history: History, found: NodeLeftOut, *, replaced: bool = True) -> AlertQueued:
+    """A node that is not fit. `replaced`: the run goes on without it."""
     reason = one_line(found.reason, 500)
     return build_alert(
         history,
@@ -141,8 +141,8 @@ def left_out(history: History, found: NodeLeftOut) -> AlertQueued:
         severity="warning",
         title=Message("alert.unhealthy_title", node=found.node),
         lines=[
-            Message("event.node_excluded", node=found.node, reason=reason),
-            Message("alert.unhealthy_advice"),
+            Message("event.node_excluded", node=found.node, reason=reason) if replaced else reason,
+            Message("alert.unhealthy_advice") if replaced else Message("platform.unhealthy", node=found.node),
         ],
     )
 

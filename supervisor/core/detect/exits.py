@@ -2,6 +2,7 @@
 
 import signal
 
+from contract._executors import executor_of
 from contract.messages import Message, join
 from contract.messages.compose import aside
 from contract.protocol.exits import WorkerExit
@@ -224,13 +225,16 @@ def _unsettled(look: Look, failed: list[End]) -> bool:
         for item in failed
     ):
         return True
-    told = (explain_roughly(item) for item in failed)
+    # A launcher ends its own ranks with SIGTERM when it loses the node that holds the rendezvous.
+    joined = executor_of(look.config.job).nodes_join
+    ended = {item.node for item in failed if joined and item.code == -signal.SIGTERM}
+    told = (explain_roughly(item) for item in failed if item.node not in ended)
     if not all(why.victim or why.missed_master for why in told):
         return False
     if any(not look.is_fresh(seen) and not _left(seen) for seen in look.member_nodes):
         return True  # a silent node is the likelier cause; the rule for nodes decides
     all_failed = len(failed) + look.observation.unlisted_ends >= max(look.expected, len(look.members))
-    return not all_failed and not _outlived(look, failed)
+    return (bool(ended) or not all_failed) and not _outlived(look, failed)
 
 
 def _outlived(look: Look, failed: list[End]) -> bool:

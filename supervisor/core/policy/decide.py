@@ -286,7 +286,11 @@ def _news(case: Case) -> tuple[Action, ...]:
     if case.failure is None or not (case.local or case.failure.cause in {Cause.LAUNCH, Cause.CONFIG}):
         for _, body in case.history.left_out:
             if body.attempt == newest.number:
-                told += case.tell(warnings.left_out(case.history, body))
+                told += case.tell(
+                    warnings.left_out(
+                        case.history, body, replaced=not executor_of(case.config.job).nodes_join
+                    )
+                )
     return told + manage_spares(case, newest) + _held(case, newest) + _queue(case)
 
 

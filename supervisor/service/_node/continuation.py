@@ -139,7 +139,9 @@ class NodeContinuation(Continuation):
             return
         self._listed_at, names = now, current(_nfs.names(self._run.attempt(self.member.attempt).alive))
         self._say(missing(names, self._config.job.nodes))
-        if len(names) > 1 or started:
+        if started or any(
+            len(current(_nfs.names(self._run.attempt(item.number).alive))) > 1 for item in attempts
+        ):
             return
         root, monitor = self._run.path.parent, self._config.monitor
         kind, local, limit_s = mount_of(root).kind, on_local_disk(root), monitor.start_s

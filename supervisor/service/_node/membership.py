@@ -19,7 +19,7 @@ from contract.layout import RunDir
 from contract.messages import Message
 from contract.protocol.heartbeat import read_beat
 from contract.states import VerdictKind
-from slurm.process_tree import descendants, environment_of, read_table, send
+from slurm.process_tree import arguments_of, descendants, environment_of, read_process, read_table, send
 from slurm.processes import started_for
 from slurm.scheduler._platform import IDENTITY, Silence, exit_marker, node_name
 from slurm.submission._master import record_master
@@ -29,6 +29,7 @@ from supervisor.core.model.context import fresh_s
 from supervisor.core.policy.terminate import FORCE_S
 
 _EXIT_S = 10.0
+_COMMAND = "CIUIC_COMMAND_PID"
 
 
 class Membership:
@@ -95,7 +96,7 @@ class Membership:
         restarts = next(n for n in count() if not _nfs.exists(place.alive_of(node_name(self._rank, n))))
         if restarts:
             before = node_name(self._rank, restarts - 1)
-            if _nfs.exists(exit_marker(place, before)) or not self._is_gone(newest, before):
+            if _nfs.exists(exit_marker(place, before)) or not self._is_gone(newest, restarts - 1):
                 return
             self._kill(newest.number, before, [])
             if not may_join or self._has_left(newest.number, before):
@@ -113,7 +114,7 @@ class Membership:
                 module_command("slurm.agent", self._run.path, newest.number),
                 stdin=subprocess.DEVNULL,
                 cwd=self._run.path,
-                env=submitter_environment() | {IDENTITY: json.dumps(me)},
+                env=submitter_environment() | {IDENTITY: json.dumps(me), _COMMAND: str(os.getpid())},
                 start_new_session=True,  # the terminal's signals are for the command
             )
             self._say(Message("platform.joined", node=name, total=self._config.job.nodes))
@@ -122,23 +123,31 @@ class Membership:
         beat = read_beat(self._run.attempt(attempt).beat(name))
         return beat is not None and beat.done_code is not None
 
-    def _is_gone(self, newest: AttemptHistory, name: str) -> bool:
+    def _is_gone(self, newest: AttemptHistory, restarts: int) -> bool:
         """A platform may start the replacement while its predecessor still trains or saves."""
-        if (newest.number, name) == (self.attempt, self.name) or _is_lost(newest, name):
+        name = node_name(self._rank, restarts)
+        key, place = (newest.number, name), self._run.attempt(newest.number)
+        if (key == (self.attempt, self.name) and key not in self._silences) or _is_lost(newest, name):
             return True
-        place = self._run.attempt(newest.number)
-        beat, silence = (
-            read_beat(place.beat(name)),
-            self._silences.setdefault((newest.number, name), Silence()),
-        )
+        beat, silence = read_beat(place.beat(name)), self._silences.setdefault(key, Silence())
         silent_s = silence.update(beat and beat.sequence)
         locked = self._local_disk and files.lock_is_held(place.alive_of(name))
         if beat and self._local_disk and not locked:
             return True
-        if beat and silence.moved:
+        if beat and self._is_orphan(beat.pid):
+            self.attempt, self.name, self._restarts = newest.number, name, restarts
+            self._say(Message("platform.adopted", node=name))
+        elif beat and silence.moved:
             self._say(Message("platform.standing_by", node=self._rank, host=beat.host))
         patient = silence.moved or locked or beat is None
         return silent_s > (self._config.monitor.node_silent_s if patient else fresh_s(self._config, 0.0))
+
+    def _is_orphan(self, pid: int) -> bool:
+        """Whether this is an agent of the run on this machine, whose command has been killed."""
+        agent = read_process(pid)
+        if agent is None or not {"slurm.agent", str(self._run.path)} <= set(arguments_of(pid)):
+            return False
+        return environment_of(pid).get(_COMMAND) != str(agent.parent)
 
     def _kill(self, attempt: int, name: str, agents: Sequence[int]) -> None:
         """Outside a container, a killed agent's workers can outlive it."""
