@@ -351,5 +351,5 @@ def test_the_end_of_a_supervisors_only_run_is_not_spaced(alone, outcome):
     history = box(
         (NOW - 40, alert("recovered:1", "info")), (NOW - 30, alert("completed", "info")), (NOW - 30, end)
     )
-    sent = [NOW - 100 * count for count in range(12, 0, -1)]
+    sent = [NOW - 45 * count for count in range(12, 0, -1)]
     assert isinstance(next_delivery(boxes(history), sent, WECOM, NOW, alone=alone), outcome)
