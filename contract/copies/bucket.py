@@ -171,6 +171,7 @@ _WITHOUT_ANSWER: Sequence[tuple[tuple[str, ...], Trouble, str]] = (
         Trouble.CUT,
         "storage.connection_lost",
     ),
+    (("no ca certificates",), Trouble.REFUSED, "storage.no_authorities"),
     (("certificate", "tls"), Trouble.REFUSED, "storage.certificate"),
     (("error sending request",), Trouble.UNREACHABLE, "storage.not_sent"),
 )
