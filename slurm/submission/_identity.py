@@ -46,19 +46,19 @@ def record_command(run: RunDir, given_id: str, config: RunConfig, node: Position
 def choose_supervisor(run: RunDir, config: RunConfig) -> None:
     """Give a new local run a supervisor of its own if the root's is, or may later be, in another container.
 
-    A service on this machine keeps it: that has the alerts' secrets, and continues its runs after a reboot.
+    A service on this machine keeps it: that has the alerts' secrets, and continues its runs after a reboot. It
+    would not continue an unmanaged one.
     """
     lock, own = Root(path=run.path.parent).supervisor(os.getuid()).lock, has_id(run)
     with contextlib.suppress(OSError, ValueError, KeyError):
         if files.lock_is_held(lock) and (holder := files.read_json(lock)):
             here = is_here(holder["host"], holder["boot"], holder.get("namespace", 0))
             own = not here or (own and bool(holder.get("command")))
-    if (
-        (own or executor_of(config.job).nodes_join)
-        and not executor_of(config.job).scheduler
-        and config.metadata.watched
-        and not config.supervisor.observe_only
-    ):
+    executor, managed = (
+        executor_of(config.job),
+        config.metadata.watched and not config.supervisor.observe_only,
+    )
+    if not executor.scheduler and ((own or executor.nodes_join) if managed else has_id(run)):
         own_supervisor_folder(run).mkdir()
 
 

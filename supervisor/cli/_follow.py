@@ -45,6 +45,7 @@ from supervisor.core.messages.events import DESCRIPTIONS
 from supervisor.core.messages.truncate import duration, one_line
 from supervisor.core.model.goodput import _lost_s, steps_recorded
 from supervisor.core.model.serialization import judgement
+from supervisor.core.policy.commands._sigterm import LEFT_TO_PLATFORM
 from supervisor.core.policy.guards import ended
 from supervisor.service._continuation import Continuation
 from supervisor.service._deleted import still_running
@@ -52,7 +53,6 @@ from supervisor.service._foreground import ForegroundSupervisor
 from supervisor.service._node.continuation import NodeContinuation
 from supervisor.service.cancel import cancel
 from supervisor.service.client import send
-from supervisor.view.effective_state import kept_true
 from supervisor.view.labels import command_name
 from supervisor.view.load import LOOK_S, observe, read, read_journal
 from supervisor.view.outputs import RunRow, rendered
@@ -81,7 +81,7 @@ _TAIL = 20
 _QUEUE_S = (5.0, 30.0)  # a job that has not started is looked up in Slurm after so long, and then so often
 _READS_PER_S = 200  # of the nodes' logs
 _NODE_POLL_S = 0.3
-_CANCEL_S = 600.0
+_CANCEL_S, _ALERTS_S = 600.0, 20.0
 _SIGNAL = 128
 _TRACEBACK = ("Traceback (most recent call last):", '  File "')  # the lines of several ranks may be mixed
 
@@ -176,7 +176,6 @@ class _Follower:
             if followed.interrupts
             else None
         )
-        self._supervises = kept_true(self._config) and run.path.stat().st_uid == os.getuid()
         self._failure: ev.Judged | None = None
         self._answered = 0  # interrupts
         self._progress = ""
@@ -189,6 +188,7 @@ class _Follower:
         rank = followed.node_rank
         self.node = None if rank is None else NodeContinuation(followed, rank, supervisor, self._say_once)
         self._continuation = self.node or Continuation(followed, self._say_once)
+        self._supervises = self._continuation.has_supervisor and run.path.stat().st_uid == os.getuid()
         if followed.repeated:
             terminal.say(Message("run_id.exists", path=run.path))
             if (
@@ -234,7 +234,7 @@ class _Follower:
             self._terminal.say(still_running(self._run))
             return self._finish(ExitCode.FAILED)
         view = self._summarize()
-        if view.verdict.failed and not kept_true(self._config):
+        if view.verdict.failed and not self._continuation.has_supervisor:
             self._failure = judgement(view.observation, view.verdict)
         return self._finish(self._exit_code(view))
 
@@ -245,7 +245,9 @@ class _Follower:
             return code
         continuation = self._continuation
         if continuation.by_sigterm and (self._by_id or continuation.stopped):
-            return _SIGNAL + signal.SIGTERM
+            # A platform counts 1 against its limit of failures, and may exempt 143.
+            failed = code_of(view.history.reason) == LEFT_TO_PLATFORM
+            return ExitCode.FAILED if failed else _SIGNAL + signal.SIGTERM
         if not self._by_id:
             return code
         self._terminal.say(Message("run_id.stays_stopped"))
@@ -360,7 +362,7 @@ class _Follower:
         self._progress = (
             "" if config.job.command or view.state is not RunState.RUNNING else self._trained(view)
         )
-        return not (kept_true(config) or self._continuation.pending) and (
+        return not (self._continuation.has_supervisor or self._continuation.pending) and (
             view.state.final or view.verdict.failed
         )
 
@@ -456,12 +458,16 @@ class _Follower:
         """Our supervisor still delivers the last alerts and copies."""
         self.code, began = code, time.monotonic()
         signal.signal(signal.SIGINT, signal.default_int_handler)
+        holds_machine = self._by_id and (self.node or self._ends_container)
         while self._supervisor.running:
-            if time.monotonic() - began > LOOK_S:
+            if (waited_s := time.monotonic() - began) > LOOK_S:
                 self._say_once(Message("follow.finishing"))
             time.sleep(0.05)
             for line in self._read_journal():
                 self._terminal.say(line)
+            sent = not self._history.outbox or waited_s > _ALERTS_S
+            if holds_machine and sent and not self._continuation.awaits_copies(waited_s):
+                break
             if not self._history.state.final and self._run.config.exists():  # another command has resumed it
                 if self.node:
                     break

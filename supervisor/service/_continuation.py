@@ -10,12 +10,14 @@ from contract import _nfs
 from contract._executors import executor_of
 from contract._run_id import SIGTERM_MARKER, has_id, has_own_supervisor, supervisor_root
 from contract.config import read_resolved
-from contract.errors import plainly
+from contract.copies.report import read_report
+from contract.copies.target import wanted
+from contract.errors import plainly, warning
 from contract.journaling.events import RequestDone
 from contract.journaling.history import History
 from contract.journaling.journal import JournalReader
 from contract.journaling.replay import apply
-from contract.messages import Message
+from contract.messages import Message, join
 from contract.protocol.requests import Request, RequestKind, new_id, read_requests, write_request
 from contract.states import RunState
 from slurm._machine import pid_namespace
@@ -38,6 +40,7 @@ from supervisor.service.client import await_answer
 from supervisor.view.effective_state import kept_true
 
 _ANSWER_S = 600.0
+_COPY_TRIES, _COPIER_START_S = 3, 15.0
 
 
 class Continuation:
@@ -48,6 +51,7 @@ class Continuation:
         self._followed, self._run, self._say = followed, followed.run, say
         self._config = read_resolved(self._run.config)
         self._local, self._own = executor_of(self._config.job).one_machine, has_own_supervisor(self._run)
+        self.has_supervisor = self._own or kept_true(self._config)
         self._ours = self._run.path.stat().st_uid == os.getuid()
         self._journal, self._takeover = JournalReader(self._run.journal), Takeover(self._run)
         self._machine = f"{socket.gethostname()} {boot_id()} {pid_namespace()}"
@@ -86,6 +90,21 @@ class Continuation:
                 if self._followed.detached or self.history.state.final:
                     raise
                 self._say(plainly(error))
+
+    def awaits_copies(self, waited_s: float) -> bool:
+        """After the run's end. A container holds its GPUs, and is not replaced, until its command has exited."""
+        if self._followed.node_rank is not None and self.by_sigterm:
+            return False  # the checkpoint is on shared storage, and the next supervisor copies it
+        try:
+            reports = [read_report(self._run, kind) for kind in wanted(self._config)]
+        except (OSError, ValueError):  # the next try writes it again
+            return True
+        behind = [report for report in reports if report is None or report.behind_since]
+        failing = [report for report in behind if report and report.tries >= _COPY_TRIES]
+        if not failing or failing != behind or waited_s < _COPIER_START_S:
+            return True
+        self._say(warning(Message("run_id.copy_failed", why=join([report.text for report in failing]))))
+        return False
 
     def _read(self) -> None:
         for event in self._journal.new():
@@ -139,7 +158,7 @@ class Continuation:
             job, self._reallocates = read_resolved(self._run.config).job, False
             settings = for_resume(job, (), follow=not self._followed.detached)
             self._resume = self._send(RequestKind.RESUME, {AUTOMATIC: True, "set": settings})
-        unfinished = waiting and (history.state.final or self._followed.detached) and kept_true(self._config)
+        unfinished = waiting and (history.state.final or self._followed.detached) and self.has_supervisor
         self.pending = lifts or unfinished or bool(self._resume)
 
     def _renew(self) -> None:
@@ -152,8 +171,6 @@ class Continuation:
     def _send(self, kind: RequestKind, args: Mapping[str, object]) -> str:
         request = Request(id=new_id(time.time()), kind=kind, by="ciuic", args=args)
         write_request(self._run, request)
-        if not kept_true(self._config) or (
-            self._followed.detached and not self._own
-        ):  # we start no supervisor
+        if not self.has_supervisor or (self._followed.detached and not self._own):  # we start no supervisor
             await_answer(supervisor_root(self._run), self._run, request.id, kind, _ANSWER_S, lambda _: None)
         return request.id

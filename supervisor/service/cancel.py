@@ -5,7 +5,7 @@ import math
 import time
 from collections.abc import Callable
 
-from contract._run_id import supervisor_root
+from contract._run_id import has_own_supervisor, supervisor_root
 from contract.config import ConfigError, read_resolved
 from contract.errors import plainly
 from contract.journaling.history import History
@@ -69,7 +69,7 @@ def _cancel_by_request(
 
 def _observed_only(run: RunDir) -> bool:
     try:
-        return read_resolved(run.config).supervisor.observe_only
+        return read_resolved(run.config).supervisor.observe_only and not has_own_supervisor(run)
     except ConfigError:
         return False
 

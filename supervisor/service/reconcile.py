@@ -57,6 +57,7 @@ from supervisor.core.policy import (
     storm,
     suspensions,
 )
+from supervisor.core.policy._unmanaged import decide_unmanaged, is_tolerated
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.commands import requests
 from supervisor.core.policy.decide import decide
@@ -357,7 +358,7 @@ class Supervision:
         if over(history):
             recent = 0 <= self._world.clock() - history.state_at < replication.LINGER_S
             return (recent and self._last_copies.missing()) or self._digest_waits(history)
-        watched = read_resolved(self.run.config).metadata.watched
+        watched = self._world.dedicated or read_resolved(self.run.config).metadata.watched
         if not watched:
             self._log_once(Message("daemon.disabled"))
         return watched
@@ -387,11 +388,14 @@ class Supervision:
         history = active.journal.history
         if any(self.run.requests.glob("*.json")):
             return False
-        if not active.config.metadata.watched:
+        if not (self._world.dedicated or active.config.metadata.watched):
             newest = history.newest
             submitted = newest is None or newest.ended is None or history.state.final
             return submitted and not history.outbox
         return over(history) and not active.copying
+
+    def _only_continues(self, active: _Managed) -> bool:
+        return self._world.dedicated and not kept_true(active.config)
 
     # --- one iteration
 
@@ -454,7 +458,7 @@ class Supervision:
             journal.append(body)
         for kept in evidence_news(self.run, journal.history, observation, active.config, self._world.clock()):
             journal.append(kept)
-        for change in self._code.new(journal.history):
+        for change in self._code.new(journal.history) if active.config.metadata.watched else ():
             active.executor.execute(do.Tell(alert=code_alert(journal.history, change)))
             journal.append(change)
         for profiled in profile_news(self.run, journal.history, observation, active.config):
@@ -467,7 +471,8 @@ class Supervision:
             journal.append(missed)  # before a failure that may have followed it
         verdict = judge(observation, journal.history, active.config, now)
         self._log_verdict(active, observation, verdict)
-        if verdict.failed and not judged(journal.history, observation):
+        tolerated = self._only_continues(active) and is_tolerated(verdict, observation)
+        if verdict.failed and not tolerated and not judged(journal.history, observation):
             self._disk.check(now=True)  # a restart on a full disk would only use up the budget
             journal.append(judgement(observation, verdict))
         if notices.is_new(journal.history, verdict):
@@ -485,7 +490,14 @@ class Supervision:
         journal = active.journal
         config = wished(active.config, journal.history, observation)
         # Read the clock again: what was just journalled must not lie in the future of the decision.
-        actions = decide(journal.history, observation, verdict, config, self._world.clock())
+        history, later = journal.history, self._world.clock()
+        if self._only_continues(active):
+            case = Case(
+                history=history, observation=observation, verdict=verdict, config=active.config, now=later
+            )
+            actions = decide_unmanaged(case)
+        else:
+            actions = decide(history, observation, verdict, config, later)
         self.shown = Shown(
             at=now,
             observation=observation,

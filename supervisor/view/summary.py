@@ -90,7 +90,7 @@ def recommendation(view: RunView, ciuic: str, options: str = "") -> str:
 
 def _awaits_nodes(reason: str) -> bool:
     first = reason.args.get("parts", [reason])[0] if isinstance(reason, Message) else reason
-    return code_of(first) in {"platform.paused", "platform.gave_up"}
+    return code_of(first) in {"platform.paused", "platform.gave_up", "platform.restart_needed"}
 
 
 def _next_step(view: RunView, code: str, ciuic: str, run: str) -> str:

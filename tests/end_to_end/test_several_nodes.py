@@ -6,6 +6,7 @@ import signal
 import socket
 import sys
 import uuid
+from functools import partial
 
 import pytest
 
@@ -17,10 +18,13 @@ from supervisor.adapters.leadership import read_holder
 from tests.end_to_end.conftest import RECIPE
 from tests.end_to_end.small import SMALL
 from tests.harness.run import Run
+from tests.ports import free_ports
+from tests.storage import CREDENTIALS
 from tests.terminal import CIUIC
 from tests.waiting import wait_for
 
 slow = pytest.mark.slow
+UNWATCHED = "metadata.labels.ciuic.io/watchdog=false"
 TRAIN = (sys.executable, "-m", "torch.distributed.run", "train.py")
 # Each node counts by itself. It saves every fifth step, and on request.
 COUNTER = """
@@ -302,11 +306,54 @@ def test_a_run_whose_nodes_are_all_dead_can_be_cancelled(harness):
 
 
 @slow
-@pytest.mark.parametrize("settings", [[], ['metadata.labels={"ciuic.io/watchdog"="false"}']])
-def test_a_failure_on_one_node_is_never_a_success_on_another(harness, settings):
+@pytest.mark.parametrize(("settings", "code"), [([], 77), ([UNWATCHED], 1)])
+def test_a_failure_on_one_node_is_never_a_success_on_another(harness, settings, code):
     job = Job(harness, "sh", "-c", "exit $NODE_RANK", settings=settings)
     job.start()
-    assert job.exit_codes() == [77, 77]
+    assert job.exit_codes() == [code, code]
+
+
+@pytest.mark.parametrize("count", [1, pytest.param(2, marks=slow)])
+@pytest.mark.parametrize("setting", [UNWATCHED, pytest.param("supervisor.observe_only=true", marks=slow)])
+def test_an_unmanaged_run_continues_only_when_its_command_is_started_again(harness, setting, count):
+    job = Job(harness, count=count, settings=[setting])
+    start = partial(job.start, variables="NODE_RANK={rank} NNODES={count} RANK={rank}")
+    crash, loss, sigterm = harness.gate(2), harness.gate(7), harness.gate(12)
+    start()
+    job.reach(crash)
+    job.nodes[0].kill_rank(crash, 0)
+    assert job.exit_codes() == [1] * count
+    crash.open()
+    start()
+    job.reach(loss)
+    job.nodes[0].kill()
+    start(0)
+    job.nodes[0].wait(lambda: loss.arrivals() == 2 * count, "the restart")
+    loss.open()
+    job.reach(sigterm)
+    job.nodes[0].signal(signal.SIGTERM)
+    job.asked()
+    sigterm.open()
+    assert job.nodes[0].exit_code() == 143
+    start(0)
+    assert job.exit_codes() == [0] * count
+    assert job.steps() == [0, 1, *range(7), *range(5, 20)]
+    assert bool(harness.bot.texts()) == (setting != UNWATCHED)
+
+
+@slow
+@pytest.mark.parametrize("setting", [UNWATCHED, "supervisor.observe_only=true"])
+def test_an_unmanaged_run_is_not_restarted_for_a_hang(harness, setting):
+    harness.add("snapshot_loop.py")
+    job = Job(harness, *TRAIN, settings=[setting, "monitor.hang_floor_s=3", "monitor.hang_grace_s=1"])
+    gate, log = harness.gate(15, rank=1), job.run.directory.path / ".supervisor/0/follow.log"
+    job.start()
+    job.nodes[0].wait(lambda: gate.arrivals() and "hung" in log.read_text(), "the verdict")
+    job.wait(lambda: setting == UNWATCHED or job.alerts("Action:"), "the alert")
+    gate.open()
+    assert job.exit_codes() == [0, 0]
+    assert (job.run.history().at, job.run.history().failures) == ((1, 1), ())
+    assert bool(harness.bot.texts()) == (setting != UNWATCHED)
 
 
 @slow
@@ -439,3 +486,15 @@ def test_ranks_that_torchrun_ends_when_it_loses_its_rendezvous_are_not_blamed(ha
     gate.open()
     job.start(1)
     assert (job.exit_codes(), job.causes()) == ([0, 0], ["node-failure"])
+
+
+@slow
+def test_a_replica_that_cannot_be_made_holds_no_node(harness):
+    harness.add("snapshot_loop.py")
+    harness.variables = CREDENTIALS | {"SSL_CERT_FILE": "/dev/null", "SSL_CERT_DIR": "/none"}
+    harness.variables["CIUIC_LABEL_CHECKPOINT_PATH"] = "s3://bucket/team"
+    job = Job(harness, *TRAIN, settings=[f"mirror.endpoint=http://127.0.0.1:{free_ports(1)[0]}"])
+    job.start()
+    assert job.exit_codes() == [0, 0]
+    said = job.nodes[job.supervising()].output().splitlines()
+    assert any("without a replica" in line and "install ca-certificates" in line for line in said)

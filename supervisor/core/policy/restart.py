@@ -1,5 +1,6 @@
 """Submitting attempts and answering failures, the cheapest way first."""
 
+from contract._executors import executor_of
 from contract.journaling.events import Judged
 from contract.messages import Message, code_of, join
 from contract.snapshots._preservation import Ending
@@ -18,7 +19,7 @@ from supervisor.core.policy._integrity import stop_without_replacement
 from supervisor.core.policy._skipping import skip_instead
 from supervisor.core.policy.budget import backoff, jittered, restart_at
 from supervisor.core.policy.case import Case
-from supervisor.core.policy.commands._sigterm import pause_without_nodes
+from supervisor.core.policy.commands._sigterm import leave_to_platform, pause_without_nodes
 from supervisor.core.policy.commands.requests import newest_checkpoint
 from supervisor.core.policy.dumps import evidence_first
 from supervisor.core.policy.flush import _loss, _room_was_made, flush_first
@@ -87,8 +88,12 @@ def _new_attempt(case: Case, failure: Judged) -> tuple[Action, ...]:
 def answer_failure(case: Case, failure: Judged) -> tuple[Action, ...]:
     """The newest generation has failed: stop, or restart in place, or end the job for a new attempt."""
     cured = _cannot_write(failure) and _room_was_made(case)
-    stop = (None if cured else stop_or_go(case.history, failure, case.config)) or out_of_gpus(case)
-    stop = stop or stop_without_replacement(case, failure)
+    stop = None if cured else stop_or_go(case.history, failure, case.config)
+    if (
+        not stop and executor_of(case.config.job).nodes_join and out_of_gpus(case)
+    ):  # it may find other machines
+        return evidence_first(case, failure) or flush_first(case) or leave_to_platform(case, failure.reason)
+    stop = stop or out_of_gpus(case) or stop_without_replacement(case, failure)
     if stop:
         return (
             skip_instead(case, failure, stop)

@@ -7,7 +7,7 @@ from supervisor.core.alerting import warnings
 from supervisor.core.messages.labels import label
 from supervisor.core.model.actions import Action, Cancel, CloseAttempt, Wait
 from supervisor.core.policy.case import Case
-from supervisor.core.policy.commands._sigterm import NODES_MISSING
+from supervisor.core.policy.commands._sigterm import LEFT_TO_PLATFORM, NODES_MISSING
 from supervisor.core.policy.flush import flush_first
 
 FORCE_S = 60.0
@@ -79,9 +79,9 @@ def clean_up(case: Case) -> tuple[Action, ...]:
 
 def _let_go(case: Case) -> tuple[Action, ...]:
     state, since = case.history.state, case.history.state_at
-    leaves_by_itself = (
-        state in {RunState.COMPLETED, RunState.PAUSED} and code_of(case.history.reason) != NODES_MISSING
-    )
+    leaves_by_itself = state in {RunState.COMPLETED, RunState.PAUSED} and code_of(
+        case.history.reason
+    ) not in {NODES_MISSING, LEFT_TO_PLATFORM}
     if leaves_by_itself and 0 <= case.now - since < LEAVE_S and not case.deserted:
         return (Wait(until=since + LEAVE_S, reason=Message("policy.await_agents")),)
     if case.job_state is JobState.ENDING:

@@ -15,6 +15,7 @@ from supervisor.core.policy.case import Case
 SIGTERM = "sigterm"  # an argument of the pause: the machine that got the signal
 AUTOMATIC = "automatic"  # an argument of the resume that follows it
 NODES_MISSING = "platform.gave_up"
+LEFT_TO_PLATFORM = "platform.restart_needed"
 
 Pauses = Mapping[str, str]  # request id → the machine that got SIGTERM; empty for a person's request
 
@@ -38,8 +39,13 @@ def may_continue(history: History, pauses: Pauses, *, earlier: Collection[str], 
 
 
 def lost_allocation(history: History, pauses: Pauses) -> bool:
-    """Whether the run is paused only because the allocation that its command ran in is over, or lacks nodes."""
-    over = code_of(history.reason) in {"allocation.ended", "allocation.ending", NODES_MISSING}
+    """Whether the run is paused only because its allocation is over, or its commands must be started again."""
+    over = code_of(history.reason) in {
+        "allocation.ended",
+        "allocation.ending",
+        NODES_MISSING,
+        LEFT_TO_PLATFORM,
+    }
     return history.state is RunState.PAUSED and over and all(pauses.values())
 
 
@@ -49,6 +55,12 @@ def pause_without_nodes(case: Case, awaited: str, since: float) -> tuple[Action,
     if min(case.now - since, case.observation.watched_s) < limit_s:
         return ()
     reason = Message("platform.gave_up", awaited=awaited, seconds=limit_s)
+    return (*case.tell(paused_alert(case.history, reason)), *case.state(RunState.PAUSED, reason))
+
+
+def leave_to_platform(case: Case, failure: str) -> tuple[Action, ...]:
+    """The commands fail as the program would without ciuic, and their next start continues the run."""
+    reason = Message("platform.restart_needed", failure=failure)
     return (*case.tell(paused_alert(case.history, reason)), *case.state(RunState.PAUSED, reason))
 
 

@@ -16,6 +16,7 @@ from supervisor.core.detect.judge import judge
 from supervisor.core.model import actions as do
 from supervisor.core.model.observation import JobLook
 from supervisor.core.model.serialization import judgement, observation_from
+from supervisor.core.policy.commands._sigterm import lost_allocation
 from supervisor.core.policy.decide import decide
 from supervisor.core.policy.observed_events import news
 from supervisor.diagnose.live import diagnose_lines, known_entry
@@ -131,6 +132,13 @@ def test_a_replaced_node_is_not_reported_again():
     )
     assert news(history(judged, went), later) == ()
     assert not judge(later, history(judged, went), config(spares=1), NOW).failed
+
+
+def test_nodes_of_a_platform_exit_so_that_their_next_start_continues():
+    done = answer(seen(node(0), node(1, gpu_faults=XID)), config("platform"))
+    assert "GPU 3 reported Xid 79" in done[do.Tell].alert.text["en"]
+    end = ev.StateChanged(state=done[do.SetState].state, reason=done[do.SetState].reason)
+    assert lost_allocation(history(end), {})
 
 
 @pytest.mark.parametrize("earlier", [(), (failure(),)], ids=["first", "after-a-crash"])
