@@ -127,14 +127,15 @@ class Proxy:
     target: str
     fault: Fault = field(default_factory=Fault)
     spoiled: int = 0
+    address: str = _LOCAL
 
     def __post_init__(self) -> None:
         host, _, port = self.target.removeprefix("http://").partition(":")
         self._to = (host, int(port))
-        self._server = socket.create_server((_LOCAL, 0))
+        self._server = socket.create_server((self.address, 0))
         self._open: list[socket.socket] = []
         self._lock = threading.Lock()
-        self.endpoint = f"http://{_LOCAL}:{self._server.getsockname()[1]}"
+        self.endpoint = f"http://{self.address}:{self._server.getsockname()[1]}"
         threading.Thread(target=self._serve, daemon=True).start()
 
     def become(self, fault: Fault) -> None:

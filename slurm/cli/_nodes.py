@@ -79,8 +79,9 @@ def settings_for(node: Position) -> dict[str, object]:
 def started_by_platform(rank: int | None, launcher: Launcher | None, nodes: object = 1) -> bool:
     """Whether an installed sbatch is beside the point."""
     found = position(os.environ, launcher)
+    several = found.nodes > 1 if found.source else nodes != 1
     return rank is not None or (
-        (found.nodes > 1 if found.source else nodes != 1)
+        (several or "JOB_COMPLETION_INDEX" in os.environ)
         and found.rank is not None
         and "SLURM_JOB_ID" not in os.environ
     )

@@ -1,5 +1,6 @@
 """`ciuic check`, `submit` and `run`. Mounted by the command line; what they need is imported when they run."""
 
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -162,12 +163,14 @@ def _load_file(
     from slurm.cli.recipe import load_recipe
     from slurm.cli.script import load_script
     from slurm.cli.submission import refusing, warn_of_setting
+    from slurm.submission._platforms import label_overrides
 
+    overrides = [*label_overrides(os.environ), *(overrides or ())]
     if is_script(path):
         with refusing():
-            return load_script(path, options or (), arguments or (), overrides or ())
+            return load_script(path, options or (), arguments or (), overrides)
     with refusing():
-        loaded = load_recipe(path, overrides or (), warn_of_setting)
+        loaded = load_recipe(path, overrides, warn_of_setting)
         if problem := _v4_problem(loaded):
             raise ConfigError(str(path), [problem])
     if options or arguments:

@@ -78,6 +78,7 @@ def run(  # noqa: PLR0913 - each is an option of the command
     from slurm.cli.command_warnings import _require_script
     from slurm.cli.job_defaults import launcher_in
     from slurm.cli.submission import refusing, submit_run
+    from slurm.submission._platforms import label_overrides
 
     job: dict[str, Any] = {
         "executor": executor and str(executor),
@@ -112,7 +113,9 @@ def run(  # noqa: PLR0913 - each is an option of the command
                 job.setdefault("launch", "node")  # as the platform would start it
 
     with refusing():
-        config = _load(settings, overrides or (), follow=follow, place=place)
+        config = _load(
+            settings, [*label_overrides(os.environ), *(overrides or ())], follow=follow, place=place
+        )
         refuse_missing_nodes(
             config.job, node, has_id=bool(run_id), options=node_rank is not None or bool(master_addr)
         )

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from contract.config.launchers import Launcher
+from contract.config.sections.run import CHECKPOINT_PATH_LABEL, WATCHDOG_LABEL
 
 
 class Names(NamedTuple):
@@ -25,6 +26,7 @@ VARIABLES = {
     "PAI-DLC": Names("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
     "Kubernetes Indexed Job": Names("JOB_COMPLETION_INDEX", "", ""),
 }
+LABELS = {"CIUIC_LABEL_WATCHDOG": WATCHDOG_LABEL, "CIUIC_LABEL_CHECKPOINT_PATH": CHECKPOINT_PATH_LABEL}
 _OPTIONS = (
     Names("node_rank", "nnodes", "master_addr", "master_port"),  # torchrun
     Names("machine_rank", "num_machines", "main_process_ip", "main_process_port"),  # accelerate
@@ -58,6 +60,12 @@ def position(environment: Mapping[str, str], launcher: Launcher | None = None) -
         port=int(port) if port.isdecimal() else 0,
         source=source and source + first.nodes,
     )
+
+
+def label_overrides(environment: Mapping[str, str]) -> list[str]:
+    """A pod's labels, as `--set` takes them. The downward API sets the variable of a missing label to ""."""
+    values = {label: environment.get(name, "").strip() for name, label in LABELS.items()}
+    return [f"metadata.labels.{label}={value}" for label, value in values.items() if value]
 
 
 def _options(launcher: Launcher | None) -> Iterator[tuple[str, Names]]:

@@ -4,6 +4,8 @@ import re
 import tomllib
 from functools import cache
 
+import pytest
+
 from contract.config import RunConfig
 from contract.states import Cause, VerdictKind
 from tests.docs.pages import BLOCK, GUIDES, PAGES, ROOT, blocks, command_line
@@ -120,3 +122,11 @@ def test_the_tables_list_exactly_the_verdicts_and_causes():
         for table, values in ((verdicts, VerdictKind), (causes, Cause)):
             first_column = "".join(re.findall(r"\n\|[^|]+", table))
             assert set(re.findall(r"`(.+?)`", first_column)) == set(values)
+
+
+@pytest.mark.parametrize("language", ["en", "zh"])
+def test_the_guide_quotes_the_tested_kubernetes_job(language):
+    (quoted,) = re.findall(
+        r"```yaml\n(.*?)```", (ROOT / f"docs/{language}/without-slurm.md").read_text(), re.DOTALL
+    )
+    assert quoted in (ROOT / "configs/kubernetes-job.yaml").read_text()

@@ -29,6 +29,7 @@ INSTALL = {
     "ip": "apt-get install iproute2",
     "mkfs.ext4": "apt-get install e2fsprogs",
     "nsenter": "apt-get install util-linux",
+    "openssl": "apt-get install openssl",
     "ssh": "apt-get install openssh-client",
     "setpriv": "apt-get install util-linux",
     "unshare": "apt-get install util-linux",

@@ -291,3 +291,21 @@ def test_an_installed_sbatch_is_not_used_by_a_node_with_an_index(tmp_path, given
         cwd=tmp_path,
     )
     assert f"executor {executor}" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("value", "options", "valid"),
+    [
+        ("", [], False),
+        ("False\n", [], True),
+        ("off", [], False),
+        ("off", ["--set=metadata.labels.ciuic.io/watchdog=true"], True),
+    ],
+)
+def test_a_pods_label_overrides_the_recipe_and_yields_to_the_command_line(tmp_path, value, options, valid):
+    (tmp_path / "job.toml").write_text(
+        'job.command = ["true"]\nmetadata.labels."ciuic.io/watchdog" = "maybe"'
+    )
+    done = run_ciuic("check", "job.toml", *options, env={"CIUIC_LABEL_WATCHDOG": value}, cwd=tmp_path)
+    assert done.returncode == (0 if valid else 78), done.stderr
+    assert valid or repr(value or "maybe") in done.stderr
