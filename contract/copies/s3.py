@@ -93,8 +93,7 @@ class S3Store:
         with self._told():
             for page in self._client.list(base):
                 for item in page:
-                    md5 = _MD5.match(item["e_tag"] or "")
-                    found[item["path"]] = (item["size"], md5[1] if md5 else "")
+                    found[item["path"]] = (item["size"], _md5_in(item["e_tag"]))
         return S3Held(base=base, objects=found, recorded_md5=self._recorded_md5)
 
     def write(self, name: str, piece: Piece, data: bytes) -> None:
@@ -134,11 +133,16 @@ class S3Store:
                 self._library.put(client, key, data, use_multipart=False, attributes={_RECORDED: md5})
                 return
             answer = self._library.put(self._client, key, data, use_multipart=False)
-        told = _MD5.match(answer["e_tag"] or "")
-        if told and told[1] != md5:
+        if _md5_in(answer["e_tag"]) not in {"", md5}:
             if self._bucket.get(key) != data:
                 raise StoreError(Trouble.CORRUPT, Message("storage.upload_corrupt", key=key))
             self._opaque_etags = True
+
+
+def _md5_in(etag: str | None) -> str:
+    """Empty if it has another form. OSS answers in upper case."""
+    found = _MD5.match((etag or "").lower())
+    return found[1] if found else ""
 
 
 def _md5(data: bytes) -> str:

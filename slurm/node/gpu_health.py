@@ -9,7 +9,8 @@ from contract.protocol.gpu_health import LOST, RESET_REQUIRED, FaultKind, GpuFau
 # catalogue. 144 to 150 and 154 are missing because an event carries only the number, not the severity: when they are
 # fatal, the recovery action or the link state shows it.
 HARDWARE_XIDS = frozenset(
-    {46, 48, 54, 62, 64, 74, 79, 95, 109, 110, 119, 120, 136, 140, 143, 151, 155, 156, 158, 171, 172}
+    {46, 48, 54, 62, 64, 74, 79, 95, 109, 110, 119, 120, 136, 140, 143, 151, 155, 156, 158}
+    | {167, 169, 171, 172, 173, 175}
 )
 _DENIED = "Insufficient Permissions"
 _LINK_DOWN_S = 0.9  # just under the sampling period: a link that is back in the next sample has recovered

@@ -99,6 +99,8 @@ class WeComRobot(Robot):
         content: dict[str, Any] = {"content": self._cut(letter.text)}
         if letter.mentions:
             content["mentioned_list"] = list(letter.mentions)
+        if phones := [name for name in letter.mentions if name.isdigit()]:  # a user id may be digits too
+            content["mentioned_mobile_list"] = phones
         url = f"{self._base()}/cgi-bin/webhook/send"
         body = {"msgtype": "text", "text": content}
         return send(
@@ -142,7 +144,7 @@ class DingTalkRobot(Robot):
             "msgtype": "text",
             "text": {"content": self._cut(letter.text) + marks},
             "at": {
-                "atUserIds": [name for name in people if not name.isdigit()],
+                "atUserIds": people,
                 "atMobiles": [name for name in people if name.isdigit()],
                 "isAtAll": "@all" in letter.mentions,
             },

@@ -41,7 +41,7 @@ class Handler(BaseHTTPRequestHandler):
             return
         rows = "".join(
             f"<Contents><Key>{path.removeprefix('/bucket/')}</Key><Size>{len(data)}</Size>"
-            f'<ETag>"{"e" * 32}"</ETag><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>'
+            f'<ETag>"{self.server.etag}"</ETag><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>'
             for path, (data, _) in self.server.objects.items()
         )
         self.answer(200, f"<ListBucketResult>{rows}</ListBucketResult>".encode())
@@ -51,7 +51,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def answer(self, status, body, headers=()):
         self.send_response(status)
-        for name, value in (*headers, ("ETag", f'"{"e" * 32}"'), ("Content-Length", len(body))):
+        for name, value in (*headers, ("ETag", f'"{self.server.etag}"'), ("Content-Length", len(body))):
             self.send_header(name, value)
         self.end_headers()
         self.wfile.write(b"" if self.command == "HEAD" else body)
@@ -64,6 +64,7 @@ class Handler(BaseHTTPRequestHandler):
 def kms():
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         server.objects, server.required, server.damages, server.reads = {}, {}, False, 0
+        server.etag = "e" * 32
         server.address = f"http://127.0.0.1:{server.server_port}"
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server
@@ -82,8 +83,9 @@ def trouble(call, *arguments, **options):
     return caught.value.trouble
 
 
-def test_damage_is_detected_and_an_upload_resumes_without_md5_etags(kms):
-    store = connect(kms.address)
+@pytest.mark.parametrize("digit", "eE")
+def test_damage_is_detected_and_an_upload_resumes_without_md5_etags(kms, digit):
+    store, kms.etag = connect(kms.address), digit * 32
     for piece in (FIRST, SECOND):
         kms.damages = True
         assert trouble(store.write, "step", piece, b"data") is Trouble.CORRUPT

@@ -101,7 +101,11 @@ class DingTalkRobot(Robot):
         if not isinstance(value, dict) or value.get("msgtype") != "text":
             return None
         text, at = value.get("text", {}).get("content", ""), value.get("at", {})
-        people = [name for name in (*at.get("atMobiles", ()), *at.get("atUserIds", ())) if f"@{name}" in text]
+        people = [
+            name
+            for name in dict.fromkeys((*at.get("atMobiles", ()), *at.get("atUserIds", ())))
+            if f"@{name}" in text
+        ]
         return ("text", text, (*people, *(["@all"] if at.get("isAtAll") else []))) if text else None
 
 

@@ -41,7 +41,7 @@ class Receiver(Section):
     min_severity: Severity = "info"
     """Lowest severity sent to this receiver: info, warning or critical."""
     mention: list[str] = Field(default_factory=list)
-    """User ids to mention when a person must act; `@all` for everybody."""
+    """User ids to mention when a person must act, or phone numbers for WeCom and DingTalk; `@all` for everybody."""
     keyword: Annotated[str, StringConstraints(max_length=40)] = ""
     """Keyword required by the bot's security setting; prepended to messages that lack it."""
     language: Literal["zh", "en"] = "zh"

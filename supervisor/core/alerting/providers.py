@@ -61,7 +61,7 @@ SERVICES: Mapping[str, Service] = MappingProxyType(
         ),
         "dingtalk": Service(
             text_bytes=4000,
-            limited=frozenset({130101, 410100, 660026}),
+            limited=frozenset({130101, 410100, 660026, 90030}),  # the last: the monthly quota
             # keyword, signature or address; no such token; stopped; group gone; type; too long
             hopeless=frozenset(
                 {310000, 300001, 300005, 40035, 400013, 400101, 400102, 400105, 400106, 460101, 101002}

@@ -72,3 +72,19 @@ def test_only_the_configured_people_are_mentioned(kind) -> None:
 def test_text_that_mentions_nobody_stays() -> None:
     text = "li@login01: a @ b < c in <module>, <attention>"
     assert without_mentions(text) == text
+
+
+@pytest.mark.parametrize(
+    ("kind", "part", "fields"),
+    [
+        (WeCom, "text", ("mentioned_list", "mentioned_mobile_list")),
+        (DingTalk, "at", ("atUserIds", "atMobiles")),
+    ],
+)
+def test_digits_may_be_a_user_id_or_a_phone_number(monkeypatch, kind, part, fields):
+    bodies = []
+    robot = robot_for(kind(key_env="KEY", base_url="http://127.0.0.1:1"), {"KEY": "0123456789abcdef"})
+    monkeypatch.setattr(robot, "_call", lambda _url, body, *_, **__: bodies.append(body))
+    monkeypatch.setattr("supervisor.notify.webhooks.send", lambda *_: None)
+    robot.send(Letter(text="text", title="title", mentions=("oncall", "0123")))
+    assert [bodies[0][part][name] for name in fields] == [["oncall", "0123"], ["0123"]]

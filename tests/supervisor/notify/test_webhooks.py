@@ -121,6 +121,7 @@ def test_dingtalk_limits_are_kept_and_understood() -> None:
         codes = [robot.send(letter("训练" * 9000)).errcode for _ in range(21)]
         assert codes == [0] * 20 + [130101]
         assert classify(130101, 200, service="dingtalk") is Fate.RETRY
+        assert classify(90030, 200, service="dingtalk", tries=100) is Fate.RETRY
         assert SERVICES["dingtalk"].pause_s == 600
 
 

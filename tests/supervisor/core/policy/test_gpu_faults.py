@@ -55,6 +55,7 @@ def answer(observation, settings, *before):
 def test_the_xids_that_blame_a_node_are_those_of_the_failure_catalogue():
     blaming = {xid for xid in range(1000) if diagnose_lines((f"Xid {xid}",)).entry.blame}
     assert blaming - set(range(144, 151)) == HARDWARE_XIDS
+    assert {167, 169, 173, 175} <= HARDWARE_XIDS
     assert not HARDWARE_XIDS & {8, 13, 31, 43, 45, 63, 68, 92, 94}
     for xid in blaming - HARDWARE_XIDS:
         assert not diagnose_lines((Message("gpu_health.xid_ignored", gpu=0, xid=xid),)).entry.blame
