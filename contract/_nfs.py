@@ -6,15 +6,19 @@ or removes that file waits until the lease has expired, 90 s by default.
 """
 
 import contextlib
+import ctypes
 import fcntl
 import functools
 import itertools
 import os
+from collections.abc import Callable
 from pathlib import Path
 
 from contract._mounts import parse_mounts, read_mountinfo
 
 _MOST_NAMES = 5000
+_DIRECTORY_DELEGATIONS = Path("/sys/module/nfsv4/parameters/directory_delegations")
+_AT_FDCWD, _AT_STATX_FORCE_SYNC, _STATX_MTIME, _STATX_BYTES = -100, 0x2000, 0x40, 256
 
 
 def open_shared(path: str | Path, flags: int, mode: int = 0o644) -> int:
@@ -30,6 +34,11 @@ def open_shared(path: str | Path, flags: int, mode: int = 0o644) -> int:
     return descriptor
 
 
+def touch(path: Path) -> None:
+    """Create an empty file if it is missing. A delegation for writing would also block `stat` on other hosts."""
+    os.close(open_shared(path, os.O_WRONLY | os.O_CREAT, 0o666))
+
+
 def _is_nfs4(directory: str) -> bool:
     return _is_of_type(directory, "nfs4")
 
@@ -38,6 +47,26 @@ def _is_nfs4(directory: str) -> bool:
 def _is_of_type(directory: str, *kinds: str) -> bool:
     device = os.stat(directory).st_dev  # noqa: PTH116
     return any(mount.device == device and mount.kind in kinds for mount in parse_mounts(read_mountinfo()))
+
+
+def revalidate(directory: Path) -> bool:
+    """Call it before listing a directory that other hosts write. True if it had to ask the server.
+
+    A client that holds a delegation for the parent opens a directory without asking.
+    """
+    with contextlib.suppress(OSError):
+        if _is_nfs4(os.fspath(directory)) and (statx := _statx_if_delegating()):
+            result = ctypes.create_string_buffer(_STATX_BYTES)
+            return statx(_AT_FDCWD, bytes(directory), _AT_STATX_FORCE_SYNC, _STATX_MTIME, result) == 0
+    return False
+
+
+@functools.cache
+def _statx_if_delegating() -> Callable[..., int] | None:
+    with contextlib.suppress(OSError):
+        if _DIRECTORY_DELEGATIONS.read_bytes().startswith(b"Y"):
+            return getattr(ctypes.CDLL(None), "statx", None)
+    return None
 
 
 def refresh(directory: Path) -> bool:
@@ -59,9 +88,19 @@ def refresh(directory: Path) -> bool:
 
 
 def _list(directory: Path) -> bool:
-    with os.scandir(directory) as entries:
-        next(entries, None)
+    if not revalidate(directory):
+        with os.scandir(directory) as entries:
+            next(entries, None)
     return True
+
+
+def make_directory(path: Path, *, parents: bool = False) -> None:
+    """`Path.mkdir(exist_ok=True)`, which fails if another host has created a name that is cached as missing."""
+    try:
+        path.mkdir(parents=parents, exist_ok=True)
+    except FileExistsError as error:
+        refresh(Path(error.filename).parent)
+        path.mkdir(parents=parents, exist_ok=True)
 
 
 def exists(path: Path) -> bool:
@@ -71,6 +110,7 @@ def exists(path: Path) -> bool:
 
 def names(directory: Path) -> list[str]:
     """The names that are not hidden; none if the directory is missing."""
+    revalidate(directory)
     try:
         found = os.listdir(directory)  # noqa: PTH208 - thousands a second
     except FileNotFoundError:

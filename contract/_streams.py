@@ -7,6 +7,7 @@ import contextlib
 import os
 from pathlib import Path
 
+from contract import _nfs
 from contract.layout import RunDir
 
 _MARKER = "separate-streams"
@@ -24,7 +25,7 @@ def request(run: RunDir) -> None:
     """If they do, the run's jobs that start from now on keep theirs apart too."""
     with contextlib.suppress(OSError):
         if differ():
-            (run.path / _MARKER).touch()
+            _nfs.touch(run.path / _MARKER)
 
 
 def requested(run: RunDir) -> bool:

@@ -54,6 +54,7 @@ class CheckpointPattern:
         self._awaited = self._awaited and _nfs.Listings().lack(self._fixed)
         if self._awaited:
             return []
+        _nfs.revalidate(Path(self._fixed))
         paths = sorted(map(Path, glob.iglob(pattern, recursive=True)))  # noqa: PTH207 - it is absolute
         real = {parent: parent.resolve() for parent in {path.parent for path in paths}}
         # Of a folder and the links to it, such as those named after later jobs, only one counts.

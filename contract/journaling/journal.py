@@ -30,7 +30,7 @@ class JournalReader:
         Raises:
             FileNotFoundError: there is no journal.
         """
-        with self.path.open("rb") as file:
+        with open(self.path, "rb", opener=open_shared) as file:
             start = max(0, file.seek(0, 2) - most)
             file.seek(start)
             self._offset = start + len(file.readline()) if start else 0
@@ -38,7 +38,7 @@ class JournalReader:
     def new(self) -> list[Event]:
         """Events appended since the last call. A torn last line waits until it is whole (or cut off)."""
         try:
-            with self.path.open("rb") as file:
+            with open(self.path, "rb", opener=open_shared) as file:
                 file.seek(self._offset)
                 data = file.read()
         except FileNotFoundError:
@@ -133,7 +133,7 @@ class Journal:
     def _cut_torn_line(self) -> None:
         """A crash in mid-append leaves a line without end: cut it off, or the next event would join it."""
         try:
-            with self.path.open("r+b") as file:
+            with open(self.path, "r+b", opener=open_shared) as file:
                 size = file.seek(0, os.SEEK_END)
                 position = size
                 while position > 0:

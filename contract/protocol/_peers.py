@@ -110,12 +110,13 @@ class SummaryFiles:
 
     def mark(self, beat: Beat) -> None:
         """Ask the next writer to read this heartbeat."""
-        (self._markers / f"{beat.node}@{beat.sequence}").mkdir(parents=True, exist_ok=True)
+        _nfs.make_directory(self._markers / f"{beat.node}@{beat.sequence}", parents=True)
 
     def marked(self) -> list[str]:
         """Some of the markers."""
         if not _nfs.exists(self._markers):
             return []
+        _nfs.revalidate(self._markers)
         with os.scandir(self._markers) as entries:
             return [entry.name for entry in itertools.islice(entries, BATCH)]
 

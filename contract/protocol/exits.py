@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from contract import files
+from contract import _nfs, files
 from contract.layout import RunDir
 from contract.masking import mask_lines, sanitize
 from contract.states import Phase, Source
@@ -70,7 +70,7 @@ class WorkerExit:
 def write_exits(run: RunDir, attempt: int, generation: int, node: str, exits: tuple[WorkerExit, ...]) -> None:
     """Write (or extend, rewriting whole) the record of one node and generation."""
     path = run.attempt(attempt).exit_record(generation, node)
-    path.parent.mkdir(parents=True, exist_ok=True)
+    _nfs.make_directory(path.parent, parents=True)
     rows = [{**asdict(item.masked(sanitize)), "phase": item.phase.word} for item in exits]
     # The mark saves readers from masking the lines of every rank at every poll.
     files.replace_json(path, {"version": VERSION, "workers": rows, "sanitized": True})
@@ -83,6 +83,7 @@ def read_exits(run: RunDir, attempt: int, generation: int) -> tuple[WorkerExit, 
         ValueError: a record is there and cannot be understood.
     """
     found: list[WorkerExit] = []
+    _nfs.revalidate(run.attempt(attempt).exits)
     for path in sorted(run.attempt(attempt).exits.glob(f"g{generation:04d}-*.json")):
         value = files.read_json(path)
         if value is None:

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from pydantic_core import from_json
 
-from contract._nfs import open_shared
+from contract._nfs import make_directory, open_shared
 from contract.messages import restore_codes, with_codes
 from contract.protocol._non_finite import NonFinite
 from contract.protocol._shortening import PACKED, shortened, unpacked
@@ -255,7 +255,7 @@ class BeatFile:
     """The writing side: one descriptor held open, one pwrite and one fsync a beat."""
 
     def __init__(self, path: Path) -> None:
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_directory(path.parent, parents=True)
         self._descriptor = open_shared(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
 
     def write(self, beat: Beat) -> None:

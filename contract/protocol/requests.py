@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
 
-from contract import files
+from contract import _nfs, files
 from contract.layout import RunDir
 
 VERSION = 1
@@ -73,6 +73,7 @@ def write_empty_cancel(run: RunDir, request_id: str) -> None:
 def read_requests(run: RunDir) -> list[Request]:
     """All open requests, oldest first. One that cannot be read is UNKNOWN: it is answered, not skipped."""
     found = []
+    _nfs.revalidate(run.requests)
     for path in sorted(run.requests.glob("*.json")):
         try:
             value = files.read_json(path)

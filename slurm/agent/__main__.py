@@ -10,6 +10,7 @@ import traceback
 from collections.abc import Sequence
 from pathlib import Path
 
+from contract import _nfs
 from contract.config import ConfigError, RunConfig, read_resolved
 from contract.files import FileLock
 from contract.layout import RunDir
@@ -56,7 +57,7 @@ def main(arguments: Sequence[str]) -> int:
         code = _work(run, attempt, allocated, me)
     if me.joined:
         with contextlib.suppress(OSError):  # then its silence tells
-            exit_marker(run.attempt(attempt), me.node).touch()
+            _nfs.touch(exit_marker(run.attempt(attempt), me.node))
     if me.batch and code == ExitCode.SAVED:  # it would be the job's
         return code if subprocess.run(["/bin/bash", "-c", NO_DEPENDENTS], check=False).returncode else 0
     return code
@@ -76,7 +77,7 @@ def _work(run: RunDir, attempt: int, config: RunConfig, me: Identity) -> int:
 
 def _live(lock: FileLock, me: Identity) -> bool:
     """Take the lock that is our sign of life."""
-    lock.path.parent.mkdir(exist_ok=True)
+    _nfs.make_directory(lock.path.parent)
     deadline = time.monotonic() + _LOCK_PATIENCE_S
     while not lock.acquire(f"{me.host} {me.job_id}\n"):
         if time.monotonic() > deadline:

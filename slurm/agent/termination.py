@@ -47,7 +47,7 @@ class Termination:
         self.final = self._me.local or self._me.joined or self._me.batch or wake.interrupted
         with contextlib.suppress(OSError):
             if self._me.batch:
-                (self._folder / ENDING).touch()
+                _nfs.touch(self._folder / ENDING)
             elif not self.final and now - self._listed_at >= _LIST_S:
                 self._listed_at = now
                 self.final = _nfs.exists(self._folder / ENDING)

@@ -14,7 +14,7 @@ from typing import Any
 
 import typer
 
-from contract import _streams, files
+from contract import _nfs, _streams, files
 from contract._executors import executor_of
 from contract._run_id import SIGTERM_MARKER, has_id, has_own_supervisor, normalized, supervisor_root
 from contract.config import ConfigError, Problem, RunConfig, parse
@@ -240,7 +240,7 @@ def _create_and_submit(
         if run_id:
             record_command(run, run_id, config, node)
         if run_id or (follow and wrappers() == []):
-            (run.path / SIGTERM_MARKER).touch()
+            _nfs.touch(run.path / SIGTERM_MARKER)
         if run_id or follow:
             choose_supervisor(run, config)
         if follow:

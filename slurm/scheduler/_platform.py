@@ -75,7 +75,7 @@ class PlatformQueue:
     def cancel(self, job: Job, *, force: bool) -> bool:
         del force  # each node's command kills an agent that does not obey
         try:
-            (job.run.attempt(job.attempt).submission / ENDING).touch()
+            _nfs.touch(job.run.attempt(job.attempt).submission / ENDING)
         except OSError:
             return False
         return True

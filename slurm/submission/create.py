@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
-from contract import files
+from contract import _nfs, files
 from contract.config import ConfigError, Problem, RunConfig, digest, dump, hub
 from contract.files import FileLock
 from contract.journaling.events import (
@@ -69,7 +69,7 @@ def create_run(
     problems = submission_problems(config, root) or _fetch_model(config)
     if problems:
         raise ConfigError(config.run.name, problems)
-    root.mkdir(parents=True, exist_ok=True)
+    _nfs.make_directory(root, parents=True)
     if problems := storage_problems(root):
         raise ConfigError(config.run.name, problems)
     # What was asked for may be relative, or another place than --root: alerts name files by what stands here.
@@ -154,7 +154,7 @@ def _fill(place: RunDir, run_id: str, config: RunConfig) -> None:
         environment.store(place, config, os.environ)
     for directory in (place.requests, place.attempts, place.checkpoints, place.metrics):
         directory.mkdir()
-    place.lock.touch()
+    _nfs.touch(place.lock)
     write_control(place, Control(attempt=1, generation=1, phase=ControlPhase.PREPARE))
     journal = Journal(place.journal, clock=time.time, epoch=0)
     try:

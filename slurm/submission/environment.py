@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from contract import files
+from contract import _nfs, files
 from contract._executors import executor_of
 from contract.config import RunConfig
 from contract.config.sections.job import Job
@@ -63,7 +63,7 @@ def store(run: RunDir, config: RunConfig, environment: Mapping[str, str]) -> Non
     """Write the file into a run directory that is still being created. Only its owner can read it."""
     inherited = select(config, environment)
     value = {"version": VERSION, "variables": inherited.variables, "secrets": inherited.secrets}
-    descriptor = os.open(_path(run), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    descriptor = _nfs.open_shared(_path(run), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with os.fdopen(descriptor, "w", encoding="ascii") as file:
         json.dump(value, file, indent=1, sort_keys=True)  # escaped, because a value need not be valid UTF-8
         file.flush()

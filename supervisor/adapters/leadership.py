@@ -299,7 +299,7 @@ def _with_next_epoch(
     text = json.dumps(asdict(holder)).encode()
     if not files.create_file(place.epoch(number), text + b"\n"):
         raise RefusedError(Message("daemon.simultaneous_start", root=root.path))
-    descriptor = os.open(
+    descriptor = _nfs.open_shared(
         place.lock, os.O_WRONLY | os.O_TRUNC | os.O_CLOEXEC
     )  # in place: the flock is on this inode
     try:

@@ -9,6 +9,7 @@ from io import TextIOWrapper
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
 
+from contract import _nfs
 from contract.errors import plainly
 from contract.messages import Message, localize
 
@@ -24,7 +25,9 @@ class _LogFile(RotatingFileHandler):
             self.doRollover()
 
     def _open(self) -> TextIOWrapper:
-        stream = super()._open()
+        stream = open(  # noqa: SIM115
+            self.baseFilename, "a", encoding=self.encoding, errors=self.errors, opener=_nfs.open_shared
+        )
         os.dup2(stream.fileno(), 2)
         return stream
 

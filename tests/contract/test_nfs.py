@@ -70,6 +70,19 @@ def test_a_name_that_was_missing_is_found_once_it_exists(tmp_path, client, name,
     assert read(path)
 
 
+@pytest.mark.parametrize("name", ["new", "new/inner"])
+def test_a_directory_that_another_host_has_just_created_is_accepted(tmp_path, client, name):
+    path = tmp_path / name
+    assert not path.exists()
+    on_another_host(client, lambda: path.mkdir(parents=True))
+    with pytest.raises(FileExistsError):
+        path.mkdir(parents=True, exist_ok=True)
+    _nfs.make_directory(path, parents=True)
+    (path / "file").touch()
+    with pytest.raises(FileExistsError):
+        _nfs.make_directory(path / "file")
+
+
 def test_an_agent_that_asked_too_early_sees_the_start_file(tmp_path, client):
     run = RunDir(path=tmp_path / "run")
     run.attempt(1).path.mkdir(parents=True)

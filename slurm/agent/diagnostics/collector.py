@@ -17,6 +17,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from contract import _nfs
 from contract.masking import masker
 from contract.messages import Message
 from contract.protocol._batch import read_batch
@@ -263,7 +264,7 @@ def main() -> int:
     task = decoded(sys.stdin.buffer.read())
     die_with_parent(task.agent)
     directory = Path(task.directory)
-    directory.mkdir(parents=True, exist_ok=True)
+    _nfs.make_directory(directory, parents=True)
     mask = masker(os.environ)
     index, text = collect(task)
     name = f"{task.node}.txt"

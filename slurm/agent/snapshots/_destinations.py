@@ -82,8 +82,8 @@ class RunCheckpoint:
             moved(1)
             seen = size
             time.sleep(_QUIET_S)
-        self._run.checkpoints.mkdir(exist_ok=True)
-        directory.mkdir(exist_ok=True)
+        _nfs.make_directory(self._run.checkpoints)
+        _nfs.make_directory(directory)
 
     def publish(self, written: Fields) -> None:
         shards = tuple(
@@ -156,7 +156,7 @@ class ProgramCheckpoint(RunCheckpoint):
         path = original_path(file, self.manifest.facts)
         self._create()
         target = self.directory / (RECORD if path.startswith(PRIVATE) else "checkpoint") / path
-        target.parent.mkdir(parents=True, exist_ok=True)
+        _nfs.make_directory(target.parent, parents=True)
         return target
 
     def prepare(self, moved: Moved) -> None:  # noqa: ARG002

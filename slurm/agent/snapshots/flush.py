@@ -110,7 +110,7 @@ class Flush:
         """Whether this server coordinates, and which node does. If the run directory is full, the first member."""
         me = self._state.settings.node
         try:
-            claim.parent.mkdir(exist_ok=True)
+            _nfs.make_directory(claim.parent)
             if files.create_json(claim, {"node": me}):
                 return True, me
         except OSError:

@@ -52,7 +52,7 @@ class Peers:
         directory = self._settings.place.snapshot_servers
         with socket.create_server((address, 0), family=family, backlog=4096) as listener:
             key = self._key
-            directory.mkdir(parents=True, exist_ok=True)
+            _nfs.make_directory(directory, parents=True)
             published = {"address": address, "port": listener.getsockname()[1]}
             files.replace_json(directory / self._settings.node, published)
             self.published = published

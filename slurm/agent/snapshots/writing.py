@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
 from ciuic_hook._runtime.snapshots.names import AGAIN
+from contract import _nfs
 from contract.layout import checkpoint_name
 from contract.messages import Message
 from contract.snapshots.records import Part, decode_manifest
@@ -129,5 +130,5 @@ class Writing:
         """So that the next generation can tell lost snapshots from none."""
         marker = self._state.settings.place.snapshot_taken(generation)
         with contextlib.suppress(OSError):
-            marker.parent.mkdir(exist_ok=True)
+            _nfs.make_directory(marker.parent)
             marker.touch()

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from contract import _streams
-from contract._nfs import open_shared
+from contract._nfs import make_directory, open_shared
 from contract.layout import _UNFINISHED
 from contract.masking import mask_lines
 from contract.messages import Message
@@ -288,7 +288,7 @@ def _free_bytes(descriptor: int) -> float:
 
 
 def _opened(path: Path) -> int:
-    path.parent.mkdir(parents=True, exist_ok=True)
+    make_directory(path.parent, parents=True)
     return open_shared(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
 
 

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+from contract import _nfs
 from contract.config import RunConfig
 from contract.layout import RunDir, parse_metrics_name
 from contract.protocol.metrics import row_of
@@ -60,7 +61,7 @@ class CurveReader:
     def _read(self, path: Path) -> bool:
         """Add the whole lines that are new. A file that is shorter than before is another one."""
         try:
-            with path.open("rb") as file:
+            with open(path, "rb", opener=_nfs.open_shared) as file:
                 size = file.seek(0, 2)
                 if size < self._offset:
                     self._offset, self._rest = 0, b""

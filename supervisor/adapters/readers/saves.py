@@ -21,6 +21,7 @@ from ciuic_hook.resume.entries import (
     unfinished,
 )
 from ciuic_hook.resume.protection import Protection, damaged
+from contract import _nfs
 from contract.checkpoints.pattern import CheckpointPattern
 from contract.layout import RunDir
 from contract.masking import masker, strip_escapes
@@ -37,7 +38,8 @@ class SavesReader:
     """`refresh`, then ask."""
 
     def __init__(self, run: RunDir) -> None:
-        self._reader = EntryReader(str(run.saves))
+        self._directory = run.saves
+        self._reader = EntryReader(str(run.saves), _nfs.open_shared)
         self._built_in = EntryReader(str(run.path / _JUMPS))
         self._protection = Protection(str(run.path))
         self._given: tuple[str, CheckpointNote | None] = ("", None)
@@ -48,6 +50,7 @@ class SavesReader:
 
     def refresh(self, *, doubted: bool = False) -> None:
         """`doubted`: checkpoints that may hold NaN count too."""
+        _nfs.revalidate(self._directory)
         found = self._reader._poll()  # noqa: SLF001
         if found is self._found and doubted == self._doubted:
             return

@@ -100,10 +100,10 @@ class Membership:
                 return
             self._kill(newest.number, before, [])
             if not may_join or self._has_left(newest.number, before):
-                exit_marker(place, before).touch()
+                _nfs.touch(exit_marker(place, before))
                 return
         name = node_name(self._rank, restarts)
-        place.alive.mkdir(exist_ok=True)
+        _nfs.make_directory(place.alive)
         if may_join and files.create_file(place.alive_of(name), b""):
             self.attempt, self.name, self._restarts = newest.number, name, restarts
             if self._rank == 0:

@@ -49,10 +49,13 @@ class Ledger:
     def read(self) -> list[Entry]:
         if self._listed is not None:
             return self._listed
-        return self._reader.read(shared=True) if _nfs.exists(self._directory) else []
+        return self._reader.read(shared=True) if self._exists() else []
 
     def _poll(self) -> list[Entry]:
-        return self._reader._poll() if _nfs.exists(self._directory) else []  # noqa: SLF001
+        return self._reader._poll() if self._exists() else []  # noqa: SLF001
+
+    def _exists(self) -> bool:
+        return _nfs.revalidate(self._directory) or _nfs.exists(self._directory)
 
     @contextlib.contextmanager
     def _listed_once(self) -> Iterator[None]:
@@ -93,7 +96,7 @@ class Ledger:
 
     def _write(self, entry: Entry) -> None:
         self._listed = None
-        self._directory.mkdir(exist_ok=True)
+        _nfs.make_directory(self._directory)
         files.replace_file(self._path(entry), json.dumps(asdict(entry)).encode())
 
     def _prune_after(self, added: list[Entry]) -> None:

@@ -4,6 +4,8 @@ import json
 import math
 from pathlib import Path
 
+from contract import _nfs
+
 _LEAST_INTERVAL_S = 1.0  # between rows without a new loss
 
 
@@ -79,7 +81,7 @@ class CurveWriter:
         """A row that the file system refuses is lost; the next one starts on a line of its own."""
         try:
             self._path.parent.mkdir(exist_ok=True)
-            with self._path.open("ab", buffering=0) as file:
+            with open(self._path, "ab", buffering=0, opener=_nfs.open_shared) as file:
                 self._ours = file.tell() <= self._size
                 if self._ours:
                     line = json.dumps(self._row).encode() + b"\n"
