@@ -3,8 +3,9 @@
 import os
 import time
 from collections.abc import Callable
+from pathlib import Path
 
-from contract import files
+from contract import _nfs, files
 from contract._mounts import on_local_disk
 from contract._run_id import supervisor_root
 from contract.layout import RunDir
@@ -15,6 +16,7 @@ from supervisor.adapters.leadership import read_holder
 
 SILENT_S = 10.0  # a supervisor that was only slow finds a newer epoch, and exits
 START_S = 15.0  # for the winner to start one
+_LONGEST_ROUND = 8  # in units of START_S. Rounds grow, or a slow start would be killed again and again
 
 
 class Election:
@@ -42,12 +44,18 @@ class Election:
                 return False
         if self._clock() < self._due_at:
             return False
-        self._round, self._due_at = self._round + 1, self._clock() + START_S
-        place.path.mkdir(parents=True, exist_ok=True)
-        if not files.create_file(place.path / f"claim-{self._epoch + 1}-{self._round}", b""):
+        self._round += 1
+        while _nfs.exists(self._claim(self._round + 1)):  # rounds from before this command's start
+            self._round += 1
+        self._due_at = self._clock() + START_S * min(self._round, _LONGEST_ROUND)
+        _nfs.make_directory(place.path, parents=True)
+        if not files.create_file(self._claim(self._round), b""):
             return False
         # NFS keeps the locks of a dead host, and a frozen process keeps its own.
         for path in filter(files.lock_is_held, (place.lock, self._run.lock)):
             files.replace_file(path, files.read_bytes(path) or b"")
         place.beat.unlink(missing_ok=True)
         return True
+
+    def _claim(self, number: int) -> Path:
+        return self._place.path / f"claim-{self._epoch + 1}-{number}"

@@ -219,6 +219,16 @@ def test_one_node_takes_over_from_a_silent_supervisor_and_another_if_that_one_di
     new.release()
 
 
+def test_a_slow_start_gets_more_time_and_a_new_node_waits_only_for_the_last_round(tmp_path):
+    run, clock = submitted(tmp_path), SimpleNamespace(now=0)
+
+    def wins(node, seconds):
+        return [clock.now for clock.now in seconds if node.won()]
+
+    assert wins(Election(run, lambda: clock.now), range(50)) == [1, 1 + START_S, 1 + 3 * START_S]
+    assert wins(Election(run, lambda: clock.now), range(50, 120)) == [51 + 3 * START_S]
+
+
 def test_a_node_reads_no_more_in_a_large_job(tmp_path, monkeypatch):
     monkeypatch.setattr(
         membership.subprocess, "Popen", lambda *_, **__: SimpleNamespace(pid=7, poll=lambda: None)
