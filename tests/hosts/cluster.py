@@ -76,6 +76,9 @@ class Hosts:
         for guest in guests:
             self._until_booted(guest)
 
+    def is_on(self, guest: str) -> bool:
+        return bool(self._processes(guest))
+
     def power_off(self, guest: str) -> None:
         """No shutdown: what the guest has not written to its disk or to the server is lost."""
 

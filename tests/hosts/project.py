@@ -130,7 +130,7 @@ class Project:
             for event in run.events()
             if not isinstance(event.body, ev.AlertQueued)
         ]
-        logs = f"cd {self.path}; tail -n 15 *.log *.out runs/.supervisor/*/*.log runs/*/attempts/*/logs/*"
+        logs = f"cd {self.path}; tail -n 15 *.log *.out runs/{{.,*}}/.supervisor/*/*.log runs/*/attempts/*/logs/*"
         queue = self.hosts.run("server", "squeue; sinfo", check=False)
         return "\n".join([str(self.path), *journals, self.hosts.run(self.owner, logs, check=False), queue])
 
