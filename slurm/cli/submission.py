@@ -264,7 +264,7 @@ def _report(outcome: Outcome, config: RunConfig, *, follow: bool = False) -> Non
     starts_one = follow or has_own_supervisor(run)
     if supervised or not starts_one:
         _name_secrets(config)
-    for doubt in () if outcome.problem else _restart_warnings(config):
+    for doubt in () if outcome.problem or not config.metadata.watched else _restart_warnings(config):
         echo(doubt, err=True)
     program = "ciuic" if shutil.which("ciuic") else str(Path(sys.executable).with_name("ciuic"))
     if not (supervised or starts_one):

@@ -30,6 +30,7 @@ from slurm.submission.create import new_run_id
 
 VERSION = 1
 _INCIDENTAL = frozenset({"run.root", "job.allocation"})
+_LABELS = "metadata.labels.ciuic.io/"  # a pod that shows one must behave accordingly
 _SHOWN_LINES = 10
 _ADDRESS = r"localhost|\d+\.\d+\.\d+\.\d+"
 
@@ -98,7 +99,7 @@ def differences(
         **{
             key: (current.get(key), wanted.get(key))
             for key in sorted({*first, *asked})
-            if first.get(key) != asked.get(key)
+            if first.get(key) != asked.get(key) or (key in asked and key.startswith(_LABELS))
         },
     }
     if node and "node" in record:  # it runs its own command, so that must be the current one

@@ -281,7 +281,7 @@ class _Follower:
         for event in self._journal.new():
             before, self._history = self._history.resume_method, apply(self._history, event)
             if event.seq > self._followed.seq and isinstance(event.body, ev.ResumeMethodFound):
-                news += _method_news(before, event.body)
+                news += _method_news(before, event.body) * self._config.metadata.watched
             if type(event.body) is ev.Judged:
                 self._failure = event.body
             restarted = isinstance(event.body, ev.GenerationWent) and self._history.open_failure

@@ -135,7 +135,7 @@ class Continuation:
     def _ask_to_save(self) -> None:
         self._say(Message("run_id.saving"))
         with contextlib.suppress(OSError):
-            (self._run.attempt(self.history.at[0]).submission / SIGTERM_MARKER).touch()
+            _nfs.touch(self._run.attempt(self.history.at[0]).submission / SIGTERM_MARKER)
         node = {} if self._followed.node_rank is None else {"node": self._followed.node_rank}
         self._pause = self._send(RequestKind.PAUSE, {SIGTERM: self._machine, **node})
 

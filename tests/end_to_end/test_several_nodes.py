@@ -5,6 +5,7 @@ import shutil
 import signal
 import socket
 import sys
+import time
 import uuid
 from functools import partial
 
@@ -498,3 +499,41 @@ def test_a_replica_that_cannot_be_made_holds_no_node(harness):
     assert job.exit_codes() == [0, 0]
     said = job.nodes[job.supervising()].output().splitlines()
     assert any("without a replica" in line and "install ca-certificates" in line for line in said)
+    assert job.alerts("install ca-certificates") == 1
+
+
+@slow
+def test_an_unwatched_program_needs_no_known_way_to_resume_and_a_label_is_never_ignored(harness):
+    (harness.project / "counter.py").write_text(COUNTER)
+    job, gate = Job(harness, sys.executable, "counter.py", count=1), harness.gate(7)
+    given = "NODE_RANK=0 CIUIC_LABEL_WATCHDOG="
+    job.start(variables=given + "false")
+    job.reach(gate)
+    job.nodes[0].kill_rank(gate, 0)
+    assert job.exit_codes() == [1]
+    job.start(variables=given + "false")
+    job.nodes[0].wait(lambda: gate.arrivals() == 2, "the restart")
+    job.nodes[0].kill_rank(gate, 0)
+    assert job.exit_codes() == [1]
+    gate.open()
+    harness.ciuic(
+        "resume", "job", "--set=metadata.labels.ciuic.io/watchdog=true", "--set=checkpoint.resume=self"
+    )
+    for value, code in (("false", 78), ("true", 0)):
+        job.start(variables=given + value)
+        assert job.exit_codes() == [code]
+
+
+@slow
+@pytest.mark.timeout(600)
+def test_a_handler_of_sigterm_has_no_time_limit_but_the_platforms(harness):
+    job = Job(harness)
+    (harness.project / "counter.py").write_text(COUNTER.replace("SIGUSR1", "SIGTERM"))
+    gate = job.hold(7)
+    job.nodes[0].signal(signal.SIGTERM)
+    job.asked()
+    asked = harness.project / "asked-0"
+    job.nodes[0].wait(lambda: time.time() - asked.stat().st_mtime > 130, "the end of SIGUSR1's limit")
+    gate.open()
+    assert job.nodes[0].exit_code() == 143
+    assert [path.read_text() for path in harness.project.glob("saved-*")] == ["7", "7"]

@@ -26,7 +26,9 @@ def with_node_files(pod: dict) -> None:
     (container,) = pod["containers"]
     container["image"] = IMAGE
     variables = {"PATH": f"{sys.prefix}/bin:/usr/bin:/usr/sbin", "OMP_NUM_THREADS": "1"}
-    container["env"] += [{"name": name, "value": value} for name, value in variables.items()]
+    container.setdefault("env", []).extend(
+        {"name": name, "value": value} for name, value in variables.items()
+    )
     for number, path in enumerate(
         sorted({"/usr", "/etc/ssl/certs", sys.base_prefix, sys.prefix, str(CHECKOUT)})
     ):

@@ -1,8 +1,8 @@
 """configs/kubernetes-job.yaml on a real cluster. Kubernetes replaces the pods."""
 
-import copy
 import json
 import os
+import shlex
 import sys
 
 import pytest
@@ -12,8 +12,8 @@ from contract.journaling import events as ev
 from contract.protocol.control import read_control
 from tests import storage
 from tests.harness.harness import TORCHRUN
-from tests.kubernetes.job import Job
-from tests.kubernetes.run import INSIDE
+from tests.kubernetes.job import Job, with_node_files
+from tests.kubernetes.run import CHECKOUT, IMAGE, INSIDE
 
 pytestmark = [
     pytest.mark.slow,
@@ -26,6 +26,11 @@ pytestmark = [
 def job(harness):
     with Job(harness) as made:
         yield made
+
+
+def from_guide(verb):
+    lines = (CHECKOUT / "docs/en/without-slurm.md").read_text().replace("IMAGE", IMAGE).splitlines()
+    return shlex.split(next(line for line in lines if line.startswith(f"kubectl {verb} ")))[1:]
 
 
 def losses(folder):
@@ -108,6 +113,7 @@ def test_a_pause_and_a_changed_command_fail_the_job_and_resume_continues_it(harn
     harness.add("snapshot_loop.py")
     gate = harness.gate(7)
     job.apply()
+    job.kubectl(*from_guide("wait"))
     job.reach(gate)
     assert "sft" in job.kubectl("exec", "job/sft", "--", "ciuic", "status")
     job.kubectl("exec", "job/sft", "--", "ciuic", "pause", "sft", "--wait=0", check=False)
@@ -117,20 +123,14 @@ def test_a_pause_and_a_changed_command_fail_the_job_and_resume_continues_it(harn
     job.container["args"].append("--lr=2")
     job.apply()
     assert "exit code 78 matching FailJob" in job.result()
-    job.container["args"].pop()
 
-    pod = copy.deepcopy(job.template["spec"])
-    pod["containers"][0].update(name="resume", command=["ciuic", "resume", "sft"], args=[])
-    job.kubectl(
-        "run",
-        "resume",
-        "--image=overridden",
-        "--restart=Never",
-        "--rm",
-        "--attach",
-        "--overrides",
-        json.dumps({"spec": pod}),
-    )
+    job.kubectl(*from_guide("delete"))
+    words = from_guide("run")
+    at = next(index for index, word in enumerate(words) if word.startswith("--overrides="))
+    pod = json.loads(words[at].partition("=")[2])
+    with_node_files(pod["spec"])
+    words[at] = f"--overrides={json.dumps(pod)}"
+    job.kubectl(*words, f"--set=job.command={json.dumps(job.container['args'][1:])}")
     job.apply()
     assert job.result().startswith("Complete")
     assert losses(harness.project) == losses(undisturbed(harness))

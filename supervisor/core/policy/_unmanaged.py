@@ -28,7 +28,8 @@ def is_tolerated(verdict: Verdict, observation: Observation) -> bool:
 def decide_unmanaged(case: Case) -> tuple[Action, ...]:
     history, observation, config, verdict = case.history, case.observation, case.config, case.verdict
     policy = config.supervisor.model_copy(update={"observe_only": False})
-    managed = config.model_copy(update={"supervisor": policy, "metadata": Metadata()})
+    saves = config.checkpoint.model_copy(update={"without_resume": "restart"})  # as it would without ciuic
+    managed = config.model_copy(update={"supervisor": policy, "checkpoint": saves, "metadata": Metadata()})
     idle = history.state.final or case.newest is None or case.newest.ended is not None
     stopping = any(item.kind in {RequestKind.PAUSE, RequestKind.CANCEL} for item in observation.requests)
     if not (idle or stopping or case.pausing) and case.failure and case.failure.cause != Cause.NODE_FAILURE:

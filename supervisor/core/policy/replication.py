@@ -34,6 +34,8 @@ def tell(case: Case) -> tuple[Action, ...]:
         if report is None:
             continue
         limit = 60 * settings_of(case.config, kind).alert_minutes
+        if case.history.state.final and case.local and report.tries > 1:  # its container may exit soon
+            limit = 0
         # A script may have deleted the only checkpoint while it was being copied.
         deleted = (
             report.trouble is Trouble.SOURCE

@@ -181,7 +181,9 @@ class SaveRequest:
         young = (process := read_process(worker.pid)) is not None and process.age_s < _STARTING_S
         stopped = watch.survey.stopped(worker.pid, now, self.held)
         record = watch.record_of(worker)
-        promised = trusted or source is Source.PROGRAM or pid in self._signals.exit_saved - self._by_sigterm
+        promised = trusted or source is Source.PROGRAM or pid in self._signals.exit_saved
+        # Without ciuic, a handler of SIGTERM has the platform's whole grace period.
+        promised = promised or (self._sigterm and catches(pid, signal.SIGTERM))
         return Saver(
             pid=pid,
             listens=bool(listeners),
