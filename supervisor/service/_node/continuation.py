@@ -89,7 +89,13 @@ class NodeContinuation(Continuation):
         """The node that creates the run writes its first attempt into the journal, perhaps under a lock of its own."""
         first = self.history.attempt(1)
         created = (first and first.submitted_at is not None) or time.monotonic() - self._began_at > START_S
-        if self._own and needed and created and not self.stopped and self._election.won():
+        if (
+            self._own
+            and needed
+            and created
+            and not self.stopped
+            and self._election.won(self.member.lost_host)
+        ):
             self._say(self._supervisor.restart())
 
     def _save(self) -> None:

@@ -15,6 +15,7 @@ from slurm.scheduler._platform import Silence
 from supervisor.adapters.leadership import read_holder
 
 SILENT_S = 10.0  # a supervisor that was only slow finds a newer epoch, and exits
+_LOST_HOST_S = 3.0
 START_S = 15.0  # for the winner to start one
 _LONGEST_ROUND = 8  # in units of START_S. Rounds grow, or a slow start would be killed again and again
 
@@ -25,14 +26,18 @@ class Election:
         self._local_disk, self._silence = on_local_disk(run.path), Silence(clock)
         self._epoch, self._round, self._due_at = 0, 0, float("-inf")
 
-    def won(self) -> bool:
-        """Call it often. True on one node when the run has lost its supervisor, or has had none."""
+    def won(self, lost_host: str = "") -> bool:
+        """Call it often. True on one node when the run has lost its supervisor, or has had none.
+
+        `lost_host`: that of the node which this command has replaced. A supervisor there gets less time.
+        """
         place = self._place
         holder, counter = read_holder(place.lock), files.read_bytes(place.beat)
         silent_s, epoch = self._silence.update((holder, counter)), holder.epoch if holder else 0
         if holder and epoch != self._epoch:
             self._epoch, self._round, self._due_at = epoch, 0, float("-inf")
-        if silent_s < SILENT_S:
+        lost = holder is not None and holder.host == lost_host and not self._silence.moved
+        if silent_s < (_LOST_HOST_S if lost else SILENT_S):
             if counter is None:  # it has ended cleanly, or is just starting
                 gone = silent_s > 0
             else:

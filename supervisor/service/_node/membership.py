@@ -39,6 +39,7 @@ class Membership:
         self, run: RunDir, config: RunConfig, rank: int, command: Sequence[str], say: Callable[[str], None]
     ) -> None:
         self.attempt, self.name, self.replaced = 0, "", False
+        self.lost_host = ""  # its predecessor's
         self._run, self._config, self._rank, self._command, self._say = run, config, rank, command, say
         self._agent: subprocess.Popen[bytes] | None = None
         self._restarts, self._kill_at = 0, float("inf")
@@ -99,6 +100,7 @@ class Membership:
             if _nfs.exists(exit_marker(place, before)) or not self._is_gone(newest, restarts - 1):
                 return
             self._kill(newest.number, before, [])
+            self.lost_host = beat.host if (beat := read_beat(place.beat(before))) else ""
             if not may_join or self._has_left(newest.number, before):
                 _nfs.touch(exit_marker(place, before))
                 return

@@ -319,3 +319,22 @@ def test_a_pods_label_overrides_the_recipe_and_yields_to_the_command_line(tmp_pa
     done = run_ciuic("check", "job.toml", *options, env={"CIUIC_LABEL_WATCHDOG": value}, cwd=tmp_path)
     assert done.returncode == (0 if valid else 78), done.stderr
     assert valid or repr(value or "maybe") in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("host", "beats", "won_at"), [("old", 0, 3), ("old", 2, 1 + SILENT_S), ("other", 0, SILENT_S)]
+)
+def test_a_replacement_takes_over_sooner_from_a_supervisor_on_the_lost_host(
+    tmp_path, monkeypatch, host, beats, won_at
+):
+    run, clock = submitted(tmp_path), SimpleNamespace(now=0)
+    with monkeypatch.context() as there:
+        there.setattr("socket.gethostname", lambda: "old")
+        old = take(supervisor_root(run))
+    node = Election(run, lambda: clock.now)
+    while not node.won(host):
+        clock.now += 1
+        if clock.now < beats:
+            old.beat()
+    old.release()
+    assert clock.now == won_at
