@@ -96,6 +96,9 @@ class Effects:
         self._installed = (self._standard, *(entry + os.sep for entry in (*installed, lineage.FOLDER)))
         self._editable = tuple(entry + os.sep for entry in editable)
         self._constant = (*self._installed, *_SYSTEM, os.path.join(sys.base_prefix, "share", ""))
+        self._parents = {
+            path[:at] for path in self._installed for at, char in enumerate(path) if char == os.sep
+        }
 
     def start(self) -> None:
         # These raise no audit event, or raise it too late: a copy must not hold the end of a pipe.
@@ -191,7 +194,11 @@ class Effects:
             self._guarded(self._event, name, arguments)
 
     def _examined(self, path: object = None) -> None:
-        if self._armed:
+        """`inspect` resolves each component of every module's path, tens of thousands in a start."""
+        installed = isinstance(path, str) and (
+            path in self._parents or (path.startswith(self._installed) and ".." not in path)
+        )
+        if self._armed and not installed:
             self._guarded(self._access, "stat", path)
 
     def _variable_read(self, _environment: object, name: str) -> None:
