@@ -31,6 +31,7 @@ spec:
           image: IMAGE # with ciuic and your program's packages
           workingDir: /project
           command: [ciuic, run, --follow, --id, $(JOB_NAME)]
+          # A script that finds its own checkpoints needs --set=checkpoint.resume=self before --
           args: [--, torchrun, --nproc_per_node=8, train.py]
           resources:
             limits: {nvidia.com/gpu: 8}

@@ -442,7 +442,8 @@ class _Follower:
             view.state.final and can_follow and code_of(advice) != "view.fix_checkpoint"
         ):  # the others name `resume`
             advice = recommendation(view, ciuic, f"--follow {root}")
-        if self._by_id and self._continuation.by_sigterm and code_of(advice) == "view.resume":
+        repeats = code_of(advice) == "view.resume" or not self._config.metadata.watched
+        if self._by_id and self._continuation.by_sigterm and repeats:
             advice = Message("run_id.repeat")
         for line in (
             join([self._run.run_id, one_line(situation(view, lang), 4 * _LINE_BYTES)], "colon"),

@@ -537,3 +537,20 @@ def test_a_handler_of_sigterm_has_no_time_limit_but_the_platforms(harness):
     gate.open()
     assert job.nodes[0].exit_code() == 143
     assert [path.read_text() for path in harness.project.glob("saved-*")] == ["7", "7"]
+
+
+@slow
+def test_an_alert_says_that_a_replacement_may_not_continue(harness):
+    saving = COUNTER.replace(
+        "saved.write_text(str(step))", "import torch; torch.save(step, f'own-{node}.pt')"
+    )
+    (harness.project / "counter.py").write_text(saving)
+    job = Job(harness, sys.executable, "counter.py", settings=["checkpoint.foreign_glob=own-*.pt"])
+    gate = job.hold(7)
+    job.nodes[1].signal(signal.SIGTERM)
+    job.asked()
+    gate.open()
+    assert job.nodes[1].exit_code() == 143
+    job.start(1)
+    assert job.exit_codes() == [77, 77]
+    assert job.alerts("not continued") == 1

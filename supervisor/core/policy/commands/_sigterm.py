@@ -85,3 +85,15 @@ def continued_alert(history: History, *, anew: bool) -> AlertQueued:
         title=Message("run_id.continued_title"),
         lines=[Message("run_id.continued"), Message("resume.from_the_beginning") if anew else ""],
     )
+
+
+def refused_alert(history: History, why: str) -> AlertQueued:
+    """The alert of the pause has said that the run would continue."""
+    return build_alert(
+        history,
+        key=f"not-continued:{history.at[0]}",
+        place=f"a{history.at[0]:04d}",
+        severity="critical",
+        title=Message("run_id.not_continued_title"),
+        lines=[why],
+    )

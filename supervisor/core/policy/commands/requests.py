@@ -18,7 +18,13 @@ from supervisor.core.model.observation import Observation
 from supervisor.core.model.snapshots import _corruption, degraded, holders
 from supervisor.core.policy._skipping import refuse_skip, skip_as_asked
 from supervisor.core.policy.case import Case
-from supervisor.core.policy.commands._sigterm import AUTOMATIC, SIGTERM, continued_alert, paused_alert
+from supervisor.core.policy.commands._sigterm import (
+    AUTOMATIC,
+    SIGTERM,
+    continued_alert,
+    paused_alert,
+    refused_alert,
+)
 from supervisor.core.policy.commands.profiles import kept_for
 from supervisor.core.policy.flush import _loss
 from supervisor.core.policy.resuming import _advice, _declare, _lacks_method, would_start_over
@@ -107,7 +113,8 @@ def _resume(case: Case, request: Request) -> tuple[Action, ...]:
         refusal = Message(
             "resume.refused", advice=exact or _declare(case.observation, "ciuic", case.history.run)
         )
-        return (Answer(request=request, outcome=refusal, ok=False),)
+        told = case.tell(refused_alert(case.history, refusal)) if AUTOMATIC in request.args else ()
+        return (*told, Answer(request=request, outcome=refusal, ok=False))
     if skipping := skip_as_asked(case, request):
         return skipping
     automatic = AUTOMATIC in request.args
