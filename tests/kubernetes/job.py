@@ -37,7 +37,7 @@ def with_node_files(pod: dict) -> None:
 
 
 class Job(ExitStack):
-    """In a namespace of its own. Only the image and the ranks per pod differ from the manifest; ciuic has its defaults."""
+    """In a namespace of its own. Only the image, the ranks per pod and one setting differ from the manifest."""
 
     def __init__(self, harness):
         super().__init__()
@@ -45,6 +45,7 @@ class Job(ExitStack):
         self.manifest = yaml.safe_load(MANIFEST.read_text().replace("nproc_per_node=8", "nproc_per_node=1"))
         self.template = self.manifest["spec"]["template"]
         (self.container,) = self.template["spec"]["containers"]
+        self.container["command"].append("--set=monitor.hang_floor_s=300")  # a wait at a gate is no stall
         with_node_files(self.template["spec"])
         self.run = Run(harness, Root(path=harness.project / "runs").run("sft"))
         self.kubectl("create", "namespace", self.namespace)
