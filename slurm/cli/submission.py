@@ -6,7 +6,7 @@ import shlex
 import shutil
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -248,7 +248,14 @@ def _create_and_submit(
         locks.append(files.FileLock(run.lock))
         locks[0].acquire(f"submit pid {os.getpid()}\n")
 
-    run = create_run(config, root, prepare, normalized(run_id))
+    try:
+        run = create_run(config, root, prepare, normalized(run_id))
+    except OSError:
+        for lock in locks:  # on NFS, the open file has kept the temporary directory
+            lock.release()
+            with suppress(OSError):
+                lock.path.parent.rmdir()
+        raise
     # From here on, Ctrl-C must not leave a job behind.
     interrupts = Interrupts(saves=bool(run_id)) if follow else None
     warn_of_same_command(run, config)
