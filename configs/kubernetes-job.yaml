@@ -1,4 +1,4 @@
-# One run on two pods. Kubernetes 1.29 or later. Guide: docs/en/without-slurm.md, docs/zh/without-slurm.md
+# One run on two pods. Tested on Kubernetes 1.34. Guide: docs/en/without-slurm.md, docs/zh/without-slurm.md
 apiVersion: batch/v1
 kind: Job
 metadata:
