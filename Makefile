@@ -78,12 +78,8 @@ test: $(DEV) ## run the tests that are not marked slow
 test-quick: $(DEV) ## run the tests of pure logic, within 90 seconds
 	@$(PYTEST) -n 2 -m "quick" tests/contract tests/docs tests/slurm tests/supervisor tests/trainer/batch/test_controller.py tests/test_chinese.py tests/compat/test_new_names.py
 
-test-full: $(DEV) ## run all tests, including the slow ones, test-driver, test-site, test-hosts and test-kubernetes
-	@$(PYTEST) -n 2
-	@$(MAKE) --no-print-directory test-driver
-	@$(MAKE) --no-print-directory test-site
-	@$(MAKE) --no-print-directory test-hosts
-	@$(MAKE) --no-print-directory test-kubernetes
+test-full: $(DEV) ## as root: run all tests in shards, and fail on avoidable skips [SHARD=NAME FULL_CACHE=DIR ARGS=...]
+	@$(BIN)/python -P tests/full/run.py $(if $(FULL_CACHE),--cache "$(FULL_CACHE)") $(addprefix --shard=,$(SHARD)) -- $(ARGS)
 
 test-driver: $(DEV) ## warm restarts with a CUDA build of torch over a stand-in GPU driver (9 GB) [DRIVER_CACHE=DIR ARGS=...]
 	@$(BIN)/python -P tests/driver/run.py $(if $(DRIVER_CACHE),--cache "$(DRIVER_CACHE)") test $(ARGS)

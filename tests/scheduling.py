@@ -2,6 +2,8 @@
 
 A file's tests run in one worker, so its fixtures are built once. Groups that mostly wait start first and the short
 files fill the gaps. Tests marked `alone` run last, when all other workers have finished.
+
+A shard of slow tests has few files, so its tests are handed out one by one.
 """
 
 import fcntl
@@ -51,13 +53,26 @@ def placement(item: pytest.Item) -> tuple[int, str]:
     return len(GROUPS) + (not path.startswith(EARLY)), path
 
 
+def placement_in_shard(item: pytest.Item) -> tuple[int, str]:
+    """No group, unless the tests of a file share a costly fixture or this machine's settings."""
+    path = item.nodeid.partition("::")[0]
+    if item.get_closest_marker("alone"):
+        return placement(item)
+    shared = {
+        name for name, found in item._fixtureinfo.name2fixturedefs.items() if found[-1].scope == "module"
+    }
+    return (0, path) if shared - {"cluster", "site"} or path.startswith("tests/slurm/node/") else (1, "")
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if not hasattr(config, "workerinput"):
         return
-    items.sort(key=lambda item: placement(item)[0])
+    place = placement if config.getoption("shard", "default") == "default" else placement_in_shard
+    items.sort(key=lambda item: place(item)[0])
     for item in items:
-        item.add_marker(pytest.mark.xdist_group(placement(item)[1]))
+        if group := place(item)[1]:
+            item.add_marker(pytest.mark.xdist_group(group))
     config.stash[_LOCK] = os.open(Path(config.option.basetemp).parent, os.O_RDONLY)
     fcntl.flock(config.stash[_LOCK], fcntl.LOCK_SH)
 

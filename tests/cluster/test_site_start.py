@@ -31,7 +31,7 @@ def test_what_is_missing_is_named(uid, missing, words, tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_a_killed_site_leaves_no_process_and_no_mount(tmp_path):
-    if os.geteuid() != 0 or build.Cache(run.CHECKOUT / "build" / "site").missing():
+    if os.geteuid() != 0 or build.Cache(run.CACHE).missing():
         pytest.skip("needs root, and the files that make test-site builds")
     mark = f"SITE_MARK={tmp_path}"
     script = 'sudo env "$0" setsid -f sleep infinity; echo started; exec sleep infinity'
@@ -40,7 +40,7 @@ def test_a_killed_site_leaves_no_process_and_no_mount(tmp_path):
         try:
             assert site.stdout.readline() == b"started\n"
             assert wait_for(lambda: processes_with(mark), what="the daemon")
-            assert "build/site" not in Path("/proc/mounts").read_text()
+            assert str(run.CACHE.resolve()) not in Path("/proc/mounts").read_text()
         finally:
             site.kill()
     wait_for(lambda: not processes_with(mark), what="the daemon's end")

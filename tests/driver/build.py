@@ -55,52 +55,58 @@ class Cache:
             raise SiteError("gcc is missing: apt-get install gcc")
         self.directory.mkdir(parents=True, exist_ok=True)
         for name in ("torch", *environments):
-            self._part(self.directory / name, self._install, f"{PYTHON} {ENVIRONMENTS[name]}")
+            build_part(self.directory / name, self._install, f"{PYTHON} {ENVIRONMENTS[name]}")
         sources = [path.read_text() for path in sorted(SOURCES.iterdir())]
-        self._part(self.driver, self._compile, "\n".join([ENVIRONMENTS["torch"], *sources]))
-
-    def _part(self, path: Path, make, inputs: str) -> None:
-        stamp = path / "built"
-        with path.with_suffix(".lock").open("w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
-            if not stamp.exists() or stamp.read_text() != inputs:
-                print(f"building {path}", file=sys.stderr)
-                shutil.rmtree(path, ignore_errors=True)
-                make(path)
-                stamp.write_text(inputs)
+        build_part(self.driver, self._compile, "\n".join([ENVIRONMENTS["torch"], *sources]))
 
     def share_torch(self, home: Path) -> None:
         (packages(home) / "torch.pth").write_text(f"{packages(self.directory / 'torch')}\n")
 
     def _install(self, home: Path) -> None:
-        _run(sys.executable, "-m", "venv", home)
+        run(sys.executable, "-m", "venv", home)
         if home.name != "torch":
             self.share_torch(home)
             torchrun = home / "bin/torchrun"
             torchrun.write_text('#!/bin/sh\nexec "${0%/*}/python" -m torch.distributed.run "$@"\n')
             torchrun.chmod(0o755)
-        # DeepSpeed's build imports from its own folder, which the Makefile's PYTHONSAFEPATH would forbid.
-        _run("env", "-u", "PYTHONSAFEPATH", home / "bin/pip", "install", *ENVIRONMENTS[home.name].split())
+        pip_install(home, *ENVIRONMENTS[home.name].split())
 
     def _compile(self, folder: Path) -> None:
         folder.mkdir()
         headers, stubs = self.cuda / "include", folder / "unsupported.c"
-        declared = set(re.findall(r"CUresult\s+(cu\w+)", _run("gcc", "-E", headers / "cuda.h")))
+        declared = set(re.findall(r"CUresult\s+(cu\w+)", run("gcc", "-E", headers / "cuda.h")))
         stubs.write_text(
             "".join(f"__attribute__((weak)) int {name}() {{ return 801; }}\n" for name in declared)
         )
         for library, source in LIBRARIES.items():
             files = [SOURCES / source, *([stubs] if source == "cuda.c" else [])]
             options = ["-shared", "-fPIC", "-pthread", f"-I{headers}", f"-Wl,-Bsymbolic,-soname,{library}"]
-            _run("gcc", *options, "-o", folder / library, *files, "-ldl")
+            run("gcc", *options, "-o", folder / library, *files, "-ldl")
         (folder / "libcuda.so").symlink_to("libcuda.so.1")
+
+
+def build_part(path: Path, make, inputs: str) -> None:
+    """Calls `make(path)`, unless it has finished before with the same inputs."""
+    stamp = path / "built"
+    with path.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not stamp.exists() or stamp.read_text() != inputs:
+            print(f"building {path}", file=sys.stderr)
+            shutil.rmtree(path, ignore_errors=True)
+            make(path)
+            stamp.write_text(inputs)
 
 
 def packages(home: Path) -> Path:
     return home / "lib" / f"python{PYTHON}" / "site-packages"
 
 
-def _run(*command) -> str:
+def pip_install(home: Path, *arguments: str) -> None:
+    # DeepSpeed's build imports from its own folder, which the Makefile's PYTHONSAFEPATH would forbid.
+    run("env", "-u", "PYTHONSAFEPATH", home / "bin/pip", "install", *arguments)
+
+
+def run(*command) -> str:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         raise SiteError(f"{done.stderr[-3000:]}\nthis failed: {' '.join(map(str, command))}")

@@ -13,6 +13,7 @@ from contract import config as configuration
 from contract.config.sections.trackers import Trackers
 from contract.errors import split_location
 from contract.layout import RunDir
+from tests.ciuic_hook.test_trackers import QUIET
 from tests.contract.coded import Coded
 from trainer.trackers.services import Rows
 
@@ -103,16 +104,16 @@ def test_a_service_that_is_away_is_said_and_ends_with_the_training(two_generatio
     assert not (two_generations.trackers / "wandb.json").exists()
 
 
-def test_weights_and_biases_itself_takes_the_rows(two_generations):
-    pytest.importorskip("wandb", reason="the package is not installed here")
-    done = beside(two_generations, {"WANDB_MODE": "offline"})
+def test_weights_and_biases_itself_takes_the_rows(two_generations, tmp_path):
+    python = os.environ.get("CIUIC_PROGRAMS_PYTHON") or pytest.skip("CIUIC_PROGRAMS_PYTHON is not set")
+    done = beside(two_generations, QUIET | {"HOME": str(tmp_path)}, python)
     assert done.returncode == 0, done.stderr
     assert json.loads((two_generations.trackers / "wandb.json").read_text())["step"] == 6
 
 
-def beside(run: RunDir, variables: dict[str, str]) -> subprocess.CompletedProcess[str]:
+def beside(run: RunDir, variables: dict[str, str], python=sys.executable) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-P", "-m", "trainer.trackers", str(run.path), "1", "2", "3"],
+        [python, "-P", "-m", "trainer.trackers", str(run.path), "1", "2", "3"],
         stdin=subprocess.DEVNULL,
         env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[2]), **variables},
         capture_output=True,

@@ -40,6 +40,10 @@ share "$APPTAINER" "$APPTAINER" # its path is compiled in
 share "$CONDA" /opt/conda
 touch "$root/opt/python.sif"
 mount --bind -o ro "$IMAGE" "$root/opt/python.sif"
+if [[ $JUNIT ]]; then
+  touch "$root/opt/junit.xml"
+  mount --bind "$JUNIT" "$root/opt/junit.xml"
+fi
 for library in "$IMAGE_TREE"/usr/lib/*/libmariadb.so.3; do
   cp --remove-destination "$library" "$root${library#"$IMAGE_TREE"}"
 done

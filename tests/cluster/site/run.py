@@ -18,6 +18,7 @@ sys.path.insert(0, str(CHECKOUT))  # run by hand, with -P
 
 from tests.cluster.site.build import CONTAINED, Cache, SiteError, require  # noqa: E402
 
+CACHE = Path(os.environ.get("SITE_CACHE") or CHECKOUT / "build" / "site")
 FUSE = Path("/dev/fuse")
 
 
@@ -25,9 +26,10 @@ def parse() -> tuple[argparse.Namespace, list[str]]:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
     )
-    parser.add_argument("--cache", type=Path, default=CHECKOUT / "build" / "site", help="the built files")
+    parser.add_argument("--cache", type=Path, default=CACHE, help="the built files")
     parser.add_argument("--mirror", default="", help="Debian's archive (default: the one that apt uses)")
     parser.add_argument("--keep", type=Path, help="a directory that becomes the site's /tmp, to read later")
+    parser.add_argument("--junitxml", type=Path, help="pytest's option, with a path outside the site")
     parser.add_argument("--exec", nargs=argparse.REMAINDER, help="run this command instead of pytest")
     return parser.parse_known_args()
 
@@ -46,6 +48,10 @@ def main() -> None:
         sys.exit(f"site: {error}")
     for package in ("contract", "slurm", "supervisor", "trainer"):  # the site cannot write bytecode
         compileall.compile_dir(CHECKOUT / package, quiet=2)
+    if options.junitxml:
+        options.junitxml.write_text("")
+        options.junitxml.chmod(0o666)
+        arguments.append("--junitxml=/opt/junit.xml")
     environment = {
         "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
         "TERM": os.environ.get("TERM", "dumb"),
@@ -57,6 +63,7 @@ def main() -> None:
         "CONDA": cache.python,
         "APPTAINER": cache.apptainer,
         "IMAGE": cache.image,
+        "JUNIT": options.junitxml.resolve() if options.junitxml else "",
         "KEEP": options.keep.resolve() if options.keep else "",
     }
     pytest = ["python", "-P", "-m", "pytest", "-p", "no:cacheprovider", "-o", "testpaths=tests/cluster"]
