@@ -26,12 +26,14 @@ come from the environment variable STANDIN_ARGS (`[job] environment`), which are
     --ignore-usr1        keep SIGUSR1 at its default, as a program that knows nothing of saving
     --child              start a child process that outlives the worker unless its group is killed
     --hurry FILE         once this file exists, steps take no time and periodic saves stop
+    --gates DIR          folder with gate.py and its gates, if they are not beside this file
     --chatter N          lines of output of every rank at every step (default 0)
 
 Ranks are tied together as in a collective: rank 0 listens on MASTER_ADDR:MASTER_PORT, every step is a round trip of
 all ranks. A dead rank fails the others ("Connection closed by peer", exit 1); a stopped one stops them all.
 
 Under tests/harness, it has gates in the phases "start", "step" and "save" (between the shards and the manifest).
+A gate in the phase "pausable" is like one in "step", but a rank passes it when it is asked to save and stop.
 
 One step consumes one sampler position. Loss and state follow from the positions seen so far, so a recovered run
 has bitwise the losses of an undisturbed one: `expected_losses` computes them.
@@ -41,6 +43,7 @@ import argparse
 import contextlib
 import json
 import os
+import runpy
 import shlex
 import signal
 import socket
@@ -131,6 +134,10 @@ class RendezvousError(RuntimeError):
     """The trainer's word for ranks that do not find each other."""
 
 
+class StopRequestedError(Exception):
+    """Ends the wait at a pausable gate."""
+
+
 class Group:
     """A collective: every rank brings a small object, rank 0 sees all, and every rank gets rank 0's answer."""
 
@@ -217,7 +224,8 @@ class Standin:
         self.skip = json.loads(env["CIUIC_SKIP_WINDOWS"])
         self.page = page_from_environment()
         self.step, self.state, self.position = 0, SEED, 0
-        self.saved_at, self.stop = -1, False
+        self.saved_at, self.stop, self.pausable = -1, False, False
+        self.reach = runpy.run_path(f"{options.gates}/gate.py")["reach"] if options.gates else reach
         self.orders_seen, self.orders_done = 0, set()
         # Importing contract.config would triple the start-up time of every rank.
         config = tomllib.loads(self.run.config.read_text(encoding="utf-8"))
@@ -230,7 +238,7 @@ class Standin:
         if self.options.child:
             subprocess.Popen(["sleep", "600"])
         time.sleep(self.options.start_time)
-        reach(0, "start")
+        self.reach(0, "start")
         first = (self.attempt, self.generation) == (1, 1)
         if first and (self.rank == self.options.absent_once or (self.options.deaf_once and self.rank == 0)):
             time.sleep(3600)
@@ -253,6 +261,17 @@ class Standin:
 
     def _asked_to_stop(self, *_) -> None:
         self.stop = True
+        if self.pausable:
+            self.pausable = False
+            raise StopRequestedError
+
+    def _pass_gates(self) -> None:
+        self.reach(self.step)
+        with contextlib.suppress(StopRequestedError):
+            self.pausable = True
+            if not self.stop:
+                self.reach(self.step, "pausable")
+            self.pausable = False
 
     def _resume(self) -> str:
         """Rank 0 chooses and tells; "" when it went well."""
@@ -307,7 +326,7 @@ class Standin:
     def _one_step(self) -> float:
         step = self.step + 1
         self.page.mark(step=self.step, phase=Phase.DATA)
-        reach(self.step)
+        self._pass_gates()
         self.position = next_position(self.position, self.skip)
         self._misbehave(step)
         self._suffer(step, in_data=True)
@@ -392,7 +411,7 @@ class Standin:
             file.flush()
             os.fsync(file.fileno())
         time.sleep(self.options.save_time)
-        reach(self.step, "save")
+        self.reach(self.step, "save")
         self.group.round(None, lambda _: self._publish(place, loss))
         self.saved_at = self.step
         self.page.mark(step=self.step, phase=Phase.SAVE)
@@ -424,7 +443,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     for name in ("absent-once", "twice-once", "fail-at", "fail-once-at", "hang-at", "nan-at"):
         parser.add_argument(f"--{name}", type=int, default=-1)
     parser.add_argument("--fail-code", type=int)
-    for name in ("hurry", "faults", "group"):
+    for name in ("hurry", "faults", "group", "gates"):
         parser.add_argument(f"--{name}", default="")
     parser.add_argument("--hang-generation", type=int, default=1)
     parser.add_argument("--step-time", type=float, default=0.02)

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 from pathlib import Path
 from typing import NamedTuple
@@ -87,3 +88,10 @@ class Gate:
         held = self.held()
         assert rank in held, f"rank {rank} is not at {self}, which holds the ranks {sorted(held)}"
         return held[rank]
+
+
+def standin_gate(folder: Path, step: int, **only) -> Gate:
+    """Without a `Harness`: a pausable gate for tests/standin.py with `--gates FOLDER`."""
+    folder.mkdir(exist_ok=True)
+    shutil.copy(Path(__file__).parents[1] / "programs/gate.py", folder)
+    return Gate(folder, step, "pausable", **only)

@@ -22,6 +22,7 @@ from slurm import processes
 from slurm.agent.workers.progress_records import page_directory
 from slurm.scheduler.queue import Job, LocalQueue
 from slurm.submission.create import create_run, first_attempt
+from tests.harness.gates import standin_gate
 from tests.waiting import wait_for
 
 STANDIN = Path(__file__).parents[1] / "standin.py"
@@ -161,3 +162,21 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Trial]]:
     yield begin
     for trial in trials:
         trial.close()
+
+
+@pytest.fixture
+def held(start, tmp_path: Path):
+    """Starts the stand-in, and returns the trial and its gate once all ranks are at this step."""
+    gates = []
+
+    def begin(step: int, *arguments: str, generation=1, **tables):
+        gates.append(gate := standin_gate(folder := tmp_path / "held", step, generation=generation))
+        trial = start(config_of(f"--gates={folder}", "--step-time=0", *arguments, **tables))
+        gate.wait(trial.config.job.world_size)
+        for rank in gate.held():
+            trial.at_step(rank, step)
+        return trial, gate
+
+    yield begin
+    for gate in gates:
+        gate.open()

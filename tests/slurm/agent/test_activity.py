@@ -11,7 +11,6 @@ import pytest
 from contract.protocol.exits import KERNEL_OOM
 from slurm.agent.workers.activity import Effort
 from slurm.agent.workers.oom import MemoryWatch
-from tests.slurm.conftest import config_of
 from tests.waiting import freeze, wait_for
 
 SLEEP = "import time\ntime.sleep(600)"
@@ -57,9 +56,9 @@ def test_only_a_kill_of_this_moment_counts(tmp_path):
     assert KERNEL_OOM
 
 
-def test_an_agent_that_was_stopped_counts_from_its_waking(start):
+def test_an_agent_that_was_stopped_counts_from_its_waking(held):
     """A frozen machine: nobody ran, so nobody stood still."""
-    trial = start(config_of("--step-time", "0.03", run={"steps": 5000}))
+    trial, gate = held(3)
     worker = trial.at_step(0, 3)
     agent = trial.beat("0").pid
     for pid in (agent, worker.pid):
@@ -74,4 +73,5 @@ def test_an_agent_that_was_stopped_counts_from_its_waking(start):
     assert trial.worker(0).idle_s <= time.monotonic() - continued + 0.1  # heartbeats round it
     assert woken
     os.kill(worker.pid, signal.SIGCONT)
+    gate.open()
     trial.at_step(0, worker.step + 3)

@@ -47,9 +47,9 @@ def test_two_ranks_on_one_node_complete(start):
 
 
 @pytest.mark.slow  # tests/supervisor/service/test_recovery.py has a supervisor order it
-def test_a_killed_worker_is_replaced_in_place(start):
-    trial = start(config_of("--step-time", "0.03", run={"steps": 30}, job={"nodes": 2}))
-    trial.hit(1, 7, signal.SIGKILL)
+def test_a_killed_worker_is_replaced_in_place(held):
+    trial, gate = held(7, run={"steps": 30}, job={"nodes": 2})
+    gate.kill(rank=1)
     hit_at = time.monotonic()
     wait_for(lambda: trial.beat("1").phase is AgentPhase.WAITING, what="the crash in the beat")
     seen_s = time.monotonic() - hit_at
@@ -59,12 +59,12 @@ def test_a_killed_worker_is_replaced_in_place(start):
     print(f"seen {seen_s:.3f} s, next steps {time.monotonic() - hit_at:.3f} s")
     assert trial.end().state is JobState.ENDED_OK, trial.log()
     assert trial.losses() == expected_losses(30)
-    assert 5 <= read_resumes(trial.run)[(1, 2)] <= trial.exits()[1].step
+    assert (read_resumes(trial.run)[(1, 2)], trial.exits()[1].step) == (5, 7)
 
 
 @pytest.mark.slow  # tests/supervisor/service/test_recovery.py has a supervisor order it
-def test_a_stopped_worker_dies_by_order(start):
-    trial = start(config_of("--step-time", "0.03", run={"steps": 25}, job={"ranks_per_node": 2}))
+def test_a_stopped_worker_dies_by_order(held):
+    trial, _ = held(7, run={"steps": 25}, job={"ranks_per_node": 2})
     pid = trial.hit(1, 7, signal.SIGSTOP)
     wait_for(lambda: trial.worker(1).idle_s > 0.5, what="the standstill in the beat")
     trial.in_place(2, trial.members())
@@ -77,11 +77,10 @@ def test_a_stopped_worker_dies_by_order(start):
 
 
 @pytest.mark.slow  # tests/cluster/test_faults.py loses an agent on Slurm
-def test_a_spare_takes_the_place_of_a_lost_agent(start):
-    trial = start(config_of("--step-time", "0.03", run={"steps": 25}, job={"nodes": 2, "spare_nodes": 1}))
-    trial.at_step(0, 6)
+def test_a_spare_takes_the_place_of_a_lost_agent(held):
+    trial, _ = held(6, run={"steps": 25}, job={"nodes": 2, "spare_nodes": 1})
     assert trial.members() == ("0", "1")
-    spare = trial.beat("2")
+    spare = wait_for(lambda: (beat := trial.beat("2")) and beat.ready_for and beat, what="the spare")
     assert (spare.phase, spare.workers) == (AgentPhase.READY, ())
     worker, agent = trial.worker(1).pid, trial.beat("1").pid
     os.kill(agent, signal.SIGKILL)
@@ -92,9 +91,8 @@ def test_a_spare_takes_the_place_of_a_lost_agent(start):
     trial.end()
 
 
-def test_another_job_of_the_same_attempt_writes_nothing(start):
-    trial = start(config_of("--step-time", "0.05", run={"steps": 5000}))
-    trial.at_step(0, 2)
+def test_another_job_of_the_same_attempt_writes_nothing(held):
+    trial, _ = held(2)
     wait_for(lambda: list(trial.run.attempts.glob("*/code-g0001.json")))  # written beside the training
     before = sorted(trial.run.path.rglob("*"))
     environment = {
@@ -113,11 +111,8 @@ def test_another_job_of_the_same_attempt_writes_nothing(start):
 
 
 @pytest.mark.slow  # tests/supervisor/cli/test_commands.py pauses a run
-def test_all_save_and_leave_together(start):
-    trial = start(
-        config_of("--step-time", "0.03", "--save-time", "0.3", run={"steps": 500}, job={"nodes": 2})
-    )
-    trial.at_step(1, 7)
+def test_all_save_and_leave_together(held):
+    trial, _ = held(7, "--save-time", "0.3", job={"nodes": 2})
     trial.order(ControlPhase.SAVE)
     seen = trial.end()
     assert seen.exit == "75"
@@ -138,8 +133,8 @@ def test_the_time_limits_signal_reaches_the_workers(start):
     assert {item.code for item in trial.exits().values()} == {75}
 
 
-def test_a_terminated_agent_takes_its_workers_along(start):
-    trial = start(config_of(run={"steps": 5000}))
+def test_a_terminated_agent_takes_its_workers_along(held):
+    trial, _ = held(2)
     pid = trial.at_step(0, 2).pid
     trial.queue.cancel(trial.job, force=False)
     seen = trial.end()
@@ -160,15 +155,14 @@ def test_a_crash_waits_for_the_supervisor_and_leave_ends_it(start):
     assert trial.end().exit == "1"
 
 
-def test_a_newer_attempt_throws_the_old_one_out(start):
-    trial = start(config_of(run={"steps": 5000}))
-    trial.at_step(0, 2)
+def test_a_newer_attempt_throws_the_old_one_out(held):
+    trial, _ = held(2)
     trial.order(ControlPhase.PREPARE, attempt=2)
     assert trial.end().exit == "77"
 
 
-def test_the_death_of_the_warm_process_is_a_crash_of_its_workers(start):
-    trial = start(config_of("--step-time", "0.03", run={"steps": 25}, job={"ranks_per_node": 2}))
+def test_the_death_of_the_warm_process_is_a_crash_of_its_workers(held):
+    trial, _ = held(7, run={"steps": 25}, job={"ranks_per_node": 2})
     worker = trial.at_step(0, 7)
     spawner = int(Path(f"/proc/{worker.pid}/stat").read_text().rsplit(")", 1)[1].split()[1])
     os.kill(spawner, signal.SIGKILL)
@@ -181,16 +175,16 @@ def test_the_death_of_the_warm_process_is_a_crash_of_its_workers(start):
 
 
 @pytest.mark.slow  # test_descendants.py checks the same
-def test_what_a_worker_leaves_behind_dies_with_it(start):
-    trial = start(config_of("--child", run={"steps": 5000}))
+def test_what_a_worker_leaves_behind_dies_with_it(held):
+    trial, _ = held(2, "--child")
     pid = trial.at_step(0, 2).pid
     child = int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
     os.kill(pid, signal.SIGKILL)
     wait_for(lambda: not alive(child), what="the end of the worker's child")
 
 
-def test_a_program_that_knows_no_signal_leaves_with_75_all_the_same(start):
-    trial = start(config_of("--ignore-usr1", "--start-time", "0.2", run={"steps": 5000}))
+def test_a_program_that_knows_no_signal_leaves_with_75_all_the_same(held):
+    trial, _ = held(1, "--ignore-usr1")
     pid = trial.at_step(0, 1).pid
     os.kill(trial.beat("0").pid, signal.SIGUSR1)
     os.kill(pid, signal.SIGUSR1)  # as Slurm does, to every process of the step
@@ -207,11 +201,11 @@ def test_agents_without_a_supervisor_give_up_after_a_failure(start):
     assert "no supervisor has been active" in trial.log()
 
 
-def test_orders_and_hot_changes_reach_rank_0_once(start):
-    trial = start(config_of("--step-time", "0.03", run={"steps": 25}, checkpoint={"interval_steps": 1000}))
-    trial.at_step(0, 3)
+def test_orders_and_hot_changes_reach_rank_0_once(held):
+    trial, gate = held(3, run={"steps": 25}, checkpoint={"interval_steps": 1000})
     trial.order(ControlPhase.PREPARE, orders=(Order(id="o1", kind="checkpoint"),), hot={"optimizer.lr": 0.5})
     wait_for(lambda: trial.beat("0").orders_done == ("o1",), what="the order in the beat")
+    gate.open()
     wait_for(
         lambda: list(trial.run.checkpoints.glob("*/MANIFEST.json")), what=f"the checkpoint\n{trial.log()}"
     )
@@ -279,7 +273,7 @@ def test_our_packages_are_imported_wherever_we_stand(start, tmp_path, monkeypatc
     assert processes.find(trial.run, 1) == []
 
 
-def test_the_data_are_staged_once_for_all_on_one_disk(start, tmp_path):
+def test_the_data_are_staged_once_for_all_on_one_disk(held, tmp_path):
     """Both agents are on this machine: one copy of each shard, both say that it is there, training does not wait."""
     texts, data, stage = tmp_path / "texts", tmp_path / "data", tmp_path / "nvme"
     texts.mkdir()
@@ -288,11 +282,7 @@ def test_the_data_are_staged_once_for_all_on_one_disk(start, tmp_path):
         (texts / f"{name}.txt").write_text(f"{name} text\n" * 2000)
     prepare([texts], data, Recipe(vocab_size=0, validation_share=0.3, shard_tokens=5000))
     shards = sorted(path.name for path in data.glob("*.bin"))
-    config = config_of(
-        "--step-time", "0.05", run={"steps": 2000}, job={"nodes": 2}, data={"path": str(data)},
-        node={"stage": str(stage)},
-    )  # fmt: skip
-    trial = start(config)
+    trial, _ = held(1, job={"nodes": 2}, data={"path": str(data)}, node={"stage": str(stage)})
     pids = [trial.at_step(rank, 1).pid for rank in (0, 1)]
     for node in ("0", "1"):
         wait_for(

@@ -70,11 +70,11 @@ def dump(trial) -> None:
     assert trial.state.state.alive, trial.log()
 
 
-def test_dump_and_cancel_work_under_condas_python(start, at_start_up, monkeypatch):
+def test_dump_and_cancel_work_under_condas_python(held, at_start_up, monkeypatch):
     at_start_up(LIKE_CONDA + PATIENT)
     for module, name in CONDA_LACKS:
         monkeypatch.delattr(module, name, raising=False)
-    trial = start(config_of("--step-time", "0.1", run={"steps": 5000}))
+    trial, _ = held(1)
     pid = trial.at_step(0, 1).pid
     dump(trial)
     found = read_evidence(trial.run.attempt(1).evidence(1) / "o-1", "0")
@@ -83,19 +83,16 @@ def test_dump_and_cancel_work_under_condas_python(start, at_start_up, monkeypatc
     wait_for(lambda: not alive(pid), what="the worker's end")
 
 
-def test_a_run_restarts_and_completes_while_all_evidence_and_metrics_fail(start, at_start_up, gpus, tmp_path):
+def test_a_run_restarts_and_completes_while_all_evidence_and_metrics_fail(held, at_start_up, gpus):
     at_start_up(BREAK.format(faults=list(FAULTS)))
-    arguments = ("--step-time", "0.1", "--hurry", str(tmp_path / "hurry"))
-    trial = start(config_of(*arguments, run={"steps": 1000}, job={"gpus_per_node": 1}))
-    trial.at_step(0, 1)
+    trial, gate = held(2, job={"gpus_per_node": 1})
     dump(trial)
-    trial.hit(0, 2, signal.SIGKILL)
+    gate.kill()
     wait_for(trial.exits, what=trial.log)
     trial.in_place(2, ("0",))
-    (tmp_path / "hurry").touch()
     trial.end()
     assert trial.beat("0").done_code == 0, trial.log()
-    assert trial.losses() == expected_losses(1000)
+    assert trial.losses() == expected_losses(30)
     reports = [line.partition("| ")[2] for line in trial.log().splitlines() if "injected" in line]
     assert Counter(line.partition(" failed")[0] for line in reports) == Counter(FAULTS.values())
 

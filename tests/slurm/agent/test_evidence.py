@@ -18,7 +18,7 @@ from contract.layout import RunDir
 from contract.messages import Message
 from contract.protocol.control import Control, Order, OrderKind
 from contract.protocol.evidence import NCCL, read_evidence
-from contract.states import ControlPhase
+from contract.states import ControlPhase, Phase
 from slurm.agent.diagnostics import _collector_client as collector_client
 from slurm.agent.diagnostics import collector as collect
 from slurm.agent.diagnostics import devices, flight_recorder, stacks
@@ -282,10 +282,14 @@ def evidence_of(trial, generation: int = 1, order: str = ""):
 
 
 @pytest.mark.slow  # tests/end_to_end/test_hangs.py reads the evidence
-def test_evidence_is_kept_before_the_workers_are_ended(start):
-    trial = start(config_of("--step-time", "0.03", run={"steps": 25}, job={"ranks_per_node": 2}))
-    pid = trial.hit(1, 7, signal.SIGSTOP)
-    wait_for(lambda: trial.worker(1).idle_s > 0.5, what="the standstill")
+def test_evidence_is_kept_before_the_workers_are_ended(held):
+    trial, gate = held(7, run={"steps": 25}, job={"ranks_per_node": 2})
+    freeze(pid := gate.pid(1))
+    gate.open()
+    wait_for(
+        lambda: trial.worker(0).phase is Phase.BACKWARD and trial.worker(0).idle_s > 0.5,
+        what="the standstill",
+    )
     trial.order(ControlPhase.GO, orders=(Order(id="evidence-g0001", kind=OrderKind.EVIDENCE),))
     trial.in_place(2, trial.members())
     found = evidence_of(trial)
@@ -300,21 +304,22 @@ def test_evidence_is_kept_before_the_workers_are_ended(start):
 
 
 @pytest.mark.slow  # tests/supervisor/service/test_fault_matrix.py asks for a dump
-def test_a_dump_leaves_the_workers_alone(start):
-    trial = start(config_of("--step-time", "0.03", run={"steps": 60}, job={"ranks_per_node": 2}))
+def test_a_dump_leaves_the_workers_alone(held):
+    trial, gate = held(3, run={"steps": 60}, job={"ranks_per_node": 2})
     pid = trial.at_step(1, 3).pid
     trial.order(ControlPhase.PREPARE, orders=(Order(id="o-1", kind=OrderKind.DUMP),))
     wait_for(lambda: "o-1" in trial.beat("0").orders_done, what="the order in the beat")
     assert [worker.pid for worker in evidence_of(trial, order="o-1").workers][1] == pid
+    gate.open()
     trial.end()
     assert {item.code for item in trial.exits().values()} == {0}
     assert trial.losses()
 
 
-def test_a_crash_shows_what_the_others_did(start):
-    trial = start(config_of("--step-time", "0.05", run={"steps": 500}, job={"ranks_per_node": 3}))
-    freeze(trial.at_step(2, 3).pid)  # it cannot end by itself, and waits for nobody
-    trial.hit(1, 3, signal.SIGKILL)
+def test_a_crash_shows_what_the_others_did(held):
+    trial, gate = held(3, job={"ranks_per_node": 3})
+    freeze(gate.pid(2))  # it cannot end by itself, and waits for nobody
+    gate.kill(rank=1)
     found = wait_for(lambda: evidence_of(trial), what=f"evidence\n{trial.log()}")
     assert found.why == "a worker failed"
     assert {worker.rank: worker.os_state for worker in found.workers}[2] == "T"
@@ -322,9 +327,9 @@ def test_a_crash_shows_what_the_others_did(start):
     trial.end()
 
 
-def test_a_collector_that_is_stuck_delays_nothing_for_long(start, monkeypatch):
+def test_a_collector_that_is_stuck_delays_nothing_for_long(held, monkeypatch):
     """The directory cannot be written: its name is taken by a FIFO-like obstacle, here a file."""
-    trial = start(config_of("--step-time", "0.03", run={"steps": 25}, job={"ranks_per_node": 2}))
+    trial, _ = held(7, run={"steps": 25}, job={"ranks_per_node": 2})
     place = trial.run.attempt(1).evidence(1)
     place.parent.mkdir(parents=True)
     place.write_text("in the way")

@@ -6,7 +6,6 @@ import time
 
 from slurm.agent.diagnostics import exporter
 from slurm.agent.diagnostics.exporter import Samples, watch
-from tests.slurm.conftest import config_of
 from tests.waiting import wait_for
 
 
@@ -29,11 +28,11 @@ def test_a_driver_that_does_not_answer_is_said_once_and_its_answer_too(monkeypat
     assert said[1:] == ["the GPU driver answers again"]
 
 
-def test_an_exporter_that_ends_is_told_with_its_last_words(start):
+def test_an_exporter_that_ends_is_told_with_its_last_words(held):
     """The agent reaps every child of its own: that must not pass for an end that was meant."""
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        trial = start(config_of("--step-time", "0.1", run={"steps": 2000}, node={"metrics_port": port}))
+        trial, _ = held(1, node={"metrics_port": port})
         wait_for(
             lambda: "metrics: the exporter has ended (OSError: [Errno 98] Address" in trial.log(),
             60,

@@ -11,9 +11,8 @@ from tests.slurm.conftest import config_of
 from tests.waiting import wait_for
 
 
-def test_a_hanging_driver_prevents_no_restart(start, gpus):
-    trial = start(config_of("--step-time", "0.1", run={"steps": 5000}, job={"gpus_per_node": 1}))
-    trial.at_step(0, 1)
+def test_a_hanging_driver_prevents_no_restart(held, gpus):
+    trial, _ = held(1, job={"gpus_per_node": 1}, generation="*")
     gpus.say({"hangs": 1})
     trial.in_place(2, ("0",))
     assert "continuing without the GPU check" in trial.log()
@@ -21,9 +20,8 @@ def test_a_hanging_driver_prevents_no_restart(start, gpus):
 
 
 @pytest.mark.slow  # tests/supervisor/service/test_gpu_health.py uses this check
-def test_the_gpus_are_checked_before_each_restart(start, gpus):
-    trial = start(config_of("--step-time", "0.1", run={"steps": 5000}, job={"gpus_per_node": 1}))
-    trial.at_step(0, 1)
+def test_the_gpus_are_checked_before_each_restart(held, gpus):
+    trial, _ = held(1, job={"gpus_per_node": 1}, generation="*")
     trial.in_place(2, ("0",))
     trial.at_step(0, 1, generation=2)
     gpus.say({"handle": -999})
