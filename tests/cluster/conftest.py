@@ -33,6 +33,7 @@ from tests.cli import Command, run_ciuic
 from tests.cluster import slurm_cluster
 from tests.cluster.site.cluster import INSIDE, Site
 from tests.cluster.slurm_cluster import PACKAGES, Cluster, missing_programs
+from tests.harness.gates import Gate, standin_gate
 from tests.ports import NO_PROVIDERS
 from tests.waiting import wait_for
 
@@ -103,8 +104,18 @@ class Field:
         self.path = ""  # put before PATH for supervisors
         self.runs: list[RunDir] = []
         self._supervisors: list[Command] = []
+        self._held = folder / "held"
+        self._gates: list[Gate] = []
 
     # runs
+
+    def hold(self, *steps: int) -> None:
+        """The stand-in of each later recipe waits at these steps until `release`, or until it is asked to stop."""
+        self._gates += [standin_gate(self._held, step) for step in steps]
+
+    def release(self) -> None:
+        for gate in self._gates:
+            gate.open()
 
     def config(self, *arguments: str, **sections: dict[str, Any]) -> RunConfig:
         return parse(self.recipe(*arguments, **sections), source="test", bases=())
@@ -142,6 +153,9 @@ class Field:
             },
             "alerts": {"wecom": {"base_url": self.robot.url}},
         }
+        if self._gates:
+            command += [f"--gates={self._held}", "--step-time=0"]
+            found["monitor"] |= {"hang_floor_s": 300.0, "first_step_s": 300.0}
         for name, values in sections.items():
             found[name] = {**found.get(name, {}), **values}
         return found
@@ -276,6 +290,7 @@ class Field:
             self.cluster.start_controller()
         for run in self.runs:
             self.cluster.run("scancel", f"--name={run.run_id}", check=False)
+        self.release()
         for node in self.cluster.nodes:
             self.cluster.fail_prolog(node, fail=False)
         self.cluster.heal()

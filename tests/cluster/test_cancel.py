@@ -12,7 +12,8 @@ pytestmark = pytest.mark.slow
 
 
 def training(field):
-    run = field.submit(field.config("--step-time", "0.2", run={"steps": 9000}))
+    field.hold(2)
+    run = field.submit(field.config())
     field.until_step(run, 1)
     return run
 

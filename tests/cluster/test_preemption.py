@@ -23,9 +23,8 @@ NO_FAILURES = {"max_failures": 1}
     ["spot", pytest.param("scavenge", marks=pytest.mark.slow)],  # PreemptMode=REQUEUE, and CANCEL
 )
 def test_a_preempted_run_waits_for_its_turn_and_goes_on(field: Field, partition: str) -> None:
-    config = field.config(
-        "--step-time", "0.05", run={"steps": STEPS}, job={"partition": partition}, supervisor=NO_FAILURES
-    )
+    field.hold(12, 25)
+    config = field.config(job={"partition": partition}, supervisor=NO_FAILURES)
     run = field.submit(config)
     field.supervise()
     field.until_step(run, 12)
@@ -38,9 +37,9 @@ def test_a_preempted_run_waits_for_its_turn_and_goes_on(field: Field, partition:
     back = field.until_event(run, ev.Recovered, 90, at).body
     assert back.attempt == verdict.attempt + 1
     assert urgent not in {row.job_id for row in field.live_jobs(run)}
-    field.hurry.touch()
+    field.release()
     assert field.until_end(run) == "completed"
-    assert losses(run) == expected_losses(STEPS)
+    assert losses(run) == expected_losses(60)
     assert f"({Cause.PREEMPTED}): {verdict.reason}" in field.explain(run)
     field.until_gone(run)
 
@@ -74,7 +73,8 @@ def test_a_requeue_by_an_administrator_is_answered_by_a_new_attempt(field: Field
 @pytest.mark.slow
 def test_a_requeued_job_that_starts_again_unseen_refuses_its_old_attempt(field: Field) -> None:
     """Nobody watches: the job's second start finds the attempt claimed by its first, and leaves with 77."""
-    run = field.submit(field.config("--step-time", "0.05", run={"steps": STEPS}, supervisor=NO_FAILURES))
+    field.hold(12, 25)
+    run = field.submit(field.config(supervisor=NO_FAILURES))
     field.until_step(run, 12)
     first, workers = job_id(run), [Path(f"/proc/{pid_of(run, rank)}") for rank in (0, 1)]
     field.cluster.run("scontrol", "update", f"jobid={first}", "requeue=1")
@@ -97,8 +97,8 @@ def test_a_requeued_job_that_starts_again_unseen_refuses_its_old_attempt(field: 
     field.supervise()
     verdict, back = field.recovered(run, at, 90)
     assert (verdict.cause, back.attempt) == (Cause.PREEMPTED, 2), verdict
-    field.hurry.touch()
+    field.release()
     assert field.until_end(run) == "completed"
     assert len(bodies(run, ev.Judged)) == 1
-    assert losses(run) == expected_losses(STEPS)
+    assert losses(run) == expected_losses(60)
     assert len(history(run).attempts) == 2

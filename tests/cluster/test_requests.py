@@ -53,11 +53,12 @@ def test_a_job_starts_without_the_spare_that_it_cannot_have(field: Field, obstac
     else:
         field.cluster.run("sbatch", "-N2", "--exclusive", "-o", "/dev/null", "--wrap", "sleep 200")
         wait_for(lambda: field.cluster.run("squeue", "-h", "-t", "R"), 30, "the other job")
-    run = field.submit(field.config("--step-time", "0.5", job={"spare_nodes": 1}))
+    field.hold(2)
+    run = field.submit(field.config(job={"spare_nodes": 1}))
     field.supervise()
     told = field.until_event(run, ev.AlertQueued, key="spares:1")
     assert "0 of 1 spare" in told.body.text["en"]
-    field.hurry.touch()
+    field.release()
     assert field.until_end(run) == "completed"
     assert losses(run) == expected_losses(60)
 
@@ -65,7 +66,8 @@ def test_a_job_starts_without_the_spare_that_it_cannot_have(field: Field, obstac
 @slow
 def test_spares_are_cut_to_the_partitions_limit(field: Field) -> None:
     field.cluster.run("scontrol", "update", "PartitionName=scavenge", "MaxNodes=3")
-    run = field.submit(field.config("--step-time", "0.5", job={"spare_nodes": 2, "partition": "scavenge"}))
+    field.hold(2)
+    run = field.submit(field.config(job={"spare_nodes": 2, "partition": "scavenge"}))
     field.until_agents(run, 3)
     assert shown(field, run, "%D") == "3"
 
@@ -78,7 +80,8 @@ def test_a_range_that_sbatch_refuses_is_submitted_without_spares(field: Field, t
     sbatch.write_text(f'#!/bin/sh\n{refusal}\nexec {shutil.which("sbatch")} "$@"\n')
     sbatch.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    run = field.submit(field.config("--step-time", "0.5", job={"spare_nodes": 1}))
+    field.hold(2)
+    run = field.submit(field.config(job={"spare_nodes": 1}))
     wait_for(lambda: shown(field, run, "%T") == "RUNNING", 30, "the job")
     assert shown(field, run, "%D") == "2"
 

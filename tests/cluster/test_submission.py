@@ -86,9 +86,8 @@ def test_what_people_do_to_jobs(field: Field) -> None:
     het = field.cluster.run(
         "sbatch", "--parsable", "-N1", "--hold", "-o", "/dev/null", ":", "-N1", "--wrap", "sleep 60"
     )
-    config = field.config(
-        "--step-time", "0.1", run={"steps": 5000}, job={"sbatch": {"gres": "gpu:1", "hold": ""}}
-    )
+    field.hold(5)
+    config = field.config(job={"sbatch": {"gres": "gpu:1", "hold": ""}})
     run = field.submit(config)
     field.supervise()
     held = field.until_event(run, ev.AlertQueued, 30)

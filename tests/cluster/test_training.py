@@ -67,20 +67,18 @@ def test_recovered_equals_uninterrupted_on_slurm(field: Field, corpus, warm, tmp
 @pytest.mark.parametrize("limits", cases([1, 2], default=[1]))
 def test_jobs_are_chained_at_the_time_limit(field: Field, limits: int) -> None:
     """Slurm's own signal: saved by every rank, chained, and no failure counted (one would have been too many)."""
+    field.hold(5, 15, 25)
     run = field.submit(
         field.config(
-            "--step-time",
-            "0.2",
-            run={"steps": 2500},
             job={"nodes": 1, "ranks_per_node": 2, "time_limit_min": 1, "signal_before_limit_s": 10},
             supervisor={"max_failures": 1},
         )
     )
     field.supervise()
     field.until_event(run, ev.AttemptIntended, 200, attempt=limits + 1)
-    field.hurry.touch()
+    field.release()
     assert field.until_end(run) == "completed"
-    assert losses(run) == expected_losses(2500)
+    assert losses(run) == expected_losses(60)
     found = bodies(run, ev.Judged)
     assert {(item.verdict, item.cause) for item in found} == {(VerdictKind.SAVED, Cause.TIME_LIMIT)}
     assert not any(item.repeated_steps for item in history(run).faults), "a save was not complete"
