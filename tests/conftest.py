@@ -111,18 +111,6 @@ def gpu_bench(tmp_path, gpu_warm, corpus):
 
 
 @pytest.fixture
-def place(tmp_path):
-    """A root for real runs, with a mock webhook bot."""
-    from supervisor.demo.webhook_server import Robot
-    from tests.supervisor.place import Place
-
-    with Robot() as robot:
-        made = Place(tmp_path, robot)
-        yield made
-        made.close()
-
-
-@pytest.fixture
 def harness(tmp_path):
     """For a test that injects faults into a real run."""
     from tests.harness.harness import Harness

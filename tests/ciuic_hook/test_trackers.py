@@ -9,9 +9,6 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from contract.journaling import _events as ev
-from supervisor.demo.webhook_server import Robot
-from tests.supervisor.place import Place, bodies, history
-from tests.waiting import wait_for
 
 slow = pytest.mark.slow
 QUIET = {
@@ -80,29 +77,22 @@ if os.environ["CIUIC_GENERATION"] == "1":
 """
 
 
-def test_a_warm_restart_continues_both_runs(tmp_path, python):
+def test_a_warm_restart_continues_both_runs(harness, tmp_path, python):
     (tmp_path / "train.py").write_text(RESTARTED)
-    with Robot() as robot:
-        (tmp_path / "recipe.toml").write_text(
-            f'job = {{command = ["{python}", "train.py"], workdir = "."}}\ncheckpoint.resume = "self"\n'
-            f'supervisor.tick_s = 0.1\nalerts.wecom.base_url = "{robot.url}"\n'
-        )
-        quiet = [
-            f"--set=job.environment.{name}={json.dumps(value)}"
-            for name, value in (QUIET | {"HOME": str(tmp_path)}).items()
-        ]
-        place = Place(tmp_path, robot)
-        try:
-            run = place.root.run(
-                place.ciuic("submit", str(tmp_path / "recipe.toml"), *quiet).stdout.split()[-1]
-            )
-            place.supervise()
-            wait_for(lambda: history(run).state.final, seconds=200, what="the end of the run")
-        finally:
-            place.close()
+    (tmp_path / "recipe.toml").write_text(
+        f'job = {{command = ["{python}", "train.py"], workdir = "."}}\ncheckpoint.resume = "self"\n'
+        f'supervisor.tick_s = 0.1\nalerts.wecom.base_url = "{harness.bot.url}"\n'
+    )
+    quiet = [
+        f"job.environment.{name}={json.dumps(value)}"
+        for name, value in (QUIET | {"HOME": str(tmp_path)}).items()
+    ]
+    run = harness.create(tmp_path / "recipe.toml", *quiet)
+    harness.fork_supervisor()
+    run.wait_for_end()
     first, second = (tmp_path / "ids").read_text().splitlines()
-    assert (first, history(run).state) == (second, "completed")
-    assert history(run).generation(1, 2).warm, bodies(run, ev.GenerationWent)
+    assert (first, run.history().state) == (second, "completed")
+    assert run.history().generation(1, 2).warm, run.events(ev.GenerationWent)
     assert len(list(tmp_path.glob(f"wandb/offline-run-*-{first.split()[0]}*"))) == 2
 
 

@@ -20,7 +20,7 @@ from tests.cluster.conftest import cluster  # noqa: F401
 from tests.docs.examples import WALKTHROUGHS
 from tests.docs.pages import block
 from tests.ports import free_port
-from tests.supervisor.place import wait_for_state
+from tests.supervisor.conftest import history
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("checkout")]
@@ -76,7 +76,7 @@ def test_a_run_is_watched_profiled_and_resharded():
     arguments = WALKTHROUGHS["dashboard"].replace("8420", str(port)).split()[1:]
     supervisor = Command(*arguments, env=os.environ, stdout=log, stderr=log)
     try:
-        wait_for_state(run, "running", 300)
+        wait_for(lambda: history(run).state == "running", 300, "the training")
         with closing(HTTPConnection("127.0.0.1", port)) as dashboard:
             dashboard.request("GET", "/")
             assert dashboard.getresponse().status == 200

@@ -5,9 +5,6 @@ import sys
 import pytest
 
 from contract.journaling import _events as ev
-from contract.layout import RunDir
-from supervisor.demo.webhook_server import Robot
-from tests.supervisor.place import Place, bodies, history, wait_for_state
 from tests.waiting import wait_for
 
 FROZEN_WEIGHTS_MISSING = """
@@ -28,25 +25,14 @@ pydantic.create_model("ZeroConfig", stage=(int, 0))(stage="two")
     ],
     ids=["misfit", "pydantic"],
 )
-def test_alert_status_and_explain_name_the_fault(tmp_path, program, words):
-    (tmp_path / "train.py").write_text(program)
-    with Robot() as robot:
-        recipe = tmp_path / "recipe.toml"
-        recipe.write_text(
-            f'job.command = ["{sys.executable}", "train.py"]\ncheckpoint.resume = "self"\n'
-            f'supervisor.tick_s = 0.1\nalerts.wecom.base_url = "{robot.url}"\n'
-        )
-        place = Place(tmp_path, robot)
-        try:
-            done = place.ciuic("submit", str(recipe))
-            run = RunDir(path=place.root.path / done.stdout.split()[-1])
-            place.supervise()
-            wait_for_state(run, "failed", 180)  # two cold starts of torch
-            wait_for(lambda: history(run).newest.ended, what="the end of the job")
-            told = [place.ciuic(command, run.run_id).stdout for command in ("status", "explain")]
-            told.append(bodies(run, ev.AlertQueued)[-1].text["en"])
-        finally:
-            place.close()
+def test_alert_status_and_explain_name_the_fault(harness, program, words):
+    (harness.project / "train.py").write_text(program)
+    run = harness.run(sys.executable, "train.py", settings=["checkpoint.resume=self"])
+    harness.fork_supervisor()
+    run.wait_for_end("failed")
+    wait_for(lambda: run.history().newest.ended, what="the end of the job")
+    told = [harness.ciuic(command, run.id).stdout for command in ("status", "explain")]
+    told.append(run.events(ev.AlertQueued)[-1].text["en"])
     for text in (" ".join(text.split()) for text in told):
         assert [word for word in words if word not in text] == []
         assert [word for word in ("--verify", "I/O", "storage", "For further") if word in text] == []

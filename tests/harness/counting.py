@@ -9,16 +9,19 @@ from pathlib import Path
 import ciuic
 from supervisor.service.reconcile import Supervision
 
-FOLDER = Path(sys.argv.pop(1))
-plain_tick = Supervision.tick
+
+def count_into(folder: Path) -> None:
+    plain_tick = Supervision.tick
+
+    def tick(self):
+        plain_tick(self)
+        if self.looked:
+            with (folder / self.run.run_id).open("a") as file:
+                file.write(".")
+
+    Supervision.tick = tick
 
 
-def tick(self):
-    plain_tick(self)
-    if self.looked:
-        with (FOLDER / self.run.run_id).open("a") as file:
-            file.write(".")
-
-
-Supervision.tick = tick
-ciuic.main()
+if __name__ == "__main__":
+    count_into(Path(sys.argv.pop(1)))
+    ciuic.main()

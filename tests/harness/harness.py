@@ -21,11 +21,14 @@ import uuid
 from contextlib import ExitStack
 from pathlib import Path
 
+from contract.config import dump, load
 from contract.layout import Root, RunDir
 from slurm.agent.workers.progress_records import page_directory
+from slurm.submission.create import create_run, first_attempt
 from supervisor.demo.webhook_server import Robot
 from tests.cli import run_ciuic
 from tests.harness.containers import Container
+from tests.harness.forked import ForkedSupervisor
 from tests.harness.gates import Gate
 from tests.harness.run import Run, is_running
 from tests.ports import NO_PROVIDERS
@@ -43,6 +46,7 @@ SETTINGS = (
     "supervisor.backoff_s=0",
     "alerts.wecom.language=en",
 )
+UNMANAGED = 'metadata.labels={"ciuic.io/watchdog" = "false"}'
 
 
 class Harness:
@@ -60,6 +64,7 @@ class Harness:
         self._supervisors: list[subprocess.Popen] = []
         self.gates: list[Gate] = []
         self._runs: list[Run] = []
+        self._created: list[Run] = []
         self._containers: list[Container] = []
 
     # The program
@@ -102,6 +107,40 @@ class Harness:
         gated = f"job.environment.PYTHONPATH={json.dumps(str(self.project))}"
         return self.submit(recipe, gated, *settings, python=python)
 
+    def create(self, recipe: Path, *settings: str, start=True) -> Run:
+        """A local run without the harness's settings, made in this process. Without `start`, it has no job yet."""
+        config = load(recipe, settings)
+        self._created.append(run := self.adopt(create_run(config, self.root.path)))
+        if start:
+            assert not first_attempt(run.directory, config).problem
+        return run
+
+    def standin_recipe(self, *arguments: str, steps=40, nodes=1, ranks=2, settings=()) -> Path:
+        """tests/standin.py with `ranks` on each node. Its steps take no time, and its alerts are in Chinese."""
+        command = [sys.executable, "-P", str(STANDIN), f"--gates={self.project}", "--step-time=0", *arguments]
+        (recipe := self.folder / "standin.toml").write_text(
+            f"""
+            run = {{name = "t", steps = {steps}}}
+            metadata.labels."ciuic.io/watchdog" = "true"
+            job = {{nodes = {nodes}, ranks_per_node = {ranks}, warm = false, command = {json.dumps(command)}}}
+            checkpoint.interval_steps = 5
+            alerts.wecom.base_url = "{self.bot.url}"
+            """
+        )
+        every = (*SETTINGS, "monitor.beat_s=0.1", "alerts.wecom.language=zh", *settings)
+        recipe.write_text(dump(load(recipe, every)))
+        return recipe
+
+    def standin(self, *arguments: str, start=True, **recipe) -> Run:
+        return self.create(self.standin_recipe(*arguments, **recipe), start=start)
+
+    def standin_at(self, step: int, *arguments: str, nodes=1, ranks=2, **recipe) -> tuple[Run, Gate]:
+        """Returns when all its ranks are held at this step. A pause lets them pass, so it saves the next step."""
+        gate = self.gate(step, "pausable")
+        run = self.standin(*arguments, nodes=nodes, ranks=ranks, **recipe)
+        run.wait_at(gate, nodes * ranks)
+        return run, gate
+
     def container(self, *command, **machine) -> Container:
         self._containers.append(Container(self, *command, **machine))
         return self._containers[-1]
@@ -122,6 +161,18 @@ class Harness:
             )
         return self._supervisors[-1]
 
+    def fork_supervisor(self, *options: str, **variables: str) -> ForkedSupervisor:
+        """`supervise` without the cost of its imports."""
+        environment = self.environment() | variables
+        process = ForkedSupervisor(*options, env=environment, log=self._log, iterations=self._iterations)
+        self._supervisors.append(process)
+        return process
+
+    @property
+    def log(self) -> Path:
+        """The output of all supervisors."""
+        return self._log
+
     def supervisor_pids(self) -> list[int]:
         """Of the living ones. Fails if one has exited with an error."""
         failed = [process.returncode for process in self._supervisors if (process.poll() or 0) > 0]
@@ -133,9 +184,9 @@ class Harness:
         path = self._iterations / run_id
         return path.stat().st_size if path.exists() else 0
 
-    def ciuic(self, *arguments, check=True, python=None) -> subprocess.CompletedProcess[str]:
+    def ciuic(self, *arguments, check=True, python=None, **variables) -> subprocess.CompletedProcess[str]:
         """Any command, in the project and to its end."""
-        place = {"env": self.environment(), "cwd": self.project}
+        place = {"env": self.environment() | variables, "cwd": self.project}
         if python is None:
             done = run_ciuic(*arguments, **place)
         else:
@@ -167,7 +218,9 @@ class Harness:
         def job_runs():
             return any(is_running(beat.pid) for beat in run.heartbeats())
 
-        if run.directory.journal.exists() and (job_runs() or not run.history().state.final):
+        if run in self._created:
+            run.kill_jobs()
+        elif run.directory.journal.exists() and (job_runs() or not run.history().state.final):
             self.ciuic("cancel", run.id, check=False)
             wait_for(lambda: not job_runs(), what=f"the end of the job of {run.id}")
 

@@ -2,6 +2,7 @@
 
 import json
 
+from contract.journaling import _events as ev
 from contract.journaling.journal import JournalReader
 from contract.journaling.replay import fold
 from contract.layout import RunDir
@@ -9,7 +10,9 @@ from contract.protocol.control import read_control
 from contract.protocol.heartbeat import read_beat
 from contract.protocol.metrics import merged
 from contract.snapshots.report import snapshot_report
+from slurm import processes
 from slurm.process_tree import read_process
+from slurm.scheduler.queue import Job, LocalQueue
 from tests.harness.gates import Gate
 from tests.waiting import wait_for
 
@@ -28,6 +31,19 @@ class Run:
 
     def history(self):
         return fold(JournalReader(self.directory.journal).new())
+
+    def verdicts(self) -> list[tuple[int, int, str, str]]:
+        return [(item.attempt, item.generation, item.verdict, item.cause) for item in self.events(ev.Judged)]
+
+    def workers(self, attempt=1, generation=None) -> dict:
+        """The newest heartbeat of each rank."""
+        beats = filter(None, map(read_beat, self.directory.attempt(attempt).beats.glob("*")))
+        return {
+            item.rank: item
+            for beat in beats
+            if generation in {None, beat.generation}
+            for item in beat.workers
+        }
 
     def heartbeats(self) -> list:
         """Those of the newest attempt."""
@@ -50,6 +66,27 @@ class Run:
         for path in sorted(self.directory.attempts.glob("*/logs/*")):
             lines += [f"--- {path}", path.read_text(errors="replace")[-3000:]]
         return "\n".join(lines)
+
+    # The processes of a local job
+
+    def agents(self, attempt: int) -> list[processes.Found]:
+        return [item for item in processes.find(self.directory, attempt) if item.role is processes.Role.AGENT]
+
+    def alive(self) -> list[int]:
+        """The attempts that have a living agent."""
+        return list(filter(self.agents, self._attempts()))
+
+    def kill_jobs(self) -> None:
+        """Whatever has become of the journal and the settings."""
+        queue = LocalQueue()
+        for job in (Job(run=self.directory, attempt=number) for number in self._attempts()):
+            wait_for(
+                lambda job=job: queue.cancel(job, force=True) and not queue.look([job])[job.key].state.alive,
+                what="the end of the job",
+            )
+
+    def _attempts(self) -> list[int]:
+        return sorted(int(path.name) for path in self.directory.attempts.glob("[0-9]*"))
 
     # Barriers
 
@@ -99,8 +136,14 @@ class Run:
         self.wait(held, f"the snapshot of step {step}")
         self.settle()
 
-    def wait_for_end(self, state="completed", seconds=200) -> None:
-        self.wait(lambda: self.history().state == state, f"the state {state}", seconds)
+    def wait_for_end(self, state="completed", seconds=200):
+        return self.wait_for_state(state, seconds)
+
+    def wait_for_state(self, state: str, seconds=200):
+        """Returns the history."""
+        return self.wait(
+            lambda: (found := self.history()).state == state and found, f"the state {state}", seconds
+        )
 
     def wait(self, condition, what: str, seconds=200):
         """The first true value of `condition`. Fails at once if the run ends without one, or a supervisor fails."""

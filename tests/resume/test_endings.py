@@ -9,7 +9,6 @@ from ciuic_hook.resume._entries import Kind, of_kind
 from contract.journaling import _events as ev
 from slurm.agent._custom.checkpoints.ledger import Ledger
 from tests.resume.test_nan_runs import NUMBERED, PROGRAMS, TORCHRUN, Run
-from tests.supervisor.place import bodies, history
 from tests.waiting import wait_for
 
 slow = pytest.mark.slow
@@ -18,19 +17,19 @@ pytestmark = pytest.mark.timeout(600)
 
 
 @pytest.fixture
-def start(place, tmp_path):
+def start(harness, tmp_path):
     def run(program, arguments, *settings):
         words, python = arguments.split(), sys.executable
         if "old" in words:
             python = os.environ.get("CIUIC_OLD_PYTHON") or pytest.skip("CIUIC_OLD_PYTHON is not set")
         command = [python, *(TORCHRUN if "ranks" in words else ()), PROGRAMS / f"ending_{program}.py", *words]
-        return Run(place, tmp_path, command, [*([] if "trainer" in words else [NUMBERED]), *settings])
+        return Run(harness, tmp_path, command, [*([] if "trainer" in words else [NUMBERED]), *settings])
 
     return run
 
 
 def failures(run):
-    return [item for item in bodies(run.run, ev.Judged) if not isinstance(item, ev.Noticed)]
+    return [item for item in run.run.events(ev.Judged) if not isinstance(item, ev.Noticed)]
 
 
 @pytest.mark.parametrize(
@@ -96,7 +95,7 @@ def test_trainer_4_continues_in_a_stream_that_it_had_repeated(start):
 def test_a_trainer_that_finds_no_data_after_a_restart_has_not_finished(start):
     run = start("torch", "trainer stream vanishes dies")
     assert "had reached step" in run.ends("failed").reason
-    assert not of_kind(Ledger(run.run).read(), Kind.FINISHED)
+    assert not of_kind(Ledger(run.run.directory).read(), Kind.FINISHED)
 
 
 @slow
@@ -121,18 +120,18 @@ def test_a_deadlock_that_recurs_stops_the_run(start):
 
 
 @slow
-def test_a_program_without_torch_does_not_outlive_its_exception(place, tmp_path):
+def test_a_program_without_torch_does_not_outlive_its_exception(harness, tmp_path):
     command = ["sh", "-c", '"$@"; exit $?', "sh", sys.executable, PROGRAMS / "ending_log.py", "raises"]
-    run = Run(place, tmp_path, command, [NUMBERED])
+    run = Run(harness, tmp_path, command, [NUMBERED])
     run.ends("completed")
     assert "ValueError: bad batch" in failures(run)[0].reason
 
 
 @slow
-def test_a_command_that_does_not_wait_for_its_training_has_failed(place, tmp_path):
+def test_a_command_that_does_not_wait_for_its_training_has_failed(harness, tmp_path):
     script = '"$@" & while [ ! -e step-10.json ]; do sleep 0.1; done'
     command = ["sh", "-c", script, "sh", sys.executable, *TORCHRUN, PROGRAMS / "ending_torch.py", "locks"]
-    assert "still training (2)" in Run(place, tmp_path, command, [NUMBERED]).ends("failed").reason
+    assert "still training (2)" in Run(harness, tmp_path, command, [NUMBERED]).ends("failed").reason
 
 
 @pytest.mark.parametrize(
@@ -197,7 +196,7 @@ def test_an_idle_deadlock_restarts_after_the_grace_period_and_never_looks_health
     (failure,) = failures(run)
     assert failure.limits["setting"] == "monitor.hang_grace_s"
     assert failure.suspects == (int("ranks" in arguments),)
-    assert history(run.run).stalls[-1].over is None
+    assert run.run.history().stalls[-1].over is None
 
 
 @slow

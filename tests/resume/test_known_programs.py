@@ -18,7 +18,6 @@ from tests.resume.test_nan_runs import PROGRAMS as FOLDER
 from tests.resume.test_nan_runs import TORCHRUN, Run
 from tests.resume.test_replicas import await_copy, submit
 from tests.storage import CREDENTIALS
-from tests.supervisor.place import bodies, history, wait_for_state
 from tests.waiting import wait_for
 
 __all__ = ["submit"]
@@ -29,10 +28,10 @@ slow = pytest.mark.slow
 
 
 @pytest.fixture
-def start(place, tmp_path):
+def start(harness, tmp_path):
     def run(program, arguments, *settings, files=(), launcher=()):
         command = [sys.executable, *launcher, program, *arguments.split()]
-        return Run(place, tmp_path, command, [STOP, *settings], dict(files))
+        return Run(harness, tmp_path, command, [STOP, *settings], dict(files))
 
     return run
 
@@ -40,9 +39,8 @@ def start(place, tmp_path):
 def follow_advice(run, text):
     """Run the command that the text gives."""
     line = next(line for line in text.splitlines() if line.startswith("ciuic resume"))
-    done = run.place.ciuic(*shlex.split(line)[1:])
-    assert done.returncode == 0, done.stdout + done.stderr
-    wait_for_state(run.run, "completed", 100)
+    run.harness.ciuic(*shlex.split(line)[1:])
+    run.run.wait_for_end()
 
 
 @pytest.mark.parametrize(
@@ -57,7 +55,7 @@ def test_megatron_continues_from_what_its_marker_names(start, arguments, setting
     run = start(MEGATRON, arguments, settings, files={"do-tear-30": "x"})
     run.ends("completed")
     assert run.starts == [0, 20]
-    assert [item.step for item in bodies(run.run, ev.CheckpointSeen)][:2] == [10, 20]
+    assert [item.step for item in run.run.events(ev.CheckpointSeen)][:2] == [10, 20]
     assert any("step 20" in text and "restart" in text.lower() for text in run.alerts)
     assert "moved the incomplete checkpoint" in run.show("logs")
 
@@ -65,7 +63,7 @@ def test_megatron_continues_from_what_its_marker_names(start, arguments, setting
 def test_a_lost_checkpoint_and_its_marker_are_put_back(start):
     run = start(MEGATRON, f"{RESUMING} --hold 25", files={"do-kill-25": "x"})
     complete = "protected/kept/*/a*/iter_0000020"  # not `partial-*`, which is still being copied
-    wait_for(lambda: list(run.run.path.glob(complete)), what="the protected copy")
+    wait_for(lambda: list(run.run.directory.path.glob(complete)), what="the protected copy")
     shutil.rmtree(run.project / "out/iter_0000020")
     (run.project / "out" / MARKER).write_text("")
     (run.project / "go").touch()
@@ -82,17 +80,17 @@ def test_a_torn_first_save_leaves_the_marker_on_the_checkpoint_from_before_the_r
 
 
 @slow
-def test_megatron_continues_from_a_replica(place, submit, tmp_path):
+def test_megatron_continues_from_a_replica(harness, submit, tmp_path):
     project = tmp_path / "project"
     (project / "do-kill-25").write_text("x")
     run = submit("megatron_standin.py", arguments=f"{RESUMING} --hold 25")
     await_copy(run, 20)
     shutil.rmtree(project / "out")
-    shutil.rmtree(run.path / "protected")
+    shutil.rmtree(run.directory.path / "protected")
     (project / "go").touch()
-    wait_for_state(run, "completed")
+    run.wait_for_end()
     assert (project / "starts").read_text().split() == ["0", "20"]
-    assert place.ciuic("checkpoints", run.run_id, "--verify", **CREDENTIALS).returncode == 0
+    harness.ciuic("checkpoints", run.id, "--verify", **CREDENTIALS)
 
 
 @pytest.mark.parametrize(
@@ -106,13 +104,13 @@ def test_megatron_continues_from_a_replica(place, submit, tmp_path):
 )
 def test_a_pause_sends_megatrons_signal_and_its_exit_with_0_counts_as_saved(start, options, launcher):
     run = start(MEGATRON, f"{RESUMING} --hold 13 --exit-signal-handler {options}", launcher=launcher)
-    wait_for(lambda: run.place.facts(run.run)["step"] == 13, seconds=100, what="iteration 13")
-    assert run.place.ciuic("pause", run.run.run_id).returncode == 0
-    wait_for_state(run.run, "paused")
-    assert history(run.run).newest_checkpoint.step == 13
+    wait_for(lambda: run.run.status()["step"] == 13, seconds=100, what="iteration 13")
+    run.harness.ciuic("pause", run.run.id)
+    run.run.wait_for_end("paused")
+    assert run.run.history().newest_checkpoint.step == 13
     assert "did not save" not in run.show("status")
-    assert run.place.ciuic("resume", run.run.run_id).returncode == 0
-    wait_for_state(run.run, "completed", 100)
+    run.harness.ciuic("resume", run.run.id)
+    run.run.wait_for_end()
     assert run.starts == [0, 13]
 
 
@@ -121,7 +119,7 @@ def test_exit_code_16_is_restarted_even_twice_at_one_iteration(start, launcher):
     run = start(MEGATRON, RESUMING, files={"do-rerun-14": "xx"}, launcher=launcher)
     run.ends("completed")
     assert run.starts == [0, 14, 14]
-    assert [item.entry for item in bodies(run.run, ev.Judged)][:2] == ["megatron-rerun"] * 2
+    assert [item.entry for item in run.run.events(ev.Judged)][:2] == ["megatron-rerun"] * 2
 
 
 def test_megatron_without_load_is_told_the_option(start):
@@ -130,7 +128,7 @@ def test_megatron_without_load_is_told_the_option(start):
     option = f"""--set 'checkpoint.resume_args=["--load", "{run.project / "out"}"]'"""
     warning, stop = run.alerts[0], run.alerts[-1]
     assert "no known way to resume" in warning
-    refusal = run.place.ciuic("resume", run.run.run_id)
+    refusal = run.harness.ciuic("resume", run.run.id, check=False)
     for text in (warning, stop, run.show("status"), refusal.stdout + refusal.stderr):
         assert option in text
     follow_advice(run, stop)
@@ -177,7 +175,7 @@ def test_a_bar_over_the_remaining_steps_continues_the_count(start):
     run = start("own.py", "", *settings, files={"own.py": source})
     run.ends("completed")
     assert run.starts == [0, 20]
-    assert run.place.facts(run.run)["step"] in {29, 30}
+    assert run.run.status()["step"] in {29, 30}
 
 
 # Only the calls that the hook wraps, and each program's way to save and to log.

@@ -9,10 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from contract.config import load
 from contract.journaling import _events as ev
-from slurm.submission.create import create_run, first_attempt
-from tests.supervisor.place import bodies, history
 from tests.waiting import wait_for
 
 PROGRAMS = Path(__file__).parents[1] / "programs"
@@ -33,9 +30,8 @@ slow = pytest.mark.slow
 
 
 class Run:
-    def __init__(self, place, folder, command, settings, files=None):
-        self.place, self.project = place, folder / "project"
-        self.project.mkdir()
+    def __init__(self, harness, folder, command, settings, files=None):
+        self.harness, self.project = harness, harness.project
         for name, content in (files or {}).items():
             (self.project / name).parent.mkdir(parents=True, exist_ok=True)
             (self.project / name).write_text(content)
@@ -43,18 +39,17 @@ class Run:
             command=json.dumps(list(map(str, command))),
             mode="node" if TORCHRUN[1] in command else "rank",
             settings="\n".join(settings),
-            url=place.robot.url,
+            url=harness.bot.url,
         )
         (folder / "recipe.toml").write_text(text)
-        self.run = create_run(config := load(folder / "recipe.toml"), place.root.path)
-        assert not first_attempt(self.run, config).problem
-        place.supervise()
+        self.run = harness.create(folder / "recipe.toml")
+        harness.fork_supervisor()
 
     def ends(self, state):
-        wait_for(lambda: history(self.run).state.final, seconds=200, what="the end of the run")
+        wait_for(lambda: self.run.history().state.final, seconds=200, what="the end of the run")
         print(*self.alerts, sep="\n\n")  # shown if the test fails
-        assert history(self.run).state == state
-        return history(self.run)
+        assert self.run.history().state == state
+        return self.run.history()
 
     @property
     def starts(self):
@@ -62,13 +57,13 @@ class Run:
 
     @property
     def alerts(self):
-        return [item.text["en"] for item in bodies(self.run, ev.AlertQueued)]
+        return [item.text["en"] for item in self.run.events(ev.AlertQueued)]
 
     def kept(self, name):
-        return list(self.run.path.glob(f"protected/kept/*/*/{name}"))
+        return list(self.run.directory.path.glob(f"protected/kept/*/*/{name}"))
 
     def show(self, command, *options):
-        return " ".join(self.place.ciuic(command, self.run.run_id, *options).stdout.split())
+        return " ".join(self.harness.ciuic(command, self.run.id, *options, check=False).stdout.split())
 
     def after_clean_up(self, name, count):
         wait_for(lambda: len(self.kept(name)) == count, what="the clean-up")
@@ -76,21 +71,21 @@ class Run:
 
 
 @pytest.fixture
-def logging(place, tmp_path):
+def logging(harness, tmp_path):
     def start(arguments, *settings):
-        return Run(place, tmp_path, [sys.executable, PROGRAMS / "nan_log.py", *arguments.split()], settings)
+        return Run(harness, tmp_path, [sys.executable, PROGRAMS / "nan_log.py", *arguments.split()], settings)
 
     return start
 
 
 @pytest.fixture
-def training(place, tmp_path):
+def training(harness, tmp_path):
     def start(arguments, *settings):
         words, python = arguments.split(), sys.executable
         if "old" in words:
             python = os.environ.get("CIUIC_OLD_PYTHON") or pytest.skip("CIUIC_OLD_PYTHON is not set")
         launcher = TORCHRUN if "ranks" in words else ()
-        return Run(place, tmp_path, [python, *launcher, PROGRAMS / "nan_torch.py", *words], settings)
+        return Run(harness, tmp_path, [python, *launcher, PROGRAMS / "nan_torch.py", *words], settings)
 
     return start
 
@@ -125,7 +120,7 @@ def test_nan_that_recurs_fails_the_run_and_names_its_step_and_the_kept_checkpoin
     for text in (run.alerts[-1], reason):
         assert "came back at step 13" in text
         assert str(kept.parent) in text.partition("the last finite checkpoint")[2]
-    assert not any(item.nodes for item in bodies(run.run, ev.Judged))
+    assert not any(item.nodes for item in run.run.events(ev.Judged))
     assert not any("Training continues" in text for text in run.alerts)
     assert not list(run.project.rglob("*15*"))
 
@@ -205,7 +200,7 @@ def test_a_program_that_only_logs_nan_goes_back_behind_its_rotated_checkpoints(l
 def test_a_resumed_run_does_not_see_the_checkpoints_after_the_nan(logging):
     run = logging("--once", NUMBERED, 'numerics.on_nan = "stop"')
     run.ends("failed")
-    assert run.place.ciuic("resume", run.run.run_id).returncode == 0
+    run.harness.ciuic("resume", run.run.id)
     wait_for(lambda: len(run.starts) == 2, what="the second start")
     run.ends("completed")
     assert run.starts == [0, 15]

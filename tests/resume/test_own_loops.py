@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -10,7 +11,6 @@ from ciuic_hook.resume._entries import Kind, of_kind
 from contract.journaling import _events as ev
 from slurm.agent._custom.checkpoints.ledger import Ledger
 from tests.resume.test_nan_runs import PROGRAMS, SELF, TORCHRUN, Run, slow
-from tests.supervisor.place import bodies, history, wait_for_state, workers
 from tests.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(900)
@@ -46,10 +46,10 @@ def undisturbed(command, folder):
 
 
 @pytest.fixture
-def start(place, tmp_path):
+def start(harness, tmp_path):
     def start(arguments, setting, *files):
         command = command_of(arguments)
-        run = Run(place, tmp_path, command, [setting], dict.fromkeys(files, ""))
+        run = Run(harness, tmp_path, command, [setting], dict.fromkeys(files, ""))
         run.undisturbed = lambda: undisturbed(command, tmp_path / "alone")
         return run
 
@@ -57,13 +57,13 @@ def start(place, tmp_path):
 
 
 def saves(run):
-    return [(item.framework, item.step) for item in of_kind(Ledger(run.run).read(), Kind.SAVED)]
+    return [(item.framework, item.step) for item in of_kind(Ledger(run.run.directory).read(), Kind.SAVED)]
 
 
 def slowed_down(run):
     def found():
-        assert not history(run.run).state.final, run.alerts
-        ranks = [item for item in workers(run.run).values() if not item.stand_in and item.step > 20]
+        assert not run.run.history().state.final, run.alerts
+        ranks = [item for item in run.run.workers().values() if not item.stand_in and item.step > 20]
         return ranks if 0 in {item.rank for item in ranks} else None
 
     for rank in wait_for(found, seconds=200, what="step 21"):
@@ -73,12 +73,12 @@ def slowed_down(run):
 
 def pause(run):
     run.show("pause")
-    wait_for_state(run.run, "paused", 100)
+    run.run.wait_for_end("paused")
     return saves(run)[-1][1]
 
 
 def assert_hook_worked(run):
-    logs = "".join(path.read_text() for path in run.run.path.rglob("*.log"))
+    logs = "".join(path.read_text() for path in run.run.directory.path.rglob("*.log"))
     assert " is off" not in logs
     return logs
 
@@ -99,15 +99,15 @@ def test_a_loop_resumes_after_a_kill_and_saves_on_each_pause(start, arguments, f
     assert saves(run) == [(framework, 5), (framework, 10), (framework, 15)]
     first = pause(run)
     run.show("resume")
-    wait_for(lambda: any(item.step > first + 1 for item in workers(run.run, 2).values()), 100, "a step")
+    wait_for(lambda: any(item.step > first + 1 for item in run.run.workers(2).values()), 100, "a step")
     second = pause(run)  # the program has not saved since
     (run.project / "slow").unlink()
     run.show("resume")
-    wait_for_state(run.run, "completed", 200)
+    run.run.wait_for_end()
     assert 20 < first < second
     assert run.starts == [0, 10, first, second]
     assert weights_in(run.project) == run.undisturbed()
-    assert "none" not in {item.method for item in bodies(run.run, ev.ResumeMethodFound)}
+    assert "none" not in {item.method for item in run.run.events(ev.ResumeMethodFound)}
     assert_hook_worked(run)
 
 
@@ -153,7 +153,7 @@ def test_a_save_is_not_repeated_if_the_call_alone_does_not_make_the_checkpoint(s
     assert bool(run.kept("position.json")) == ("beside" in arguments)
     (run.project / "slow").unlink()
     run.show("resume")
-    wait_for_state(run.run, "completed", 200)
+    run.run.wait_for_end()
     assert run.starts == [0, 15]
 
 
@@ -190,7 +190,7 @@ def test_a_loop_that_saves_without_accelerate_is_not_restarted_at_step_0(start):
 def test_other_files_in_the_folder_are_no_part_of_a_checkpoint(start):
     run = start("accelerate single here", SELF, "slow", "notes.txt")
     slowed_down(run)
-    names = {os.path.basename(name) for name in of_kind(Ledger(run.run).read(), Kind.SAVED)[-1].files}  # noqa: PTH119
+    names = {Path(name).name for name in of_kind(Ledger(run.run.directory).read(), Kind.SAVED)[-1].files}
     assert names == {"model.safetensors", "optimizer.bin", "scheduler.bin", "random_states_0.pkl"}
     (run.project / "slow").unlink()
     run.ends("completed")

@@ -1,5 +1,6 @@
 """What the supervisor's tests share: a webhook server and a run directory written by hand."""
 
+import subprocess
 import time
 from pathlib import Path
 
@@ -7,9 +8,11 @@ import pytest
 
 from contract.config import RunConfig, dump
 from contract.journaling import _events as ev
-from contract.journaling.journal import Journal
+from contract.journaling.journal import Journal, JournalReader
+from contract.journaling.replay import fold
 from contract.layout import Root, RunDir
 from supervisor.demo.webhook_server import Robot
+from tests.harness.harness import Harness
 
 
 @pytest.fixture
@@ -23,6 +26,28 @@ def root(tmp_path: Path) -> Root:
     place = Root(path=tmp_path / "runs")
     place.path.mkdir()
     return place
+
+
+@pytest.fixture
+def small(tmp_path: Path):
+    """A harness whose root is a tmpfs of its own."""
+    (root := tmp_path / "runs").mkdir()
+    command = ["mount", "-t", "tmpfs", "-o", "size=4m,nr_inodes=300", "tmpfs", root]
+    if subprocess.run(command, capture_output=True, check=False).returncode:
+        pytest.skip("mounting needs root")
+    try:
+        with Harness(tmp_path) as harness:
+            yield harness
+    finally:
+        subprocess.run(["umount", "-l", root], check=True)
+
+
+def history(run: RunDir):
+    return fold(JournalReader(run.journal).new())
+
+
+def bodies(run: RunDir, kind: type) -> list:
+    return [event.body for event in JournalReader(run.journal).new() if isinstance(event.body, kind)]
 
 
 def config_of(**sections) -> RunConfig:

@@ -16,7 +16,6 @@ from contract.journaling import _events as ev
 from contract.journaling.journal import Journal
 from contract.protocol.control import Control, read_control, write_control
 from contract.protocol.heartbeat import Beat
-from contract.protocol.metrics import merged
 from contract.protocol.requests import Request, RequestKind, write_request
 from contract.states import AgentPhase, ControlPhase, JobState
 from supervisor.adapters._executor import ActionExecutor
@@ -24,166 +23,145 @@ from supervisor.adapters.journal import Book
 from supervisor.cli.commands.operate import explained
 from supervisor.core.model import actions as do
 from supervisor.core.model.observation import JobLook, NodeSeen, Observation
-from supervisor.demo.webhook_server import Robot
 from supervisor.view.load import all_left
 from tests.cli import run_ciuic
+from tests.harness.harness import UNMANAGED
 from tests.matrix import cases
 from tests.standin import expected_losses
 from tests.supervisor.conftest import bare_run, config_of
-from tests.supervisor.place import Place, alive, bodies, history, wait_for_state, wait_for_step, workers
 from tests.supervisor.schemas import check
 from tests.waiting import wait_for
 
 
-@pytest.fixture
-def place(tmp_path, robot: Robot):
-    made = Place(tmp_path, robot)
-    yield made
-    made.close()
-
-
-def test_pause_and_resume_with_a_supervisor(place) -> None:
-    run = place.submit("--step-time", "0.05", steps=5000)
-    process = place.supervise("--until-done")
-    wait_for_step(run, 7)
-    done = place.ciuic("pause", run.run_id)
-    assert done.returncode == 0, done.stderr
-    wait_for_state(run, "paused")
-    wait_for(lambda: not alive(run))
+def test_pause_and_resume_with_a_supervisor(harness) -> None:
+    run, _ = harness.standin_at(7)
+    process = harness.fork_supervisor("--until-done")
+    run.settle()
+    harness.ciuic("pause", run.id)
+    run.wait_for_end("paused")
+    wait_for(lambda: not run.alive())
     assert process.wait(20) == 0  # paused is final: nothing is left to do
-    assert place.log.read_text().endswith("all runs have ended: 1 paused\n")
-    sent = place.robot.texts()
-    place.supervise()
-    wait_for(lambda: place.log.read_text().count("supervises") == 2)
-    last = history(run).newest_checkpoint.step + 20
-    done = place.ciuic("resume", run.run_id, "--set", f"run.steps={last}")
-    assert done.returncode == 0, done.stderr
-    wait_for_state(run, "completed")
-    assert [item.attempt for item in bodies(run, ev.AttemptSubmitted)] == [1, 2]
-    assert {step: row["loss"] for step, row in merged(run).items()} == expected_losses(last)
+    assert harness.log.read_text().endswith("all runs have ended: 1 paused\n")
+    sent = harness.bot.texts()
+    harness.fork_supervisor()
+    wait_for(lambda: harness.log.read_text().count("supervises") == 2)
+    last = run.history().newest_checkpoint.step + 20
+    harness.ciuic("resume", run.id, "--set", f"run.steps={last}")
+    run.wait_for_end()
+    assert [item.attempt for item in run.events(ev.AttemptSubmitted)] == [1, 2]
+    assert run.losses() == expected_losses(last)
     assert not any("崩溃" in text for text in sent)
 
 
-def test_pause_resume_and_cancel_without_a_supervisor(place) -> None:
-    run = place.submit("--step-time", "0.05", steps=5000)
-    wait_for_step(run, 7)
-    begun = json.loads(place.ciuic("status", run.run_id, "--json").stdout)["attempts"][0]["generations"]
+def test_pause_resume_and_cancel_without_a_supervisor(harness) -> None:
+    run, _ = harness.standin_at(7)
+    begun = json.loads(harness.ciuic("status", run.id, "--json").stdout)["attempts"][0]["generations"]
     assert [item["number"] for item in begun] == [1], "it trains, though nobody has written it down yet"
-    done = place.ciuic("pause", run.run_id)
-    assert done.returncode == 0, done.stderr
-    assert history(run).state == "paused"
-    assert not alive(run)
-    kinds = [type(body) for body in bodies(run, (ev.RequestTaken, ev.AttemptEnded, ev.RequestDone))]
+    harness.ciuic("pause", run.id)
+    assert run.history().state == "paused"
+    assert not run.alive()
+    kinds = [type(body) for body in run.events((ev.RequestTaken, ev.AttemptEnded, ev.RequestDone))]
     assert kinds == [ev.RequestTaken, ev.AttemptEnded, ev.RequestDone], (
         "who asked stands before what came of it"
     )
-    saved = history(run).newest_checkpoint.step
-    assert saved >= 7
-    done = place.ciuic("resume", run.run_id)
-    assert done.returncode == 0, done.stderr
-    assert [item.attempt for item in bodies(run, ev.AttemptSubmitted)] == [1, 2]
-    wait_for_step(run, saved + 2, attempt=2)
-    done = place.ciuic("cancel", run.run_id)
-    assert done.returncode == 0, done.stderr
-    assert history(run).state == "cancelled"
-    assert not alive(run)
+    saved = run.history().newest_checkpoint.step
+    assert saved == 8
+    resumed = harness.gate(saved + 2, attempt=2)
+    harness.ciuic("resume", run.id)
+    assert [item.attempt for item in run.events(ev.AttemptSubmitted)] == [1, 2]
+    run.wait_at(resumed, ranks=2)
+    harness.ciuic("cancel", run.id)
+    assert run.history().state == "cancelled"
+    assert not run.alive()
 
 
 @pytest.mark.parametrize("watchdog", cases([True, False], default=[True]))
 def test_what_is_set_without_a_supervisor_has_reached_the_agents_when_the_command_says_so(
-    place, watchdog
+    harness, watchdog
 ) -> None:
-    run = place.submit("--step-time", "0.05", steps=5000, watchdog=watchdog)
-    wait_for_step(run, 3)
-    done = place.ciuic("set", run.run_id, "lr_factor=0.5")
-    assert done.returncode == 0, done.stderr
+    run, _ = harness.standin_at(3, settings=[] if watchdog else [UNMANAGED])
+    done = harness.ciuic("set", run.id, "lr_factor=0.5")
     assert "no supervisor is running" in done.stderr
     assert "cannot apply lr_factor=0.5 to a custom script: nothing changes unless" in done.stdout
-    assert dict(read_control(run).hot) == {"lr_factor": 0.5}
+    assert dict(read_control(run.directory).hot) == {"lr_factor": 0.5}
 
 
-def test_resume_on_another_number_of_ranks(place) -> None:
-    run = place.submit("--step-time", "0.05", steps=5000)
-    wait_for_step(run, 5)
-    place.supervise()
-    wait_for(lambda: bodies(run, ev.SupervisorStarted), what="the supervisor")
-    hot = place.ciuic("set", run.run_id, "optimizer.gradient_clipping=0.1", "log_level=debug")
-    assert hot.returncode == 0, hot.stderr
-    assert place.ciuic("pause", run.run_id).returncode == 0
-    wrong = place.ciuic("resume", run.run_id, "--set", "job.node=1")
+def test_resume_on_another_number_of_ranks(harness) -> None:
+    run, _ = harness.standin_at(5)
+    harness.fork_supervisor()
+    wait_for(lambda: run.events(ev.SupervisorStarted), what="the supervisor")
+    harness.ciuic("set", run.id, "optimizer.gradient_clipping=0.1", "log_level=debug")
+    harness.ciuic("pause", run.id)
+    wrong = harness.ciuic("resume", run.id, "--set", "job.node=1", check=False)
     assert wrong.returncode == 78
     assert 'did you mean "nodes"' in wrong.stderr
-    paused = place.ciuic("set", run.run_id, "lr_factor=0.5")
+    paused = harness.ciuic("set", run.id, "lr_factor=0.5", check=False)
     assert paused.returncode == 1
     assert "resume it, then set it" in paused.stdout
-    last = history(run).newest_checkpoint.step + 20
+    last = run.history().newest_checkpoint.step + 20
     settings = ("--set", "job.ranks_per_node=1", "--set", f"run.steps={last}")
     settings += ("--set", "optimizer.gradient_clipping=1.0")  # what run.toml says anyway
-    done = place.ciuic("resume", run.run_id, *settings)
-    assert done.returncode == 0, done.stderr
-    [changed] = bodies(run, ev.SettingsChanged)
-    assert changed.changes == ("job.ranks_per_node: 2 → 1", f"run.steps: 5000 → {last}")
-    assert history(run).target_steps == last
-    assert history(run).hot == {"log_level": "debug"}, "the newest word counts"
-    wait_for_state(run, "completed")
-    assert {step: row["loss"] for step, row in merged(run).items()} == expected_losses(last)
-    assert set(workers(run, attempt=2)) == {0}
+    harness.ciuic("resume", run.id, *settings)
+    [changed] = run.events(ev.SettingsChanged)
+    assert changed.changes == ("job.ranks_per_node: 2 → 1", f"run.steps: 40 → {last}")
+    assert run.history().target_steps == last
+    assert run.history().hot == {"log_level": "debug"}, "the newest word counts"
+    run.wait_for_end()
+    assert run.losses() == expected_losses(last)
+    assert set(run.workers(attempt=2)) == {0}
 
 
 @pytest.mark.slow  # tests/cluster/test_faults.py cancels a supervised run
-def test_cancel_with_a_supervisor(place) -> None:
-    run = place.submit("--step-time", "0.05", steps=5000)
-    process = place.supervise("--until-done")
-    wait_for_step(run, 3)
-    assert place.ciuic("cancel", run.run_id).returncode == 0
-    wait_for_state(run, "cancelled")
+def test_cancel_with_a_supervisor(harness) -> None:
+    run, _ = harness.standin_at(3)
+    process = harness.fork_supervisor("--until-done")
+    run.settle()
+    harness.ciuic("cancel", run.id)
+    run.wait_for_end("cancelled")
     assert process.wait(30) == 0
-    assert not alive(run)
+    assert not run.alive()
 
 
 @pytest.mark.slow  # a variant of cancelling without a supervisor
-def test_a_run_with_the_watchdog_off_is_cancelled_when_its_owner_asks(place) -> None:
-    run = place.submit("--step-time", "0.05", steps=5000, watchdog=False)
-    wait_for_step(run, 3)
-    done = place.ciuic("cancel", run.run_id)
-    assert done.returncode == 0, done.stderr
-    assert history(run).state == "cancelled"
-    assert not alive(run)
+def test_a_run_with_the_watchdog_off_is_cancelled_when_its_owner_asks(harness) -> None:
+    run, _ = harness.standin_at(3, settings=[UNMANAGED])
+    harness.ciuic("cancel", run.id)
+    assert run.history().state == "cancelled"
+    assert not run.alive()
 
 
-def test_looking_changes_nothing(place) -> None:
-    run = place.submit("--step-time", "0.02", steps=10)
-    assert place.supervise("--until-done").wait(60) == 0
-    before = sorted((path, path.stat().st_mtime_ns) for path in place.root.path.rglob("*"))
-    facts = check("status", place.facts(run))
+def test_looking_changes_nothing(harness) -> None:
+    run = harness.standin(steps=10)
+    assert harness.fork_supervisor("--until-done").wait(60) == 0
+    before = sorted((path, path.stat().st_mtime_ns) for path in harness.root.path.rglob("*"))
+    facts = check("status", run.status())
     assert (facts["state"], facts["step"], facts["target_step"]) == ("completed", 10, 10)
     assert facts["newest_checkpoint"]["step"] == 10
-    rows = check("runs", place.ciuic("status", "--json").stdout)["runs"]
-    assert [row["run"] for row in rows] == [run.run_id]
+    rows = check("runs", harness.ciuic("status", "--json").stdout)["runs"]
+    assert [row["run"] for row in rows] == [run.id]
     assert "attempts" not in rows[0]
-    table = place.ciuic("status", "--lang", "zh").stdout
+    table = harness.ciuic("status", "--lang", "zh").stdout
     assert "已完成" in table
     assert "2 个 worker 都已完成，第 10 步" in table
-    _no_english(table, place.ciuic("status", run.run_id, "--lang", "zh").stdout)
-    chinese = place.ciuic("explain", run.run_id, "--lang", "zh").stdout
+    _no_english(table, harness.ciuic("status", run.id, "--lang", "zh").stdout)
+    chinese = harness.ciuic("explain", run.id, "--lang", "zh").stdout
     _no_english(chinese)
     assert "目标 10 步" in chinese
     assert "告警已发送（提示）：" in chinese
-    detail = place.ciuic("status", run.run_id[:12])
+    detail = harness.ciuic("status", run.id[:12])
     assert "Finished" in detail.stdout
-    story = place.ciuic("explain", run.run_id)
-    assert story.returncode == 0
+    story = harness.ciuic("explain", run.id)
     assert "attempt 1" in story.stdout
-    assert check("explain", place.ciuic("explain", run.run_id, "--json").stdout)["run"] == run.run_id
-    saved = check("checkpoints", place.ciuic("checkpoints", run.run_id, "--json").stdout)["checkpoints"]
+    assert check("explain", harness.ciuic("explain", run.id, "--json").stdout)["run"] == run.id
+    saved = check("checkpoints", harness.ciuic("checkpoints", run.id, "--json").stdout)["checkpoints"]
     assert [item["step"] for item in saved] == [10, 5]
-    told = check("report", place.ciuic("report", run.run_id, "--json").stdout)
+    told = check("report", harness.ciuic("report", run.id, "--json").stdout)
     assert (told["step"], told["metrics"]["rows"], len(told["checkpoints"])) == (10, 10, 2)
-    assert "<svg" in place.ciuic("report", run.run_id, "-o", "-").stdout
-    lines = place.ciuic("logs", run.run_id).stdout.splitlines()
+    assert "<svg" in harness.ciuic("report", run.id, "-o", "-").stdout
+    lines = harness.ciuic("logs", run.id).stdout.splitlines()
     assert any("starts at step 0" in line for line in lines)
-    assert len(place.ciuic("logs", run.run_id, "--tail", "2").stdout.splitlines()) == 2
-    assert sorted((path, path.stat().st_mtime_ns) for path in place.root.path.rglob("*")) == before
+    assert len(harness.ciuic("logs", run.id, "--tail", "2").stdout.splitlines()) == 2
+    assert sorted((path, path.stat().st_mtime_ns) for path in harness.root.path.rglob("*")) == before
 
 
 def _no_english(*told: str) -> None:
@@ -192,25 +170,30 @@ def _no_english(*told: str) -> None:
     assert [line for line in lines if re.search(r"[a-z]{2,} [a-z]{2,} [a-z]{2,}", line)] == []
 
 
-def test_an_unknown_run_names_the_nearest(place) -> None:
-    bare_run(place.root, "tiny-1")
-    bare_run(place.root, "tiny-2")
+def test_an_unknown_run_names_the_nearest(harness) -> None:
+    bare_run(harness.root, "tiny-1")
+    bare_run(harness.root, "tiny-2")
     for command in ("status", "explain", "logs", "checkpoints", "pause"):
-        done = place.ciuic(command, "tiny-3")
+        done = harness.ciuic(command, "tiny-3", check=False)
         assert done.returncode == 1
         assert "nearest: tiny-" in done.stderr
-    assert "下没有任务 tiny-3；相近的：tiny-" in place.ciuic("status", "tiny-3", "--lang", "zh").stderr
-    assert "下没有任务 tiny-3；相近的：tiny-" in place.ciuic("report", "tiny-3", CIUIC_LANG="zh").stderr
-    done = place.ciuic("status", "tiny")
+    assert (
+        "下没有任务 tiny-3；相近的：tiny-"
+        in harness.ciuic("status", "tiny-3", "--lang", "zh", check=False).stderr
+    )
+    assert (
+        "下没有任务 tiny-3；相近的：tiny-"
+        in harness.ciuic("report", "tiny-3", check=False, CIUIC_LANG="zh").stderr
+    )
+    done = harness.ciuic("status", "tiny", check=False)
     assert done.returncode == 1
     assert "tiny-1, tiny-2" in done.stderr
-    bare_run(place.root, "tiny-20261224t222034-d0ce")
-    assert "tiny-20261224t222034-d0ce" in place.ciuic("status", "tiny").stdout, "who bears the whole name"
+    bare_run(harness.root, "tiny-20261224t222034-d0ce")
+    assert "tiny-20261224t222034-d0ce" in harness.ciuic("status", "tiny").stdout, "who bears the whole name"
 
 
-def test_no_runs_is_a_sentence(place) -> None:
-    done = place.ciuic("status")
-    assert done.returncode == 0
+def test_no_runs_is_a_sentence(harness) -> None:
+    done = harness.ciuic("status")
     assert "No runs under" in done.stdout
     assert "No supervisor" in done.stderr
 
@@ -231,9 +214,9 @@ def test_a_root_that_is_a_file_is_told_in_one_line(tmp_path, command) -> None:
     )
 
 
-def test_a_completed_run_says_that_nothing_of_it_changes(place) -> None:
-    run = bare_run(place.root, "good-1")
-    wrong = place.ciuic("set", run.run_id, "foo=1")
+def test_a_completed_run_says_that_nothing_of_it_changes(harness) -> None:
+    run = bare_run(harness.root, "good-1")
+    wrong = harness.ciuic("set", run.run_id, "foo=1", check=False)
     assert wrong.returncode == 1
     assert "foo: unknown key" in wrong.stderr
     assert "--set foo" not in wrong.stderr
@@ -241,7 +224,7 @@ def test_a_completed_run_says_that_nothing_of_it_changes(place) -> None:
     journal.append(ev.StateChanged(state="completed", reason="x"))
     journal.close()
     for words in (("set", "lr_factor=0.5"), ("resume",), ("resume", "--set", "run.steps=90")):
-        done = place.ciuic(words[0], run.run_id, *words[1:])
+        done = harness.ciuic(words[0], run.run_id, *words[1:], check=False)
         assert done.returncode == 1
         said = (
             f"{words[0]}: the run is completed and cannot be changed. To train further, start a new "
@@ -249,7 +232,7 @@ def test_a_completed_run_says_that_nothing_of_it_changes(place) -> None:
             "`ciuic submit CONFIG --set model.init_from=DIRECTORY` (and --set run.steps=N)"
         )
         assert done.stderr.splitlines() == [said]
-    zh = place.ciuic("resume", run.run_id, "--lang", "zh", LANG="zh_CN.UTF-8").stderr
+    zh = harness.ciuic("resume", run.run_id, "--lang", "zh", check=False, LANG="zh_CN.UTF-8").stderr
     assert f"如需继续训练，请用它的权重新建任务：先 `ciuic export {run.run_id}`" in zh
 
 
@@ -280,22 +263,21 @@ def slurm_run(root, run_id):
     return run
 
 
-def test_status_asks_a_silent_slurm_once_for_all_runs_and_says_so(place, silent_slurm) -> None:
+def test_status_asks_a_silent_slurm_once_for_all_runs_and_says_so(harness, silent_slurm) -> None:
     for number in range(3):
-        slurm_run(place.root, f"t-{number}")
-    done = place.ciuic("status", "--json")
-    assert done.returncode == 0, done.stderr
+        slurm_run(harness.root, f"t-{number}")
+    done = harness.ciuic("status", "--json")
     assert len(check("runs", done.stdout)["runs"]) == 3
     assert done.stderr.splitlines() == [
         "Slurm does not answer (squeue: error: Unable to contact slurm controller): this output is based on files only"
     ]
     assert silent_slurm.read_text().split() == ["squeue"]
-    assert "以上内容仅依据文件" in place.ciuic("explain", "t-1", "--lang", "zh").stderr
+    assert "以上内容仅依据文件" in harness.ciuic("explain", "t-1", "--lang", "zh").stderr
 
 
-def test_cancel_says_that_it_waits_for_slurm_and_for_how_long(place, silent_slurm) -> None:
-    run = slurm_run(place.root, "t-1")
-    done = place.ciuic("cancel", run.run_id, "--wait", "4")
+def test_cancel_says_that_it_waits_for_slurm_and_for_how_long(harness, silent_slurm) -> None:
+    run = slurm_run(harness.root, "t-1")
+    done = harness.ciuic("cancel", run.run_id, "--wait", "4", check=False)
     assert done.returncode == 1
     assert "waiting for Slurm, at most 4 s (--wait)" in done.stderr
     assert "scancel" not in silent_slurm.read_text(), "nothing is ended before a complete look"
@@ -326,31 +308,29 @@ def test_what_the_queue_has_not_heard_it_is_asked_again(root) -> None:
     book.close()
 
 
-def test_one_run_that_cannot_be_read_does_not_hide_the_others(place) -> None:
-    good, broken = bare_run(place.root, "good-1"), bare_run(place.root, "broken-1")
+def test_one_run_that_cannot_be_read_does_not_hide_the_others(harness) -> None:
+    good, broken = bare_run(harness.root, "good-1"), bare_run(harness.root, "broken-1")
     broken.config.write_text("[run")
-    done = place.ciuic("status", "--json")
-    assert done.returncode == 0, done.stderr
+    done = harness.ciuic("status", "--json")
     rows = {row["run"]: row for row in check("runs", done.stdout)["runs"]}
     assert set(rows) == {good.run_id, broken.run_id}
     assert rows[broken.run_id]["state"] == "unknown"
     assert "not TOML" in rows[broken.run_id]["reason"]
-    shown = place.ciuic("status")
-    assert shown.returncode == 0
-    assert f"--root {place.root.path}" in shown.stderr.replace("'", ""), "the hint works as it stands"
+    shown = harness.ciuic("status", "--root", harness.root.path, CIUIC_ROOT="")
+    assert f"--root {harness.root.path}" in shown.stderr.replace("'", ""), "the hint works as it stands"
 
 
 @pytest.mark.parametrize("variables", [{"PYTHONIOENCODING": "gbk"}, {"LC_ALL": "C", "PYTHONUTF8": "0"}])
-def test_a_terminal_that_cannot_show_a_glyph_ends_no_command(place, variables) -> None:
-    bare_run(place.root, "good-1")
-    command = [sys.executable, "-P", "-m", "ciuic", "status", "--root", place.root.path]
+def test_a_terminal_that_cannot_show_a_glyph_ends_no_command(harness, variables) -> None:
+    bare_run(harness.root, "good-1")
+    command = [sys.executable, "-P", "-m", "ciuic", "status", "--root", harness.root.path]
     done = subprocess.run(command, env=os.environ | variables, capture_output=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
 
 
-def test_wrong_numbers_and_wrong_files_are_told(place, tmp_path) -> None:
-    run = bare_run(place.root, "good-1")
-    assert place.ciuic("logs", run.run_id, "--tail", "-3").returncode == 2
+def test_wrong_numbers_and_wrong_files_are_told(harness, tmp_path) -> None:
+    run = bare_run(harness.root, "good-1")
+    assert harness.ciuic("logs", run.run_id, "--tail", "-3", check=False).returncode == 2
     other = tmp_path / "notes.txt"
     other.write_text("no journal\n")
     done = run_ciuic("replay", str(other))
@@ -370,70 +350,68 @@ def _with_incident(run) -> None:
     journal.close()
 
 
-def _ack_and_silence(place, run) -> None:
-    done = place.ciuic("ack", run.run_id)
-    assert done.returncode == 0, done.stderr
+def _ack_and_silence(harness, run) -> None:
+    done = harness.ciuic("ack", run.id)
     assert "acknowledged by" in done.stdout
-    done = place.ciuic("silence", run.run_id, "2h")
-    assert done.returncode == 0, done.stderr
-    alerts = place.facts(run)["alerts"]
+    harness.ciuic("silence", run.id, "2h")
+    alerts = run.status()["alerts"]
     assert alerts["acknowledged"]["keys"] == ["failure:hang"]
     assert 7000 < alerts["silenced"]["until"] - time.time() <= 7200
-    shown = place.ciuic("status", run.run_id, "--lang", "zh").stdout
+    shown = harness.ciuic("status", run.id, "--lang", "zh").stdout
     assert "确认：解决前不再重复通知" in shown
     assert "已静默到" in shown
-    assert "已静默到" in place.ciuic("status", "--lang", "zh").stdout
-    assert place.ciuic("silence", run.run_id, "off").returncode == 0
-    assert place.facts(run)["alerts"]["silenced"] is None
-    told = [(item.request, bool(item.by)) for item in bodies(run, ev.RequestTaken)]
+    assert "已静默到" in harness.ciuic("status", "--lang", "zh").stdout
+    harness.ciuic("silence", run.id, "off")
+    assert run.status()["alerts"]["silenced"] is None
+    told = [(item.request, bool(item.by)) for item in run.events(ev.RequestTaken)]
     assert told == [("ack", True), ("silence", True), ("silence", True)]
-    assert not list(run.requests.glob("*.json"))
+    assert not list(run.directory.requests.glob("*.json"))
 
 
-def test_ack_and_silence_without_a_supervisor_do_nothing_else_to_the_run(place) -> None:
-    run = bare_run(place.root)
-    _with_incident(run)
-    before = len(bodies(run, ev.Body))
-    _ack_and_silence(place, run)
-    kinds = {type(body).__name__ for body in bodies(run, ev.Body)[before:]}
+def test_ack_and_silence_without_a_supervisor_do_nothing_else_to_the_run(harness) -> None:
+    run = harness.adopt(bare_run(harness.root))
+    _with_incident(run.directory)
+    before = len(run.events(ev.Body))
+    _ack_and_silence(harness, run)
+    kinds = {type(body).__name__ for body in run.events(ev.Body)[before:]}
     assert kinds == {"RequestTaken", "RequestDone", "AlertsAcknowledged", "AlertsSilenced"}
 
 
-def test_ack_and_silence_with_a_supervisor(place) -> None:
-    run = bare_run(place.root)
-    _with_incident(run)
-    place.supervise()
-    wait_for(lambda: place.log.exists() and "supervises" in place.log.read_text())
-    _ack_and_silence(place, run)
+def test_ack_and_silence_with_a_supervisor(harness) -> None:
+    run = harness.adopt(bare_run(harness.root))
+    _with_incident(run.directory)
+    harness.fork_supervisor()
+    wait_for(lambda: harness.log.exists() and "supervises" in harness.log.read_text())
+    _ack_and_silence(harness, run)
 
 
-def test_ack_without_an_incident_and_a_silence_of_no_length_are_refused(place) -> None:
-    run = bare_run(place.root)
-    done = place.ciuic("ack", run.run_id)
+def test_ack_without_an_incident_and_a_silence_of_no_length_are_refused(harness) -> None:
+    run = bare_run(harness.root)
+    done = harness.ciuic("ack", run.run_id, check=False)
     assert (done.returncode, "no open incident" in done.stdout) == (1, True)
-    done = place.ciuic("ack", run.run_id, "--lang", "zh")
+    done = harness.ciuic("ack", run.run_id, "--lang", "zh", check=False)
     assert (done.returncode, done.stdout) == (1, f"{run.run_id}：当前没有待确认的故障\n")
-    done = place.ciuic("silence", run.run_id, "soon")
+    done = harness.ciuic("silence", run.run_id, "soon", check=False)
     assert (done.returncode, "30m" in done.stderr) == (2, True)
-    assert place.ciuic("silence", run.run_id, "30d").returncode == 2
+    assert harness.ciuic("silence", run.run_id, "30d", check=False).returncode == 2
 
 
-def test_a_language_that_is_not_spoken_is_refused(place) -> None:
+def test_a_language_that_is_not_spoken_is_refused(harness) -> None:
     for command in (("status",), ("explain", "x"), ("checkpoints", "x")):
-        done = place.ciuic(*command, "--lang", "fr")
+        done = harness.ciuic(*command, "--lang", "fr", check=False)
         assert (done.returncode, "zh or en" in done.stderr) == (2, True)
-    assert place.ciuic("status", "--lang", "zh_CN.UTF-8").returncode == 0
+    harness.ciuic("status", "--lang", "zh_CN.UTF-8")
 
 
-def test_a_state_that_nobody_keeps_true_is_said_with_its_age(place) -> None:
-    run = place.submit("--step-time", "0.05", steps=4000)
+def test_a_state_that_nobody_keeps_true_is_said_with_its_age(harness) -> None:
+    run, _ = harness.standin_at(1)
     assert (
         "No supervisor on this machine monitors this run"
-        in place.ciuic("status", run.run_id, "--lang", "en").stdout
+        in harness.ciuic("status", run.id, "--lang", "en").stdout
     )
-    place.supervise()
-    wait_for(lambda: place.log.exists() and "supervises" in place.log.read_text())
-    assert "No supervisor" not in place.ciuic("status", run.run_id, "--lang", "en").stdout
+    harness.fork_supervisor()
+    wait_for(lambda: harness.log.exists() and "supervises" in harness.log.read_text())
+    assert "No supervisor" not in harness.ciuic("status", run.id, "--lang", "en").stdout
 
 
 def test_one_look_at_a_run_whose_agents_have_left_calls_it_not_healthy() -> None:
@@ -458,16 +436,16 @@ def test_a_wish_on_a_full_file_system_says_what_to_do(tmp_path) -> None:
     assert explained(ValueError("no"), tmp_path) == "no"
 
 
-def test_a_pause_that_is_not_done_yet_is_shown(place) -> None:
-    run, _ = place.create()
-    write_request(run, Request(id="1", kind=RequestKind.PAUSE, by="li"))
-    assert "Pending request from li: pause" in place.ciuic("status", run.run_id).stdout
-    assert "li 已请求、尚未完成：暂停" in place.ciuic("status", "--lang", "zh").stdout
+def test_a_pause_that_is_not_done_yet_is_shown(harness) -> None:
+    run = harness.standin(start=False)
+    write_request(run.directory, Request(id="1", kind=RequestKind.PAUSE, by="li"))
+    assert "Pending request from li: pause" in harness.ciuic("status", run.id).stdout
+    assert "li 已请求、尚未完成：暂停" in harness.ciuic("status", "--lang", "zh").stdout
 
 
 @pytest.mark.slow  # tests/slurm/cli/test_run.py checks each attempt's environment
 def test_a_later_attempt_finds_what_the_submitters_shell_found_and_takes_other_arguments(
-    place, tmp_path
+    harness, tmp_path
 ) -> None:
     """The supervisor has activated no environment, loaded no module, and knows no token."""
     program, recipe = tmp_path / "env/bin/their-python", tmp_path / "own.toml"
@@ -476,15 +454,16 @@ def test_a_later_attempt_finds_what_the_submitters_shell_found_and_takes_other_a
     (tmp_path / "train.sh").write_text('echo "libraries: $LD_LIBRARY_PATH"; exit "$1"')
     recipe.write_text(
         '[run]\nsteps = 1\n[job]\ncommand = ["their-python", "train.sh", "78"]\nexport = ["THEIR_TOKEN"]\n'
-        f'[alerts.wecom]\nbase_url = "{place.robot.url}"\n'
+        f'[alerts.wecom]\nbase_url = "{harness.bot.url}"\n'
     )
     shell = {"PATH": f"{program.parent}:{os.environ['PATH']}", "LD_LIBRARY_PATH": "/their/cuda"}
-    run = place.root.run(place.ciuic("submit", str(recipe), THEIR_TOKEN="untold", **shell).stdout.split()[-1])
-    place.supervise()
-    wait_for_state(run, "failed")
-    done = place.ciuic(
+    submitted = harness.ciuic("submit", recipe, THEIR_TOKEN="untold", **shell)
+    run = harness.adopt(harness.root.run(submitted.stdout.split()[-1]))
+    harness.fork_supervisor()
+    run.wait_for_end("failed")
+    done = harness.ciuic(
         "resume",
-        run.run_id,
+        run.id,
         "--set",
         'job.command=["their-python", "train.sh", "0", "no.py"]',
         "--set",
@@ -493,16 +472,17 @@ def test_a_later_attempt_finds_what_the_submitters_shell_found_and_takes_other_a
     assert done.stderr.count("warning: checkpoint.keep_last: no effect on a custom command") == 1
     assert "no.py was not found" in done.stderr
     assert f"→ ['their-python', '{tmp_path}/train.sh'" in done.stderr
-    assert done.returncode == 0, done.stderr
-    wait_for_state(run, "completed")
-    log = run.attempt(2).log("0").read_text()
+    run.wait_for_end()
+    log = run.directory.attempt(2).log("0").read_text()
     assert "libraries: /their/cuda" in log
     assert "not set when this attempt was submitted: THEIR_TOKEN" in log
-    assert "untold" not in run.search_paths.read_text()
+    assert "untold" not in run.directory.search_paths.read_text()
 
 
-def test_checkpoints_of_a_program_of_ones_own_are_not_denied(place) -> None:
-    run, _ = place.create()
-    run.config.write_text(run.config.read_text().replace('foreign_glob = ""', 'foreign_glob = "model_*.pt"'))
-    (run.path / "model_30.pt").touch()
-    assert f"step 30, {run.path}/model_30.pt" in place.ciuic("checkpoints", run.run_id).stdout
+def test_checkpoints_of_a_program_of_ones_own_are_not_denied(harness) -> None:
+    run = harness.standin(start=False)
+    run.directory.config.write_text(
+        run.directory.config.read_text().replace('foreign_glob = ""', 'foreign_glob = "model_*.pt"')
+    )
+    (run.directory.path / "model_30.pt").touch()
+    assert f"step 30, {run.directory.path}/model_30.pt" in harness.ciuic("checkpoints", run.id).stdout

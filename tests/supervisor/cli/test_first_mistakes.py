@@ -20,8 +20,8 @@ from supervisor.core.policy.resuming import would_start_over
 from tests.cli import run_ciuic
 from tests.resume.test_policy import config
 from tests.slurm.cli.test_commands import clients
+from tests.supervisor.conftest import bodies, history
 from tests.supervisor.core import make
-from tests.supervisor.place import bodies, history
 from tests.waiting import wait_for
 
 NO_CLUSTER = """cat >&2 <<END

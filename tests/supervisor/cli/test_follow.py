@@ -21,7 +21,6 @@ from supervisor.cli._follow import exit_code
 from supervisor.cli.log_merge import _ProgramOutput
 from tests.cli import run_ciuic
 from tests.supervisor.conftest import bare_run
-from tests.supervisor.place import Place, alive, bodies, history, hurt, wait_for_state, wait_for_step
 from tests.terminal import CIUIC, Terminal
 from tests.waiting import wait_for
 
@@ -37,37 +36,20 @@ print("\\nlast line")
 """
 
 
-@pytest.fixture
-def place(tmp_path, robot):
-    made = Place(tmp_path, robot)
-    yield made
-    made.close()
+def terminal(harness, *arguments):
+    return Terminal(CIUIC, *arguments, env=harness.environment(), cwd=harness.folder)
 
 
-def terminal(place, *arguments):
-    environment = place._environment() | {"CIUIC_ROOT": str(place.root.path)}
-    return Terminal(CIUIC, *arguments, env=environment, cwd=place.root.path.parent)
+def only_run(harness):
+    return harness.adopt(wait_for(lambda: runs_under(harness.root), what="the run")[0])
 
 
-def recipe(place, *arguments, **settings):
-    """A recipe of the stand-in that runs until the file `hurry` exists."""
-    folder = place.root.path.parent
-    settings = {"steps": 5000, "hang_s": 30.0, **settings}
-    run, _ = place.create("--hurry", str(folder / "hurry"), "--step-time", "0.1", *arguments, **settings)
-    run.path.rename(folder / "unused")
-    return folder / "recipe.toml"
+def follow_command(harness, *command, options=()):
+    words = ["run", "--follow", "--executor=local", f"--root={harness.root.path}", *options, "--", *command]
+    return run_ciuic(*words, env={"PATH": os.environ["PATH"]}, cwd=harness.root.path.parent)
 
 
-def only_run(place):
-    return wait_for(lambda: runs_under(place.root), what="the run")[0]
-
-
-def follow_command(place, *command, options=()):
-    words = ["run", "--follow", "--executor=local", f"--root={place.root.path}", *options, "--", *command]
-    return run_ciuic(*words, env={"PATH": os.environ["PATH"]}, cwd=place.root.path.parent)
-
-
-def test_a_progress_bar_is_redrawn_in_place_and_the_run_ends_with_a_summary(place, tmp_path):
+def test_a_progress_bar_is_redrawn_in_place_and_the_run_ends_with_a_summary(harness, tmp_path):
     (tmp_path / "bar.py").write_text(BAR)
     command = ["run", "--follow", "--executor=local", "--", sys.executable, "bar.py"]
     with Terminal(CIUIC, *command, env={"PATH": os.environ["PATH"]}, cwd=tmp_path) as shell:
@@ -77,115 +59,118 @@ def test_a_progress_bar_is_redrawn_in_place_and_the_run_ends_with_a_summary(plac
             (tmp_path / f"seen-{percent}").touch()
         assert shell.exit_code() == 0
         shell.expect(r"\nfirst line\n100%\|#{100}\nlast line\nciuic: bar-\S+: completed")
-    assert current_holder(place.root) is None
+    assert current_holder(harness.root) is None
 
 
 @pytest.mark.parametrize(
     ("program", "code"),
     [("exit 3", 3), pytest.param("kill -SEGV $$", 139, marks=pytest.mark.slow)],
 )
-def test_stdout_and_exit_code_are_the_programs_own(place, program, code):
-    done = follow_command(place, "bash", "-c", f"echo out; echo err >&2; {program}")
+def test_stdout_and_exit_code_are_the_programs_own(harness, program, code):
+    done = follow_command(harness, "bash", "-c", f"echo out; echo err >&2; {program}")
     assert (done.returncode, done.stdout) == (code, "out\n"), done.stderr
     assert "\nerr\n" in done.stderr
     assert "ciuic: failure detected" in done.stderr
     assert "no supervisor" not in done.stderr
     assert ("Next: fix the program's error" in done.stderr) == (code == 3)
-    again = place.ciuic("wait")
+    again = harness.ciuic("wait", check=False)
     assert (again.returncode, again.stdout) == (code, "")
-    assert place.ciuic("logs", "-f").stdout.count("| out\n") == 1
+    assert harness.ciuic("logs", "-f").stdout.count("| out\n") == 1
 
 
-def test_a_fault_a_pause_and_a_resume(place, tmp_path, robot):
-    with terminal(place, "submit", "--follow", recipe(place, steps=600)) as shell:
-        run = only_run(place)
-        hurt(wait_for_step(run, 7, rank=1), signal.SIGKILL)
+def test_a_fault_a_pause_and_a_resume(harness):
+    fault, later = harness.gate(7), harness.gate(12, "pausable")
+    with terminal(harness, "submit", "--follow", harness.standin_recipe()) as shell:
+        run = only_run(harness)
+        run.wait_at(fault, ranks=2)
+        fault.kill(rank=1)
         shell.expect(r"\nciuic: failure detected.*SIGKILL.*\n(.*\n)*ciuic: recovered at step \d+.*\n")
+        run.wait_at(later, ranks=2)
         shell.ctrl_c()
         assert shell.exit_code() == 130
         lost = shell.expect(r"recovered at step .*; ([\d.]+) s lost")[1]
-        shell.expect(
-            rf"{run.run_id}: paused.*\n.*faults: 1   time lost: {lost} s\n.*Next: .*resume \S+ --follow"
-        )
-    stopped = history(run)
+        shell.expect(rf"{run.id}: paused.*\n.*faults: 1   time lost: {lost} s\n.*Next: .*resume \S+ --follow")
+    stopped = run.history()
     assert stopped.state is RunState.PAUSED
-    assert not alive(run)
-    assert place.ciuic("wait", "t").returncode == 75
-    (tmp_path / "hurry").touch()
-    done = place.ciuic("resume", "--follow", "t")
-    assert done.returncode == 0, done.stderr
+    assert not run.alive()
+    assert harness.ciuic("wait", "t", check=False).returncode == 75
+    done = harness.ciuic("resume", "--follow", "t")
     assert "failure detected" not in done.stderr
     assert "no supervisor" not in done.stderr
-    assert bodies(run, ev.GenerationResumed)[-1].step == stopped.saved_step
-    assert not history(run).outbox
-    assert len(robot.texts()) >= 3  # the fault, the recovery and the completion
+    assert run.events(ev.GenerationResumed)[-1].step == stopped.saved_step
+    assert not run.history().outbox
+    assert len(harness.bot.texts()) >= 3  # the fault, the recovery and the completion
 
 
-def test_a_second_ctrl_c_cancels(place):
-    with terminal(
-        place, "submit", "--follow", recipe(place, "--save-time", "600", "--save-every", "9999")
-    ) as shell:
-        run = only_run(place)
-        wait_for_step(run, 2)
+def test_a_second_ctrl_c_cancels(harness):
+    gate = harness.gate(2)
+    with terminal(harness, "submit", "--follow", harness.standin_recipe()) as shell:
+        run = only_run(harness)
+        run.wait_at(gate, ranks=2)
         shell.ctrl_c()
         shell.expect("press Ctrl-C again")
         shell.ctrl_c()
         assert shell.exit_code() == 130
         assert "not done" not in shell.screen()
-    assert history(run).state is RunState.CANCELLED
-    assert not alive(run)
+    assert run.history().state is RunState.CANCELLED
+    assert not run.alive()
 
 
-def test_a_closed_terminal_leaves_the_job_supervised(place, tmp_path):
-    with terminal(place, "submit", "--follow", recipe(place)) as shell:
-        run = only_run(place)
-        wait_for_state(run, "running")
+def test_a_closed_terminal_leaves_the_job_supervised(harness):
+    fault, later = harness.gate(7), harness.gate(12)
+    with terminal(harness, "submit", "--follow", harness.standin_recipe()) as shell:
+        run = only_run(harness)
+        run.wait_for_state("running")
         shell.close()
         assert shell.exit_code() == 129
-    hurt(wait_for_step(run, 7, rank=1), signal.SIGKILL)
-    wait_for(lambda: bodies(run, ev.Recovered), what="the recovery")
-    os.kill(current_holder(place.root).pid, signal.SIGTERM)
-    wait_for(lambda: not current_holder(place.root), what="the exit of that supervisor")
-    with terminal(place, "wait") as shell:
-        wait_for(lambda: current_holder(place.root), what="its supervisor")
+    run.wait_at(fault, ranks=2)
+    fault.kill(rank=1)
+    wait_for(lambda: run.events(ev.Recovered), what="the recovery")
+    os.kill(current_holder(harness.root).pid, signal.SIGTERM)
+    wait_for(lambda: not current_holder(harness.root), what="the exit of that supervisor")
+    with terminal(harness, "wait") as shell:
+        wait_for(lambda: current_holder(harness.root), what="its supervisor")
         shell.ctrl_c()
         assert shell.exit_code() == 130
         shell.expect("the job was not stopped")
-    assert not bodies(run, ev.RequestTaken)
-    with terminal(place, "resume", "--follow", run.path) as shell:
+    assert not run.events(ev.RequestTaken)
+    with terminal(harness, "resume", "--follow", run.directory.path) as shell:
         shell.expect("is active; following it")
-        (tmp_path / "hurry").touch()
+        later.open()
         assert shell.exit_code() == 0
-    assert len(history(run).attempts) == 1
+    assert len(run.history().attempts) == 1
 
 
-def test_it_gives_way_to_a_supervisor_and_takes_over_again(place, tmp_path):
-    with terminal(place, "submit", "--follow", recipe(place)) as shell:
-        run = only_run(place)
-        wait_for_state(run, "running")
-        daemon = place.supervise()
-        wait_for(lambda: getattr(current_holder(place.root), "pid", 0) == daemon.pid, what="the handover")
+def test_it_gives_way_to_a_supervisor_and_takes_over_again(harness):
+    fault, later = harness.gate(7), harness.gate(12)
+    with terminal(harness, "submit", "--follow", harness.standin_recipe()) as shell:
+        run = only_run(harness)
+        run.wait_for_state("running")
+        daemon = harness.fork_supervisor()
+        wait_for(lambda: getattr(current_holder(harness.root), "pid", 0) == daemon.pid, what="the handover")
         daemon.kill()
-        hurt(wait_for_step(run, 7, rank=1), signal.SIGKILL)
+        run.wait_at(fault, ranks=2)
+        fault.kill(rank=1)
         shell.expect("recovered at step")
-        (tmp_path / "hurry").touch()
+        later.open()
         assert shell.exit_code() == 0
 
 
 @pytest.mark.slow
-def test_a_deleted_root_ends_the_command_after_the_alert(place, robot):
-    with terminal(place, "submit", "--follow", recipe(place, "--save-every", "9999")) as shell:
-        run = only_run(place)
-        wait_for_state(run, "running")
-        subprocess.run(["rm", "-rf", place.root.path], check=False)
+def test_a_deleted_root_ends_the_command_after_the_alert(harness):
+    harness.gate(2)
+    with terminal(harness, "submit", "--follow", harness.standin_recipe()) as shell:
+        run = only_run(harness)
+        run.wait_for_state("running")
+        subprocess.run(["rm", "-rf", harness.root.path], check=False)
         assert shell.exit_code() == 1
-        shell.expect(f"ciuic cancel {run.run_id}")
-    assert place.ciuic("cancel", run.run_id).returncode == 0
-    assert [text for text in robot.texts() if f"\nciuic cancel {run.run_id}" in text]
+        shell.expect(f"ciuic cancel {run.id}")
+    harness.ciuic("cancel", run.id)
+    assert [text for text in harness.bot.texts() if f"\nciuic cancel {run.id}" in text]
 
 
 @pytest.mark.slow
-def test_a_closed_pipe_ends_neither_the_run_nor_its_supervision(place, tmp_path):
+def test_a_closed_pipe_ends_neither_the_run_nor_its_supervision(harness, tmp_path):
     program = "echo one; until [ -e closed ]; do sleep 0.1; done; seq 5000; exit 4"
     command = [CIUIC, "run", "--follow", "--executor=local", "--", "bash", "-c", program]
     with subprocess.Popen(
@@ -199,16 +184,19 @@ def test_a_closed_pipe_ends_neither_the_run_nor_its_supervision(place, tmp_path)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("code", [0, 5])
-def test_a_run_that_no_supervisor_manages_ends_too(place, code):
-    done = follow_command(place, "bash", "-c", f"exit {code}", options=["--set=supervisor.observe_only=true"])
+def test_a_run_that_no_supervisor_manages_ends_too(harness, code):
+    done = follow_command(
+        harness, "bash", "-c", f"exit {code}", options=["--set=supervisor.observe_only=true"]
+    )
     assert done.returncode == code, done.stderr
-    wait_for(lambda: code or not alive(only_run(place)), what="the exit of the agent, after its last record")
+    run = only_run(harness)
+    wait_for(lambda: code or not run.alive(), what="the exit of the agent, after its last record")
+    run.kill_jobs()
 
 
-def test_logs_follow_ends_with_a_run_that_has_no_supervisor(place):
-    place.submit("--chatter", "1", steps=5)
-    done = place.ciuic("logs", "-f")
-    assert done.returncode == 0
+def test_logs_follow_ends_with_a_run_that_has_no_supervisor(harness):
+    harness.standin("--chatter", "1", steps=5)
+    done = harness.ciuic("logs", "-f")
     assert "leaving with 0" in done.stdout
 
 
@@ -272,27 +260,27 @@ def test_follow_after_a_scripts_name_stays_the_scripts(tmp_path, capsys):
     assert "put it before the script's name" in capsys.readouterr().err
 
 
-def test_a_program_that_exits_with_75_by_itself_is_restarted_and_no_time_limit_is_named(place):
+def test_a_program_that_exits_with_75_by_itself_is_restarted_and_no_time_limit_is_named(harness):
     script = "test -e started && exit 0; touch started; exit 75"
-    done = follow_command(place, "sh", "-c", script, options=["--set=checkpoint.resume=self"])
+    done = follow_command(harness, "sh", "-c", script, options=["--set=checkpoint.resume=self"])
     assert done.returncode == 0, done.stderr
     assert "with code 75, which asks for a restart" in done.stderr
     assert "time limit" not in done.stderr
-    assert [item.cause for item in bodies(only_run(place), ev.Judged)] == ["early-exit"]
+    assert [item.cause for item in only_run(harness).events(ev.Judged)] == ["early-exit"]
 
 
-def test_a_restart_that_completes_without_showing_a_step_is_a_recovery(place):
+def test_a_restart_that_completes_without_showing_a_step_is_a_recovery(harness):
     script = "test -e started && exec sleep 2; touch started; kill -9 $$"
-    done = follow_command(place, "sh", "-c", script, options=["--set=checkpoint.resume=self"])
+    done = follow_command(harness, "sh", "-c", script, options=["--set=checkpoint.resume=self"])
     assert (done.returncode, done.stderr.count("ciuic: recovered")) == (0, 1), done.stderr
     assert done.stderr.count("ciuic: restarted") == 1
-    past = history(only_run(place))
+    past = only_run(harness).history()
     assert past.faults[0].happened_at < past.state_at - 1, "at the restart, not at the end"
-    assert "with 1 recovery" in bodies(only_run(place), ev.AlertQueued)[-1].text["en"]
+    assert "with 1 recovery" in only_run(harness).events(ev.AlertQueued)[-1].text["en"]
 
 
 @pytest.mark.slow
-def test_that_a_program_cannot_be_resumed_is_shown_while_it_trains(place, tmp_path):
+def test_that_a_program_cannot_be_resumed_is_shown_while_it_trains(harness, tmp_path):
     loop = (
         "import ciuic_progress, pathlib, time\nprogress, step = ciuic_progress.page_from_environment(), 0\n"
     )

@@ -14,7 +14,6 @@ from supervisor.adapters._runs import NoSuchRunError, find_active, find_newest, 
 from tests.cli import run_ciuic
 from tests.slurm.cli.test_commands import clients
 from tests.supervisor.conftest import bare_run, config_of
-from tests.supervisor.place import Place, agents, wait_for_state, wait_for_step
 from tests.supervisor.view.stored import append
 from tests.waiting import wait_for
 
@@ -32,13 +31,6 @@ def stopped(run, state):
 @pytest.fixture
 def three(root):
     return [bare_run(root, run_id) for run_id in (OLD, NEW, OTHER)]
-
-
-@pytest.fixture
-def place(tmp_path, robot):
-    made = Place(tmp_path, robot)
-    yield made
-    made.close()
 
 
 @pytest.mark.parametrize(
@@ -128,34 +120,32 @@ def test_rm_keeps_a_run_that_an_active_one_starts_from(root):
     assert NEW in done.stderr
 
 
-def test_rm_refuses_a_running_job_whatever_the_journal_says(place):
-    run = place.submit(steps=100_000)
-    wait_for_step(run, 1)
-    stopped(run, "cancelled")
-    done = place.ciuic("rm", run.run_id)
-    assert (done.returncode, run.config.exists()) == (1, True)
+def test_rm_refuses_a_running_job_whatever_the_journal_says(harness):
+    run, _ = harness.standin_at(1)
+    stopped(run.directory, "cancelled")
+    done = harness.ciuic("rm", run.id, check=False)
+    assert (done.returncode, run.directory.config.exists()) == (1, True)
     assert "is active" in done.stderr
 
 
 @pytest.mark.parametrize("what", ["run", pytest.param("root", marks=pytest.mark.slow)])
-def test_a_deleted_directory_is_reported_and_its_job_can_be_cancelled(place, robot, what):
-    run = place.submit("--save-every", "1000000", steps=100_000, hang_s=30.0)
-    other = place.submit("--save-every", "1000000", steps=100_000, hang_s=30.0)
-    place.supervise()
-    wait_for_state(run, "running"), wait_for_state(other, "running")
-    subprocess.run(["rm", "-rf", run.path if what == "run" else place.root.path], check=False)
+def test_a_deleted_directory_is_reported_and_its_job_can_be_cancelled(harness, what):
+    harness.gate(2)
+    run, other = harness.standin(), harness.standin()
+    harness.fork_supervisor()
+    run.wait_for_state("running"), other.wait_for_state("running")
+    subprocess.run(["rm", "-rf", run.directory.path if what == "run" else harness.root.path], check=False)
     wait_for(
-        lambda: [text for text in robot.texts() if f"ciuic cancel {run.run_id}" in text], what="the alert"
+        lambda: [text for text in harness.bot.texts() if f"ciuic cancel {run.id}" in text], what="the alert"
     )
-    assert f"ciuic cancel {run.run_id}" in place.ciuic("status").stderr
-    assert f"ciuic cancel {run.run_id}" in place.ciuic("explain").stderr
-    assert f"ciuic cancel {run.run_id}" in place.ciuic("explain", run.run_id).stderr
-    done = place.ciuic("cancel", run.run_id[-4:])
-    assert done.returncode == 0, done.stderr
-    assert not agents(run, 1)
-    assert agents(other, 1)
-    assert place.ciuic("cancel", other.run_id).returncode == 0
-    shutil.rmtree(run.path, ignore_errors=True)
+    assert f"ciuic cancel {run.id}" in harness.ciuic("status", check=False).stderr
+    assert f"ciuic cancel {run.id}" in harness.ciuic("explain", check=False).stderr
+    assert f"ciuic cancel {run.id}" in harness.ciuic("explain", run.id, check=False).stderr
+    harness.ciuic("cancel", run.id[-4:])
+    assert not run.agents(1)
+    assert other.agents(1)
+    harness.ciuic("cancel", other.id)
+    shutil.rmtree(run.directory.path, ignore_errors=True)
 
 
 def test_rm_names_the_exports_that_go_with_a_run(root, three):

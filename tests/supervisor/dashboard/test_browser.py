@@ -11,7 +11,6 @@ from contract.journaling.history import History
 from contract.journaling.journal import JournalReader
 from contract.journaling.replay import apply, fold
 from contract.protocol.metrics import merged
-from supervisor.demo.webhook_server import Robot
 from supervisor.report.build import report_facts
 from supervisor.report.page import page as report_page
 from supervisor.view.snapshot import RunSeen
@@ -20,19 +19,11 @@ from tests.ports import free_port
 from tests.supervisor.conftest import bare_run
 from tests.supervisor.core.make import failure
 from tests.supervisor.dashboard.scenes import PATIENCE, history_of, look_at, page_of
-from tests.supervisor.place import Place, bodies, events, wait_for_state, wait_for_step, workers
 from tests.supervisor.report.long_run import long_run
 from tests.supervisor.report.test_report import HARMFUL
 from tests.supervisor.view.stored import append, stored_run
 from tests.supervisor.view.stored import events as stored_events
 from tests.waiting import wait_for
-
-
-@pytest.fixture
-def place(tmp_path, robot: Robot):
-    made = Place(tmp_path, robot)
-    yield made
-    made.close()
 
 
 @pytest.fixture
@@ -76,7 +67,7 @@ def drawn_loss(view) -> dict[int, float]:
 
 def map_as_the_beats_say(run, view) -> None:
     view.locator(".legend", has_text="progressing: 3").wait_for()
-    beats = workers(run, generation=2)
+    beats = run.workers(generation=2)
     cells = view.locator("#ranks tbody tr").evaluate_all(
         "all => all.map(row => [...row.cells].map(cell => cell.innerText))"
     )
@@ -87,26 +78,25 @@ def map_as_the_beats_say(run, view) -> None:
     assert text_of(view, "#ranks .cell") == "rank 1 on 0: progressing"
 
 
-def test_a_run_that_crashes_and_recovers_is_followed_without_a_reload(place, view) -> None:
+def test_a_run_that_crashes_and_recovers_is_followed_without_a_reload(harness, view) -> None:
     """From all runs to this one, through crash, recovery, the daemon's death and its return; values as in the files."""
     port = free_port()
-    hurry = place.root.path.parent / "hurry"
-    arguments = ("--step-time", "0.1", "--fail-once-at", "7", "--fail-rank", "2", "--hurry", str(hurry))
-    run = place.submit(*arguments, steps=400, ranks=3)
-    other = place.submit("--fail-at", "3", "--fail-code", "78", steps=400)
-    daemon = place.supervise(CIUIC_PAGE_PORT=str(port))
-    wait_for(lambda: f"dashboard: http://127.0.0.1:{port}/" in place.log.read_text())
+    gate = harness.gate(12, generation=2)
+    run = harness.standin("--fail-once-at=7", "--fail-rank=2", steps=60, ranks=3)
+    other = harness.standin("--fail-at", "3", "--fail-code", "78", steps=400)
+    daemon = harness.fork_supervisor(CIUIC_PAGE_PORT=str(port))
+    wait_for(lambda: f"dashboard: http://127.0.0.1:{port}/" in harness.log.read_text())
     view.goto(f"http://127.0.0.1:{port}/#/")
     view.evaluate("window.mark = 'not reloaded'")
-    view.locator(f"tr.needs a >> text={other.run_id}").wait_for()
-    assert view.locator(".fleet a").first.inner_text() == other.run_id, "who needs a person stands first"
-    view.locator(f".fleet a >> text={run.run_id}").click()
+    view.locator(f"tr.needs a >> text={other.id}").wait_for()
+    assert view.locator(".fleet a").first.inner_text() == other.id, "who needs a person stands first"
+    view.locator(f".fleet a >> text={run.id}").click()
     view.locator(".verdict .word").wait_for()
     view.locator("text=stand-in was told to fail at step 7").first.wait_for()
     view.locator("section .life rect.restart").first.wait_for(state="attached")
-    wait_for_step(run, 12, generation=2)
+    run.wait_at(gate, ranks=3)
     view.locator(".verdict.ok .word", has_text="Training").wait_for()
-    [judged] = bodies(run, ev.Judged)
+    [judged] = run.events(ev.Judged)
     assert view.locator("rect.verdict").count() == 1
     assert judged.suspects == (2,)
     assert view.locator("text=suspects: rank 2").count() == 1
@@ -116,22 +106,22 @@ def test_a_run_that_crashes_and_recovers_is_followed_without_a_reload(place, vie
     daemon.wait()
     view.locator("body[data-status=gone]").wait_for()
     assert "The supervisor does not answer" in text_of(view, "#age")
-    place.supervise(CIUIC_PAGE_PORT=str(port))
+    harness.fork_supervisor(CIUIC_PAGE_PORT=str(port))
     view.locator("body[data-status=live]").wait_for()
 
-    hurry.touch()
-    wait_for_state(run, "completed")
+    gate.open()
+    run.wait_for_end()
     view.locator(".verdict.done .word", has_text="Finished").wait_for()
-    view.locator("text=400 / 400").wait_for()
+    view.locator("text=60 / 60").wait_for()
     assert view.evaluate("window.mark") == "not reloaded"
-    rows = merged(run)
+    rows = merged(run.directory)
     shown = drawn_loss(view)
     assert len(shown) > 20
     for step, value in shown.items():
         assert value == pytest.approx(rows[step]["loss"], rel=1e-4), step
-    told = [line for line in events(run) if isinstance(line.body, ev.CheckpointSeen)]
+    told = run.events(ev.CheckpointSeen)
     assert int(view.locator("summary").last.inner_text().removeprefix("latest ")) > 0
-    assert view.locator("td.n", has_text=str(told[-1].body.step)).count()
+    assert view.locator("td.n", has_text=str(told[-1].step)).count()
 
 
 def test_words_of_a_run_do_no_harm(root, view) -> None:

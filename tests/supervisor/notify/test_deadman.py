@@ -8,10 +8,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from supervisor.demo.webhook_server import Robot
 from supervisor.notify.deadman import Ping
 from tests.supervisor.conftest import bare_run
-from tests.supervisor.place import Place
 from tests.waiting import freeze, wait_for
 
 
@@ -48,13 +46,6 @@ class Waiting:
 @pytest.fixture
 def waiting():
     made = Waiting()
-    yield made
-    made.close()
-
-
-@pytest.fixture
-def place(tmp_path, robot: Robot):
-    made = Place(tmp_path, robot)
     yield made
     made.close()
 
@@ -96,17 +87,17 @@ def test_nobody_waits_for_a_slow_one_and_a_failing_one_is_said_once_without_its_
     assert len(lines) == 1
 
 
-def test_the_daemon_gives_signs_of_life_until_it_is_stopped_or_a_run_is_broken(place, waiting) -> None:
-    process = place.supervise("--ping-every", "1", CIUIC_PING_URL=waiting.url)
+def test_the_daemon_gives_signs_of_life_until_it_is_stopped_or_a_run_is_broken(harness, waiting) -> None:
+    process = harness.fork_supervisor("--ping-every", "1", CIUIC_PING_URL=waiting.url)
     wait_for(lambda: len(waiting.seen) >= 2)
     freeze(process.pid)
     time_to_settle = len(waiting.seen)
     wait_for(lambda: _quiet(waiting), seconds=15, what="no sign of life from a stopped supervisor")
     os.kill(process.pid, signal.SIGCONT)
     wait_for(lambda: len(waiting.seen) > time_to_settle + 1)
-    bare_run(place.root).config.write_text("nothing that can be read")
+    bare_run(harness.root).config.write_text("nothing that can be read")
     wait_for(lambda: _quiet(waiting), seconds=40, what="no sign of life while a run is broken")
-    assert "s3cret-uuid" not in place.log.read_text()
+    assert "s3cret-uuid" not in harness.log.read_text()
 
 
 def _quiet(waiting: Waiting, seconds: float = 3.0) -> bool:

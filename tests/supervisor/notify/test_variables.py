@@ -64,10 +64,10 @@ def test_without_any_variable_all_are_named() -> None:
     assert all(name in done.stdout for name in ALL)
 
 
-def test_the_variables_do_not_reach_a_job_even_if_it_asks_for_them(place, tmp_path) -> None:
+def test_the_variables_do_not_reach_a_job_even_if_it_asks_for_them(harness, tmp_path) -> None:
     variables = dict.fromkeys(ALL[1:], "hidden-value")
     seen = tmp_path / "seen"
-    options = ("--executor", "local", "--root", place.root.path, "--set", f"job.export={list(ALL[1:])}")
+    options = ("--executor", "local", "--root", harness.root.path, "--set", f"job.export={list(ALL[1:])}")
     done = run_ciuic(
         "run",
         *options,
@@ -80,23 +80,23 @@ def test_the_variables_do_not_reach_a_job_even_if_it_asks_for_them(place, tmp_pa
     )
     assert done.returncode == 0, done.stderr
     wait_for(seen.exists)
-    for path in (seen, *place.root.path.rglob("environment.json")):
+    for path in (seen, *harness.root.path.rglob("environment.json")):
         assert "hidden-value" not in path.read_text()
 
 
-def test_a_stored_run_alerts_through_variables_that_only_the_supervisor_has(place) -> None:
-    run = place.submit(steps=5)
+def test_a_stored_run_alerts_through_variables_that_only_the_supervisor_has(harness) -> None:
+    run = harness.standin(steps=5)
     with JsonServer() as hook, SmtpServer() as smtp:
         variables = {"CIUIC_WECOM_KEY": "", "CIUIC_WEBHOOK_URL": hook.address, "CIUIC_APPRISE_URL": smtp.url}
-        assert place.supervise("--until-done", "--lang", "zh", **variables).wait(120) == 0
+        assert harness.fork_supervisor("--until-done", "--lang", "zh", **variables).wait(120) == 0
         [text], [mail] = hook.texts(), smtp.messages
     assert "完成" in text.splitlines()[0]
     assert mail["Subject"] == text.splitlines()[0]
-    assert text.endswith(f"\nciuic status {run.run_id} --root {place.root.path}")
-    assert "CIUIC_WECOM_KEY" not in place.log.read_text() + run.journal.read_text()
-    alerts = place.facts(run)["alerts"]
+    assert text.endswith(f"\nciuic status {run.id} --root {harness.root.path}")
+    assert "CIUIC_WECOM_KEY" not in harness.log.read_text() + run.directory.journal.read_text()
+    alerts = run.status()["alerts"]
     assert (alerts["sent"], alerts["pending"], alerts["failed"], alerts["off"]) == (2, 0, 0, False)
-    for path in (place.log, *place.root.path.rglob("*")):
+    for path in (harness.log, *harness.root.path.rglob("*")):
         data = path.read_bytes() if path.is_file() else b""
         assert hook.key.encode() not in data
         assert smtp.password.encode() not in data

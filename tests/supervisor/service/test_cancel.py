@@ -7,7 +7,6 @@ import math
 import os
 import signal
 import socket
-import subprocess
 import time
 
 import pytest
@@ -26,8 +25,7 @@ from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.queues import Queues
 from supervisor.service.cancel import cancel
 from tests.matrix import cases
-from tests.supervisor.conftest import bare_run, config_of
-from tests.supervisor.place import Place, alive, bodies, history, hurt, wait_for_state, wait_for_step
+from tests.supervisor.conftest import bare_run, config_of, history
 from tests.waiting import wait_for
 
 STORY = [
@@ -49,13 +47,6 @@ CANCELLED = [
     ev.AttemptEnded(attempt=2, job_state="ended-failed", reason=""),
     ev.RequestDone(id="c", outcome="", ok=True),
 ]
-
-
-@pytest.fixture
-def place(tmp_path, robot):
-    made = Place(tmp_path, robot)
-    yield made
-    made.close()
 
 
 def append(run, events) -> None:
@@ -143,82 +134,71 @@ def damage(run, how: str) -> None:
         default=[("missing", False)],
     ),
 )
-def test_cancel_ends_a_job_that_the_journal_has_lost(place, how, supervised):
-    run = place.submit("--step-time", "0.1", steps=9000, ranks=1)
-    wait_for_step(run, 1)
-    damage(run, how)
+def test_cancel_ends_a_job_that_the_journal_has_lost(harness, how, supervised):
+    run, _ = harness.standin_at(1, ranks=1)
+    damage(run.directory, how)
     if supervised:
-        place.supervise()
-        wait_for(lambda: bodies(run, ev.SupervisorStarted))
-    done = place.ciuic("cancel", run.run_id)
-    assert (done.returncode, alive(run)) == (0, []), done.stdout + done.stderr
-    assert len(list(run.attempts.iterdir())) == 1
+        harness.fork_supervisor()
+        wait_for(lambda: run.events(ev.SupervisorStarted))
+    done = harness.ciuic("cancel", run.id, check=False)
+    assert (done.returncode, run.alive()) == (0, []), done.stdout + done.stderr
+    assert len(list(run.directory.attempts.iterdir())) == 1
     if "stays open" not in done.stdout:
-        assert history(run).state is RunState.CANCELLED
+        assert run.history().state is RunState.CANCELLED
 
 
 @pytest.mark.parametrize("how", cases(["1", "missing", "cut"], default=["1"]))
-def test_the_supervisor_restarts_the_workers_of_an_adopted_job(place, how):
-    run = place.submit("--step-time", "0.1", steps=9000, ranks=1)
-    worker = wait_for_step(run, 1)
-    damage(run, how)
-    place.supervise()
-    wait_for_state(run, "running")
-    hurt(worker, signal.SIGKILL)
-    wait_for_step(run, 1, generation=2)
-    assert len(list(run.attempts.iterdir())) == 1
+def test_the_supervisor_restarts_the_workers_of_an_adopted_job(harness, how):
+    run, gate = harness.standin_at(1, ranks=1)
+    restarted = harness.gate(1, generation=2)
+    damage(run.directory, how)
+    harness.fork_supervisor()
+    run.wait_for_state("running")
+    gate.kill()
+    run.wait_at(restarted)
+    assert len(list(run.directory.attempts.iterdir())) == 1
 
 
 @pytest.mark.slow
-def test_cancel_does_not_depend_on_a_supervisor_that_is_stuck(place):
-    run = place.submit("--step-time", "0.1", steps=9000, ranks=1)
-    supervisor = place.supervise()
-    wait_for_state(run, "running")
+def test_cancel_does_not_depend_on_a_supervisor_that_is_stuck(harness):
+    run, _ = harness.standin_at(1, ranks=1)
+    supervisor = harness.fork_supervisor()
+    run.wait_for_state("running")
     supervisor.send_signal(signal.SIGSTOP)
-    assert (place.ciuic("cancel", run.run_id).returncode, alive(run)) == (0, [])
+    assert (harness.ciuic("cancel", run.id).returncode, run.alive()) == (0, [])
     supervisor.send_signal(signal.SIGCONT)
-    wait_for_state(run, "cancelled")
-    assert len(history(run).attempts) == 1
+    run.wait_for_end("cancelled")
+    assert len(run.history().attempts) == 1
 
 
-def test_a_request_without_room_still_cancels(place, monkeypatch):
+def test_a_request_without_room_still_cancels(harness, monkeypatch):
     def full(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    run = place.submit("--step-time", "0.1", steps=9000, ranks=1)
+    harness.gate(1)
+    run = harness.standin(ranks=1)
     monkeypatch.setattr("supervisor.service.client.write_request", full)
-    assert (cancel(place.root, run, wait_s=60, say=print).ok, alive(run)) == (True, [])
-    assert [request.kind for request in read_requests(run)] == [RequestKind.CANCEL]
+    assert (cancel(harness.root, run.directory, wait_s=60, say=print).ok, run.alive()) == (True, [])
+    assert [request.kind for request in read_requests(run.directory)] == [RequestKind.CANCEL]
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")
 @pytest.mark.parametrize("supervised", [False, True])
-def test_cancel_on_a_full_disk(tmp_path, robot, supervised):
-    place = Place(tmp_path, robot)
-    if subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", "size=4m", "tmpfs", place.root.path], check=False
-    ).returncode:
-        pytest.skip("tmpfs cannot be mounted here")
-    try:
-        run = place.submit("--step-time", "1", steps=9000, ranks=1)
-        wait_for_step(run, 1)
-        if supervised:
-            place.supervise()
-            wait_for_state(run, "running")
-        with pytest.raises(OSError, match="No space"):
-            (place.root.path / ".filler").write_bytes(bytes(8 << 20))
-        assert (place.ciuic("cancel", run.run_id).returncode, alive(run)) == (0, [])
-        (place.root.path / ".filler").unlink()
-        if supervised:
-            wait_for_state(run, "cancelled", seconds=90)
-            assert "storage-down" not in run.journal.read_text(), "a cancel is no crash"
-        else:  # the cancellation is recorded first
-            assert place.ciuic("resume", run.run_id).returncode == 0
-        assert len(history(run).attempts) == (1 if supervised else 2)
-    finally:
-        place.close()
-        subprocess.run(["umount", "-l", place.root.path], check=False)
+def test_cancel_on_a_full_disk(small, supervised):
+    run, _ = small.standin_at(1, ranks=1)
+    if supervised:
+        small.fork_supervisor()
+        run.wait_for_state("running")
+    with pytest.raises(OSError, match="No space"):
+        (small.root.path / ".filler").write_bytes(bytes(8 << 20))
+    assert (small.ciuic("cancel", run.id).returncode, run.alive()) == (0, [])
+    (small.root.path / ".filler").unlink()
+    if supervised:
+        run.wait_for_end("cancelled")
+        assert "storage-down" not in run.directory.journal.read_text(), "a cancel is no crash"
+    else:  # the cancellation is recorded first
+        small.ciuic("resume", run.id)
+    assert len(run.history().attempts) == (1 if supervised else 2)
 
 
 def test_a_job_on_another_host_needs_the_users_word(root):

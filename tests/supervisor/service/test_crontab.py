@@ -17,7 +17,7 @@ from supervisor.service._cron_start import variables
 from supervisor.service._crontab import log_of
 from tests.cli import run_ciuic
 from tests.cluster.site.build import CONTAINED
-from tests.supervisor.place import Place, wait_for_state
+from tests.harness.harness import Harness
 from tests.waiting import wait_for
 
 AWKWARD = "100% 团队's"
@@ -55,13 +55,10 @@ def login(tmp_path):
 
 
 @pytest.fixture
-def place(tmp_path_factory, robot):
+def harness(tmp_path_factory):
     folder = tmp_path_factory.mktemp("place") / AWKWARD.replace("%", "")  # Slurm refuses it in a root
-    folder.mkdir()
-    made = Place(folder, robot)
-    made.log = log_of(made.root.path)
-    yield made
-    made.close()
+    with Harness(folder) as made:
+        yield made
 
 
 @pytest.mark.parametrize("kind", ["cron", "scrontab"])
@@ -139,23 +136,24 @@ def test_the_environment_file_is_not_interpreted():
     assert variables(text) == {"URL": "http://h/?a=1&b=$c#d", "B": "x y", "C": "", "D": "it's"}
 
 
-def test_the_script_starts_one_supervisor_with_its_secrets_and_nothing_of_an_enclosing_job(login, place):
-    assert login.service("install", "--scrontab", "--root", place.root.path).returncode == 0
-    (login.config / "supervisor.env").write_text(f"CIUIC_WECOM_KEY={place.robot.key}\n")
+def test_the_script_starts_one_supervisor_with_its_secrets_and_nothing_of_an_enclosing_job(
+    login, harness, processes
+):
+    assert login.service("install", "--scrontab", "--root", harness.root.path).returncode == 0
+    (login.config / "supervisor.env").write_text(f"CIUIC_WECOM_KEY={harness.bot.key}\n")
     start = ["/bin/sh", login.config / "supervisor-scrontab.sh"]
-    run, _ = place.create(steps=5)
+    run = harness.standin(steps=5, start=False)
     job = dict.fromkeys(["SLURM_JOB_ID", "SLURMD_NODENAME", "SRUN_DEBUG", "CUDA_VISIBLE_DEVICES"], "1")
-    first = subprocess.Popen(start, env=job)
-    place.supervisors.append(first)
-    wait_for_state(run, "completed")
-    wait_for(lambda: place.robot.messages, what="the notice, sent with the key of supervisor.env")
+    first = processes.start(start, env=job)
+    run.wait_for_end()
+    wait_for(lambda: harness.bot.messages, what="the notice, sent with the key of supervisor.env")
     names = {item.partition("=")[0] for item in Path(f"/proc/{first.pid}/environ").read_text().split("\0")}
     assert not names & set(job)
     assert not FileLock(start[1]).acquire()
     assert subprocess.run(start, timeout=60, check=False).returncode == 0
-    assert current_holder(place.root).pid == first.pid
-    assert "already" not in place.log.read_text()
-    assert place.robot.key not in start[1].read_text() + (login.bin / "scrontab.table").read_text()
+    assert current_holder(harness.root).pid == first.pid
+    assert "already" not in log_of(harness.root.path).read_text()
+    assert harness.bot.key not in start[1].read_text() + (login.bin / "scrontab.table").read_text()
 
 
 @pytest.mark.parametrize("holder", ["a supervisor from a terminal", "ours, without the lock of a full root"])
@@ -201,30 +199,40 @@ echo '0 3 * * * true' | crontab -
 @pytest.mark.skipif(
     os.geteuid() != 0 or not shutil.which("cron"), reason="needs root and cron (Debian: apt-get install cron)"
 )
-def test_real_cron_starts_the_supervisor_and_replaces_a_killed_one(login, place, tmp_path):
+def test_real_cron_starts_the_supervisor_and_replaces_a_killed_one(login, harness, processes, tmp_path):
     login.config.mkdir(parents=True)
-    (login.config / "supervisor.env").write_text(f"CIUIC_WECOM_KEY={place.robot.key}\n")
-    install = [sys.executable, "-P", "-m", "ciuic", "service", "install", "--cron", "--root", place.root.path]
+    (login.config / "supervisor.env").write_text(f"CIUIC_WECOM_KEY={harness.bot.key}\n")
+    install = [
+        sys.executable,
+        "-P",
+        "-m",
+        "ciuic",
+        "service",
+        "install",
+        "--cron",
+        "--root",
+        harness.root.path,
+    ]
     command = [*CONTAINED, "--mount-proc", "sh", "-ec", PRIVATE_CRON, "sh", *install]
     with (tmp_path / "out").open("w") as out:
         environment = os.environ | {"HOME": str(login.home), "XDG_CONFIG_HOME": ""}
-        place.supervisors.append(subprocess.Popen(command, env=environment, stdout=out))
+        processes.start(command, env=environment, stdout=out)
 
     def supervisor() -> int:
         """Its pid outside the namespace."""
         for path in Path("/proc").glob("[0-9]*/cmdline"):
             with contextlib.suppress(OSError):
-                if os.fsencode(f"\0supervise\0--root\0{place.root.path}\0") in path.read_bytes():
+                if os.fsencode(f"\0supervise\0--root\0{harness.root.path}\0") in path.read_bytes():
                     return int(path.parent.name)
         return 0
 
     def epoch() -> int:
-        return getattr(current_holder(place.root), "epoch", 0)
+        return getattr(current_holder(harness.root), "epoch", 0)
 
     wait_for(lambda: epoch() == 1, 120, "the first supervisor")
     assert "0 3 * * * true\n" in (tmp_path / "out").read_text()
     os.kill(wait_for(supervisor), signal.SIGKILL)
     wait_for(lambda: epoch() == 2, 120, "the second supervisor")
-    run, _ = place.create(steps=5)
-    wait_for_state(run, "completed")
-    wait_for(lambda: place.robot.messages, what="the notice")
+    run = harness.standin(steps=5, start=False)
+    run.wait_for_end()
+    wait_for(lambda: harness.bot.messages, what="the notice")

@@ -15,12 +15,10 @@ from prometheus_client.parser import text_string_to_metric_families
 from contract.journaling import _events as ev
 from contract.journaling.journal import JournalReader
 from contract.journaling.replay import apply, fold
-from supervisor.demo.webhook_server import Robot
 from supervisor.service.exporter import _Runs
 from supervisor.view.snapshot import RunSeen
 from tests.ports import free_port
 from tests.supervisor.grafana import queries
-from tests.supervisor.place import Place, bodies, wait_for_state, wait_for_step
 from tests.supervisor.report.long_run import long_run
 from tests.waiting import wait_for
 
@@ -28,13 +26,6 @@ RULES = files("supervisor").joinpath("prometheus", "alerts.yml")
 needs_promtool = pytest.mark.skipif(
     not shutil.which("promtool"), reason="promtool is not installed (Debian's package prometheus)"
 )
-
-
-@pytest.fixture
-def place(tmp_path, robot: Robot):
-    made = Place(tmp_path, robot)
-    yield made
-    made.close()
 
 
 def scrape(port: int) -> str:
@@ -50,13 +41,13 @@ def samples(text: str) -> dict:
     }
 
 
-def test_a_run_that_failed_and_recovered_is_counted(place) -> None:
+def test_a_run_that_failed_and_recovered_is_counted(harness) -> None:
     port = free_port()
-    run = place.submit("--step-time", "0.05", "--fail-once-at", "12", steps=400)
-    place.supervise(CIUIC_METRICS_PORT=str(port))
-    wait_for_step(run, 20, generation=2)
-    wait_for(lambda: bodies(run, ev.Recovered))
-    name = ("run", run.run_id)
+    gate = harness.gate(20, generation=2)
+    run = harness.standin("--fail-once-at", "12", steps=400)
+    harness.fork_supervisor(CIUIC_METRICS_PORT=str(port))
+    run.wait_at(gate, ranks=2)
+    name = ("run", run.id)
 
     def told():
         found = samples(scrape(port))
@@ -69,7 +60,7 @@ def test_a_run_that_failed_and_recovered_is_counted(place) -> None:
     assert found["ciuic_run_state", name, ("state", "running")] == 1
     assert found["ciuic_run_verdicts_total", name, ("verdict", "crashed")] == 1
     assert found["ciuic_run_detection_seconds_count", name] == 1
-    recovered = bodies(run, ev.Recovered)[0]
+    recovered = run.events(ev.Recovered)[0]
     assert found["ciuic_run_recovery_seconds_sum", name] == recovered.restart_s
     assert found["ciuic_run_step", name] > 10, "of the generation after the failure"
     ticks = ("ciuic_supervisor_tick_duration_seconds_count",)
@@ -80,15 +71,15 @@ def test_a_run_that_failed_and_recovered_is_counted(place) -> None:
             ["promtool", "check", "metrics"], input=scrape(port), text=True, capture_output=True, check=False
         )
         assert done.returncode == 0, done.stdout + done.stderr
-    place.ciuic("cancel", run.run_id)
-    wait_for_state(run, "cancelled")
+    harness.ciuic("cancel", run.id)
+    run.wait_for_end("cancelled")
 
 
-def test_a_port_that_is_taken_is_said(place) -> None:
+def test_a_port_that_is_taken_is_said(harness) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = str(server.getsockname()[1])
-        done = place.ciuic("supervise", "--once", "--metrics-port", port)
-        page = place.ciuic("supervise", "--once", "--page-port", port)
+        done = harness.ciuic("supervise", "--once", "--metrics-port", port, check=False)
+        page = harness.ciuic("supervise", "--once", "--page-port", port, check=False)
     assert (done.returncode, page.returncode) == (1, 1)
     assert f"--metrics-port {port}" in done.stderr
     assert f"--page-port {port}" in page.stderr
@@ -192,13 +183,15 @@ def answers(url: str, query: str) -> list | None:
     return found["data"]["result"] if found["status"] == "success" else None
 
 
-def test_a_real_prometheus_takes_the_figures_and_fires_for_a_run_that_needs_a_person(place, tmp_path) -> None:
+def test_a_real_prometheus_takes_the_figures_and_fires_for_a_run_that_needs_a_person(
+    harness, tmp_path
+) -> None:
     program = shutil.which("prometheus")
     if program is None:
         pytest.skip("prometheus is not installed (Debian: apt-get install prometheus)")
-    run = place.submit("--fail-at", "3", "--fail-code", "78", steps=400)
+    run = harness.standin("--fail-at", "3", "--fail-code", "78", steps=400)
     target, port = free_port(), free_port()
-    place.supervise(CIUIC_METRICS_PORT=str(target))
+    harness.fork_supervisor(CIUIC_METRICS_PORT=str(target))
     config = tmp_path / "prometheus.yml"
     config.write_text(
         f"global: {{scrape_interval: 500ms, evaluation_interval: 500ms}}\nrule_files: ['{RULES}']\n"
@@ -211,15 +204,15 @@ def test_a_real_prometheus_takes_the_figures_and_fires_for_a_run_that_needs_a_pe
         )
     url = f"http://127.0.0.1:{port}"
     try:
-        wait_for_state(run, "failed")
+        run.wait_for_end("failed")
 
         def firing():
             found = [item for item in asked(url, "alerts", "alerts") if item["state"] == "firing"]
             return [item for item in found if item["labels"]["alertname"] == "CiuicRunNeedsAttention"]
 
         [alert] = wait_for(firing, what="the alert in Prometheus")
-        assert alert["labels"]["run"] == run.run_id
-        assert alert["annotations"]["command"] == f"ciuic explain {run.run_id}"
+        assert alert["labels"]["run"] == run.id
+        assert alert["annotations"]["command"] == f"ciuic explain {run.id}"
         # The dashboard's queries on these figures: all can be computed, and those about runs and supervisor find some.
         results = {query: answers(url, query) for query in queries()}
         assert [query for query, found in results.items() if found is None] == []

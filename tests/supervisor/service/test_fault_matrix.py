@@ -8,21 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from contract.config import read_resolved
 from contract.journaling import _events as ev
 from contract.protocol.evidence import read_evidence
-from contract.protocol.metrics import merged
 from slurm.submission.create import first_attempt
-from supervisor.demo.webhook_server import Robot
 from tests.standin import expected_losses
-from tests.supervisor.place import Place, bodies, history, wait_for_step, workers
 from tests.waiting import freeze, wait_for
 
-
-@pytest.fixture
-def place(tmp_path, robot: Robot):
-    made = Place(tmp_path, robot)
-    yield made
-    made.close()
+QUICK_HANGS = ("monitor.hang_floor_s=1.5", "monitor.first_step_s=20")
 
 
 def frames(run, generation: int, rank: int) -> list[str]:
@@ -33,73 +26,68 @@ def frames(run, generation: int, rank: int) -> list[str]:
 
 
 @pytest.mark.slow  # tests/end_to_end/test_hangs.py names hangs of the real trainer
-def test_hangs_are_named_by_rank_and_phase_and_show_the_guilty_frame(place) -> None:
-    run = place.submit("--faults", "loader,lock,gil", "--step-time", "0.15", steps=40)
-    assert place.supervise("--until-done").wait(150) == 0
-    assert history(run).state == "completed"
-    seen = [
-        (item.verdict, item.cause, item.suspects, item.limits["phase"]) for item in bodies(run, ev.Judged)
-    ]
+def test_hangs_are_named_by_rank_and_phase_and_show_the_guilty_frame(harness) -> None:
+    run = harness.standin("--faults", "loader,lock,gil", "--step-time=0.15", settings=QUICK_HANGS)
+    assert harness.fork_supervisor("--until-done").wait(150) == 0
+    assert run.history().state == "completed"
+    seen = [(item.verdict, item.cause, item.suspects, item.limits["phase"]) for item in run.events(ev.Judged)]
     assert seen == [
         ("hung", "hang", (1,), "data"),
         ("hung", "hang", (1,), "forward"),
         ("hung", "hang", (1,), "forward"),
     ]
-    asleep, locked, looping = bodies(run, ev.Judged)
+    asleep, locked, looping = run.events(ev.Judged)
     calm = max(asleep.limits["busy"], locked.limits["busy"])
     assert looping.limits["busy"] > calm, "a loop in C uses the CPU, however little of it there is"
     guilty = {1: "next_batch", 2: "update_shared_state", 3: "multiply_matrices"}
-    kept = {item.generation: item for item in bodies(run, ev.EvidenceKept)}
+    kept = {item.generation: item for item in run.events(ev.EvidenceKept)}
     for generation, function in guilty.items():
-        assert function in frames(run, generation, rank=1)
+        assert function in frames(run.directory, generation, rank=1)
         assert f"rank 1 in {function} (standin.py:" in kept[generation].digest["en"]
         assert "rank 0 in Group._receive" in kept[generation].digest["en"]
-        assert kept[generation].path == str(run.attempt(1).evidence(generation))
-    story = place.ciuic("explain", run.run_id, "--lang", "en").stdout
+        assert kept[generation].path == str(run.directory.attempt(1).evidence(generation))
+    story = harness.ciuic("explain", run.id, "--lang", "en").stdout
     assert all(function in story for function in guilty.values())
-    assert any("rank 1 在 multiply_matrices" in text for text in place.robot.texts())
-    assert {step: row["loss"] for step, row in merged(run).items()} == expected_losses(40)
+    assert any("rank 1 在 multiply_matrices" in text for text in harness.bot.texts())
+    assert run.losses() == expected_losses(40)
 
 
-def test_a_dump_on_demand_ends_nothing_with_a_supervisor_and_without(place) -> None:
-    run = place.submit("--step-time", "0.05", steps=5000)
-    wait_for_step(run, 3)
-    alone = place.ciuic("dump", run.run_id)
-    assert alone.returncode == 0, alone.stdout + alone.stderr
+def test_a_dump_on_demand_ends_nothing_with_a_supervisor_and_without(harness) -> None:
+    run, _ = harness.standin_at(3)
+    alone = harness.ciuic("dump", run.id)
     assert "no supervisor is running" in alone.stderr
-    place.supervise()
-    wait_for(lambda: bodies(run, ev.SupervisorStarted)[1:], what="the supervisor")
-    before = workers(run)
-    helped = place.ciuic("dump", run.run_id)
-    assert helped.returncode == 0, helped.stdout + helped.stderr
+    harness.fork_supervisor()
+    wait_for(lambda: run.events(ev.SupervisorStarted)[1:], what="the supervisor")
+    before = run.workers()
+    helped = harness.ciuic("dump", run.id)
     for done in (alone, helped):
         first, groups = done.stdout.splitlines()[:2]
         directory = Path(first.partition(": ")[2])
-        assert directory.is_relative_to(run.attempt(1).evidence(1))
+        assert directory.is_relative_to(run.directory.attempt(1).evidence(1))
         assert "Standin" in (directory / "0.txt").read_text()
         assert "rank" in groups
-    assert [item.pid for item in workers(run).values()] == [item.pid for item in before.values()]
-    assert not bodies(run, ev.Judged)
-    cancelled = place.ciuic("cancel", run.run_id)
-    assert cancelled.returncode == 0
-    refused = place.ciuic("dump", run.run_id)
+    assert [item.pid for item in run.workers().values()] == [item.pid for item in before.values()]
+    assert not run.events(ev.Judged)
+    harness.ciuic("cancel", run.id)
+    refused = harness.ciuic("dump", run.id, check=False)
     assert (refused.returncode, "nothing to dump" in refused.stdout) == (1, True)
 
 
-def test_a_supervisor_that_was_frozen_judges_nothing_by_old_eyes(place) -> None:
-    run = place.submit("--step-time", "0.05", steps=5000)
-    supervisor = place.supervise()
-    wait_for_step(run, 5)
+def test_a_supervisor_that_was_frozen_judges_nothing_by_old_eyes(harness) -> None:
+    """The program has to train through the freeze, which is longer than the hang limit."""
+    run = harness.standin("--step-time=0.05", steps=5000, settings=QUICK_HANGS)
+    supervisor = harness.fork_supervisor()
+    run.wait(lambda: run.history().newest_checkpoint, "a checkpoint")
     freeze(supervisor.pid)
     frozen = time.monotonic()
-    before = workers(run)[0].step
+    before = run.workers()[0].step
     wait_for(
-        lambda: time.monotonic() - frozen > 6.0 and workers(run)[0].step > before, what="the time to pass"
+        lambda: time.monotonic() - frozen > 6.0 and run.workers()[0].step > before, what="the time to pass"
     )
     os.kill(supervisor.pid, signal.SIGCONT)
-    seen = history(run).newest_checkpoint
-    wait_for(lambda: history(run).newest_checkpoint != seen, what="the supervisor's next look")
-    assert not bodies(run, ev.Judged)
+    seen = run.history().newest_checkpoint
+    wait_for(lambda: run.history().newest_checkpoint != seen, what="the supervisor's next look")
+    assert not run.events(ev.Judged)
 
 
 @pytest.fixture
@@ -125,20 +113,23 @@ def fill(ballast: Path) -> None:
             file.write(bytes(4096))
 
 
-def test_a_full_disk_during_a_save_is_named(place, small_disk) -> None:
-    run, config = place.create("--step-time", "0.05", steps=40)
-    small_disk(run.checkpoints)
-    assert not first_attempt(run, config).problem
-    place.supervise("--until-done")
-    wait_for_step(run, 6)
-    ballast = run.checkpoints / "ballast"
+def test_a_full_disk_during_a_save_is_named(harness, small_disk) -> None:
+    gate, restart = harness.gate(6), harness.gate(0, "start", generation=2)
+    run = harness.standin(start=False)
+    small_disk(run.directory.checkpoints)
+    assert not first_attempt(run.directory, read_resolved(run.directory.config)).problem
+    harness.fork_supervisor("--until-done")
+    run.wait_at(gate, ranks=2)
+    ballast = run.directory.checkpoints / "ballast"
     with pytest.raises(OSError, match="No space left"):
         fill(ballast)
-    [verdict] = wait_for(lambda: bodies(run, ev.Judged), what="the verdict")[:1]
+    gate.open()
+    [verdict] = wait_for(lambda: run.events(ev.Judged), what="the verdict")[:1]
     ballast.unlink()
+    restart.open()
     assert (verdict.verdict, verdict.cause) == ("crashed", "disk-full")
     assert "save" in verdict.reason
-    wait_for(lambda: history(run).state == "completed", seconds=60, what="the end")
+    wait_for(lambda: run.history().state == "completed", seconds=60, what="the end")
 
 
 @pytest.fixture
@@ -165,11 +156,11 @@ def memory_group():
 
 
 @pytest.mark.alone  # the kernel counts OOM kills per machine: another test's SIGKILL would pass for one
-def test_a_kill_by_the_kernel_for_want_of_memory_is_named(place, memory_group) -> None:
-    run = place.submit("--faults", "memory", "--group", str(memory_group), "--step-time", "0.02", steps=20)
-    assert place.supervise("--until-done").wait(60) == 0
-    [verdict] = bodies(run, ev.Judged)
+def test_a_kill_by_the_kernel_for_want_of_memory_is_named(harness, memory_group) -> None:
+    run = harness.standin("--faults", "memory", "--group", str(memory_group), steps=20)
+    assert harness.fork_supervisor("--until-done").wait(60) == 0
+    [verdict] = run.events(ev.Judged)
     assert (verdict.verdict, verdict.cause, verdict.suspects) == ("crashed", "host-oom", (1,))
     assert "out of memory" in verdict.reason
     assert "forward" in verdict.reason
-    assert history(run).state == "completed"
+    assert run.history().state == "completed"

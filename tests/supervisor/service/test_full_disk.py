@@ -3,10 +3,8 @@
 import contextlib
 import errno
 import os
-import signal
 import subprocess
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -18,8 +16,7 @@ from supervisor.adapters.leadership import take
 from supervisor.service import full_disk
 from supervisor.service.daemon import Clocks, make_world
 from supervisor.service.reconcile import Supervision
-from tests.supervisor.conftest import bare_run, config_of
-from tests.supervisor.place import Place, bodies, history, hurt, wait_for_state, wait_for_step
+from tests.supervisor.conftest import bare_run, config_of, history
 from tests.waiting import wait_for
 
 
@@ -84,31 +81,17 @@ def test_one_alert_from_memory_and_an_all_clear(
     assert (history(run).alerts_sent, history(run).outbox, supervision.broken) == (2, {}, False)
 
 
-@pytest.fixture
-def small(tmp_path: Path, robot) -> Iterator[Place]:
-    """A root on a tmpfs of its own."""
-    place = Place(tmp_path, robot)
-    command = ["mount", "-t", "tmpfs", "-o", "size=4m,nr_inodes=300", "tmpfs", str(place.root.path)]
-    if subprocess.run(command, capture_output=True, check=False).returncode:
-        pytest.skip("mounting needs root")
-    try:
-        yield place
-        place.close()
-    finally:
-        subprocess.run(["umount", "-l", str(place.root.path)], check=True)
-
-
 @pytest.mark.slow
-def test_a_supervisor_that_starts_on_a_read_only_disk_alerts_and_then_takes_over(small: Place) -> None:
-    run, _ = small.create(steps=3)
+def test_a_supervisor_that_starts_on_a_read_only_disk_alerts_and_then_takes_over(small) -> None:
+    run = small.standin(steps=3, start=False)
     subprocess.run(["mount", "-o", "remount,ro", str(small.root.path)], check=True)
-    small.supervise()
-    wait_for(small.robot.texts, 60, "the alert about the disk")
-    assert "只读" in small.robot.texts()[0]
-    assert f"{small.root.path} is read-only" in small.ciuic("status", run.run_id).stdout
+    small.fork_supervisor()
+    wait_for(small.bot.texts, 60, "the alert about the disk")
+    assert "只读" in small.bot.texts()[0]
+    assert f"{small.root.path} is read-only" in small.ciuic("status", run.id).stdout
     subprocess.run(["mount", "-o", "remount,rw", str(small.root.path)], check=True)
-    wait_for_state(run, "completed", 90)
-    assert sum("只读" in text for text in small.robot.texts()) == 1
+    run.wait_for_end()
+    assert sum("只读" in text for text in small.bot.texts()) == 1
 
 
 def _fill(ballast: Path, what: str) -> None:
@@ -120,36 +103,34 @@ def _fill(ballast: Path, what: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("supervised", ["before", "after", "restarted"])
 @pytest.mark.parametrize("what", ["space", "inodes"])
-def test_a_run_that_dies_on_a_full_disk_is_reported_and_recovers(
-    small: Place, what: str, supervised: str
-) -> None:
+def test_a_run_that_dies_on_a_full_disk_is_reported_and_recovers(small, what: str, supervised: str) -> None:
     ballast = small.root.path / ".ballast"
     ballast.mkdir()
-    run = small.submit("--step-time", "0.2", "--save-every", "100000", steps=100_000, hang_s=60)
+    run, gate = small.standin_at(1)
+    small.gate(3)
     if supervised != "after":
-        first = small.supervise()
-        wait_for_state(run, "running")
-    worker = wait_for_step(run, 1)
+        first = small.fork_supervisor()
+        run.wait_for_state("running")
     if supervised == "restarted":
         first.kill()
         first.wait()
     _fill(ballast, what)
     if supervised != "before":
-        small.supervise()
-    wait_for(small.robot.texts, 60, "the alert about the disk")
-    hurt(worker, signal.SIGKILL)
-    wait_for(lambda: len(small.robot.texts()) > 1, 60, "the alert about the run")
-    for arguments in ((), (run.run_id,)):
+        small.fork_supervisor()
+    wait_for(small.bot.texts, 60, "the alert about the disk")
+    gate.kill()
+    wait_for(lambda: len(small.bot.texts()) > 1, 60, "the alert about the run")
+    for arguments in ((), (run.id,)):
         assert f"{small.root.path} is full (no {what} left)" in small.ciuic("status", *arguments).stdout
-    full, down = small.robot.texts()
+    full, down = small.bot.texts()
     assert f"{small.root.path} 已满" in full
     assert "无法重启" in down
     for path in ballast.iterdir():
         path.unlink()
-    wait_for(lambda: bodies(run, ev.Recovered) and not history(run).outbox, 90, "the recovery")
-    assert sum("已满" in text for text in small.robot.texts()) == 2
-    assert "is full" in small.ciuic("explain", run.run_id).stdout
-    assert small.facts(run)["disk_problem"] is None
-    reader = JournalReader(run.journal)
+    wait_for(lambda: run.events(ev.Recovered) and not run.history().outbox, 90, "the recovery")
+    assert sum("已满" in text for text in small.bot.texts()) == 2
+    assert "is full" in small.ciuic("explain", run.id).stdout
+    assert run.status()["disk_problem"] is None
+    reader = JournalReader(run.directory.journal)
     numbers = [event.seq for event in reader.new()]
     assert (numbers, reader.problems) == (list(range(1, len(numbers) + 1)), [])

@@ -2,7 +2,6 @@
 
 import fcntl
 import os
-import signal
 from pathlib import Path
 
 import pytest
@@ -12,12 +11,10 @@ from contract.journaling.encoding import encode
 from contract.protocol.control import Control, write_control
 from contract.states import ControlPhase
 from supervisor.adapters.leadership import take
-from supervisor.demo.webhook_server import Robot
 from supervisor.service.daemon import make_world
 from supervisor.service.reconcile import Supervision
 from supervisor.service.thread_pool import Lanes, Turn
 from tests.supervisor.conftest import bare_run, config_of
-from tests.supervisor.place import Place, hurt, wait_for_state, wait_for_step
 from tests.waiting import wait_for
 
 BEGUN = (
@@ -37,41 +34,34 @@ def written(run, *bodies: ev.Body) -> None:
         file.writelines(lines)
 
 
-@pytest.fixture
-def place(tmp_path, robot: Robot):
-    made = Place(tmp_path, robot)
-    yield made
-    made.close()
-
-
-def test_a_run_whose_files_do_not_answer_delays_no_other(place) -> None:
+def test_a_run_whose_files_do_not_answer_delays_no_other(harness) -> None:
     """A pipe that nobody writes to stands for a file on a server that has gone away: whoever opens it waits."""
-    stuck = bare_run(place.root, "stuck-1", config_of(supervisor={"tick_s": 0.05}))
+    stuck = bare_run(harness.root, "stuck-1", config_of(supervisor={"tick_s": 0.05}))
     written(stuck, *BEGUN)
     os.mkfifo(stuck.control)
-    run = place.submit("--step-time", "0.05", steps=40)
-    process = place.supervise()
-    hurt(wait_for_step(run, 8), signal.SIGKILL)
-    wait_for_state(run, "completed")
-    wait_for(lambda: "stuck-1: reconciliation has been blocked" in place.log.read_text())
+    process = harness.fork_supervisor()
+    run, gate = harness.standin_at(8)
+    gate.kill()
+    run.wait_for_end()
+    wait_for(lambda: "stuck-1: reconciliation has been blocked" in harness.log.read_text())
     writer = os.open(stuck.control, os.O_WRONLY)
     stuck.control.unlink()
     os.close(writer)
-    wait_for(lambda: "stuck-1: reconciliation resumed after" in place.log.read_text())
+    wait_for(lambda: "stuck-1: reconciliation resumed after" in harness.log.read_text())
     stuck.control.unlink(missing_ok=True)
     os.mkfifo(stuck.control)  # and now it hangs while the supervisor is told to end
-    wait_for(lambda: place.log.read_text().count("reconciliation has been blocked") == 2)
+    wait_for(lambda: harness.log.read_text().count("reconciliation has been blocked") == 2)
     process.terminate()
     assert process.wait(20) == 0
 
 
-def test_a_round_that_is_still_out_is_not_done(place) -> None:
+def test_a_round_that_is_still_out_is_not_done(harness) -> None:
     """A submission on a busy machine takes longer than a round: whoever waits until all is done waits for it."""
-    stuck = bare_run(place.root, "stuck-1", config_of(supervisor={"tick_s": 0.05}))
+    stuck = bare_run(harness.root, "stuck-1", config_of(supervisor={"tick_s": 0.05}))
     written(stuck, *BEGUN)
     os.mkfifo(stuck.control)
-    process = place.supervise("--until-done")
-    wait_for(lambda: "stuck-1: reconciliation has been blocked" in place.log.read_text())
+    process = harness.fork_supervisor("--until-done")
+    wait_for(lambda: "stuck-1: reconciliation has been blocked" in harness.log.read_text())
     assert process.poll() is None
 
 

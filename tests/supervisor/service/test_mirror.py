@@ -2,62 +2,53 @@
 
 import shutil
 
-import pytest
-
+from contract.config import read_resolved
 from contract.copies.fetch import examine
 from contract.copies.report import read_report
 from contract.copies.target import Kind, open_store
 from contract.journaling import _events as ev
-from supervisor.demo.webhook_server import Robot
 from tests.standin import expected_losses
 from tests.storage import CREDENTIALS, Fault, find_secrets
-from tests.supervisor.place import Place, bodies, wait_for_state
 from tests.waiting import wait_for
 
-LABEL = '"ciuic.io/checkpoint-path" = "s3://bucket/runs"'
+LABEL = "metadata.labels.ciuic.io/checkpoint-path=s3://bucket/runs"
 
 
-@pytest.fixture
-def place(tmp_path, robot: Robot):
-    made = Place(tmp_path, robot)
-    yield made
-    made.close()
-
-
-def test_an_outage_of_the_store_disturbs_nobody_and_is_told_with_its_end(place, proxy, tmp_path) -> None:
+def test_an_outage_of_the_store_disturbs_nobody_and_is_told_with_its_end(harness, proxy, tmp_path) -> None:
     proxy.become(Fault(kind="refuse"))
     (tmp_path / "backup").mkdir()
-    sections = (
-        f'[mirror]\nendpoint = "{proxy.endpoint}"\nalert_minutes = 0.05\nrequest_timeout_s = 1.0\n'
-        f'[backup]\ndirectory = "{tmp_path / "backup"}"\nperiod_minutes = 0.0\n'
-    )
-    run, config = place.create("--step-time", "0.05", steps=60, labels=LABEL, sections=sections)
-    process = place.supervise("--until-done", **CREDENTIALS)
-    wait_for(lambda: any("copy" in item.key for item in bodies(run, ev.AlertQueued)), seconds=60)
-    (told,) = [item for item in bodies(run, ev.AlertQueued) if item.key.startswith("copy:")]
+    mirror = (f"mirror.endpoint={proxy.endpoint}", "mirror.alert_minutes=0.05", "mirror.request_timeout_s=1")
+    backup = (f"backup.directory={tmp_path / 'backup'}", "backup.period_minutes=0")
+    gate = harness.gate(57)
+    run = harness.standin(steps=60, settings=(LABEL, *mirror, *backup), start=False)
+    process = harness.fork_supervisor("--until-done", **CREDENTIALS)
+    wait_for(lambda: any("copy" in item.key for item in run.events(ev.AlertQueued)), seconds=60)
+    (told,) = [item for item in run.events(ev.AlertQueued) if item.key.startswith("copy:")]
     assert "copy:mirror" in told.key
     assert "cannot be reached" in told.text["en"] or "cut off" in told.text["en"]
-    facts = {item["kind"]: item for item in place.facts(run)["copies"]}
+    facts = {item["kind"]: item for item in run.status()["copies"]}
     assert facts["mirror"]["trouble"]
     assert facts["mirror"]["behind_s"] > 0
+    run.wait_at(gate, ranks=2)
     proxy.become(Fault())
+    gate.open()
     # The run is over long before the next try; its supervisor stays for the last copy.
-    wait_for_state(run, "completed")
+    run.wait_for_end()
     assert process.wait(60) == 0
-    assert [item.step for item in bodies(run, ev.Recovered)] == []
-    assert any("copy-back:mirror" in item.key for item in bodies(run, ev.AlertQueued))
+    assert [item.step for item in run.events(ev.Recovered)] == []
+    assert any("copy-back:mirror" in item.key for item in run.events(ev.AlertQueued))
     for kind in Kind:
-        assert read_report(run, kind).newest[0] == 60
-        store = open_store(config, kind, run.run_id, CREDENTIALS)
+        assert read_report(run.directory, kind).newest[0] == 60
+        store = open_store(read_resolved(run.directory.config), kind, run.id, CREDENTIALS)
         newest = max(store.names())
         assert examine(store, newest, deep=True).valid
         assert newest.startswith("step-000000060")
     assert not find_secrets(tmp_path)
-    shown = place.ciuic("checkpoints", run.run_id, **CREDENTIALS).stdout
+    shown = harness.ciuic("checkpoints", run.id, **CREDENTIALS).stdout
     assert "mirror" in shown
     assert "60" in shown
     assert expected_losses(60)[60] > 0
     shutil.rmtree(tmp_path / "backup")
-    listed = place.ciuic("checkpoints", run.run_id, "--verify", "--lang", "en", **CREDENTIALS)
+    listed = harness.ciuic("checkpoints", run.id, "--verify", "--lang", "en", check=False, **CREDENTIALS)
     assert listed.returncode == 1
     assert "backup cannot be read: the destination does not exist" in listed.stdout

@@ -6,11 +6,8 @@ import sys
 import pytest
 import requests
 
-from contract.config import load
-from slurm.submission.create import create_run, first_attempt
 from tests.cli import run_ciuic
 from tests.ports import free_ports
-from tests.supervisor.place import Place, history, wait_for_state
 from tests.waiting import wait_for
 
 PROGRAM = r"""
@@ -38,44 +35,37 @@ def _dashboard(port: int, run: str) -> str:
 
 
 @pytest.mark.slow
-def test_a_flood_is_reported_and_no_output_shows_a_secret(tmp_path, robot, monkeypatch) -> None:
-    licence, place = "Zq7" + "mK2x" * 6, Place(tmp_path, robot)
+def test_a_flood_is_reported_and_no_output_shows_a_secret(harness, tmp_path, monkeypatch) -> None:
+    licence = "Zq7" + "mK2x" * 6
     program, recipe, enough = tmp_path / "program.py", tmp_path / "recipe.toml", tmp_path / "enough"
     program.write_text(PROGRAM)
     recipe.write_text(
-        RECIPE.format(command=json.dumps([sys.executable, str(program), str(enough)]), url=robot.url)
+        RECIPE.format(command=json.dumps([sys.executable, str(program), str(enough)]), url=harness.bot.url)
     )
-    config = load(recipe)
-    run = create_run(config, place.root.path)
-    try:
-        with monkeypatch.context() as submitter:
-            submitter.setenv("LICENCE", licence)
-            assert not first_attempt(run, config).problem
-        (port,) = free_ports(1)
-        place.supervise("--page-port", str(port))
-        wait_for(robot.texts, 60, "the alert about the flood")
-        assert "exceeded its limit" in place.ciuic("status", run.run_id).stdout
-        enough.touch()
-        wait_for_state(run, "failed")
-        wait_for(lambda: not history(run).outbox, 60, "the last alert")
-        flood, stopped = robot.texts()
-        assert "monitor.log_mb_per_hour" in flood
-        assert "<at" not in stopped
-        assert "<@" not in stopped
-        shown = [place.ciuic(command, run.run_id).stdout for command in ("status", "explain")]
-        shown.append(
-            place.ciuic("logs", run.run_id, "--tail", "5").stdout.replace("\x1b[31m401\x1b[0m", "401")
-        )
-        shown.append(run_ciuic("diagnose", run.path).stdout)
-        shown.append(wait_for(lambda: _dashboard(port, run.run_id), 60, "the failure on the dashboard"))
-        shown += [stopped, place.ciuic("report", run.run_id, "-o", "-").stdout, run.journal.read_text()]
-        for text in shown:
-            assert "401 for *** http://li:***" in text
-            assert "\x1b" not in text
-        assert "tokens=4096" in stopped
-        files = [path.read_text(errors="replace") for path in run.path.rglob("*") if path.is_file()]
-        assert sum(map(len, files)) < 3_000_000
-        for text in (*shown, *files, place.log.read_text()):
-            assert not any(secret in text for secret in (licence, "pwpwpw", "Ab1Ab1"))
-    finally:
-        place.close()
+    with monkeypatch.context() as submitter:
+        submitter.setenv("LICENCE", licence)
+        run = harness.create(recipe)
+    (port,) = free_ports(1)
+    harness.fork_supervisor("--page-port", str(port))
+    wait_for(harness.bot.texts, 60, "the alert about the flood")
+    assert "exceeded its limit" in harness.ciuic("status", run.id).stdout
+    enough.touch()
+    run.wait_for_end("failed")
+    wait_for(lambda: not run.history().outbox, 60, "the last alert")
+    flood, stopped = harness.bot.texts()
+    assert "monitor.log_mb_per_hour" in flood
+    assert "<at" not in stopped
+    assert "<@" not in stopped
+    shown = [harness.ciuic(command, run.id).stdout for command in ("status", "explain")]
+    shown.append(harness.ciuic("logs", run.id, "--tail", "5").stdout.replace("\x1b[31m401\x1b[0m", "401"))
+    shown.append(run_ciuic("diagnose", run.directory.path).stdout)
+    shown.append(wait_for(lambda: _dashboard(port, run.id), 60, "the failure on the dashboard"))
+    shown += [stopped, harness.ciuic("report", run.id, "-o", "-").stdout, run.directory.journal.read_text()]
+    for text in shown:
+        assert "401 for *** http://li:***" in text
+        assert "\x1b" not in text
+    assert "tokens=4096" in stopped
+    files = [path.read_text(errors="replace") for path in run.directory.path.rglob("*") if path.is_file()]
+    assert sum(map(len, files)) < 3_000_000
+    for text in (*shown, *files, harness.log.read_text()):
+        assert not any(secret in text for secret in (licence, "pwpwpw", "Ab1Ab1"))

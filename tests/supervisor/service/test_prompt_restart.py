@@ -7,36 +7,26 @@ from types import SimpleNamespace
 import pytest
 
 from contract.journaling import _events as ev
-from contract.journaling.journal import JournalReader
 from contract.layout import RunDir
 from contract.protocol.exits import write_exits
 from supervisor.adapters.leadership import take
 from supervisor.adapters.readers import kill_probe
 from supervisor.service.daemon import Clocks, Daemon, Options
 from tests.supervisor.core.make import exit_of
-from tests.supervisor.place import Place, hurt, wait_for_step
 from tests.waiting import wait_for
 
 
-def recorded(run: RunDir, kind: type) -> list:
-    return [event.body for event in JournalReader(run.journal).new() if isinstance(event.body, kind)]
-
-
-def test_no_stage_of_a_restart_waits_for_the_polling_interval(tmp_path, robot):
-    place = Place(tmp_path, robot)
-    try:
-        run = place.submit("--step-time", "0.05", steps=100_000, hang_s=60)
-        settings = run.config.read_text()
-        assert "tick_s = 0.1" in settings
-        pid = wait_for_step(run, 2)
-        run.config.write_text(settings.replace("tick_s = 0.1", "tick_s = 300.0"))
-        place.supervise()
-        wait_for(lambda: recorded(run, ev.GenerationResumed))
-        hurt(pid, signal.SIGKILL)
-        wait_for(lambda: recorded(run, ev.Recovered))
-        assert [item.cause for item in recorded(run, ev.Judged)] == ["signal"]
-    finally:
-        place.close()
+def test_no_stage_of_a_restart_waits_for_the_polling_interval(harness):
+    run, gate = harness.standin_at(2)
+    harness.gate(4)
+    settings = run.directory.config.read_text()
+    assert "tick_s = 0.1" in settings
+    run.directory.config.write_text(settings.replace("tick_s = 0.1", "tick_s = 300.0"))
+    harness.fork_supervisor()
+    wait_for(lambda: run.events(ev.GenerationResumed))
+    gate.kill()
+    wait_for(lambda: run.events(ev.Recovered))
+    assert [item.cause for item in run.events(ev.Judged)] == ["signal"]
 
 
 def record(run: RunDir, generation: int, rank: int, code: int, **changes) -> None:

@@ -16,27 +16,18 @@ from slurm.scheduler.live_jobs import live_jobs
 from supervisor.adapters.journal import JournalWriter
 from supervisor.service.relocation import _prepare_resume
 from tests.cli import run_ciuic
-from tests.supervisor.conftest import bare_run, config_of
-from tests.supervisor.place import Place, alive, bodies, history, wait_for_state, wait_for_step
+from tests.harness.harness import Harness
+from tests.supervisor.conftest import bare_run, config_of, history
 from tests.supervisor.view.stored import stored_run
 from tests.waiting import wait_for
 
-ENDLESS = {"steps": 9000, "ranks": 1}
-
 
 @pytest.fixture
-def place(tmp_path, robot):
-    made = Place(tmp_path, robot)
-    yield made
-    made.close()
-
-
-@pytest.fixture
-def other(tmp_path, robot):
-    (tmp_path / "other").mkdir()
-    made = Place(tmp_path / "other", robot)
-    yield made
-    made.close()
+def other(tmp_path, harness):
+    """Another root, with the same bot."""
+    with Harness(tmp_path / "other") as made:
+        made.variables["CIUIC_WECOM_KEY"] = harness.bot.key
+        yield made
 
 
 def copy(run: RunDir, root: Root, name: str = "") -> RunDir:
@@ -130,67 +121,67 @@ def test_a_copy_that_the_release_resumed_has_no_claim_on_the_original(root, tmp_
     assert (locate(made).kind, job_paths(made)) == (Kind.ORIGINAL, [made])
 
 
-def test_copies_of_a_live_run_leave_its_job_alone(place, other):
-    run = place.submit("--step-time", "0.1", **ENDLESS)
-    wait_for_step(run, 1)
-    for owner, made in ((place, copy(run, place.root, "bak")), (other, copy(run, other.root))):
+def test_copies_of_a_live_run_leave_its_job_alone(harness, other):
+    run, _ = harness.standin_at(1, ranks=1)
+    for owner, made in (
+        (harness, copy(run.directory, harness.root, "bak")),
+        (other, copy(run.directory, other.root)),
+    ):
         before = made.journal.read_bytes()
-        assert owner.supervise("--once").wait(60) == 0
-        facts = owner.facts(made)
+        assert owner.fork_supervisor("--once").wait(60) == 0
+        facts = json.loads(owner.ciuic("status", made.run_id, "--json").stdout)
         assert (facts["state"], facts["reason_code"]) == ("unknown", "location.copy")
         for command in ("cancel", "resume", "pause"):
-            refused = owner.ciuic(command, made.run_id)
-            assert (refused.returncode, f"a copy of {run.path}" in refused.stdout) == (1, True)
+            refused = owner.ciuic(command, made.run_id, check=False)
+            assert (refused.returncode, f"a copy of {run.directory.path}" in refused.stdout) == (1, True)
         assert (made.journal.read_bytes(), list(made.requests.iterdir())) == (before, [])
-    assert alive(run) == [1]
+    assert run.alive() == [1]
 
 
-def test_a_renamed_run_is_cancelled_and_resumed(place):
-    run = place.submit("--step-time", "0.1", **ENDLESS)
-    wait_for_step(run, 1)
-    renamed = RunDir(path=run.path.rename(place.root.path / "renamed"))
-    assert place.facts(renamed)["reason_code"] == "location.moved"
-    assert "its job has not ended" in place.ciuic("resume", "renamed").stdout
-    assert (place.ciuic("cancel", "renamed").returncode, alive(run)) == (0, [])
-    assert (history(renamed).state, history(renamed).run) == ("cancelled", "renamed")
-    assert place.ciuic("resume", "renamed").returncode == 0
-    assert len(history(renamed).attempts) == 2
+def test_a_renamed_run_is_cancelled_and_resumed(harness):
+    run, _ = harness.standin_at(1, ranks=1)
+    renamed = harness.adopt(RunDir(path=run.directory.path.rename(harness.root.path / "renamed")))
+    assert renamed.status()["reason_code"] == "location.moved"
+    assert "its job has not ended" in harness.ciuic("resume", "renamed", check=False).stdout
+    assert (harness.ciuic("cancel", "renamed").returncode, run.alive()) == (0, [])
+    assert (renamed.history().state, renamed.history().run) == ("cancelled", "renamed")
+    harness.ciuic("resume", "renamed")
+    assert len(renamed.history().attempts) == 2
 
 
 @pytest.mark.slow
-def test_only_one_of_two_stopped_copies_can_be_resumed(place, other):
-    run = place.submit("--step-time", "0.1", **ENDLESS)
-    wait_for_step(run, 7)
-    backup = copy(run, other.root)
-    assert place.ciuic("pause", run.run_id).returncode == 0
-    assert other.ciuic("resume", run.run_id).returncode == 0
-    wait_for_step(backup, 8, attempt=2)
-    refused = place.ciuic("resume", run.run_id)
+def test_only_one_of_two_stopped_copies_can_be_resumed(harness, other):
+    run, gate = harness.standin_at(7, ranks=1)
+    backup, resumed = other.adopt(copy(run.directory, other.root)), harness.gate(8, attempt=2)
+    harness.ciuic("pause", run.id)
+    other.ciuic("resume", run.id)
+    gate.open()
+    backup.wait_at(resumed)
+    refused = harness.ciuic("resume", run.id, check=False)
     assert (refused.returncode, "another copy" in refused.stdout) == (1, True)
-    assert place.ciuic("cancel", run.run_id).returncode == 0
-    assert (alive(run), alive(backup)) == ([], [2])
+    harness.ciuic("cancel", run.id)
+    assert (run.alive(), backup.alive()) == ([], [2])
 
 
 @pytest.mark.slow
-def test_a_live_run_that_is_moved_to_another_root_is_supervised_there(place, other):
-    run = place.submit("--step-time", "0.1", **ENDLESS)
-    wait_for_step(run, 1)
-    moved = RunDir(path=run.path.rename(other.root.path / run.run_id))
-    other.supervise()
-    wait_for(lambda: bodies(moved, ev.SupervisorStarted))
-    assert (other.ciuic("cancel", run.run_id).returncode, alive(run), alive(moved)) == (0, [], [])
+def test_a_live_run_that_is_moved_to_another_root_is_supervised_there(harness, other):
+    run, _ = harness.standin_at(1, ranks=1)
+    moved = other.adopt(RunDir(path=run.directory.path.rename(other.root.path / run.id)))
+    other.fork_supervisor()
+    wait_for(lambda: moved.events(ev.SupervisorStarted))
+    assert (other.ciuic("cancel", run.id).returncode, run.alive(), moved.alive()) == (0, [], [])
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")
-def test_another_mount_path_is_no_copy(place, other):
-    run = place.submit("--step-time", "0.1", **ENDLESS)
-    if subprocess.run(["mount", "--bind", place.root.path, other.root.path], check=False).returncode:
+def test_another_mount_path_is_no_copy(harness, other):
+    run, _ = harness.standin_at(1, ranks=1)
+    if subprocess.run(["mount", "--bind", harness.root.path, other.root.path], check=False).returncode:
         pytest.skip("nothing can be mounted here")
     try:
-        other.supervise()
-        wait_for_state(run, "running")
-        done = run_ciuic("cancel", run.run_id, "--root", other.root.path)
-        assert (done.returncode, alive(run), history(run).state) == (0, [], "cancelled")
+        other.fork_supervisor()
+        run.wait_for_state("running")
+        done = run_ciuic("cancel", run.id, "--root", other.root.path)
+        assert (done.returncode, run.alive(), run.history().state) == (0, [], "cancelled")
     finally:
         subprocess.run(["umount", "-l", other.root.path], check=False)

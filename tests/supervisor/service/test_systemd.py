@@ -15,19 +15,9 @@ import pytest
 from typer.testing import CliRunner
 
 from supervisor.cli.commands.service import app
-from supervisor.demo.webhook_server import Robot
 from supervisor.service.systemd import credentials
 from supervisor.service.unit import Unit
-from tests.supervisor.place import Place, wait_for_state
 from tests.waiting import wait_for
-
-
-@pytest.fixture
-def place(tmp_path, robot: Robot):
-    made = Place(tmp_path, robot)
-    yield made
-    made.close()
-
 
 CHECKOUT = Path(__file__).parents[3]
 analyze = pytest.mark.skipif(
@@ -160,17 +150,17 @@ def test_each_credential_is_a_variable(tmp_path) -> None:
 
 
 def test_ready_comes_after_the_first_look_and_a_reload_takes_all_up_afresh(
-    place, tmp_path, tmp_path_factory
+    harness, tmp_path, tmp_path_factory
 ) -> None:
     """On a real socket, with a key that only systemd knows."""
-    run = place.submit("--step-time", "0.05", steps=150)
+    run, gate = harness.standin_at(3)
     hand_in = tmp_path_factory.mktemp("credentials")
-    (hand_in / "ciuic_CIUIC_WECOM_KEY").write_text(place.robot.key)
+    (hand_in / "ciuic_CIUIC_WECOM_KEY").write_text(harness.bot.key)
     heard: list[str] = []
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening:
         listening.settimeout(60)
         listening.bind(str(tmp_path / "notify"))
-        process = place.supervise(
+        process = harness.fork_supervisor(
             NOTIFY_SOCKET=str(tmp_path / "notify"), CREDENTIALS_DIRECTORY=str(hand_in), CIUIC_WECOM_KEY=""
         )
 
@@ -188,8 +178,9 @@ def test_ready_comes_after_the_first_look_and_a_reload_takes_all_up_afresh(
         hear("READY=1")
         assert heard.count("WATCHDOG=1") >= 1
         assert process.poll() is None
-        wait_for_state(run, "completed")
-        wait_for(lambda: place.robot.messages, what="the notice, sent with the key of the credential")
+        gate.open()
+        run.wait_for_end()
+        wait_for(lambda: harness.bot.messages, what="the notice, sent with the key of the credential")
         while select.select([listening], [], [], 0)[0]:
             listening.recv(4096)  # nobody read for a while: in a full queue the next word would be lost
         process.send_signal(signal.SIGTERM)
