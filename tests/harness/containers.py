@@ -98,5 +98,8 @@ class Container:
             self.signal(signal.SIGKILL)
         self._process.wait()
 
+    def poll(self) -> int | None:
+        return self._process.poll()
+
     def exit_code(self) -> int:
         return self._process.wait(200)

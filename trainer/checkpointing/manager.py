@@ -79,7 +79,7 @@ class Checkpoints:
         self._worker = worker
         self._ranks = ranks
         self._page = page
-        self._phase = Phase.SAVE
+        self._phase = Phase.LOAD
         self._step = 0
         self._pieces = 0
         self._writer = ShardWriter(ranks.device, self._moved, copies=config.checkpoint.background)
