@@ -14,6 +14,7 @@ from supervisor.core.messages._labels import label, verdict_label
 from supervisor.core.model._batches import last_failure
 from supervisor.core.model._replay import unrepaired
 from supervisor.core.model.actions import Action, SetState
+from supervisor.core.policy.commands._sigterm import pause_code
 from supervisor.core.policy.resuming import _advice, _declare, would_start_over
 from supervisor.view.effective_state import kept_true
 from supervisor.view.run_view import RunView
@@ -92,8 +93,7 @@ def recommendation(view: RunView, ciuic: str, options: str = "") -> str:
 
 
 def _awaits_nodes(reason: str) -> bool:
-    first = reason.args.get("parts", [reason])[0] if isinstance(reason, Message) else reason
-    return code_of(first) in {"platform.paused", "platform.gave_up", "platform.restart_needed"}
+    return pause_code(reason) in {"platform.paused", "platform.gave_up", "platform.restart_needed"}
 
 
 def _next_step(view: RunView, code: str, ciuic: str, run: str) -> str:

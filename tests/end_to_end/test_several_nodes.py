@@ -297,6 +297,22 @@ def test_a_persons_stop_ends_all_nodes_until_resume(harness, stop):
 
 
 @slow
+def test_a_persons_pause_after_sigterm_changes_the_advice(harness):
+    job = Job(harness)
+    gate = job.hold(7)
+    for node in job.nodes.values():
+        node.signal(signal.SIGTERM)
+    job.asked()
+    gate.open()
+    assert job.exit_codes() == [143, 143]
+    assert "same command" in " ".join(harness.ciuic("status", "job").stdout.split())
+    harness.ciuic("pause", "job")
+    status = " ".join(harness.ciuic("status", "job").stdout.split())
+    assert "same command" not in status
+    assert "resume job" in status
+
+
+@slow
 def test_a_run_whose_nodes_are_all_dead_can_be_cancelled(harness):
     job = Job(harness)
     job.hold(7)

@@ -106,7 +106,8 @@ class Membership:
                 return
         name = node_name(self._rank, restarts)
         _nfs.make_directory(place.alive)
-        if may_join and files.create_file(place.alive_of(name), b""):
+        # Not empty, or each try on a full disk would use up a name.
+        if may_join and files.create_file(place.alive_of(name), b"\n"):
             self.attempt, self.name, self._restarts = newest.number, name, restarts
             if self._rank == 0:
                 job = self._config.job.model_copy(update={"command": self._command})

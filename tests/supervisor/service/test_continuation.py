@@ -26,7 +26,9 @@ from supervisor.adapters.leadership import take
 from supervisor.core.detect.causes import End, explain
 from supervisor.core.policy.commands._sigterm import may_continue, pauses_after
 from supervisor.service import _takeover
+from supervisor.service._node.membership import Membership
 from tests.cli import run_ciuic
+from tests.disks import fill
 
 
 def config(command=("train",), **sections):
@@ -176,3 +178,13 @@ def test_every_failing_exit_code_has_a_cause_so_that_the_supervisor_acts():
     codes = [*range(-31, 0), *range(1, 75), *range(76, 256)]
     ends = (End(rank=0, node="0", code=code, step=1, phase="data", recorded=True) for code in codes)
     assert [end.code for end in ends if explain(end).cause is Cause.NONE] == []
+
+
+def test_a_node_that_cannot_join_on_a_full_disk_keeps_its_name(small):
+    run = create(small.root.path, config())
+    run.attempt(1).submission.mkdir(parents=True)
+    attempt = SimpleNamespace(number=1, submitted_at=1.0, ended=None, cancel=None)
+    fill(small.root.path / "ballast")
+    with pytest.raises(OSError, match="No space"):
+        Membership(run, config(), 0, ["train"], print).poll(attempt, may_join=True)
+    assert not run.attempt(1).alive_of("0").exists()

@@ -50,6 +50,11 @@ def lost_allocation(history: History, pauses: Pauses) -> bool:
     return history.state is RunState.PAUSED and over and all(pauses.values())
 
 
+def pause_code(reason: str) -> str:
+    """The code of the clause that says who or what has paused the run."""
+    return code_of(reason.args.get("parts", [reason])[0] if isinstance(reason, Message) else reason)
+
+
 def pause_without_nodes(case: Case, awaited: str, since: float) -> tuple[Action, ...]:
     """Nodes that wait for others hold their GPUs, and a platform may start nothing until all have exited."""
     limit_s = case.config.supervisor.orphan_s

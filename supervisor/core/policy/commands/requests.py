@@ -23,6 +23,7 @@ from supervisor.core.policy.commands._sigterm import (
     AUTOMATIC,
     SIGTERM,
     continued_alert,
+    pause_code,
     paused_alert,
     refused_alert,
 )
@@ -97,12 +98,20 @@ def answer_final(case: Case) -> tuple[Action, ...]:
             )
         case RequestKind.PAUSE if state is RunState.PAUSED:
             return (
+                *_take_over_pause(case, request),
                 Answer(
                     request=request, outcome=Message("request.state", state=label("state", state)), ok=True
                 ),
             )
         case _:
             return (_not_possible(case, request),)
+
+
+def _take_over_pause(case: Case, request: Request) -> tuple[Action, ...]:
+    """A pause that the command's next start would have lifted now lasts until `resume`."""
+    if SIGTERM in request.args or pause_code(case.history.reason) == "request.paused_by":
+        return ()
+    return (SetState(state=RunState.PAUSED, reason=Message("request.paused_by", by=user(request.by))),)
 
 
 def _resume(case: Case, request: Request) -> tuple[Action, ...]:
