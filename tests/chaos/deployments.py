@@ -44,7 +44,7 @@ class Local:
     faults = ("lose_node", "time_limit", "second_supervisor")
 
     def __init__(self, harness, nodes):
-        self.harness, self.nodes = harness, nodes
+        self.harness, self.nodes, self._supervisors = harness, nodes, []
         harness.variables["CHAOS_EPISODE"] = str(harness.folder)
 
     def processes(self, wanted=None):
@@ -69,8 +69,10 @@ class Local:
         return f"job.nodes={self.nodes}", f"job.ranks_per_node={2 // self.nodes}"
 
     def maintain(self):
-        if not self.harness.supervisor_pids():
-            self.harness.supervise()
+        codes = {process.poll() for process in self._supervisors}
+        assert 1 not in codes or "Traceback" not in self.harness.log.read_text(), "a supervisor has crashed"
+        if None not in codes:
+            self.second_supervisor(0)
 
     def reports_success(self):
         return False
@@ -90,7 +92,9 @@ class Local:
         return (agent := self.choose("agent", pick)) and send(agent, signal.SIGUSR1)
 
     def second_supervisor(self, _pick):
-        return self.harness.supervise().kill
+        """It exits with 1 if the first one lives."""
+        self._supervisors.append(self.harness.supervise())
+        return True
 
 
 class Slurm(Local):

@@ -228,7 +228,7 @@ def test_a_completed_run_says_that_nothing_of_it_changes(harness) -> None:
         assert done.returncode == 1
         said = (
             f"{words[0]}: the run is completed and cannot be changed. To train further, start a new "
-            f"run from its weights: `ciuic export {run.run_id}`, then "
+            f"run from its weights. With the built-in trainer: `ciuic export {run.run_id}`, then "
             "`ciuic submit CONFIG --set model.init_from=DIRECTORY` (and --set run.steps=N)"
         )
         assert done.stderr.splitlines() == [said]
