@@ -14,7 +14,7 @@ from ciuic_hook.resume._entries import Entry, Kind, is_resumed, of_kind
 from contract import files
 from contract.config import RunConfig
 from contract.messages import Message
-from slurm.agent._custom.ranks.tracker import dead_launcher
+from slurm.agent._custom.ranks.tracker import Rank, dead_launcher
 from slurm.agent._custom.ranks.watch import ScriptWatch
 from slurm.process_tree import Process, ancestors, current, descendants, read_table, send
 
@@ -26,8 +26,12 @@ def ranks_of(watch: ScriptWatch) -> list[RankRecord | None]:
     """The records of the ranks that run or have failed."""
     if not watch.launched:
         return [watch.record_of(worker) for worker in watch.commands]
+    return [rank.record for rank in _failed_or_running(watch)]
+
+
+def _failed_or_running(watch: ScriptWatch) -> list[Rank]:
     failed = [rank for rank in watch.tracker.past.values() if rank.worker.exit in watch.exits]
-    return [rank.record for rank in (*failed, *watch.tracker.ranks.values())]
+    return [*failed, *watch.tracker.ranks.values()]
 
 
 def obstacle(watch: ScriptWatch, config: RunConfig, entries: list[Entry], *, batch: bool) -> str:
@@ -58,8 +62,7 @@ def _obstacle_above(watch: ScriptWatch, keepers: list[int]) -> str:
     table, programs = watch.survey.table, watch.survey.programs
     state = watch.state
     ended = state.saving or state.outcome is not None or any(item.stand_in for item in watch.exits)
-    failed = (rank for rank in watch.tracker.past.values() if rank.worker.exit in watch.exits)
-    if ended or dead_launcher((*failed, *watch.tracker.ranks.values())):
+    if ended or dead_launcher(_failed_or_running(watch)):
         return Message("warm.launcher_gone")
     if not all(pid in table for pid in (*keepers, *(worker.pid for worker in watch.commands))):
         return Message("warm.launcher_gone")
