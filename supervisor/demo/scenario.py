@@ -30,7 +30,7 @@ _CIUIC = tuple(module_command("ciuic"))
 _KEY_VARIABLE = "CIUIC_WECOM_KEY"
 # These configure the user's real supervisor: the demo must not use its ports, receivers or dead man's switch.
 _NOT_INHERITED = (*_VARIABLES, "CIUIC_PING_URL", "CIUIC_METRICS_PORT", "CIUIC_PAGE_")
-_GIVE_UP_S = 900.0  # on a busy machine; a quiet one needs a minute
+_GIVE_UP_S = 900.0  # on a busy machine; a quiet one needs half a minute
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,10 +42,10 @@ class Fault:
     number: signal.Signals
 
 
-STEPS = 160
+STEPS = 50
 FAULTS = (
-    Fault(step=45, rank=1, number=signal.SIGKILL),
-    Fault(step=105, rank=0, number=signal.SIGSTOP),
+    Fault(step=10, rank=1, number=signal.SIGKILL),
+    Fault(step=27, rank=0, number=signal.SIGSTOP),
 )
 
 
@@ -103,6 +103,10 @@ def _submit(recipe: Path, root: Path, robot: Robot, environment: dict[str, str],
         "run.name=demo",
         "--set",
         f"run.steps={STEPS}",
+        "--set",
+        "monitor.beat_s=0.2",
+        "--set",
+        "monitor.hang_floor_s=3",
         "--set",
         f'alerts.wecom.base_url="{robot.url}"',
         "--set",
