@@ -233,7 +233,7 @@ def test_a_completed_run_says_that_nothing_of_it_changes(harness) -> None:
         )
         assert done.stderr.splitlines() == [said]
     zh = harness.ciuic("resume", run.run_id, "--lang", "zh", check=False, LANG="zh_CN.UTF-8").stderr
-    assert f"如需继续训练，请用它的权重新建任务：先 `ciuic export {run.run_id}`" in zh
+    assert f"如需继续训练，请用它的权重新建任务。内置训练器的做法：先 `ciuic export {run.run_id}`" in zh
 
 
 @pytest.fixture
