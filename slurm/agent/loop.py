@@ -125,7 +125,7 @@ class Agent:
             codes=outlook.codes,
             custom=outlook.custom,
             follows=outlook.follows,
-            save_signal=self._signals.save or outlook.save_due,
+            save_signal=self._program.signalled or outlook.save_due,
             terminated=termination.final,
             sigterm_s=None if termination.at is None else now - termination.at,
             hopeless=self._program.group.hopeless,

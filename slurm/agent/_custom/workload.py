@@ -13,7 +13,6 @@ from contract._run_id import SIGTERM_MARKER
 from contract.config import RunConfig
 from contract.layout import AttemptDir, RunDir
 from contract.messages import Message
-from contract.protocol._peers import SAVE_DUE
 from contract.protocol._training import Training
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import Beat
@@ -252,7 +251,6 @@ class CustomScript(Workload):
         self._relay.peers = peers
         self._relay.poll(now, generation, running=self._watch is not None or not self._prepared)
         if self._batch is not None:
-            signalled = signalled or any(SAVE_DUE in beat.health for beat in peers.values())
             self._batch.poll(now, signalled=signalled)
         if self._watch is None or self._save is None or self._curve is None:
             return []

@@ -82,9 +82,10 @@ class ProgramRunner:
             services=services,
             reporter=reporter,
             save_requested=lambda: (
-                signals.save or self.workload.outlook.save_due or self.termination.at is not None
+                self.signalled or self.workload.outlook.save_due or self.termination.at is not None
             ),
         )
+        self._peer_signalled = False
         self._commands = CommandForwarder()
         self._disk, self._leads = DiskWatch(run, config), False
         self._disk.start(_DISK_LOCAL_S if me.local else _DISK_S)
@@ -121,6 +122,11 @@ class ProgramRunner:
         )
         self.workload.start(launch, listener, now)
 
+    @property
+    def signalled(self) -> bool:
+        """The time limit is near. A signal to one agent holds for all, because its node will not start again."""
+        return self._signals.save or self._peer_signalled
+
     def poll(self, now: float, generation: int, peers: Mapping[str, Beat]) -> None:
         """Read Slurm's signals, and the workers' output, progress and exits."""
         self.termination.poll(now, self._signals, peers)
@@ -128,7 +134,8 @@ class ProgramRunner:
         with contained("shared memory"):
             if self._shared_memory.restore(now, self.workload._reinstall):  # noqa: SLF001
                 self._reporter.notify(Message("agent.shared_memory_removed"))
-        exits = self.workload.poll(now, generation, peers, signalled=self._signals.save)
+        self._peer_signalled |= any(SAVE_DUE in beat.health for beat in peers.values())
+        exits = self.workload.poll(now, generation, peers, signalled=self.signalled)
         if self._shutdown.in_progress():  # it may have begun during that poll
             self.termination.poll(now, self._signals, peers)
         self._exits.record(exits, self._generation)
@@ -174,7 +181,7 @@ class ProgramRunner:
         heartbeat.signalled(self.termination.signal)
         heartbeat.changed |= self.workload.changed
         self.workload.changed = False
-        if self._signals.save and self.workload.outlook.save_due:
+        if self._signals.save:
             heartbeat.health(SAVE_DUE, {"signal": "USR1"})
         if (facts := self._disk.facts) is not None:
             heartbeat.health("disk", facts, urgent=False)

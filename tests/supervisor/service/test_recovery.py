@@ -147,3 +147,17 @@ def test_ranks_that_do_not_meet_are_named_and_tried_again(harness, arguments, ca
     assert said in verdict.reason
     assert len(run.events(ev.Judged)) == 1
     assert run.losses() == expected_losses(20)
+
+
+def test_the_time_limit_signal_to_one_agent_during_a_restart_ends_the_whole_job(harness) -> None:
+    """That node will not start again, so the others would wait for its ranks."""
+    run, gate = harness.standin_at(12, nodes=2, ranks=1, steps=15)
+    gate.kill(rank=0)
+    run.wait(lambda: all(item.exit_code for item in run.workers().values()), "the exit of both ranks")
+    os.kill(next(beat.pid for beat in run.heartbeats() if beat.node == "1"), signal.SIGUSR1)
+    run.settle()
+    run.settle()  # for the other agent to read of it
+    harness.fork_supervisor()
+    run.wait_for_end(seconds=100)
+    assert run.verdicts() == [(1, 1, "crashed", "signal"), (1, 2, "saved", "time-limit")]
+    assert run.losses() == expected_losses(15)
