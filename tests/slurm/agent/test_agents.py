@@ -14,6 +14,7 @@ from contract.layout import parse_checkpoint_name
 from contract.protocol.control import Order, read_claim
 from contract.states import AgentPhase, ControlPhase, JobState, Phase
 from slurm import processes
+from tests.harness.gates import standin_gate
 from tests.slurm.conftest import STANDIN, alive, config_of
 from tests.standin import expected_losses
 from tests.waiting import wait_for
@@ -221,7 +222,7 @@ sys.path.insert(0, {tests!r})
 sys.argv = ["standin"]
 import standin
 def main():
-    sys.argv = ["standin", "--step-time", "0.03"]
+    sys.argv = ["standin", "--step-time=0", "--gates", {gates!r}]
     return standin.main()
 """
 
@@ -230,7 +231,7 @@ def test_workers_are_forked_from_the_warm_process_with_the_socket(start, tmp_pat
     fake = tmp_path / "path" / "fake"
     fake.mkdir(parents=True)
     (fake / "preload.py").write_text("import json\nloaded = True\n")
-    (fake / "main.py").write_text(FORKED.format(tests=str(STANDIN.parent)))
+    (fake / "main.py").write_text(FORKED.format(tests=str(STANDIN.parent), gates=str(tmp_path)))
     (fake.parent / "sitecustomize.py").write_text(
         "import sys\n"
         "if 'trainer.preload' in sys.orig_argv:\n"
@@ -239,10 +240,12 @@ def test_workers_are_forked_from_the_warm_process_with_the_socket(start, tmp_pat
     )
     monkeypatch.setenv("PYTHONPATH", str(fake.parent))
     (tmp_path / "data").mkdir()
+    gate = standin_gate(tmp_path, 7)
     trial = start(without_data_check(tmp_path))
-    worker = trial.at_step(1, 3)
+    gate.wait(ranks=2)
+    worker = trial.at_step(1, 7)
     assert "slurm.agent.workers.fork_server" in Path(f"/proc/{worker.pid}/cmdline").read_text()
-    trial.hit(0, 7, signal.SIGKILL)
+    gate.kill(rank=0)
     wait_for(lambda: 0 in trial.exits(), what="the exit")
     trial.in_place(2, trial.members())
     assert trial.end().state is JobState.ENDED_OK, trial.log()
@@ -266,7 +269,7 @@ def test_our_packages_are_imported_wherever_we_stand(start, tmp_path, monkeypatc
 
     plant(tmp_path)
     monkeypatch.chdir(tmp_path)
-    trial = start(config_of("--step-time", "0.01"), before=lambda run: plant(run.path))
+    trial = start(config_of("--step-time=0"), before=lambda run: plant(run.path))
     assert trial.end().state is JobState.ENDED_OK, trial.log()
     assert "foreign" not in trial.log()
     assert trial.losses() == expected_losses(30)

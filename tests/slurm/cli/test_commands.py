@@ -34,7 +34,7 @@ def ciuic(*arguments, cwd):
 @pytest.fixture
 def recipe(tmp_path):
     path = tmp_path / "recipe.toml"
-    path.write_text(dump(config_of("--step-time", "0.01", run={"steps": 5}, **NOT_THE_TRAINER)))
+    path.write_text(dump(config_of("--step-time=0", run={"steps": 5}, **NOT_THE_TRAINER)))
     return path
 
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import shlex
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
@@ -14,6 +15,7 @@ from contract.protocol.control import Control, write_control
 from contract.protocol.heartbeat import read_beat
 from contract.states import ControlPhase
 from slurm.submission.create import create_run
+from tests.harness.gates import standin_gate
 
 
 def ip(*arguments: str) -> None:
@@ -34,16 +36,17 @@ def need_namespaces() -> None:
 
 @contextlib.contextmanager
 def agents(config: RunConfig, tmp_path: Path, nodes: Mapping[str, str]) -> Iterator[tuple]:
-    """(run, start a node's agent, its beat); `nodes`: name → namespace, agent 0 first."""
+    """(run, start a node's agent, its beat); `nodes`: name → namespace, agent 0 first. The stand-in is held at step 1."""
     run = create_run(config, tmp_path / "runs")
     for folder in (run.attempt(1).alive, run.attempt(1).beats, run.attempt(1).logs):
         folder.mkdir(parents=True)
     write_control(run, Control(attempt=1, generation=1, phase=ControlPhase.PREPARE))
-    children = []
+    children, gate = [], standin_gate(tmp_path, 1)
 
     def start(node, **environment):
         variables = {name: value for name, value in os.environ.items() if "SLURM" not in name} | {
             "SLURMD_NODENAME": node, "SLURM_PROCID": str(list(nodes).index(node)), "SLURM_JOB_ID": "77",
+            "STANDIN_ARGS": shlex.join(["--step-time=0", f"--gates={tmp_path}"]),
         }  # fmt: skip
         agent = [sys.executable, "-P", "-m", "slurm.agent", str(run.path), "1"]
         command = ["ip", "netns", "exec", nodes[node], *agent]
@@ -55,3 +58,4 @@ def agents(config: RunConfig, tmp_path: Path, nodes: Mapping[str, str]) -> Itera
         for child in children:
             child.kill()
             child.wait(30)
+        gate.open()

@@ -140,7 +140,7 @@ def test_a_link_that_died_is_named(nodes):
 
 def at_work(nodes, tmp_path, **changes):
     """Agents on these two nodes, started on demand; the stand-in trains."""
-    config = config_of("--step-time", "0.05", run={"steps": 5000}, **{"job": {"nodes": 2}} | changes)
+    config = config_of(**{"job": {"nodes": 2}} | changes)
     return agents(config, tmp_path, nodes)
 
 

@@ -198,8 +198,7 @@ def test_an_ill_node_among_four(spaces, kind):
 def test_agents_leave_the_ill_node_out_and_the_spare_takes_its_place(spaces, tmp_path):
     """One node is slow, so that its agent leaves before the start; the log says why."""
     shape("rate", "60mbit", "burst", "128k", "latency", "4s", place=("-n", spaces[2]))
-    config = config_of("--step-time", "0.05", run={"steps": 5000}, job={"nodes": 3, "spare_nodes": 1},
-                       node={"compare_s": 120})  # fmt: skip
+    config = config_of(job={"nodes": 3, "spare_nodes": 1}, node={"compare_s": 120})
     with agents(config, tmp_path, dict(zip(NODES, spaces, strict=False))) as (run, start, beat):
         for node in NODES[:4]:
             start(node)

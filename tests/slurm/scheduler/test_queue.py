@@ -388,8 +388,9 @@ def test_a_job_of_another_machine_is_unknown_and_one_of_another_boot_is_over(run
     assert find_attempt(run, 1).finding is Finding.UNKNOWN
 
 
-def test_a_job_is_seen_from_its_start_to_its_end(start):
-    trial = start(config_of("--step-time", "0.05", run={"steps": 500}))
+def test_a_job_is_seen_from_its_start_to_its_end(start, harness):
+    harness.gate(2)
+    trial = start(config_of(f"--gates={harness.project}", "--step-time=0"))
     assert trial.state.state in {JobState.PENDING, JobState.RUNNING}
     found = find_attempt(trial.run, 1)
     assert (found.finding, found.job_id) == (Finding.FOUND, trial.job.job_id)
