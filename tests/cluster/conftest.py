@@ -1,6 +1,7 @@
 """A real Slurm for each test module, and runs of the stand-in (or of the real trainer) on it."""
 
 import contextlib
+import math
 import os
 import shutil
 import signal
@@ -23,24 +24,23 @@ from contract.protocol.control import read_control
 from contract.protocol.heartbeat import Beat, read_beat
 from contract.protocol.metrics import merged
 from contract.states import AgentPhase, JobState
+from slurm.agent.workers.progress_records import page_directory
 from slurm.scheduler import squeue
 from slurm.scheduler.job_states import Row
 from slurm.scheduler.queue import Job, SlurmQueue
 from slurm.submission.create import create_run, first_attempt
 from supervisor.demo.webhook_server import Robot
 from tests.cleanup import afterwards
-from tests.cli import Command, run_ciuic
+from tests.cli import Command
 from tests.cluster import slurm_cluster
 from tests.cluster.site.cluster import INSIDE, Site
 from tests.cluster.slurm_cluster import PACKAGES, Cluster, missing_programs
-from tests.harness.gates import Gate, standin_gate
-from tests.ports import NO_PROVIDERS
+from tests.harness.harness import STANDIN, Harness
 from tests.waiting import wait_for
 
 pytest.register_assert_rewrite("tests.cluster.faults")
 
 KEY = "11112222-3333-4444-5555-666677778888"
-STANDIN = Path(__file__).parents[1] / "standin.py"
 T = TypeVar("T")
 ENDS = {"completed", "failed", "cancelled", "paused"}
 
@@ -92,37 +92,48 @@ def running(up: Callable[[Cluster], None]) -> Iterator[Cluster]:
 
 
 class Field:
-    """One root on the cluster with its supervisor and robot, and everything that a test does to them."""
+    """A `Harness` on the cluster: recipes for Slurm, its queue, and a healed cluster at the end."""
 
     def __init__(self, cluster: Cluster, folder: Path, robot: Robot) -> None:
         self.cluster, self.robot = cluster, robot
+        self.harness = Harness(folder, "my project")
+        self.harness.bot.close()
+        self.harness.bot = robot
         # Spaces, a quote and Chinese characters on the way to every file: through sbatch, srun and submitit.
-        self.root = Root(path=folder / "团队 one's runs")
-        self.root.path.mkdir(parents=True)
-        self.log = folder / "supervisor.log"
-        self.hurry = folder / "hurry"  # the stand-in makes haste once this file exists
-        self.path = ""  # put before PATH for supervisors
+        self.move_root("团队 one's runs")
+        self.log = self.harness.log
         self.runs: list[RunDir] = []
         self._supervisors: list[Command] = []
-        self._held = folder / "held"
-        self._gates: list[Gate] = []
+
+    def move_root(self, name: str) -> None:
+        self.root = self.harness.root = Root(path=self.harness.folder / name)
+        self.root.path.mkdir(exist_ok=True)
 
     # runs
 
-    def hold(self, *steps: int) -> None:
+    def hold(self, *steps: int, **only: int) -> None:
         """The stand-in of each later recipe waits at these steps until `release`, or until it is asked to stop."""
-        self._gates += [standin_gate(self._held, step) for step in steps]
+        for step in steps:
+            self.harness.gate(step, "pausable", **only)
 
-    def release(self) -> None:
-        for gate in self._gates:
-            gate.open()
+    def advance(self, run: RunDir) -> int:
+        """Let the run train to the first gate that is ten steps or more ahead. Returns its step."""
+        ahead = max(losses(run)) + 10
+        step = min(gate.step for gate in self.harness.gates if gate.closed and gate.step >= ahead)
+        self.release(before=step)
+        return self.until_step(run, step)
+
+    def release(self, before: float = math.inf) -> None:
+        for gate in self.harness.gates:
+            if gate.step < before:
+                gate.open()
 
     def config(self, *arguments: str, **sections: dict[str, Any]) -> RunConfig:
         return parse(self.recipe(*arguments, **sections), source="test", bases=())
 
     def recipe(self, *arguments: str, **sections: dict[str, Any]) -> dict[str, dict[str, Any]]:
         """The stand-in with these arguments on two nodes; `sections` override what is small here."""
-        command = [sys.executable, "-P", str(STANDIN), "--hurry", str(self.hurry), *arguments]
+        command = [sys.executable, "-P", str(STANDIN), *arguments]
         found: dict[str, dict[str, Any]] = {
             "run": {"name": "t", "steps": 60},
             "job": {
@@ -153,8 +164,8 @@ class Field:
             },
             "alerts": {"wecom": {"base_url": self.robot.url}},
         }
-        if self._gates:
-            command += [f"--gates={self._held}", "--step-time=0"]
+        if self.harness.gates:
+            command += [f"--gates={self.harness.project}", "--step-time=0"]
             found["monitor"] |= {"hang_floor_s": 300.0, "first_step_s": 300.0}
         for name, values in sections.items():
             found[name] = {**found.get(name, {}), **values}
@@ -177,14 +188,10 @@ class Field:
 
     @property
     def environment(self) -> dict[str, str]:
-        path = f"{self.path}:{os.environ['PATH']}" if self.path else os.environ["PATH"]
-        ours = {"CIUIC_WECOM_KEY": KEY, "CIUIC_ROOT": str(self.root.path), "PATH": path}
-        return {**os.environ, **NO_PROVIDERS, **ours}
+        return self.harness.environment()
 
-    def supervise(self) -> Command:
-        process = Command("supervise", env=self.environment, stdout=self.log, stderr=self.log)
-        self._supervisors.append(process)
-        return process
+    def supervise(self) -> None:
+        self._supervisors.append(self.harness.fork_supervisor())
 
     def kill_supervisor(self) -> None:
         for process in self._supervisors:
@@ -194,14 +201,12 @@ class Field:
         self._supervisors.clear()
 
     def ciuic(self, *arguments: str) -> str:
-        done = run_ciuic(*arguments, env=self.environment)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+        return self.harness.ciuic(*arguments).stdout
 
     # waiting
 
     def until_step(self, run: RunDir, step: int, seconds: float = 60) -> int:
-        """Every worker of the newest generation has done this step."""
+        """Every worker of the newest generation has done this step, and a supervisor, if any, has seen the run train."""
 
         def look() -> int:
             steps = [
@@ -209,6 +214,8 @@ class Field:
             ]
             return min(steps) if len(steps) >= 2 and min(steps) >= step else 0
 
+        if self._supervisors:
+            self.until_event(run, ev.StateChanged, seconds, state="running")
         return wait_for(look, seconds, lambda: f"step {step}\n{self.story(run)}")
 
     def until_agents(self, run: RunDir, count: int, seconds: float = 60) -> None:
@@ -231,7 +238,7 @@ class Field:
                     event
                     for event in events(run)
                     if event.seq > after
-                    and isinstance(event.body, kind)
+                    and type(event.body) is kind  # a notice is no verdict
                     and all(getattr(event.body, name) == value for name, value in fields.items())
                 ),
                 None,
@@ -284,28 +291,19 @@ class Field:
         return self.ciuic("explain", run.run_id, "--lang", "en")
 
     def close(self) -> None:
-        self.kill_supervisor()
-        if "UP" not in self.cluster.run("scontrol", "ping", check=False):
-            self.cluster.stop_controller()
-            self.cluster.start_controller()
-        for run in self.runs:
-            self.cluster.run("scancel", f"--name={run.run_id}", check=False)
-        self.release()
-        for node in self.cluster.nodes:
-            self.cluster.fail_prolog(node, fail=False)
-        self.cluster.heal()
-        for run in self.runs:
-            shutil.rmtree(pages_of(run), ignore_errors=True)
-        leaks = [
-            path for path in self.root.path.rglob("*") if path.is_file() and KEY.encode() in path.read_bytes()
-        ]
-        assert not leaks, f"the robot's key stands in {leaks}"
-
-
-def pages_of(run: RunDir) -> Path:
-    from slurm.agent.workers.progress_records import page_directory
-
-    return page_directory(run, 1, 1).parent
+        with self.harness:
+            self.kill_supervisor()
+            if "UP" not in self.cluster.run("scontrol", "ping", check=False):
+                self.cluster.stop_controller()
+                self.cluster.start_controller()
+            for run in self.runs:
+                self.cluster.run("scancel", f"--name={run.run_id}", check=False)
+            self.release()
+            for node in self.cluster.nodes:
+                self.cluster.fail_prolog(node, fail=False)
+            self.cluster.heal()
+            for run in self.runs:
+                shutil.rmtree(page_directory(run, 1, 1).parent, ignore_errors=True)
 
 
 def events(run: RunDir) -> list[Event]:

@@ -17,7 +17,8 @@ from contract.layout import RunDir
 from contract.states import Cause, VerdictKind
 from tests.cluster.conftest import Field, beats, bodies, history, hit, job_id, members, newest, pid_of
 from tests.codes import has
-from tests.waiting import wait_for
+from tests.harness.gates import Gate
+from tests.waiting import freeze, wait_for
 
 Outcome = tuple[ev.Judged, ev.Recovered]
 Fault = Callable[[Field, RunDir], Outcome]
@@ -87,6 +88,7 @@ def zombie_node(field: Field, run: RunDir) -> Outcome:
     verdict, back = field.recovered(run, at)
     assert (verdict.verdict, verdict.nodes) == (VerdictKind.NODE_LOST, (node,))
     assert node not in members(run)
+    field.advance(run)  # no gate holds the zombie back
     before = names_in(run.checkpoints)
     for pid in (worker, agent):
         os.kill(pid, signal.SIGCONT)
@@ -110,10 +112,11 @@ def daemon_lost(field: Field, run: RunDir) -> Outcome:
     return verdict, back
 
 
-def time_limit(field: Field, run: RunDir) -> Outcome:
+def time_limit(field: Field, run: RunDir, gate: Gate | None = None) -> Outcome:
     """The signal that Slurm sends before the limit, sent by hand: every rank saves, and another job goes on."""
     at = newest(run)
-    field.cluster.run("scancel", "--signal=USR1", job_id(run))
+    with opened_after_sigusr1(gate) if gate else contextlib.nullcontext():
+        field.cluster.run("scancel", "--signal=USR1", job_id(run))
     verdict, back = field.recovered(run, at, 120)
     assert (verdict.verdict, verdict.cause) == (VerdictKind.SAVED, Cause.TIME_LIMIT)
     assert back.attempt == verdict.attempt + 1
@@ -121,19 +124,36 @@ def time_limit(field: Field, run: RunDir) -> Outcome:
     return verdict, back
 
 
-def controller_stopped_in_submission(field: Field, run: RunDir, seconds: float = 60) -> Outcome:
+@contextlib.contextmanager
+def opened_after_sigusr1(gate: Gate) -> Iterator[None]:
+    """For a gate that is not pausable. A signal to a frozen rank stays pending, which shows its arrival."""
+    pid = gate.pid()
+
+    def pending() -> int:
+        mask = Path(f"/proc/{pid}/status").read_text().partition("ShdPnd:")[2].split()[0]
+        return int(mask, 16) & (1 << (signal.SIGUSR1 - 1))
+
+    freeze(pid)
+    yield
+    wait_for(pending, what="SIGUSR1 at rank 0")
+    os.kill(pid, signal.SIGCONT)
+    gate.open()
+
+
+def controller_stopped_in_submission(field: Field, run: RunDir, bystander: RunDir) -> Outcome:
     """The time limit comes, the next attempt is intended, and then nobody answers for a minute."""
     at = newest(run)
     field.cluster.run("scancel", "--signal=USR1", job_id(run))
     intended = field.until_event(run, ev.AttemptIntended, 60, at)
     field.cluster.stop_controller()
-    until = time.monotonic() + seconds
+    until = time.monotonic() + 60
     verdict = field.until_event(run, ev.Judged, 5, at)
     while time.monotonic() < until:
         assert not [
             event for event in bodies(run, ev.AttemptIntended) if event.attempt > intended.body.attempt
         ]
         time.sleep(0.5)
+    assert field.advance(bystander), "another run trains through the silence"
     field.cluster.start_controller()
     back = field.until_event(run, ev.Recovered, 120, at)
     assert back.body.attempt == intended.body.attempt, "the number of the attempt stays"

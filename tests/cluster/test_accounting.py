@@ -1,5 +1,6 @@
 """Slurm with accounting: what `sacct` says of jobs that the controller has forgotten, and what its silence does not say."""
 
+import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -55,8 +56,9 @@ def until_forgotten(place: Field, run: RunDir) -> None:
 def test_how_jobs_ended_is_read_from_sacct(place: Field) -> None:
     one = {"nodes": 1, "ranks_per_node": 2}
     good = place.submit(place.config(run={"steps": 5}, job=one))
-    saved = place.submit(place.config("--step-time", "0.1", run={"steps": 5000}, job=one))
-    unwanted = place.submit(place.config("--step-time", "0.1", run={"steps": 5000}, job=one))
+    place.hold(2)
+    saved = place.submit(place.config(job=one))
+    unwanted = place.submit(place.config(job=one))
     wait_for(lambda: seen(unwanted).state is JobState.RUNNING, 60, "the job runs")
     assert seen(unwanted).nodes
     place.until_step(unwanted, 2)
@@ -81,9 +83,8 @@ def test_how_jobs_ended_is_read_from_sacct(place: Field) -> None:
 
 def test_accounting_that_is_down_or_behind_is_no_death(place: Field) -> None:
     """A person cancels while nobody watches, and accounting is down when the supervisor comes back."""
-    run = place.submit(
-        place.config("--step-time", "0.05", run={"steps": 5000}, monitor={"unknown_alert_s": 10.0})
-    )
+    place.hold(3)
+    run = place.submit(place.config(monitor={"unknown_alert_s": 10.0}))
     place.supervise()
     place.until_step(run, 3)
     place.kill_supervisor()
@@ -125,7 +126,7 @@ def test_a_job_that_got_in_unheard_and_was_cancelled_is_not_submitted_again(
     wrapper.parent.mkdir()
     wrapper.write_text(LATE.format(real=shutil.which("sbatch"), calls=calls, comment=comment))
     wrapper.chmod(0o755)
-    place.path = str(wrapper.parent)
+    place.harness.variables["PATH"] = f"{wrapper.parent}:{os.environ['PATH']}"
     run = place.create(place.config(run={"steps": 5}, supervisor={"submit_timeout_s": 150.0}))
     place.supervise()
     assert place.until_end(run, 200) == "cancelled"

@@ -6,7 +6,6 @@ import pytest
 import tomli_w
 
 from contract.journaling import _events as ev
-from contract.layout import Root
 from contract.protocol.exits import read_exits
 from contract.states import Cause
 from tests.cli import run_ciuic
@@ -34,9 +33,8 @@ sys.exit(75)
 
 
 @pytest.fixture
-def field(site, field, tmp_path):
-    field.root = Root(path=tmp_path / "runs")  # no mount takes a blank
-    field.root.path.mkdir()
+def field(site, field):
+    field.move_root("runs")  # no mount takes a blank
     return field
 
 
@@ -75,10 +73,9 @@ def asked_to_save(field, tmp_path, job):
 def test_a_run_recovers_in_the_image_with_directories_that_did_not_exist(field, tmp_path):
     """Outside /tmp, which Apptainer binds by itself."""
     stage, backup = "/home/alice/stage/new", "/home/alice/backup/new"
-    config = field.config(
-        "--step-time", "0.1", run={"steps": 2000}, node={"stage": stage}, backup={"directory": backup},
-        job={**IMAGE, "nodes": 1, "ranks_per_node": 2},
-    )  # fmt: skip
+    field.hold(12, rank=1)
+    job = {**IMAGE, "nodes": 1, "ranks_per_node": 2}
+    config = field.config(node={"stage": stage}, backup={"directory": backup}, job=job)
     run = field.submit(config)
     field.supervise()
     field.until_step(run, 12, 120)
@@ -86,9 +83,9 @@ def test_a_run_recovers_in_the_image_with_directories_that_did_not_exist(field, 
     hit(run, 1)
     _, back = field.recovered(run, before)
     assert back.attempt == 1
-    field.hurry.touch()
+    field.release()
     assert field.until_end(run) == "completed"
-    assert losses(run) == expected_losses(2000)
+    assert losses(run) == expected_losses(60)
 
 
 def test_only_the_directories_that_a_node_has_are_bound(field):

@@ -4,29 +4,26 @@ from itertools import groupby
 
 import pytest
 
-from contract.config import load
 from contract.journaling import _events as ev
 from contract.protocol.metrics import merged
 from tests.cluster import faults
-from tests.cluster.conftest import Field, bodies, job_id, losses, members
-from tests.cluster.test_training import RECIPE
+from tests.cluster.conftest import Field, bodies, job_id, members
+from tests.cluster.test_training import train
 from tests.end_to_end.baseline import FEWER_NODES, assert_same_training
-from tests.end_to_end.small import small
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.train, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def test_a_job_shrinks_and_the_next_one_has_its_full_size(field: Field, corpus, warm, tmp_path) -> None:
-    settings = (
-        *("job.nodes=3", "job.min_nodes=2", "job.spare_nodes=0", "run.steps=100"),
-        *("batch.global_batch_size=9", "batch.micro_batch_size=3"),
-        *("monitor.node_silent_s=6.0", "supervisor.tick_s=0.2", "supervisor.queue_s=1.0"),
-        f"alerts.wecom.base_url={field.robot.url}",
-    )
-    field.supervise()
-    run = field.submit(load(RECIPE, [*small(corpus, field.log.parent), *FEWER_NODES, *settings]))
-    field.until_step(run, 6, 300)
+    shape = ("job.nodes=3", "job.min_nodes=2", "job.spare_nodes=0")
+    batch = ("batch.global_batch_size=9", "batch.micro_batch_size=3")
+    fault = field.harness.gate(6, rank=1, generation=1)
+    reduced, full = field.harness.gate(11), field.harness.gate(21)
+    training = train(field, corpus, *FEWER_NODES, *shape, *batch)
+    run = training.directory
+    training.wait_at(fault)
+    training.wait_for_snapshot(6)
     verdict, back = faults.node_lost(field, run)
     assert (back.attempt, len(members(run))) == (1, 2)
     wait_for(
@@ -34,11 +31,12 @@ def test_a_job_shrinks_and_the_next_one_has_its_full_size(field: Field, corpus, 
         60,
         "not released",
     )
-    field.until_step(run, max(losses(run)) + 2, 90)
+    training.wait_at(reduced, ranks=2)
 
-    faults.time_limit(field, run)
+    faults.time_limit(field, run, reduced)
     assert len(members(run)) == 3
     assert verdict.nodes[0] not in members(run)
+    full.open()
     assert field.until_end(run, 300) == "completed"
     field.until_gone(run)
     assert [item.verdict for item in bodies(run, ev.Judged) if type(item) is ev.Judged] == [

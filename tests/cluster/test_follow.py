@@ -38,7 +38,8 @@ def allocate(field):
 
 def recipe(field, tmp_path, **sections):
     path = tmp_path / "recipe.toml"
-    settings = field.recipe("--step-time", "0.2", run={"steps": 2000}, **sections)
+    field.hold(12, 25)
+    settings = field.recipe(**sections)
     del settings["data"]
     path.write_text(tomli_w.dumps(settings))
     return path
@@ -92,7 +93,7 @@ def test_in_an_allocation_a_recipe_recovers_and_pauses_without_another_job(field
     assert (history(run).state, steps(field)) == ("paused", [])
     field.cluster.run("scancel", environment["SLURM_JOB_ID"])
     wait_for(lambda: not jobs(field), what="the end of the allocation")
-    field.hurry.touch()
+    field.release()
     done = run_ciuic("resume", "--follow", "t", env=field.environment)
     assert done.returncode == 0, done.stderr
     assert history(run).newest.job_id.isdecimal()
@@ -142,7 +143,7 @@ def test_the_run_saves_and_pauses_before_its_allocation_ends(field, allocate, tm
     assert history(run).saved_step > 0
     assert "ciuic resume" in field.robot.texts()[-1].splitlines()[-1]
     field.cluster.run("scancel", environment["SLURM_JOB_ID"])
-    field.hurry.touch()
+    field.release()
     assert run_ciuic("resume", "--follow", "t", env=field.environment).returncode == 0
     assert [event.body.cause for event in events(run) if isinstance(event.body, ev.Judged)] == ["time-limit"]
 
@@ -183,7 +184,8 @@ def test_only_follow_uses_the_allocation_and_only_if_the_run_fits(field, allocat
 @pytest.mark.parametrize("inside", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_the_job_of_a_deleted_directory_is_cancelled_only_from_its_root(field, allocate, tmp_path, inside):
     job = {"allocation": allocate("--nodes=2")["SLURM_JOB_ID"]} if inside else {}
-    run = field.submit(field.config(run={"steps": 100_000}, job=job, checkpoint={"interval_steps": 100_000}))
+    field.hold(1)
+    run = field.submit(field.config(job=job))
     field.until_step(run, 1)
     assert run_ciuic("cancel", run.run_id, "--root", tmp_path, env=field.environment).returncode == 1
     subprocess.run(["rm", "-rf", run.path], check=False)
@@ -221,6 +223,7 @@ def test_an_id_submits_one_run_and_sigterm_pauses_it_until_the_command_is_repeat
     assert (elsewhere.returncode, f"Slurm job {job}" in elsewhere.stderr) == (78, True)
     with Terminal(CIUIC, *words, "--follow", **place) as shell:
         wait_for(lambda: history(run).state == "running", what="training")
+        field.until_step(run, 12)
         shell.process.terminate()
         assert shell.exit_code() == 143
     saved = history(run).saved_step
@@ -255,7 +258,7 @@ def test_an_id_continues_in_the_next_allocation(field, allocate, tmp_path):
     first = allocate("--nodes=2", "--time=1")
     assert run_ciuic(*words, env=first, cwd=tmp_path).returncode == 143
     field.cluster.run("scancel", first["SLURM_JOB_ID"])
-    field.hurry.touch()
+    field.release()
     second = allocate("--nodes=2")
     done = run_ciuic(*words, env=second, cwd=tmp_path)
     assert done.returncode == 0, done.stderr

@@ -35,8 +35,7 @@ def test_every_agent_is_started_through_the_engine(
     (programs / "apptainer").write_text(NOTES_AND_RUNS_HERE.format(seen=seen, image=image))
     (programs / "apptainer").chmod(0o755)
     monkeypatch.setenv("PATH", f"{programs}:{os.environ['PATH']}")
-    field.root = type(field.root)(path=tmp_path / "runs")  # no mount takes a blank
-    field.root.path.mkdir()
+    field.move_root("runs")  # no mount takes a blank
     job = {"image": image, "container": "apptainer", "image_python": sys.executable, "mounts": ["/opt"]}
     run = field.submit(field.config(run={"steps": 20}, job=job))
     field.supervise()
@@ -104,8 +103,7 @@ def test_a_run_trains_and_recovers_inside_the_image(
     A rank is killed half-way.
     """
     assert not Path("/opt/ciuic").exists(), "what runs is what is in the image"
-    field.root = type(field.root)(path=tmp_path / "runs")
-    field.root.path.mkdir()
+    field.move_root("runs")
     settings = {
         "run.steps": 20, "job.spare_nodes": 0, "job.image": root, "job.container": "apptainer",
         "checkpoint.interval_steps": 5, "data.evaluate_interval_steps": 0, "supervisor.tick_s": 0.2,

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from contract.journaling import _events as ev
-from contract.layout import Root, RunDir
+from contract.layout import RunDir
 from contract.states import Cause, JobState, VerdictKind
 from tests.cluster import faults
 from tests.cluster.conftest import Field, beats, bodies, job_id, losses, members, newest
@@ -20,8 +20,7 @@ from tests.waiting import wait_for
 pytestmark = pytest.mark.timeout(300)
 slow = pytest.mark.slow
 
-STEPS = 4000
-RARE_SAVES = ("--step-time", "0.1", "--save-every", "1000")
+RARE_SAVES = ("--save-every", "1000")
 TORCHRUN = shlex.join([sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"])
 
 
@@ -33,10 +32,19 @@ def preempt(field: Field) -> None:
     field.cluster.run("sbatch", "-p", "urgent", "-N4", "--exclusive", "-o", "/dev/null", "--wrap", "true")
 
 
-def training(field: Field, *arguments: str, **job: object) -> RunDir:
-    run = field.submit(field.config(*RARE_SAVES, *arguments, run={"steps": STEPS}, job=job))
+def training(field: Field, **job: object) -> RunDir:
+    field.hold(5, 15)
+    run = field.submit(field.config(*RARE_SAVES, job=job))
     field.supervise()
     field.until_step(run, 5)
+    return run
+
+
+def moving(field: Field, **sections: dict) -> RunDir:
+    """A run that keeps stepping, for tests that give a false verdict the time to appear."""
+    run = field.submit(field.config(*RARE_SAVES, "--step-time=0.1", run={"steps": 100_000}, **sections))
+    field.supervise()
+    field.until_step(run, 20)
     return run
 
 
@@ -59,9 +67,9 @@ def test_the_grace_time_is_used_to_save(field: Field, spares: int) -> None:
     run = training(field, partition="grace", spare_nodes=spares)
     field.until_agents(run, 2 + spares)
     assert saves_when_preempted(field, run).repeated_steps == 0
-    field.hurry.touch()
+    field.release()
     assert field.until_end(run) == "completed"
-    assert losses(run) == expected_losses(STEPS)
+    assert losses(run) == expected_losses(60)
 
 
 SCRIPTS = {
@@ -128,18 +136,12 @@ def test_a_cancel_starts_no_save(field: Field, by: str) -> None:
 
 @slow
 def test_a_save_that_a_cancel_cuts_short_loses_nothing(field: Field) -> None:
-    config = field.config(
-        *("--step-time", "0.1", "--save-every", "1000", "--save-time", "8"),
-        run={"steps": STEPS},
-        job={"partition": "grace"},
-    )
-    run = field.submit(config)
-    field.supervise()
-    field.until_step(run, 5)
+    saving = field.harness.gate(16, "save", attempt=2)
+    run = training(field, partition="grace")
     _, first = faults.time_limit(field, run)
-    saved = set(run.checkpoints.iterdir())
+    field.until_step(run, 15)
     preempt(field)
-    wait_for(lambda: set(run.checkpoints.iterdir()) - saved, 60, lambda: field.story(run))
+    saving.wait(ranks=2)
     field.cluster.run("scancel", job_id(run))
     assert field.until_end(run) == "cancelled"
     field.until_gone(run)
@@ -185,9 +187,7 @@ SUSPENSIONS = {
 @pytest.mark.parametrize("how", SUSPENSIONS)
 @pytest.mark.parametrize("queue_s", [1.0, 60.0])
 def test_a_suspended_job_goes_on(field: Field, how: str, queue_s: float) -> None:
-    run = field.submit(field.config(*RARE_SAVES, run={"steps": STEPS}, supervisor={"queue_s": queue_s}))
-    field.supervise()
-    field.until_step(run, 20)
+    run = moving(field, supervisor={"queue_s": queue_s})
     suspend_and_resume(field, run, *SUSPENSIONS[how])
 
 
@@ -203,7 +203,7 @@ def test_a_suspended_script_goes_on(project: Project, how: str) -> None:  # noqa
 
 @slow
 def test_a_lost_node_that_returns_does_not_end_the_job(field: Field) -> None:
-    run = training(field, spare_nodes=1)
+    run = moving(field, job={"spare_nodes": 1})
     field.until_agents(run, 3)
     lost = next(node for node in members(run) if node != faults.script_node(field, run))
     faults.node_lost(field, run, lost)
@@ -251,7 +251,7 @@ def test_a_job_without_agents_shows_its_output(field: Field, tmp_path: Path) -> 
         "#!/bin/sh\necho 'FATAL:   container creation failed: no loop device' >&2\nexit 255\n"
     )
     apptainer.chmod(0o755)
-    field.root = Root(path=tmp_path / "runs")  # a mount has no blank
+    field.move_root("runs")  # a mount has no blank
     image = tmp_path / "x.sif"
     image.touch()
     job = {"container": "apptainer", "image": str(image)}

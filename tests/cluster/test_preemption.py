@@ -13,7 +13,6 @@ from tests.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(300)
 
-STEPS = 2000
 # One failure would stop the run: what Slurm does to it is none.
 NO_FAILURES = {"max_failures": 1}
 
@@ -47,12 +46,13 @@ def test_a_preempted_run_waits_for_its_turn_and_goes_on(field: Field, partition:
 @pytest.mark.slow
 def test_a_requeue_by_an_administrator_is_answered_by_a_new_attempt(field: Field) -> None:
     """Slurm refuses it, as asked; an administrator can allow it all the same."""
-    run = field.submit(field.config("--step-time", "0.05", run={"steps": STEPS}, supervisor=NO_FAILURES))
+    field.hold(12, 25, 35)
+    run = field.submit(field.config(supervisor=NO_FAILURES))
     field.supervise()
     field.until_step(run, 12)
     first = job_id(run)
     field.cluster.run("scontrol", "requeue", first, check=False)
-    field.until_step(run, 15)
+    field.advance(run)
     assert "Restarts=0" in field.cluster.run("scontrol", "show", "job", first), "the job takes no requeue"
 
     at = newest(run)
@@ -64,9 +64,9 @@ def test_a_requeue_by_an_administrator_is_answered_by_a_new_attempt(field: Field
     assert [row.job_id for row in field.live_jobs(run) if row.state.alive] == [job_id(run)], (
         "the old one is gone"
     )
-    field.hurry.touch()
+    field.release()
     assert field.until_end(run) == "completed"
-    assert losses(run) == expected_losses(STEPS)
+    assert losses(run) == expected_losses(60)
     assert verdict.reason in field.explain(run)
 
 

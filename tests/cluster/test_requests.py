@@ -126,8 +126,7 @@ def test_a_later_attempt_finds_the_container_runtime_of_the_first(
     runtime.write_text('#!/bin/sh\nwhile [ "${1##*.}" != sif ]; do shift; done\nshift\nexec "$@"\n')
     runtime.chmod(0o755)
     (tmp_path / "a.sif").touch()
-    (tmp_path / "runs").mkdir()
-    field.root = type(field.root)(path=tmp_path / "runs")
+    field.move_root("runs")
     job = {"image": str(tmp_path / "a.sif"), "container": "apptainer", "image_python": sys.executable}
     with monkeypatch.context() as shell:
         shell.setenv("PATH", f"{runtime.parent}:{os.environ['PATH']}")

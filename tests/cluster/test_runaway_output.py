@@ -14,8 +14,8 @@ exit 1
 
 
 @pytest.mark.slow
-def test_the_flood_is_reported_and_the_users_file_stays_whole(field: Field, tmp_path) -> None:
-    project, password = Project(field, tmp_path / "project"), "sword" + "fish"
+def test_the_flood_is_reported_and_the_users_file_stays_whole(field: Field) -> None:
+    project, password = Project(field), "sword" + "fish"
     run = project.submit(SCRIPT, sets=("supervisor.max_failures=1",), MY_PASSWORD=password)
     project.until(lambda: any("own.out" in text for text in field.robot.texts()), "the alert")
     (project.path / "enough").touch()

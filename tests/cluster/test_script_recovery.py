@@ -26,7 +26,7 @@ def next_job(project: Project) -> None:
 
 @pytest.mark.timeout(600)
 def test_a_spare_replaces_a_lost_node_from_a_peers_snapshot(project: Project) -> None:
-    (project.path / "train.py").write_bytes(TASK.with_name("warm_loop.py").read_bytes())
+    project.add("warm_loop.py")
     script = f"""
 #SBATCH --nodes=2 --ntasks-per-node=1 --gres=gpu:2 --cpus-per-task=2
 echo $SLURM_NNODES $SLURM_NTASKS $(scontrol show hostnames) >> seen

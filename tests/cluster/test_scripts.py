@@ -15,7 +15,6 @@ from contract.journaling import _events as ev
 from contract.layout import RunDir
 from contract.states import Cause, VerdictKind
 from slurm.sbatch.job_output import last_lines
-from tests.cli import run_ciuic
 from tests.cluster.conftest import Field, beats, bodies, history, job_id, members
 from tests.ports import free_ports
 from tests.waiting import wait_for
@@ -36,12 +35,11 @@ slow = pytest.mark.slow
 
 
 class Project:
-    """A user's folder, and the run that is submitted from it."""
+    """An sbatch script in the harness's project, and the starts that tests/programs/slurm_task.py records there."""
 
-    def __init__(self, field: Field, path: Path) -> None:
-        self.field, self.path = field, path
-        path.mkdir()
-        (path / "train.py").write_bytes(TASK.read_bytes())
+    def __init__(self, field: Field) -> None:
+        self.field, self.path, self.add = field, field.harness.project, field.harness.add
+        self.add(TASK)
 
     def submit(self, script: str, *arguments: str, sets: tuple[str, ...] = (), **variables: str) -> RunDir:
         (self.path / "job.sbatch").write_text(script if script.startswith("#!") else f"#!/bin/bash\n{script}")
@@ -50,8 +48,7 @@ class Project:
     def start(self, command: str, *words: str, sets: tuple[str, ...] = (), **variables: str) -> RunDir:
         alerts = f"alerts.wecom.base_url={self.field.robot.url}"
         overrides = [f"--set={item}" for item in (*SETTINGS, alerts, *sets)]
-        done = run_ciuic(command, *overrides, *words, env=self.field.environment | variables, cwd=self.path)
-        assert done.returncode == 0, done.stderr
+        done = self.field.harness.ciuic(command, *overrides, *words, **variables)
         self.run = self.field.root.run(done.stdout.split()[-1])
         self.field.runs.append(self.run)
         self.field.supervise()
@@ -91,8 +88,8 @@ def alive(start: dict[str, Any]) -> bool:
 
 
 @pytest.fixture
-def project(field: Field, tmp_path: Path) -> Project:
-    return Project(field, tmp_path / "my project")
+def project(field: Field) -> Project:
+    return Project(field)
 
 
 @pytest.mark.parametrize(
@@ -347,7 +344,7 @@ def test_edits_to_the_script_and_its_program_are_reported(project: Project) -> N
 @slow
 @pytest.mark.timeout(600)
 def test_a_trainer_on_two_nodes_resumes_from_memory(project):
-    (project.path / "train.py").write_bytes(TASK.with_name("unchanged_trainer.py").read_bytes())
+    project.add("unchanged_trainer.py")
     torchrun = f"{shlex.quote(sys.executable)} -m torch.distributed.run --nnodes 2 --node_rank $SLURM_NODEID"
     step = f"{torchrun} --master_addr 127.0.0.1 --master_port {free_ports(1)[0]} train.py"
     sets = ("checkpoint.resume=auto", "checkpoint.memory_interval_steps=1", "monitor.node_silent_s=30")

@@ -17,8 +17,10 @@ OTHER = "#SCRON --job-name=other --time=5\n0 3 1 1 * true\n"
 
 
 @pytest.mark.timeout(900)  # Slurm starts an entry only at a full minute
-def test_scrontab_keeps_a_supervisor_whose_jobs_inherit_nothing_of_its_own(site, field, tmp_path) -> None:
-    config = tmp_path / "100% one's"
+def test_scrontab_keeps_a_supervisor_whose_jobs_inherit_nothing_of_its_own(
+    site, field, tmp_path_factory
+) -> None:
+    config = tmp_path_factory.mktemp("config") / "100% one's"  # no file in tmp_path may hold the key
     (config / "ciuic").mkdir(parents=True)
     (config / "ciuic/supervisor.env").write_text(f"CIUIC_WECOM_KEY={KEY}\n")
     field.log = log_of(field.root.path)

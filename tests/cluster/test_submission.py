@@ -1,5 +1,6 @@
 """Exactly one job for each attempt, whatever sbatch says and whenever the supervisor dies; and what people do to jobs."""
 
+import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -38,7 +39,7 @@ def calls(field: Field, tmp_path: Path) -> Callable[[str], int]:
         f'touch \'{tmp_path}\'/"$name"\ncase "$(pwd)" in\n{cases}\nesac\nexec {REAL} "$@"\n'
     )
     wrapper.chmod(0o755)
-    field.path = str(wrapper.parent)
+    field.harness.variables["PATH"] = f"{wrapper.parent}:{os.environ['PATH']}"
     return lambda name: sum(f"/{name}-" in line for line in (tmp_path / "calls").read_text().splitlines())
 
 

@@ -4,15 +4,14 @@ from pathlib import Path
 
 import pytest
 
-from contract.config import RunConfig, load
 from contract.journaling import _events as ev
-from contract.layout import RunDir
 from contract.states import Cause, VerdictKind
 from tests.cluster import faults
 from tests.cluster.conftest import Field, bodies, history, losses
 from tests.cluster.test_interruptions import saves_when_preempted
 from tests.end_to_end.baseline import undisturbed_losses
-from tests.end_to_end.small import small
+from tests.end_to_end.small import SMALL
+from tests.harness.run import Run
 from tests.matrix import cases
 from tests.standin import expected_losses
 
@@ -20,45 +19,44 @@ pytestmark = [pytest.mark.train, pytest.mark.timeout(900)]
 
 HERE = Path(__file__).resolve().parents[2]
 RECIPE = HERE / "configs" / "tiny-slurm.toml"
-STEPS = 60
+STEPS = 24
+SETTINGS = (
+    *SMALL,
+    f"run.steps={STEPS}",
+    "job.executor=slurm",
+    "checkpoint.interval_steps=6",
+    "checkpoint.memory_interval_steps=1",
+    "data.evaluate_interval_steps=0",
+    "monitor.node_silent_s=6.0",
+)
 
 
-def recipe(field: Field, corpus: Path) -> RunConfig:
-    settings = {
-        "run.steps": STEPS,
-        "checkpoint.interval_steps": 6,
-        "checkpoint.memory_interval_steps": 1,
-        "data.evaluate_interval_steps": 0,
-        "monitor.node_silent_s": 6.0,
-        "supervisor.tick_s": 0.2,
-        "supervisor.queue_s": 1.0,
-        "alerts.wecom.base_url": field.robot.url,
-    }
-    return load(
-        RECIPE, [*small(corpus, field.log.parent), *(f"{key}={value}" for key, value in settings.items())]
-    )
-
-
-def checkpoint_then_step(field: Field, run: RunDir, after: int) -> None:
-    """Some steps past a checkpoint, so that a fault costs something."""
-    field.until_event(run, ev.CheckpointSeen, 200, after)
-    field.until_step(run, max(losses(run)) + 2, 90)
+def train(field: Field, corpus: Path, *settings: str) -> Run:
+    run = field.harness.train(RECIPE, *SETTINGS, f"data.path={corpus}", *settings)
+    field.runs.append(run.directory)
+    field.supervise()
+    return run
 
 
 @pytest.mark.parametrize("time_limit", cases([False, True], default=[False]))
 def test_recovered_equals_uninterrupted_on_slurm(field: Field, corpus, warm, tmp_path, time_limit) -> None:
-    field.supervise()
-    run = field.submit(recipe(field, corpus))
-    checkpoint_then_step(field, run, 0)
+    fault = field.harness.gate(9, rank=1, generation=1)  # three steps after a checkpoint
+    later = field.harness.gate(14)
+    training = train(field, corpus)
+    run = training.directory
+    training.wait_at(fault)
+    training.wait_for_snapshot(9)
+    field.until_event(run, ev.CheckpointSeen)
     field.until_agents(run, 3)  # a spare that is still at its imports takes nobody's place
     verdict, back = faults.node_lost(field, run)
     assert back.attempt == verdict.attempt, "the spare stood ready in the same job"
     assert back.repeated_steps <= 2
     assert not bodies(run, ev.GenerationResumed)[-1].fallback
     # The dead node stays away: srun waits for its task when all others have left, and must not be waited for.
-    field.until_step(run, max(losses(run)) + 2, 90)
+    training.wait_at(later, ranks=2)
     if time_limit:
-        faults.time_limit(field, run)
+        faults.time_limit(field, run, later)
+    later.open()
     assert field.until_end(run, 300) == "completed"
     assert losses(run) == undisturbed_losses(run, warm, tmp_path)
     assert list(losses(run)) == list(range(1, STEPS + 1))
@@ -87,10 +85,6 @@ def test_jobs_are_chained_at_the_time_limit(field: Field, limits: int) -> None:
 
 @pytest.mark.slow
 def test_the_trainer_saves_in_a_grace_time(field: Field, corpus) -> None:
-    config = recipe(field, corpus)
-    job = config.job.model_copy(update={"partition": "grace", "spare_nodes": 0})
-    steps = config.run.model_copy(update={"steps": 5000})
-    run = field.submit(config.model_copy(update={"job": job, "run": steps}))
-    field.supervise()
+    run = train(field, corpus, "job.partition=grace", "job.spare_nodes=0", "run.steps=100000").directory
     field.until_step(run, 3, 400)
     assert saves_when_preempted(field, run, 400).repeated_steps == 0

@@ -19,13 +19,16 @@ from tests.matrix import cases
 from tests.standin import expected_losses
 from tests.waiting import wait_for
 
-STEPS = 400
+STEPS = 30
 
 
-def submit(field, released, **job):
-    command = [*released.standin, "--hurry", str(field.hurry), "--step-time", "0.2"]
+def submit(field, released, monitor, **job):
+    job |= {
+        "command": [*released.standin, "--step-time=0"],
+        "environment": {"PYTHONPATH": str(field.harness.project)},
+    }
     recipe = released.tree / "recipe.toml"
-    recipe.write_text(tomli_w.dumps(field.recipe(run={"steps": STEPS}, job={"command": command, **job})))
+    recipe.write_text(tomli_w.dumps(field.recipe(run={"steps": STEPS}, job=job, monitor=monitor)))
     field.runs.append(released.submit(recipe, field.root.path, env=field.environment))
     return field.runs[-1]
 
@@ -45,9 +48,14 @@ def test_a_running_and_a_queued_job_are_adopted(field, tmp_path, release, upgrad
     if release == "0.1.0" and not (hasattr(os, "memfd_create") and hasattr(os, "pidfd_open")):
         pytest.skip("release 0.1.0 does not work under conda's Python")
     released = Released(tmp_path, release)
-    running, queued = submit(field, released), submit(field, released, sbatch={"begin": "now+1hour"})
+    field.harness.add("gate_trainer.py", "sitecustomize.py")  # a released stand-in has no gates
+    field.harness.gate(12, generation=1, rank=1)
+    upgraded, frozen = (field.harness.gate(step, generation=2) for step in (15, 22))
+    running = submit(field, released, {"hang_floor_s": 5.0, "hang_factor": 2.0})
+    queued = submit(field, released, {}, sbatch={"begin": "now+1hour"})
     with subprocess.Popen([released.python, "-P", "-m", "ciuic", "supervise"], env=field.environment) as old:
         try:
+            field.until_event(running, ev.StateChanged, 120, state="running")
             field.until_step(running, 12)
             assert recovers(field, running, signal.SIGKILL) == "crashed"
         finally:
@@ -58,14 +66,16 @@ def test_a_running_and_a_queued_job_are_adopted(field, tmp_path, release, upgrad
     assert field.job_state(queued, 1) is JobState.PENDING
     field.cluster.run("scontrol", "update", f"JobId={job_id(queued)}", "StartTime=now")
 
-    field.until_step(queued, 12)
-    assert recovers(field, queued, signal.SIGKILL) == "crashed"
-    field.until_step(running, 30)
+    field.harness.adopt(running).wait_at(upgraded, ranks=2)
+    upgraded.open()
+    frozen.wait(ranks=2)
     assert recovers(field, running, signal.SIGSTOP) == "hung"
     assert field.until_event(running, ev.EvidenceKept, generation=2)
+    field.until_step(queued, 12)
+    assert recovers(field, queued, signal.SIGKILL) == "crashed"
     assert [len(bodies(run, ev.AttemptSubmitted)) for run in field.runs] == [1, 1]
 
-    field.hurry.touch()
+    field.release()
     for run in field.runs:
         assert field.until_end(run) == "completed"
         assert losses(run) == expected_losses(STEPS)
