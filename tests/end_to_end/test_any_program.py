@@ -1,8 +1,6 @@
 """Programs that are not ours under the supervisor: a stock Trainer script, and a plain one that knows nothing of it."""
 
 import json
-import os
-import signal
 import sys
 from pathlib import Path
 
@@ -10,6 +8,9 @@ import pytest
 
 from contract.config import load
 from contract.journaling import _events as ev
+from contract.protocol.control import read_control
+from contract.states import ControlPhase
+from tests.cli import Command
 from tests.contract.coded import Coded, refused
 from tests.waiting import wait_for
 
@@ -25,23 +26,41 @@ command = {command}
 environment = {{ PYTHONPATH = "{path}" }}
 [checkpoint]
 foreign_glob = "{glob}"
+[monitor]
+beat_s = 0.2
+hang_floor_s = 300
 [supervisor]
 tick_s = 0.1
 backoff_s = 0.1
 [alerts.wecom]
 base_url = "{url}"
 """
+GATED_TRAINER = """import transformers
+
+class Gates(transformers.TrainerCallback):
+    def on_step_begin(self, args, state, control, **_):
+        gate.reach(state.global_step)
+
+trainer.add_callback(Gates())
+trainer.train("""
+GATES = {  # a text of each program, and its replacement
+    "hugging_face.py": ("trainer.train(", GATED_TRAINER),
+    "listening.py": ("time.sleep(0.02)", "while step == 3 and not stop.requested: time.sleep(0.02)"),
+    "plain.py": ("time.sleep(0.05)", "gate.reach(step)"),
+}
 
 
 def start(harness, folder: Path, program: str, glob: str, *, ranks: int, steps: int):
-    command = [sys.executable, str(PROGRAMS / program), str(folder / "out"), str(steps)]
+    text = (PROGRAMS / program).read_text().replace(*GATES[program])
+    (harness.project / program).write_text(f"import gate\n{text}")
+    command = [sys.executable, str(harness.project / program), str(folder / "out"), str(steps)]
     recipe = folder / "recipe.toml"
     recipe.write_text(
         RECIPE.format(
             steps=steps,
             ranks=ranks,
             command=json.dumps(command),
-            path=PROGRAMS.parents[1],
+            path=f"{PROGRAMS.parents[1]}:{harness.project}",
             glob=f"{folder}/out/{glob}",
             url=harness.bot.url,
         )
@@ -53,26 +72,44 @@ def seen(run) -> list[int]:
     return [item.step for item in run.events(ev.CheckpointSeen)]
 
 
-@pytest.mark.slow  # two imports of transformers
+def pause_at(harness, run, gate) -> str:
+    """The output of a pause that reaches the ranks while they are held."""
+    output = harness.folder / "pause.out"
+    pause = Command("pause", run.id, "--lang", "en", env=harness.environment(), stdout=output, stderr=output)
+    try:
+        run.wait(lambda: read_control(run.directory).phase is ControlPhase.SAVE, "the order to save")
+        run.settle()
+        gate.open()
+        assert pause.wait(120) == 0, output.read_text()
+    finally:
+        pause.kill()
+    return output.read_text()
+
+
+@pytest.mark.slow  # three imports of transformers
+@pytest.mark.timeout(900)
 def test_a_stock_trainer_script_is_seen_restarted_and_goes_on_from_its_own_checkpoint(
     harness, tmp_path
 ) -> None:
     pytest.importorskip("accelerate", reason="Trainer needs accelerate")
-    run = start(harness, tmp_path, "hugging_face.py", "checkpoint-*/trainer_state.json", ranks=2, steps=1500)
+    fault, later = harness.gate(12), harness.gate(22)
+    run = start(harness, tmp_path, "hugging_face.py", "checkpoint-*/trainer_state.json", ranks=2, steps=50)
     harness.fork_supervisor()
     wait_for(lambda: seen(run), seconds=200, what="a checkpoint of the Trainer's own")
-    os.kill(run.workers()[0].pid, signal.SIGKILL)
+    run.wait_at(fault, ranks=2)
+    fault.kill(rank=0)
     recovered = wait_for(lambda: run.events(ev.Recovered), seconds=200, what="the recovery")[0]
     resumed = run.events(ev.GenerationResumed)[-1]
     assert resumed.generation == 2
     assert resumed.step >= 10, "it went on from its checkpoint, and that was seen"
     assert recovered.step > resumed.step
-    done = harness.ciuic("pause", run.id, "--lang", "en")
+    run.wait_at(later, ranks=2)
+    said = pause_at(harness, run, later)
     codes = [json.loads(path.read_text()) for path in run.directory.attempt(1).exits.glob("g0002-*")]
     assert [worker["code"] for record in codes for worker in record["workers"]] == [75, 75]
     saved = max(int(path.parent.name.partition("-")[2]) for path in tmp_path.glob("out/checkpoint-*/trainer_state.json"))  # fmt: skip
     assert saved >= recovered.step
-    assert f"newest checkpoint: step {saved}" in done.stdout
+    assert f"newest checkpoint: step {saved}" in said
     harness.ciuic("resume", run.id)
     run.wait_for_end("completed", seconds=300)
     assert run.events(ev.GenerationResumed)[-1].step >= saved
@@ -80,10 +117,12 @@ def test_a_stock_trainer_script_is_seen_restarted_and_goes_on_from_its_own_check
 
 @pytest.mark.slow  # test_unchanged.py and tests/resume/ supervise unchanged scripts
 def test_a_plain_script_is_watched_by_its_processes_and_checkpoints(harness, tmp_path) -> None:
-    run = start(harness, tmp_path, "plain.py", "model_*.pt", ranks=2, steps=200)
+    gate = harness.gate(22)
+    run = start(harness, tmp_path, "plain.py", "model_*.pt", ranks=2, steps=40)
     harness.fork_supervisor()
     wait_for(lambda: seen(run), seconds=200, what="a checkpoint of the script's own")
-    os.kill(run.workers()[1].pid, signal.SIGKILL)
+    gate.wait(ranks=2)
+    gate.kill(rank=1)
     run.wait_for_end()
     assert [item.verdict for item in run.events(ev.Judged)] == ["crashed"]
     assert seen(run)[-1] > seen(run)[0]
@@ -91,30 +130,18 @@ def test_a_plain_script_is_watched_by_its_processes_and_checkpoints(harness, tmp
     assert "begins at step 0" in log
     assert "g0002 r0 | begins at step" in log
     facts = run.status()
-    assert facts["newest_checkpoint"]["step"] == 200
-
-
-def paused(harness, run) -> str:
-    """What a pause says of the run, which has its own words for it then."""
-    wait_for(lambda: max((item.step for item in run.workers().values()), default=0) > 20, what="some steps")
-    done = harness.ciuic("pause", run.id, "--lang", "en")
-    return done.stdout
+    assert facts["newest_checkpoint"]["step"] == 40
 
 
 def test_a_program_that_listens_saves_when_paused_and_goes_on_from_there(harness, tmp_path) -> None:
-    run = start(harness, tmp_path, "listening.py", "saved.*", ranks=1, steps=5000)
+    run = start(harness, tmp_path, "listening.py", "saved.*", ranks=1, steps=5)
     harness.fork_supervisor()
-    said = paused(harness, run)
-    step = int(next((tmp_path / "out").glob("saved.*")).suffix[1:])
-    assert f"newest checkpoint: step {step}" in said
+    run.wait(lambda: any(item.step == 3 for item in run.workers().values()), "step 3")
+    assert "newest checkpoint: step 3" in harness.ciuic("pause", run.id, "--lang", "en").stdout
+    assert [path.name for path in (tmp_path / "out").glob("saved.*")] == ["saved.3"]
     harness.ciuic("resume", run.id)
-    wait_for(
-        lambda: run.directory.attempt(2).logs.is_dir() and any(run.directory.attempt(2).logs.iterdir()),
-        what="its log",
-    )
-    log = next(run.directory.attempt(2).logs.iterdir())
-    wait_for(lambda: f"begins at step {step}" in log.read_text(), what="the step that it goes on from")
-    harness.ciuic("cancel", run.id)
+    run.wait_for_end()
+    assert "begins at step 3" in next(run.directory.attempt(2).logs.iterdir()).read_text()
 
 
 @pytest.mark.parametrize(
