@@ -25,7 +25,6 @@ come from the environment variable STANDIN_ARGS (`[job] environment`), which are
     --gather-s S         seconds for which rank 0 waits for the others (default 60)
     --ignore-usr1        keep SIGUSR1 at its default, as a program that knows nothing of saving
     --child              start a child process that outlives the worker unless its group is killed
-    --hurry FILE         once this file exists, steps take no time and periodic saves stop
     --gates DIR          folder with gate.py and its gates, if they are not beside this file
     --chatter N          lines of output of every rank at every step (default 0)
 
@@ -332,14 +331,12 @@ class Standin:
         self._suffer(step, in_data=True)
         self.page.mark(step=self.step, phase=Phase.FORWARD, micro_step=1)
         self._suffer(step, in_data=False)
-        hurry = bool(self.options.hurry) and Path(self.options.hurry).exists()
-        if not hurry:
-            time.sleep(self.options.step_time)
+        time.sleep(self.options.step_time)
         for line in range(self.options.chatter):
             print(f"step {step} line {line}", flush=True)
         self.page.mark(step=self.step, phase=Phase.BACKWARD, micro_step=1)
-        wishes = [self.stop, self._ordered_to_save(), hurry]
-        self.told_to_stop, self.told_to_save, self.hurry = self.group.round(
+        wishes = [self.stop, self._ordered_to_save()]
+        self.told_to_stop, self.told_to_save = self.group.round(
             wishes, lambda values: [any(column) for column in zip(*values.values(), strict=True)]
         )
         self.state = advance(self.state, self.position)
@@ -394,7 +391,7 @@ class Standin:
 
     def _save_now(self) -> bool:
         due = (
-            (self.step % self.interval == 0 and not self.hurry)
+            self.step % self.interval == 0
             or self.step == self.steps
             or self.told_to_stop
             or self.told_to_save
@@ -443,7 +440,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     for name in ("absent-once", "twice-once", "fail-at", "fail-once-at", "hang-at", "nan-at"):
         parser.add_argument(f"--{name}", type=int, default=-1)
     parser.add_argument("--fail-code", type=int)
-    for name in ("hurry", "faults", "group", "gates"):
+    for name in ("faults", "group", "gates"):
         parser.add_argument(f"--{name}", default="")
     parser.add_argument("--hang-generation", type=int, default=1)
     parser.add_argument("--step-time", type=float, default=0.02)

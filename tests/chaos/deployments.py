@@ -93,7 +93,7 @@ class Local:
 
     def second_supervisor(self, _pick):
         """It exits with 1 if the first one lives."""
-        self._supervisors.append(self.harness.supervise())
+        self._supervisors.append(self.harness.supervise(fork=False))
         return True
 
 

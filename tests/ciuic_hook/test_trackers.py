@@ -88,7 +88,7 @@ def test_a_warm_restart_continues_both_runs(harness, tmp_path, python):
         for name, value in (QUIET | {"HOME": str(tmp_path)}).items()
     ]
     run = harness.create(tmp_path / "recipe.toml", *quiet)
-    harness.fork_supervisor()
+    harness.supervise()
     run.wait_for_end()
     first, second = (tmp_path / "ids").read_text().splitlines()
     assert (first, run.history().state) == (second, "completed")

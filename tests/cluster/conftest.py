@@ -191,7 +191,7 @@ class Field:
         return self.harness.environment()
 
     def supervise(self) -> None:
-        self._supervisors.append(self.harness.fork_supervisor())
+        self._supervisors.append(self.harness.supervise())
 
     def kill_supervisor(self) -> None:
         for process in self._supervisors:

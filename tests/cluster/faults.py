@@ -18,7 +18,7 @@ from contract.states import Cause, VerdictKind
 from tests.cluster.conftest import Field, beats, bodies, history, hit, job_id, members, newest, pid_of
 from tests.codes import has
 from tests.harness.gates import Gate
-from tests.waiting import freeze, wait_for
+from tests.waiting import wait_for
 
 Outcome = tuple[ev.Judged, ev.Recovered]
 Fault = Callable[[Field, RunDir], Outcome]
@@ -115,29 +115,13 @@ def daemon_lost(field: Field, run: RunDir) -> Outcome:
 def time_limit(field: Field, run: RunDir, gate: Gate | None = None) -> Outcome:
     """The signal that Slurm sends before the limit, sent by hand: every rank saves, and another job goes on."""
     at = newest(run)
-    with opened_after_sigusr1(gate) if gate else contextlib.nullcontext():
+    with gate.opened_after_signal() if gate else contextlib.nullcontext():
         field.cluster.run("scancel", "--signal=USR1", job_id(run))
     verdict, back = field.recovered(run, at, 120)
     assert (verdict.verdict, verdict.cause) == (VerdictKind.SAVED, Cause.TIME_LIMIT)
     assert back.attempt == verdict.attempt + 1
     assert back.repeated_steps == 0, "every rank's save was complete"
     return verdict, back
-
-
-@contextlib.contextmanager
-def opened_after_sigusr1(gate: Gate) -> Iterator[None]:
-    """For a gate that is not pausable. A signal to a frozen rank stays pending, which shows its arrival."""
-    pid = gate.pid()
-
-    def pending() -> int:
-        mask = Path(f"/proc/{pid}/status").read_text().partition("ShdPnd:")[2].split()[0]
-        return int(mask, 16) & (1 << (signal.SIGUSR1 - 1))
-
-    freeze(pid)
-    yield
-    wait_for(pending, what="SIGUSR1 at rank 0")
-    os.kill(pid, signal.SIGCONT)
-    gate.open()
 
 
 def controller_stopped_in_submission(field: Field, run: RunDir, bystander: RunDir) -> Outcome:

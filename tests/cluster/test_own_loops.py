@@ -7,7 +7,7 @@ import pytest
 
 from contract.journaling import _events as ev
 from contract.states import Cause, VerdictKind
-from tests.cluster.conftest import beats, bodies, job_id
+from tests.cluster.conftest import bodies, job_id
 from tests.cluster.test_scripts import Project, project, slow
 from tests.ports import free_ports
 from tests.resume.test_own_loops import PROGRAMS, command_of, undisturbed, weights_in
@@ -21,8 +21,8 @@ __all__ = ["project"]
 def test_an_accelerate_loop_resumes_after_a_kill_and_saves_before_the_time_limit(
     project: Project, options: str
 ) -> None:
-    for name in ("kill-13", "slow"):
-        (project.path / name).touch()
+    (project.path / "kill-13").touch()
+    gate = project.field.harness.gate(22)
     program = shlex.join([sys.executable, str(PROGRAMS / "loop_accelerate.py"), *options.split()])
     script = f"""
 #SBATCH --nodes=2 --ntasks-per-node=1 --cpus-per-task=2
@@ -32,10 +32,10 @@ srun bash -c 'RANK=$SLURM_PROCID exec "$@"' - {program} "$@"
 """
     sets = ("checkpoint.resume=auto", 'checkpoint.resume_args=["--resume", "{checkpoint}"]')
     run = project.submit(script, sets=sets)
-    project.until(lambda: any(item.step > 20 for beat in beats(run) for item in beat.workers), "step 21")
-    project.field.cluster.run("scancel", "--batch", "--signal=USR1", job_id(run))
+    project.field.harness.adopt(run).wait_at(gate, ranks=2)
+    with gate.opened_after_signal():
+        project.field.cluster.run("scancel", "--batch", "--signal=USR1", job_id(run))
     project.until(lambda: any(item.cause == Cause.TIME_LIMIT for item in bodies(run, ev.Judged)), "the save")
-    (project.path / "slow").unlink()
     assert project.field.until_end(run) == "completed", project.field.story(run)
     (saved,) = (item for item in bodies(run, ev.Judged) if item.verdict == VerdictKind.SAVED)
     assert (project.path / "starts").read_text().split() == ["0", "10", str(saved.step)]

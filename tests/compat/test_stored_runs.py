@@ -50,7 +50,7 @@ def test_a_checkpoint_that_a_pattern_found_is_restored_from_its_protected_copy(h
         parent = project.parent if store == "beside" else project
         (run.directory.path / "protected").rename(parent / f".ciuic-{run.id}")
     (project / "step-30.json").unlink()
-    harness.fork_supervisor()
+    harness.supervise()
     harness.ciuic("resume", run.id)
     run.wait_for_end()
     assert (project / "starts").read_text().split() == ["0", "10", "30"]

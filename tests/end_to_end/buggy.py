@@ -2,8 +2,7 @@
 
 import os
 
-import paced  # noqa: F401
-
+import trainer.preload  # noqa: F401
 from trainer import step
 from trainer.data.batches import Batches
 

@@ -22,14 +22,14 @@ def small(corpus: Path, folder: Path) -> tuple[str, ...]:
     return (*SMALL, f"data.path={json.dumps(str(corpus))}", injected("paced", folder))
 
 
-def injected(module: str, folder: Path) -> str:
-    """The override under which the fork server imports `module` of this folder before it forks any rank."""
+def injected(module: str, folder: Path, *paths: Path) -> str:
+    """The override under which the fork server imports `module` of this folder or of `paths` before it forks any rank."""
     folder /= module
     folder.mkdir(exist_ok=True)
     (folder / "sitecustomize.py").write_text(
         "import sys\n"
         "if 'trainer.preload' in sys.orig_argv:\n"
-        f"    sys.path.append({str(Path(__file__).parent)!r})\n"
+        f"    sys.path.extend({list(map(str, (Path(__file__).parent, *paths)))!r})\n"
         f"    import {module}\n"
     )
     return f"job.environment.PYTHONPATH={json.dumps(str(folder))}"

@@ -8,9 +8,6 @@ import pytest
 
 from contract.config import load
 from contract.journaling import _events as ev
-from contract.protocol.control import read_control
-from contract.states import ControlPhase
-from tests.cli import Command
 from tests.contract.coded import Coded, refused
 from tests.waiting import wait_for
 
@@ -35,24 +32,10 @@ backoff_s = 0.1
 [alerts.wecom]
 base_url = "{url}"
 """
-GATED_TRAINER = """import transformers
-
-class Gates(transformers.TrainerCallback):
-    def on_step_begin(self, args, state, control, **_):
-        gate.reach(state.global_step)
-
-trainer.add_callback(Gates())
-trainer.train("""
-GATES = {  # a text of each program, and its replacement
-    "hugging_face.py": ("trainer.train(", GATED_TRAINER),
-    "listening.py": ("time.sleep(0.02)", "while step == 3 and not stop.requested: time.sleep(0.02)"),
-    "plain.py": ("time.sleep(0.05)", "gate.reach(step)"),
-}
 
 
 def start(harness, folder: Path, program: str, glob: str, *, ranks: int, steps: int):
-    text = (PROGRAMS / program).read_text().replace(*GATES[program])
-    (harness.project / program).write_text(f"import gate\n{text}")
+    harness.add(program, program)
     command = [sys.executable, str(harness.project / program), str(folder / "out"), str(steps)]
     recipe = folder / "recipe.toml"
     recipe.write_text(
@@ -72,20 +55,6 @@ def seen(run) -> list[int]:
     return [item.step for item in run.events(ev.CheckpointSeen)]
 
 
-def pause_at(harness, run, gate) -> str:
-    """The output of a pause that reaches the ranks while they are held."""
-    output = harness.folder / "pause.out"
-    pause = Command("pause", run.id, "--lang", "en", env=harness.environment(), stdout=output, stderr=output)
-    try:
-        run.wait(lambda: read_control(run.directory).phase is ControlPhase.SAVE, "the order to save")
-        run.settle()
-        gate.open()
-        assert pause.wait(120) == 0, output.read_text()
-    finally:
-        pause.kill()
-    return output.read_text()
-
-
 @pytest.mark.slow  # three imports of transformers
 @pytest.mark.timeout(900)
 def test_a_stock_trainer_script_is_seen_restarted_and_goes_on_from_its_own_checkpoint(
@@ -94,7 +63,7 @@ def test_a_stock_trainer_script_is_seen_restarted_and_goes_on_from_its_own_check
     pytest.importorskip("accelerate", reason="Trainer needs accelerate")
     fault, later = harness.gate(12), harness.gate(22)
     run = start(harness, tmp_path, "hugging_face.py", "checkpoint-*/trainer_state.json", ranks=2, steps=50)
-    harness.fork_supervisor()
+    harness.supervise()
     wait_for(lambda: seen(run), seconds=200, what="a checkpoint of the Trainer's own")
     run.wait_at(fault, ranks=2)
     fault.kill(rank=0)
@@ -104,7 +73,7 @@ def test_a_stock_trainer_script_is_seen_restarted_and_goes_on_from_its_own_check
     assert resumed.step >= 10, "it went on from its checkpoint, and that was seen"
     assert recovered.step > resumed.step
     run.wait_at(later, ranks=2)
-    said = pause_at(harness, run, later)
+    said = run.pause_at(later)
     codes = [json.loads(path.read_text()) for path in run.directory.attempt(1).exits.glob("g0002-*")]
     assert [worker["code"] for record in codes for worker in record["workers"]] == [75, 75]
     saved = max(int(path.parent.name.partition("-")[2]) for path in tmp_path.glob("out/checkpoint-*/trainer_state.json"))  # fmt: skip
@@ -119,7 +88,7 @@ def test_a_stock_trainer_script_is_seen_restarted_and_goes_on_from_its_own_check
 def test_a_plain_script_is_watched_by_its_processes_and_checkpoints(harness, tmp_path) -> None:
     gate = harness.gate(22)
     run = start(harness, tmp_path, "plain.py", "model_*.pt", ranks=2, steps=40)
-    harness.fork_supervisor()
+    harness.supervise()
     wait_for(lambda: seen(run), seconds=200, what="a checkpoint of the script's own")
     gate.wait(ranks=2)
     gate.kill(rank=1)
@@ -134,10 +103,11 @@ def test_a_plain_script_is_watched_by_its_processes_and_checkpoints(harness, tmp
 
 
 def test_a_program_that_listens_saves_when_paused_and_goes_on_from_there(harness, tmp_path) -> None:
+    gate = harness.gate(3)
     run = start(harness, tmp_path, "listening.py", "saved.*", ranks=1, steps=5)
-    harness.fork_supervisor()
-    run.wait(lambda: any(item.step == 3 for item in run.workers().values()), "step 3")
-    assert "newest checkpoint: step 3" in harness.ciuic("pause", run.id, "--lang", "en").stdout
+    harness.supervise()
+    run.wait_at(gate)
+    assert "newest checkpoint: step 3" in run.pause_at(gate)
     assert [path.name for path in (tmp_path / "out").glob("saved.*")] == ["saved.3"]
     harness.ciuic("resume", run.id)
     run.wait_for_end()

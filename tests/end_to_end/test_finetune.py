@@ -6,12 +6,12 @@ from itertools import product
 
 import pytest
 
+from contract.config import load
 from contract.journaling._events import CheckpointSeen, GenerationResumed, Judged
 from tests.cluster.conftest import running
 from tests.cluster.slurm_cluster import Cluster, missing_programs
 from tests.end_to_end.baseline import undisturbed_losses
-from tests.end_to_end.conftest import RECIPE, bodies, hit, losses
-from tests.end_to_end.small import injected
+from tests.end_to_end.conftest import RECIPE
 from tests.matrix import cases
 from tests.trainer.tiny_published import model_folder
 from tests.waiting import wait_for
@@ -51,7 +51,7 @@ def answers(folder, conversations):
     cases(product(["tiny", PUBLISHED], ["local", "slurm"]), default=[("tiny", "local")]),
 )
 def test_a_killed_run_recovers_exactly_and_its_export_answers_as_taught(
-    job_settings, scene, warm, tmp_path, model
+    job_settings, harness, warm, tmp_path, model
 ):
     data, source, export = tmp_path / "data", tmp_path / "chat.jsonl", tmp_path / "export"
     lines, settings = EXAMPLE.read_text().splitlines(), [*job_settings, f"data.path={data}"]
@@ -61,31 +61,30 @@ def test_a_killed_run_recovers_exactly_and_its_export_answers_as_taught(
             f"model.init_from={model}",
             "run.steps=70",
             "optimizer.lr=0.01",
-            injected("paced", tmp_path),
         ]
     source.write_text("\n".join(lines))
-    scene.ciuic(
+    harness.ciuic(
         "trainer", "prepare-data", data, "--source", source, "--tokenizer", model, "--validation", "0"
     )
-    scene.supervise()
-    run = scene.submit(*settings, recipe=FINETUNE)
-
-    def events(kind):
-        return [body for body in bodies(run) if isinstance(body, kind)]
-
-    saved = wait_for(lambda: events(CheckpointSeen), 400, lambda: scene.story(run))[0].step
-    hit(run, 1, lambda rank: rank.step > saved)
-    assert scene.wait_for_end(run, 700) == "completed", scene.story(run)
-    assert [(body.verdict, body.suspects[0]) for body in events(Judged)] == [("crashed", 1)]
-    assert events(GenerationResumed)[-1].step >= saved
-    assert losses(run) == undisturbed_losses(run, warm, tmp_path)
+    harness.supervise()
+    saved = load(FINETUNE, settings).checkpoint.interval_steps
+    gate = harness.gate(saved + 2)
+    run = harness.train(FINETUNE, *settings, "alerts.wecom.language=zh")
+    gate.wait(ranks=2, seconds=400)
+    run.wait_at(gate, ranks=2)
+    run.wait(lambda: run.events(CheckpointSeen), "the checkpoint")
+    gate.kill(rank=1)
+    run.wait_for_end("completed", 700)
+    assert [(body.verdict, body.suspects[0]) for body in run.events(Judged)] == [("crashed", 1)]
+    assert run.events(GenerationResumed)[-1].step >= saved
+    assert run.losses() == undisturbed_losses(run.directory, warm, tmp_path)
     wait_for(
-        lambda: any(run.run_id in text and "rank 1：进程被信号杀死" in text for text in scene.robot.texts()),
+        lambda: any(run.id in text and "rank 1：进程被信号杀死" in text for text in harness.bot.texts()),
         60,
         "the alert",
     )
 
-    scene.ciuic("export", run.run_id, "--out", export)
+    harness.ciuic("export", run.id, "--out", export)
     conversations = [json.loads(line)["messages"] for line in lines]
     assert list(answers(export, conversations)) == [messages[-1]["content"] for messages in conversations]
-    shutil.rmtree(run.checkpoints)  # gigabytes with the published model
+    shutil.rmtree(run.directory.checkpoints)  # gigabytes with the published model

@@ -1,14 +1,11 @@
 """Hangs of the real trainer under a real supervisor: who is to blame, and what torch's flight recorder adds."""
 
 import re
-from pathlib import Path
 
 import pytest
 
 from contract.journaling._events import EvidenceKept, Judged
 from contract.protocol.evidence import read_evidence
-from tests.end_to_end.conftest import Scene, bodies, losses
-from tests.end_to_end.small import injected
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(300)]
 
@@ -21,20 +18,20 @@ SETTINGS = (
 )
 
 
-def test_a_sleeping_loader_and_a_missing_all_reduce_are_told_apart(scene: Scene, tmp_path: Path) -> None:
-    run = scene.submit(*SETTINGS, injected("disagreeing", tmp_path))
-    scene.supervise()
-    assert scene.wait_for_end(run, 200) == "completed", scene.story(run)
-    assert list(losses(run)) == list(range(1, 31))
+def test_a_sleeping_loader_and_a_missing_all_reduce_are_told_apart(harness, train) -> None:
+    run = train(*SETTINGS, patch="disagreeing")
+    harness.supervise()
+    run.wait_for_end()
+    assert list(run.losses()) == list(range(1, 31))
 
-    asleep, disagreed = (body for body in bodies(run) if isinstance(body, Judged))
+    asleep, disagreed = run.events(Judged)
     assert (asleep.verdict, asleep.cause, asleep.suspects, asleep.limits["phase"]) == (
         "hung", "hang", (1,), "data",
     )  # fmt: skip
     assert (disagreed.verdict, disagreed.cause, disagreed.limits["phase"]) == ("hung", "hang", "optimizer")
     assert set(disagreed.suspects) == {0, 1}, "no step and no phase tells who left it out"
 
-    first, second = (body for body in bodies(run) if isinstance(body, EvidenceKept))
+    first, second = run.events(EvidenceKept)
     assert "rank 1 in read_samples (disagreeing.py:" in first.digest["en"]
     assert "rank 0 in all_reduce" in first.digest["en"]
     assert ": entered by rank 0, not by rank 1" in first.digest["en"].splitlines()[1]
@@ -44,9 +41,9 @@ def test_a_sleeping_loader_and_a_missing_all_reduce_are_told_apart(scene: Scene,
     assert int(left_out[1]) > 4, "the one before a step has four numbers"
     assert "entered by rank 0, not by rank 1" in second.digest["en"]
     assert [(item.suspects, item.phase) for item in (first, second)] == [((1,), "data"), ((1,), "collective")]
-    told = scene.status(run)["attempts"][0]["generations"][:2]
+    told = run.status()["attempts"][0]["generations"][:2]
     assert [(item["suspects"], item["phase"]) for item in told] == [([1], "data"), ([1], "collective")]
-    assert "suspected: rank 1, phase collective" in scene.ciuic("explain", run.run_id, "--lang", "en").stdout
-    found = read_evidence(run.attempt(1).evidence(2), "0")
+    assert "suspected: rank 1, phase collective" in harness.ciuic("explain", run.id, "--lang", "en").stdout
+    found = read_evidence(run.directory.attempt(1).evidence(2), "0")
     assert found is not None
     assert all(worker.collectives and worker.source == "py-spy" for worker in found.workers), found

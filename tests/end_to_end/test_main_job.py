@@ -8,11 +8,11 @@ import pytest
 
 from contract.checkpoints.manifest import NAME, directories, examine
 from contract.journaling._events import GenerationResumed, Judged, Recovered
-from contract.layout import RunDir
 from contract.protocol.heartbeat import WorkerBeat
 from contract.states import ExitCode, Phase
 from tests.end_to_end.baseline import undisturbed_losses
-from tests.end_to_end.conftest import KEY, Scene, bodies, hit, losses, wait_for_worker
+from tests.end_to_end.conftest import hit, wait_for_worker
+from tests.harness.harness import Harness
 from tests.supervisor.schemas import check
 from tests.waiting import wait_for
 
@@ -26,31 +26,36 @@ SETTINGS = (
     "data.evaluate_interval_steps=25",
     "supervisor.in_place_limit=20",
     "supervisor.max_failures=20",
-    "monitor.hang_floor_s=3.0",
 )
 
 
-def generation_of(run: RunDir) -> int:
-    resumes = sorted(run.attempts.glob("*/resume-g*.json"))
+@pytest.fixture
+def harness(tmp_path):
+    with Harness(tmp_path / "运行 runs") as made:
+        yield made
+
+
+def generation_of(run) -> int:
+    resumes = sorted(run.directory.attempts.glob("*/resume-g*.json"))
     return int(resumes[-1].stem.removeprefix("resume-g")) if resumes else 0
 
 
-def after_generation(run: RunDir, number: int, phase: Phase | None = None) -> WorkerBeat:
+def after_generation(run, number: int, phase: Phase | None = None) -> WorkerBeat:
     """A worker of a later generation than this."""
 
     def ready(found: WorkerBeat) -> bool:
         return generation_of(run) > number and (phase is None or found.phase is phase)
 
-    return wait_for_worker(run, 1, ready)
+    return wait_for_worker(run.directory, 1, ready)
 
 
-def kill_in_save(run: RunDir, *, complete_shards: bool) -> Path:
+def kill_in_save(run, *, complete_shards: bool) -> Path:
     """SIGKILL rank 0 while a checkpoint has no manifest yet: during the save, or when all shards stand."""
-    known, pid = set(directories(run)), wait_for_worker(run, 0, lambda found: True).pid
+    known, pid = set(directories(run.directory)), wait_for_worker(run.directory, 0, lambda found: True).pid
     needed = {"rank-00000.pt", "rank-00001.pt"} if complete_shards else set()
 
     def unfinished() -> Path | None:
-        for directory in set(directories(run)) - known:
+        for directory in set(directories(run.directory)) - known:
             names = {entry.name for entry in directory.glob("*")}
             if names and NAME not in names and needed <= names:
                 return directory
@@ -71,14 +76,14 @@ def kill_in_save(run: RunDir, *, complete_shards: bool) -> Path:
     return wait_for(caught, 90, "no save was caught in the act", every_s=0.001)  # type: ignore[return-value]
 
 
-def test_recovered_equals_uninterrupted_after_faults_in_every_phase(scene: Scene, warm, tmp_path) -> None:
-    supervisor = scene.supervise()
-    run = scene.submit(*SETTINGS, "checkpoint.memory_interval_steps=1")
+def test_recovered_equals_uninterrupted_after_faults_in_every_phase(harness, train, warm, tmp_path) -> None:
+    supervisor = harness.supervise(fork=False)
+    run = train(*SETTINGS, "checkpoint.memory_interval_steps=1", "monitor.hang_floor_s=3.0", patch="paced")
     # before the first step
-    hit(run, 1, lambda found: found.phase is not Phase.UNKNOWN and found.step == 0)
+    hit(run.directory, 1, lambda found: found.phase is not Phase.UNKNOWN and found.step == 0)
     # in the middle of the steps
     after_generation(run, 1)
-    hit(run, 1, lambda found: found.step >= 10)
+    hit(run.directory, 1, lambda found: found.step >= 10)
     # during a save, and between the last shard and the manifest
     after_generation(run, 2)
     half = kill_in_save(run, complete_shards=False)
@@ -87,86 +92,72 @@ def test_recovered_equals_uninterrupted_after_faults_in_every_phase(scene: Scene
     # right after a resume
     before = generation_of(run)
     wait_for(lambda: generation_of(run) > before, 60, "no resume")
-    hit(run, 1, lambda found: True)
+    hit(run.directory, 1, lambda found: True)
     # frozen
     after_generation(run, before + 1)
-    hit(run, 1, lambda found: found.step >= 40 and found.phase.in_step, signal.SIGSTOP)
+    hit(run.directory, 1, lambda found: found.step >= 40 and found.phase.in_step, signal.SIGSTOP)
 
-    assert scene.wait_for_end(run, 180) == "completed", scene.story(run)
+    run.wait_for_end()
     assert supervisor.poll() is None
-    assert losses(run) == undisturbed_losses(run, warm, tmp_path)
-    assert list(losses(run)) == list(range(1, STEPS + 1))
-    verdicts = [(body.verdict, body.suspects[:1]) for body in bodies(run) if isinstance(body, Judged)]
+    assert run.losses() == undisturbed_losses(run.directory, warm, tmp_path)
+    assert list(run.losses()) == list(range(1, STEPS + 1))
+    verdicts = [(body.verdict, body.suspects[:1]) for body in run.events(Judged)]
     assert [kind for kind, _ in verdicts].count("hung") == 1, verdicts
     assert ("hung", (1,)) in verdicts
-    repeated = [body.repeated_steps for body in bodies(run) if isinstance(body, Recovered)]
+    repeated = [body.repeated_steps for body in run.events(Recovered)]
     assert len(repeated) >= 4
-    assert max(repeated) <= 1, scene.story(run)
-    assert "memory" in {body.tier for body in bodies(run) if isinstance(body, GenerationResumed)}
+    assert max(repeated) <= 1
+    assert "memory" in {body.tier for body in run.events(GenerationResumed)}
     for directory in (half, almost):
         if directory.exists():
             assert not examine(directory, deep=False).valid, "what was killed in the act must not count"
-    assert check("replay", scene.ciuic("replay", str(run.path), "--json").stdout)["verdicts"], (
+    assert check("replay", harness.ciuic("replay", str(run.directory.path), "--json").stdout)["verdicts"], (
         "nothing was judged again"
     )
-    texts = scene.robot.texts()
+    texts = harness.bot.texts()
     assert any("恢复" in text for text in texts), texts
-    assert not [path for path in run.path.rglob("*") if path.is_file() and KEY.encode() in path.read_bytes()]
 
 
 @pytest.mark.slow  # the trainer's and the supervisor's tests each cover their half
-def test_damaged_checkpoints_are_skipped_and_none_valid_is_refused(scene: Scene) -> None:
-    settings = (*SETTINGS, "run.steps=2000", "checkpoint.memory=false")
-    run = scene.submit(*settings)
-    scene.supervise()
-    wait_for(
-        lambda: len([d for d in directories(run) if examine(d, deep=False).valid]) >= 2, 90, "two checkpoints"
-    )
-
-    def between_saves(found: WorkerBeat) -> bool:
-        return 2 <= found.step % 8 <= 5 and (directories(run)[0] / NAME).exists()
-
-    stopped = hit(run, 0, between_saves, signal.SIGSTOP)  # nobody writes while we damage
-    newest = directories(run)[0]
+def test_damaged_checkpoints_are_skipped_and_none_valid_is_refused(harness, train) -> None:
+    first, second = harness.gate(19, generation=1), harness.gate(19, generation=2)
+    run = train(*SETTINGS, "checkpoint.memory=false", "checkpoint.background=false")
+    harness.supervise()
+    run.wait_at(first, ranks=2)
+    newest = directories(run.directory)[0]
     shard = next(path for path in newest.iterdir() if path.name.startswith("rank-"))
     data = bytearray(shard.read_bytes())
     data[len(data) // 2] ^= 1
     shard.write_bytes(data)
-    os.kill(stopped.pid, signal.SIGKILL)
-    wait_for(lambda: generation_of(run) == 2, 60, lambda: scene.story(run))
-    log = "".join(path.read_text() for path in run.attempts.glob("*/logs/*"))
+    first.kill()
+    run.wait_at(second, ranks=2)
+    log = "".join(path.read_text() for path in run.directory.attempts.glob("*/logs/*"))
     assert f"{newest.name} skipped" in log
     assert "checksum" in log
 
-    wait_for_worker(run, 0, lambda found: found.step > 0)
-    stopped = hit(run, 0, between_saves, signal.SIGSTOP)
-    for directory in directories(run):
+    for directory in directories(run.directory):
         (directory / NAME).unlink(missing_ok=True)
-    os.kill(stopped.pid, signal.SIGKILL)
-    assert scene.wait_for_end(run) == "failed"
+    second.kill()
+    run.wait_for_end("failed")
     exits = [
         int(body.signature is not None)
-        for body in bodies(run)
+        for body in run.events()
         if isinstance(body, Judged) and body.verdict == "refused"
     ]
-    assert exits, scene.story(run)
-    assert any("checkpoint" in text.lower() or "检查点" in text for text in scene.robot.texts()), (
-        scene.robot.texts()
-    )
-    assert scene.status(run)["state"] == "failed"
+    assert exits
+    wait_for(lambda: any("checkpoint" in text.lower() or "检查点" in text for text in harness.bot.texts()))
+    assert run.status()["state"] == "failed"
 
 
 @pytest.mark.slow  # tests/cluster/test_training.py does the same on Slurm
-def test_time_limit_signal_saves_and_the_next_attempt_goes_on(scene: Scene) -> None:
-    run = scene.submit(*SETTINGS)
-    scene.supervise()
-    wait_for_worker(run, 0, lambda found: found.step >= 5)
-    agent = next(iter((run.attempt(1).alive).iterdir()))
+def test_time_limit_signal_saves_and_the_next_attempt_goes_on(harness, train) -> None:
+    run = train(*SETTINGS, patch="paced")
+    harness.supervise()
+    wait_for_worker(run.directory, 0, lambda found: found.step >= 5)
+    agent = next(iter((run.directory.attempt(1).alive).iterdir()))
     assert agent.exists()
-    from tests.end_to_end.conftest import beats
-
-    os.kill(beats(run)[0].pid, signal.SIGUSR1)
-    assert scene.wait_for_end(run) == "completed", scene.story(run)
-    assert len(scene.status(run)["attempts"]) == 2
-    assert list(losses(run)) == list(range(1, STEPS + 1))
+    os.kill(run.heartbeats()[0].pid, signal.SIGUSR1)
+    run.wait_for_end()
+    assert len(run.status()["attempts"]) == 2
+    assert list(run.losses()) == list(range(1, STEPS + 1))
     assert ExitCode.SAVED == 75

@@ -10,7 +10,6 @@ import pytest
 
 from contract.journaling import _events as ev
 from contract.protocol.metrics import merged
-from tests.end_to_end.conftest import bodies
 from tests.ports import free_port
 from tests.waiting import wait_for
 
@@ -46,10 +45,10 @@ def prometheus(tmp_path):
     server.wait(timeout=30)
 
 
-def test_a_prometheus_server_drives_the_batch_of_a_run(scene, gpus, prometheus):
+def test_a_prometheus_server_drives_the_batch_of_a_run(harness, train, gpus, prometheus):
     url, target = prometheus
     gpus.say(IDLE)
-    run = scene.submit(
+    run = train(
         "run.steps=0",
         "run.tokens=100000000",
         f"node.metrics_port={target}",
@@ -59,11 +58,12 @@ def test_a_prometheus_server_drives_the_batch_of_a_run(scene, gpus, prometheus):
         "batch.cooldown_steps=0",
         "batch.max_accumulation_steps=32",
         "checkpoint.interval_steps=1000000",
+        patch="paced",
     )
-    scene.supervise()
+    harness.supervise()
 
     def rows():
-        return list(merged(run).values())
+        return list(merged(run.directory).values())
 
     def changes():
         return [row["batch_change"] for row in rows() if "batch_change" in row]
@@ -75,8 +75,8 @@ def test_a_prometheus_server_drives_the_batch_of_a_run(scene, gpus, prometheus):
     gpus.say(BUSY)
     before = len(rows())
     wait_for(lambda: len(rows()) > before, 60, "it does not train on")
-    scene.ciuic("cancel", run.run_id)
-    told = [body.reason for body in bodies(run) if isinstance(body, ev.BatchChanged)]
+    harness.ciuic("cancel", run.id)
+    told = [body.reason for body in run.events(ev.BatchChanged)]
     assert told == changes()[: len(told)] != [], "the journal has each change once"
     assert rows()[-1]["micro_steps"] > first
     assert rows()[-1]["global_batch"] > rows()[0]["global_batch"]

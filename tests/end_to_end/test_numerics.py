@@ -7,11 +7,8 @@ from pathlib import Path
 import pytest
 
 from contract.journaling._events import BoundsSet, Finding, GenerationResumed, GenerationWent, Judged
-from contract.layout import RunDir
 from contract.protocol.control import read_control
 from contract.protocol.metrics import merged
-from tests.end_to_end.conftest import Scene, bodies, hit
-from tests.end_to_end.small import injected
 from tests.matrix import cases
 from tests.waiting import wait_for
 
@@ -28,50 +25,52 @@ SETTINGS = (
 )
 
 
-def positions(run: RunDir) -> list[tuple[int, int]]:
-    return [tuple(row["positions"]) for row in merged(run).values()]
+def positions(run) -> list[tuple[int, int]]:
+    return [tuple(row["positions"]) for row in merged(run.directory).values()]
 
 
-def fault(kind: str, where: str, folder: Path, step: int = 11) -> tuple[str, str]:
+def fault(kind: str, where: str, folder: Path, step: int = 11) -> str:
     value = json.dumps(f"{kind} {step} {where} {folder / 'fault'}")
-    return f"job.environment.FAULT={value}", injected("paced, faults", folder)
+    return f"job.environment.FAULT={value}"
 
 
-def of_kind(run: RunDir, kind: type) -> list:
-    return [body for body in bodies(run) if type(body) is kind]
+def of_kind(run, kind: type) -> list:
+    return [body for body in run.events() if type(body) is kind]
 
 
-def answers(run: RunDir) -> list[str]:
+def answers(run) -> list[str]:
     return [body.limits.get("replay", body.cause) for body in of_kind(run, Judged)]
 
 
-def alerted(scene: Scene, words: str) -> None:
-    wait_for(lambda: any(words in text for text in scene.robot.texts()), 90, scene.robot.texts)
+def alerted(harness, words: str) -> None:
+    wait_for(lambda: any(words in text for text in harness.bot.texts()), 90, harness.bot.texts)
 
 
-def test_a_nan_rolls_back_and_its_data_is_jumped_for_good(scene: Scene, tmp_path: Path) -> None:
-    run = scene.submit(*SETTINGS, *fault("poison", "RANK=1", tmp_path))
-    scene.supervise()
-    hit(run, 1, lambda found: found.step >= 20)  # long after: a resume of another kind
-    assert scene.wait_for_end(run) == "completed", scene.story(run)
+def test_a_nan_rolls_back_and_its_data_is_jumped_for_good(harness, train, tmp_path: Path) -> None:
+    gate = harness.gate(20)  # long after: a resume of another kind
+    run = train(*SETTINGS, fault("poison", "RANK=1", tmp_path), patch="faults")
+    harness.supervise()
+    run.wait_at(gate, ranks=2)
+    gate.kill(rank=1)
+    run.wait_for_end()
 
     judged = of_kind(run, Judged)
-    assert answers(run) == ["again", "data", "signal"], scene.story(run)
+    assert answers(run) == ["again", "data", "signal"]
     assert "rank 1" in judged[0].reason
     assert [(body.max_step, body.skip_windows) for body in of_kind(run, BoundsSet)] == [(-1, (BAD,))]
     resumed = [(body.step, body.tier) for body in of_kind(run, GenerationResumed)]
     assert resumed[:2] == [(0, ""), (8, "disk")]
     assert resumed[2] in {(9, "memory"), (10, "memory")}
     assert resumed[3][0] >= judged[2].step - 1
-    control = read_control(run)
+    control = read_control(run.directory)
     assert control is not None
     assert control.skip_windows == (BAD,)
 
     wanted = [(step * BATCH, (step + 1) * BATCH) for step in range(STEPS + 1) if step != 10]
     assert positions(run) == wanted
-    assert all(row["loss"] is not None for row in merged(run).values())
-    alerted(scene, "结论：数据问题")
-    assert "samples skipped: [160, 176)" in scene.ciuic("status", run.run_id, "--lang", "en").stdout
+    assert all(row["loss"] is not None for row in merged(run.directory).values())
+    alerted(harness, "结论：数据问题")
+    assert "samples skipped: [160, 176)" in harness.ciuic("status", run.id, "--lang", "en").stdout
 
 
 def on_nodes(stage: int, nodes: int, spares: int) -> tuple[str, ...]:
@@ -92,53 +91,57 @@ VERDICTS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("stage", "kind"), list(product([1, 2, 3], VERDICTS)))
-def test_only_a_failure_that_follows_the_data_skips_it(scene: Scene, tmp_path: Path, stage, kind) -> None:
+def test_only_a_failure_that_follows_the_data_skips_it(harness, train, tmp_path: Path, stage, kind) -> None:
     step = 8 if kind == "flip-optimizer" else 11  # that flip is saved in a checkpoint
-    run = scene.submit(*on_nodes(stage, 2, 1), *fault(kind, "NODE_OF=1", tmp_path, step))
-    scene.supervise()
-    assert scene.wait_for_end(run) == "completed", scene.story(run)
+    run = train(*on_nodes(stage, 2, 1), fault(kind, "NODE_OF=1", tmp_path, step), patch="faults")
+    harness.supervise()
+    run.wait_for_end()
     steps, results, stays, verdict = VERDICTS[kind]
     node = of_kind(run, GenerationWent)[0].members[1]
-    assert answers(run) == steps, scene.story(run)
+    assert answers(run) == steps
     assert [(body.result, body.nodes) for body in of_kind(run, Finding)] == [(r, (node,)) for r in results]
     assert (node in of_kind(run, GenerationWent)[-1].members) == stays
     assert (BAD not in positions(run)) == (kind == "poison")
-    alerted(scene, verdict)
+    alerted(harness, verdict)
 
 
 @pytest.mark.parametrize(("stage", "begins"), cases([(1, 11), (2, 11), (3, 11), (2, 1)], default=[(2, 11)]))
 def test_a_node_with_wrong_results_is_replaced_and_its_steps_are_redone(
-    scene: Scene, tmp_path: Path, stage, begins
+    harness, train, tmp_path: Path, stage, begins
 ) -> None:
     checks = (
         'numerics.cross_check="replace"',
         "numerics.cross_check_interval_steps=7",
         "checkpoint.keep_last=2",
     )
-    run = scene.submit(*on_nodes(stage, 3, 1), *checks, *fault("wrong", "NODE_OF=1", tmp_path, begins))
-    scene.supervise()
-    assert scene.wait_for_end(run, 240) == "completed", scene.story(run)
-    assert answers(run) == ["mismatch"], scene.story(run)
+    run = train(
+        *on_nodes(stage, 3, 1), *checks, fault("wrong", "NODE_OF=1", tmp_path, begins), patch="faults"
+    )
+    harness.supervise()
+    run.wait_for_end("completed", 240)
+    assert answers(run) == ["mismatch"]
     node = of_kind(run, GenerationWent)[0].members[1]
     assert set(of_kind(run, GenerationWent)[-1].members) == set("0123") - {node}
     assert [body.step for body in of_kind(run, GenerationResumed)] == [0, 4 if begins > 7 else 0]
     assert positions(run) == [(step * 24, (step + 1) * 24) for step in range(16)]
-    alerted(scene, f"rank 1 (node {node}) repeatedly computed other results")
+    alerted(harness, f"rank 1 (node {node}) repeatedly computed other results")
 
 
 @pytest.mark.slow
-def test_by_default_wrong_results_are_alerted_once_and_shown_by_status(scene: Scene, tmp_path: Path) -> None:
+def test_by_default_wrong_results_are_alerted_once_and_shown_by_status(
+    harness, train, tmp_path: Path
+) -> None:
     checks = "numerics.cross_check_interval_steps=2"
-    run = scene.submit(*on_nodes(2, 3, 0), checks, *fault("wrong", "CIUIC_NODE=2", tmp_path))
-    scene.supervise()
-    assert scene.wait_for_end(run) == "completed", scene.story(run)
+    run = train(*on_nodes(2, 3, 0), checks, fault("wrong", "CIUIC_NODE=2", tmp_path), patch="faults")
+    harness.supervise()
+    run.wait_for_end()
     assert (answers(run), [body.nodes for body in of_kind(run, Finding)]) == ([], [("2",)])
-    assert "not verified" in scene.status(run)["reason"]
-    assert "evaluate the model" in scene.ciuic("status", run.run_id, "--lang", "en").stdout
-    alerted(scene, "Steps after 10 are not verified")
-    assert "Steps after 10 are not verified" in scene.ciuic("export", run.run_id, "--lang", "en").stderr
-    notices = json.loads(scene.ciuic("report", run.run_id, "--json").stdout)["notices"]
+    assert "not verified" in run.status()["reason"]
+    assert "evaluate the model" in harness.ciuic("status", run.id, "--lang", "en").stdout
+    alerted(harness, "Steps after 10 are not verified")
+    assert "Steps after 10 are not verified" in harness.ciuic("export", run.id, "--lang", "en").stderr
+    notices = json.loads(harness.ciuic("report", run.id, "--json").stdout)["notices"]
     assert [item["verdict"] for item in notices if item["cause"] == "integrity"] == ["mismatch"]
     assert "第 10 步之后的训练未经验证" in "".join(
-        scene.ciuic("status", run.run_id, "--lang", "zh").stdout.splitlines()
+        harness.ciuic("status", run.id, "--lang", "zh").stdout.splitlines()
     )

@@ -8,14 +8,11 @@ import pytest
 
 from contract.journaling import _events as ev
 from contract.journaling.replay import fold
-from contract.layout import RunDir
 from contract.messages import code_of
 from contract.protocol.metrics import row_of
 from supervisor.view.load import read_journal
 from tests.end_to_end.baseline import undisturbed_losses
-from tests.end_to_end.conftest import Scene, beats, bodies, hit, losses, wait_for_worker
-from tests.end_to_end.small import injected
-from tests.end_to_end.test_numerics import BAD, BATCH, fault, positions
+from tests.end_to_end.test_numerics import BAD, BATCH, fault, of_kind, positions
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(300)]
@@ -29,100 +26,97 @@ SETTINGS = (
 )
 
 
-def of_kind(run: RunDir, kind: type) -> list:
-    return [body for body in bodies(run) if type(body) is kind]
-
-
-def resumes(run: RunDir) -> list[tuple[int, str, str]]:
+def resumes(run) -> list[tuple[int, str, str]]:
     return [(body.step, body.tier, code_of(body.fallback)) for body in of_kind(run, ev.GenerationResumed)]
 
 
-def alert_with(scene: Scene, words: str) -> str:
-    texts = scene.robot.texts
+def alert_with(harness, words: str) -> str:
+    texts = harness.bot.texts
     return wait_for(lambda: next((text for text in texts() if words in text), ""), 60, lambda: str(texts()))
 
 
 @pytest.mark.slow  # test_main_job.py resumes from memory
-def test_after_a_kill_status_explain_and_the_alerts_name_the_snapshot(scene: Scene) -> None:
-    run = scene.submit(*SETTINGS, "run.steps=100000", "checkpoint.interval_steps=100000")
-    scene.supervise()
-    hit(run, 1, lambda found: found.step >= 6)
-    (recovered,) = wait_for(lambda: of_kind(run, ev.Recovered), 90, lambda: scene.story(run))
+def test_after_a_kill_status_explain_and_the_alerts_name_the_snapshot(harness, train) -> None:
+    gate, later = harness.gate(6), harness.gate(9)
+    run = train(*SETTINGS, "run.steps=100000", "checkpoint.interval_steps=100000")
+    harness.supervise()
+    run.wait_at(gate, ranks=2)
+    gate.kill(rank=1)
+    run.wait_at(later, ranks=2)
+    (recovered,) = of_kind(run, ev.Recovered)
     (failure,), (_, (step, tier, fallback)) = of_kind(run, ev.Judged), resumes(run)
     assert (tier, fallback) == ("memory", "")
     assert recovered.repeated_steps == failure.step - step <= 1
 
-    assert "from the newest snapshot in memory" in alert_with(scene, "restart in place")
-    assert f"Resumed at step {step}, from memory" in alert_with(scene, "Training resumed")
-    assert f"resumed at step {step}, from memory" in scene.ciuic("explain", run.run_id, "--lang", "en").stdout
-    wait_for(lambda: (scene.status(run)["snapshots"]["step"] or 0) > step, 60, lambda: scene.story(run))
-    shown = scene.ciuic("status", run.run_id, "--lang", "en").stdout
+    assert "from the newest snapshot in memory" in alert_with(harness, "restart in place")
+    assert f"Resumed at step {step}, from memory" in alert_with(harness, "Training resumed")
+    assert f"resumed at step {step}, from memory" in harness.ciuic("explain", run.id, "--lang", "en").stdout
+    wait_for(lambda: (run.status()["snapshots"]["step"] or 0) > step, 60, run.describe)
+    shown = harness.ciuic("status", run.id, "--lang", "en").stdout
     assert f"Resumed at step {step}, from memory" in shown
     assert "Newest snapshot: step" in shown
-    assert list(losses(run))[: step + 1] == list(range(1, step + 2))
+    assert list(run.losses())[: step + 1] == list(range(1, step + 2))
 
 
 @pytest.mark.slow
-def test_without_a_spare_the_snapshot_is_flushed_for_the_next_attempt(scene: Scene, warm, tmp_path) -> None:
+def test_without_a_spare_the_snapshot_is_flushed_for_the_next_attempt(harness, train, warm, tmp_path) -> None:
+    gate = harness.gate(8, attempt=1)
     shape = ("job.nodes=2", "job.ranks_per_node=1", "job.spare_nodes=0")
-    run = scene.submit(*SETTINGS, *shape, "run.steps=30", "checkpoint.interval_steps=1000")
-    first = scene.supervise()
-    wait_for_worker(run, 1, lambda found: found.step >= 8)
-    lost = next(beat for beat in beats(run) if beat.workers[0].rank == 1)
+    run = train(*SETTINGS, *shape, "run.steps=30", "checkpoint.interval_steps=1000")
+    first = harness.supervise()
+    run.wait_at(gate, ranks=2)
+    run.wait_for_snapshot(8)
+    lost = next(beat for beat in run.heartbeats() if beat.workers[0].rank == 1)
     os.kill(lost.pid, signal.SIGKILL)
-    wait_for(lambda: of_kind(run, ev.FlushOrdered), 60, lambda: scene.story(run), every_s=0.01)
+    wait_for(lambda: of_kind(run, ev.FlushOrdered), 60, run.describe, every_s=0.01)
     first.kill()
     first.wait()
-    scene.supervise()
-    assert scene.wait_for_end(run, 200) == "completed", scene.story(run)
+    harness.supervise()
+    run.wait_for_end()
 
     (failure,), flushed = of_kind(run, ev.Judged), of_kind(run, ev.CheckpointSeen)[0]
     assert flushed.flushed
     # The failure's step comes from a heartbeat, which can be several steps old.
-    reached = row_of(run.metrics_of(1, 1).read_bytes().splitlines()[-1])["step"]
+    reached = row_of(run.directory.metrics_of(1, 1).read_bytes().splitlines()[-1])["step"]
     assert max(failure.step, reached) - 2 <= flushed.step <= reached
     assert resumes(run) == [(0, "", ""), (flushed.step, "disk", "")]
-    told = bodies(run)
+    told = run.events()
     assert len(fold_until(run, told.index(flushed)).failures) == 1, "the budget is not reset"
-    assert "written to disk first" in alert_with(scene, "a new job")
-    assert "written from a snapshot" in scene.ciuic("explain", run.run_id, "--lang", "en").stdout
-    assert losses(run) == undisturbed_losses(run, warm, tmp_path)
+    assert "written to disk first" in alert_with(harness, "a new job")
+    assert "written from a snapshot" in harness.ciuic("explain", run.id, "--lang", "en").stdout
+    assert run.losses() == undisturbed_losses(run.directory, warm, tmp_path)
 
 
-def fold_until(run: RunDir, index: int):
-    return fold(read_journal(run)[0][: index + 1])
+def fold_until(run, index: int):
+    return fold(read_journal(run.directory)[0][: index + 1])
 
 
 @pytest.mark.slow  # test_numerics.py rolls back to a checkpoint
 def test_a_nan_before_the_first_checkpoint_starts_over_despite_snapshots(
-    scene: Scene, tmp_path: Path
+    harness, train, tmp_path: Path
 ) -> None:
     poisoned = fault("poison", "RANK=1", tmp_path)
-    run = scene.submit(*SETTINGS, *poisoned, "run.steps=14", "checkpoint.interval_steps=1000")
-    scene.supervise()
-    assert scene.wait_for_end(run) == "completed", scene.story(run)
+    run = train(*SETTINGS, poisoned, "run.steps=14", "checkpoint.interval_steps=1000", patch="faults")
+    harness.supervise()
+    run.wait_for_end()
     assert resumes(run)[:2] == [(0, "", ""), (0, "", "recovery.after_divergence")]
-    assert "from the beginning; snapshots not used" in alert_with(scene, "restart in place")
+    assert "from the beginning; snapshots not used" in alert_with(harness, "restart in place")
     assert positions(run) == [(step * BATCH, (step + 1) * BATCH) for step in range(15) if step != 10]
 
 
-def with_a_bug(scene: Scene, folder: Path) -> RunDir:
+def with_a_bug(harness, train):
     """Step 11 fails, and the checkpoint before it is that of step 8."""
     bug = (f'job.environment.BUG_AT="{BAD[1] - 1}"', 'job.environment.BUG_GENERATIONS="99"')
     settings = ("run.steps=14", "checkpoint.interval_steps=8", "checkpoint.background=false")
-    run = scene.submit(
-        *SETTINGS[1:], "checkpoint.memory_interval_steps=7", *bug, *settings, injected("buggy", folder)
-    )
-    scene.supervise()
+    run = train(*SETTINGS[1:], "checkpoint.memory_interval_steps=7", *bug, *settings, patch="buggy")
+    harness.supervise()
     return run
 
 
 @pytest.mark.slow
-def test_an_error_that_repeats_stops_the_run_with_the_step_before_it_on_disk(
-    scene: Scene, tmp_path: Path
-) -> None:
-    run = with_a_bug(scene, tmp_path)
-    assert scene.wait_for_end(run) == "failed", scene.story(run)
+def test_an_error_that_repeats_stops_the_run_with_the_step_before_it_on_disk(harness, train) -> None:
+    run = with_a_bug(harness, train)
+    run.wait_for_end("failed")
     assert [tier for _, tier, _ in resumes(run)] == ["", "memory"]
-    assert scene.status(run)["newest_checkpoint"]["step"] == 10
-    assert "newest checkpoint: step 10" in alert_with(scene, "Stopped because")
+    assert run.status()["newest_checkpoint"]["step"] == 10
+    assert "newest checkpoint: step 10" in alert_with(harness, "Stopped because")

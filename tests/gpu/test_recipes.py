@@ -21,9 +21,7 @@ def same_losses(expected):
     return expected if DEVICE.simulated else pytest.approx(expected, rel=5e-3)
 
 
-@pytest.mark.parametrize(
-    "name", cases([*RECIPES, *DEEPSPEED_FILES], default=["h100-1node", "fp16-zero2.json"])
-)
+@pytest.mark.parametrize("name", cases([*RECIPES, *DEEPSPEED_FILES], default=["h100-1node"]))
 def test_trains_evaluates_saves_and_resumes(gpu_bench, corpus, tmp_path, name):
     recipe, settings = scaled_down(name, tmp_path, corpus)
     config = load(

@@ -4,6 +4,8 @@ import json
 import os
 import shutil
 import signal
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,6 +27,14 @@ class Arrival(NamedTuple):
         """None once it has died."""
         found = current(Process(pid=self.pid, started=self.started))
         return found if found and found.alive else None
+
+    @property
+    def wakeups(self) -> int | None:
+        """How often its main thread has slept and woken. At a gate, only a signal adds to that."""
+        with suppress(FileNotFoundError, ProcessLookupError):
+            status = Path(f"/proc/{self.pid}/status").read_text()
+            return int(status.partition("\nvoluntary_ctxt_switches:")[2].split()[0])
+        return None
 
 
 class Gate:
@@ -83,6 +93,15 @@ class Gate:
             self._fifo.unlink(missing_ok=True)
             os.close(self._writer)
             self._writer = None
+
+    @contextmanager
+    def opened_after_signal(self) -> Iterator[None]:
+        """Opens once the block has ended, and a signal has woken or ended each held rank."""
+        before = {item: item.wakeups for item in self.held().values()}
+        assert before, f"no rank is at {self}"
+        yield
+        wait_for(lambda: all(item.wakeups != count for item, count in before.items()), what="the signal")
+        self.open()
 
     def _arrival(self, rank: int) -> Arrival:
         held = self.held()

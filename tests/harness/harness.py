@@ -150,21 +150,18 @@ class Harness:
         self._runs.append(Run(self, directory))
         return self._runs[-1]
 
-    def supervise(self, *options: str) -> subprocess.Popen:
-        counting = Path(__file__).with_name("counting.py")
-        command = [sys.executable, "-P", counting, self._iterations, "supervise", *options]
-        with self._log.open("a") as log:
-            self._supervisors.append(
-                subprocess.Popen(
-                    command, env=self.environment(), stdout=log, stderr=log, start_new_session=True
-                )
-            )
-        return self._supervisors[-1]
-
-    def fork_supervisor(self, *options: str, **variables: str) -> ForkedSupervisor:
-        """`supervise` without the cost of its imports."""
+    def supervise(self, *options: str, fork=True, **variables: str) -> ForkedSupervisor | subprocess.Popen:
+        """A fork saves the imports, but /proc shows its server's arguments and environment."""
         environment = self.environment() | variables
-        process = ForkedSupervisor(*options, env=environment, log=self._log, iterations=self._iterations)
+        if fork:
+            process = ForkedSupervisor(*options, env=environment, log=self._log, iterations=self._iterations)
+        else:
+            counting = Path(__file__).with_name("counting.py")
+            command = [sys.executable, "-P", counting, self._iterations, "supervise", *options]
+            with self._log.open("a") as log:
+                process = subprocess.Popen(
+                    command, env=environment, stdout=log, stderr=log, start_new_session=True
+                )
         self._supervisors.append(process)
         return process
 

@@ -1,6 +1,7 @@
 """One run under test: what ciuic has recorded of it, and barriers after which that record is current."""
 
 import json
+from contextlib import ExitStack
 
 from contract.journaling import _events as ev
 from contract.journaling.journal import JournalReader
@@ -13,6 +14,7 @@ from contract.snapshots.report import snapshot_report
 from slurm import processes
 from slurm.process_tree import read_process
 from slurm.scheduler.queue import Job, LocalQueue
+from tests.cli import Command
 from tests.harness.gates import Gate
 from tests.waiting import wait_for
 
@@ -135,6 +137,18 @@ class Run:
 
         self.wait(held, f"the snapshot of step {step}")
         self.settle()
+
+    def pause_at(self, gate: Gate) -> str:
+        """The request reaches the ranks while they are held, and the gate then opens. Returns the command's output."""
+        output, environment = self._harness.folder / "pause.out", self._harness.environment()
+        output.write_text("")
+        with ExitStack() as stack:
+            with gate.opened_after_signal():
+                pause = Command("pause", self.id, "--lang=en", env=environment, stdout=output, stderr=output)
+                stack.callback(pause.kill)
+            assert pause.wait(120) == 0, output.read_text()
+        self.wait_for_state("paused")
+        return output.read_text()
 
     def wait_for_end(self, state="completed", seconds=200):
         return self.wait_for_state(state, seconds)

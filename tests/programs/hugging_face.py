@@ -1,4 +1,4 @@
-"""A stock `Trainer` script: everything but the lines with the page and with Progress is what anybody writes."""
+"""A stock `Trainer` script: everything but the lines with the page, Progress and gates is what anybody writes."""
 
 import sys
 from pathlib import Path
@@ -7,11 +7,17 @@ from ciuic_progress import page_from_environment
 
 page_from_environment()  # before the heavy imports: from here on it is known to start
 
+import gate
 import torch
-from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
+from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
 
 from ciuic_progress import Progress
+
+
+class Gates(TrainerCallback):
+    def on_step_begin(self, args, state, control, **_):
+        gate.reach(state.global_step)
 
 
 class Numbers(torch.utils.data.Dataset):
@@ -45,5 +51,5 @@ arguments = TrainingArguments(
     disable_tqdm=True,
     dataloader_pin_memory=False,
 )
-trainer = Trainer(model=model, args=arguments, train_dataset=Numbers(), callbacks=[Progress()])
+trainer = Trainer(model=model, args=arguments, train_dataset=Numbers(), callbacks=[Progress(), Gates()])
 trainer.train(resume_from_checkpoint=get_last_checkpoint(out) if out.is_dir() else None)

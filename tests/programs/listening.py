@@ -1,8 +1,9 @@
 """A program of one rank without torch that saves when it is asked to: the lines of the documents."""
 
 import sys
-import time
 from pathlib import Path
+
+import gate
 
 from contract.protocol.progress_record import page_from_environment
 from contract.protocol.stop import StopFlag
@@ -15,7 +16,7 @@ begin = max((int(path.suffix[1:]) for path in out.glob("saved.*")), default=0)
 print(f"begins at step {begin}", flush=True)
 for step in range(begin + 1, steps + 1):
     page.mark(step=step, phase=Phase.FORWARD)
-    time.sleep(0.02)
+    gate.reach(step)
     if stop.requested:
         (out / f"saved.{step}").touch()
         raise SystemExit(ExitCode.SAVED)

@@ -1,10 +1,10 @@
-"""What the loop_* programs share. Files in the working directory say where they are killed, and when they go slowly."""
+"""What the loop_* programs share. Files in the working directory say where they are killed or held."""
 
 import hashlib
 import os
+import runpy
 import signal
 import sys
-import time
 from pathlib import Path
 
 import torch
@@ -31,8 +31,8 @@ def reach(place):
 
 def stepped(step):
     reach(step)
-    if step > 20 and Path("slow").exists():
-        time.sleep(1)
+    if Path("gates").exists():
+        runpy.run_path("gate.py")["reach"](step)
 
 
 def ends(parameters):

@@ -1,9 +1,9 @@
 """A plain script as for torchrun: it knows nothing of ciuic."""
 
 import sys
-import time
 from pathlib import Path
 
+import gate
 import torch
 import torch.distributed as dist
 
@@ -22,7 +22,7 @@ for step in range(begin + 1, steps + 1):
     gradient = torch.full((4,), float(rank + 1))
     dist.all_reduce(gradient)
     weight = weight - 0.1 * gradient
-    time.sleep(0.05)
+    gate.reach(step)
     if step % 20 == 0 and rank == 0:
         torch.save({"weight": weight, "step": step}, out / "saving.tmp")
         (out / "saving.tmp").rename(out / f"model_{step:06d}.pt")

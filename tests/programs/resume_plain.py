@@ -2,7 +2,7 @@
 
 import argparse
 import json
-import time
+import runpy
 from pathlib import Path
 
 parser = argparse.ArgumentParser()
@@ -18,8 +18,7 @@ while step < 50:
     saved[-1].write_text(json.dumps({"step": step}))
     if len(set(saved)) > 2:
         saved.pop(0).unlink()
-    while Path(f"hold-{step}").exists():
-        time.sleep(0.05)
+    runpy.run_path("gate.py")["reach"](step)
     if Path(f"crash-{step}").exists():
         Path(f"crash-{step}").unlink()
         raise RuntimeError("bad batch")

@@ -43,7 +43,7 @@ class Run:
         )
         (folder / "recipe.toml").write_text(text)
         self.run = harness.create(folder / "recipe.toml")
-        harness.fork_supervisor()
+        harness.supervise()
 
     def ends(self, state):
         wait_for(lambda: self.run.history().state.final, seconds=200, what="the end of the run")

@@ -47,9 +47,10 @@ def undisturbed(command, folder):
 
 @pytest.fixture
 def start(harness, tmp_path):
-    def start(arguments, setting, *files):
-        command = command_of(arguments)
+    def start(arguments, setting, *files, held=False):
+        command, gate = command_of(arguments), harness.gate(22) if held else None
         run = Run(harness, tmp_path, command, [setting], dict.fromkeys(files, ""))
+        run.gate, run.ranks = gate, 1 if "single" in arguments else 2
         run.undisturbed = lambda: undisturbed(command, tmp_path / "alone")
         return run
 
@@ -60,7 +61,7 @@ def saves(run):
     return [(item.framework, item.step) for item in of_kind(Ledger(run.run.directory).read(), Kind.SAVED)]
 
 
-def slowed_down(run):
+def wait_past_the_saves(run):
     def found():
         assert not run.run.history().state.final, run.alerts
         ranks = [item for item in run.run.workers().values() if not item.stand_in and item.step > 20]
@@ -72,8 +73,9 @@ def slowed_down(run):
 
 
 def pause(run):
-    run.show("pause")
-    run.run.wait_for_end("paused")
+    run.gate.wait(ranks=run.ranks)
+    run.run.settle()
+    run.run.pause_at(run.gate)
     return saves(run)[-1][1]
 
 
@@ -86,22 +88,22 @@ def assert_hook_worked(run):
 @pytest.mark.parametrize(
     ("arguments", "fault", "framework"),
     [
-        ("accelerate evaluates", "kill-save-15", "accelerate"),
-        ("pipeline", "kill-13", "deepspeed"),
+        pytest.param("accelerate evaluates", "kill-save-15", "accelerate", marks=slow),
+        pytest.param("pipeline", "kill-13", "deepspeed", marks=slow),
         pytest.param("accelerate deepspeed", "kill-13", "accelerate", marks=slow),
         pytest.param("accelerate old sgd", "kill-save-15", "accelerate", marks=slow),
-        pytest.param("accelerate single", "kill-13", "accelerate", marks=slow),
+        ("accelerate single", "kill-13", "accelerate"),
     ],
 )
 def test_a_loop_resumes_after_a_kill_and_saves_on_each_pause(start, arguments, fault, framework):
-    run = start(arguments, ARGUMENTS, fault, "slow")
-    slowed_down(run)
+    run = start(arguments, ARGUMENTS, fault, held=True)
+    wait_past_the_saves(run)
     assert saves(run) == [(framework, 5), (framework, 10), (framework, 15)]
     first = pause(run)
+    run.gate = run.harness.gate(first + 3)
     run.show("resume")
     wait_for(lambda: any(item.step > first + 1 for item in run.run.workers(2).values()), 100, "a step")
     second = pause(run)  # the program has not saved since
-    (run.project / "slow").unlink()
     run.show("resume")
     run.run.wait_for_end()
     assert 20 < first < second
@@ -122,11 +124,11 @@ def test_a_loop_resumes_after_a_kill_and_saves_on_each_pause(start, arguments, f
     ],
 )
 def test_a_loop_on_dcp_finds_only_complete_checkpoints(start, arguments, fault):
-    run = start(arguments, SELF, fault, "slow")
-    slowed_down(run)
+    run = start(arguments, SELF, fault, held=True)
+    wait_past_the_saves(run)
     assert saves(run) == [("dcp", 5), ("dcp", 10), ("dcp", 15)]
     assert run.kept("step-15")
-    (run.project / "slow").unlink()
+    run.gate.open()
     run.ends("completed")
     assert run.starts == [0, 10]
     assert weights_in(run.project) == run.undisturbed()
@@ -145,13 +147,12 @@ def test_a_loop_on_dcp_finds_only_complete_checkpoints(start, arguments, fault):
     ],
 )
 def test_a_save_is_not_repeated_if_the_call_alone_does_not_make_the_checkpoint(start, arguments, why):
-    run = start(arguments, ARGUMENTS, "slow")
-    slowed_down(run)
+    run = start(arguments, ARGUMENTS, held=True)
+    wait_past_the_saves(run)
     assert pause(run) == 15
     assert why in assert_hook_worked(run)
     assert bool(run.kept("step_15/position.json")) == ("extra" in arguments)
     assert bool(run.kept("position.json")) == ("beside" in arguments)
-    (run.project / "slow").unlink()
     run.show("resume")
     run.run.wait_for_end()
     assert run.starts == [0, 15]
@@ -171,10 +172,10 @@ def test_a_loop_that_starts_over_is_stopped_before_it_saves(start, arguments):
     [("accelerate single best", ARGUMENTS), pytest.param("dcp exports", SELF, marks=slow)],
 )
 def test_a_best_model_or_an_export_does_not_replace_the_regular_checkpoint(start, arguments, setting):
-    run = start(arguments, setting, "kill-14", "slow")
-    slowed_down(run)
+    run = start(arguments, setting, "kill-14", held=True)
+    wait_past_the_saves(run)
     assert [step for _, step in saves(run)] == [3, 5, 10, 15]
-    (run.project / "slow").unlink()
+    run.gate.open()
     run.ends("completed")
     assert run.starts == [0, 10]
 
@@ -188,9 +189,9 @@ def test_a_loop_that_saves_without_accelerate_is_not_restarted_at_step_0(start):
 
 @slow
 def test_other_files_in_the_folder_are_no_part_of_a_checkpoint(start):
-    run = start("accelerate single here", SELF, "slow", "notes.txt")
-    slowed_down(run)
+    run = start("accelerate single here", SELF, "notes.txt", held=True)
+    wait_past_the_saves(run)
     names = {Path(name).name for name in of_kind(Ledger(run.run.directory).read(), Kind.SAVED)[-1].files}
     assert names == {"model.safetensors", "optimizer.bin", "scheduler.bin", "random_states_0.pkl"}
-    (run.project / "slow").unlink()
+    run.gate.open()
     run.ends("completed")

@@ -44,7 +44,7 @@ def submit(harness, endpoint, tmp_path, monkeypatch):
         assert done.returncode == 0, done.stderr
         return harness.adopt(harness.root.run(done.stdout.split()[-1]))
 
-    harness.fork_supervisor(**CREDENTIALS)
+    harness.supervise(**CREDENTIALS)
     return run
 
 
@@ -66,19 +66,19 @@ def test_a_program_continues_after_the_loss_of_its_output_and_of_its_run(harness
         for folder in folders:
             shutil.rmtree(folder)
 
-    for name in ("hold-20", "crash-20", "hold-40"):
-        (project / name).touch()
+    first, second = harness.gate(20), harness.gate(40)
+    (project / "crash-20").touch()
     old = submit("resume_plain.py", *settings)
     await_copy(old, 20)
     lose(old.directory.path / "protected")
-    (project / "hold-20").unlink()
+    first.open()
     await_copy(old, 40)
     assert "s3://bucket/" in harness.ciuic("checkpoints", old.id, "--json", **CREDENTIALS).stdout
     harness.ciuic("checkpoints", old.id, "--verify", **CREDENTIALS)
     harness.ciuic("cancel", old.id)
     old.directory.path.rename(tmp_path / "lost")
     lose()
-    (project / "hold-40").unlink()
+    second.open()
 
     new = submit("resume_plain.py", *settings)
     reason = new.wait_for_end("failed").reason

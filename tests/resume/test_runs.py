@@ -42,7 +42,7 @@ def submit(harness, project, *checkpoint, name="step-{}.json", files=(), program
     command = json.dumps([sys.executable, str(program), f"--name={name}"])
     recipe.write_text(RECIPE.format(command=command, checkpoint="\n".join(checkpoint), url=harness.bot.url))
     run = harness.create(recipe)
-    harness.fork_supervisor()
+    harness.supervise()
     return run
 
 
@@ -62,9 +62,10 @@ def test_a_program_without_a_way_to_resume_is_stopped_until_the_user_names_one(h
 
 
 def test_a_restart_at_step_0_stops_the_run_and_its_checkpoint_is_still_there(harness, project):
-    run = submit(harness, project, 'foreign_glob = "step-*.json"', files=["hold-40", "crash-40"])
+    gate, _restart = harness.gate(40), harness.gate(20, generation=2)
+    run = submit(harness, project, 'foreign_glob = "step-*.json"', files=["crash-40"])
     wait_for(lambda: run.history().saved_step == 40, what="the checkpoint")
-    (project / "hold-40").rename(project / "hold-20")
+    gate.open()
     assert code_of(run.wait_for_end("failed").reason) == "resume.behind"
     (kept,) = run.directory.path.glob("protected/kept/**/step-40.json")
     assert str(kept) in last_alert(run)
@@ -75,10 +76,11 @@ def test_a_restart_at_step_0_stops_the_run_and_its_checkpoint_is_still_there(har
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["step-{}.json", "step-last.json"])
 def test_a_checkpoint_that_another_run_wrote_during_a_pause_is_not_handed_over(harness, project, name):
-    run = submit(harness, project, 'foreign_glob = "step-*.json"', ARGUMENTS, name=name, files=["hold-10"])
+    gate = harness.gate(10)
+    run = submit(harness, project, 'foreign_glob = "step-*.json"', ARGUMENTS, name=name)
     wait_for(lambda: run.events(ev.CheckpointSeen), what="the checkpoint")
     harness.ciuic("pause", run.id)
-    (project / "hold-10").unlink()
+    gate.open()
     other = project / name.format(40)
     other.write_text('{"step": 40}')
     os.utime(other, (time.time() + 60,) * 2)

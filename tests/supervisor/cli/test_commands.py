@@ -35,7 +35,7 @@ from tests.waiting import wait_for
 
 def test_pause_and_resume_with_a_supervisor(harness) -> None:
     run, _ = harness.standin_at(7)
-    process = harness.fork_supervisor("--until-done")
+    process = harness.supervise("--until-done")
     run.settle()
     harness.ciuic("pause", run.id)
     run.wait_for_end("paused")
@@ -43,7 +43,7 @@ def test_pause_and_resume_with_a_supervisor(harness) -> None:
     assert process.wait(20) == 0  # paused is final: nothing is left to do
     assert harness.log.read_text().endswith("all runs have ended: 1 paused\n")
     sent = harness.bot.texts()
-    harness.fork_supervisor()
+    harness.supervise()
     wait_for(lambda: harness.log.read_text().count("supervises") == 2)
     last = run.history().newest_checkpoint.step + 20
     harness.ciuic("resume", run.id, "--set", f"run.steps={last}")
@@ -88,7 +88,7 @@ def test_what_is_set_without_a_supervisor_has_reached_the_agents_when_the_comman
 
 def test_resume_on_another_number_of_ranks(harness) -> None:
     run, _ = harness.standin_at(5)
-    harness.fork_supervisor()
+    harness.supervise()
     wait_for(lambda: run.events(ev.SupervisorStarted), what="the supervisor")
     harness.ciuic("set", run.id, "optimizer.gradient_clipping=0.1", "log_level=debug")
     harness.ciuic("pause", run.id)
@@ -114,7 +114,7 @@ def test_resume_on_another_number_of_ranks(harness) -> None:
 @pytest.mark.slow  # tests/cluster/test_faults.py cancels a supervised run
 def test_cancel_with_a_supervisor(harness) -> None:
     run, _ = harness.standin_at(3)
-    process = harness.fork_supervisor("--until-done")
+    process = harness.supervise("--until-done")
     run.settle()
     harness.ciuic("cancel", run.id)
     run.wait_for_end("cancelled")
@@ -132,7 +132,7 @@ def test_a_run_with_the_watchdog_off_is_cancelled_when_its_owner_asks(harness) -
 
 def test_looking_changes_nothing(harness) -> None:
     run = harness.standin(steps=10)
-    assert harness.fork_supervisor("--until-done").wait(60) == 0
+    assert harness.supervise("--until-done").wait(60) == 0
     before = sorted((path, path.stat().st_mtime_ns) for path in harness.root.path.rglob("*"))
     facts = check("status", run.status())
     assert (facts["state"], facts["step"], facts["target_step"]) == ("completed", 10, 10)
@@ -380,7 +380,7 @@ def test_ack_and_silence_without_a_supervisor_do_nothing_else_to_the_run(harness
 def test_ack_and_silence_with_a_supervisor(harness) -> None:
     run = harness.adopt(bare_run(harness.root))
     _with_incident(run.directory)
-    harness.fork_supervisor()
+    harness.supervise()
     wait_for(lambda: harness.log.exists() and "supervises" in harness.log.read_text())
     _ack_and_silence(harness, run)
 
@@ -409,7 +409,7 @@ def test_a_state_that_nobody_keeps_true_is_said_with_its_age(harness) -> None:
         "No supervisor on this machine monitors this run"
         in harness.ciuic("status", run.id, "--lang", "en").stdout
     )
-    harness.fork_supervisor()
+    harness.supervise()
     wait_for(lambda: harness.log.exists() and "supervises" in harness.log.read_text())
     assert "No supervisor" not in harness.ciuic("status", run.id, "--lang", "en").stdout
 
@@ -459,7 +459,7 @@ def test_a_later_attempt_finds_what_the_submitters_shell_found_and_takes_other_a
     shell = {"PATH": f"{program.parent}:{os.environ['PATH']}", "LD_LIBRARY_PATH": "/their/cuda"}
     submitted = harness.ciuic("submit", recipe, THEIR_TOKEN="untold", **shell)
     run = harness.adopt(harness.root.run(submitted.stdout.split()[-1]))
-    harness.fork_supervisor()
+    harness.supervise()
     run.wait_for_end("failed")
     done = harness.ciuic(
         "resume",

@@ -146,7 +146,7 @@ def test_it_gives_way_to_a_supervisor_and_takes_over_again(harness):
     with terminal(harness, "submit", "--follow", harness.standin_recipe()) as shell:
         run = only_run(harness)
         run.wait_for_state("running")
-        daemon = harness.fork_supervisor()
+        daemon = harness.supervise()
         wait_for(lambda: getattr(current_holder(harness.root), "pid", 0) == daemon.pid, what="the handover")
         daemon.kill()
         run.wait_at(fault, ranks=2)

@@ -132,7 +132,7 @@ def test_rm_refuses_a_running_job_whatever_the_journal_says(harness):
 def test_a_deleted_directory_is_reported_and_its_job_can_be_cancelled(harness, what):
     harness.gate(2)
     run, other = harness.standin(), harness.standin()
-    harness.fork_supervisor()
+    harness.supervise()
     run.wait_for_state("running"), other.wait_for_state("running")
     subprocess.run(["rm", "-rf", run.directory.path if what == "run" else harness.root.path], check=False)
     wait_for(

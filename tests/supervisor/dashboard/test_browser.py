@@ -84,7 +84,7 @@ def test_a_run_that_crashes_and_recovers_is_followed_without_a_reload(harness, v
     gate = harness.gate(12, generation=2)
     run = harness.standin("--fail-once-at=7", "--fail-rank=2", steps=60, ranks=3)
     other = harness.standin("--fail-at", "3", "--fail-code", "78", steps=400)
-    daemon = harness.fork_supervisor(CIUIC_PAGE_PORT=str(port))
+    daemon = harness.supervise(CIUIC_PAGE_PORT=str(port))
     wait_for(lambda: f"dashboard: http://127.0.0.1:{port}/" in harness.log.read_text())
     view.goto(f"http://127.0.0.1:{port}/#/")
     view.evaluate("window.mark = 'not reloaded'")
@@ -106,7 +106,7 @@ def test_a_run_that_crashes_and_recovers_is_followed_without_a_reload(harness, v
     daemon.wait()
     view.locator("body[data-status=gone]").wait_for()
     assert "The supervisor does not answer" in text_of(view, "#age")
-    harness.fork_supervisor(CIUIC_PAGE_PORT=str(port))
+    harness.supervise(CIUIC_PAGE_PORT=str(port))
     view.locator("body[data-status=live]").wait_for()
 
     gate.open()

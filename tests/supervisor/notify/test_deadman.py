@@ -88,7 +88,7 @@ def test_nobody_waits_for_a_slow_one_and_a_failing_one_is_said_once_without_its_
 
 
 def test_the_daemon_gives_signs_of_life_until_it_is_stopped_or_a_run_is_broken(harness, waiting) -> None:
-    process = harness.fork_supervisor("--ping-every", "1", CIUIC_PING_URL=waiting.url)
+    process = harness.supervise("--ping-every", "1", CIUIC_PING_URL=waiting.url)
     wait_for(lambda: len(waiting.seen) >= 2)
     freeze(process.pid)
     time_to_settle = len(waiting.seen)

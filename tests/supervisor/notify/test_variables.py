@@ -88,7 +88,7 @@ def test_a_stored_run_alerts_through_variables_that_only_the_supervisor_has(harn
     run = harness.standin(steps=5)
     with JsonServer() as hook, SmtpServer() as smtp:
         variables = {"CIUIC_WECOM_KEY": "", "CIUIC_WEBHOOK_URL": hook.address, "CIUIC_APPRISE_URL": smtp.url}
-        assert harness.fork_supervisor("--until-done", "--lang", "zh", **variables).wait(120) == 0
+        assert harness.supervise("--until-done", "--lang", "zh", **variables).wait(120) == 0
         [text], [mail] = hook.texts(), smtp.messages
     assert "完成" in text.splitlines()[0]
     assert mail["Subject"] == text.splitlines()[0]

@@ -138,7 +138,7 @@ def test_cancel_ends_a_job_that_the_journal_has_lost(harness, how, supervised):
     run, _ = harness.standin_at(1, ranks=1)
     damage(run.directory, how)
     if supervised:
-        harness.fork_supervisor()
+        harness.supervise()
         wait_for(lambda: run.events(ev.SupervisorStarted))
     done = harness.ciuic("cancel", run.id, check=False)
     assert (done.returncode, run.alive()) == (0, []), done.stdout + done.stderr
@@ -152,7 +152,7 @@ def test_the_supervisor_restarts_the_workers_of_an_adopted_job(harness, how):
     run, gate = harness.standin_at(1, ranks=1)
     restarted = harness.gate(1, generation=2)
     damage(run.directory, how)
-    harness.fork_supervisor()
+    harness.supervise()
     run.wait_for_state("running")
     gate.kill()
     run.wait_at(restarted)
@@ -162,7 +162,7 @@ def test_the_supervisor_restarts_the_workers_of_an_adopted_job(harness, how):
 @pytest.mark.slow
 def test_cancel_does_not_depend_on_a_supervisor_that_is_stuck(harness):
     run, _ = harness.standin_at(1, ranks=1)
-    supervisor = harness.fork_supervisor()
+    supervisor = harness.supervise()
     run.wait_for_state("running")
     supervisor.send_signal(signal.SIGSTOP)
     assert (harness.ciuic("cancel", run.id).returncode, run.alive()) == (0, [])
@@ -187,7 +187,7 @@ def test_a_request_without_room_still_cancels(harness, monkeypatch):
 def test_cancel_on_a_full_disk(small, supervised):
     run, _ = small.standin_at(1, ranks=1)
     if supervised:
-        small.fork_supervisor()
+        small.supervise()
         run.wait_for_state("running")
     with pytest.raises(OSError, match="No space"):
         (small.root.path / ".filler").write_bytes(bytes(8 << 20))

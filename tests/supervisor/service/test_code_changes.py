@@ -23,7 +23,7 @@ def test_an_edited_module_is_named_after_a_restart_in_place(harness):
     (project / "train.py").write_text(PROGRAM)
     (project / "model.py").write_text("WIDTH = 1")
     run = harness.run(sys.executable, "train.py", settings=["run.steps=9", "checkpoint.resume=self"])
-    harness.fork_supervisor()
+    harness.supervise()
     for earlier in timed:  # the agent has to see some steps pass
         run.wait_at(earlier)
         earlier.open()

@@ -26,7 +26,7 @@ def test_killed_at_random_moments_it_still_saves_the_run(harness) -> None:
     second, dice = harness.gate(31), random.Random(7)
     first.kill(rank=1)
     for start in range(1, 41):
-        process = harness.fork_supervisor("--until-done")
+        process = harness.supervise("--until-done")
         # The dice count from its first word: on a busy machine starting alone takes seconds.
         wait_for(lambda start=start: harness.log.read_text().count("supervises") >= start)
         try:
@@ -48,7 +48,7 @@ def test_killed_at_random_moments_it_still_saves_the_run(harness) -> None:
 
 
 def test_a_second_one_names_the_first_and_ends_with_1(harness) -> None:
-    first = harness.fork_supervisor()
+    first = harness.supervise()
     wait_for(lambda: harness.log.exists() and "supervises" in harness.log.read_text())
     second = harness.ciuic("supervise", check=False)
     assert second.returncode == 1
@@ -59,7 +59,7 @@ def test_a_second_one_names_the_first_and_ends_with_1(harness) -> None:
 
 def test_its_end_leaves_the_job_alone(harness) -> None:
     run, gate = harness.standin_at(5)
-    process, later = harness.fork_supervisor(), harness.gate(15)
+    process, later = harness.supervise(), harness.gate(15)
     run.settle()
     process.send_signal(signal.SIGTERM)
     assert process.wait(10) == 0
@@ -72,7 +72,7 @@ def test_once_does_what_is_due_and_ends(harness) -> None:
     run, gate = harness.standin_at(6)
     gate.kill()
     wait_for(lambda: all(worker.exit_code is not None for worker in run.workers().values()))
-    assert harness.fork_supervisor("--once").wait(30) == 0
+    assert harness.supervise("--once").wait(30) == 0
     assert [item.verdict for item in run.events(ev.Judged)] == ["crashed"]
     assert run.events(ev.GenerationIntended)
 
@@ -83,7 +83,7 @@ def test_a_broken_run_does_not_stop_the_others(harness) -> None:
     other.path.mkdir()
     other.config.write_text("not toml [")
     other.journal.write_text(run.directory.journal.read_text())
-    process = harness.fork_supervisor()
+    process = harness.supervise()
     wait_for(lambda: run.history().state == "completed")
     wait_for(lambda: "broken-1: reconciliation failed" in harness.log.read_text())
     assert process.poll() is None
@@ -93,7 +93,7 @@ def test_systemd_is_told_that_it_is_ready_awake_and_ending(harness, tmp_path) ->
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening:
         listening.settimeout(10)
         listening.bind(str(tmp_path / "notify"))
-        process = harness.fork_supervisor(NOTIFY_SOCKET=str(tmp_path / "notify"))
+        process = harness.supervise(NOTIFY_SOCKET=str(tmp_path / "notify"))
         first = listening.recv(4096).decode().splitlines()
         assert {"READY=1", "WATCHDOG=1", "STATUS=0 of 0 runs managed"} == set(first)
         process.send_signal(signal.SIGTERM)
@@ -116,7 +116,7 @@ def test_a_submission_in_doubt_keeps_its_number(harness, handed_in: bool) -> Non
         assert isinstance(submit_attempt(run.directory, read_resolved(run.directory.config), 1), Submitted)
         gate.wait()
     gate.open()
-    assert harness.fork_supervisor("--until-done").wait(60) == 0
+    assert harness.supervise("--until-done").wait(60) == 0
     found = run.events(ev.AttemptSubmitted)
     assert [(item.attempt, item.adopted) for item in found] == [(1, handed_in)]
     assert [item.attempt for item in run.events(ev.AttemptIntended)] == [1]
@@ -139,7 +139,7 @@ def test_one_that_comes_while_slurm_is_silent_says_so_and_does_nothing(harness) 
     journal.append(ev.AttemptIntended(attempt=1, tag=attempt_tag(run.id, 1), reason="submitted"))
     journal.append(ev.AttemptSubmitted(attempt=1, job_id="5"))
     journal.close()
-    harness.fork_supervisor(SLURM_CONF="/none")
+    harness.supervise(SLURM_CONF="/none")
     wait_for(lambda: run.events(ev.AlertQueued), seconds=40)
     assert run.events(ev.AlertQueued)[0].key.startswith("unknown:")
     assert run.history().state == "unknown"
@@ -149,7 +149,7 @@ def test_one_that_comes_while_slurm_is_silent_says_so_and_does_nothing(harness) 
 
 def test_an_overtaken_daemon_ends_and_writes_nothing(harness) -> None:
     run, gate = harness.standin_at(3)
-    process, later = harness.fork_supervisor(), harness.gate(8)
+    process, later = harness.supervise(), harness.gate(8)
     run.settle()
     create_json(harness.root.supervisor(os.getuid()).epoch(2), {})  # as a supervisor on another host would
     assert process.wait(10) == 1
@@ -164,7 +164,7 @@ def test_an_overtaken_daemon_ends_and_writes_nothing(harness) -> None:
 def test_a_journal_that_is_replaced_is_taken_up_afresh(harness) -> None:
     """`sed -i`, an editor: what we wrote on would be seen by nobody."""
     run, gate = harness.standin_at(7)
-    process = harness.fork_supervisor("--until-done")
+    process = harness.supervise("--until-done")
     run.settle()
     aside = run.directory.path / "journal.new"
     aside.write_bytes(run.directory.journal.read_bytes())
@@ -182,7 +182,7 @@ def test_an_attempt_that_the_journal_has_forgotten_keeps_its_number(harness, end
     """A restored journal knows attempt 1 only. Attempt 2's claim and exits would pass for the new job's."""
     gates = {number: harness.gate(12, attempt=number) for number in (1, 2)}
     run = harness.standin()
-    process = harness.fork_supervisor()
+    process = harness.supervise()
     for number, gate in gates.items():
         run.wait_at(gate, ranks=2)
         if number == 2:
@@ -196,7 +196,7 @@ def test_an_attempt_that_the_journal_has_forgotten_keeps_its_number(harness, end
     cut = [index for index, line in enumerate(lines) if kind in line][ended]
     run.directory.journal.write_text("".join(lines[:cut]))
     claim = run.directory.attempt(2).claim.read_bytes()
-    assert harness.fork_supervisor("--until-done").wait(60) == 0
+    assert harness.supervise("--until-done").wait(60) == 0
     assert [item.attempt for item in run.events(ev.AttemptIntended)] == [1, 3]
     assert run.directory.attempt(2).claim.read_bytes() == claim
     assert run.history().state == "completed"
@@ -207,7 +207,7 @@ def test_a_forgotten_attempt_that_still_runs_is_not_joined_by_another(harness) -
     run = harness.standin(start=False)
     assert isinstance(submit_attempt(run.directory, read_resolved(run.directory.config), 1), Submitted)
     wait_for(run.alive)
-    harness.fork_supervisor()
+    harness.supervise()
     wait_for(lambda: "the journal does not know attempt 1" in harness.log.read_text())
     assert not run.events(ev.AttemptIntended)
     assert run.alive() == [1]
@@ -222,7 +222,7 @@ def test_a_lost_journal_is_told_and_nothing_is_done(harness, how: str) -> None:
         run.directory.journal.unlink()
     else:
         run.directory.journal.write_text("not json\n")
-    assert harness.fork_supervisor("--once").wait(30) == 0
+    assert harness.supervise("--once").wait(30) == 0
     assert f"unmanaged: journal.jsonl {how}" in harness.log.read_text()
     assert run.directory.journal.exists() is (how != "is missing")
     facts = run.status()

@@ -91,7 +91,7 @@ def test_a_crash_keeps_its_time_and_costs_the_same_everywhere(harness):
     wait_for(lambda: any(worker.exit_code for worker in run.workers().values()))
     crashed = time.time()
     wait_for(lambda: max(worker.exit_age_s for worker in run.workers().values()) > 2)
-    harness.fork_supervisor()
+    harness.supervise()
     run.wait_for_end()
 
     facts, told = report(harness, run), story(harness, run)
@@ -114,7 +114,7 @@ def test_a_crash_keeps_its_time_and_costs_the_same_everywhere(harness):
 def test_a_restart_ends_at_its_first_step_although_the_supervisor_was_down(harness, crashes_again):
     run, gate = harness.standin_at(7)
     starting, early, late = harness.gate(0, "start"), harness.gate(12), harness.gate(22)
-    supervisor = harness.fork_supervisor()
+    supervisor = harness.supervise()
     run.settle()
     gate.kill()
     run.wait_at(starting, ranks=2)
@@ -128,7 +128,7 @@ def test_a_restart_ends_at_its_first_step_although_the_supervisor_was_down(harne
     if crashes_again:
         harness.gate(30)
         late.kill()
-    harness.fork_supervisor()
+    harness.supervise()
     wait_for(lambda: len(run.events(ev.Recovered)) == 1 + crashes_again)
     fault = report(harness, run)["faults"][0]
     assert fault["at"] + fault["restart_s"] < stepped

@@ -45,7 +45,7 @@ def test_a_run_that_failed_and_recovered_is_counted(harness) -> None:
     port = free_port()
     gate = harness.gate(20, generation=2)
     run = harness.standin("--fail-once-at", "12", steps=400)
-    harness.fork_supervisor(CIUIC_METRICS_PORT=str(port))
+    harness.supervise(CIUIC_METRICS_PORT=str(port))
     run.wait_at(gate, ranks=2)
     name = ("run", run.id)
 
@@ -191,7 +191,7 @@ def test_a_real_prometheus_takes_the_figures_and_fires_for_a_run_that_needs_a_pe
         pytest.skip("prometheus is not installed (Debian: apt-get install prometheus)")
     run = harness.standin("--fail-at", "3", "--fail-code", "78", steps=400)
     target, port = free_port(), free_port()
-    harness.fork_supervisor(CIUIC_METRICS_PORT=str(target))
+    harness.supervise(CIUIC_METRICS_PORT=str(target))
     config = tmp_path / "prometheus.yml"
     config.write_text(
         f"global: {{scrape_interval: 500ms, evaluation_interval: 500ms}}\nrule_files: ['{RULES}']\n"

@@ -28,7 +28,7 @@ def frames(run, generation: int, rank: int) -> list[str]:
 @pytest.mark.slow  # tests/end_to_end/test_hangs.py names hangs of the real trainer
 def test_hangs_are_named_by_rank_and_phase_and_show_the_guilty_frame(harness) -> None:
     run = harness.standin("--faults", "loader,lock,gil", "--step-time=0.15", settings=QUICK_HANGS)
-    assert harness.fork_supervisor("--until-done").wait(150) == 0
+    assert harness.supervise("--until-done").wait(150) == 0
     assert run.history().state == "completed"
     seen = [(item.verdict, item.cause, item.suspects, item.limits["phase"]) for item in run.events(ev.Judged)]
     assert seen == [
@@ -56,7 +56,7 @@ def test_a_dump_on_demand_ends_nothing_with_a_supervisor_and_without(harness) ->
     run, _ = harness.standin_at(3)
     alone = harness.ciuic("dump", run.id)
     assert "no supervisor is running" in alone.stderr
-    harness.fork_supervisor()
+    harness.supervise()
     wait_for(lambda: run.events(ev.SupervisorStarted)[1:], what="the supervisor")
     before = run.workers()
     helped = harness.ciuic("dump", run.id)
@@ -76,7 +76,7 @@ def test_a_dump_on_demand_ends_nothing_with_a_supervisor_and_without(harness) ->
 def test_a_supervisor_that_was_frozen_judges_nothing_by_old_eyes(harness) -> None:
     """The program has to train through the freeze, which is longer than the hang limit."""
     run = harness.standin("--step-time=0.05", steps=5000, settings=QUICK_HANGS)
-    supervisor = harness.fork_supervisor()
+    supervisor = harness.supervise()
     run.wait(lambda: run.history().newest_checkpoint, "a checkpoint")
     freeze(supervisor.pid)
     frozen = time.monotonic()
@@ -118,7 +118,7 @@ def test_a_full_disk_during_a_save_is_named(harness, small_disk) -> None:
     run = harness.standin(start=False)
     small_disk(run.directory.checkpoints)
     assert not first_attempt(run.directory, read_resolved(run.directory.config)).problem
-    harness.fork_supervisor("--until-done")
+    harness.supervise("--until-done")
     run.wait_at(gate, ranks=2)
     ballast = run.directory.checkpoints / "ballast"
     with pytest.raises(OSError, match="No space left"):
@@ -158,7 +158,7 @@ def memory_group():
 @pytest.mark.alone  # the kernel counts OOM kills per machine: another test's SIGKILL would pass for one
 def test_a_kill_by_the_kernel_for_want_of_memory_is_named(harness, memory_group) -> None:
     run = harness.standin("--faults", "memory", "--group", str(memory_group), steps=20)
-    assert harness.fork_supervisor("--until-done").wait(60) == 0
+    assert harness.supervise("--until-done").wait(60) == 0
     [verdict] = run.events(ev.Judged)
     assert (verdict.verdict, verdict.cause, verdict.suspects) == ("crashed", "host-oom", (1,))
     assert "out of memory" in verdict.reason

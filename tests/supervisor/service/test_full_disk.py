@@ -85,7 +85,7 @@ def test_one_alert_from_memory_and_an_all_clear(
 def test_a_supervisor_that_starts_on_a_read_only_disk_alerts_and_then_takes_over(small) -> None:
     run = small.standin(steps=3, start=False)
     subprocess.run(["mount", "-o", "remount,ro", str(small.root.path)], check=True)
-    small.fork_supervisor()
+    small.supervise()
     wait_for(small.bot.texts, 60, "the alert about the disk")
     assert "只读" in small.bot.texts()[0]
     assert f"{small.root.path} is read-only" in small.ciuic("status", run.id).stdout
@@ -109,14 +109,14 @@ def test_a_run_that_dies_on_a_full_disk_is_reported_and_recovers(small, what: st
     run, gate = small.standin_at(1)
     small.gate(3)
     if supervised != "after":
-        first = small.fork_supervisor()
+        first = small.supervise()
         run.wait_for_state("running")
     if supervised == "restarted":
         first.kill()
         first.wait()
     _fill(ballast, what)
     if supervised != "before":
-        small.fork_supervisor()
+        small.supervise()
     wait_for(small.bot.texts, 60, "the alert about the disk")
     gate.kill()
     wait_for(lambda: len(small.bot.texts()) > 1, 60, "the alert about the run")

@@ -17,7 +17,7 @@ def all_gpus_visible(monkeypatch):
 def train(harness):
     gate = harness.gate(7)  # a drain restarts only a run that has a checkpoint
     run = harness.standin(ranks=1, settings=["job.gpus_per_node=2"])
-    harness.fork_supervisor()
+    harness.supervise()
     return run, gate
 
 

@@ -39,7 +39,7 @@ def test_a_run_whose_files_do_not_answer_delays_no_other(harness) -> None:
     stuck = bare_run(harness.root, "stuck-1", config_of(supervisor={"tick_s": 0.05}))
     written(stuck, *BEGUN)
     os.mkfifo(stuck.control)
-    process = harness.fork_supervisor()
+    process = harness.supervise()
     run, gate = harness.standin_at(8)
     gate.kill()
     run.wait_for_end()
@@ -60,7 +60,7 @@ def test_a_round_that_is_still_out_is_not_done(harness) -> None:
     stuck = bare_run(harness.root, "stuck-1", config_of(supervisor={"tick_s": 0.05}))
     written(stuck, *BEGUN)
     os.mkfifo(stuck.control)
-    process = harness.fork_supervisor("--until-done")
+    process = harness.supervise("--until-done")
     wait_for(lambda: "stuck-1: reconciliation has been blocked" in harness.log.read_text())
     assert process.poll() is None
 

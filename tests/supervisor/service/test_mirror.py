@@ -21,7 +21,7 @@ def test_an_outage_of_the_store_disturbs_nobody_and_is_told_with_its_end(harness
     backup = (f"backup.directory={tmp_path / 'backup'}", "backup.period_minutes=0")
     gate = harness.gate(57)
     run = harness.standin(steps=60, settings=(LABEL, *mirror, *backup), start=False)
-    process = harness.fork_supervisor("--until-done", **CREDENTIALS)
+    process = harness.supervise("--until-done", **CREDENTIALS)
     wait_for(lambda: any("copy" in item.key for item in run.events(ev.AlertQueued)), seconds=60)
     (told,) = [item for item in run.events(ev.AlertQueued) if item.key.startswith("copy:")]
     assert "copy:mirror" in told.key

@@ -46,7 +46,7 @@ def test_a_flood_is_reported_and_no_output_shows_a_secret(harness, tmp_path, mon
         submitter.setenv("LICENCE", licence)
         run = harness.create(recipe)
     (port,) = free_ports(1)
-    harness.fork_supervisor("--page-port", str(port))
+    harness.supervise("--page-port", str(port))
     wait_for(harness.bot.texts, 60, "the alert about the flood")
     assert "exceeded its limit" in harness.ciuic("status", run.id).stdout
     enough.touch()

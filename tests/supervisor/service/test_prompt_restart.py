@@ -22,7 +22,7 @@ def test_no_stage_of_a_restart_waits_for_the_polling_interval(harness):
     settings = run.directory.config.read_text()
     assert "tick_s = 0.1" in settings
     run.directory.config.write_text(settings.replace("tick_s = 0.1", "tick_s = 300.0"))
-    harness.fork_supervisor()
+    harness.supervise()
     wait_for(lambda: run.events(ev.GenerationResumed))
     gate.kill()
     wait_for(lambda: run.events(ev.Recovered))

@@ -17,7 +17,7 @@ from tests.waiting import freeze, wait_for
 def test_killed_and_frozen_ranks_are_recovered_in_place(harness) -> None:
     run, first = harness.standin_at(12, steps=60, settings=["monitor.hang_floor_s=1.5"])
     second, last = harness.gate(27), harness.gate(50)
-    supervisor = harness.fork_supervisor("--until-done")
+    supervisor = harness.supervise("--until-done")
     run.settle()
     first.kill(rank=1)
     run.wait_at(second, ranks=2)
@@ -46,7 +46,7 @@ def test_a_half_written_checkpoint_is_never_loaded_and_a_sick_robot_changes_noth
     harness.bot.script(Answer(hang_s=20), Answer(status=500), Answer(body=b"?"), Answer(errcode=-1))
     saving = harness.gate(10, "save")
     run = harness.standin(steps=15)
-    harness.fork_supervisor("--until-done")
+    harness.supervise("--until-done")
     run.wait_at(saving, ranks=2)
     saving.kill(rank=1)
     run.wait_for_end()
@@ -64,7 +64,7 @@ def test_a_half_written_checkpoint_is_never_loaded_and_a_sick_robot_changes_noth
 def test_a_killed_agent_leads_to_a_new_attempt(harness) -> None:
     gate = harness.gate(12, attempt=1)
     run = harness.standin()
-    supervisor = harness.fork_supervisor("--until-done")
+    supervisor = harness.supervise("--until-done")
     run.wait_at(gate, ranks=2)
     for agent in run.agents(1):
         os.kill(agent.pid, signal.SIGKILL)
@@ -77,7 +77,7 @@ def test_a_killed_agent_leads_to_a_new_attempt(harness) -> None:
 @pytest.mark.slow  # tests/cluster/test_faults.py restarts two nodes
 def test_two_nodes_restart_together(harness) -> None:
     run, gate = harness.standin_at(7, steps=30, nodes=2, ranks=1)
-    supervisor = harness.fork_supervisor("--until-done")
+    supervisor = harness.supervise("--until-done")
     run.settle()
     gate.kill(rank=1)
     assert supervisor.wait(60) == 0
@@ -89,7 +89,7 @@ def test_two_nodes_restart_together(harness) -> None:
 
 def test_no_valid_checkpoint_where_one_was_expected_is_refused(harness) -> None:
     run, gate = harness.standin_at(7)
-    supervisor = harness.fork_supervisor("--until-done")
+    supervisor = harness.supervise("--until-done")
     run.settle()
     for directory in directories(run.directory):
         retire(directory)
@@ -103,7 +103,7 @@ def test_no_valid_checkpoint_where_one_was_expected_is_refused(harness) -> None:
 
 def test_a_failure_that_comes_back_stops_the_run(harness) -> None:
     run = harness.standin("--fail-at", "7", steps=20)
-    assert harness.fork_supervisor("--until-done").wait(60) == 0
+    assert harness.supervise("--until-done").wait(60) == 0
     assert [item[2] for item in run.verdicts()] == ["crashed", "crashed"]
     assert run.history().state == "failed"
     wait_for(lambda: not run.alive())
@@ -115,7 +115,7 @@ def test_a_run_with_the_watchdog_off_is_left_alone(harness) -> None:
     run, gate = harness.standin_at(3, settings=[UNMANAGED])
     gate.kill()
     before = run.directory.journal.read_bytes()
-    assert harness.fork_supervisor("--once").wait(30) == 0
+    assert harness.supervise("--once").wait(30) == 0
     assert run.directory.journal.read_bytes() == before
     assert not harness.bot.requests
     assert "unmanaged" in harness.log.read_text()
@@ -125,7 +125,7 @@ def test_a_torn_journal_is_repaired_and_the_run_goes_on(harness) -> None:
     run = harness.standin(steps=30)
     with run.directory.journal.open("ab") as file:
         file.write(b'{"v":1,"seq":99,"time":1.0,"epo')
-    assert harness.fork_supervisor("--until-done").wait(60) == 0
+    assert harness.supervise("--until-done").wait(60) == 0
     assert run.history().state == "completed"
     assert b'"seq":99,"time":1.0,"epo' not in run.directory.journal.read_bytes()
 
@@ -140,7 +140,7 @@ def test_a_torn_journal_is_repaired_and_the_run_goes_on(harness) -> None:
 @pytest.mark.slow  # tests/cluster/test_meeting.py has the same faults
 def test_ranks_that_do_not_meet_are_named_and_tried_again(harness, arguments, cause, rank, said) -> None:
     run = harness.standin(*arguments, steps=20, nodes=2, ranks=1)
-    assert harness.fork_supervisor("--until-done").wait(60) == 0
+    assert harness.supervise("--until-done").wait(60) == 0
     assert run.history().state == "completed"
     verdict = run.events(ev.Judged)[0]
     assert (verdict.cause, verdict.suspects, verdict.nodes) == (cause, (rank,), (str(rank),))
@@ -157,7 +157,7 @@ def test_the_time_limit_signal_to_one_agent_during_a_restart_ends_the_whole_job(
     os.kill(next(beat.pid for beat in run.heartbeats() if beat.node == "1"), signal.SIGUSR1)
     run.settle()
     run.settle()  # for the other agent to read of it
-    harness.fork_supervisor()
+    harness.supervise()
     run.wait_for_end(seconds=100)
     assert run.verdicts() == [(1, 1, "crashed", "signal"), (1, 2, "saved", "time-limit")]
     assert run.losses() == expected_losses(15)

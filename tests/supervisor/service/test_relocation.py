@@ -128,7 +128,7 @@ def test_copies_of_a_live_run_leave_its_job_alone(harness, other):
         (other, copy(run.directory, other.root)),
     ):
         before = made.journal.read_bytes()
-        assert owner.fork_supervisor("--once").wait(60) == 0
+        assert owner.supervise("--once").wait(60) == 0
         facts = json.loads(owner.ciuic("status", made.run_id, "--json").stdout)
         assert (facts["state"], facts["reason_code"]) == ("unknown", "location.copy")
         for command in ("cancel", "resume", "pause"):
@@ -167,7 +167,7 @@ def test_only_one_of_two_stopped_copies_can_be_resumed(harness, other):
 def test_a_live_run_that_is_moved_to_another_root_is_supervised_there(harness, other):
     run, _ = harness.standin_at(1, ranks=1)
     moved = other.adopt(RunDir(path=run.directory.path.rename(other.root.path / run.id)))
-    other.fork_supervisor()
+    other.supervise()
     wait_for(lambda: moved.events(ev.SupervisorStarted))
     assert (other.ciuic("cancel", run.id).returncode, run.alive(), moved.alive()) == (0, [], [])
 
@@ -179,7 +179,7 @@ def test_another_mount_path_is_no_copy(harness, other):
     if subprocess.run(["mount", "--bind", harness.root.path, other.root.path], check=False).returncode:
         pytest.skip("nothing can be mounted here")
     try:
-        other.fork_supervisor()
+        other.supervise()
         run.wait_for_state("running")
         done = run_ciuic("cancel", run.id, "--root", other.root.path)
         assert (done.returncode, run.alive(), run.history().state) == (0, [], "cancelled")

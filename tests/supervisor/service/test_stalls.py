@@ -40,7 +40,7 @@ def test_a_stall_is_shown_and_survived_and_a_deadlock_is_restarted(harness) -> N
     )
     held = submit(harness, "held forward 0 8", *quick, "monitor.hang_grace_s=200.0")
     deadlocked = submit(harness, "deadlock forward 0 8", *quick, "monitor.hang_grace_s=2.0")
-    first = harness.fork_supervisor()
+    first = harness.supervise()
     wait_for(
         lambda: held.history().open_stall and held.history().open_stall.seen.step == 8,
         seconds=60,
@@ -58,7 +58,7 @@ def test_a_stall_is_shown_and_survived_and_a_deadlock_is_restarted(harness) -> N
     assert "◆ Stalled" in harness.ciuic("status", held.id, "--lang", "en").stdout
     assert "Now: stalled" in harness.ciuic("explain", held.id, "--lang", "en").stdout
 
-    harness.fork_supervisor()
+    harness.supervise()
     wait_for(lambda: len(held.events(ev.SupervisorStarted)) == 2, seconds=60, what="the next supervisor")
     (held.directory.path / "continue").touch()
     ended = held.wait_for_end()
@@ -92,7 +92,7 @@ UNPROVED = ("deadlock forward 0 8", "torch-deadlock forward 0 8")
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_with_default_limits_no_healthy_stall_is_killed_and_every_deadlock_is_recovered(harness) -> None:
-    harness.fork_supervisor()
+    harness.supervise()
     runs = {case: submit(harness, case) for case in (*UNPROVED, *PROVED, *HEALTHY)}
     for run in runs.values():
         wait_for(lambda run=run: run.history().state.final, seconds=900, what=f"the end of {run.id}")

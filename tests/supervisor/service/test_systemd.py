@@ -160,7 +160,7 @@ def test_ready_comes_after_the_first_look_and_a_reload_takes_all_up_afresh(
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening:
         listening.settimeout(60)
         listening.bind(str(tmp_path / "notify"))
-        process = harness.fork_supervisor(
+        process = harness.supervise(
             NOTIFY_SOCKET=str(tmp_path / "notify"), CREDENTIALS_DIRECTORY=str(hand_in), CIUIC_WECOM_KEY=""
         )
 
