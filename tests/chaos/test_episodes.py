@@ -100,9 +100,9 @@ def test_a_short_episode(play):
 
 @pytest.mark.slow
 @pytest.mark.timeout(2400)
+@pytest.mark.parametrize("seed", [SEED, SEED + 1])
 @pytest.mark.parametrize("where", ["local", "slurm", "id"])
 @pytest.mark.parametrize("program", ["keep", "hugging_face", "built_in"])
-@pytest.mark.parametrize("seed", [SEED, SEED + 1])
 def test_an_episode(play, program, where, seed):
     counts = play(program, where, seed, 25)
     assert counts.total() >= 25

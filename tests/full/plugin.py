@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.full.shards import SHARDS, shard_of, suites_of
+from tests.full.shards import SHARDS, collects, shard_of, suites_of
 
 # Parts of the reasons that nothing installable can remove.
 UNAVOIDABLE = (
@@ -37,7 +37,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     name = config.option.shard
     if collection_path.match("test_*.py"):
-        return shard_of(SHARDS[name].suite, str(collection_path.relative_to(config.rootpath))) != name or None
+        return not collects(name, str(collection_path.relative_to(config.rootpath))) or None
     return None
 
 

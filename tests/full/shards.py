@@ -1,6 +1,6 @@
 """Which shard of `make test-full` runs a test.
 
-Within its suite, a test belongs to the shard with the longest prefix of its path. Each suite has a shard for its whole
+Within its suite, a test belongs to the shard with the longest prefix of its id. Each suite has a shard for its whole
 folder, so a new file needs no entry. When a shard nears an hour, move some files to a new one.
 """
 
@@ -23,6 +23,7 @@ def files(folder: str, names: str) -> tuple[str, ...]:
 
 SCRIPTS = files("cluster", "script own_loops megatron ray")
 FAULTS = files("cluster", "faults interrupt preemption training upgrade")
+EPISODE = "chaos/test_episodes.py::test_an_episode"
 SHARDS = {
     "default": Shard("default", workers=4),
     "other": Shard("slow"),
@@ -44,7 +45,9 @@ SHARDS = {
         "slow", files("end_to_end", "plain_programs program_shapes recognition torchtitan warm")
     ),
     "runs-resume": Shard("slow", files("end_to_end", "checked_resume upgrade")),
-    "chaos": Shard("slow", ("chaos/",)),
+    "chaos": Shard("slow", ("chaos/",), workers=3),
+    "chaos-trainer": Shard("slow", (f"{EPISODE}[hugging_face",), workers=3),
+    "chaos-built-in": Shard("slow", (f"{EPISODE}[built_in",), workers=3),
     "cluster": Shard("slow", ("cluster/",), workers=3),
     "cluster-scripts": Shard("slow", SCRIPTS),
     "driver": Shard("driver"),
@@ -66,6 +69,12 @@ def shard_of(suite: str, path: str) -> str:
         for prefix in shard.prefixes
         if shard.suite == suite and path.startswith(f"tests/{prefix}")
     )[1]
+
+
+def collects(name: str, path: str) -> bool:
+    """Whether the file may hold tests of this shard."""
+    shard = SHARDS[name]
+    return shard_of(shard.suite, path) == name or any(f"tests/{it}".startswith(path) for it in shard.prefixes)
 
 
 def suites_of(path: str, *, slow: bool, needs_site: bool = False) -> list[str]:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.full import environments, run
-from tests.full.shards import SHARDS, shard_of, suites_of
+from tests.full.shards import SHARDS, collects, shard_of, suites_of
 
 ROOT = Path(__file__).parents[2]
 FILES = [str(path.relative_to(ROOT)) for path in ROOT.glob("tests/**/test_*.py")]
@@ -33,9 +33,12 @@ def test_every_prefix_takes_a_file_and_is_listed_once():
     listed = [(shard.suite, prefix) for shard in SHARDS.values() for prefix in shard.prefixes]
     assert len(listed) == len(set(listed))
     for name, shard in SHARDS.items():
-        taken = [path for path in FILES if shard_of(shard.suite, path) == name]
+        taken = [path for path in FILES if collects(name, path)]
         for prefix in shard.prefixes:
-            assert any(path.startswith(f"tests/{prefix}") for path in taken), (name, prefix)
+            assert any(path.startswith(f"tests/{prefix}".partition("::")[0]) for path in taken), (
+                name,
+                prefix,
+            )
 
 
 @pytest.mark.parametrize(
