@@ -146,7 +146,8 @@ def measure(cluster: Cluster, name: str, spares: int, fault: faults.Fault, tries
                     flush=True,
                 )
             finally:
-                place.close()
+                with contextlib.redirect_stdout(None):  # the harness prints its logs for pytest
+                    place.close()
     return case
 
 
