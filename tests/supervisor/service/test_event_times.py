@@ -113,7 +113,8 @@ def test_a_crash_keeps_its_time_and_costs_the_same_everywhere(harness):
 @pytest.mark.parametrize("crashes_again", [False, True])
 def test_a_restart_ends_at_its_first_step_although_the_supervisor_was_down(harness, crashes_again):
     run, gate = harness.standin_at(7)
-    starting, early, late = harness.gate(0, "start"), harness.gate(12), harness.gate(22)
+    starting = harness.gate(0, "start")
+    first, early, late = map(harness.gate, (11, 12, 22))
     supervisor = harness.supervise()
     run.settle()
     gate.kill()
@@ -121,6 +122,8 @@ def test_a_restart_ends_at_its_first_step_although_the_supervisor_was_down(harne
     supervisor.kill()
     supervisor.wait()
     starting.open()
+    run.wait_at(first, ranks=2)  # an agent notices a completed step by the change between two heartbeats
+    first.open()
     run.wait_at(early, ranks=2)
     stepped = time.time()
     early.open()
