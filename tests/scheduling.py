@@ -26,6 +26,8 @@ GROUPS = (
 )
 # These wait for real processes, so they start before the files that only compute.
 EARLY = (
+    "tests/resume/",
+    "tests/chaos/",
     "tests/supervisor/cli/",
     "tests/supervisor/service/",
     "tests/supervisor/notify/",
