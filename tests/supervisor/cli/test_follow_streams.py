@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from contract import _streams
+from contract.journaling._events import Judged
 from contract.masking import masker
 from slurm.agent.workers.output import NodeLog, WorkerOutput
 from supervisor.adapters._runs import runs_under
@@ -33,6 +34,14 @@ torch.distributed.init_process_group("gloo")
 gate.reach(0)
 torch.distributed.barrier()
 torch.distributed.destroy_process_group()
+"""
+STEPS_ON_STDERR = r"""
+import gate, sys
+for step in range(1, 8):
+    print("x", end="")
+    print(f" iteration {step}/ 9 | lm loss: 1.0 |", file=sys.stderr)
+    gate.reach(step)
+import missing
 """
 
 
@@ -73,12 +82,15 @@ def test_the_streams_stay_apart_after_a_restart(harness):
 
 @pytest.mark.slow
 def test_progress_and_the_cause_are_read_from_stderr(harness):
-    program = "import sys; print('x', end=''); print('step 7/9 loss 1.0', file=sys.stderr); import missing"
-    process, run = follow(harness, sys.executable, "-c", program)
+    (harness.project / "train.py").write_text(STEPS_ON_STDERR)
+    gate = harness.gate(7)
+    process, run = follow(harness, sys.executable, "train.py")
+    run.wait_at(gate)
+    gate.open()
     errors = process.communicate(timeout=200)[1].decode()
     (line, *_) = (line for line in errors.splitlines() if line.startswith("ciuic: failure detected"))
     assert "No module named 'missing'" in line
-    assert "step 7" in errors.partition("ciuic: failure detected")[2]
+    assert run.events(Judged)[0].step == 7
     assert "missing" in harness.ciuic("diagnose", run.directory.path, check=False).stdout
 
 
