@@ -171,7 +171,7 @@ class ManyRuns(Runs):
 
 TestManyRuns = ManyRuns.TestCase
 TestManyRuns.settings = settings(TestRuns.settings, max_examples=4000)
-TestManyRuns = pytest.mark.slow(TestManyRuns)
+TestManyRuns = pytest.mark.slow(pytest.mark.timeout(1800)(TestManyRuns))
 
 
 @pytest.mark.parametrize("kind", [RequestKind.PAUSE, RequestKind.CANCEL])
