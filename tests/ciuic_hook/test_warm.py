@@ -252,7 +252,9 @@ def test_with_the_real_libraries_seeds_are_kept_and_chance_is_not(rank, python, 
     seed = "transformers.set_seed(1)" if seeded else ""
     draws = "[random.random(), numpy.random.rand(), torch.nn.Linear(1, 1).weight.item()]"
     imports = "import random, pathlib, numpy, torch, transformers; from transformers import Trainer"
-    rank.begin(f"{imports}\n{seed}\ntorch.nn.Linear(1, 1)\nseen = {draws}", OMP_NUM_THREADS="2")
+    # With a newer release's cache, the import of transformers 4.37 migrates it and leaves a thread running.
+    variables = {"OMP_NUM_THREADS": "2", "HF_HUB_CACHE": str(rank.folder / "hub")}
+    rank.begin(f"{imports}\n{seed}\ntorch.nn.Linear(1, 1)\nseen = {draws}", **variables)
     first, second = rank.trains()[2], rank.restart()[2]
     assert [one == other for one, other in zip(first, second, strict=True)] == [seeded] * 3
 
