@@ -125,7 +125,7 @@ class Lifecycle:
             self._clear_again(now)
         if self.generation.stage is Stage.CLEARING and self.exit_code is None:
             self._clear(now)
-        if self._inbox.go is not None:  # on a spare too
+        if self._inbox.go is not None and not self.rendezvous.awaits_comparison:  # on a spare too
             self.rendezvous.end()
         elif self.generation.stage is Stage.READY and self.exit_code is None:
             self.rendezvous.poll(now, self._inbox.peers)

@@ -81,6 +81,11 @@ class Rendezvous:
         heard = {node for node, beat in peers.items() if beat.health.get("comparison", {}).get("began")}
         self.comparison.look(now, self.link, heard)
 
+    @property
+    def awaits_comparison(self) -> bool:
+        """The go file can be seen before the outcome. A node that has failed must not stay as a spare."""
+        return self.comparison.began and not self.comparison.called_here and not self.comparison.over
+
     def compare(self, nodes: Sequence[str], peers: Mapping[str, Beat]) -> None:
         """Start comparing these nodes, once the network is known."""
         if not self.comparison.called and self.agree(nodes, peers):

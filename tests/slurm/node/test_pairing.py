@@ -4,6 +4,7 @@ import itertools
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -202,7 +203,12 @@ def test_agents_leave_the_ill_node_out_and_the_spare_takes_its_place(spaces, tmp
     with agents(config, tmp_path, dict(zip(NODES, spaces, strict=False))) as (run, start, beat):
         for node in NODES[:4]:
             start(node)
+        began = wait_for(
+            lambda: (it := beat("n2")) and "comparison" in it.health and it, 60, "the comparison"
+        )
+        os.kill(began.pid, signal.SIGSTOP)  # so that it reads the go file before the outcome
         go = wait_for(lambda: read_go(run, 1, 1), 150, "the go file")
+        os.kill(began.pid, signal.SIGCONT)
         assert go.members == ("n0", "n1", "n3")
         wait_for(lambda: beat("n2").done_code == 1, 20, "n2 to leave")
         assert "compared with others: is slow: less than half of" in beat("n2").health["unfit"]["why"]
