@@ -21,7 +21,7 @@ def test_the_flood_is_reported_and_the_users_file_stays_whole(field: Field) -> N
     (project.path / "enough").touch()
     project.until(lambda: history(run).state == "failed" and not history(run).outbox, "the end")
     assert (project.path / "own.out").stat().st_size > 100_000_000
-    (log,) = run.attempt(1).logs.iterdir()
+    (log,) = run.attempt(1).logs.glob("*.log")
     assert log.stat().st_size < 65_000_000
     assert "401 for ***" in log.read_text()[-2000:]
     assert "401 for ***" in field.robot.texts()[-1]

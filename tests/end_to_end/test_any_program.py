@@ -95,7 +95,7 @@ def test_a_plain_script_is_watched_by_its_processes_and_checkpoints(harness, tmp
     run.wait_for_end()
     assert [item.verdict for item in run.events(ev.Judged)] == ["crashed"]
     assert seen(run)[-1] > seen(run)[0]
-    log = "".join(path.read_text() for path in run.directory.attempt(1).logs.iterdir())
+    log = "".join(path.read_text() for path in run.directory.attempt(1).logs.glob("*.log"))
     assert "begins at step 0" in log
     assert "g0002 r0 | begins at step" in log
     facts = run.status()
@@ -111,7 +111,7 @@ def test_a_program_that_listens_saves_when_paused_and_goes_on_from_there(harness
     assert [path.name for path in (tmp_path / "out").glob("saved.*")] == ["saved.3"]
     harness.ciuic("resume", run.id)
     run.wait_for_end()
-    assert "begins at step 3" in next(run.directory.attempt(2).logs.iterdir()).read_text()
+    assert "begins at step 3" in next(run.directory.attempt(2).logs.glob("*.log")).read_text()
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,7 @@ def result(folder):
 
 
 def log(run):
-    return "".join(path.read_text(errors="replace") for path in run.directory.attempts.glob("*/logs/*"))
+    return "".join(path.read_text(errors="replace") for path in run.directory.attempts.glob("*/logs/*.log"))
 
 
 def assert_only_two_steps_repeat(harness, run):

@@ -35,7 +35,7 @@ def checkpoints(folder):
 
 def recovery(run):
     assert not [
-        log for log in run.directory.attempts.glob("*/logs/*") if " is off in process " in log.read_text()
+        log for log in run.directory.attempts.glob("*/logs/*.log") if " is off in process " in log.read_text()
     ]
     (text,) = (item.text["en"] for item in run.events(AlertQueued) if item.key.startswith("recovered"))
     return text

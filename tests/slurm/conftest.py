@@ -106,7 +106,7 @@ class Trial:
 
     def log(self) -> str:
         place = self.run.attempt(1)
-        logs = "".join(path.read_text() for path in sorted(place.logs.glob("*")))
+        logs = "".join(path.read_text() for path in sorted(place.logs.glob("*.log")))
         return logs + "".join(path.read_text()[-2000:] for path in sorted(place.submission.glob("*.out")))
 
     def losses(self) -> dict[int, float]:
