@@ -91,8 +91,7 @@ def results(folder):
 
 def assert_exact(harness, run, command):
     run.wait_for_end()
-    for log in run.directory.attempts.glob("*/logs/*.log"):
-        assert not [line for line in log.read_text().splitlines() if " is off in process " in line]
+    assert " is off in process " not in run.log()
     ours, control = results(harness.project), results(harness.control(*command))
     assert ([shape for shape in control if ours[shape] != control[shape]], checks(run)[1]) == ([], {})
 

@@ -131,7 +131,7 @@ def test_damaged_checkpoints_are_skipped_and_none_valid_is_refused(harness, trai
     shard.write_bytes(data)
     first.kill()
     run.wait_at(second, ranks=2)
-    log = "".join(path.read_text() for path in run.directory.attempts.glob("*/logs/*.log"))
+    log = run.log()
     assert f"{newest.name} skipped" in log
     assert "checksum" in log
 

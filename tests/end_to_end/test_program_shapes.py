@@ -33,8 +33,7 @@ def assert_same_result(harness, run, command):
         json.loads((at / "result.json").read_text()) for at in (harness.project, harness.control(*command))
     )
     assert ours == control
-    for log in run.directory.attempts.glob("*/logs/*.log"):
-        assert " is off in process " not in log.read_text(errors="replace")
+    assert " is off in process " not in run.log()
 
 
 def resumed(run):

@@ -28,17 +28,13 @@ def result(folder):
     return json.loads((folder / "result.json").read_text())
 
 
-def log(run):
-    return "".join(path.read_text(errors="replace") for path in run.directory.attempts.glob("*/logs/*.log"))
-
-
 def assert_only_two_steps_repeat(harness, run):
     run.wait_for_end()
     steps = (harness.project / "steps").read_text().split()
     assert sorted(steps) == sorted(
         ["b4", "b5", *(f"{name}{step}" for name in result(harness.project) for step in range(8))]
     )
-    assert " is off in process " not in log(run)
+    assert " is off in process " not in run.log()
 
 
 @pytest.mark.parametrize(
@@ -78,9 +74,9 @@ def test_a_new_trial_neither_continues_nor_destroys_a_dead_one(harness, framewor
     run, control = kill(harness, f"{framework} study")
     run.wait_for_end()
     assert result(harness.project) == {"c": control()["c"]}
-    assert re.search(r"new training: .* differs in (learning_rate|optimizer.lr)\n", log(run))
+    assert re.search(r"new training: .* differs in (learning_rate|optimizer.lr)\n", run.log())
     assert "the progress of an unfinished training" in run.status()["resume_problem"]
-    kept = Path(re.search(r"unfinished training is kept at (\S+)", log(run))[1])
+    kept = Path(re.search(r"unfinished training is kept at (\S+)", run.log())[1])
     (entry,) = run.directory.saves.glob("a0001-g0001-*-saved.json")
     found = {f"{kept.name}/{it.name}": [it.stat().st_size, it.stat().st_mtime_ns] for it in kept.iterdir()}
     assert found == json.loads(entry.read_text())["files"]

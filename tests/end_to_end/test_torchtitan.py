@@ -34,9 +34,7 @@ def checkpoints(folder):
 
 
 def recovery(run):
-    assert not [
-        log for log in run.directory.attempts.glob("*/logs/*.log") if " is off in process " in log.read_text()
-    ]
+    assert " is off in process " not in run.log()
     (text,) = (item.text["en"] for item in run.events(AlertQueued) if item.key.startswith("recovered"))
     return text
 

@@ -62,6 +62,11 @@ class Run:
     def status(self) -> dict:
         return json.loads(self._harness.ciuic("status", self.id, "--json").stdout)
 
+    def log(self) -> str:
+        """Of all attempts and nodes."""
+        paths = sorted(self.directory.attempts.glob("*/logs/*.log"))
+        return "".join(path.read_text(errors="replace") for path in paths)
+
     def describe(self) -> str:
         """The end of the journal and of each log."""
         lines = [str(event)[:300] for event in self.events()[-30:]]

@@ -33,8 +33,7 @@ def kill(harness, words, step, *settings, program="snapshot_trainer.py", before=
 
 def findings(run):
     """The steps of all resumes, and whatever was not verified."""
-    for log in run.directory.attempts.glob("*/logs/*.log"):
-        assert " is off in process " not in log.read_text()
+    assert " is off in process " not in run.log()
     checks = [item.source for item in of_kind(EntryReader(str(run.directory.saves)).read(), Kind.CHECKED)]
     kinds = ("changed", "lost", "unchecked", "differs")
     return {it["step"] for it in checks}, {
