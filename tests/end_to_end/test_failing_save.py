@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.train, pytest.mark.timeout(600)]
 def warned_run(harness, case):
     harness.add("failing_saves.py")
     gate, end = harness.gate(1, attempt=1), harness.gate(5)
-    run = harness.run(sys.executable, "train.py", case)
+    run = harness.run(sys.executable, "train.py", case, settings=["checkpoint.memory_interval_steps=1"])
     harness.supervise()
     run.wait_at(gate)
     alerts = run.wait(
