@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from contract.config import hub
 from contract.journaling import _events as ev
 from contract.layout import RunDir
 from contract.states import Cause, VerdictKind
@@ -407,11 +408,12 @@ def test_trl_fine_tunes_a_published_model_through_a_kill_to_the_same_adapter(pro
     (project.path / "data/train.jsonl").write_text(
         (TASK.parents[2] / "configs/example-chat.jsonl").read_text() * 8
     )
+    model = hub.resolve("HuggingFaceTB/SmolLM2-135M-Instruct", weights=True)  # the job has no HTTPS
     script = f"""#!/bin/bash
 #SBATCH --nodes=2 --ntasks-per-node=1
 srun {python} -m torch.distributed.run --nnodes 2 --nproc_per_node 1 --rdzv_backend c10d \\
   --rdzv_endpoint 127.0.0.1:{free_ports(1)[0]} -m trl.scripts.sft --dataset_name data --output_dir "$1" \\
-  --model_name_or_path HuggingFaceTB/SmolLM2-135M-Instruct --use_peft --lora_dropout 0.1 --learning_rate 1e-3 \\
+  --model_name_or_path {shlex.quote(str(model))} --use_peft --lora_dropout 0.1 --learning_rate 1e-3 \\
   --max_steps 20 --save_steps 5 --per_device_train_batch_size 1 --logging_steps 1 --dtype float32 \\
   --use_cpu true --bf16 false --ddp_backend gloo --report_to none --gradient_checkpointing false
 """

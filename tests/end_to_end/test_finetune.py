@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from contract.config import load
+from contract.config import hub, load
 from contract.journaling._events import CheckpointSeen, GenerationResumed, Judged
 from tests.cluster.conftest import running
 from tests.cluster.slurm_cluster import Cluster, missing_programs
@@ -62,6 +62,8 @@ def test_a_killed_run_recovers_exactly_and_its_export_answers_as_taught(
             "run.steps=70",
             "optimizer.lr=0.01",
         ]
+    else:  # the harness gives its processes no HTTPS, so they find the model in the cache
+        hub.resolve(model, weights=True)
     source.write_text("\n".join(lines))
     harness.ciuic(
         "trainer", "prepare-data", data, "--source", source, "--tokenizer", model, "--validation", "0"
