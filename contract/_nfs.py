@@ -142,6 +142,7 @@ def _writable_listing(directory: str) -> set[str] | None:
     """The names in a writable directory on NFS; None for any other, and for a very large one."""
     with contextlib.suppress(OSError, ValueError):
         if _is_of_type(directory, "nfs", "nfs4") and os.access(directory, os.W_OK):
+            revalidate(Path(directory))
             with os.scandir(directory) as entries:
                 found = [entry.name.casefold() for entry in itertools.islice(entries, _MOST_NAMES)]
             return set(found) if len(found) < _MOST_NAMES else None

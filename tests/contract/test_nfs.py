@@ -10,8 +10,10 @@ import pytest
 
 from contract import _nfs, files
 from contract.checkpoints.pattern import CheckpointPattern
+from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.protocol.control import Go, create_go
+from slurm.agent._custom.checkpoints.protector import CheckpointProtector
 from slurm.agent._inbox import Inbox
 from slurm.agent.workers.output import NodeLog
 from slurm.code.discovery import Discovery
@@ -43,7 +45,7 @@ def client(tmp_path, monkeypatch):
 
         return wrapper
 
-    for name in ("open", "stat", "listdir", "scandir"):
+    for name in ("open", "stat", "lstat", "listdir", "scandir"):
         monkeypatch.setattr(os, name, cached(getattr(os, name), name in {"listdir", "scandir"}))
     return missing
 
@@ -131,6 +133,17 @@ def test_the_search_for_checkpoints_leaves_no_missing_name_in_the_cache(tmp_path
         assert (pattern.matches(), pattern.unmarked(), client) == ([], [], set())
         on_another_host(client, lambda path=path: (tmp_path / path).mkdir(parents=True))
     assert [match.step for match in pattern.matches()] == [5]
+
+
+def test_the_preparation_of_a_start_leaves_no_output_path_in_the_cache(tmp_path, client, monkeypatch):
+    monkeypatch.setattr(_nfs, "_is_of_type", lambda *_: True)
+    run, project = RunDir(path=tmp_path / "run"), tmp_path / "project"
+    for folder in (run.path, run.saves, project):
+        folder.mkdir()
+    job = {"command": ["train", "--output_dir=results/a", "--logs", "logs"], "workdir": str(project)}
+    config = RunConfig.model_validate({"job": job})
+    assert CheckpointProtector(run, (1, 1), config, print).prepare((1, 1))
+    assert not [path for path in client if path.parent == project and not path.name.startswith(".ciuic-")]
 
 
 def test_doctor_sees_a_node_that_starts_later(tmp_path, client, monkeypatch):

@@ -102,6 +102,13 @@ def test_an_observed_save_is_found_below_the_working_directory(trials):
     assert recorded(trials, Kind.RESTART).path == str(path)
 
 
+def test_on_nfs_the_store_beside_a_deleted_folder_is_read(trials, monkeypatch):
+    monkeypatch.setattr("contract._nfs._is_of_type", lambda *_: True)
+    shutil.rmtree((path := save_unrecorded(trials)).parent)
+    trials.restart()
+    assert (path / "state").read_text() == "4"
+
+
 def test_a_deleted_original_is_restored(trials):
     shutil.rmtree(path := save_unrecorded(trials))
     trials.restart()

@@ -92,7 +92,11 @@ class Ledger:
             discard_entries(str(self._run.path), self._folders(config))
 
     def _folders(self, config: RunConfig) -> set[str]:
-        return {*(item.folder for item in self.read()), *_named_paths(self._run, config)}
+        """A folder that is missing on NFS is not looked up. Its parent may still hold the store beside it."""
+        folders = {*(item.folder for item in self.read()), *_named_paths(self._run, config)}
+        listings = _nfs.Listings()
+        nearest = (str(Path(folder).parent) if listings.lack(folder) else folder for folder in folders)
+        return {folder for folder in nearest if not listings.lack(folder)}
 
     def _write(self, entry: Entry) -> None:
         self._listed = None
