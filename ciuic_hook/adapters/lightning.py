@@ -21,7 +21,7 @@ from ciuic_hook._runtime.batches import FEATURE as _BATCHES
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.position import random_state, set_random_state
 from ciuic_hook._runtime.snapshots.capture import replaced
-from ciuic_hook.adapters._state.identity import is_search, of_lightning
+from ciuic_hook.adapters._state.identity import is_search, of_lightning, searched_rates
 from ciuic_hook.adapters._state.lightning import PREFIX, LightningProgram, add_supplement, checkpoint_path
 from ciuic_hook.adapters._state.weights import SUPPLEMENT
 from ciuic_hook.patching import _wrap_all
@@ -144,6 +144,9 @@ class _Fit:
     def __init__(self, trainer: Any, training: Resumable, *, automatic: bool) -> None:
         self.training, self.program = training, LightningProgram(trainer)
         self.snapshots = snapshots = training.open(self.program)
+        if (rates := searched_rates(trainer)) and training.checker.keeps_changes:
+            training.checker.keeps_changes = False  # another result of the search is not the user's change
+            attempt("restoring a searched rate", self.program.keep_rates, rates, training.checker.private)
         own = (snapshots and snapshots.path) or (training.save and training.save.path)
         self.checkpoint = own if own and automatic else ""
         self.validated = False  # after the current batch

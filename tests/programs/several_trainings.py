@@ -62,6 +62,8 @@ def lightning(name, model, data, rate, folder):
         def training_step(self, batch, _):
             if not searching:
                 reach(name, self.global_step)
+                if SHAPE == "tuned" and self.global_step == 7:  # as a hand-written schedule does
+                    self.optimizers().param_groups[0]["lr"] = self.lr / 2
             return self.model(**batch)["loss"]
 
         def configure_optimizers(self):
