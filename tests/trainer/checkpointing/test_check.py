@@ -216,9 +216,9 @@ def test_the_supervisor_falls_back_to_disk_or_stops_with_the_snapshot_written(ha
     run.wait(lambda: run.history().state.final, "the end")
     resumes = [(event.tier, event.step) for event in run.events(GenerationResumed)][1:]
     assert not run.directory.metrics_of(1, 2).exists()
+    assert manifest.examine(run.directory.checkpoint(step, 1, 1), deep=True).valid
     if step == 2:
         assert resumes == [("memory", 2)]
-        assert manifest.examine(run.directory.checkpoint(2, 1, 1), deep=True).valid
     else:
-        assert (resumes, run.history().state) == ([("memory", 6), ("disk", 4)], "completed")
-        assert checks(run.directory, 3) == [Check(4)]
+        assert (resumes, run.history().state) == ([("memory", 6), ("disk", 6)], "completed")
+        assert checks(run.directory, 3) == [Check(6)]
