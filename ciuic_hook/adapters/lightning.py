@@ -21,8 +21,9 @@ from ciuic_hook._runtime.batches import FEATURE as _BATCHES
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.position import random_state, set_random_state
 from ciuic_hook._runtime.snapshots.capture import replaced
-from ciuic_hook.adapters._state.identity import is_search, of_lightning, searched_rates
+from ciuic_hook.adapters._state.identity import is_search, of_lightning
 from ciuic_hook.adapters._state.lightning import PREFIX, LightningProgram, add_supplement, checkpoint_path
+from ciuic_hook.adapters._state.searches import keep_rates, pending_resume, record_search
 from ciuic_hook.adapters._state.weights import SUPPLEMENT
 from ciuic_hook.patching import _wrap_all
 from ciuic_hook.resume._checking import FEATURE as _CHECKING
@@ -40,6 +41,7 @@ from ciuic_progress import Phase
 _FEATURE = "Lightning progress"
 _RESUMING = "resuming Lightning"
 _TEMPORARY = (".lr_find", ".scale_batch_size")  # the Tuner's snapshots
+_SEARCHES = "following Lightning's searches"
 _SAVES = "recording Lightning's saves"
 _EACH_STEP = {"on_train_batch_start", "on_train_batch_end"}
 _RARE = {"on_train_epoch_start", "on_train_epoch_end", "on_validation_end", "on_train_end", "on_fit_end"}
@@ -67,7 +69,7 @@ class _Listener:
     def __init__(self, progress: Training, trainer: Any) -> None:
         self.progress, self.trainer, self.step = progress, trainer, 0
         self.request: saving.SaveRequest | None = None
-        self.leaving = False
+        self.leaving = self.searching = False
 
     @classmethod
     def open(cls, trainer: Any) -> _Listener | None:
@@ -81,7 +83,9 @@ class _Listener:
 
     def before(self, event: str, arguments: tuple[Any, ...]) -> None:
         trainer = self.trainer
-        if event == "on_train_start":
+        if self.searching:  # its steps are undone afterwards
+            self.progress.enter(Phase.EVALUATE)
+        elif event == "on_train_start":
             self.step = trainer.global_step
             self.progress.begin(self.step, _total(trainer))
             if self.request is not None:
@@ -99,11 +103,13 @@ class _Listener:
             self.progress.enter(phase)
 
     def after(self, event: str) -> None:
-        if event in _PHASES and (phase := _PHASES[event][1]) is not None:
+        if not self.searching and event in _PHASES and (phase := _PHASES[event][1]) is not None:
             self.progress.enter(phase)
 
     def checkpoint_due(self) -> str:
         """Where to save now; empty if not. Never in the middle of accumulated batches, or after the last step."""
+        if self.searching:
+            return ""
         trainer = self.trainer
         previous, self.step = self.step, trainer.global_step
         if self.request is None or self.step == previous or 0 <= trainer.max_steps <= self.step:
@@ -144,9 +150,6 @@ class _Fit:
     def __init__(self, trainer: Any, training: Resumable, *, automatic: bool) -> None:
         self.training, self.program = training, LightningProgram(trainer)
         self.snapshots = snapshots = training.open(self.program)
-        if (rates := searched_rates(trainer)) and training.checker.keeps_changes:
-            training.checker.keeps_changes = False  # another result of the search is not the user's change
-            attempt("restoring a searched rate", self.program.keep_rates, rates, training.checker.private)
         own = (snapshots and snapshots.path) or (training.save and training.save.path)
         self.checkpoint = own if own and automatic else ""
         self.validated = False  # after the current batch
@@ -156,6 +159,11 @@ class _Fit:
         self._begun = self._checked = self._has_metrics = False
         self.batches = training.follow_batches(self.program.loader, lambda: trainer.global_step)
         self.skipping = False  # the current batch
+        attempt(_SEARCHES, self.keep_rates)
+
+    def keep_rates(self) -> None:
+        if not self._begun:
+            self.program.rates = keep_rates(self._trainer.lightning_module, self.training.checker)
 
     def begin(self, *, trains: bool) -> None:
         """After the callbacks that begin the training, or in their place."""
@@ -253,7 +261,14 @@ def _begin_epoch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwarg
     if fit is not None and fit.is_unannounced:
         undo = attempt(_CHECKING, fit.program.undo_for_hooks, fit.loaded)
         calls = sys.modules[type(loop).__module__].call
-        calls._call_callback_hooks(trainer, "on_train_epoch_start")  # noqa: SLF001
+        rest = loop.batch_progress.current.ready  # a second search would use up the rest of the epoch
+        others = [item for item in trainer.callbacks if not (rest and hasattr(item, "_early_exit"))]
+        with (
+            replaced(trainer, callbacks=others)
+            if len(others) < len(trainer.callbacks)
+            else contextlib.nullcontext()
+        ):
+            calls._call_callback_hooks(trainer, "on_train_epoch_start")  # noqa: SLF001
         calls._call_lightning_module_hook(trainer, "on_train_epoch_start")  # noqa: SLF001
         if loop.batch_progress.current.ready:  # or else a new epoch begins
             attempt(_CHECKING, undo)
@@ -326,6 +341,24 @@ def _new_metric(original: Callable[..., None], metric: Any, /, *args: Any, **kwa
         attempt("restoring the epoch's metrics", fit.program.continue_total, metric)
 
 
+def _search(original: Callable[..., Any], finder: Any, /, trainer: Any, *args: Any, **kwargs: Any) -> Any:
+    """Within a real fit, a search runs the same loop, but its steps are neither checked, counted nor saved."""
+    within = not getattr(finder, "_early_exit", False)
+    fit, listener = (_fits.pop(id(trainer), None), _Listener.active) if within else (None, None)
+    put_back = attempt(_SEARCHES, pending_resume, trainer) if fit and fit.checkpoint else None
+    try:
+        with replaced(listener, searching=True) if listener else contextlib.nullcontext():
+            return original(finder, trainer, *args, **kwargs)
+    finally:
+        attempt(_SEARCHES, record_search, finder)
+        if put_back is not None:
+            attempt(_SEARCHES, put_back)
+        if fit is not None:
+            _fits[id(trainer)] = fit
+            fit.program.keep_iterator()
+            attempt(_SEARCHES, fit.keep_rates)
+
+
 @cache
 def instrument(module: Any) -> None:
     """`module` defines the Trainer. Unlike `fit`, `_run` runs in the ranks that a strategy spawns."""
@@ -348,6 +381,11 @@ def instrument(module: Any) -> None:
     _wrap_all(fit_loop, {"run": _run_loop, "on_run_start": _begin_training, "on_advance_end": _end_epoch})
     if hasattr(evaluation := vars(module).get("_EvaluationLoop"), "increment_progress_to_evaluation_end"):
         _wrap_all(evaluation, {"increment_progress_to_evaluation_end": _skip_validation})
+    callbacks = sys.modules[module.__package__.replace(".trainer", ".callbacks")]
+    if hasattr(callbacks, "LearningRateFinder"):
+        _wrap_all(
+            callbacks, {"LearningRateFinder.lr_find": _search, "BatchSizeFinder.scale_batch_size": _search}
+        )
     results = sys.modules[f"{module.__package__}.connectors.logger_connector.result"]
     _wrap_all(results, {"_ResultMetric.__init__": _new_metric})
     loops = sys.modules.get(module.__package__.replace(".trainer", ".loops.training_epoch_loop"))

@@ -39,6 +39,7 @@ class Checker:
         self.saved: dict[str, Any] = {}  # what was recorded with the state that is loaded
         self.earlier: dict[str, Any] = {}  # with the program's own newest checkpoint, if that is another
         self.automatic = self.keeps_changes = True
+        self.ignores_rate = False  # another learning rate is not the user's change
         self._state: State | None = None
         self._settings: Groups | None = None
         self._numbers: Groups = []
@@ -168,6 +169,8 @@ class Checker:
         )
         if record := self.saved.get(_RECORD):
             optimizers, settings = program.optimizers(), (record["settings"], self._settings or [])
+            for old, new in zip(*settings) if self.ignores_rate else ():
+                new.update({key: old[key] for key in old.keys() & {"lr"}})
             lost, changed = optimizers.compare(record["optimizers"]), changed_settings(*settings)
             if self.restores and not lost and "later" in record:
                 optimizers.set_numbers(record["later"])

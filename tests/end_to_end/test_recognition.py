@@ -43,7 +43,6 @@ def assert_only_two_steps_repeat(harness, run):
         ("loop folds", 1),
         ("loop reordered", 1),
         ("lightning folds", 1),
-        ("lightning tuned", 1),
         ("trainer folds", 2),
         ("trainer ensemble", 1),
         ("trainer reordered", 1),
@@ -59,6 +58,27 @@ def test_the_order_of_trainings_does_not_matter(harness, shape, ranks):
 @pytest.mark.parametrize("shape", ["trainer stages", "loop stages", "loop adjusted"])
 def test_unseeded_weights_or_data_and_a_new_folder_make_no_new_training(harness, shape):
     assert_only_two_steps_repeat(harness, kill(harness, shape)[0])
+
+
+@pytest.mark.parametrize("memory", ["false", "true"])
+@pytest.mark.parametrize("shape", ["tuned", "rate_finder", "epoch_finder", "size_finder"])
+def test_a_search_is_no_part_of_the_training(harness, shape, memory):
+    settings = (f"checkpoint.memory={memory}", "checkpoint.memory_interval_steps=1")
+    run, control = kill(harness, f"lightning {shape}", *settings)
+    run.wait_for_end()
+    assert result(harness.project) == control()
+    assert (harness.project / "steps").read_text().split().count("b4") == (1 if memory == "true" else 2)
+    assert " is off in process " not in run.log()
+    assert not run.status()["resume_problem"]
+
+
+def test_a_rate_may_be_changed_if_the_search_repeats_its_result(harness):
+    run, _ = kill(harness, "lightning edited", "supervisor.max_failures=1")
+    run.wait_for_end("failed")
+    (harness.project / "faster").touch()
+    harness.ciuic("resume", run.id)
+    assert_only_two_steps_repeat(harness, run)
+    assert "final rate 0.01\n" in run.log()
 
 
 def test_a_person_may_change_an_argument(harness):

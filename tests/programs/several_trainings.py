@@ -12,6 +12,7 @@ import torch
 
 FRAMEWORK, SHAPE = sys.argv[1:]
 RESULT, STEPS = Path("result.json"), Path("steps")
+SEARCHES = {"tuned", "edited", "rate_finder", "epoch_finder", "size_finder"}
 RESTARTED = STEPS.exists()
 results = json.loads(RESULT.read_text()) if RESULT.exists() else {}
 
@@ -57,24 +58,44 @@ def lightning(name, model, data, rate, folder):
     class Module(pl.LightningModule):
         def __init__(self, lr):
             super().__init__()
-            self.model, self.lr = model, lr
+            self.model, self.lr, self.batch_size = model, lr, 8
 
         def training_step(self, batch, _):
-            if not searching:
+            if self.trainer.checkpoint_callbacks:  # a search removes them
                 reach(name, self.global_step)
-                if SHAPE == "tuned" and self.global_step == 7:  # as a hand-written schedule does
+                if SHAPE in SEARCHES and self.global_step == 7:  # as a hand-written schedule does
                     self.optimizers().param_groups[0]["lr"] = self.lr / 2
             return self.model(**batch)["loss"]
 
         def configure_optimizers(self):
             return torch.optim.Adam(self.parameters(), self.lr)
 
-    module, loader = Module(rate), torch.utils.data.DataLoader(data, 8)
-    fitter = pl.Trainer(accelerator="cpu", max_epochs=2, logger=pl.loggers.CSVLogger(folder or "out"))
-    if searching := SHAPE == "tuned":
-        pl.tuner.Tuner(fitter).lr_find(module, loader, num_training=4, update_attr=False)
-        module.lr, searching = rate * (1 + RESTARTED), False
-    fitter.fit(module, loader)
+        def train_dataloader(self):
+            samples = data if self.trainer.checkpoint_callbacks else data * 4  # enough for a suggestion
+            return torch.utils.data.DataLoader(samples, self.batch_size, shuffle=SHAPE in SEARCHES)
+
+    class EachEpoch(pl.callbacks.LearningRateFinder):
+        def on_fit_start(self, *_):
+            pass
+
+        def on_train_epoch_start(self, trainer, module):
+            self.lr_find(trainer, module)
+
+    module, logger = Module(rate), pl.loggers.CSVLogger(folder or "out")
+    search = (rate / 10, rate * (1 + (RESTARTED and SHAPE != "edited")), 16, "linear", None)
+    finder = {
+        "rate_finder": pl.callbacks.LearningRateFinder(*search),
+        "epoch_finder": EachEpoch(rate / 10, rate, *search[2:]),
+        "size_finder": pl.callbacks.BatchSizeFinder(steps_per_trial=2, init_val=4, max_trials=2),
+    }.get(SHAPE)
+    fitter = pl.Trainer(accelerator="cpu", max_epochs=2, logger=logger, callbacks=finder)
+    if SHAPE in {"tuned", "edited"}:
+        names = ("min_lr", "max_lr", "num_training", "mode", "early_stop_threshold")
+        pl.tuner.Tuner(fitter).lr_find(module, **dict(zip(names, search, strict=True)))
+    if Path("faster").exists():
+        module.lr = 0.02
+    fitter.fit(module, None if SHAPE in SEARCHES else torch.utils.data.DataLoader(data, 8))
+    print("final rate", fitter.optimizers[0].param_groups[0]["lr"])
 
 
 def loop(name, model, data, rate, folder):
@@ -140,4 +161,4 @@ def adjusted():
     train("b", Regression(), data=int(RESTARTED), rate=0.02 if Path("faster").exists() else 0.01)
 
 
-globals()[SHAPE]()
+globals()["tuned" if SHAPE in SEARCHES else SHAPE]()

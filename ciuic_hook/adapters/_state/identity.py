@@ -42,7 +42,6 @@ _CLOCK = re.compile(r"(1[7-9]|2\d)\d{8}(\d{3})*(\.\d+)?")
 _SCALARS = (Number, str, bytes, PurePath, Enum, type(None))
 _trained: WeakValueDictionary[int, Any] = WeakValueDictionary()
 _searched: set[str] = set()  # arguments that Lightning's Tuner sets
-_rates: set[str] = set()  # attributes that Lightning's search for a learning rate sets
 _filled: set[tuple[type, str]] = set()  # attributes of data sets that were empty before a training
 
 
@@ -90,19 +89,14 @@ def of_torchtitan(trainer: Any, folder: str, size: int) -> Identity:
 
 def is_search(trainer: Any) -> bool:
     """Whether this fit is one of Lightning's Tuner. What it finds may differ at each start."""
-    finders = [found for item in trainer.callbacks if (found := _stored(item)).get("_early_exit")]
-    for finder in finders:
-        name = finder.get("_batch_arg_name") or finder.get("_attr_name")
-        _searched.update([name] if name else ["lr", "learning_rate"])
+    finders = [item for item in trainer.callbacks if _stored(item).get("_early_exit")]
+    _searched.update(*map(searched_names, finders))
     return bool(finders)
 
 
-def searched_rates(trainer: Any) -> set[str]:
-    """The names of the learning rate, if this fit or an earlier one searches for it."""
-    for finder in map(_stored, trainer.callbacks):
-        if "_early_exit" in finder and (name := finder.get("_attr_name")) is not None:
-            _rates.update([name] if name else ["lr", "learning_rate"])
-    return _rates
+def searched_names(finder: Any) -> list[str]:
+    name = vars(finder).get("_batch_arg_name") or vars(finder).get("_attr_name")
+    return [name] if name else ["lr", "learning_rate"]
 
 
 def _identify(given: dict[str, Any], owners: list[Any], data: Any, folder: str, size: int) -> Identity:

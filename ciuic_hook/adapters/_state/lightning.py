@@ -55,7 +55,7 @@ class LightningProgram(Program):
         self._trainer, self.device = trainer, trainer.strategy.root_device
         self.position = Position(self._is_train_loader)
         self._restored: dict[str, Any] = {}
-        self._rates: dict[str, float] = {}
+        self.rates: dict[str, Any] = {}  # see `keep_rates`
         follow(sys.modules["torch"].utils.data.DataLoader)
 
     def path(self, step: int) -> str:
@@ -135,20 +135,11 @@ class LightningProgram(Program):
                     del values[name]
         return {"": checkpoint} if self._trainer.is_global_zero else {}
 
-    def keep_rates(self, names: Collection[str], private: dict[str, Any]) -> None:
-        """Before the optimizers exist: give these attributes the values with which the first start began."""
-        module, first = self._trainer.lightning_module, private.get("rates", {})
-        for place, values in {"model": vars(module), "hparams": module.hparams}.items():
-            for name in names:
-                if isinstance(values, dict) and isinstance(values.get(name), float):
-                    key = f"{place}.{name}"
-                    values[name] = self._rates[key] = first.get(key, values[name])
-
     def private(self) -> dict[str, Any]:
         trainer, loaders = self._trainer, self._loaders
         found: dict[str, Any] = {"random": random_state(), "ended": trainer.is_last_batch}
         found["metrics"] = dict(trainer._logger_connector._callback_metrics)  # noqa: SLF001
-        found["totals"], found["rates"] = {}, self._rates
+        found["totals"], found["rates"] = {}, self.rates
         for key, item in trainer.fit_loop.epoch_loop._results.items():  # noqa: SLF001
             if not item.is_tensor or not item.meta.on_epoch or item.has_reset:
                 continue
@@ -180,6 +171,11 @@ class LightningProgram(Program):
         if private.get("ended"):
             set_random_state(private["random"])
             set_order(self._loaders, private.get("order", ()))
+
+    def keep_iterator(self) -> None:
+        """A search between two epochs has made the next one's iterator, as it did before the restart."""
+        if self._restored.get("ended"):
+            self._restored = {}
 
     def before_epoch(self, *, rest: bool) -> None:
         """When nothing else comes before the next batch. `rest`: Lightning only completes the saved epoch."""
