@@ -198,6 +198,7 @@ ON_GPU = list(product(["gpu_bench"], STAGES, ["plain", "offload", "fp16"]))
         default=[("gpu_bench", 3, "plain")],
     ),
 )
+@pytest.mark.timeout(900)  # compiling with an empty cache takes minutes
 def test_checks_change_neither_the_numbers_nor_the_random_state(request, device, stage, variant):
     outcomes = []
     for mode in ("off", "replace"):
