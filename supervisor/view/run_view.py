@@ -116,6 +116,8 @@ class RunView:
         """When the current state or trouble began."""
         if stall := self.stall:
             return self.at - stall["idle_s"]
+        if self.trouble == VerdictKind.STOPPED:
+            return self.at - float(self.verdict.limits["idle_s"])
         history = self.history if self.state_recorded else replace(self.history, state_at=0.0)
         return since_of(history, self.observation, self.verdict, self.at)
 
@@ -264,7 +266,8 @@ class RunView:
 
     @cached_property
     def time(self) -> LostTime:
-        return lost_time(self.history, self.observation, self.at, stalled=self.stall is not None)
+        stalled = self.trouble in {VerdictKind.STALLED, VerdictKind.STOPPED}
+        return lost_time(self.history, self.observation, self.at, stalled=stalled)
 
     @property
     def ettr(self) -> float | None:

@@ -1,7 +1,7 @@
 """The timeline of a run: one sentence per event, with its time and reason."""
 
 import re
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
@@ -59,7 +59,7 @@ def story(events: Iterable[ev.Event], language: str = "en") -> list[str]:
     own = any(isinstance(event.body, ev.CheckpointSeen) and event.body.stamp for event in events)
     for event in in_order(that_count(events, fates.refused)):
         history = _replayed(history, event) if isinstance(event.body, _CONTEXT) else history
-        tell = fates.told if isinstance(event.body, ev.AlertQueued) else DESCRIPTIONS.get(type(event.body))
+        tell = fates.description(event.body)
         if tell is not None and not (isinstance(event.body, ResumeChecked) and event.body.at in resumes):
             at = datetime.fromtimestamp(time_of(event), UTC).strftime("%Y-%m-%d %H:%M:%S")
             known = event.body.reason if isinstance(event.body, ev.Judged) else known
@@ -175,6 +175,15 @@ class _Fates:
 
     left: frozenset[str]
     refused: Mapping[str, str]
+    failed: frozenset[tuple[str, str]]  # at least once; by id and receiver
+
+    def description(self, body: ev.Body) -> Callable[[Any], str] | None:
+        """A delivery has a line of its own only after a failure."""
+        if isinstance(body, ev.AlertDelivered) and any(
+            (name, body.receiver) in self.failed for name in (body.id, *body.also)
+        ):
+            return lambda _: Message("event.delivered_late")
+        return self.told if isinstance(body, ev.AlertQueued) else DESCRIPTIONS.get(type(body))
 
     def told(self, body: Any) -> str:  # an AlertQueued
         """Whether the alert was sent, and if not, why."""
@@ -189,19 +198,20 @@ class _Fates:
 
 
 def _fates(bodies: Iterable[ev.Body]) -> _Fates:
-    left: set[str] = set()
+    sent: dict[tuple[str, str], bool] = {}  # by id and receiver; a try counts until its failure is known
+    failed: set[tuple[str, str]] = set()
     refused: dict[str, str] = {}
     for body in bodies:
-        match body:
-            case ev.AlertTried() | ev.AlertDelivered():
-                left |= {body.id, *body.also}
-            case ev.AlertFailed(permanent=True):
-                refused |= dict.fromkeys((body.id, *body.also), one_line(body.reason, _SAID_BYTES))
-            case _:
-                pass
-    return _Fates(
-        left=frozenset(left), refused={name: why for name, why in refused.items() if name not in left}
-    )
+        if not isinstance(body, ev.AlertTried | ev.AlertDelivered | ev.AlertFailed):
+            continue
+        for name in (body.id, *body.also):
+            sent[name, body.receiver] = not isinstance(body, ev.AlertFailed)
+            if isinstance(body, ev.AlertFailed):
+                failed.add((name, body.receiver))
+                refused |= {name: one_line(body.reason, _SAID_BYTES)} if body.permanent else {}
+    left = frozenset(name for (name, _), outcome in sent.items() if outcome)
+    refused = {name: why for name, why in refused.items() if name not in left}
+    return _Fates(left=left, refused=refused, failed=frozenset(failed))
 
 
 def that_count(events: Iterable[ev.Event], refused: Container[str]) -> Iterator[ev.Event]:

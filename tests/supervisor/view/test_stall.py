@@ -68,6 +68,16 @@ def test_an_open_stall_counts_as_lost_time_until_training_goes_on() -> None:
     assert build_view(replace(paused(2.0), history=stalled.history)).ettr == 1
 
 
+def test_a_stopped_process_has_its_own_duration_and_counts_as_lost_time() -> None:
+    run = paused(2.0)
+    frozen = worker(1, idle_s=5.0, os_state="T", stopped_s=5.0, source=Source.FRAMEWORK)
+    observation = seen(node(0, worker(0, idle_s=5.0, source=Source.FRAMEWORK)), node(1, frozen))
+    verdict = judge(observation, run.history, run.shown.config, NOW)
+    view = build_view(replace(run, shown=replace(run.shown, observation=observation, verdict=verdict)))
+    assert headline(status_output(view), "en")[0] == "◆ Process stopped"
+    assert (view.since, view.time.lost_s) == (NOW - 5, 5)
+
+
 def test_the_advice_for_a_busy_loop_says_that_the_setting_replaces_the_grace_period() -> None:
     def advice(source: Source, phase: Phase, inactive_s: float) -> str:
         state = {"source": source, "phase": phase, "idle_s": 60.0, "inactive_s": inactive_s}

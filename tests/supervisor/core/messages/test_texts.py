@@ -612,6 +612,17 @@ def test_the_story_says_once_whether_people_were_told(bodies, en, zh) -> None:
         assert line.split("Z  ", 1)[1] == said
 
 
+def test_a_failed_try_is_not_shown_as_sent() -> None:
+    def lines(*later):
+        return [line.split("Z  ")[1] for line in story(events(_queued(), ev.AlertTried(id="a"), *later))]
+
+    outage, delivered = replace(NO_KEY, permanent=False), ev.AlertDelivered(id="b", also=("a",))
+    assert lines(outage)[0] == "Alert pending (info): completed"
+    assert lines(NO_KEY)[0].startswith("Alert not sent")
+    assert lines(outage, delivered)[::2] == ["Alert sent (info): completed", "Alert delivered on a retry"]
+    assert lines(replace(outage, receiver="other"), delivered)[::2] == ["Alert sent (info): completed"]
+
+
 def test_an_overtaken_supervisors_event_is_not_told() -> None:
     found = [
         ev.Event(seq=1, time=1.0, epoch=2, body=ev.StateChanged(state="running", reason="new")),
