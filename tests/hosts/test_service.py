@@ -95,6 +95,7 @@ def test_install_and_doctor_warn_of_what_a_logout_ends(hosts: Hosts, project: Pr
 
     def warnings() -> set[str]:
         said = hosts.run("login", f"ciuic doctor --json --root {project.root}", user=USER, check=False)
+        assert "machine.linger" in said, said  # missing if the probe has timed out
         warned = {check["id"] for check in json.loads(said)["findings"] if check["state"] == "warn"}
         return warned & {"machine.linger", "machine.remove-ipc"}
 
