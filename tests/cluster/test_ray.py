@@ -31,7 +31,7 @@ SMALL = "--num-cpus=1 --object-store-memory=100000000 --node-ip-address=127.0.0.
 SCRIPT = """
 #SBATCH --nodes=2 --ntasks-per-node=1 --cpus-per-task=2
 export RAY_USAGE_STATS_ENABLED=0 RAY_ADDRESS=127.0.0.1:{port} GLOO_SOCKET_IFNAME=lo RAY_TMPDIR={temporary}
-export HOME="$PWD"
+export HOME="$PWD" RAY_worker_niceness=0  # or other tests would starve its workers
 set -e
 {start}
 {python} train.py --until finish {options}
@@ -96,7 +96,7 @@ class Ray:
             assert not history(self.run).state.final, self.project.field.story(self.run)
             return path.exists() and path.read_text().count("\n") >= count
 
-        self.project.until(started, f"{count} starts")
+        self.project.until(started, f"{count} starts", 300)
         found = [list(map(int, line.split())) for line in path.read_text().splitlines()]
         self.project.until(lambda: self.step > found[-1][2] + 12, "steps")
         return found

@@ -68,8 +68,8 @@ class Project:
         )
         return found
 
-    def until(self, condition: Any, what: str) -> None:
-        wait_for(condition, 120, lambda: f"{what}\n{self.field.story(self.run)}")
+    def until(self, condition: Any, what: str, seconds: float = 120) -> None:
+        wait_for(condition, seconds, lambda: f"{what}\n{self.field.story(self.run)}")
 
     def finish(self) -> None:
         (self.path / "finish").touch()
