@@ -40,6 +40,7 @@ SHARDS = {
     "resume-saves": Shard("slow", files("resume", "sharded failing_saves own_loops programs")),
     "runs": Shard("slow", ("end_to_end/",)),
     "runs-id": Shard("slow", files("end_to_end", "run_id several_nodes")),
+    "runs-id-losses": Shard("slow", files("end_to_end", "several_nodes.py::test_ten_random_losses")),
     "runs-numerics": Shard("slow", files("end_to_end", "loss_jump numerics repeating skipping")),
     "runs-programs": Shard(
         "slow", files("end_to_end", "plain_programs program_shapes recognition torchtitan warm")
