@@ -38,6 +38,7 @@ QUICK = (
 )
 # Pure too, but they simulate hours of training.
 LONG = ("tests/supervisor/core/test_runs.py", "tests/supervisor/core/detect/test_healthy_hours.py")
+COLLECTED = pytest.StashKey[list[pytest.Item]]()
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -47,6 +48,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         slow = {"train", "slow", "slurm", "gpu", "netns"} & {mark.name for mark in item.iter_markers()}
         if place.startswith(QUICK) and place not in LONG and not slow:
             item.add_marker(pytest.mark.quick)
+    config.stash[COLLECTED] = list(items)
+
+
+@pytest.fixture
+def collected(pytestconfig):
+    """All tests, including those that `-m` or `-k` deselects."""
+    return pytestconfig.stash[COLLECTED]
 
 
 def pytest_collection() -> None:

@@ -29,6 +29,17 @@ def test_of_another_shard(): assert False
 }
 
 
+def test_no_test_uses_a_fixture_that_is_gone(collected):
+    """Otherwise a slow test would show this only when its shard runs."""
+    missing = [
+        (item.nodeid, name)
+        for item in collected
+        for name in item.fixturenames
+        if name != "request" and name not in item._fixtureinfo.name2fixturedefs
+    ]
+    assert not missing
+
+
 def test_every_prefix_takes_a_file_and_is_listed_once():
     listed = [(shard.suite, prefix) for shard in SHARDS.values() for prefix in shard.prefixes]
     assert len(listed) == len(set(listed))

@@ -10,17 +10,14 @@ import venv
 import pytest
 from packaging.requirements import Requirement
 
-from contract.config import parse
 from contract.installation import _MINIMUM, missing_extra
 from contract.layout import RunDir
 from contract.protocol.metrics import merged
 from contract.states import ExitCode
-from slurm.submission.create import create_run, first_attempt
 from tests.contract.coded import Coded
 from tests.end_to_end.small import SMALL
 from tests.install.environment import CHECKOUT, run
 from tests.matrix import cases
-from tests.waiting import wait_for
 
 PROJECT = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]
 BASE, EXTRAS = PROJECT["dependencies"], PROJECT["optional-dependencies"]
@@ -142,17 +139,13 @@ def test_submit_and_the_trainer_refuse_an_old_library(tmp_path, corpus, package)
 
 @pytest.mark.slow
 @pytest.mark.train
-def test_an_old_library_on_the_node_ends_the_run_without_a_restart(place, tmp_path, corpus):
+def test_an_old_library_on_the_node_ends_the_run_without_a_restart(harness, tmp_path, corpus):
     pretend_installed(tmp_path, "deepspeed", "0.19.3")
-    job = {"executor": "local", "environment": {"PYTHONPATH": str(tmp_path)}}
-    config = parse(
-        {"run": {"steps": 200}, "data": {"path": str(corpus)}, "job": job}, source="recipe", bases=[tmp_path]
-    )
-    first_attempt(started := create_run(config, place.root.path), config)
-    place.supervise()
-    wait_for(lambda: place.facts(started)["state"] == "failed", 120, every_s=1)
-    assert "deepspeed 0.19.3 is installed" in place.facts(started)["reason"]
-    assert len(list(started.path.glob("attempts/*/exits/*"))) == 1
+    started = harness.create(TINY, f"data.path={corpus}", f"job.environment.PYTHONPATH={tmp_path}")
+    harness.supervise()
+    started.wait_for_end("failed")
+    assert "deepspeed 0.19.3 is installed" in started.status()["reason"]
+    assert len(list(started.directory.path.glob("attempts/*/exits/*"))) == 1
 
 
 @pytest.mark.slow
