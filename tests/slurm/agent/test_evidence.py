@@ -414,6 +414,7 @@ time.sleep(600)
 
 @pytest.mark.parametrize("reads", [False, True])
 def test_a_dump_neither_counts_as_work_nor_hides_it(start, reads):
+    pytest.importorskip("torch")  # tests/install runs this file in the base installation
     command = [sys.executable, "-c", DUMPS.format(reads=reads)]
     trial = start(config_of(command=command, job={"ranks_per_node": 1}))
     trial.at_step(0, 1)
