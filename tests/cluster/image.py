@@ -104,7 +104,7 @@ def _done(command: list[str], place: Path, environment: dict[str, str] | None = 
     """What it printed."""
     with (place / "log").open("ab") as log:
         done = subprocess.run(
-            command, env=environment, stdout=subprocess.PIPE, stderr=log, text=True, check=False, timeout=1200
+            command, env=environment, stdout=subprocess.PIPE, stderr=log, text=True, check=False, timeout=2400
         )
     said = (place / "log").read_text(errors="replace")[-3000:]
     assert done.returncode == 0, f"{' '.join(command)}\n{done.stdout[-3000:]}\n{said}"

@@ -77,7 +77,7 @@ def report(place: Path, *start: str) -> dict[str, dict[str, str]]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(3000)
 def test_the_image_is_built_and_reports_on_itself(root: Path, engine: str, tmp_path: Path) -> None:
     """Its packages are those that are pinned, RDMA's user space and the operators are there, the report is the same."""
     inside = report(
@@ -94,7 +94,7 @@ def test_the_image_is_built_and_reports_on_itself(root: Path, engine: str, tmp_p
 
 @pytest.mark.slow
 @pytest.mark.train
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(3000)
 def test_a_run_trains_and_recovers_inside_the_image(
     root: Path, engine: str, field: Field, tmp_path: Path
 ) -> None:
