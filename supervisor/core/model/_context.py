@@ -270,6 +270,10 @@ def runs_mute(observation: Observation, history: History) -> bool:
     workers = [worker for _, worker in observation.workers]
     if not workers or any(has_signal(worker) or is_stopped(worker) for worker in workers):
         return False
+    # A training's first mark can reach the heartbeat before the record that names its source.
+    begins = any(worker.phase.in_step and worker.idle_s <= _MUTE_S for worker in workers)
+    if begins and history.state is not RunState.RUNNING:
+        return False
     if _saved(observation, history) or any(map(knows_step, workers)):
         return True
     if any(worker.source is Source.PROCESS for worker in workers):

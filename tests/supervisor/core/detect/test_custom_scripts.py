@@ -8,13 +8,14 @@ import pytest
 from contract.config import RunConfig
 from contract.journaling import _events as ev
 from contract.journaling.replay import fold
-from contract.states import AgentPhase, Cause, ControlPhase, Phase, Source, VerdictKind
+from contract.states import AgentPhase, Cause, ControlPhase, Phase, RunState, Source, VerdictKind
 from supervisor.core.detect.judge import judge
 from supervisor.core.model._context import is_training
 from supervisor.core.model.metrics_window import Curve, row_from
 from supervisor.core.model.observation import CheckpointLook, ResumeFacts
 from supervisor.core.model.serialization import judgement, observation_from
 from supervisor.core.policy import notices
+from supervisor.core.policy.observed_events import recovered
 from tests.supervisor.core.make import BEGUN, NOW, bare, control, events, exit_of, history, node, seen, worker
 
 UNCOUNTED = fold(events(*(body for body in BEGUN if not isinstance(body, ev.GenerationResumed))))
@@ -190,6 +191,39 @@ def test_a_restart_that_loads_for_minutes_has_not_recovered() -> None:
     assert not trains(command(idle_s=200.0), UNCOUNTED, resume=ResumeFacts(expected=True))
     assert not trains(rank(0, Source.PROCESS, idle_s=200.0), UNCOUNTED)
     assert trains(rank(0, Source.PROCESS, idle_s=2000.0), UNCOUNTED)
+
+
+@pytest.mark.parametrize("framework", ["", "transformers"])
+@pytest.mark.parametrize("resume_step", [None, 301])
+def test_a_resume_step_that_arrives_before_its_source_is_no_recovery(framework, resume_step) -> None:
+    """The step is on the rank's page and the source in its record, and a heartbeat can fall between the two."""
+    resumed = [ev.GenerationResumed(attempt=1, generation=2, step=301)] if resume_step else []
+    past = history(
+        ev.Judged(
+            attempt=1,
+            generation=1,
+            verdict=VerdictKind.CRASHED,
+            cause=Cause.SIGNAL,
+            reason="",
+            signature="",
+            step=302,
+        ),
+        ev.StateChanged(state=RunState.RECOVERING, reason=""),
+        ev.GenerationIntended(attempt=1, generation=2, members=("n0", "n1"), reason=""),
+        *resumed,
+    )
+
+    def outcome(source, **state):
+        ranks = launcher(0, rank(0, source, **state), rank(1, source, **state), generation=2)
+        facts = {"resume_step": resume_step, "resume": ResumeFacts(framework=framework)}
+        observation = seen(ranks, launcher(1, generation=2), generation=2, **facts)
+        return judge(observation, past, config(), NOW).kind, recovered(past, observation, NOW) is not None
+
+    assert outcome(Source.PROCESS, step=301, phase=Phase.DATA) == (VerdictKind.STARTING, False)
+    assert outcome(Source.FRAMEWORK, step=301, phase=Phase.DATA) == (VerdictKind.STARTING, False)
+    # The script has gone on after a training that ended between two heartbeats, with or without a last mark.
+    assert outcome(Source.PROCESS, step=400, phase=Phase.EXIT) == (VerdictKind.HEALTHY, True)
+    assert outcome(Source.PROCESS, step=400, phase=Phase.DATA, idle_s=61.0) == (VerdictKind.HEALTHY, True)
 
 
 def test_long_silence_warns_until_there_is_output_or_a_checkpoint() -> None:
