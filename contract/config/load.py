@@ -23,7 +23,7 @@ from contract.config.recipe.overrides import parse_override
 from contract.config.recipe.ratios import ratio_of, share_of_run, warmup_ratio, with_warmup
 from contract.config.recipe.synonyms import SETTING_FOR
 from contract.config.recipe.text import LimitError, check_limits, file_problem, parse_toml, read_text
-from contract.config.recipe.values import SLURM_ADVICE, coerce
+from contract.config.recipe.values import SLURM_ADVICE, coerce, type_at
 from contract.config.run_config import BETWEEN, RunConfig
 from contract.config.sections.data import in_storage
 from contract.config.sections.job import Job
@@ -107,6 +107,11 @@ def override(value: dict[str, Any], item: str) -> Problem | None:
     table = value
     for name in names[:-1]:
         inner = table.setdefault(name, {})
+        if isinstance(inner, list) and type_at(RunConfig, names):  # a table may stand for a list of one
+            if len(inner) > 1:
+                return Problem(where=where, what=Message("config.several_tables", name=name, key=names[-1]))
+            table[name] = inner or [{}]
+            inner = table[name][0]
         if not isinstance(inner, dict):
             return Problem(where=where, what=Message("config.not_table", name=name))
         table = inner

@@ -267,6 +267,19 @@ def test_settings_of_a_run_change_between_two_attempts(tmp_path: Path) -> None:
         amended(config, ["jobs.nodes=2"], source="r", saved=4)
 
 
+def test_one_setting_of_a_receiver_can_be_changed_as_at_submission(tmp_path: Path) -> None:
+    config = load(_written(tmp_path, GOOD), ["alerts.wecom.key_env=TEAM", "alerts.wecom.language=en"])
+    changes = ["alerts.wecom.language=zh", "alerts.feishu.language=en"]
+    found, _ = amended(config, changes, source="r", saved=4)
+    assert [(item.key_env, item.language) for item in found.alerts.wecom] == [("TEAM", "zh")]
+    assert [item.language for item in found.alerts.feishu] == ["en"]
+    two, _ = amended(config, ['alerts.wecom=[{key_env="A"}, {key_env="B"}]'], source="r", saved=4)
+    with pytest.raises(ConfigError, match=r"set the whole list, as in wecom=\[\{language="):
+        amended(two, changes, source="r", saved=4)
+    with refused(Coded("config.not_table", name="command")):
+        amended(config, ["job.command.first=python"], source="r", saved=4)
+
+
 def test_ranks_that_the_global_batch_does_not_divide_by_are_refused_with_what_would(tmp_path: Path) -> None:
     path = tmp_path / "run.toml"
     path.write_text("[run]\nsteps = 3\n[job]\nranks_per_node = 2\n")
