@@ -124,6 +124,7 @@ class PageReading:
     `spent`: seconds of the worker's life so far, by the word of the phase, for the phases of a step; `wait` is the part
     that it stood in agreements waiting for other ranks, which the phases do not count.
     `save_error`: why the newest checkpoint could not be written, "" when it was, or none was due yet.
+    `marked_at`: the time of the last mark, on the worker's monotonic clock.
     """
 
     pid: int
@@ -139,6 +140,7 @@ class PageReading:
     save_error: str = ""
     has_loss: bool = False
     capabilities: int = 0
+    marked_at: float = field(default=0.0, compare=False)
 
 
 class WorkerPage:
@@ -274,6 +276,7 @@ class WorkerPage:
             save_error=str(saving.get("error", "")),
             has_loss=bool(flags & _HAS_LOSS),
             capabilities=flags & ~_HAS_LOSS,
+            marked_at=ints[_MARKED] / 1e9,
         )
 
     def _sequence(self, region: tuple[int, int]) -> int:

@@ -38,6 +38,7 @@ class WorkerExit:
     stand_in: bool = False  # the command that starts the ranks; `rank` is its node's index
     unrequested: bool = False  # it has exited with 75 although its agent had no signal to save
     batch: str = ""  # a `_batch.Batch` as JSON
+    unnoticed_s: float = 0.0  # it died up to this long before `ended_s`, while its agent did not run
 
     @property
     def what(self) -> str:
@@ -114,4 +115,5 @@ def _exit(item: dict[str, Any]) -> WorkerExit:
         stand_in=bool(item.get("stand_in")),
         unrequested=bool(item.get("unrequested")),
         batch=str(item.get("batch", "")),
+        unnoticed_s=float(item.get("unnoticed_s", 0.0)),
     )

@@ -144,13 +144,14 @@ def aged_by_files(run: RunDir, observation: Observation, config: RunConfig, now:
 
     For people only: one look cannot see a beat move, and an old beat is no sign of life. The time of a file may be
     another host's, so that no action may rest on it (rule 7); of one that lies far ahead the age is as doubtful.
+    A lock does not make a beat recent either: a frozen agent holds its own.
     """
-    if all(seen.moved or seen.alive for seen in observation.nodes):
+    if all(seen.moved for seen in observation.nodes):
         return observation
     place, limit = run.attempt(observation.attempt), silent_limit_s(config, observation.lag_s)
     found = []
     for seen in observation.nodes:
-        if seen.moved or seen.alive or seen.beat is None:
+        if seen.moved or seen.beat is None:
             found.append(seen)
             continue
         try:
@@ -160,7 +161,7 @@ def aged_by_files(run: RunDir, observation: Observation, config: RunConfig, now:
             continue
         fresh = age <= limit
         silent_s = seen.silent_s if fresh else max(age, seen.silent_s)
-        found.append(replace(seen, silent_s=silent_s, moved=fresh))
+        found.append(replace(seen, silent_s=silent_s, moved=fresh and not seen.alive))
     return replace(observation, nodes=tuple(found))
 
 

@@ -1,6 +1,9 @@
 """A frozen agent cannot report that its rank has died, and the other ranks only see a lost peer."""
 
+import os
+import signal
 import sys
+import time
 
 import pytest
 
@@ -25,3 +28,29 @@ def test_a_crash_below_a_frozen_agent_is_recovered(harness):
     failure = run.events(ev.Judged)[0]
     assert (failure.verdict, failure.nodes) == ("node-lost", (beat.node,))
     assert run.events(ev.GenerationResumed)[-1].step >= 2
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    "launcher", [(), ("-m", "torch.distributed.run", "--standalone")], ids=["python", "torchrun"]
+)
+def test_a_crash_below_the_only_agent_is_unknown_until_it_runs_again(harness, launcher):
+    (harness.project / "train.py").write_text(LOOP)
+    gate = harness.gate(3)
+    settings = ["job.nodes=1", "job.ranks_per_node=1", "monitor.hang_floor_s=300"]
+    run = harness.run(sys.executable, *launcher, "train.py", settings=settings)
+    harness.supervise()
+    run.wait_at(gate)
+    (beat,) = run.heartbeats()
+    freeze(beat.pid)
+    gate.kill()
+    killed_at = time.monotonic()
+    run.wait_for_state("unknown")
+    assert "no heartbeat" in run.status()["reason"]
+    dead_s = time.monotonic() - killed_at
+    os.kill(beat.pid, signal.SIGCONT)
+    run.wait_for_end()
+    (recovery,) = run.events(ev.Recovered)
+    assert (recovery.attempt, recovery.generation) == (1, 2)
+    assert recovery.detect_s >= dead_s

@@ -18,7 +18,7 @@ from contract.states import Phase, Source
 from slurm.agent.containment import contained
 from slurm.agent.workers.activity import Doing, Effort
 from slurm.agent.workers.output import WorkerOutput
-from slurm.process_tree import catches
+from slurm.process_tree import catches, read_process
 
 _PATIENCE_S = 30.0  # for a program that is starting and will catch SIGUSR1 soon
 _TRACED_S = 10.0  # longer than a stack dump pauses a process
@@ -93,6 +93,8 @@ class Watched:
     inner: int = 0  # the program's pid, where `pid` is a wrapper around it
     last_inner: int = 0  # the same, kept after it has gone
     recorder: Path | None = None  # the page after which NCCL names its files, if not its own
+    read_at: float = math.inf  # when its page was last read
+    unnoticed_s: float = 0.0  # as in `WorkerExit`
 
     @property
     def alive(self) -> bool:
@@ -118,11 +120,16 @@ class Watched:
         self.effort = Effort()
         self.marks.clear()
         self.moved_at = now
+        if self.alive and self.pid and not ((found := read_process(self.process)) and found.alive):
+            self.unnoticed_s += max(0.0, now - max(self.read_at, self.page.read().marked_at))
+            self.read_at = now
 
     def look(self, now: float) -> bool:
         """Read the page; True if it is news: the first step, a save's end, or another kind of phase."""
         before, self.reading = self.reading, self.page.read()
-        stepped = self.stepped
+        if self.reading.marked_at > self.read_at:  # a wrapper may have gone on to its next program
+            self.unnoticed_s = 0.0
+        stepped, self.read_at = self.stepped, now
         if self.reading.counter != before.counter:
             if self.stepped and not self.was_stopped:
                 word = before.phase.word
@@ -173,6 +180,7 @@ class Watched:
             source=self.position.source,
             stand_in=self.stand_in,
             batch=read_batch(self.page_path, self.rank) if code and not ordered else "",
+            unnoticed_s=round(self.unnoticed_s, 3),
         )
         return self.exit
 

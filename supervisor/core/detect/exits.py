@@ -227,6 +227,8 @@ def _unsettled(look: Look, failed: list[End]) -> bool:
         for item in failed
     ):
         return True
+    if _heartbeat_due(look, failed):
+        return True
     # A launcher ends its own ranks with SIGTERM when it loses the node that holds the rendezvous.
     joined = executor_of(look.config.job).nodes_join
     ended = {item.node for item in failed if joined and item.code == -signal.SIGTERM}
@@ -237,6 +239,24 @@ def _unsettled(look: Look, failed: list[End]) -> bool:
         return True  # a silent node is the likelier cause; the rule for nodes decides
     all_failed = len(failed) + look.observation.unlisted_ends >= max(look.expected, len(look.members))
     return (bool(ended) or not all_failed) and not _outlived(look, failed)
+
+
+def _heartbeat_due(look: Look, failed: list[End]) -> bool:
+    """An agent that runs again writes its exit record first. Without its heartbeat the node would count as unusable."""
+    seen_s, nodes = look.observation.exits_seen_s, {item.node for item in failed if item.age_s is None}
+    if seen_s is None or seen_s >= _RECORD_S or look.job_over or look.beating:
+        return False
+    return any(
+        seen.node in nodes and seen.moved and seen.alive is not False and not _left(seen)
+        for seen in look.member_nodes
+    )
+
+
+def _unnoticed_s(look: Look, end: End) -> float:
+    """For how long the worker was dead before its agent could notice. A job's suspension is counted separately."""
+    records = (item for item in look.observation.exits if (item.node, item.rank) == (end.node, end.rank))
+    seconds = max((item.unnoticed_s for item in records), default=0.0)
+    return max(0.0, seconds - (look.generation.suspended_s if look.generation else 0.0))
 
 
 def _outlived(look: Look, failed: list[End]) -> bool:
@@ -289,7 +309,7 @@ def _crashed(look: Look, failed: list[End]) -> Verdict:
         step=step,
         signature=why.signature,
         entry=why.entry,
-        detected_s=max(0.0, end.age_s or 0.0),
+        detected_s=max(0.0, end.age_s or 0.0) + _unnoticed_s(look, end),
         lines=end.lines[-8:] or ((end.exception_text,) if end.exception_text else ()),
         limits={
             "record_s": _RECORD_S,

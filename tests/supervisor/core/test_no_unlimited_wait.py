@@ -147,6 +147,21 @@ def test_a_frozen_agent_is_given_up_only_after_a_rank_has_failed(other, silent_s
     assert judge(seen, make.history(), config_of("local", "trainer"), make.NOW).kind is expected
 
 
+@pytest.mark.parametrize(("executor", "alive"), [("local", True), ("slurm", None)])
+@pytest.mark.parametrize(
+    ("silent_s", "seen_s", "expected"),
+    [(300.0, 0.0, VerdictKind.UNKNOWN), (0.0, 0.2, VerdictKind.CRASHED), (306.0, 6.0, VerdictKind.CRASHED)],
+)
+def test_an_exit_record_after_silence_waits_briefly_for_the_heartbeat(
+    executor, alive, silent_s, seen_s, expected
+):
+    nodes = (make.node(number, silent_s=silent_s, alive=alive) for number in (0, 1))
+    seen = make.seen(*nodes, exits=(replace(make.exit_of(0, -9), unnoticed_s=290.0),), exits_seen_s=seen_s)
+    found = judge(seen, make.history(), config_of(executor, "trainer"), make.NOW)
+    assert found.kind is expected
+    assert found.detected_s == (290.0 if found.failed else silent_s)
+
+
 def test_a_job_in_the_queue_is_reported_once_after_a_day():
     world = Frozen(job_state=JobState.PENDING, nodes=(NODES[0],), control=make.control())
     world.history, counts = make.history(), []
