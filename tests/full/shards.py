@@ -31,6 +31,7 @@ SHARDS = {
     "hook-agent": Shard("slow", ("ciuic_hook/", "slurm/")),
     "supervisor": Shard("slow", ("supervisor/",), workers=3),
     "soak": Shard("slow", ("supervisor/service/test_soak", "supervisor/core/detect/test_healthy_hours")),
+    "soak-day": Shard("slow", ("supervisor/service/test_soak.py::test_a_day",), workers=0),
     "trainer": Shard("slow", ("trainer/",)),
     "trainer-checkpoints": Shard("slow", ("trainer/checkpointing/",)),
     "trainer-models": Shard("slow", ("trainer/modeling/", "trainer/finetuning/", "trainer/reshape/")),

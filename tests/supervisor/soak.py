@@ -519,7 +519,7 @@ class Soak:
                 self.hurt(name, site)
             if state.final and state is not RunState.PAUSED:
                 since = self.over_at.setdefault(name, self.clock.now)
-                if self.clock.now - since >= KEPT_S:
+                if self.clock.now - since >= KEPT_S and not calm:  # a new run needs time to start
                     self.close(name, state)
                     self.new_run()
         for kind, at in self.next_common.items():
@@ -554,18 +554,14 @@ class Soak:
             reason = [event.body.reason for event in found if isinstance(event.body, ev.StateChanged)][-1]
             self.trouble.append(f"{site.place.run_id} was given up: {reason}")
 
-    def lost(self, quiet_s: float) -> list[str]:
+    def lost(self) -> list[str]:
         """Runs that should train after a quiet time, and do not."""
         return [
             f"{name}: {state} {self.daemon._runs[name].history.reason}"
             for name in self.sites
             if (state := self.state_of(name))
             not in {RunState.RUNNING, RunState.COMPLETED, RunState.CANCELLED}
-            and self.clock.now - self.made_at(name) > quiet_s / 2
         ]
-
-    def made_at(self, name: str) -> float:
-        return JournalReader(self.sites[name].place.journal).new()[0].time - BEGIN
 
 
 def resident_mb() -> float:
@@ -594,7 +590,7 @@ def soak(folder: Path, hours: float, runs: int, seed: int, tell: Callable[[str],
             marks[hour] = found
             tell(f"hour {hour:g}: {found}, {time.monotonic() - began:.0f} s, {len(field.trouble)} troubles")
             next_mark += min(3600.0, hours * 1800.0)
-    lost = field.lost(quiet_s)
+    lost = field.lost()
     field.stop()
     for name, site in field.sites.items():
         field.count(site, field.state_of(name))

@@ -41,13 +41,13 @@ def test_an_hour_with_faults(runs: int) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(7200)
 def test_a_day_with_faults() -> None:
-    found = soaked(24, 50, 7000)
+    found = soaked(24, 32, 7000)
     nothing_went_wrong(found)
     assert sum(found["faults"].values()) > 1000
     marks = [(float(hour), mark) for hour, mark in found["marks"].items()]
     before = [mark for hour, mark in marks if 12 <= hour < 18]
     last = [mark for hour, mark in marks if hour >= 18]
-    for what, room in (("files", 16), ("threads", 2), ("rss_mb", 10)):
+    for what, room in (("files", 16), ("threads", 2), ("rss_mb", 6.4)):
         most = max(mark[what] for mark in before)
         assert max(mark[what] for mark in last) <= most + room, (
             f"{what}: runs come and go, and so must what they take"
