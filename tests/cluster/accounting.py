@@ -60,19 +60,23 @@ class Accounting:
         )
         self.conf.chmod(0o600)
         (self.directory / "first.sql").write_text(FIRST_STATEMENTS)
-        subprocess.run(
+        done = subprocess.run(
             [
                 "mariadb-install-db",
                 "--no-defaults",
                 f"--datadir={self.directory}/database",
+                f"--tmpdir={self.directory}",  # a starting server deletes all temporary tables in this folder
                 f"--user={user}",
                 "--auth-root-authentication-method=socket",
                 "--skip-test-db",
             ],
-            check=True,
+            check=False,
             capture_output=True,
+            text=True,
             timeout=120,
         )
+        if done.returncode:
+            raise RuntimeError(f"mariadb-install-db failed: {done.stderr}{done.stdout}")
 
     def database_command(self, *, user: str, storage_port: int) -> list[str]:
         """A small server in the foreground, on the loopback only."""
@@ -81,6 +85,7 @@ class Accounting:
             "--no-defaults",
             f"--user={user}",
             f"--datadir={self.directory}/database",
+            f"--tmpdir={self.directory}",
             f"--socket={self.directory}/database.sock",
             f"--pid-file={self.directory}/database.pid",
             "--bind-address=127.0.0.1",
