@@ -339,6 +339,7 @@ class Soak:
         self.said: Counter[str] = Counter()
         self.over_at: dict[str, float] = {}
         self.resume_at: dict[str, float] = {}
+        self.calm = False
         self.stalled_until = 0.0
         self.kill_in: int | None = None
         self.next_common = {name: self._later(mean) for name, mean in COMMON.items()}
@@ -508,6 +509,9 @@ class Soak:
                 site.live()
 
     def step(self, *, calm: bool) -> None:
+        if calm and not self.calm:  # a pause of random length could outlast the simulation
+            self.resume_at.clear()
+        self.calm = calm
         self.agents(STRIDE_S)
         for name, site in list(self.sites.items()):
             state = self.state_of(name)

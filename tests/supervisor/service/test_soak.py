@@ -15,6 +15,7 @@ SOAK = Path(__file__).parents[1] / "soak.py"
 def soaked(hours: float, runs: int, timeout_s: float) -> dict:
     command = [sys.executable, "-P", str(SOAK), "--hours", str(hours), "--runs", str(runs)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=timeout_s, check=False)
+    print(done.stdout)  # pytest shows all figures after a failure
     assert done.returncode == 0, done.stderr[-3000:]
     return json.loads(done.stdout)
 
