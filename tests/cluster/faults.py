@@ -179,27 +179,33 @@ class SupervisorKiller:
     CIUIC_TEST_SEED repeats the moments of a run that failed; each is printed.
     """
 
-    def __init__(self, field: Field) -> None:
+    def __init__(self, field: Field, run: RunDir) -> None:
         seed = int(os.environ.get("CIUIC_TEST_SEED") or random.randrange(10_000))
         print(f"supervisors are killed by CIUIC_TEST_SEED={seed}")
-        self._field, self._chance = field, random.Random(seed)
+        self._field, self._run, self._chance = field, run, random.Random(seed)
         self.kills = 0
 
     @contextlib.contextmanager
     def at_work(self, times: int) -> Iterator[None]:
         """So many kills, some in the first moments of the fault and some while it is being answered."""
         stop = threading.Event()
-        # The first one comes within the second in which no fault is answered yet.
-        pauses = [self._chance.uniform(0.1, 1.0), *(self._chance.uniform(0.1, 4.0) for _ in range(times - 1))]
+        first, later = (
+            self._chance.uniform(0.1, 1.0),
+            [self._chance.uniform(0.1, 4.0) for _ in range(times - 1)],
+        )
+        began, verdicts = time.monotonic(), len(bodies(self._run, ev.Judged))
 
         def kill() -> None:
-            for pause in pauses:
+            # A recovery can take less than a second, so the first kill comes at the verdict at the latest.
+            while time.monotonic() < began + first and len(bodies(self._run, ev.Judged)) == verdicts:
+                time.sleep(0.01)
+            for pause in (0, *later):
                 if stop.wait(pause):
                     return
                 self._field.kill_supervisor()
                 self._field.supervise()
                 self.kills += 1
-                print(f"supervisor killed {pause:.2f} s on")
+                print(f"supervisor killed {time.monotonic() - began:.2f} s after the start")
 
         killer = threading.Thread(target=kill)
         killer.start()

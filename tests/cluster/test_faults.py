@@ -49,7 +49,7 @@ def undisturbed_by_silence(field: Field, run: RunDir) -> None:
 def test_a_run_survives_one_fault_after_the_other(field: Field) -> None:
     field.hold(22)  # all ranks, so that only the signal sets the frozen one apart
     run = training(field, spare_nodes=1)
-    story, killer = [], faults.SupervisorKiller(field)
+    story, killer = [], faults.SupervisorKiller(field, run)
 
     def suffer(fault: Callable[..., faults.Outcome], *others: RunDir, kills: int = 2) -> None:
         calm(field, run)
