@@ -115,6 +115,7 @@ def test_a_trial_says_that_there_was_no_room(bench, ranks):
 
 @pytest.mark.train
 @pytest.mark.slow
+@pytest.mark.timeout(960)  # each trial imports torch and trains two steps
 def test_fit_names_the_largest_that_a_limit_of_memory_allows(bench, corpus, tmp_path):
     """0.75 GiB for one rank: one sample of 1,024 tokens fits, 64 do not."""
     batch = {"global_batch_size": 1, "micro_batch_size": 1, "sequence_length": 1024}
@@ -137,7 +138,7 @@ def test_fit_names_the_largest_that_a_limit_of_memory_allows(bench, corpus, tmp_
             env={**os.environ, "XDG_CACHE_HOME": str(tmp_path)},
             capture_output=True,
             text=True,
-            timeout=280,
+            timeout=900,
             check=False,
         )
 
