@@ -117,7 +117,7 @@ def time_limit(field: Field, run: RunDir, gate: Gate | None = None) -> Outcome:
     at = newest(run)
     with gate.opened_after_signal() if gate else contextlib.nullcontext():
         field.cluster.run("scancel", "--signal=USR1", job_id(run))
-    verdict, back = field.recovered(run, at, 120)
+    verdict, back = field.recovered(run, at, 200)  # a new job imports torch on every node
     assert (verdict.verdict, verdict.cause) == (VerdictKind.SAVED, Cause.TIME_LIMIT)
     assert back.attempt == verdict.attempt + 1
     assert back.repeated_steps == 0, "every rank's save was complete"
