@@ -189,16 +189,16 @@ class SupervisorKiller:
     def at_work(self, times: int) -> Iterator[None]:
         """So many kills, some in the first moments of the fault and some while it is being answered."""
         stop = threading.Event()
-        first, later = (
-            self._chance.uniform(0.1, 1.0),
-            [self._chance.uniform(0.1, 4.0) for _ in range(times - 1)],
-        )
+        first = self._chance.uniform(0.1, 1.0)
+        later = [self._chance.uniform(0.1, 4.0) for _ in range(times - 1)]
         began, verdicts = time.monotonic(), len(bodies(self._run, ev.Judged))
 
+        def first_is_due() -> bool:
+            """At the verdict at the latest: a recovery can take less than a second."""
+            return time.monotonic() >= began + first or len(bodies(self._run, ev.Judged)) > verdicts
+
         def kill() -> None:
-            # A recovery can take less than a second, so the first kill comes at the verdict at the latest.
-            while time.monotonic() < began + first and len(bodies(self._run, ev.Judged)) == verdicts:
-                time.sleep(0.01)
+            wait_for(first_is_due, every_s=0.01)
             for pause in (0, *later):
                 if stop.wait(pause):
                     return
