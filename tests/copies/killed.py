@@ -3,6 +3,7 @@
 copy RUN KIND EPOCH PARENT | copy-in-order … (one request at a time) | restore RUN KIND NAME
 """
 
+import math
 import os
 import sys
 import time
@@ -17,7 +18,8 @@ from contract.copies.rate_limit import Pace
 from contract.copies.s3 import S3Store
 from contract.copies.target import Kind, open_store
 from contract.layout import RunDir
-from supervisor.copies.__main__ import main
+from supervisor.copies import __main__ as command
+from supervisor.copies import copier
 from tests import crash
 
 
@@ -31,10 +33,14 @@ if __name__ == "__main__":
     what, *rest = sys.argv[1:]
     if what == "copy-in-order":
         S3Store.workers = 1
+    # No timed progress report: every run must make the same calls, however slow it is.
+    copier._SAY_S = math.inf
+    # At the lowest priority, the other tests starve a turn for seconds at a time.
+    command._stay_in_the_background = lambda parent: None
     crash.begin()
     if what == "restore":
         code = 0 if restore(RunDir(path=Path(rest[0])), Kind(rest[1]), rest[2], os.environ) else 1
     else:
-        code = main(rest)
+        code = command.main(rest)
     crash.end()
     sys.exit(code)
