@@ -13,7 +13,7 @@ from contract.journaling import _events as ev
 from contract.messages import code_of
 from contract.protocol.heartbeat import read_beat
 from tests.cluster.conftest import bodies, events, history, job_id, members
-from tests.cluster.test_scripts import PYTHON, TASK, TRAIN, Project, project, slow, trained
+from tests.cluster.test_scripts import PYTHON, TASK, TRAIN, Project, alive, project, slow, trained
 from tests.ports import free_ports
 
 __all__ = ["project"]
@@ -206,3 +206,25 @@ def test_the_agent_of_a_cancelled_job_does_not_wait_for_a_step_that_stays_listed
     project.training(1)
     project.field.ciuic("cancel", run.run_id)
     assert [read_beat(path).done_code is not None for path in run.attempt(1).beats.iterdir()] == [True]
+
+
+@slow
+def test_the_agents_srun_ends_with_the_batch_agent(project: Project) -> None:
+    """srun may wait forever for a lost node's task, and `proctrack/linuxproc` does not track a detached process."""
+    tools = project.path / "bin"
+    tools.mkdir()
+    (tools / "srun").write_text(
+        f'#!/bin/sh\necho $$ > "$0.pid"\n{shutil.which("srun")} "$@"\n'
+        'until [ -e "$0.end" ]; do sleep 0.2; done\n'
+    )
+    (tools / "srun").chmod(0o755)
+    run = project.submit(f"#SBATCH -N2\n{TRAIN}\n", PATH=f"{tools}:{os.environ['PATH']}")
+    project.training(1)
+    srun = {"pid": int((tools / "srun.pid").read_text())}
+    try:
+        assert alive(srun)
+        project.field.ciuic("cancel", run.run_id)
+        project.gone()
+        project.until(lambda: not alive(srun), "the end of srun", 45)
+    finally:
+        (tools / "srun.end").touch()

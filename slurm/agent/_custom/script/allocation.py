@@ -2,8 +2,10 @@
 
 import contextlib
 import ctypes
+import fcntl
 import os
 import select
+import signal
 import subprocess
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -97,10 +99,19 @@ def _running(command: list[str]) -> Iterator[None]:
     """Run srun outside this process's tree, which is killed at every restart.
 
     Slurm terminates the step when the batch step ends, so its agents get time to leave by themselves.
+    srun itself may wait forever for a lost node, and `proctrack/linuxproc` does not track it. So the kernel kills
+    its process group when the reading end of the pipe closes, that is when this process ends, even by SIGKILL.
     """
     reader, writer = os.pipe()
     detached = ["/bin/bash", "-p", "-c", '"$@" &', "bash", *command]
-    subprocess.run(detached, env=peers_environment(os.environ), pass_fds=(writer,), check=True)
+    environment = peers_environment(os.environ)
+    shell = subprocess.Popen(detached, env=environment, pass_fds=(writer,), process_group=0)
+    with contextlib.suppress(OSError):  # a sandbox may not have signal-driven I/O
+        fcntl.fcntl(writer, fcntl.F_SETOWN, -shell.pid)
+        fcntl.fcntl(writer, fcntl.F_SETSIG, signal.SIGKILL)
+        fcntl.fcntl(writer, fcntl.F_SETFL, os.O_ASYNC)
+    if shell.wait():
+        raise subprocess.CalledProcessError(shell.returncode, detached)
     os.close(writer)
     yield
     select.select([reader], [], [], _PEERS_LEAVE_S)
