@@ -7,6 +7,7 @@ import hmac
 import json
 import os
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, TypeVar
@@ -58,6 +59,21 @@ class Ranks:
         self.rank, self.size, self.first = rank, size, rank == 0
         self._prefix = f"ciuic/{prefix}/"
         self._store: Any = default_store() if size > 1 else None
+        self.store_gone = False
+
+    def if_reachable(self, exchange: Callable[..., Any], *arguments: Any) -> Any:
+        """The result, or None if the store has died with its launcher. The ranks may well go on training."""
+        if not self.store_gone:
+            try:
+                return exchange(*arguments)
+            except RuntimeError:
+                try:
+                    self.arrival("probe")
+                except RuntimeError:
+                    self.store_gone = True
+                else:
+                    raise
+        return None
 
     @property
     def decides(self) -> bool:

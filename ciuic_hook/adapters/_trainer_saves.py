@@ -7,6 +7,7 @@ import glob
 import os
 import re
 import shutil
+import sys
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
@@ -73,9 +74,11 @@ class Saves:
         self._counts: Counter[int] = Counter()
         self._open: _Save | None = None
         self._step = -1  # of the last complete one
+        self._unconfirmed: tuple[str, int, dict[str, Any]] | None = None  # others may still write
 
     def before_save(self, requested: bool) -> None:
         self.complete()
+        self._unconfirmed = None
         step = self._trainer.state.global_step
         self._counts[step] += 1
         self._open = _Save(step, f"{step}/{self._counts[step]}", requested)
@@ -108,6 +111,8 @@ class Saves:
         state = self._trainer.state
         if event == "on_epoch_end" and self._step == state.global_step and not state.epoch % 1:
             self._training.record(self._program.checkpoint, self._step)  # a resume skips these callbacks
+        if event == "on_step_end" and self._unconfirmed and state.global_step > self._step:
+            self._confirm(*self._unconfirmed)
         if event == "on_save":
             self.complete()
         elif event in _EACH_STEP or event in _RARE:
@@ -123,13 +128,23 @@ class Saves:
         self._program.writes_beside = save.source[BESIDE] = bool(save.beside and _beside(path) - save.beside)
         if not save.whole and (self._program.saves_more() or path != self._program.path(save.step)):
             self._training.record(path, save.step)
-        if (found := self._training.callbacks_done(path, save.key, save.source)) is None:
-            return
-        path, source = found
+        if (found := self._training.callbacks_done(path, save.key, save.source)) is not None:
+            self._report(found[0], save.step, found[1])
+        elif self._training.reports_alone:
+            self._unconfirmed = path, save.step, save.source
+
+    def _confirm(self, path: str, step: int, source: dict[str, Any]) -> None:
+        """A rank takes part in the next step's collectives only after its save. On a GPU they end asynchronously."""
+        self._unconfirmed = None
+        if (cuda := sys.modules["torch"].cuda).is_initialized():
+            cuda.synchronize()
+        self._report(path, step, source)
+
+    def _report(self, path: str, step: int, source: dict[str, Any]) -> None:
         if os.path.exists(os.path.join(path, _STATE)):
             source.update({} if has_optimizer(path) else {WEIGHTS_ONLY: True})
             source.update(attempt(_PLANNING, _plan, self._trainer, os.path.dirname(path)) or {})
-            self._training.saved(path, save.step, shared=self._shared, source=source)
+            self._training.saved(path, step, shared=self._shared, source=source)
         elif len(self._counts) == 1:
             self._training.cannot_resume("no_trainer_state")
 

@@ -246,9 +246,9 @@ class Training:
                 detach(path)
             finally:
                 if key:
-                    self._ranks.publish(f"detached/{key}", None)
+                    self._ranks.if_reachable(self._ranks.publish, f"detached/{key}", None)
         elif key and not self._ranks.decides:
-            self._ranks.receive(f"detached/{key}", _DETACH_S)
+            self._ranks.if_reachable(self._ranks.receive, f"detached/{key}", _DETACH_S)
 
     def record(self, path: str, step: int, *, whole: bool = False) -> dict[str, Any]:
         """On every rank: write its record of the newest save. Returns the source for `saved`."""
@@ -273,7 +273,7 @@ class Training:
         save = replace(self._entry(Kind.SAVED, path, _SAVED), step=step, source=source or {})
         save = replace(save, files=stamps(save.folder, [path]) if shared else {})
         self._job.saved(save)
-        self._newest = save if self._ranks.first and shared else None
+        self._newest, self._key = save if self._ranks.first and shared else None, ""
         old, name = self.save, f"ciuic-{os.path.basename(path)}"
         if (
             old
@@ -288,7 +288,7 @@ class Training:
         save = replace(self._entry(Kind.SAVING, path, _WRITTEN), step=step)
         if self._ranks.first:
             self._newest = replace(save, files=stamps(save.folder, [path]))
-        last = self._ranks.arrives_last(f"written/{key}")
+        last = self._ranks.if_reachable(self._ranks.arrives_last, f"written/{key}")
         if last and not watch.broken and os.path.exists(os.path.join(path, needs)):
             self._job.report(replace(save, files=stamps(save.folder, [path]), source=source))
 
@@ -304,8 +304,13 @@ class Training:
                 replace(save, step=written.step, files=files, source=source),
                 f"saved/{key}",
             )
-        found = self._from_first(f"saved/{key}", {"path": path, "source": source})
+        found = self._ranks.if_reachable(self._from_first, f"saved/{key}", {"path": path, "source": source})
         return None if found is None else (found["path"], found["source"])
+
+    @property
+    def reports_alone(self) -> bool:
+        """On rank 0, once the store is gone: no rank can tell that it is the last one."""
+        return self._ranks.first and self._ranks.store_gone
 
     def _from_first(self, key: str, value: dict[str, Any]) -> dict[str, Any] | None:
         """Rank 0's value on the rank that arrives last, and None on the others. Never waits."""
@@ -328,7 +333,8 @@ class Training:
         save = self._watched(step)
         if save is None or (files := stamps(save.folder, [save.path])) in ({}, save.files):
             return
-        if not self._key or self._ranks.all_arrived(self._key):  # or else the last rank will see the edit
+        # Until all have arrived, whoever reports the save will see the edit.
+        if not self._key or self._ranks.if_reachable(self._ranks.all_arrived, self._key):
             self._newest = replace(save, serial=save.serial + 1, files=files)
             self._job.saved(self._newest)
 

@@ -19,6 +19,11 @@ if "deepspeed" in options:
 
 
 def reach(place):
+    if os.environ.get("LAUNCHER_DIES") == place and rank == 0:
+        launcher = os.getppid()
+        os.kill(launcher, signal.SIGKILL)
+        while os.getppid() == launcher:
+            time.sleep(0.01)
     if os.environ.get("DIE") == place and rank == int(os.environ.get("WORLD_SIZE", "1")) - 1:
         os.kill(os.getpid(), signal.SIGKILL)
 

@@ -40,6 +40,16 @@ def test_two_trainings_in_one_folder_resume_only_from_what_all_their_ranks_finis
     assert not list(starts.run.path.glob("protected/kept"))
 
 
+@pytest.mark.parametrize(("place", "step"), [("step-12", 10), ("save-10", 5)])
+def test_checkpoints_count_after_torchs_store_has_died_with_the_launcher(make_starts, place, step):
+    starts, command = make_starts(), (*TORCHRUN, TRAINER)
+    until_all_exit = ("sh", "-c", '"$@" | cat', "sh")
+    starts.execute(*until_all_exit, *command, LAUNCHER_DIES="first-step-3", DIE=f"first-{place}")
+    code, output = starts.execute(*command)
+    assert code == 0
+    assert re.findall(r"begins at (\d+)", output) == [str(step)] * 2
+
+
 def test_a_new_folder_a_named_checkpoint_and_weights_alone_do_not_hinder_a_resume(make_starts, tmp_path):
     """The run directory is invisible, as in a container."""
     starts, command = make_starts(), (sys.executable, TRAINER, "stamped", "model-only")
