@@ -31,6 +31,7 @@ from supervisor.core.messages._labels import label
 from supervisor.core.messages.legacy import translate_answer
 from supervisor.core.policy.commands.silences import heard
 from supervisor.notify.http import TIMEOUT_S
+from supervisor.service._takeover import Takeover
 from supervisor.service.daemon import make_world
 from supervisor.service.reconcile import Supervision
 
@@ -175,11 +176,15 @@ def _ourselves(
     logged: list[str] = []  # in one iteration; a refusal is printed without them
     own = has_own_supervisor(run)  # its jobs start where its command runs, which may not be here
     world = replace(make_world(leadership, logged.append), dedicated=own, submits=not own)
-    supervision = Supervision(run, world)
+    supervision, takeover = Supervision(run, world), None
     try:
         while time.monotonic() < deadline:
             leadership.check()
             leadership.beat()
+            if own:  # a job on another machine may end meanwhile, and the queue here cannot see that
+                with contextlib.suppress(OSError, ValueError):  # the tick reports a damaged directory
+                    takeover = takeover or Takeover(run)
+                    takeover.poll(watch.history)
             supervision.tick()
             done = watch.look()
             if done is not None and not done.ok:
@@ -231,6 +236,10 @@ class _Watch:
                 case _:
                     pass
         return self._done
+
+    @property
+    def history(self) -> History:
+        return self._history
 
     def meanwhile(self) -> Outcome | None:
         return self._meanwhile(self._history)

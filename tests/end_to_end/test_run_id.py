@@ -19,7 +19,7 @@ from supervisor.adapters.leadership import current_holder
 from tests.harness.harness import TORCHRUN
 from tests.harness.run import Run
 from tests.terminal import CIUIC, Terminal
-from tests.waiting import wait_for
+from tests.waiting import freeze, wait_for
 
 slow = pytest.mark.slow
 # Appends each step to `steps`, and saves every fifth and on the signal that its first argument names.
@@ -150,6 +150,21 @@ def test_only_resume_undoes_a_persons_stop_and_it_trains_nothing_on_another_mach
     assert len(the_run(harness).history().attempts) == 1
     assert harness.container(*command(harness)).exit_code() == 0
     assert steps(harness)[-1] == 19
+
+
+@slow
+def test_a_pause_from_another_machine_completes_although_it_is_the_supervisor_of_a_crashed_job(harness):
+    box, gate = held_at(harness, 7, command(harness))
+    follower, *others = box.processes()
+    (supervisor,) = [item for item in others if "supervisor.service._foreground" in arguments_of(item.pid)]
+    freeze(follower.pid)  # or it would start the next supervisor
+    send(supervisor, signal.SIGKILL)
+    box.kill_rank(gate, 0)
+    paused = harness.ciuic("pause", "job", "--wait=90")
+    assert "executing the request directly" in paused.stderr
+    assert "the run is paused" in paused.stdout
+    send(follower, signal.SIGCONT)
+    assert box.exit_code() == 77
 
 
 @slow
