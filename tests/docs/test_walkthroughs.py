@@ -63,6 +63,7 @@ def follow(name):
     return Path("runs", run)
 
 
+@pytest.mark.timeout(900)
 def test_the_starter_recipe_trains():
     shutil.rmtree("data")
     assert list(follow("init").glob("checkpoints/step-000000100-*"))

@@ -27,6 +27,8 @@ EPISODE = "chaos/test_episodes.py::test_an_episode"
 SHARDS = {
     "default": Shard("default", workers=4),
     "other": Shard("slow"),
+    "docs": Shard("slow", ("docs/",)),
+    "benchmarks": Shard("slow", ("test_benchmarks", "gpu/")),
     "install": Shard("slow", ("install/", "cluster/test_image")),
     "hook-agent": Shard("slow", ("ciuic_hook/", "slurm/")),
     "supervisor": Shard("slow", ("supervisor/",), workers=3),

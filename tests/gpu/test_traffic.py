@@ -61,6 +61,7 @@ def test_a_recipe_fits_and_has_its_documented_traffic(tmp_path, corpus, name):
 
 @pytest.mark.slow
 @pytest.mark.train
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("passes", [1, 2])
 @pytest.mark.parametrize("stage", [1, 2, 3])
 def test_deepspeed_sends_what_the_formula_says(gpu_bench, stage, passes):

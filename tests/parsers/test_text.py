@@ -119,6 +119,7 @@ def test_damaged_text_is_read_or_refused(parse, count):
 
 
 @each_parser
+@pytest.mark.timeout(900)  # `bounded_work` is the check
 @pytest.mark.parametrize("count", [4, pytest.param(150, marks=pytest.mark.slow)])
 def test_repetition_takes_linear_work(parse, count):
     assert not failures(parse, pumped(SAMPLES[parse], count))
