@@ -38,6 +38,7 @@ SHARDS = {
     "trainer-checkpoints": Shard("slow", ("trainer/checkpointing/",)),
     "trainer-models": Shard("slow", ("trainer/modeling/", "trainer/finetuning/", "trainer/reshape/")),
     "trainer-numerics": Shard("slow", ("trainer/optim/", "trainer/test_integrity")),
+    "trainer-healthy": Shard("slow", files("trainer", "integrity.py::test_a_thousand"), workers=3),
     "resume": Shard("slow", ("resume/",)),
     "resume-snapshots": Shard("slow", files("resume", "snapshot")),
     "resume-saves": Shard("slow", files("resume", "sharded failing_saves own_loops programs")),
