@@ -3,6 +3,7 @@
 import compileall
 import contextlib
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -143,6 +144,14 @@ class Hosts:
             timeout=timeout,
             check=False,
         )
+
+    def oom_victims(self, guest: str) -> list[int]:
+        """The processes that the kernel has killed for memory, in order.
+
+        An exiting victim leaves the list of candidates before its memory is free. If another process of the cgroup
+        needs a page in that moment, the kernel kills a second one.
+        """
+        return [int(pid) for pid in re.findall(r"Killed process (\d+) ", self.run(guest, "dmesg"))]
 
     def ssh(self, guest: str, user: str = "root") -> list[str]:
         """The command that logs in. Those of root share one connection."""

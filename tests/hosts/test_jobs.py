@@ -57,16 +57,17 @@ def test_an_oom_kill_is_blamed_on_memory_and_excludes_no_node(
     project.supervise()
     run = project.script()
     rank, at = run.training()[1], run.newest()
-    node, killed = rank["node"], [rank["pid"]]
+    node, expected = rank["node"], [rank["pid"]]
+    agent = decode(hosts.call("server", f"cat {run.path}/attempts/0001/beats/{node}").stdout).pid
     if victims == "rank and agent":  # the kernel then picks the agent first
-        agent = decode(hosts.call("server", f"cat {run.path}/attempts/0001/beats/{node}").stdout).pid
         hosts.run(node, f"choom -n 1000 -p {agent} && choom -n 0 -p {rank['pid']}")
-        killed.append(agent)
+        expected.insert(0, agent)
     hosts.run(node, f"kill -USR2 {rank['pid']}")
     verdict, back = run.recovered(at, 240)
-    assert all(f"Killed process {pid} " in hosts.run(node, "dmesg") for pid in killed)
+    killed = [pid for pid in hosts.oom_victims(node) if pid in (rank["pid"], agent)]
+    assert killed[: len(expected)] == expected
     assert verdict.cause == Cause.HOST_OOM
-    assert back.attempt == (1 if victims == "rank" else 2)
+    assert back.attempt == (2 if agent in killed else 1)
     assert not any(attempt.exclude for attempt in run.bodies(ev.AttemptIntended))
     assert "memory" in run.ciuic("explain")
     run.training()

@@ -30,7 +30,7 @@ def test_a_leak_is_announced_and_its_state_outlives_the_oom_kill(hosts: Hosts, p
     group = f"/sys/fs/cgroup$(sed 's/^0:://; s,/task_.*,,' /proc/{pid}/cgroup)"
     hosts.run(node, f"echo 1 >{group}/memory.oom.group")
     failed = run.until(ev.Judged, warned.seq, START_S)
-    assert f"Killed process {pid} " in hosts.run(node, "dmesg")
+    assert pid in hosts.oom_victims(node)
     (written,) = [seen for seen in run.events(ev.CheckpointSeen) if seen.seq < failed.seq]
     assert written.body.flushed
     assert [item.seq for item in run.events(Warned) if item.seq < written.seq] == [warned.seq]

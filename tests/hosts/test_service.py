@@ -67,7 +67,10 @@ def test_an_oom_kill_in_a_local_job_leaves_the_supervisor(hosts: Hosts, project:
     hosts.run("login", f"kill -USR2 {rank['pid']}")
     verdict, _ = run.recovered(at)
     assert verdict.cause == Cause.HOST_OOM
-    assert systemctl(f"show --value -p MainPID {UNIT}") == str(supervisor["pid"])
+    killed = hosts.oom_victims("login")
+    assert supervisor["pid"] not in killed[: killed.index(rank["pid"])]
+    survived = systemctl(f"show --value -p MainPID {UNIT}") == str(supervisor["pid"])
+    assert survived == (supervisor["pid"] not in killed), "systemd has stopped the unit"
 
 
 @pytest.mark.parametrize("table", ["cron", "scrontab"])

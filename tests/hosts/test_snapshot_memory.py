@@ -155,7 +155,7 @@ def test_snapshots_stay_off_after_an_oom_kill_that_they_caused(
     project.write("gate", "save")
     project.until(lambda: oom_kills(hosts) > kills, "the OOM kill", every_s=0.1)
     hosts.run(NODE, f"kill -CONT {server}")
-    assert f"Killed process {status['ranks'][0]['pid']} " in hosts.run(NODE, "dmesg")
+    assert status["ranks"][0]["pid"] in hosts.oom_victims(NODE)
 
     verdict = run.until(ev.Judged).body
     assert verdict.cause == Cause.HOST_OOM
