@@ -62,7 +62,8 @@ SHARDS = {
     "hosts": Shard("hosts", workers=0),
     "hosts-id": Shard("hosts", files("hosts", "run_id"), workers=0),
     "hosts-machines": Shard("hosts", files("hosts", "machines service"), workers=0),
-    "hosts-memory": Shard("hosts", files("hosts", "memory snapshot"), workers=0),
+    "hosts-memory": Shard("hosts", files("hosts", "memory snapshot_memory"), workers=0),
+    "hosts-snapshots": Shard("hosts", files("hosts", "snapshots"), workers=0),  # on guests without OOM kills
     "kubernetes": Shard("kubernetes", workers=0),
 }
 
