@@ -1,7 +1,8 @@
-"""srun does not report a torchrun that was killed, since its ranks keep the task's output open."""
+"""srun goes on after a torchrun was killed, and does not report it while its ranks keep the task's output open."""
 
 import os
 import signal
+import socket
 import sys
 
 import pytest
@@ -11,6 +12,7 @@ from contract.journaling import _events as ev
 from slurm.process_tree import read_process
 from tests.matrix import cases
 from tests.ports import free_ports
+from tests.waiting import wait_for
 
 LOOP = """
 import ciuic_progress, gate, torch
@@ -27,6 +29,21 @@ SCRIPT = """#!/bin/bash
 srun bash -c 'exec {python} -m torch.distributed.run --nnodes 2 --node_rank $SLURM_NODEID \
   --master_addr 127.0.0.1 --master_port {port} train.py'
 """
+# At the start after `armed` was created, one launcher opens a rendezvous of its own, so that no rank starts.
+LAUNCH = """rank=$SLURM_NODEID port={port}
+if [ $rank = {node} ] && rm armed 2>/dev/null; then
+  rank=0 port={unused}
+  echo $$ > victim
+fi
+exec {python} -m torch.distributed.run --nnodes 2 --node_rank $rank \
+  --master_addr 127.0.0.1 --master_port $port train.py
+"""
+
+
+def launcher_of(pid):
+    launcher = read_process(read_process(pid).parent).parent
+    assert is_launcher(launcher)
+    return launcher
 
 
 @pytest.mark.timeout(600)
@@ -42,8 +59,7 @@ def test_a_dead_launcher_is_the_cause_and_the_restart_is_cold(cluster, harness, 
     run = harness.submit(script, "job.executor=slurm", "monitor.hang_floor_s=300")
     harness.supervise()
     run.wait_at(gate, ranks=2)
-    launcher = read_process(read_process(gate.pid(rank)).parent).parent
-    assert is_launcher(launcher)
+    launcher = launcher_of(gate.pid(rank))
     os.kill(launcher, signal.SIGKILL)
     if with_rank:
         gate.kill(rank=1)
@@ -54,3 +70,36 @@ def test_a_dead_launcher_is_the_cause_and_the_restart_is_cold(cluster, harness, 
     if not with_rank:
         assert f"lost its launcher, torch.distributed.run (pid {launcher})" in failure.reason
         assert failure.nodes == (first.members[rank],)
+
+
+def is_listening(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("node", [0, 1])
+def test_a_launcher_that_dies_before_the_rendezvous_restarts_the_script(cluster, harness, node):
+    (harness.project / "train.py").write_text(LOOP)
+    port, unused = free_ports(2)
+    (harness.project / "launch.sh").write_text(
+        LAUNCH.format(python=sys.executable, node=node, port=port, unused=unused)
+    )
+    (script := harness.project / "job.sbatch").write_text(
+        "#!/bin/bash\n#SBATCH --nodes=2 --ntasks-per-node=1\nsrun bash launch.sh\n"
+    )
+    gate = harness.gate(3, generation=1)
+    run = harness.submit(script, "job.executor=slurm", "monitor.hang_floor_s=300")
+    harness.supervise()
+    run.wait_at(gate, ranks=2)
+    (harness.project / "armed").touch()
+    os.kill(launcher_of(gate.pid(0)), signal.SIGKILL)
+    wait_for(lambda: is_listening(unused), 120)
+    os.kill(int((harness.project / "victim").read_text()), signal.SIGKILL)
+    run.wait_for_end()
+    _, failure = [item for item in run.events(ev.Judged) if item.verdict != "completed"]
+    _, second, third = run.events(ev.GenerationWent)
+    assert (failure.verdict, failure.nodes) == ("crashed", (second.members[node],))
+    assert "SIGKILL" in failure.reason
+    assert (third.attempt, third.warm) == (1, False)

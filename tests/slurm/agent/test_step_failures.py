@@ -53,6 +53,29 @@ def test_a_failed_task_of_a_training_step_counts_while_the_others_hang() -> None
     assert found.crash(script_ended=False) == killed
 
 
+@pytest.mark.parametrize(
+    ("script", "before", "later", "seconds", "counts"),
+    [
+        ("", "launcher", "launcher", 61, True),
+        ("", "launcher", "", 61, True),  # it was this node's launcher that died
+        ("", "", "launcher", 61, True),
+        ("", "launcher", "launcher", 59, False),
+        ("", "", "", 600, False),  # independent tasks
+        ("", "launcher", "ranks", 600, False),  # the others train without it
+        ("", "launcher ranks", "", 600, False),  # the task failed after its training
+        ("until srun train; do :; done", "launcher", "launcher", 600, False),
+    ],
+)
+def test_a_failed_task_counts_if_launchers_wait_for_it(script, before, later, seconds, counts):
+    found, killed = StepFailures(script), reported_failure("srun: error: n2: task 1: Killed")
+    found.started(1, 0, ["train"])
+    for seen in before.split():
+        found.observed(1, launcher=seen == "launcher", ranks=seen == "ranks")
+    found.reported(killed, 100)
+    found.observed(100 + seconds, launcher=later == "launcher", ranks=later == "ranks")
+    assert found.crash(script_ended=False) == (killed if counts else None)
+
+
 def test_steps_beside_the_training_do_not_count() -> None:
     found = StepFailures("")
     for pid, command in enumerate(["server", "train", "monitor"]):

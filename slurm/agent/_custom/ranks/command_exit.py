@@ -11,6 +11,8 @@ from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import Beat
 from contract.states import ExitCode, Phase, Source
 from slurm.agent._custom.ranks.causes import UNSAVED, WELL
+from slurm.agent._custom.ranks.discovery import launcher_in_step
+from slurm.agent._custom.ranks.survey import Survey
 from slurm.agent._custom.ranks.tracker import Rank, RankTracker, dead_launcher
 from slurm.agent._custom.ranks.transcript import Blame, Transcript
 from slurm.agent._custom.script.job import BatchJob
@@ -68,7 +70,7 @@ class CommandExit:
         self._doubt: _Doubt | None = None
         self._doubted: WorkerExit | None = None
         self._uncaught = Path(uncaught_path(str(launch.pages), launch.node))
-        self._trained = False
+        self._trained = self._launched = False
 
     @property
     def doubtful(self) -> bool:
@@ -100,6 +102,14 @@ class CommandExit:
             self._doubt = _Doubt(exit=failure, at=now, witnesses=self._running(peers))
             self._doubted = failure
         return True
+
+    def observe_launchers(self, survey: Survey, peers: Mapping[str, Beat], now: float) -> None:
+        """A step goes on after a task has failed, while the other launchers wait for it without any rank."""
+        if self._batch is not None and self._spans_nodes:
+            self._launched |= any(rank.has_launcher for rank in self._tracker.running)
+            ranks = bool(self._running(peers))
+            launcher = not (ranks or self._launched) and launcher_in_step(survey.programs)
+            self._batch.observed(now, launcher=launcher, ranks=ranks)
 
     def judge(self, commands: Sequence[Worker], peers: Mapping[str, Beat], now: float) -> Judgement:
         """Called each turn until it returns a code."""

@@ -125,6 +125,11 @@ def started_twice(table: Table, programs: Mapping[int, Program], commands: Colle
     return names[0] if len(names) > 1 else ""
 
 
+def launcher_in_step(programs: Mapping[int, Program]) -> bool:
+    """Whether a task of srun runs a launcher such as torchrun."""
+    return any(one.launcher in _PER_NODE and "SLURM_STEP_ID" in one.environment for one in programs.values())
+
+
 def numbered_twice(table: Table, ranks: Mapping[int, int], commands: Collection[int]) -> bool:
     """Whether two of these commands have started a rank of the same number. `ranks`: the numbers by pid."""
     owners: dict[int, set[int]] = {}

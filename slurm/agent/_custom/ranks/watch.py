@@ -481,6 +481,7 @@ class ScriptWatch:
             if not self._group.alive:
                 self.finish(ExitCode.SAVED, now)
             return
+        self._command_exit.observe_launchers(self.survey, self.peers, now)
         verdict = self._command_exit.judge(self.commands, self.peers, now)
         if verdict.code == ExitCode.FINISHED and self._fail_on_nan(now, finished=True):
             return

@@ -1,8 +1,9 @@
 """Decides whether a failed srun step is a crash of the training, without help from the start-up hook. Pure.
 
-A step that was seen to train has crashed as soon as one of its tasks fails. Any other failed step is judged when the
-script has exited with 0: it does not count if the script expects the failure (`srun ... || true`), ended the step
-itself, or went on to train or to run longer steps.
+A step that was seen to train has crashed as soon as one of its tasks fails. So has a step of launchers that start no
+rank after such a failure: they wait for that task at their rendezvous. Any other failed step is judged when the script
+has exited with 0: it does not count if the script expects the failure (`srun ... || true`), ended the step itself, or
+went on to train or to run longer steps.
 """
 
 import re
@@ -20,6 +21,7 @@ _TOLERATED = re.compile(
     r"|\b(?:if|while|until)\s+(?:!\s+)?srun\s(?P<tested>[^\n;]*)"
 )
 _SHELL_SIGNAL = 128
+_RENDEZVOUS_S = 60.0  # an elastic torchrun waits 30 s for further nodes, and then starts without them
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,6 +40,9 @@ class _Step:
     words: Sequence[str] = ()
     ended: float | None = None
     failure: StepFailure | None = None
+    reported_at: float | None = None
+    awaits_ranks: bool = False
+    stuck: bool = False
     trained: bool = False
     excused: bool = False
 
@@ -97,7 +102,16 @@ class StepFailures:
             self._steps.append(_Step(started=at, ended=at, failure=failure, trained=self._trained_unwrapped))
         elif len(self._running) == 1:
             step = next(iter(self._running.values()))
-            step.failure = step.failure or failure
+            if step.failure is None:
+                step.failure, step.reported_at = failure, at
+
+    def observed(self, now: float, *, launcher: bool, ranks: bool) -> None:
+        """`launcher`: a step runs one on this node. `ranks`: some rank runs on any node."""
+        if len(self._running) == 1:
+            step = next(iter(self._running.values()))
+            step.awaits_ranks = not ranks and (launcher or step.awaits_ranks)
+            overdue = step.reported_at is not None and now - step.reported_at > _RENDEZVOUS_S
+            step.stuck = step.awaits_ranks and overdue and not self._is_tolerated(step)
 
     def crash(self, *, script_ended: bool) -> StepFailure | None:
         """The first failure that counts."""
@@ -106,16 +120,19 @@ class StepFailures:
                 continue
             # SIGTERM may come from the script, which only the end of the step tells.
             certain = step.trained and (step.ended is not None or step.failure.code != -signal.SIGTERM)
-            if certain or (script_ended and self._counts(step, self._steps[place + 1 :])):
+            if certain or step.stuck or (script_ended and self._counts(step, self._steps[place + 1 :])):
                 return step.failure
         return None
 
     def _counts(self, step: _Step, later: Sequence[_Step]) -> bool:
-        if step.excused or step.ended is None or any(words <= set(step.words) for words in self._tolerated):
+        if step.excused or step.ended is None or self._is_tolerated(step):
             return False
         after = [other for other in later if other.started >= step.ended]
         around = [other for other in self._steps if other.started < step.ended < (other.ended or 0)]
         return step.ended - step.started >= sum(map(_duration, (*after, *around)))
+
+    def _is_tolerated(self, step: _Step) -> bool:
+        return any(words <= set(step.words) for words in self._tolerated)
 
 
 def _duration(step: _Step) -> float:

@@ -145,6 +145,10 @@ class BatchJob:
                 elif log.streams:
                     log.streams.feed(generation, 0, data, unread)
 
+    def observed(self, now: float, *, launcher: bool, ranks: bool) -> None:
+        """`launcher`: a step runs one on this node. `ranks`: some rank runs on any node."""
+        self._failures.observed(now, launcher=launcher, ranks=ranks)
+
     def failure(self, *, ended: bool = False) -> StepFailure | None:
         """A failed step that counts as a crash. `ended`: the command has exited with 0."""
         if ended:
