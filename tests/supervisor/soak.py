@@ -8,6 +8,7 @@ records, checkpoints and metrics) and the clock. Runs end and new ones come, as 
 """
 
 import argparse
+import ctypes
 import gc
 import json
 import os
@@ -389,6 +390,9 @@ class Soak:
         self.daemon = Daemon(self.root, self.leadership, Options(), self._say, clocks=clocks)
         self.queues = Queues(self.clock.monotonic, slurm=self.cluster)
         self.daemon._world = replace(self.daemon._world, queues=self.queues)
+        # A real restart returns the old process's memory. Here glibc would keep it in the old threads' arenas.
+        gc.collect()
+        ctypes.CDLL(None).malloc_trim(0)
 
     def _say(self, text: str) -> None:
         if "reconciliation failed" in text:
