@@ -30,7 +30,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # run by hand, wit
 from ciuic_hook import lineage
 from tests.cluster import accounting
 from tests.cluster.accounting import Accounting
-from tests.ports import free_ports
+from tests.ports import free_ports, is_listening
 
 PROGRAMS = ("slurmctld", "slurmd", "sbatch", "squeue", "munged")
 PACKAGES = "slurmctld slurmd slurm-client munge"
@@ -251,7 +251,7 @@ class Cluster:
         database = Accounting(directory=self.directory)
         port = database.storage_port
         self._spawn("mariadbd", *database.database_command(user=_user(), storage_port=port))
-        self._wait(lambda: _listens(port), 60, "the database", ["mariadbd"])
+        self._wait(lambda: is_listening(port), 60, "the database", ["mariadbd"])
 
     def start_accounting(self) -> None:
         self._spawn("slurmdbd", "slurmdbd", "-D")
@@ -453,12 +453,6 @@ def _step_daemon(pid: int) -> int:
         parent = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
         return parent if _runs(parent, "slurmstepd") else 0
     return 0
-
-
-def _listens(port: int) -> bool:
-    with socket.socket() as client:
-        client.settimeout(1)
-        return client.connect_ex(("127.0.0.1", port)) == 0
 
 
 def _runs(pid: int, program: str) -> bool:

@@ -2,7 +2,6 @@
 
 import os
 import signal
-import socket
 import sys
 
 import pytest
@@ -11,7 +10,7 @@ from ciuic_hook.lineage import is_launcher
 from contract.journaling import _events as ev
 from slurm.process_tree import read_process
 from tests.matrix import cases
-from tests.ports import free_ports
+from tests.ports import free_ports, is_listening
 from tests.waiting import wait_for
 
 LOOP = """
@@ -70,11 +69,6 @@ def test_a_dead_launcher_is_the_cause_and_the_restart_is_cold(cluster, harness, 
     if not with_rank:
         assert f"lost its launcher, torch.distributed.run (pid {launcher})" in failure.reason
         assert failure.nodes == (first.members[rank],)
-
-
-def is_listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 @pytest.mark.slow
