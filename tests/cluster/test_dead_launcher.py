@@ -9,6 +9,7 @@ import pytest
 from ciuic_hook.lineage import is_launcher
 from contract.journaling import _events as ev
 from slurm.process_tree import read_process
+from tests.cli import Command
 from tests.matrix import cases
 from tests.ports import free_ports, is_listening
 from tests.waiting import wait_for
@@ -20,6 +21,7 @@ torch.distributed.init_process_group("gloo")
 state = ciuic_progress.keep(model=torch.nn.Linear(2, 1), folder="out", save_steps=2)
 for step in state.steps(5):
     gate.reach(step)
+    gate.reach(step, "end")
     torch.distributed.barrier()
 torch.distributed.destroy_process_group()
 """
@@ -97,3 +99,31 @@ def test_a_launcher_that_dies_before_the_rendezvous_restarts_the_script(cluster,
     assert (failure.verdict, failure.nodes) == ("crashed", (second.members[node],))
     assert "SIGKILL" in failure.reason
     assert (third.attempt, third.warm) == (1, False)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_a_pause_ends_without_a_save_if_the_launcher_with_the_store_dies(cluster, harness):
+    (harness.project / "train.py").write_text(LOOP)
+    (script := harness.project / "job.sbatch").write_text(
+        SCRIPT.format(python=sys.executable, port=free_ports(1)[0])
+    )
+    before, signalled, after = harness.gate(2), harness.gate(2, "end"), harness.gate(3)
+    run = harness.submit(script, "job.executor=slurm", "monitor.hang_floor_s=300")
+    harness.supervise()
+    run.wait_at(before, ranks=2)
+    run.wait(lambda: run.history().saved_step == 2, "the checkpoint")
+    output = harness.folder / "pause.out"
+    with before.opened_after_signal():
+        pause = Command("pause", run.id, env=harness.environment(), stdout=output, stderr=output)
+    signalled.wait(ranks=2)
+    os.kill(launcher_of(signalled.pid(0)), signal.SIGKILL)
+    signalled.open()
+    after.wait(ranks=2)  # without the store, the ranks could not agree to stop
+    run.wait_for_state("paused", 300)
+    assert pause.wait(60) == 0, output.read_text()
+    assert "did not save for the pause" in run.events(ev.StateChanged)[-1].reason
+    after.open()
+    harness.ciuic("resume", run.id)
+    run.wait_for_end()
+    assert run.events(ev.GenerationResumed)[-1].step == 3  # from its snapshot
