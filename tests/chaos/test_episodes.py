@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from slurm.agent._custom.ranks.save_plan import UNPROMISED_S
 from tests.chaos import invariants
 from tests.chaos.deployments import Containers, Local, Slurm
 from tests.chaos.episode import SAVE_STEPS, SETTINGS, Episode, bursts
@@ -64,6 +65,8 @@ def undisturbed(tmp_path_factory, corpus):
 def play(request, tmp_path, corpus, undisturbed):
     def episode(program, where, seed, faults, **options):
         total = 100 + 8 * faults  # enough to outlast them
+        if program != "built_in":  # at two steps a second, a script that cannot save trains through a pause
+            total += int(2 * UNPROMISED_S)
         expected = undisturbed(program, total)
         with ExitStack() as stack:
             for name in ("runs", "project/out")[: 1 if program == "built_in" else 2]:
