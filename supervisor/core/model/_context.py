@@ -270,9 +270,7 @@ def runs_mute(observation: Observation, history: History) -> bool:
     workers = [worker for _, worker in observation.workers]
     if not workers or any(has_signal(worker) or is_stopped(worker) for worker in workers):
         return False
-    # A training's first mark can reach the heartbeat before the record that names its source.
-    begins = any(worker.phase.in_step and worker.idle_s <= _MUTE_S for worker in workers)
-    if begins and history.state is not RunState.RUNNING:
+    if history.state is not RunState.RUNNING and any(map(_may_be_beginning, workers)):
         return False
     if _saved(observation, history) or any(map(knows_step, workers)):
         return True
@@ -282,6 +280,12 @@ def runs_mute(observation: Observation, history: History) -> bool:
         if _first_step_due(observation, history, workers) or _signal_due(observation, workers):
             return False
     return all(worker.idle_s > _MUTE_S for worker in witnesses(workers))
+
+
+def _may_be_beginning(worker: WorkerBeat) -> bool:
+    """A training's first marks can reach the heartbeat before the record that names their source."""
+    resumed = knows_step(worker) and worker.phase is not Phase.EXIT and not worker.stand_in
+    return (worker.phase.in_step or resumed) and worker.idle_s <= _MUTE_S
 
 
 def _signal_due(observation: Observation, workers: list[WorkerBeat]) -> bool:

@@ -219,8 +219,9 @@ def test_a_resume_step_that_arrives_before_its_source_is_no_recovery(framework, 
         observation = seen(ranks, launcher(1, generation=2), generation=2, **facts)
         return judge(observation, past, config(), NOW).kind, recovered(past, observation, NOW) is not None
 
-    assert outcome(Source.PROCESS, step=301, phase=Phase.DATA) == (VerdictKind.STARTING, False)
-    assert outcome(Source.FRAMEWORK, step=301, phase=Phase.DATA) == (VerdictKind.STARTING, False)
+    for phase in set(Phase) - {Phase.EXIT}:  # a `keep` loop goes on to UNKNOWN at once
+        assert outcome(Source.PROCESS, step=301, phase=phase) == (VerdictKind.STARTING, False), phase
+        assert outcome(Source.FRAMEWORK, step=301, phase=phase) == (VerdictKind.STARTING, False), phase
     # The script has gone on after a training that ended between two heartbeats, with or without a last mark.
     assert outcome(Source.PROCESS, step=400, phase=Phase.EXIT) == (VerdictKind.HEALTHY, True)
     assert outcome(Source.PROCESS, step=400, phase=Phase.DATA, idle_s=61.0) == (VerdictKind.HEALTHY, True)
