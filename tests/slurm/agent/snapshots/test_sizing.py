@@ -121,8 +121,9 @@ def test_replicas_go_first_then_everything(nodes, generation):
     ):
         second.take(4)
     second.clients[0].switch_off("a later reason")
-    report = wait_for(lambda: (found := servers.report("0")).mode is Mode.OFF and found)
-    assert (code_of(report.reason), report.step, report.held_bytes) == ("snapshot_server.no_room", -1, 0)
+    released = (Mode.OFF, -1, 0)  # a report can fall between the switch and the release
+    report = wait_for(lambda: ((it := servers.report("0")).mode, it.step, it.held_bytes) == released and it)
+    assert code_of(report.reason) == "snapshot_server.no_room"
     wait_for(lambda: not servers.files("0"))
     with pytest.raises(SnapshotError, match="need"):
         second.clients[0].sealed(0)
