@@ -118,7 +118,10 @@ def test_a_later_resume_that_reads_the_epoch_again_passes_the_broken_sample(harn
 @slow
 @pytest.mark.parametrize("words", [["trainer", "stuck", "workers"], ["keep", "stuck"]], ids=" ".join)
 def test_a_second_hang_in_the_loader_stops_the_run_and_shows_where(harness, words):
+    gate = harness.gate(2)  # the agent must time a step, or only the ceiling applies to the first hang
     run = begin(harness, words, "13", settings=["monitor.hang_floor_s=5", "monitor.hang_grace_s=8"])
+    run.wait_at(gate)
+    gate.open()
     run.wait_for_end("failed")
     assert [item.cause for item in run.events(ev.Judged) if item.verdict == "hung"] == ["hang"] * 2
     text = alert(run, "--skip-batch")

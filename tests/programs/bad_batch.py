@@ -72,6 +72,9 @@ def with_trainer():
     import transformers
 
     class Control(transformers.TrainerCallback):
+        def on_step_begin(self, _args, state, _control, **_):
+            gate.reach(state.global_step)
+
         def on_pre_optimizer_step(self, _args, state, _control, **_):
             before_update(state.global_step)
 
