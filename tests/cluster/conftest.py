@@ -261,8 +261,12 @@ class Field:
             lambda: f"the end\n{self.story(run)}",
         )
 
-    def until_gone(self, run: RunDir, seconds: float = 60) -> None:
-        """No job of the run is in the queue any more."""
+    def until_gone(self, run: RunDir, seconds: float = 120) -> None:
+        """No job of the run is in the queue any more.
+
+        A job cancelled while one of its nodes was dead stays COMPLETING until Slurm resends the request, which it
+        does once a minute for jobs that have waited about 25 s.
+        """
         wait_for(lambda: not self.live_jobs(run), seconds, lambda: f"no job\n{self.story(run)}")
 
     # looking

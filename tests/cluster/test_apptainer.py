@@ -95,7 +95,7 @@ def test_only_the_directories_that_a_node_has_are_bound(field):
     field.cluster.admin("mv", "/usr/share/base-files", "/usr/share/base-files.away")
     config = field.config(job=job, node={"stage": "/home/alice/bound"}, backup={"directory": "/nvme/alice"})
     run = field.submit(config)
-    field.until_gone(run, 120)
+    field.until_gone(run)
     assert field.cluster.run("ls", "/home/alice/bound", check=False) == "mark", field.story(run)
 
 
