@@ -9,7 +9,7 @@ import pytest
 
 from contract.journaling import _events as ev
 from tests.cluster.test_dead_launcher import LOOP
-from tests.waiting import freeze
+from tests.waiting import freeze, wait_for
 
 
 @pytest.mark.slow
@@ -54,3 +54,26 @@ def test_a_crash_below_the_only_agent_is_unknown_until_it_runs_again(harness, la
     (recovery,) = run.events(ev.Recovered)
     assert (recovery.attempt, recovery.generation) == (1, 2)
     assert recovery.detect_s >= dead_s
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_a_rank_that_was_killed_below_a_frozen_agent_is_blamed_and_not_its_peer(harness):
+    # Rank 0 must fail on the lost connection, and not of a SIGTERM.
+    ignore = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)"
+    (harness.project / "train.py").write_text(ignore + LOOP)
+    gate = harness.gate(3)
+    launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc_per_node=2"]
+    run = harness.run(sys.executable, *launcher, "train.py", settings=["monitor.hang_floor_s=300"])
+    harness.supervise()
+    run.wait_at(gate, ranks=2)
+    (beat,) = run.heartbeats()
+    peer = gate.held()[0]
+    freeze(beat.pid)
+    gate.kill(rank=1)
+    wait_for(lambda: not peer.process, what="the failure of rank 0")
+    os.kill(beat.pid, signal.SIGCONT)
+    run.wait_for_end()
+    failure = run.events(ev.Judged)[0]
+    assert failure.suspects == (1,)
+    assert "SIGKILL" in failure.reason

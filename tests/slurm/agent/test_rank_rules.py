@@ -31,6 +31,12 @@ def test_a_rank_without_a_code_holds_back_its_victims_and_then_is_the_cause():
     assert settled(*endings) == [(2, -9, False), (1, -15, True), (3, 1, False)]
 
 
+def test_a_killed_rank_is_the_cause_unless_another_failed_before_it():
+    victim, killed = Ending(pid=1, at=0, code=1), Ending(pid=2, at=0, code=-9)
+    assert settled(victim, killed) == settled(killed, victim) == [(2, -9, False), (1, 1, False)]
+    assert settled(victim, Ending(pid=2, at=0.1, code=-9)) == [(1, 1, False), (2, -9, True)]
+
+
 @pytest.mark.parametrize("harmless", [{"hooked": False}, {"finished": True}, {"auxiliary": True}])
 def test_not_every_silent_exit_is_a_crash(harmless):
     assert settled(Ending(pid=1, at=0, code=None, **harmless)) == [(1, 0, False)]

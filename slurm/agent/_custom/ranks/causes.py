@@ -47,7 +47,7 @@ def settle(
     `failed`: a failure is known already. `saving`: some rank saves. `killed`: the job or the agent ends all ranks.
     """
     found = []
-    for item in sorted(endings, key=lambda item: (item.at, item.code in _TERMINATED, item.code is not None)):
+    for item in sorted(endings, key=_cause_first):
         if (failed or killed) and item.code in _ENDED_BY_OTHERS:
             found.append(Settled(pid=item.pid, code=item.code or -signal.SIGKILL, ordered=True))
             continue
@@ -57,6 +57,11 @@ def settle(
         failed = failed or code not in {*WELL, UNSAVED}
         found.append(Settled(pid=item.pid, code=code))
     return found
+
+
+def _cause_first(item: Ending) -> tuple[float, bool, bool]:
+    """Of endings that were noticed together, a kill precedes the errors of the ranks that lost their peer."""
+    return item.at, item.code in _TERMINATED, item.code not in {None, -signal.SIGKILL}
 
 
 def _code(item: Ending, *, saving: bool) -> int:
