@@ -4,6 +4,7 @@ Measured from the beats: they move once a period on every node, so a node whose 
 node that is lost once a minute. Until it is measured, a network file system is granted its usual minute.
 """
 
+import math
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -52,14 +53,17 @@ class BeatLag:
         self._nodes: dict[str, _Node] = {}
         self._since: float | None = None
 
-    def moved(self, node: str, now: float) -> None:
-        """This node's beat has moved."""
+    def moved(self, node: str, now: float, beaten_s: float = math.inf) -> None:
+        """This node's beat has moved. `beaten_s`: the time that its beats since the last move account for."""
         self._since = now if self._since is None else self._since
         known = self._nodes.get(node) or self._nodes.setdefault(node, _Node(moved_at=None, begun_at=now))
         if now - known.begun_at > _MEASURE_S:
             known.begun_at, known.before_s, known.now_s = now, known.now_s, 0.0
         if known.moved_at is not None:
-            known.now_s = max(known.now_s, now - known.moved_at)
+            gap_s = now - known.moved_at
+            if beaten_s < gap_s / 2:  # the writer stood still, so the gap's length says nothing about a cache
+                gap_s = min(gap_s, _CACHE_S)
+            known.now_s = max(known.now_s, gap_s)
         known.moved_at = now
         known.moves += 1
 

@@ -395,10 +395,9 @@ class Observer:
         if beat is not None and (pulse.beat is None or _moved(pulse.beat, beat)):
             if not (pulse.seen_to_move and pulse.beat and pulse.beat.usual == beat.usual):
                 self._learn(beat)
-            self._lag.moved(name, now)
-            self._mind_the_stall(
-                now, (beat.sequence - (pulse.beat.sequence if pulse.beat else 0)) * self._beat_s
-            )
+            beaten_s = (beat.sequence - (pulse.beat.sequence if pulse.beat else 0)) * self._beat_s
+            self._lag.moved(name, now, beaten_s)
+            self._mind_the_stall(now, beaten_s)
             pulse.beat, pulse.moved_at, pulse.seen_to_move = beat, now, True
         silent_s = now - pulse.moved_at
         return NodeSeen(node=name, beat=pulse.beat, silent_s=silent_s, alive=alive, moved=pulse.seen_to_move)

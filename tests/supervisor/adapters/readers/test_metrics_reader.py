@@ -155,6 +155,23 @@ def test_a_node_that_dies_behind_such_caches_is_lost_all_the_same(shared, lag_s:
     assert lost[0] - 400 <= within
 
 
+@pytest.mark.parametrize(("outage_s", "lag_s"), [(30, 30.0), (300, 59.0), (7200, 59.0)])
+def test_an_outage_of_the_writers_counts_as_a_minute_of_lag_at_most(shared, outage_s, lag_s) -> None:
+    disk = LaggingDisk(1.0)
+    observer = Observer(shared, read=disk.read)
+    for second in range(200 + outage_s + 5):
+        disk.now = float(second if second <= 200 else max(200, second - outage_s))
+        look = observer.look(CLUSTER, lambda _: JobLook(state=JobState.RUNNING, job_id="77"), float(second))
+    assert look.lag_s == lag_s
+
+
+def test_a_cache_of_five_minutes_counts_in_full(shared) -> None:
+    disk = LaggingDisk(300.0)
+    observer = Observer(shared, read=disk.read)
+    verdicts(shared, disk, 0, 700, observer)
+    assert {kind for _, kind in verdicts(shared, disk, 700, 1400, observer)} == {VerdictKind.STARTING}
+
+
 def test_one_nodes_hiccup_does_not_make_us_patient_with_all(tmp_path) -> None:
     lag = BeatLag(tmp_path)
     for second in range(300):
