@@ -15,7 +15,7 @@ from tests.waiting import freeze, wait_for
 
 SLEEP = "import time\ntime.sleep(600)"
 SPIN = "while True: pass"
-WRITE = "import os, time\nfile = open(os.devnull, 'wb')\nwhile True:\n    file.write(bytes(1 << 20)); time.sleep(0.001)"
+WRITE = "import os\nfile = open(os.devnull, 'wb')\nwhile True:\n    file.write(bytes(1 << 20))"
 
 
 @pytest.mark.parametrize(
