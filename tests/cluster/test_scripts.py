@@ -11,10 +11,12 @@ from typing import Any
 
 import pytest
 
+from ciuic_hook.resume._entries import EntryReader, Kind, mailbox, of_kind
 from contract.config import hub
 from contract.journaling import _events as ev
 from contract.layout import RunDir
 from contract.states import Cause, VerdictKind
+from slurm.agent.workers.progress_records import page_directory
 from slurm.sbatch.job_output import last_lines
 from tests.cluster.conftest import Field, beats, bodies, history, job_id, members
 from tests.ports import free_ports
@@ -381,6 +383,7 @@ echo done
 """
     run = project.submit(script, sets=("checkpoint.resume=auto", "monitor.node_silent_s=30"))
     project.until(lambda: len(trained(run, 20)) == 2, "step 20")
+    project.until(lambda: all_know_the_training(run), "the training's record on every node")
     os.kill(trained(run, 20)[1], signal.SIGKILL)
     project.until(lambda: bodies(run, ev.Recovered), "the recovery")
     assert history(run).generation(1, 2).warm, history(run).generation(1, 2).cold
@@ -392,6 +395,13 @@ echo done
         -signal.SIGABRT,
         128 + signal.SIGABRT,
     }
+
+
+def all_know_the_training(run):
+    """Until then a node cannot tell that the hook resumes the program, and its restart is cold."""
+    shared = str(page_directory(run, 1, 1).parent)
+    nodes = history(run).generation(1, 1).members
+    return all(of_kind(EntryReader(mailbox(shared, node)).read(), Kind.STARTED) for node in nodes)
 
 
 def trained(run, step):
