@@ -1,9 +1,17 @@
 """Which failed steps of a script count as a crash, and what the srun wrapper does to a step's exports."""
 
+import os
+import subprocess
+
 import pytest
 
+from ciuic_hook.record import DIRECTORY_VARIABLE, RankRecord, Source, write_record
+from contract.config import RunConfig
+from contract.layout import RunDir
 from slurm.agent._custom.script.failures import StepFailure, StepFailures, reported_failure
+from slurm.agent._custom.script.job import BatchJob
 from slurm.agent._custom.script.steps import user_steps
+from slurm.agent.identity import Identity
 from slurm.agent.script.shim import with_exports
 from slurm.scheduler.squeue import Answer
 
@@ -40,6 +48,28 @@ def test_the_verdict_when_the_script_exits_with_0(
     script: str, steps: list[tuple[str, float, int]], code: int | None
 ) -> None:
     found = after(script, *steps).crash(script_ended=True)
+    assert (found and found.code) == code
+
+
+@pytest.mark.parametrize("poll_s", [0.0, 2.0], ids=["within one poll of the ranks", "polled after each"])
+@pytest.mark.parametrize(("order", "code"), [(("train", "fail"), 1), (("fail", "train"), None)])
+def test_training_excuses_only_the_steps_before_it(tmp_path, order, code, poll_s):
+    run = RunDir(path=tmp_path / "run")
+    run.attempt(1).submission.mkdir(parents=True)
+    (tmp_path / "srun").write_text('#!/bin/sh\nexec "$@"\n')
+    (tmp_path / "srun").chmod(0o755)
+    me = Identity(node="n1", index=0, job_id="1", restart=0, host="n1", local=False)
+    job = BatchJob(run, 1, RunConfig.model_construct(), me, pytest.fail)
+    environment = job.environment({DIRECTORY_VARIABLE: str(tmp_path), "PATH": f"{tmp_path}:{os.defpath}"})
+    rank = RankRecord(pid=1, started=1, rank=0, local_rank=0, world_size=1, page="", source=Source.PROGRAM)
+    job.poll(0.0)
+    for place, part in enumerate(order, 1):
+        if part == "train":
+            write_record(str(tmp_path), "n1", rank)
+        else:
+            subprocess.run(["srun", "false"], env=environment, check=False)
+        job.poll(place * poll_s)
+    found = job.failure(ended=True)
     assert (found and found.code) == code
 
 

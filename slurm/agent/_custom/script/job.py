@@ -221,6 +221,8 @@ class BatchJob:
         for line in lines:
             if failure := reported_failure(line):
                 self._failures.reported(failure, now)
+        if ends:  # found later, these ranks would excuse the steps that came after them
+            self._find_ranks()
         for pid, at, code, interrupted in ends:
             self._failures.ended(pid, at, code, interrupted=interrupted)
         self._lines += lines
