@@ -389,14 +389,17 @@ class DelayedSigterm:
             if not self._waiting:
                 self._waiting = True
                 # `threading` takes locks that the interrupted code may hold.
-                _thread.start_new_thread(self._expire, ())
+                (running := _thread.allocate_lock()).acquire()
+                _thread.start_new_thread(self._expire, (running,))
+                running.acquire(timeout=5)  # a thread that starts during the exit may crash (gh-108987)
         elif callable(self._previous):
             self._previous(number, frame)
         else:
             _set_sigterm(signal.SIG_DFL)
             os.kill(os.getpid(), number)
 
-    def _expire(self) -> None:
+    def _expire(self, running: _thread.LockType) -> None:
+        running.release()
         sleep(int(os.environ.get(SIGTERM_DELAY_VARIABLE, "0")))
         if not self._saving():
             self._due = True

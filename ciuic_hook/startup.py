@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import _thread
 import atexit
 import os
 import sys
@@ -215,7 +214,7 @@ def _end_soon(error: BaseException) -> None:
     threads = sys.modules["threading"].enumerate() if "threading" in sys.modules else ()
     ends = current() is not None or (not is_child() and sum(not item.daemon for item in threads) > 1)
     if ends and (uncaught := _load("_runtime.uncaught")).exception() is error:
-        _thread.start_new_thread(uncaught.end_process, ())
+        uncaught.end_in_background()
 
 
 def _report(error: BaseException) -> None:

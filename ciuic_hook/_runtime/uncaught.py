@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import os
 import sys
 import time
@@ -19,6 +20,18 @@ def exception() -> BaseException | None:
     error = getattr(sys, "last_value", None)  # also set if the program has replaced `sys.excepthook`
     interactive = sys.flags.inspect or hasattr(sys, "ps1")
     return error if error is not None and _reached_the_top(error) and not interactive else None
+
+
+def end_in_background() -> None:
+    """Waits for the thread: before Python 3.11.6, one that first runs during the exit crashes (gh-108987)."""
+    (running := _thread.allocate_lock()).acquire()
+
+    def run() -> None:
+        running.release()
+        end_process()
+
+    _thread.start_new_thread(run, ())
+    running.acquire(timeout=_WAIT_S)
 
 
 def end_process() -> None:

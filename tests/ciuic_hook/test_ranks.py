@@ -102,6 +102,21 @@ def test_so_does_the_single_process_of_accelerate(job):
     assert [job.page(record).exception["type"] for record in job.records()] == ["ModuleNotFoundError"]
 
 
+def test_the_thread_that_follows_an_exception_runs_before_the_program_can_exit(job):
+    """Before Python 3.11.6, a thread that first runs after the interpreter has ended crashes the process."""
+    program = """
+        import _thread, sys
+        def excepthook(*error, hook=sys.excepthook):
+            hook(*error)
+            print(_thread._count())
+        sys.excepthook = excepthook
+        sys.setswitchinterval(1000)  # another thread runs only while this one waits
+        raise ValueError
+    """
+    done = job.python(program, **RANK)
+    assert (done.returncode, done.stdout) == (1, "1\n"), done.stderr
+
+
 def test_a_failing_helper_command_of_a_script_is_no_rank(job):
     job.run("bash", "-c", f"{sys.executable} -c 'import no_such_module' || true", **agent_page(job))
     assert not job.records()

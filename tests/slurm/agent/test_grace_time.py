@@ -143,3 +143,16 @@ def test_a_program_outlives_sigterm_only_to_save(delay, save, result) -> None:
         check=False,
     )
     assert (done.returncode, done.stdout) == result, done.stderr
+
+
+def test_the_delay_of_sigterm_has_its_thread_running_before_the_program_can_exit():
+    """Before Python 3.11.6, a thread that first runs after the interpreter has ended crashes the process."""
+    program = """
+import _thread, signal, sys, ciuic_progress
+ciuic_progress.StopFlag.listen()
+sys.setswitchinterval(1000)  # another thread runs only while this one waits
+signal.raise_signal(signal.SIGTERM)
+print(_thread._count())
+"""
+    environment = os.environ | {SIGTERM_DELAY_VARIABLE: "1000"}
+    assert subprocess.check_output([sys.executable, "-c", program], env=environment, timeout=60) == b"1\n"
