@@ -15,24 +15,34 @@ RELEASE_ALL = {
     "stage3_prefetch_bucket_size": 2000,
 }
 # Writes, for each forward pass: bytes of released weights, and those of them that are still allocated at its end.
+# Gloo's worker thread drops the last gathered weight only after it has woken the caller, so that is waited for.
 WATCH = """
-import json, os, deepspeed
+import json, os, time, deepspeed
 from deepspeed.runtime.zero import partition_parameters
 from torch.multiprocessing.reductions import StorageWeakRef
 released, free, forward = [], partition_parameters.free_param, deepspeed.DeepSpeedEngine.forward
+timeout_s = 10
+def allocated():
+    return sum(size for storage, size in released if not storage.expired())
 def watched_free(parameter):
     released.append((StorageWeakRef(parameter.untyped_storage()), parameter.nbytes))
     free(parameter)
 def watched_forward(engine, *arguments, **named):
     released.clear()
     output = forward(engine, *arguments, **named)
-    alive = sum(size for storage, size in released if not storage.expired())
+    deadline = time.monotonic() + timeout_s
+    while (alive := allocated()) and time.monotonic() < deadline:
+        time.sleep(0.001)
     with open(os.environ["CIUIC_RUN_DIR"] + "/released.jsonl", "a") as file:
         file.write(json.dumps([sum(size for _, size in released), alive]) + "\\n")
     return output
 partition_parameters.free_param, deepspeed.DeepSpeedEngine.forward = watched_free, watched_forward
 """
-WITHOUT_HOOKS = "import trainer.engine; trainer.engine.free_released_weights = lambda model: None\n"
+WITHOUT_HOOKS = """
+import trainer.engine
+trainer.engine.free_released_weights = lambda model: None
+timeout_s = 0
+"""
 # As if every gradient bypassed the place where DeepSpeed gathers for the backward pass.
 NEVER_GATHERED = "import trainer.modeling.zero3_release as module; module._AVAILABLE = None\n"
 # Inductor's choice of what to save for the backward pass, without the minutes that its kernels take to compile.
