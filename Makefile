@@ -76,7 +76,7 @@ test: $(DEV) ## run the tests that are not marked slow
 	@echo "left out: the tests marked slow (wider matrices, Slurm's own timeouts, downloads); make test-full runs them"
 
 test-quick: $(DEV) ## run the tests of pure logic, within 90 seconds
-	@$(PYTEST) -n 2 -m "quick" tests/contract tests/docs tests/slurm tests/supervisor tests/trainer/batch/test_controller.py tests/test_chinese.py tests/compat/test_new_names.py
+	@$(PYTEST) -n 2 -m "quick" tests/contract tests/docs tests/slurm tests/supervisor tests/trainer/batch/test_controller.py tests/test_chinese.py
 
 test-full: $(DEV) ## as root: run all tests in shards, and fail on avoidable skips [SHARD=NAME FULL_CACHE=DIR ARGS=...]
 	@$(BIN)/python -P tests/full/run.py $(if $(FULL_CACHE),--cache "$(FULL_CACHE)") $(addprefix --shard=,$(SHARD)) -- $(ARGS)

@@ -12,9 +12,8 @@ import os
 import runpy
 import sys
 from collections.abc import Sequence
-from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from importlib.util import find_spec, spec_from_file_location
+from importlib.util import spec_from_file_location
 from types import ModuleType
 
 _HOME = os.path.dirname(os.path.abspath(__file__))
@@ -32,11 +31,8 @@ class _EmptyPackage(SourceFileLoader):
 class _Installation:
     """Finds top-level names in this installation."""
 
-    def __init__(self, *names: str) -> None:
-        self._names = names
-
     def find_spec(self, name: str, _path: object = None, _target: object = None, /) -> ModuleSpec | None:
-        if name not in self._names:
+        if name not in _NAMES:
             return None
         if name not in _PACKAGES:
             return PathFinder.find_spec(name, [_HOME])
@@ -45,7 +41,7 @@ class _Installation:
 
 
 class _Project:
-    """Finds a project's `trainer.model` ahead of our module or alias of that name."""
+    """Finds a project's `trainer.model` ahead of our module of that name."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, _target: object = None, /
@@ -71,21 +67,11 @@ def pin() -> None:
         if not _is_ours(package, getattr(sys.modules[package], "__file__", None)):
             for name in [name for name in sys.modules if name.partition(".")[0] == package]:
                 del sys.modules[name]
-    sys.meta_path.insert(0, _Installation(*_NAMES))
-    import_module("contract.compat.finder").install()
+    sys.meta_path.insert(0, _Installation())
 
 
 def initialize(package: ModuleSpec) -> None:
-    """Outside ciuic's processes: install the aliases of released modules and give way to the project."""
-    # An editable install of 0.1.0 does not list these.
-    sys.meta_path.append(_Installation("ciuic_hook", "ciuic_progress"))
-    if package.name == "contract" and not _is_ours(
-        "ciuic_hook", hook := import_module("ciuic_hook").__path__[0]
-    ):
-        import_module("contract.compat._older_hook").isolate(hook)
-    contract = find_spec("contract")
-    if contract and _is_ours("contract", contract.origin):
-        import_module("contract.compat.finder").install()
+    """Outside ciuic's processes: give way to the project."""
     # Python prefers an installed package to a folder without __init__.py, wherever that is on the path.
     folders = [os.path.abspath(os.path.join(entry, package.name)) for entry in sys.path]
     assert package.submodule_search_locations is not None

@@ -166,7 +166,7 @@ class Detached(Decoupled):
 
 class Ours(Training):
     def __init__(self, config, place: Path) -> None:
-        from contract.protocol.progress_record import NullPage
+        from ciuic_progress import NullPage
         from trainer.checkpointing.manager import Checkpoints
 
         super().__init__(config, place)

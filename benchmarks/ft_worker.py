@@ -13,7 +13,7 @@ sys.path.append(sys.argv.pop(1))
 
 from nvidia_resiliency_ext.fault_tolerance import RankMonitorClient  # type: ignore[import-not-found]
 
-from contract.protocol.progress_record import WorkerPage
+from ciuic_progress import WorkerPage
 
 
 def main() -> int:

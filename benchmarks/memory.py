@@ -71,8 +71,8 @@ def run_arm(zero: dict[str, Any], data: Path, steps: int, *, built: bool) -> dic
     from trainer import preload  # noqa: F401 - first: quiet imports, no device claimed
 
     config = config_of(data, steps, zero, built=built)
+    from ciuic_progress import WorkerPage
     from contract.layout import RunDir
-    from contract.protocol.progress_record import WorkerPage
     from trainer import assembly
     from trainer.batch.clock import NoClock
     from trainer.modeling.build import build_model
@@ -215,11 +215,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         found = run_arm(given.arm, given.data, given.steps, built=given.built)
         print("\n" + json.dumps(found), flush=True)
         os._exit(0)  # no orderly end of process groups
-    from trainer.data.prepare import Recipe, prepare
+    from trainer.data.preparation import pipeline
+    from trainer.data.preparation.settings import Options, Recipe
 
     with tempfile.TemporaryDirectory() as folder:
         data = Path(folder) / "tokens"
-        prepare([ROOT / "trainer"], data, Recipe(vocab_size=0, validation_share=0.1))
+        pipeline.run([ROOT / "trainer"], data, Recipe(vocab_size=0, validation_share=0.1), Options())
         command = f"python -P benchmarks/memory.py --tries {given.tries} --steps {given.steps}"
         text = table(*measure(data, given.tries, given.steps), command)
     print(text)

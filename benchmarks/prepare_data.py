@@ -42,9 +42,14 @@ class Result:
 
 
 def passages():
-    from trainer.data.prepare import read_documents, standard_library
+    from trainer.data.ingest.discovery import Inventory, standard_library
+    from trainer.data.ingest.records import Reader
+    from trainer.data.preparation.plan import Plan
+    from trainer.data.preparation.settings import Recipe
 
-    text = "".join(document.text for document in read_documents([standard_library()], 20_000_000))
+    reader = Reader()
+    plan = Plan(Inventory([standard_library()], reader).files, reader, Recipe(cap_bytes=20_000_000))
+    text = "".join(record.value for record, _ in plan.records())
     return [text[start : start + 3000] for start in range(0, len(text) - 3000, 3000)]
 
 

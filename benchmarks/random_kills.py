@@ -31,10 +31,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is n
 from benchmarks import runs
 from benchmarks.document import put
 from benchmarks.runs import Generation, Supervised, generations, newest_step, rows
+from ciuic_progress import WorkerPage
 from contract.checkpoints.manifest import directories, examine
 from contract.layout import RunDir
 from contract.protocol.control import read_control
-from contract.protocol.progress_record import WorkerPage
 from contract.states import ControlPhase
 from slurm.agent.workers.progress_records import pages_of
 from slurm.scheduler.queue import read_beats

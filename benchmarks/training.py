@@ -131,8 +131,8 @@ def run_arm(arm: str, case: str, config: Any, pipe: Connection, other_end: Conne
 
 def ours(config: Any, case: str, marks: Marks) -> None:
     """The trainer as a run starts it; a step ends when its line of metrics is written."""
+    from ciuic_progress import WorkerPage
     from contract.layout import RunDir
-    from contract.protocol.progress_record import WorkerPage
     from trainer import assembly
     from trainer.metrics import Metrics
     from trainer.runtime.distributed import Ranks
@@ -384,7 +384,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     os.environ |= {"DS_ACCELERATOR": "cpu", "OMP_NUM_THREADS": "1", "MASTER_ADDR": "127.0.0.1"}
     os.environ |= {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "GLOO_SOCKET_IFNAME": "lo"}
     from trainer import preload  # once for all arms
-    from trainer.data.prepare import Recipe, prepare
+    from trainer.data.preparation import pipeline
+    from trainer.data.preparation.settings import Options, Recipe
 
     arms = [arm for arm in NAMES if arm != "trainer" or not given.no_trainer]
     if "trainer" in arms:
@@ -393,7 +394,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     with tempfile.TemporaryDirectory() as folder:
         tempfile.tempdir = folder  # the arms are killed, and remove nothing
         data = Path(folder) / "tokens"
-        prepare([ROOT / "trainer"], data, Recipe(vocab_size=0, validation_share=0.1))
+        pipeline.run([ROOT / "trainer"], data, Recipe(vocab_size=0, validation_share=0.1), Options())
         real = [one_try(arms, "real", data, given.steps) for _ in range(given.tries)]
         null = [one_try(arms, "null", data, given.steps) for _ in range(min(given.tries, NULL_TRIES))]
     command = f"python -P benchmarks/training.py --tries {given.tries} --steps {given.steps}"

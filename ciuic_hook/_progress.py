@@ -1,4 +1,4 @@
-"""What the hook shares with `ciuic_progress`, from this release's file: a project or a job may have an older copy."""
+"""What the hook shares with `ciuic_progress`, from this release's file: a project may have an older copy."""
 # ruff: noqa: SLF001
 
 import os

@@ -13,7 +13,7 @@ from typing import Any
 
 from ciuic_hook import lineage
 from ciuic_hook.record import RankRecord, Source, record_path, write_record
-from ciuic_progress import _COUNTER, _PID, Phase, WorkerPage
+from ciuic_progress import _COUNTER, Phase, WorkerPage
 
 _STACKS = ".stacks"
 
@@ -28,11 +28,6 @@ class Page(WorkerPage):
     @property
     def counter(self) -> int:
         return self._ints[_COUNTER]
-
-    @property
-    def pid(self) -> int:
-        """The process that has called `started`, which the hook never does."""
-        return self._ints[_PID]
 
 
 class Rank:
@@ -58,8 +53,6 @@ class Rank:
 
     def reports_itself(self) -> bool:
         """Whether the program marks the page, so that the hook must not."""
-        if self.record.source is not Source.PROGRAM and self.page.pid == self.record.pid:
-            self.update(source=Source.PROGRAM)  # through a copy of ciuic_progress that predates the hook
         return self.record.source is Source.PROGRAM
 
     def offer_stacks(self) -> None:

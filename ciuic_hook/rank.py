@@ -16,8 +16,7 @@ from typing import Any
 from ciuic_hook import exits, lineage
 from ciuic_hook._log import attempt
 from ciuic_hook._programs import MANAGED_BY
-from ciuic_hook._rank_state import Page as Page  # noqa: PLC0414 - released here
-from ciuic_hook._rank_state import Rank as Rank  # noqa: PLC0414
+from ciuic_hook._rank_state import Rank
 from ciuic_hook.lineage import _origin
 from ciuic_hook.record import RankRecord, read_record, record_path
 from ciuic_progress import VARIABLE, Phase, WorkerPage
@@ -75,7 +74,6 @@ def register(*, sibling: bool = False, **known: Any) -> Rank | None:
     rank.write()
     os.environ.update({VARIABLE: path, lineage.OWNER_VARIABLE: str(pid)})
     _current = rank
-    rank.reports_itself()
     return rank
 
 

@@ -12,9 +12,9 @@ from typing import Any, NoReturn
 
 from ciuic_hook._log import attempt, note
 from ciuic_hook._progress import Capability, StopVote
+from ciuic_hook._rank_state import Rank
 from ciuic_hook._runtime.agreement import Votes
 from ciuic_hook._runtime.session import Session
-from ciuic_hook.rank import Rank
 from ciuic_progress import DelayedSigterm, ExitCode, StopFlag
 
 FEATURE = "saving on request"

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from types import ModuleType, TracebackType
     from typing import Any
 
-    from ciuic_hook.rank import Rank
+    from ciuic_hook._rank_state import Rank
 
 # The program's module -> our function that instruments it.
 _FRAMEWORKS = {

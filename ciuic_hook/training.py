@@ -8,10 +8,10 @@ from typing import Any
 
 from ciuic_hook import startup
 from ciuic_hook._programs import OBSERVED
+from ciuic_hook._rank_state import Rank
 from ciuic_hook._runtime import activity
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.readback import Readback, capturing, readable
-from ciuic_hook.rank import Rank
 from ciuic_hook.record import Source
 from ciuic_progress import Phase
 

@@ -4,7 +4,8 @@ import random
 from collections.abc import Sequence
 from pathlib import Path
 
-from trainer.data.prepare import Recipe, prepare
+from trainer.data.preparation import pipeline
+from trainer.data.preparation.settings import Options, Recipe
 
 NAMES = (
     "self", "value", "step", "rank", "node", "batch", "path", "index", "loss", "weights", "config", "tokens",
@@ -33,6 +34,11 @@ def document(seed: int, lines: int = 120) -> str:
         pick(LINES).format(a=pick(NAMES), b=pick(NAMES), c=pick(NAMES), n=int(uniform() * 100)) + "\n"
         for _ in range(lines)
     )
+
+
+def prepare(sources, target, recipe, options=None):
+    """Write the token shards of these sources and return their index."""
+    return pipeline.run(sources, target, recipe, options or Options()).index
 
 
 def prepared(folder: Path, vocab_size: int = 0) -> Path:

@@ -45,7 +45,7 @@ def placement(item: pytest.Item) -> tuple[int, str]:
         return len(GROUPS) + 2, "alone"
     if "gpu_warm" in item.fixturenames and "warm" not in item.fixturenames:
         return 0, "simulated GPU"  # one fork server
-    if "warm" in item.fixturenames and path.startswith(("tests/compat/", "tests/test_benchmarks_start.py")):
+    if "warm" in item.fixturenames and path == "tests/test_benchmarks_start.py":
         return 0, GROUPS[0][0]
     if path.startswith("tests/trainer/") and "warm" not in item.fixturenames:
         return len(GROUPS) + 1, path

@@ -53,10 +53,10 @@ import time
 import tomllib
 from pathlib import Path
 
+from ciuic_progress import page_from_environment
 from contract import files
 from contract.checkpoints.manifest import Bounds, Manifest, Shard, candidates, digest_file, publish
 from contract.layout import RunDir
-from contract.protocol.progress_record import page_from_environment
 from contract.states import ExitCode, Phase
 
 try:

@@ -39,7 +39,6 @@ PLACES = (
     "trainer/cli",
     "trainer/data/ingest",
     "trainer/data/preparation",
-    "trainer/data/prepare.py",
 )
 # Said by the command line itself (help, wrong usage), or read by machines.
 UNTOLD = {"Option", "Argument", "Typer", "BadParameter", "compile", "Field", "removesuffix"}

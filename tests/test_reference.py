@@ -7,7 +7,7 @@ import pytest
 
 from contract.config import RunConfig
 from contract.config._everyday import EVERYDAY
-from tests.compat.interfaces import settings
+from tests.stored.interfaces import settings
 from tools.reference import documents
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"

@@ -10,12 +10,11 @@ from typing import Any
 
 import torch
 
+from ciuic_progress import StopFlag, WorkerPage
 from contract.config import RunConfig
 from contract.data.staged import VARIABLE
 from contract.layout import RunDir
 from contract.protocol._integrity import Report
-from contract.protocol.progress_record import WorkerPage
-from contract.protocol.stop import StopFlag
 from contract.schedule import course_of
 from contract.states import Phase
 from trainer._integrity.cross_check import CrossCheck

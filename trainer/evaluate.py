@@ -4,8 +4,8 @@ from typing import Any
 
 import torch
 
+from ciuic_progress import WorkerPage
 from contract.config import RunConfig
-from contract.protocol.progress_record import WorkerPage
 from contract.shapes.split import passes
 from contract.states import Phase
 from trainer.batch.reduced import reduced_size

@@ -12,10 +12,9 @@ from ciuic_hook._progress import Capability
 from ciuic_hook._runtime.batches import Record
 from ciuic_hook._runtime.retry import Retry
 from ciuic_hook._runtime.session import Session
+from ciuic_progress import StopFlag, WorkerPage
 from contract.config import RunConfig
 from contract.data.sampling import Taken
-from contract.protocol.progress_record import WorkerPage
-from contract.protocol.stop import StopFlag
 from contract.states import ExitCode, Phase
 from trainer._integrity.cross_check import CrossCheck
 from trainer._integrity.replay import Replay

@@ -4,7 +4,6 @@ Runs as `python -P -m trainer`, or is called in a process forked after `trainer.
 """
 
 import argparse
-import logging
 import os
 import sys
 import traceback
@@ -12,12 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import trainer.compat.stale_fork  # noqa: F401 - must precede our other imports
-
-# isort: split
+from ciuic_progress import StopFlag, WorkerPage, page_from_environment
 from contract.installation import TRAINER_MODULES, missing_extra
-from contract.protocol.progress_record import WorkerPage, page_from_environment
-from contract.protocol.stop import StopFlag
 from contract.states import ExitCode, Phase
 from trainer.runtime.config import read_config, wanted_accelerator
 from trainer.runtime.debug_dump import offer_evidence
@@ -25,8 +20,6 @@ from trainer.runtime.errors import ConfigError, TrainerError
 from trainer.runtime.log import configure
 from trainer.runtime.stop import install
 from trainer.runtime.worker import Worker, worker_from_environment
-
-log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch.profiler import record_function
 
-from contract.protocol.progress_record import WorkerPage
+from ciuic_progress import WorkerPage
 from contract.states import Phase
 from trainer.batch.clock import Clock
 from trainer.data.batches import Window

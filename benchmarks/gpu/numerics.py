@@ -197,7 +197,7 @@ class Bench:
 
     def ours(self) -> tuple[Any, Callable[[], float]]:
         """(engine, one step as a run does it)."""
-        from contract.protocol.progress_record import WorkerPage
+        from ciuic_progress import WorkerPage
         from trainer import assembly
         from trainer.batch.clock import NoClock
         from trainer.runtime.stop import install
@@ -415,12 +415,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     os.environ |= {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_RANK": "0", "MASTER_ADDR": "127.0.0.1"}
     os.environ |= {"MASTER_PORT": "0", "HF_HUB_OFFLINE": "1"}
     importlib.import_module("trainer.preload")  # quiet imports, no device claimed: cases are forked from here
-    from trainer.data.prepare import Recipe, prepare
+    from trainer.data.preparation import pipeline
+    from trainer.data.preparation.settings import Options, Recipe
 
     begun, rows = time.monotonic(), []
     with tempfile.TemporaryDirectory() as folder:
         data = Path(folder) / "tokens"
-        prepare([ROOT / "trainer"], data, Recipe(vocab_size=0, validation_share=0.1))
+        pipeline.run([ROOT / "trainer"], data, Recipe(vocab_size=0, validation_share=0.1), Options())
         # Without a device, 8 bits and compiled layers each for itself say all that both together would.
         all_cases = [name for name in CASES if not (given.tiny and name == TUNED_FP8)]
         for name in given.case or all_cases:

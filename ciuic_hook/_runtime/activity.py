@@ -16,9 +16,9 @@ from typing import Any
 
 from ciuic_hook import exits, startup
 from ciuic_hook._log import attempt
+from ciuic_hook._rank_state import Rank
 from ciuic_hook._runtime import uncaught
 from ciuic_hook.patching import is_compiling, wrap
-from ciuic_hook.rank import Rank
 from ciuic_hook.record import Source
 from ciuic_progress import Phase
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import hmac
 import json
 import os
@@ -21,17 +20,13 @@ _secret = b""
 
 
 def load_secret(mailbox: str) -> None:
-    """An agent of an earlier release gives none, and the other ranks of its job expect unsigned values."""
     global _secret  # noqa: PLW0603
-    try:
-        with open(os.path.join(mailbox, SECRET), "rb") as file:
-            _secret = file.read()
-    except FileNotFoundError:
-        _secret = b""
+    with open(os.path.join(mailbox, SECRET), "rb") as file:
+        _secret = file.read()
 
 
 def _signature(key: str, body: bytes) -> bytes:
-    return hmac.digest(_secret, json.dumps(key).encode() + body, "sha256").hex().encode() if _secret else b""
+    return hmac.digest(_secret, json.dumps(key).encode() + body, "sha256").hex().encode()
 
 
 @dataclass(frozen=True)
@@ -91,8 +86,7 @@ class Ranks:
         self._store.wait([key], timedelta(seconds=seconds))
         signed, length = self._store.get(key), len(_signature(key, b""))
         if hmac.compare_digest(signed[:length], _signature(key, signed[length:])):
-            with contextlib.suppress(ValueError):  # only the sender has a secret
-                return json.loads(signed[length:])
+            return json.loads(signed[length:])
         exit_with_note(
             ExitCode.FAILED,
             f"stopping rank {self.rank}: the value of {key!r} in torch's store failed authentication and was not "

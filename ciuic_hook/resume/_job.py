@@ -8,12 +8,10 @@ import os
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cache
-from importlib import import_module
 from typing import Any, NoReturn
 
 from ciuic_hook._log import attempt, exit_with_note, note
 from ciuic_hook._progress import default_store
-from ciuic_hook._runtime.agreement import Ranks as Ranks  # noqa: PLC0414 - a released name
 from ciuic_hook._runtime.agreement import load_secret
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook.record import DIRECTORY_VARIABLE
@@ -163,21 +161,10 @@ def stop(refusal: Entry) -> NoReturn:
     exit_with_note(ExitCode.REFUSED, text)
 
 
-_given: list[Job] = []  # through a released `install`
-
-
 def current_job() -> Job | None:
     """None if no agent on this node takes reports."""
     _before_use()
-    return _given[-1] if _given else _from_environment(os.environ.get("CIUIC_GENERATION"))
-
-
-def installer(adapter: str) -> Callable[[Job, Any], None]:
-    def install(job: Job, module: Any) -> None:
-        _given.append(job)
-        import_module(f"ciuic_hook.adapters.{adapter}").instrument(module)
-
-    return install
+    return _from_environment(os.environ.get("CIUIC_GENERATION"))
 
 
 @cache

@@ -13,10 +13,9 @@ from dataclasses import replace
 
 from ciuic_hook.resume._access import is_exposed, make_folders, make_private, tighten
 from ciuic_hook.resume._entries import Entry
-from ciuic_hook.resume._records import ENTRIES, PROTECTED, RECORDS, stores
+from ciuic_hook.resume._records import ENTRIES, RECORDS, stores
 from ciuic_hook.resume._space import free_space
 
-IN_RUN_DIRECTORY = PROTECTED
 _FICLONE = 0x40049409
 SMALL = 65_536  # smaller files are always copied: programs rewrite markers such as `latest` in place
 _SET_ASIDE = 2  # restarts whose incomplete files are kept

@@ -218,7 +218,7 @@ class Training:
     def began(self, step: int) -> None:
         """Before the first step: check a resume, and report the step at which training continues."""
         self._stop_if_behind(step)
-        if step and hasattr(self, "checker"):
+        if step:
             self._report(self._verify(step), self._start.serial - 2)  # the agent relays it first
         if self._snapshots is not None:
             attempt("closing a loaded snapshot", self._snapshots.loaded)
@@ -237,8 +237,7 @@ class Training:
     def before_save(self, path: str, key: str = "") -> None:
         """With `key`, the other ranks wait until the files that they will overwrite are unlinked."""
         watch.run(watch.saving)
-        if hasattr(self, "checker"):  # not for a caller of an earlier release
-            attempt(_CHECKING, self.checker.before_save)
+        attempt(_CHECKING, self.checker.before_save)
         self._saves, self._newest, self._key = self._saves + 1, None, ""
         if self._ranks.first:
             try:
@@ -261,10 +260,6 @@ class Training:
 
         attempt("recording the state at a save", write)
         return {RECORD: name}
-
-    def is_last(self, key: str) -> bool:
-        """Whether all other ranks have finished this save."""
-        return self._ranks.arrives_last(f"saved/{key}")
 
     def saved(
         self, path: str, step: int, *, shared: bool = True, source: dict[str, Any] | None = None

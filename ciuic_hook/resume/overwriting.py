@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import os
-from types import ModuleType
 
 from ciuic_hook._runtime.activity import STEPPED
 from ciuic_hook.resume._entries import PATTERN, Kind, newest
-from ciuic_hook.resume._job import Job, installer, stop
+from ciuic_hook.resume._job import Job, stop
 
 _FEATURE = "guarding the checkpoint"
-
-
-def install(job: Job, torch: ModuleType) -> None:
-    installer("_torch")(job, torch)
 
 
 class _Guard:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import Path
 
-from ciuic_hook.resume._protection import IN_RUN_DIRECTORY
+from ciuic_hook.resume._records import PROTECTED
 from contract import _nfs
 
 _WILDCARD = re.compile(r"(\*\*/|\*+|\?|\[!?\]?[^\]]*\])")
@@ -36,7 +36,7 @@ class CheckpointPattern:
         self._step = re.compile(step)
         pieces = _WILDCARD.split(self.text)
         self._wildcards = re.compile("".join(_expression(piece, index) for index, piece in enumerate(pieces)))
-        self._kept = run / IN_RUN_DIRECTORY
+        self._kept = run / PROTECTED
         self._fixed = os.path.normpath(Path(base, *takewhile(lambda part: not glob.has_magic(part), parts)))
         self._awaited = True  # until that path has been seen
 

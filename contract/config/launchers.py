@@ -99,13 +99,6 @@ def launcher_of(job: Job) -> Launcher | None:
     return found[0] if found else None
 
 
-def is_launcher(argv: Sequence[str]) -> bool:
-    """Whether a process with this command line is itself a launcher, rather than a shell or wrapper around one."""
-    if not argv or argv[0].rpartition("/")[2] in _SHELLS | _WRAPPERS:
-        return False
-    return any(not launcher.script for launcher in _Search(directory=None).command(argv))
-
-
 def automatic_mode(job: Job) -> Mode:
     """What `job.launch = "auto"` means for this job."""
     launcher = launcher_of(job)

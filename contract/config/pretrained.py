@@ -15,8 +15,6 @@ from contract.messages import Message, join
 from contract.models.folder import CONFIG, read_object, weights_problem
 from contract.models.settings import DENSE_FAMILIES, FAMILIES, class_of, family_of, setting_problems
 
-ARCHITECTURES = FAMILIES
-
 # Our key → their names for it (older files have other ones), and what their null means.
 _KEYS: Mapping[str, tuple[tuple[str, ...], int | None]] = {
     "vocab_size": (("vocab_size",), None),
@@ -205,7 +203,7 @@ def _read(path: Path, *, weights: bool) -> tuple[dict[str, Any], list[str]]:
     except (OSError, ValueError) as error:
         return {}, [_no_model(path) or Message("models.unreadable", path=path, why=plainly(error))]
     if not family_of(found):
-        kind, known = found.get("model_type"), ", ".join(ARCHITECTURES)
+        kind, known = found.get("model_type"), ", ".join(FAMILIES)
         return {}, [Message("models.unsupported_family", path=path, kind=repr(kind), known=known)]
     if weights and re.search(
         r"For(?!CausalLM)[A-Z]", name := class_of(found)

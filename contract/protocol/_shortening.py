@@ -26,7 +26,7 @@ NEEDED_HEALTH: dict[str, tuple[str, ...]] = {
 }
 INFORMATIVE_HEALTH = frozenset({"stage"})
 QUOTED_NOTES = 3  # the last ones, which the supervisor gives as the reason why an agent has left
-PACKED = "packed_workers"  # all workers, compressed; `workers` then holds as many as fit, for older readers
+PACKED = "packed_workers"  # all workers, compressed; `workers` is then empty
 _SHORTENED = "beat: shortened to fit"
 _TEXT_BYTES = 72  # more than any message code or address
 _QUOTED_LISTS = {"missing_secrets": "names", "runaway_output": "files"}
@@ -103,11 +103,7 @@ def _last_resorts(value: dict[str, Any], limit: int) -> Iterator[None]:
         largest = max(health, key=lambda name: len(json.dumps(health[name])))
         del health[largest]
         value["notes"].insert(0, f"beat: health entry {largest} did not fit")
-    # An older reader must at least see a failure, and the rank that is behind.
-    by_need = sorted(workers, key=lambda one: (not one["exit_code"], one["exit_code"] == 0, one["step"]))
-    for count in range(len(workers), -1, -1):
-        value["workers"] = sorted(by_need[:count], key=lambda one: one["rank"])
-        yield
+    yield
 
 
 def _clipped(item: Any) -> Any:

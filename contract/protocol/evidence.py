@@ -110,7 +110,7 @@ def _reads_batch(worker: WorkerEvidence) -> bool:
 
 def write_evidence(directory: Path, found: NodeEvidence) -> None:
     """The node's index, whole or not at all."""
-    # Beside the workers, because release 0.1.0 rejects unknown keys inside them.
+    # The stored format has them beside the workers, not inside.
     flights = with_codes({"flights": [worker.flight for worker in found.workers]})
     files.replace_json(directory / f"{found.node}.json", {"version": VERSION, **asdict(found), **flights})
 

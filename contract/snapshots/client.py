@@ -2,13 +2,11 @@
 
 from collections.abc import Sequence
 
-from ciuic_hook._runtime.snapshots.client import SILENCE_S, Client
+from ciuic_hook._runtime.snapshots.client import Client
 from contract.checkpoints.manifest import Bounds, Manifest
 from contract.messages import Message
 from contract.snapshots.records import Located, Search, Tier, decode_manifest, encode_manifest
-from contract.snapshots.wire import Channel, SnapshotError
-
-__all__ = ["SnapshotClient", "SnapshotError"]
+from contract.snapshots.wire import Channel
 
 
 class SnapshotClient(Client):
@@ -16,9 +14,6 @@ class SnapshotClient(Client):
 
     _channel_type = Channel
     _reason = staticmethod(Message)
-
-    def _silence_s(self) -> float:
-        return SILENCE_S  # a program may have changed it here
 
     def commit(self, name: str, manifest: Manifest) -> None:
         """This rank's part is complete."""

@@ -16,8 +16,6 @@ from contract.errors import strerror
 from contract.messages import Message, join
 from slurm.node.settings import Setting, State, selected
 
-STATE = Path("/run/ciuic/tuning")
-
 
 @dataclass(frozen=True, kw_only=True)
 class Change:

@@ -21,8 +21,8 @@ from supervisor.cli.sparkline import Trend, sparkline
 from supervisor.core.messages import snapshots
 from supervisor.core.messages._labels import label
 from supervisor.core.messages.events import _skipped_samples, user
-from supervisor.core.messages.legacy import translate
 from supervisor.core.messages.snapshots import _restart_kind
+from supervisor.core.messages.translation import translate
 from supervisor.core.messages.truncate import duration, one_line
 from supervisor.view.labels import alert_summary, command_name, headline, number_ranges, signals_line
 

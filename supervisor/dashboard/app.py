@@ -9,8 +9,6 @@ from supervisor.dashboard.publisher import Painter
 from supervisor.dashboard.server import Server
 from supervisor.view.snapshot import RunSeen
 
-__all__ = ["Page", "Place"]
-
 
 class Page:
     """Serving from now on.

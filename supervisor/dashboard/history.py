@@ -15,8 +15,8 @@ from contract.masking import mask, strip_escapes
 from contract.messages import localize
 from contract.states import Phase
 from supervisor.core.messages.failures import sentence
-from supervisor.core.messages.legacy import chinese, failures_of
 from supervisor.core.messages.snapshots import resumed
+from supervisor.core.messages.translation import chinese, failures_of
 from supervisor.core.messages.truncate import cut, one_line
 from supervisor.core.model._goodput import LostTime, failed_starts, seconds_lost
 from supervisor.core.model.status import failed_step

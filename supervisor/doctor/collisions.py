@@ -11,6 +11,7 @@ from supervisor.doctor.finding import Finding, State, ok
 
 _ID = "packages.collisions"
 _PACKAGES = frozenset({"contract", "slurm", "supervisor", "trainer"})
+_COMPATIBLE = frozenset({"ciuic", "supervisor"})  # supervisord shares a folder with us, but no module
 
 
 def check_collisions(distributions: Iterable[metadata.Distribution], home: Path = HOME) -> Finding:
@@ -19,7 +20,7 @@ def check_collisions(distributions: Iterable[metadata.Distribution], home: Path 
     elsewhere: dict[str, str] = {}
     for other in distributions:
         shared = _PACKAGES & _top_level_folders(other)
-        if not shared or (name := _name(other)).lower() == "ciuic":
+        if not shared or (name := _name(other)).lower() in _COMPATIBLE:
             continue
         folder = Path(str(other.locate_file(""))).resolve()
         paths = join([folder / package for package in sorted(shared)], "list")

@@ -144,8 +144,7 @@ def _at_rest(run: RunDir, history: History) -> bool:
     return ended(history) and not _nfs.names(run.requests)
 
 
-def main(run_dir: str, _parent: str = "") -> int:
-    """A command of an older release also passes its pid."""
+def main(run_dir: str) -> int:
     run = RunDir(path=Path(run_dir))
     root, journal, history = supervisor_root(run), JournalReader(run.journal), History()
     with contextlib.suppress(OSError):

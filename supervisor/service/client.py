@@ -28,7 +28,7 @@ from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.leadership import Leadership, RefusedError, current_holder, take
 from supervisor.adapters.requests import answer
 from supervisor.core.messages._labels import label
-from supervisor.core.messages.legacy import translate_answer
+from supervisor.core.messages.translation import translate_answer
 from supervisor.core.policy.commands.silences import heard
 from supervisor.notify.http import TIMEOUT_S
 from supervisor.service._takeover import Takeover

@@ -29,7 +29,8 @@ from supervisor.service.thread_pool import Lanes, Turn
 from supervisor.view.snapshot import RunSeen
 
 if TYPE_CHECKING:
-    from supervisor.dashboard.app import Page, Place
+    from supervisor.dashboard.app import Page
+    from supervisor.dashboard.auth import Place
     from supervisor.service.exporter import Exporter
 
 _DISCOVER_S = 1.0

@@ -6,8 +6,6 @@ from dataclasses import dataclass, field
 from importlib.resources import files
 from typing import Any, Literal
 
-DEFAULT = "slurm-default"
-
 
 @dataclass(frozen=True, kw_only=True)
 class Preset:

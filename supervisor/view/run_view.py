@@ -17,8 +17,8 @@ from contract.states import JobState, RunState, Source, VerdictKind
 from supervisor.adapters.disk import disk_problem
 from supervisor.core.detect.stall import stall_evidence
 from supervisor.core.messages._checks import clauses
-from supervisor.core.messages.legacy import failures_of, translate
 from supervisor.core.messages.snapshots import degradation
+from supervisor.core.messages.translation import failures_of, translate
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model._goodput import (

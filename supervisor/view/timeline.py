@@ -17,7 +17,7 @@ from contract.states import JobState, RunState
 from supervisor.core.messages._checks import clauses
 from supervisor.core.messages._labels import label
 from supervisor.core.messages.events import DESCRIPTIONS, other_waits
-from supervisor.core.messages.legacy import failures_in_chinese, translate
+from supervisor.core.messages.translation import failures_in_chinese, translate
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model._goodput import fault_cost, seconds_lost
 

@@ -83,6 +83,7 @@ LOOP = """
 
 
 def test_steps_are_counted_as_the_program_counts_them_or_not_at_all(job):
+    job.write("resume-n/secret", "")
     job.write("resume-n/settings", json.dumps({}))
     run = {"CIUIC_RUN_DIR": str(job.folder), "CIUIC_ATTEMPT": "1", "CIUIC_GENERATION": "1"}
     done = job.run(sys.executable, job.write("main.py", LOOP), **run)

@@ -77,21 +77,12 @@ def test_a_plain_loop_can_be_an_adapter_and_its_snapshot_outlives_it(job, python
 
 WRAPPERS = """
     import importlib, json, sys
-    from types import SimpleNamespace
     import deepspeed, torch, transformers.trainer
-    from ciuic_hook import resume
-    from ciuic_hook.adapters import activity
-    from ciuic_hook.resume import entries, job, overwriting, trainer
 
     def depth(function):
         ours = "ciuic_hook" in getattr(getattr(function, "__code__", None), "co_filename", "")
         return ours + (depth(function.__wrapped__) if hasattr(function, "__wrapped__") else 0)
 
-    # The released ways to install the same again.
-    resume.install()
-    activity.instrument(torch)
-    overwriting.install(job.current_job(), torch)
-    trainer.install(job.current_job(), transformers.trainer)
     owners = [torch, torch.optim.Optimizer, deepspeed.DeepSpeedEngine, transformers.Trainer]
     owners.append(importlib.import_module("lightning").Trainer)
     found = {
@@ -106,6 +97,7 @@ WRAPPERS = """
 
 @pytest.mark.slow
 def test_each_function_of_a_framework_is_wrapped_once(job):
+    job.write("resume-n/secret", "")
     job.write("resume-n/settings", json.dumps({"pattern": True}))
     run = {"CIUIC_RUN_DIR": str(job.folder), "CIUIC_ATTEMPT": "1", "CIUIC_GENERATION": "1"}
     done = job.run(sys.executable, job.write("main.py", WRAPPERS), **run)

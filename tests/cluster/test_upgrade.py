@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import subprocess
-from itertools import product
 
 import pytest
 import tomli_w
@@ -12,11 +11,11 @@ import tomli_w
 from contract.journaling import _events as ev
 from contract.states import JobState
 from tests.cluster.conftest import bodies, history, hit, job_id, losses, newest
-from tests.compat.installation import Released
-from tests.compat.public_names import RELEASES
-from tests.compat.stored_runs import restore
 from tests.matrix import cases
 from tests.standin import expected_losses
+from tests.stored.installation import Released
+from tests.stored.releases import LATEST, upgrades
+from tests.stored.stored_runs import restore
 from tests.waiting import wait_for
 
 STEPS = 30
@@ -41,9 +40,7 @@ def recovers(field, run, number):
     return verdict.verdict
 
 
-@pytest.mark.parametrize(
-    ("release", "upgrade"), cases(product(RELEASES, ["in place", "beside"]), default=[("0.1.0", "in place")])
-)
+@pytest.mark.parametrize(("release", "upgrade"), cases(upgrades(), default=[(LATEST, "in place")]))
 def test_a_running_and_a_queued_job_are_adopted(field, tmp_path, release, upgrade):
     if release == "0.1.0" and not (hasattr(os, "memfd_create") and hasattr(os, "pidfd_open")):
         pytest.skip("release 0.1.0 does not work under conda's Python")

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from ciuic_progress import WorkerPage
 from contract.layout import RunDir
 from contract.protocol.control import read_control
 from contract.protocol.heartbeat import Beat, WorkerBeat, read_beat
-from contract.protocol.progress_record import WorkerPage
 from slurm.agent.workers.progress_records import page_directory
 from tests.end_to_end.small import SMALL, injected
 from tests.waiting import wait_for

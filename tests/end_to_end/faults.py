@@ -13,7 +13,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import trainer.preload  # noqa: F401
-from contract.protocol.progress_record import WorkerPage
+from ciuic_progress import WorkerPage
 
 KIND, STEP, WHERE, FILE = os.environ["FAULT"].split(" ", 3)
 MEMORY = Path(FILE)

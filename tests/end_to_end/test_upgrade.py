@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from contract.journaling._events import AttemptSubmitted, GenerationResumed, Judged, Recovered
-from tests.compat.installation import Released
-from tests.compat.public_names import RELEASED, RELEASES, WITH_HOOK
-from tests.compat.stored_runs import logged_losses, restore
 from tests.end_to_end.baseline import undisturbed_losses
 from tests.end_to_end.small import SMALL
 from tests.harness.harness import TORCHRUN, Harness
 from tests.matrix import cases
+from tests.stored.installation import Released
+from tests.stored.releases import RELEASED, WITH_HOOK, upgrades
+from tests.stored.stored_runs import logged_losses, restore
 from tests.trainer.conftest import checks
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(600)]
@@ -24,8 +24,7 @@ SCRIPTS = ("trainer", "keep", "lightning")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("upgrade", ["in place", "beside"])
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize(("release", "upgrade"), upgrades())
 def test_a_killed_rank_resumes_with_the_same_losses(harness, corpus, warm, tmp_path, release, upgrade):
     released = Released(tmp_path, release)
     first, second = harness.gate(20, generation=1), harness.gate(22, generation=2)
@@ -38,9 +37,7 @@ def test_a_killed_rank_resumes_with_the_same_losses(harness, corpus, warm, tmp_p
     harness.supervise()
     run.wait_at(second, ranks=2)
     fork_server = "slurm.agent.spawner" if release == "0.1.0" else "slurm.agent.workers.fork_server"
-    forked = fork_server in Path(f"/proc/{second.pid(1)}/cmdline").read_text()
-    stale = (release, upgrade) == ("0.1.0", "in place")  # its fork server has not imported `trainer.main`
-    assert forked != stale, "a worker runs the modules of one version only"
+    assert fork_server in Path(f"/proc/{second.pid(1)}/cmdline").read_text(), "the restart is warm"
     second.open()
 
     run.wait_for_end()
@@ -49,9 +46,9 @@ def test_a_killed_rank_resumes_with_the_same_losses(harness, corpus, warm, tmp_p
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("upgrade", ["in place", "beside"])
 @pytest.mark.parametrize(
-    ("release", "program"), [*product(WITH_HOOK, ["trainer"]), *product(WITH_HOOK[1:], ["loop"])]
+    ("release", "upgrade", "program"),
+    [*((*it, "trainer") for it in upgrades(WITH_HOOK)), *((*it, "loop") for it in upgrades(WITH_HOOK[1:]))],
 )
 def test_a_script_under_a_released_agent_and_hook_recovers(harness, tmp_path, release, program, upgrade):
     released, gate = Released(tmp_path, release), harness.gate(15)

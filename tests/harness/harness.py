@@ -8,7 +8,7 @@
     gate.kill()
     run.wait_for_end()
 
-`python` names the interpreter of another installation, such as that of `tests.compat.installation.Released`.
+`python` names the interpreter of another installation, such as that of `tests.stored.installation.Released`.
 """
 
 import json

@@ -8,7 +8,7 @@ import sysconfig
 import venv
 from pathlib import Path
 
-from tests.compat.public_names import PACKAGES
+from tests.stored.releases import PACKAGES
 
 CHECKOUT = Path(__file__).parents[2]
 DEPENDENCIES = Path(sysconfig.get_path("purelib"))

@@ -20,9 +20,9 @@ from supervisor.demo.scenario import write_recipe
 from supervisor.demo.starter import DemoError
 from supervisor.service import unit
 from tests.cli import run_ciuic
-from tests.compat.public_names import PACKAGES, STANDALONE
 from tests.install.environment import CHECKOUT, run
 from tests.matrix import cases
+from tests.stored.releases import PACKAGES
 from tests.supervisor.view.stored import finish, stored_run
 
 
@@ -165,10 +165,7 @@ def test_a_projects_trainer_module_binds_the_rendezvous_port_itself():
 def test_child_processes_are_started_through_module_command():
     paths = [path for package in PACKAGES for path in (CHECKOUT / package).rglob("*.py")]
     direct = re.compile(r'sys\.executable,\s*("-P",\s*)?"-[mc]"(?!, "pip")')
-    assert {str(path.relative_to(CHECKOUT)) for path in paths if direct.search(path.read_text())} == {
-        "slurm/launched.py",
-        "trainer/compat/stale_fork.py",
-    }
+    assert [path for path in paths if direct.search(path.read_text())] == []
 
 
 def imported(nodes):
@@ -188,7 +185,7 @@ def outside_functions(node):
 
 def test_code_in_users_environments_needs_only_the_standard_library_of_python_3_9():
     """A function may import a framework that the program uses itself."""
-    allowed = (sys.stdlib_module_names - {"tomllib"}) | set(STANDALONE)
+    allowed = (sys.stdlib_module_names - {"tomllib"}) | {"ciuic_hook", "ciuic_progress"}
     for path in [CHECKOUT / "ciuic_progress.py", *(CHECKOUT / "ciuic_hook").rglob("*.py")]:
         module = ast.parse(path.read_text(), feature_version=(3, 9))
         assert not set(imported(outside_functions(module))) - allowed, path

@@ -15,9 +15,9 @@ from contract.protocol.heartbeat import read_beat
 from contract.protocol.metrics import merged
 from slurm import processes
 from slurm.agent.workers.progress_records import hook_directory
-from tests.compat.public_names import PACKAGES
 from tests.end_to_end.small import SMALL
 from tests.install.environment import CHECKOUT, Environment, build, copy_source, run
+from tests.stored.releases import PACKAGES
 from tests.waiting import wait_for
 
 SCRIPT = """
@@ -111,9 +111,9 @@ def test_python_m_trainer_runs_the_projects_package(installed, tmp_path, found_b
 @pytest.mark.parametrize(
     ("files", "own", "ours"),
     [
-        (["{}/model.py", "{}/data/text.py"], [f"{name}.data.text" for name in PACKAGES], "contract.page"),
-        (["{}/model.py"], ["trainer.model"], "trainer.stop"),
-        (["trainer/__init__.py", "trainer/model.py"], ["trainer.model"], "contract.page"),
+        (["{}/model.py", "{}/data/text.py"], [f"{name}.data.text" for name in PACKAGES], "contract.layout"),
+        (["{}/model.py"], ["trainer.model"], "trainer.runtime.stop"),
+        (["trainer/__init__.py", "trainer/model.py"], ["trainer.model"], "contract.layout"),
         (["contract.py", "slurm/job.py"], ["slurm.job", "contract"], "ciuic_progress"),
     ],
 )

@@ -1,7 +1,11 @@
 """Installed as `sitecustomize.py`: gives the built-in trainer a gate at each of its progress reports."""
 
 import gate
-from contract.page import WorkerPage  # the path that every release has
+
+try:
+    from ciuic_progress import WorkerPage
+except ImportError:  # release 0.1.0
+    from contract.page import WorkerPage
 
 plain_mark, plain_enter = WorkerPage.mark, WorkerPage.enter
 

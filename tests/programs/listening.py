@@ -5,8 +5,7 @@ from pathlib import Path
 
 import gate
 
-from contract.protocol.progress_record import page_from_environment
-from contract.protocol.stop import StopFlag
+from ciuic_progress import StopFlag, page_from_environment
 from contract.states import ExitCode, Phase
 
 page, stop = page_from_environment(), StopFlag.listen()

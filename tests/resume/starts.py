@@ -1,4 +1,4 @@
-"""Starts of one run under a real CheckpointKeeper and the real hook, without the rest of the agent."""
+"""Starts of one run under a real CheckpointRelay and the real hook, without the rest of the agent."""
 
 import os
 import secrets

@@ -7,7 +7,7 @@ import pytest
 from ciuic_hook.resume._claiming import SEARCH
 from ciuic_hook.resume._entries import Kind
 from ciuic_hook.resume._recognition import Earlier, Identity, Match, constant
-from ciuic_hook.resume.training import Training
+from ciuic_hook.resume._training import Training
 from tests.resume.test_many_trainings import lines
 
 pytestmark = pytest.mark.quick

@@ -31,32 +31,28 @@ def store(monkeypatch):
 
 
 @pytest.fixture
-def join(make_starts, monkeypatch, tmp_path):
-    """Makes this process a rank on a node of one run. `old`: its agent gives no secret."""
+def join(make_starts, monkeypatch):
+    """Makes this process a rank on a node of one run."""
     starts = make_starts()
     for name, value in {"ATTEMPT": 1, "GENERATION": 1, "RUN_DIR": starts.run.path}.items():
         monkeypatch.setenv(f"CIUIC_{name}", str(value))
 
-    def as_rank(rank, attempt=1, *, old=False):
+    def as_rank(rank, attempt=1):
         Mailbox(starts.run, attempt, starts.config, f"n{rank}").fill(1)
         folder = Path(mailbox(str(page_directory(starts.run, attempt, 1).parent), f"n{rank}"))
         assert stat.S_IMODE((folder / agreement.SECRET).stat().st_mode) == 0o600
-        Job(str(tmp_path if old else folder), Settings())
+        Job(str(folder), Settings())
         return Ranks(rank, 2, "1")
 
     return as_rank
 
 
-@pytest.mark.parametrize("old", [False, True])
-def test_a_value_reaches_another_node(store, join, old):
-    join(0, old=old).publish("decision", VALUE)
-    assert join(1, old=old).receive("decision", 60) == VALUE
-    assert (store.get(KEY).decode() == json.dumps(VALUE)) == old
+def test_a_value_reaches_another_node(store, join):
+    join(0).publish("decision", VALUE)
+    assert join(1).receive("decision", 60) == VALUE
 
 
-@pytest.mark.parametrize(
-    "fault", ["unsigned", "changed", "binary", "other key", "other attempt", "no secret"]
-)
+@pytest.mark.parametrize("fault", ["unsigned", "changed", "binary", "other key", "other attempt"])
 def test_a_value_that_is_not_authentic_ends_the_rank(store, join, capfd, fault):
     join(0, 2 if fault == "other attempt" else 1).publish("decision", VALUE)
     Ranks(0, 2, "2").publish("decision", VALUE)
@@ -68,7 +64,7 @@ def test_a_value_that_is_not_authentic_ends_the_rank(store, join, capfd, fault):
     }
     store.set(KEY, wrong.get(fault, store.get(KEY)))
     with pytest.raises(SystemExit, match="1"):
-        join(1, old=fault == "no secret").receive("decision", 60)
+        join(1).receive("decision", 60)
     assert "failed authentication" in capfd.readouterr().err
 
 

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 from ciuic_hook.resume._entries import Kind, Settings, mailbox
 from ciuic_hook.resume._job import Job, in_framework
-from ciuic_hook.resume.training import Training
+from ciuic_hook.resume._training import Training
 from contract.config import RunConfig
 from contract.layout import RunDir
 from slurm.agent._custom.checkpoints.ledger import Mailbox
@@ -56,6 +56,7 @@ class Trials:
         training, folder = Training(self.job, 0, 1), str(self.out / str(folder or name))
         start = self.job.entry(Kind.STARTED, framework="trainer", folder=folder, signature=str(name))
         training.choose(start, lambda: None)
+        training.checker = Mock(**{"conclude.return_value": None})
         training.began(training.save.step if training.save else 0)
         return training
 

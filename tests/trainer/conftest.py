@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from ciuic_progress import PageReading, WorkerPage
 from contract import config as configuration
 from contract.checkpoints._resume import check_from
 from contract.layout import RunDir
-from contract.protocol.progress_record import PageReading, WorkerPage
 from tests.gpu.device import TRACE, Trace
 
 REPOSITORY = Path(__file__).resolve().parents[2]

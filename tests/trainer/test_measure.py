@@ -14,8 +14,9 @@ from contract.data.sources import FolderSource
 from slurm.cli.bench import app
 from slurm.cli.launch_ranks import RanksError, as_task, reachable, run
 from slurm.node.stage import Stager
+from tests.corpus import prepare
 from tests.supervisor.schemas import check
-from trainer.data.prepare import Recipe, prepare
+from trainer.data.preparation.settings import Recipe
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ WATCH = """
 import json, os, trainer.preload, trainer.runtime.distributed as distributed
 from pathlib import Path
 from torch.profiler import profile
-from contract.protocol.progress_record import WorkerPage
+from ciuic_progress import WorkerPage
 from tests.waiting import wait_for
 run, rank = Path(os.environ["CIUIC_RUN_DIR"]), int(os.environ["RANK"])
 pages, entered = [WorkerPage(run / f"page-1-{each}") for each in (0, 1)], [0]

@@ -2,8 +2,8 @@
 
 import pytest
 
+from ciuic_progress import NullPage
 from contract import config as configuration
-from contract.protocol.progress_record import NullPage
 from trainer.runtime.control import Orders
 from trainer.runtime.errors import ConfigError
 from trainer.runtime.worker import worker_from_environment

@@ -6,7 +6,6 @@ Every rank computes it from the same figures, so that no rank has to be told.
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import reduce
 from heapq import heapify, heappop, heappush
 from statistics import median
 from typing import assert_never
@@ -87,12 +86,6 @@ class Decision:
 
     state: State
     reason: str = ""
-
-
-def after_step(state: State, figures: Sequence[Figures], wanted: Batch) -> Decision:
-    """What follows from one finished step; `figures` in the order of ranks."""
-    summary = reduce(Summary.merge, (Summary.of(rank, its, wanted) for rank, its in enumerate(figures)))
-    return after_summary(state, summary, tuple(its.sample_s or 0.0 for its in figures), wanted, usual_seconds)
 
 
 def usual_seconds(state: State) -> list[float]:

@@ -8,8 +8,8 @@ from typing import Any, Protocol
 import requests
 import torch
 
+from ciuic_progress import WorkerPage
 from contract.config.sections.batch import Batch
-from contract.protocol.progress_record import WorkerPage
 from trainer.batch.controller import Figures
 
 log = logging.getLogger(__name__)

@@ -102,8 +102,8 @@ def _measured(config: RunConfig, limit: int, *, alone: bool) -> dict[str, Any]:
     """Peak memory and speed of this many samples at once; the first step allocates, the second is timed."""
     import torch
 
+    from ciuic_progress import NullPage
     from contract.data.sampling import Sampler
-    from contract.protocol.progress_record import NullPage
     from trainer.assembly import plan
     from trainer.batch.clock import NoClock
     from trainer.batch.plan import configured

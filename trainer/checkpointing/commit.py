@@ -10,19 +10,7 @@ from contract import files
 from contract.checkpoints import manifest
 from contract.checkpoints.manifest import Manifest
 from contract.checkpoints.retention import Keep, Kept, doomed
-from contract.checkpoints.shards import ShardFile, write_shard
 from contract.layout import RunDir
-
-__all__ = [
-    "FencedError",
-    "Place",
-    "Pruned",
-    "ShardFile",
-    "prune",
-    "publish",
-    "refuse_if_fenced",
-    "write_shard",
-]
 
 _UNMOUNTED = "its file system is not mounted (any more)"
 

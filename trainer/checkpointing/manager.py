@@ -17,13 +17,13 @@ from typing import Any, Protocol
 import torch
 
 from ciuic_hook._runtime.background import Background
+from ciuic_progress import WorkerPage
 from contract import config as configuration
 from contract import files
 from contract.checkpoints.manifest import Manifest, Shard, remove
 from contract.checkpoints.retention import rule_of
 from contract.config import RunConfig
 from contract.layout import checkpoint_name
-from contract.protocol.progress_record import WorkerPage
 from contract.states import Phase
 from trainer.checkpointing._check import ResumeCheck
 from trainer.checkpointing._jumps import Jumps

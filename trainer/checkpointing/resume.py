@@ -4,12 +4,12 @@ import logging
 import re
 from dataclasses import asdict, dataclass, replace
 
+from ciuic_progress import WorkerPage
 from contract import files
 from contract.checkpoints import manifest
 from contract.checkpoints._resume import record_resume
-from contract.checkpoints.manifest import Checkpoint, Manifest
+from contract.checkpoints.manifest import Manifest
 from contract.config import RunConfig
-from contract.protocol.progress_record import WorkerPage
 from contract.snapshots.records import Located, Tier
 from trainer.checkpointing.memory.reader import find_snapshot
 from trainer.checkpointing.provenance import CONFIG_NAME, changes, code_version
@@ -124,12 +124,6 @@ def _saved_step(worker: Worker, at_most: int) -> int:
         verify=lambda *_: "",
     )
     return next((checkpoint.step for checkpoint in found), 0)
-
-
-def newest_usable(worker: Worker, recall: Recall) -> Checkpoint | None:
-    """The newest valid checkpoint of the lineage within the bounds, brought back from a copy if need be."""
-    found = _newest_state(worker, recall, None)
-    return found if isinstance(found, Checkpoint) else None
 
 
 def _point(worker: Worker, name: str, what: Manifest) -> ResumePoint:

@@ -4,7 +4,6 @@ The memory is taken once and used again by every save: one copy of what this ran
 """
 
 import copy
-import logging
 import mmap
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -12,8 +11,6 @@ from typing import Any
 import torch
 
 from ciuic_hook._runtime.snapshots.arena import ALIGNMENT, Arena, Identity, identity
-
-log = logging.getLogger(__name__)
 
 
 class HostCopies:

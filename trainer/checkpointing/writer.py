@@ -14,7 +14,8 @@ import torch
 from deepspeed.runtime.checkpoint_engine.torch_checkpoint_engine import TorchCheckpointEngine
 
 from contract.checkpoints.manifest import Shard
-from trainer.checkpointing.commit import Place, ShardFile, write_shard
+from contract.checkpoints.shards import ShardFile, write_shard
+from trainer.checkpointing.commit import Place
 from trainer.checkpointing.snapshot import HostCopies, tensor_bytes
 from trainer.runtime.safe_load import safe_load
 

@@ -12,7 +12,7 @@ from trainer.cli.build_ops import build_ops
 from trainer.cli.fit import fit
 
 if TYPE_CHECKING:
-    from trainer.data.prepare import Options, Recipe
+    from trainer.data.preparation.settings import Options, Recipe
 
 _Target = Annotated[Path, typer.Argument(help="Directory to write; it must not exist yet.")]
 _Source = Annotated[
@@ -86,7 +86,8 @@ def prepare_data(  # noqa: PLR0913, PLR0917 — options of a command
 ) -> None:
     """Turn text or conversations into token shards. The same command continues after an interruption."""
     require_modules("numpy", "tokenizers")
-    from trainer.data.prepare import Options, Recipe, standard_library
+    from trainer.data.ingest.discovery import standard_library
+    from trainer.data.preparation.settings import Options, Recipe
 
     sources = [*(source or []), *([standard_library()] if stdlib else [])]
     if not sources:

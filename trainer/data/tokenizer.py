@@ -1,26 +1,9 @@
 """Tokenizers that need no download: plain bytes, or a byte-level BPE trained on the corpus itself."""
 
 from collections.abc import Iterable
-from typing import Protocol
 
 BYTES_END = 256  # end of a document in the byte vocabulary
 END_TOKEN = "<|end|>"  # noqa: S105 - closes a document, opens nothing
-
-
-class Tokenizer(Protocol):
-    """Text to token numbers. `end` closes each document."""
-
-    kind: str
-    vocab_size: int
-    end: int
-
-    def encode(self, text: str) -> list[int]:
-        """Token numbers of a text, without the end token."""
-        ...
-
-    def file_content(self) -> str:
-        """What must be stored beside the tokens to decode them, "" for nothing."""
-        ...
 
 
 class ByteTokenizer:

@@ -16,7 +16,7 @@ from torch._dynamo import callback_handler
 from torch._dynamo.exc import FailOnRecompileLimitHit, Unsupported
 from torch.utils.checkpoint import checkpoint
 
-from contract.protocol.progress_record import WorkerPage
+from ciuic_progress import WorkerPage
 from contract.states import Phase
 
 log = logging.getLogger(__name__)

@@ -104,8 +104,3 @@ def record_start(run: RunDir, shape: Model, data: Data | None = None) -> None:
             files.create_file(run.start / name, content)
     weights = {path.name: path.stat().st_size for path in weight_files(source) if path.exists()}
     files.create_json(run.start / _RECORD, {"version": 1, "path": str(source), "weights": weights})
-
-
-def tokenizer_files(run: RunDir) -> list[Path]:
-    """The tokenizer's files that the run started with; none when it started from no weights."""
-    return [path for name in _TOKENIZER if (path := run.start / name).exists()]

@@ -161,17 +161,8 @@ def _token_distances(scale: float, key: torch.Tensor, *chunk: torch.Tensor) -> t
     return torch.where(seen, weights * (weights.clamp_min(1e-12).log() - predicted), 0.0).sum(dim=-1)
 
 
-def thoughts(
-    indexer: Any, states: torch.Tensor, queries: torch.Tensor, cosines: torch.Tensor, sines: torch.Tensor
-) -> torch.Tensor:
-    """What an indexer thinks of each token for each token, with a gradient: (samples, length, length), unmasked.
-
-    The report's equation 1, as transformers computes it.
-    """
-    return _scores(*_projections(indexer, states, queries, cosines, sines), indexer.softmax_scale)
-
-
 def _scores(query: torch.Tensor, key: torch.Tensor, heads: torch.Tensor, scale: float) -> torch.Tensor:
+    """The report's equation 1, as transformers computes it: (samples, length, length), unmasked."""
     # One product for all queries and heads: broadcasting would copy the keys for each query.
     products = (query.float().flatten(1, 2) @ key.transpose(-1, -2)).unflatten(1, query.shape[1:3])
     return (heads.unsqueeze(-2) @ torch.relu(products * scale)).squeeze(-2)

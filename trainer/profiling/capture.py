@@ -17,10 +17,10 @@ from typing import Any
 import torch
 from torch.profiler import ProfilerActivity, profile, record_function, schedule
 
+from ciuic_progress import WorkerPage
 from contract.config.sections.profile import Profile
 from contract.installation import module_command
 from contract.protocol.profile import RankProfile, trace_of, write_profile
-from contract.protocol.progress_record import WorkerPage
 from contract.states import Phase
 from trainer.profiling.parts import Parts
 from trainer.profiling.summary import PREFIX

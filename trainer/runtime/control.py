@@ -4,7 +4,7 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from contract.protocol.progress_record import WorkerPage
+from ciuic_progress import WorkerPage
 
 log = logging.getLogger(__name__)
 

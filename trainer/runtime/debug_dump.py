@@ -9,9 +9,8 @@ import os
 from pathlib import Path
 
 from ciuic_hook.flight_recorder import offer
-from ciuic_hook.flight_recorder import recorded as recorded  # noqa: PLC0414 - a released name
+from ciuic_progress import VARIABLE
 from contract.protocol.evidence import STACK_SIGNAL, STACKS
-from contract.protocol.progress_record import VARIABLE
 
 log = logging.getLogger(__name__)
 

@@ -2,7 +2,7 @@
 
 import signal
 
-from contract.protocol.stop import StopFlag
+from ciuic_progress import StopFlag
 
 
 def install() -> StopFlag:

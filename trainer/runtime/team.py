@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from ciuic_hook._runtime.background import Background
-from contract.protocol.progress_record import WorkerPage
+from ciuic_progress import WorkerPage
 from contract.states import Phase
 from trainer.runtime.channel import Channel
 

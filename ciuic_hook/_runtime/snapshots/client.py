@@ -133,7 +133,7 @@ class Client:
             reusable = True
             return reply, channel.take_descriptors()
         except (TimeoutError, socket.timeout):  # no later call waits for it again
-            self._unusable = self._reason("snapshot_server.silent", seconds=self._silence_s())
+            self._unusable = self._reason("snapshot_server.silent", seconds=SILENCE_S)
             raise SnapshotError(self._unusable) from None
         except (OSError, TypeError, ValueError) as error:
             raise SnapshotError(self._reason("snapshot_server.unreachable", error=error)) from error
@@ -148,12 +148,9 @@ class Client:
             else:
                 channel.close()
 
-    def _silence_s(self) -> float:
-        return SILENCE_S
-
     def _dial(self) -> Channel:
         with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(self._silence_s())
+            connection.settimeout(SILENCE_S)
             connection.connect("\0" + self._address)
             if not same_user(connection):
                 raise PermissionError("the socket belongs to another user")
@@ -165,7 +162,7 @@ class Client:
         """Counts rounds, so time in which the job is suspended is no silence."""
         readable = select.poll()
         readable.register(connection, select.POLLIN)
-        for _ in range(max(1, round(self._silence_s() / _POLL_S))):
+        for _ in range(max(1, round(SILENCE_S / _POLL_S))):
             if readable.poll(_POLL_S * 1000):
                 return
             self.waiting()

@@ -260,10 +260,6 @@ class Image:
         self._tensors, self._tail = pickler.tensors, self._records.tail(pickler.data)
         return self._records.size + len(self._tail)
 
-    def has_mapped(self, descriptor: int) -> bool:
-        """Whether `fill` is quick."""
-        return self._records is None or os.fstat(descriptor).st_ino in self._mappings
-
     def map(self, descriptor: int) -> None:
         """The slow part of the first `fill`, about a second for each GB. It uses no tensor."""
         if self._records is not None:

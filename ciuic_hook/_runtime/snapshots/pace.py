@@ -7,7 +7,6 @@ import statistics
 from collections import deque
 
 SHARE = 0.01  # of the training time
-FREE_S = 0.0  # a released name: no snapshot counts as free
 _SAMPLES = 5
 _DEMANDED_SHARE, _CREDIT_S = 0.05, 10.0
 

@@ -23,14 +23,6 @@ from contract.messages import Message
 _TRANSLATED = frozenset({*OWNED, "optimizer", "scheduler", "fp8", "torch_autocast"})
 
 
-def fed(config: RunConfig) -> tuple[RunConfig, list[str]]:
-    """The configuration with what the JSON says about our sections, and what contradicts."""
-    result = translate(config)
-    result.put("deepspeed.config", config.deepspeed.config)
-    result.put("deepspeed.inline", config.deepspeed.inline)
-    return result.config, result.problems
-
-
 def translate(config: RunConfig) -> Translation:
     """Translate the JSON and move the rest of it to `deepspeed.inline`, so that later edits of the file do not matter."""
     feed = Translation(config=config)

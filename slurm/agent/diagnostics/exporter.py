@@ -19,8 +19,8 @@ from prometheus_client import CollectorRegistry, start_http_server
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from ciuic_progress import PageReading, WorkerPage
 from contract.layout import RunDir
-from contract.protocol.progress_record import PageReading, WorkerPage
 from slurm.agent.diagnostics import devices
 from slurm.agent.workers.fork_server import die_with_parent
 from slurm.agent.workers.progress_records import pages_of

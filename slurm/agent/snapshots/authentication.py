@@ -5,7 +5,6 @@ import secrets
 import socket
 import time
 
-from contract._run_key import run_key as run_key  # noqa: PLC0414 - a released name
 from contract.snapshots.wire import Channel
 
 _SIZE = 32  # of a nonce and an HMAC

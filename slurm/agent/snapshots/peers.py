@@ -11,11 +11,12 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
 
 from contract import _nfs, files
+from contract._run_key import run_key
 from contract.messages import Message
 from contract.protocol._peers import SERVER, SummaryFiles
 from contract.snapshots.report import SNAPSHOTS
 from contract.snapshots.wire import Channel, Fields, SnapshotError
-from slurm.agent.snapshots.authentication import authenticate, run_key
+from slurm.agent.snapshots.authentication import authenticate
 from slurm.agent.snapshots.plan import Settings
 from slurm.agent.snapshots.serving import Progress, Reply, serve, spawn
 

@@ -1,7 +1,7 @@
 """What the agent's situation means for its snapshot server. Pure."""
 
 from contract.layout import by_number
-from contract.snapshots._preservation import Ending, Fate, fate
+from contract.snapshots._preservation import Ending
 from contract.states import ControlPhase, ExitCode
 from slurm.agent.decide import SETTLE_S, TERMINATED, Action, Leave, Situation, Stage, done_code
 from slurm.agent.snapshots.plan import Plan
@@ -32,11 +32,6 @@ def plan_of(now: Situation, address: str) -> Plan:
 def must_go(action: Action) -> bool:
     """Whether the agent leaves for a SIGTERM, or because its attempt is superseded."""
     return isinstance(action, Leave) and action.code in {TERMINATED, ExitCode.REFUSED}
-
-
-def flush_due(now: Situation, action: Action) -> bool:
-    """Whether the newest snapshot must be written without the supervisor's order."""
-    return fate(_ending_of(now, action)) is Fate.WRITE
 
 
 def _ending_of(now: Situation, action: Action) -> Ending:

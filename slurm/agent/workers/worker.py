@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
+from ciuic_progress import PageReading, WorkerPage
 from contract.protocol._batch import read_batch
 from contract.protocol._capabilities import words_of
 from contract.protocol.exits import KERNEL_OOM, WorkerExit
 from contract.protocol.heartbeat import WorkerBeat
-from contract.protocol.progress_record import PageReading, WorkerPage
 from contract.states import Phase, Source
 from slurm.agent.containment import contained
 from slurm.agent.workers.activity import Doing, Effort

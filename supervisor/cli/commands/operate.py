@@ -200,7 +200,7 @@ def _ask(  # noqa: PLR0913 - the options of seven commands
     from contract.protocol.requests import RequestKind
     from slurm.cli._allocation import for_resume
     from supervisor.adapters._runs import NoSuchRunError, root_of
-    from supervisor.core.messages.legacy import translate
+    from supervisor.core.messages.translation import translate
     from supervisor.service.cancel import cancel as cancel_run
     from supervisor.service.client import Outcome, ask
     from supervisor.service.relocation import resume as resume_run
@@ -315,7 +315,7 @@ def _not_completed(run: "RunDir") -> "History":
 
 def explained(error: Exception, root: Path) -> str:
     """The error in the user's language, with advice if the request could not be written for lack of space."""
-    from supervisor.core.messages.legacy import translate
+    from supervisor.core.messages.translation import translate
 
     if isinstance(error, OSError) and error.errno in {errno.ENOSPC, errno.EDQUOT}:
         return text("command.no_space", error=error.strerror, root=root)

@@ -67,7 +67,7 @@ def _ask(root: object, run: object, steps: int, ranks: list[int], wait_s: float)
     """
     from contract.layout import Root, RunDir
     from contract.protocol.requests import RequestKind
-    from supervisor.core.messages.legacy import translate
+    from supervisor.core.messages.translation import translate
     from supervisor.service.client import ask
 
     assert isinstance(root, Root)

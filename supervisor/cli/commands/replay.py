@@ -20,7 +20,7 @@ def replay(
     from contract.config import RunConfig, read_resolved
     from contract.journaling.journal import JournalReader
     from supervisor.core.messages._labels import label
-    from supervisor.core.messages.legacy import failures_in_chinese, translate
+    from supervisor.core.messages.translation import failures_in_chinese, translate
     from supervisor.view.outputs import ReplayOutput
     from supervisor.view.replay import replay as judge_again
 

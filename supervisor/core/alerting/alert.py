@@ -16,7 +16,7 @@ from contract.states import Cause, Phase
 from supervisor.core.detect._non_finite import KEY
 from supervisor.core.messages._labels import label
 from supervisor.core.messages.failures import sentence
-from supervisor.core.messages.legacy import translate
+from supervisor.core.messages.translation import translate
 from supervisor.core.messages.truncate import cut, one_line, truncation_note
 from supervisor.core.model._capabilities import Capability, presumed
 from supervisor.core.model._replay import Answer, answer_of

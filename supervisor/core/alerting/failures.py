@@ -27,9 +27,9 @@ from supervisor.core.messages.snapshots import _restart_kind
 from supervisor.core.messages.truncate import duration, one_line
 from supervisor.core.model._capabilities import Capability, presumed
 from supervisor.core.model._context import some
-from supervisor.core.model._goodput import fault_cost, resumed_by_user, seconds_lost, steps_recorded
+from supervisor.core.model._goodput import fault_cost, seconds_lost, steps_recorded
 from supervisor.core.model._replay import Answer, answer_of, blames_node, open_replay
-from supervisor.core.model._snapshots import cannot_write, distrust
+from supervisor.core.model._snapshots import cannot_write, distrust, resumed_by_user
 from supervisor.core.model.observation import CheckpointLook
 from supervisor.core.model.status import failed_step
 from supervisor.core.model.verdict import Stop, Suspect

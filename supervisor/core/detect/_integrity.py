@@ -10,7 +10,7 @@ from contract.messages import Message, join
 from contract.protocol._integrity import NOT_THE_DATA, Kind, Report
 from contract.states import Cause, ExitCode
 from supervisor.core.detect.causes import End
-from supervisor.core.messages.legacy import sample_window
+from supervisor.core.detect.worker_output import sample_window
 from supervisor.core.model._context import Look, some
 from supervisor.core.model._replay import KEY, Answer, answer_of, faulty_nodes, open_replay
 from supervisor.core.model.observation import Observation

@@ -10,7 +10,7 @@ from contract.messages import Message, join
 from contract.protocol._training import LAUNCHER_DIED
 from contract.protocol.exits import KERNEL_OOM
 from contract.states import Cause, ExitCode
-from supervisor.core.messages.legacy import absent_ranks, missed_master
+from supervisor.core.detect.worker_output import absent_ranks, missed_master
 from supervisor.core.messages.truncate import one_line
 from supervisor.diagnose.catalogue import Entry, Retry, Tier, load
 from supervisor.diagnose.live import diagnose_lines

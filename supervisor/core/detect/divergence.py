@@ -7,7 +7,7 @@ from contract.journaling._events import Judged
 from contract.messages import Message, join
 from contract.states import Cause, VerdictKind
 from supervisor.core.detect._non_finite import finding_in
-from supervisor.core.messages.legacy import sample_window
+from supervisor.core.detect.worker_output import sample_window
 from supervisor.core.model._context import Look, progress
 from supervisor.core.model._replay import Answer, answer_of
 from supervisor.core.model.metrics_window import Numbers

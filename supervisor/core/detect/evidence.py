@@ -14,8 +14,8 @@ from contract.states import Cause, VerdictKind
 from supervisor.core.detect.flight_recorder import Fault, Finding, findings
 from supervisor.core.detect.stacks import Group, groups, place
 from supervisor.core.messages._labels import label
-from supervisor.core.messages.legacy import translate
 from supervisor.core.messages.ranks import some_ranks
+from supervisor.core.messages.translation import translate
 
 _GROUPS = 4
 _LONGEST = 400

@@ -155,7 +155,7 @@ def _unless_brief(look: Look, worker: WorkerBeat) -> WorkerBeat:
     monitor = look.config.monitor
     if worker.os_state == "t" and _dumping(look):
         lasts = False
-    elif worker.stopped_s is None:  # an agent of an earlier release
+    elif worker.stopped_s is None:  # not in older heartbeats, nor in the observations stored from them
         lasts = worker.os_state == "T"
     else:
         lasts = worker.stopped_s + min(monitor.beat_s, monitor.hang_floor_s / 2) >= monitor.hang_floor_s

@@ -116,7 +116,7 @@ def _moved_since(rank: WorkerBeat, behind: WorkerBeat) -> bool:
 
 
 def _inactive_s(worker: WorkerBeat) -> float:
-    """Seconds since any sign of work. An agent of an earlier release does not measure `inactive_s`."""
+    """Seconds since any sign of work. Older heartbeats and stored observations lack `inactive_s`."""
     if worker.os_state == "D" or (worker.inactive_s is None and is_busy(worker)):
         return 0.0
     return min(

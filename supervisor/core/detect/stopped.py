@@ -69,5 +69,5 @@ def judge_stopped(look: Look) -> Verdict | None:
 
 
 def _stopped_s(look: Look, worker: WorkerBeat) -> float:
-    """An agent of an earlier release does not measure it."""
+    """Older heartbeats and stored observations lack `stopped_s`."""
     return min(worker.idle_s, look.observation.watched_s) if worker.stopped_s is None else worker.stopped_s

@@ -4,7 +4,7 @@ from contract.journaling._events import Judged
 from contract.messages import Message, join, localize
 from contract.states import Cause, VerdictKind
 from supervisor.core.messages._labels import cause_label
-from supervisor.core.messages.legacy import failures_in_chinese, translate
+from supervisor.core.messages.translation import failures_in_chinese, translate
 from supervisor.core.model._context import some
 
 

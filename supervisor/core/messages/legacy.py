@@ -1,17 +1,12 @@
 """Frozen: recognises the English that release 0.1.0 wrote without codes. New messages belong in the catalog."""
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from functools import cache
 from types import MappingProxyType
-from typing import Any
 
-from contract.journaling._events import Body, Judged
-from contract.journaling.history import History
-from contract.language import spoken
-from contract.messages import Message, code_of, localize
+from contract.messages import localize
 from supervisor.core.messages._labels import label
-from supervisor.core.messages.legacy_failures import rebuild
 
 # Groups named `what` or `why` hold a reason, `causes` classes of failures, those of `_NAMED` a word; all others stay.
 _RULES: tuple[tuple[str, str], ...] = (
@@ -288,76 +283,17 @@ _RULES: tuple[tuple[str, str], ...] = (
 )
 _NAMED = MappingProxyType({"state": "state", "severity": "severity", "verdict": "verdict", "verb": "request"})
 _EMPTY = re.compile(r"（）|：$")
-_POSITIONS = re.compile(r"sampler positions \[(\d{1,20}), (\d{1,20})\)")
-_ABSENT = re.compile(r"\brank (\d+(?:, \d+)*) (?:did not come|is there more than once)")
-_UNREACHED = re.compile(r"\bcannot reach rank 0\b")
-_NO_FAILURES: Mapping[str, str] = MappingProxyType({})
 # Some patterns backtrack, so both the size and the number of their inputs are capped for each text.
 MAX_CHARS = 1000
 MAX_MATCHES = 100
 _SPAN = 3  # clauses in the longest pattern
 
 
-def translate(text: str, lang: str = "", failures: Mapping[str, str] = _NO_FAILURES) -> str:
-    """A message or an old reason in `lang`. Text from other programs is unchanged. `failures`: see `failures_of`."""
-    return chinese(text, failures) if (lang or spoken()) == "zh" else text
-
-
-def chinese(reason: str, failures: Mapping[str, str]) -> str:
-    """`translate` into Chinese. A message may quote an old reason, as its argument `reason` or as a clause."""
-    if isinstance(reason, Message):
-        quoted = "parts" if reason.code == "join.clauses" else "reason"
-        args = {name: _argument(value, failures, old=name == quoted) for name, value in reason.args.items()}
-        return localize(Message.stored(reason, reason.code, args), "zh")
+def reason_in_chinese(reason: str, failures: Mapping[str, str]) -> str:
+    """Unknown text is unchanged. `failures`: the Chinese sentences of the run's failures, by their English reasons."""
     if reason in failures:
         return failures[reason]
     return _Translation(failures).clauses(reason[:MAX_CHARS]) + reason[MAX_CHARS:]
-
-
-def translate_answer(text: str, lang: str, digest: Mapping[str, str]) -> str:
-    """`translate` for the answer to a request. An old one has several lines and embeds the English `digest`."""
-    if code_of(text) or lang != "zh":
-        return translate(text, lang)
-    if english := digest.get("en"):
-        text = text.replace(english, digest.get("zh", ""))
-    return "\n".join(chinese(line, {}) for line in text.splitlines())
-
-
-def failures_in_chinese(bodies: Iterable[Body]) -> Mapping[str, str]:
-    """The Chinese sentence of each failure recorded without a code, by its English reason."""
-    judged = (body for body in bodies if isinstance(body, Judged))
-    return {body.reason: rebuild(body) for body in judged if not code_of(body.reason)}
-
-
-def failures_of(history: History) -> Mapping[str, str]:
-    """`failures_in_chinese` for a replayed journal."""
-    generations = (generation for attempt in history.attempts for generation in attempt.generations)
-    return failures_in_chinese(item.failure for item in generations if item.failure is not None)
-
-
-def sample_window(texts: Iterable[str]) -> tuple[int, int] | None:
-    """The first range of samples in an old reason or in a worker's output, whose format is fixed."""
-    for text in texts:
-        if (found := _POSITIONS.search(text)) and int(found[1]) < int(found[2]):
-            return int(found[1]), int(found[2])
-    return None
-
-
-def absent_ranks(output: str) -> tuple[int, ...]:
-    """The ranks that a worker's rendezvous error names. Worker output has no codes, so its wording is fixed."""
-    found = _ABSENT.search(output)
-    return tuple(int(number) for number in found[1].split(",")) if found else ()
-
-
-def missed_master(output: str) -> bool:
-    """Whether a worker's rendezvous error says that rank 0 was unreachable."""
-    return _UNREACHED.search(output) is not None
-
-
-def _argument(value: Any, failures: Mapping[str, str], *, old: bool) -> Any:
-    if isinstance(value, list):
-        return [_argument(item, failures, old=old) for item in value]
-    return chinese(value, failures) if code_of(value) or (old and isinstance(value, str)) else value
 
 
 @cache

@@ -9,8 +9,7 @@ from contract.journaling._happened import as_happened
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from contract.journaling.replay import apply
 from contract.states import Cause, JobState, RunState
-from supervisor.core.model._snapshots import restart_step
-from supervisor.core.model._snapshots import resumed_by_user as resumed_by_user  # noqa: PLC0414 - a released name
+from supervisor.core.model._snapshots import restart_step, resumed_by_user
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.signals import has_signal, knows_step
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from contract.journaling.history import History
 from contract.states import Cause
-from supervisor.core.model._goodput import resumed_by_user
+from supervisor.core.model._snapshots import resumed_by_user
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.verdict import Verdict
 

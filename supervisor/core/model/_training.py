@@ -7,7 +7,7 @@ from supervisor.core.model.observation import Observation
 
 
 def training_of(observation: Observation) -> Training | None:
-    """None for the built-in trainer, and under agents of an earlier release."""
+    """None for the built-in trainer, and in older heartbeats and stored observations."""
     beats = (beat for _, beat in observation.agents if beat.generation == observation.generation)
     nodes = [beat.training for beat in beats if beat.training is not None]
     if not nodes:

@@ -24,8 +24,8 @@ from supervisor.core.detect.causes import cause_in
 from supervisor.core.detect.gpus import faults_of
 from supervisor.core.model._context import distinct_workers, is_training, runs_mute
 from supervisor.core.model._dating import dated, happened_at
-from supervisor.core.model._goodput import pace_before, resumed_by_user
-from supervisor.core.model._snapshots import awaited_room, distrust
+from supervisor.core.model._goodput import pace_before
+from supervisor.core.model._snapshots import awaited_room, distrust, resumed_by_user
 from supervisor.core.model.observation import CheckpointLook, Observation
 from supervisor.core.model.status import failed_step
 

@@ -1,6 +1,5 @@
 """When checkpoints are replicated, and when a lagging replica raises an alert."""
 
-from contract.copies.report import Report
 from contract.copies.store import Trouble
 from contract.copies.target import Kind, settings_of, wanted
 from supervisor.core.alerting import warnings
@@ -47,11 +46,6 @@ def tell(case: Case) -> tuple[Action, ...]:
         elif warnings.copy_key(kind, report.was_behind_since) in case.history.open_keys:
             told += case.tell(warnings.copy_back(case.history, kind, report))
     return told
-
-
-def trouble_of(report: Report) -> Trouble:
-    """Why the copy is behind."""
-    return report.trouble or Trouble.BEHIND
 
 
 def _is_behind(observation: Observation, kind: Kind) -> bool:

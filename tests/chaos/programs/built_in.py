@@ -5,7 +5,7 @@ from functools import cache
 
 import steps
 
-from contract.protocol.progress_record import WorkerPage
+from ciuic_progress import WorkerPage
 
 plain_mark = WorkerPage.mark
 

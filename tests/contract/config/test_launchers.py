@@ -9,7 +9,7 @@ import pytest
 from contract.config import ConfigError, RunConfig, dump, load, parse, read_resolved
 from contract.config.amend import amended, expanded
 from contract.config.launch_problems import launcher_problems
-from contract.config.launchers import is_launcher, launcher_variables
+from contract.config.launchers import launcher_variables
 from contract.messages import code_of
 
 
@@ -76,12 +76,6 @@ def test_a_launcher_is_found_in_a_shell_script(tmp_path, mode, script) -> None:
     (tmp_path / "run.sh").write_bytes(script.encode())
     (tmp_path / "inner.sh").write_text("torchrun train.py\n")
     assert configured(tmp_path, "bash -eo pipefail run.sh torchrun a.py").job.launch_mode == mode
-
-
-def test_a_running_launcher_is_told_from_its_wrappers_and_ranks() -> None:
-    assert is_launcher(["/env/bin/python", "/env/bin/torchrun", "train.py"])
-    assert not is_launcher(["bash", "-c", "torchrun train.py"])
-    assert not is_launcher(["/env/bin/python", "-u", "train.py", "torchrun"])
 
 
 @pytest.mark.parametrize(

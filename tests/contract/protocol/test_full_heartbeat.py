@@ -22,8 +22,7 @@ from contract.protocol.gpu_health import FaultKind, GpuFault
 from contract.protocol.heartbeat import Beat, WorkerBeat, decode, encode
 from contract.snapshots.report import Mode, SnapshotReport, snapshot_report
 from contract.states import AgentPhase, Phase, Source
-from tests.compat.installation import Released
-from tests.compat.public_names import CHECKOUT, RELEASES
+from tests.stored.releases import CHECKOUT
 
 ADDRESS = "fd00:1111:2222:3333:4444:5555:6666:7777"
 SPENT = {"data": 0.01234, "forward": 0.41234, "backward": 0.81234, "optimizer": 0.11234, "wait": 0.02345}
@@ -207,22 +206,3 @@ def test_damaged_packed_workers_make_the_heartbeat_unknown():
     value = json.loads(encode(ordinary(1))[24:].rstrip(b"\0"))
     body = json.dumps(value | {PACKED: "0000"}).encode()
     assert decode(b"CIUICBT1%08x%08x" % (len(body), zlib.crc32(body)) + body) is None
-
-
-READ = """
-import json, sys
-from contract.beat import decode
-beats = [decode(bytes.fromhex(data)) for data in sys.argv[1:]]
-print(json.dumps([[sorted(beat.health), [one.local_rank for one in beat.workers]] for beat in beats]))
-"""
-
-
-@pytest.mark.parametrize("release", RELEASES)
-def test_a_released_reader_decodes_a_shortened_heartbeat(tmp_path, release):
-    beats = ordinary(32), largest(32, "文" * 500)
-    usual, packed = json.loads(
-        Released(tmp_path, release).run("-c", READ, *(encode(one).hex() for one in beats))
-    )
-    assert usual == [sorted(beats[0].health), list(range(32))]
-    assert packed[0] == sorted(NEEDED_HEALTH)
-    assert 20 in packed[1]  # the rank that has failed

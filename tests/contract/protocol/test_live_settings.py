@@ -1,9 +1,9 @@
 """What may change while a run trains, and why the rest may not."""
 
 import pytest
-from contract.config.chinese import HOT
 
 from contract.config import RunConfig
+from contract.messages import localize
 from contract.protocol.live_settings import checked
 
 
@@ -65,6 +65,6 @@ def test_a_bound_below_what_the_run_needs_is_refused() -> None:
 def test_every_refusal_has_its_chinese(word) -> None:
     with pytest.raises(ValueError) as caught:
         checked([word], config())
-    said = HOT.chinese(str(caught.value))
+    said = localize(caught.value.args[0], "zh")
     assert said != str(caught.value)
     assert "possible" not in said

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ciuic_progress import NullPage, WorkerPage
 from contract.protocol.heartbeat import SIZE, Beat, BeatFile, WorkerBeat, decode, encode, read_beat
-from contract.protocol.progress_record import NullPage, WorkerPage
 from contract.states import AgentPhase, Phase
 
 
@@ -29,7 +29,7 @@ def test_a_mark_is_seen_through_another_mapping(tmp_path: Path) -> None:
 def test_another_program_marks_with_three_lines(tmp_path: Path) -> None:
     page = WorkerPage.create(tmp_path / "page", rank=0)
     program = (
-        "from contract.protocol.progress_record import page_from_environment\n"
+        "from ciuic_progress import page_from_environment\n"
         "from contract.states import Phase\n"
         "page_from_environment().mark(step=5, phase=Phase.SAVE)\n"
     )

@@ -6,7 +6,7 @@ import sys
 import time
 from pathlib import Path
 
-from contract.protocol.progress_record import WorkerPage
+from ciuic_progress import WorkerPage
 from tests.gpu.device import REPOSITORY, TRACE
 
 _PLUMBING = (

@@ -14,11 +14,12 @@ from contract.layout import parse_checkpoint_name
 from contract.protocol.control import Order, read_claim
 from contract.states import AgentPhase, ControlPhase, JobState, Phase
 from slurm import processes
+from tests.corpus import prepare
 from tests.harness.gates import standin_gate
 from tests.slurm.conftest import STANDIN, alive, config_of
 from tests.standin import expected_losses
 from tests.waiting import wait_for
-from trainer.data.prepare import Recipe, prepare
+from trainer.data.preparation.settings import Recipe
 
 
 def test_two_nodes_complete_without_a_supervisor(start):

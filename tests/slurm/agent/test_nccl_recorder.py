@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from ciuic_hook.flight_recorder import recorded
 from contract.protocol.evidence import FLIGHT, NCCL, WAKE, WorkerEvidence
 from slurm.agent.diagnostics import collector, flight_recorder
 from supervisor.core.detect.flight_recorder import Fault, findings
 from tests.slurm.agent.test_evidence import entry
-from trainer.runtime.debug_dump import recorded
 
 OPEN = {"state": "scheduled", "retired": False}
 CONTROL = {"process_group": ("1", "control")}

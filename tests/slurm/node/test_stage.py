@@ -18,7 +18,8 @@ from contract.data import staged
 from contract.data.sources import FolderSource
 from slurm.node import stage as staging
 from slurm.node.stage import Stager, in_order_of_use
-from trainer.data.prepare import Recipe, prepare
+from tests.corpus import prepare
+from trainer.data.preparation.settings import Recipe
 from trainer.data.reader import TokenReader
 
 LENGTH = 50

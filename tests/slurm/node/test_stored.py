@@ -16,10 +16,11 @@ from contract.layout import RunDir
 from slurm.agent.startup.staging_child import stagers_of, turn
 from slurm.cli.bench import app
 from slurm.submission.request import build_request
+from tests.corpus import prepare
 from tests.storage import CREDENTIALS, KEY, SECRET, Fault
 from tests.supervisor.schemas import check
 from trainer.data.corpora import open_split
-from trainer.data.prepare import Recipe, prepare
+from trainer.data.preparation.settings import Recipe
 from trainer.data.reader import TokenReader
 from trainer.runtime.errors import ConfigError as StartError
 

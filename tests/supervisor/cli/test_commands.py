@@ -19,7 +19,7 @@ from contract.protocol.heartbeat import Beat
 from contract.protocol.requests import Request, RequestKind, write_request
 from contract.states import AgentPhase, ControlPhase, JobState
 from supervisor.adapters._executor import ActionExecutor
-from supervisor.adapters.journal import Book
+from supervisor.adapters.journal import JournalWriter
 from supervisor.cli.commands.operate import explained
 from supervisor.core.model import actions as do
 from supervisor.core.model.observation import JobLook, NodeSeen, Observation
@@ -295,14 +295,14 @@ def test_what_the_queue_has_not_heard_it_is_asked_again(root) -> None:
             asked.append(force)
             return answers[len(asked) - 1]
 
-    book = Book(run, clock=time.time, epoch=1, guard=lambda: None)
+    book = JournalWriter(run, clock=time.time, epoch=1, guard=lambda: None)
     said: list[str] = []
     hands = ActionExecutor(
         book=book, config=read_resolved(run.config), queue=Deaf(), clock=lambda: now[0], say=said.append
     )
     hands.execute(do.Cancel(attempt=1, reason="asked"))
     for now[0] in (1.0, 11.0, 12.0, 22.0, 33.0, 44.0):
-        hands.again()
+        hands.retry_cancel()
     assert asked == [False] * 3, "each ten seconds, until it is heard"
     assert len(said) == 2
     book.close()

@@ -8,9 +8,9 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from contract.journaling import _events as ev
 from contract.protocol.requests import RequestKind
 from contract.states import JobState, RunState
-from supervisor.core.model.status import status
 from supervisor.view.replay import replay
 from tests.supervisor.core.world import World, small_config
+from tests.supervisor.view.outputs import status_of
 
 NUMBERS = st.integers(0, 3)
 ENDS = st.sampled_from(
@@ -132,7 +132,7 @@ class Runs(RuleBasedStateMachine):
     @invariant()
     def the_state_can_be_told(self) -> None:
         if hasattr(self, "world"):
-            facts = status(self.world.history, *self.world.look(), self.world.wall)
+            facts = status_of(self.world.history, *self.world.look(), self.world.config, self.world.wall)
             assert facts["ettr"] is None or 0 <= facts["ettr"] <= 1
 
     def teardown(self) -> None:

@@ -18,9 +18,7 @@ from contract.protocol.heartbeat import encode
 from contract.states import ControlPhase, Phase
 from supervisor.core.detect.judge import judge
 from supervisor.core.model._goodput import failed_starts
-from supervisor.core.model.status import status
 from supervisor.dashboard.channel import Channel
-from supervisor.dashboard.current import group_of, head, row
 from supervisor.dashboard.curves import GrowingCurves
 from supervisor.dashboard.merge_patch import changes
 from supervisor.dashboard.node_history import Track
@@ -32,6 +30,7 @@ from tests.supervisor.conftest import bare_run, config_of
 from tests.supervisor.core.make import bare, failure, node, seen, worker
 from tests.supervisor.dashboard.scenes import ask, history_of, look_at, page_of
 from tests.supervisor.report.long_run import long_run
+from tests.supervisor.view.outputs import header_of, row_of, status_of
 
 VALUES = st.recursive(
     st.integers() | st.text(max_size=3) | st.lists(st.integers() | st.none(), max_size=3),
@@ -193,24 +192,24 @@ def test_a_program_that_reports_nothing_is_not_said_to_move() -> None:
 def test_every_failure_counts_whether_it_was_recovered_from_or_not() -> None:
     again = ev.GenerationIntended(attempt=1, generation=2, members=("n0", "n1"), reason="x")
     twice = history_of("r", 2, failure(), again, failure(generation=2), at=1.0)
-    picture = row(look_at("r", history=twice))
+    picture = row_of(look_at("r", history=twice))
     assert (picture["faults"], len(failed_starts(twice))) == (2, 2)
 
 
 def test_that_no_alert_has_arrived_is_said_on_the_page() -> None:
     queued = ev.AlertQueued(id="1", key="k", severity="warning", title={}, text={"en": "x", "zh": "x"})
     refused = ev.AlertFailed(id="1", errcode=93000, reason="invalid key", permanent=True)
-    never_tried = head(look_at("r", history=history_of("r", 2, queued, refused, at=1.0)), None)
+    never_tried = header_of(look_at("r", history=history_of("r", 2, queued, refused, at=1.0)))
     assert (never_tried["alerts_off"], never_tried["notes"]) == (True, [])
     lost = history_of("r", 2, queued, ev.AlertTried(id="1"), refused, at=1.0)
-    notes = head(look_at("r", history=lost), None)["notes"]
+    notes = header_of(look_at("r", history=lost))["notes"]
     assert ["No alert of this run" in english for english, _ in notes] == [True]
-    assert head(look_at("r"), None)["notes"] == []
+    assert header_of(look_at("r"))["notes"] == []
 
 
 def test_a_run_that_trains_and_saves_nothing_says_so_first() -> None:
     failed = ev.SaveFailed(attempt=1, generation=1, step=9, cause="disk-full", reason="no space left")
-    shown = head(look_at("r", history=history_of("r", 2, failed, at=1000.0)), None)
+    shown = header_of(look_at("r", history=history_of("r", 2, failed, at=1000.0)))
     assert (shown["group"], shown["verdict"]) == ("watch", "unsaved")
     assert [("no space left" in words) for words in shown["reason"]] == [True, True]
     assert shown["since"] == 1000.0
@@ -219,14 +218,14 @@ def test_a_run_that_trains_and_saves_nothing_says_so_first() -> None:
 
 def test_what_a_reader_should_do_follows_from_state_and_verdict() -> None:
     trains = look_at("r")
-    assert group_of(trains) == "ok"
+    assert row_of(trains)["group"] == "ok"
     hung = look_at("r", odd={number: {"idle_s": 1e5} for number in range(16)})
     assert hung.shown.verdict.failed
-    assert group_of(hung) == "bad"
+    assert row_of(hung)["group"] == "bad"
     recovering = history_of("r", 2, failure(), ev.StateChanged(state="recovering", reason="x"), at=1.0)
-    assert group_of(RunSeen(run="r", history=recovering)) == "acting"
+    assert row_of(RunSeen(run="r", history=recovering))["group"] == "acting"
     over = history_of("r", 2, ev.StateChanged(state="failed", reason="x"), at=1.0)
-    assert group_of(replace(hung, history=over)) == "needs"
+    assert row_of(replace(hung, history=over))["group"] == "needs"
 
 
 def test_the_picture_of_a_run_is_json_in_both_languages_with_its_incidents(root) -> None:
@@ -257,8 +256,8 @@ def test_page_and_status_say_the_same_of_a_run_whose_checkpoints_are_gone() -> N
     for observation in (seen(*nodes, attempt=2, resume_step=None), seen(bare(0, attempt=2), attempt=2)):
         verdict = judge(observation, past, config, now)
         shown = Shown(at=now, observation=observation, verdict=verdict, actions=(), config=config)
-        line = row(RunSeen(run="r", history=past, shown=shown))
-        facts = status(past, observation, verdict, now)
+        line = row_of(RunSeen(run="r", history=past, shown=shown))
+        facts = status_of(past, observation, verdict, config, now)
         assert (line["step"], line["saved"]) == (699, None)
         assert (facts["step"], facts["newest_checkpoint"]) == (699, None)
 
@@ -317,7 +316,7 @@ def test_old_columns_of_the_track_are_joined_and_keep_what_was_odd() -> None:
 def test_a_start_that_was_ordered_is_told_in_the_readers_language() -> None:
     ordered = ev.GenerationIntended(attempt=1, generation=2, members=("n0", "n1"), reason="x")
     seen = look_at("r", history=history_of("r", 2, ordered, at=1.0))
-    assert row(seen)["reason"] == [
+    assert row_of(seen)["reason"] == [
         "generation 2 of attempt 1 was requested",
         "已请求启动第 1 次尝试的第 2 代",
     ]
@@ -326,6 +325,6 @@ def test_a_start_that_was_ordered_is_told_in_the_readers_language() -> None:
 def test_the_evidence_is_that_of_the_failure_in_the_headline() -> None:
     old, new = failure(lines=("old words",)), failure(generation=2, reason="killed", lines=("new words",))
     past = history_of("r", 2, old, new, ev.StateChanged(state="recovering", reason="killed"), at=1000.0)
-    told = str(head(replace(look_at("r"), history=past), None)["evidence"])
+    told = str(header_of(replace(look_at("r"), history=past))["evidence"])
     assert "new words" in told
     assert "old words" not in told

@@ -11,7 +11,7 @@ import pytest
 from contract.installation import HOME
 from supervisor.doctor.collisions import check_collisions
 from supervisor.doctor.finding import State
-from tests.compat.public_names import PACKAGES
+from tests.stored.releases import PACKAGES
 
 
 def install(site: Path, name: str, listing: bytes, file: str = "RECORD") -> PathDistribution:

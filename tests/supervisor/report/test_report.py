@@ -12,7 +12,6 @@ from contract.journaling.journal import Journal, JournalReader
 from contract.protocol.metrics import merged
 from supervisor.core.messages.failures import sentence
 from supervisor.core.model.status import step_of
-from supervisor.dashboard.current import row
 from supervisor.report.build import report_facts
 from supervisor.report.page import page
 from supervisor.view.load import read
@@ -21,6 +20,7 @@ from tests.supervisor.conftest import bare_run
 from tests.supervisor.core.make import failure
 from tests.supervisor.report.long_run import long_run
 from tests.supervisor.schemas import check
+from tests.supervisor.view.outputs import row_of
 
 HARMFUL = '</script><script>document.title="harmed"</script><img src=x onerror=alert(1)> & "it"'
 
@@ -116,7 +116,7 @@ def test_steps_and_faults_that_are_in_no_row_are_told_so_that_the_numbers_add_up
     assert [fault["failures"] for fault in facts["faults"]] == [2]
     assert sum(item["failures"] for item in facts["lost_time"]) == 3
     assert (facts["open_fault"]["failed"], facts["open_fault"]["failures"]) == ([2, 3], 1)
-    shown = row(RunSeen(run=run.run_id, history=found.history))
+    shown = row_of(RunSeen(run=run.run_id, history=found.history))
     assert facts["failures"] == shown["faults"] == 3, "report and live page count alike"
     assert facts["step"] == shown["step"] == step_of(found.history, found.observation) == 72
     told = page(facts, "en")

@@ -17,7 +17,7 @@ from contract.states import AgentPhase, ControlPhase, JobState, Phase, RunState
 from slurm.scheduler.queue import JobSeen
 from supervisor.adapters.leadership import take
 from supervisor.adapters.queues import Queues
-from supervisor.core.messages.legacy import chinese
+from supervisor.core.messages.translation import chinese
 from supervisor.service.daemon import make_world
 from supervisor.service.reconcile import Supervision
 from tests.supervisor.conftest import bare_run, config_of

@@ -27,15 +27,14 @@ analyze = pytest.mark.skipif(
 
 
 def service(action: str, folder: Path, **variables: str) -> subprocess.CompletedProcess:
-    """The released script, which calls the make target, which calls `ciuic service`."""
+    """The make target, which calls `ciuic service`."""
     given = {
-        "VENV": sys.prefix,
         "ROOT": str(folder / "runs"),
         "HOME": "/home/u",
         "PATH": os.environ["PATH"],
     }
     return subprocess.run(
-        ["bash", "tools/service.sh", action],
+        ["make", "-s", "-o", f"{sys.prefix}/.ready", f"VENV={sys.prefix}", f"{action}-service"],
         cwd=CHECKOUT,
         env=given | {"DESTDIR": str(folder / "dest")} | variables,
         capture_output=True,
@@ -79,7 +78,7 @@ def test_what_is_installed_is_accepted_by_systemd_and_can_be_removed(flavour, tm
     variables = {name: value for name, value in variables.items() if name != "RUN_AS"}  # as it is documented
     assert service("uninstall", tmp_path, **variables).returncode == 0
     assert not unit.exists()
-    assert service("uninstall", tmp_path, **variables).returncode == 1
+    assert service("uninstall", tmp_path, **variables).returncode == 2  # make's code for a failed recipe
 
 
 @pytest.mark.parametrize(("system", "version"), [(False, 252), (True, 252), (True, 250), (True, 239)])
@@ -138,7 +137,7 @@ def test_the_system_service_is_hardened() -> None:
 
 def test_a_path_that_a_unit_cannot_hold_is_refused(tmp_path) -> None:
     done = service("install", tmp_path, ROOT=f"{tmp_path}/with blank")
-    assert done.returncode == 1
+    assert done.returncode == 2
     assert "blanks" in done.stderr
 
 

@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 
 from contract.journaling import _events as ev
-from contract.messages import Message
+from contract.messages import Message, localize
 from supervisor.core.model import _goodput as goodput
 from supervisor.simulate import closed_forms as forms
 from supervisor.simulate import observations
@@ -17,7 +17,6 @@ from supervisor.simulate.distributions import Law, parse
 from supervisor.simulate.faults import Faults, Streams, exact_kinds
 from supervisor.simulate.ledger import Loss, segment
 from supervisor.simulate.presets import presets
-from supervisor.simulate.render import changed
 from supervisor.simulate.results import Result, advice, facts, sensitivity, simulate
 from supervisor.simulate.scenario import DAY_S, Kind, Scenario
 from supervisor.simulate.world import World
@@ -270,7 +269,7 @@ def test_sensitivity_changes_one_number_at_a_time():
     changes = {change.what: change.gain for change in sensitivity(result)}
     assert changes["half as many faults"] > 0 > changes["twice as many faults"]
     assert changes["checkpoint_cost halved"] > 0
-    assert [what for what in changes if changed(what, "zh") == what] == [], "each has its Chinese words"
+    assert [what for what in changes if localize(what, "zh") == what] == [], "each has its Chinese words"
     assert changes[Message("simulate.change_hang_timeout")] < 0
 
 

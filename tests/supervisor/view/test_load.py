@@ -15,15 +15,16 @@ from contract.protocol.control import Control, Go, create_go, write_control
 from contract.protocol.exits import WorkerExit, write_exits
 from contract.protocol.heartbeat import Beat, BeatFile, WorkerBeat
 from contract.states import AgentPhase, ControlPhase, Phase, RunState, VerdictKind
-from supervisor.core.messages.legacy import chinese
+from supervisor.core.messages.translation import chinese
 from supervisor.core.model import actions as do
-from supervisor.dashboard.current import head
-from supervisor.view.effective_state import as_seen, coming
+from supervisor.view.effective_state import coming
 from supervisor.view.load import Reading, read
+from supervisor.view.run_view import view_of
 from supervisor.view.snapshot import RunSeen
 from supervisor.view.unmanaged import Onlooker
 from tests.codes import has
 from tests.supervisor.conftest import bare_run, config_of
+from tests.supervisor.view.outputs import header_of
 
 NODES = ("n0", "n1")
 
@@ -124,7 +125,7 @@ def test_a_crash_that_nobody_answers_says_what_a_supervisor_would_do(run) -> Non
     reading = _reading(run)
     (order,) = [item for item in coming(reading, time.time()) if isinstance(item, do.Prepare)]
     assert order.members == NODES
-    assert as_seen(reading, time.time()).history.state is RunState.RUNNING  # nobody recovers it
+    assert view_of(reading, time.time(), supervised=False).state is RunState.RUNNING  # nobody recovers it
 
 
 @pytest.mark.parametrize(
@@ -148,9 +149,9 @@ def test_the_headline_of_a_run_that_nobody_watches_is_what_the_look_shows(run) -
     journal = Journal(run.journal, clock=time.time, epoch=0)
     journal.append(ev.StateChanged(state=RunState.PENDING, reason="the first attempt"))
     journal.close()
-    assert as_seen(_reading(run), time.time()).history.state is RunState.RUNNING
+    assert view_of(_reading(run), time.time(), supervised=False).state is RunState.RUNNING
     _aged(run, 20.0, *NODES)  # silent for too long, and not yet so long that a supervisor would record it
-    assert as_seen(_reading(run), time.time()).history.state is RunState.UNKNOWN
+    assert view_of(_reading(run), time.time(), supervised=False).state is RunState.UNKNOWN
 
 
 @pytest.mark.parametrize(
@@ -169,7 +170,7 @@ def test_a_run_that_nobody_acts_on_is_shown_as_it_is(run, settings, advice) -> N
 
     def shown() -> dict:
         look = Onlooker(run).look(time.time(), time.monotonic())
-        return head(RunSeen(run=run.run_id, history=_reading(run).history, shown=look), None)
+        return header_of(RunSeen(run=run.run_id, history=_reading(run).history, shown=look))
 
     assert (shown()["state"], shown()["group"]) == ("running", "ok")
     _crashed(run)

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 
 from contract.config.sections.batch import Batch
 from tests.matrix import pairwise
-from trainer.batch.controller import Figures, State, after_oom, after_step
+from tests.trainer.batch.deciding import after_step
+from trainer.batch.controller import Figures, State, after_oom
 from trainer.batch.plan import Plan, configured
 
 BATCH = {"global_batch_size": 16, "micro_batch_size": 2}

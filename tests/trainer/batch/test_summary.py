@@ -6,8 +6,9 @@ from functools import partial
 import pytest
 
 from contract.config.sections.batch import Batch
+from tests.trainer.batch.deciding import after_step
 from tests.trainer.runtime import programs
-from trainer.batch.controller import Figures, State, after_step, most_samples
+from trainer.batch.controller import Figures, State, most_samples
 from trainer.batch.plan import Plan, configured
 
 RANKS = 5

@@ -3,8 +3,8 @@
 import os
 from pathlib import Path
 
+from ciuic_progress import page_from_environment
 from contract.config import read_resolved
-from contract.protocol.progress_record import page_from_environment
 from tests.waiting import wait_for
 
 

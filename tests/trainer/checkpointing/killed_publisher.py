@@ -5,9 +5,10 @@ from pathlib import Path
 
 from contract.checkpoints.manifest import Manifest
 from contract.checkpoints.retention import Keep
+from contract.checkpoints.shards import write_shard
 from contract.layout import RunDir, checkpoint_name
 from tests import crash
-from trainer.checkpointing.commit import prune, publish, write_shard
+from trainer.checkpointing.commit import prune, publish
 
 KEPT = Keep(last=2, every_steps=5, best=1)
 

@@ -10,10 +10,10 @@ import pytest
 
 from contract.checkpoints import manifest
 from contract.checkpoints.manifest import Manifest
+from contract.checkpoints.shards import write_shard
 from contract.states import Phase
 from tests.trainer.runtime import programs
 from tests.waiting import wait_for
-from trainer.checkpointing.commit import write_shard
 from trainer.checkpointing.verification import first_flaw, share_of
 from trainer.runtime.team import Member, Solo
 

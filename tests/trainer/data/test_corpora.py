@@ -2,7 +2,8 @@
 
 import pytest
 
-from trainer.data.prepare import Recipe, prepare
+from tests.corpus import prepare
+from trainer.data.preparation.settings import Recipe
 
 pytestmark = pytest.mark.train
 

@@ -8,17 +8,20 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
+from contract import files
 from contract.config.sections.data import INDEX, Corpus, Data, data_problem
 from contract.data.sampling import Sampler
 from tests.contract.coded import Coded, parts
+from tests.corpus import prepare
 from tests.supervisor.schemas import check
 from tests.waiting import wait_for
 from trainer.batch.plan import Plan
 from trainer.cli.app import app
-from trainer.data import prepare as preparing
 from trainer.data.batches import Batches
 from trainer.data.corpora import Corpora
-from trainer.data.prepare import PrepareError, Recipe, divide, prepare, read_documents
+from trainer.data.ingest.errors import PrepareError
+from trainer.data.preparation.settings import Recipe
+from trainer.data.preparation.splits import held_out_documents
 from trainer.data.reader import TokenReader
 from trainer.runtime.errors import ConfigError
 
@@ -40,6 +43,15 @@ def content(directory):
     return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
+def divided(texts, share):
+    """The texts of the training split and of the validation split."""
+    names = sorted(path.relative_to(texts).as_posix() for path in texts.rglob("*.txt"))
+    found = [(texts / name).read_text() for name in names]
+    held = held_out_documents([f"{name}#000000" for name in names], list(map(len, found)), share)
+    assert 0 < len(held) < len(found)
+    return [[text for number, text in enumerate(found) if (number in held) == side] for side in (False, True)]
+
+
 def test_the_same_sources_give_the_same_bytes(texts, tmp_path):
     recipe = Recipe(vocab_size=300, validation_share=0.3)
     prepare([texts], tmp_path / "a", recipe)
@@ -47,12 +59,12 @@ def test_the_same_sources_give_the_same_bytes(texts, tmp_path):
     assert content(tmp_path / "a") == content(tmp_path / "b")
 
 
-def test_every_token_is_read_back_once_across_shards(texts, tmp_path):
+def test_every_token_is_read_back_once_and_documents_are_held_out_whole(texts, tmp_path):
     index = prepare([texts], tmp_path / "a", Recipe(vocab_size=0, validation_share=0.3, shard_tokens=100))
     assert len(index["splits"]["train"]["shards"]) > 3
-    train, held = divide(read_documents([texts], 0), 0.3)
+    train, held = divided(texts, 0.3)
     for split, documents in (("train", train), ("validation", held)):
-        expected = [token for text in documents for token in [*text.text.encode(), 256]]
+        expected = [token for text in documents for token in [*text.encode(), 256]]
         reader = TokenReader(tmp_path / "a", split, length=33)
         samples = [reader.sample(number) for number in range(reader.samples)]
         assert all(sample.shape == (34,) and sample.dtype == np.int64 for sample in samples)
@@ -60,16 +72,6 @@ def test_every_token_is_read_back_once_across_shards(texts, tmp_path):
         assert joined == expected[: len(joined)]
         assert len(expected) - len(joined) <= 33
         assert [sample[-1] for sample in samples[:-1]] == [sample[0] for sample in samples[1:]]
-
-
-def test_documents_are_held_out_whole(texts):
-    documents = read_documents([texts], 0)
-    train, held = divide(documents, 0.3)
-    assert held
-    assert {document.name for document in train} | {document.name for document in held} == {
-        document.name for document in documents
-    }
-    assert not {document.name for document in train} & {document.name for document in held}
 
 
 def test_bpe_text_survives_the_round_trip(texts, tmp_path):
@@ -80,9 +82,7 @@ def test_bpe_text_survives_the_round_trip(texts, tmp_path):
     tokenizer = Tokenizer.from_file(str(tmp_path / "a" / "tokenizer.json"))
     assert reader.vocab_size <= 300
     numbers = np.concatenate([reader.sample(number)[:-1] for number in range(reader.samples)]).tolist()
-    assert tokenizer.decode(numbers, skip_special_tokens=True).startswith(
-        divide(read_documents([texts], 0), 0.3)[0][0].text
-    )
+    assert tokenizer.decode(numbers, skip_special_tokens=True).startswith(divided(texts, 0.3)[0][0])
 
 
 def test_a_second_call_finds_its_work_done(texts, tmp_path):
@@ -103,7 +103,7 @@ def test_a_preparation_that_dies_leaves_nothing_that_could_be_read(texts, tmp_pa
     def full(*_arguments):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(preparing.files, "replace_json", full)
+    monkeypatch.setattr(files, "replace_json", full)
     with pytest.raises(OSError, match="No space"):
         prepare([texts], tmp_path / "a", BYTES)
     assert [path.name for path in tmp_path.iterdir()] == ["texts"]
@@ -130,10 +130,13 @@ def test_one_document_cannot_be_divided(tmp_path):
         prepare([tmp_path / "one.txt"], tmp_path / "a", BYTES)
 
 
-def test_the_cap_takes_a_mixture(texts):
-    capped = read_documents([texts], 1000)
-    assert 1 <= len(capped) < 6
-    assert [document.name for document in capped] == sorted(document.name for document in capped)
+def test_the_cap_takes_some_documents_in_their_order(texts, tmp_path):
+    prepare([texts], tmp_path / "a", Recipe(vocab_size=0, validation_share=0, cap_bytes=1000))
+    tokens = np.fromfile(tmp_path / "a/train-00000.bin", np.uint16).tolist()
+    lines = bytes(token for token in tokens if token < 256).decode().splitlines()
+    numbers = list(dict.fromkeys(int(line.split()[1]) for line in lines))
+    assert 1 <= len(numbers) < 6
+    assert numbers == [number for number in (0, 2, 4, 1, 3, 5) if number in numbers]
 
 
 def test_the_command(texts, tmp_path):

@@ -8,9 +8,9 @@ from functools import partial
 import pytest
 import torch
 
+from ciuic_progress import NullPage
 from contract.config.sections.memory import Memory
 from contract.config.sections.model import Model
-from contract.protocol.progress_record import NullPage
 from contract.states import Phase
 from tests.matrix import cases
 from tests.trainer.modeling.test_later_families import V4
@@ -28,7 +28,7 @@ LAYERS = 10  # torch's own limit is 8 graphs
 TOKENS = torch.arange(32).view(2, 16)
 COUNTING = """
 import functools, json, os, torch, trainer.preload, trainer.loop as loop
-from contract.protocol.progress_record import WorkerPage
+from ciuic_progress import WorkerPage
 page, graphs = WorkerPage(os.environ["CIUIC_PAGE"]), []
 def counting(graph, inputs):
     facts, run = {"phase": page.read().phase.word, "calls": 0}, torch._dynamo.lookup_backend(os.environ["BACKEND"])(graph, inputs)

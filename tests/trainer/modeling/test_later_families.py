@@ -13,7 +13,7 @@ from tests.contract.coded import Coded
 from tests.matrix import cases
 from trainer.modeling.build import architecture, build_model, started_architecture
 from trainer.modeling.precision import fits_fp8
-from trainer.modeling.sparse_indexer import Indexers, thoughts
+from trainer.modeling.sparse_indexer import Indexers, _projections, _scores
 from trainer.optim.muon import takes_muon
 from trainer.optim.param_groups import decays
 
@@ -93,7 +93,7 @@ def test_the_indexers_loss_is_the_reports():
     looks = list(indexers._looks)
     wanted = 0.0
     for look, attention in zip(looks, shown, strict=True):
-        scores = thoughts(look.indexer, *look.given)
+        scores = _scores(*_projections(look.indexer, *look.given), look.indexer.softmax_scale)
         for sample in range(2):
             for place in range(LENGTH):
                 seen = [int(other) for other in look.chosen[sample, place] if other <= place]
@@ -115,7 +115,11 @@ def test_the_loss_in_chunks_has_the_gradient_of_the_whole_and_saves_no_scores(mo
         ours(input_ids=tokens()[:, :length], use_cache=False)
     wanted = 0
     for look in indexers._looks:
-        scores = thoughts(look.indexer, *look.given).gather(-1, look.chosen).masked_fill(~look.seen, -1e9)
+        scores = (
+            _scores(*_projections(look.indexer, *look.given), look.indexer.softmax_scale)
+            .gather(-1, look.chosen)
+            .masked_fill(~look.seen, -1e9)
+        )
         each = torch.nn.functional.kl_div(scores.log_softmax(-1), look.weights, reduction="none")
         wanted += each[records].sum() / SPARSE.layers
     saved = []

@@ -23,11 +23,12 @@ from contract.config.pretrained import shape_in
 from contract.config.sections.model import Model
 from contract.messages import code_of
 from tests import crash
+from tests.corpus import prepare
 from tests.matrix import cases
 from tests.supervisor.schemas import check
 from tests.trainer.conftest import ENVIRONMENT
 from trainer.data.batches import stack
-from trainer.data.prepare import Recipe, prepare
+from trainer.data.preparation.settings import Recipe
 from trainer.data.reader import TokenReader
 from trainer.export import ExportError, export
 from trainer.modeling.build import build_model, started_architecture

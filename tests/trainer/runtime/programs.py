@@ -77,8 +77,8 @@ def die(worker, ranks, *, victim: int) -> None:
 def come_late(worker, ranks, *, late: int) -> None:
     """One rank stays away from an agreement until the file `go` exists. All keep their flight recorders on disk."""
     from ciuic_hook._runtime.background import Background
+    from ciuic_hook.flight_recorder import recorded
     from tests.waiting import wait_for
-    from trainer.runtime.debug_dump import recorded
 
     go = worker.run.path / "go"
 

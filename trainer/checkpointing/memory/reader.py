@@ -1,28 +1,25 @@
 """Finds and reads the snapshot that a generation resumes from."""
 
-import logging
 import os
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
 from ciuic_hook._runtime.snapshots.capture import View
 from ciuic_hook._runtime.snapshots.reading import ask, is_needed
-from contract.snapshots.client import SnapshotClient, SnapshotError
+from contract.snapshots.client import SnapshotClient
 from contract.snapshots.records import DISK_ONLY_VARIABLE, SOCKET_VARIABLE, Located, Search
+from contract.snapshots.wire import SnapshotError
 from trainer.checkpointing.snapshot import HostCopies
 from trainer.reshape.partitions import inner_optimizer
 from trainer.runtime.safe_load import safe_load
 from trainer.runtime.team import Solo
 from trainer.runtime.worker import Worker
-
-log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
 def find_snapshot(worker: Worker, team: Solo) -> Search:

@@ -1,6 +1,5 @@
 """The built-in trainer's adapter for the rank runtime's snapshots: DeepSpeed's own save, without a disk."""
 
-import logging
 import time
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
@@ -11,16 +10,14 @@ from typing import Any
 from deepspeed.runtime.checkpoint_engine.torch_checkpoint_engine import TorchCheckpointEngine
 
 from ciuic_hook._runtime.snapshots.writer import SnapshotWriter, State
+from ciuic_progress import WorkerPage
 from contract.checkpoints.manifest import Manifest
 from contract.config.sections.checkpoint import Checkpoint
 from contract.layout import checkpoint_name
-from contract.protocol.progress_record import WorkerPage
 from contract.snapshots.client import SnapshotClient
 from contract.snapshots.records import encode_manifest
 from trainer.checkpointing.memory._zero3 import PartitionedState
 from trainer.runtime.distributed import Ranks
-
-log = logging.getLogger(__name__)
 
 
 class _Collector(TorchCheckpointEngine):  # type: ignore[misc]

@@ -4,8 +4,8 @@ import math
 import re
 from dataclasses import dataclass
 
+from ciuic_hook._programs import NUMBER
 from contract._log_formats.steps import current_step
-from slurm.agent._custom.progress.bars import NUMBER
 from slurm.agent._custom.progress.log_lines import _ESCAPE
 
 _VALUE = rf"""['"]?\s{{0,4}}[=:\s]\s{{0,12}}['"]?(?:tensor\(|Array\()?({NUMBER})(?:inity)?(?![a-z_])"""

@@ -3,10 +3,9 @@
 import re
 from dataclasses import dataclass
 
-from ciuic_hook import _programs
+from ciuic_hook._programs import NUMBER
 from contract._log_formats.steps import BAR
 
-NUMBER = _programs.NUMBER
 _BAR = re.compile(r"\d%\|[^|]{0,400}\| {0,12}" + BAR)
 _SCALES = {"k": 10**3, "M": 10**6, "G": 10**9}
 _STEP_RATE = re.compile(r" ?(?:s/ ?)?(?:it|iters?|steps?|batch(?:es)?|updates?)(?:/s)?")

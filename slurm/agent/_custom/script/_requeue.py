@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from ciuic_hook.resume._entries import Entry, Kind, of_kind
-from ciuic_hook.resume._protection import IN_RUN_DIRECTORY
+from ciuic_hook.resume._records import PROTECTED
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.masking import masker
@@ -32,7 +32,7 @@ _SAVED_FILE = re.compile(
     r"(?i)\.(?:pth?|ckpt|bin|safetensors|pkl|np[yz]|h5|tar|state)$|ckpt|checkpoint|state|resume"
 )
 _LOG = re.compile(r"\.(?:log|out|err)$|tfevents")
-_SKIPPED = frozenset({"attempts", IN_RUN_DIRECTORY, "site-packages", "node_modules", "__pycache__", "wandb"})
+_SKIPPED = frozenset({"attempts", PROTECTED, "site-packages", "node_modules", "__pycache__", "wandb"})
 
 
 def restart_variables(run: RunDir, at: tuple[int, int]) -> dict[str, str]:

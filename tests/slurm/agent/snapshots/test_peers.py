@@ -9,12 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from contract._run_key import run_key
 from contract.layout import checkpoint_name
 from contract.messages import code_of
 from contract.snapshots.records import Part
 from contract.snapshots.report import Mode
 from contract.snapshots.wire import SnapshotError
-from slurm.agent.snapshots.authentication import SignedChannel, authenticate, run_key
+from slurm.agent.snapshots.authentication import SignedChannel, authenticate
 from slurm.agent.snapshots.buffers import Buffer
 from tests.slurm.agent.snapshots.ranks import manifest_of
 from tests.waiting import freeze, wait_for

@@ -8,13 +8,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from ciuic_hook._runtime.snapshots import client as client_module
 from contract import files
 from contract.layout import checkpoint_name
 from contract.messages import code_of
-from contract.snapshots import client as client_module
-from contract.snapshots.client import SnapshotClient, SnapshotError
+from contract.snapshots.client import SnapshotClient
 from contract.snapshots.records import Part, Search, Tier
 from contract.snapshots.report import Mode
+from contract.snapshots.wire import SnapshotError
 from slurm.agent.snapshots.store import Store
 from tests.slurm.agent.snapshots.ranks import content, file_of, fill, manifest_of, mark, read
 from tests.waiting import freeze, wait_for

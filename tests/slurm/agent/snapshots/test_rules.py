@@ -8,10 +8,11 @@ from types import SimpleNamespace
 import pytest
 
 from contract.protocol.control import Control, Order, OrderKind
+from contract.snapshots._preservation import Fate, fate
 from contract.states import ControlPhase
 from slurm.agent.decide import SETTLE_S, TERMINATED, Leave, Situation, Stage, decide
 from slurm.agent.heartbeat import first_beat
-from slurm.agent.snapshots.rules import flush_due, plan_of
+from slurm.agent.snapshots.rules import _ending_of, plan_of
 from slurm.agent.workers._commands import CommandForwarder
 
 GO = Control(attempt=1, generation=2, phase=ControlPhase.GO, members=("a", "b"), master="m", port=1)
@@ -54,9 +55,9 @@ def peer(**fields):
         ({**BETWEEN, "unfit": "a GPU is gone"}, True),
     ],
 )
-def test_flush_due(changes, due):
+def test_when_the_snapshot_is_written_without_a_command(changes, due):
     situation = replace(TRAINING, **changes)
-    assert flush_due(situation, decide(situation)) is due
+    assert (fate(_ending_of(situation, decide(situation))) is Fate.WRITE) is due
 
 
 def test_no_agent_leaves_without_a_flush_unless_it_is_cancelled_or_the_training_is_complete():
@@ -80,7 +81,7 @@ def test_no_agent_leaves_without_a_flush_unless_it_is_cancelled_or_the_training_
         trains = now.stage is Stage.STARTED and set(now.codes) <= {0, 75}
         removed = action.code == 77 or (action.code == TERMINATED and trains)  # another job or node goes on
         complete = action.code == 0 and not now.unfinished
-        assert flush_due(now, action) is not (cancelled or removed or complete), now
+        assert (fate(_ending_of(now, action)) is Fate.WRITE) is not (cancelled or removed or complete), now
         codes.add(action.code)
     assert codes == {0, 1, 75, 77, TERMINATED}
 
@@ -102,5 +103,5 @@ def test_a_flush_order_is_not_for_rank_0():
     pages = []
     first = SimpleNamespace(page=SimpleNamespace(give_orders=pages.append))
     orders = (Order(id="f", kind=OrderKind.FLUSH), Order(id="c", kind=OrderKind.CHECKPOINT))
-    assert CommandForwarder().give(replace(GO, orders=orders), first, GO.at) == (("c",), "")
+    assert CommandForwarder().forward(replace(GO, orders=orders), first, GO.at) == (("c",), "")
     assert [order["id"] for order in pages[0]["orders"]] == ["c"]

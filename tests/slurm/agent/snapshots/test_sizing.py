@@ -13,9 +13,9 @@ from ciuic_hook._runtime.snapshots.names import LARGE
 from contract.checkpoints import manifest
 from contract.layout import checkpoint_name
 from contract.messages import code_of
-from contract.snapshots.client import SnapshotError
 from contract.snapshots.records import Part
 from contract.snapshots.report import Mode
+from contract.snapshots.wire import SnapshotError
 from slurm.agent.snapshots import state as state_module
 from slurm.agent.snapshots._service import requested_bytes
 from slurm.agent.snapshots.plan import Plan, Settings

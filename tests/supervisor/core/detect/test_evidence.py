@@ -12,9 +12,10 @@ from contract.protocol.evidence import Collective, Frame, NodeEvidence, Thread, 
 from contract.protocol.requests import Request, RequestKind
 from contract.states import Cause, JobState, VerdictKind
 from supervisor.core.alerting import failures
-from supervisor.core.detect.evidence import Accused, accused, device_troubles, digest, suspicion
+from supervisor.core.detect.evidence import Accused, accused, device_troubles, digest
 from supervisor.core.detect.flight_recorder import Fault, findings
-from supervisor.core.detect.stacks import groups, place, some_ranks
+from supervisor.core.detect.stacks import groups, place
+from supervisor.core.messages.ranks import some_ranks, suspicion
 from supervisor.core.model import actions as do
 from supervisor.core.model.observation import JobLook
 from supervisor.core.model.verdict import Verdict

@@ -9,7 +9,7 @@ from contract.messages import Message
 from contract.states import AgentPhase, Cause, ControlPhase, JobState, Phase, VerdictKind
 from supervisor.core.detect.judge import judge
 from supervisor.core.messages.failures import sentence, title
-from supervisor.core.messages.legacy import chinese
+from supervisor.core.messages.translation import chinese
 from supervisor.core.model.observation import JobLook, LogLine, NodeSeen, Observation
 from supervisor.core.model.verdict import Verdict
 from tests.codes import has

@@ -6,7 +6,7 @@ import pytest
 
 from contract.protocol.requests import RequestKind
 from contract.states import JobState
-from supervisor.core.messages.legacy import chinese, failures_of
+from supervisor.core.messages.translation import chinese, failures_of
 from supervisor.core.policy.decide import decide
 from supervisor.service.client import Outcome
 from supervisor.view.timeline import story

@@ -15,6 +15,7 @@ from contract.messages import Message, code_of
 from supervisor.core.detect.divergence import window_of
 from supervisor.core.detect.judge import judge
 from supervisor.core.messages import legacy
+from supervisor.core.messages.translation import failures_in_chinese, failures_of, translate
 from supervisor.core.model.actions import Tell
 from supervisor.core.model.serialization import judgement
 from supervisor.core.policy.budget import stop_reason
@@ -44,7 +45,7 @@ def test_pattern_matching_is_bounded_and_drops_no_text(name, monkeypatch):
     sizes, match = [], legacy._match
     monkeypatch.setattr(legacy, "_match", lambda text: sizes.append(len(text)) or match(text))
     reason = f"cannot be read: {HOSTILE[name]} END"
-    chinese = legacy.translate(reason, "zh")
+    chinese = translate(reason, "zh")
     assert chinese.startswith("无法读取：")
     assert chinese.endswith(reason[1000:] or f"{HOSTILE[name]} END")
     assert len(sizes) <= 100
@@ -58,7 +59,7 @@ def test_pattern_matching_is_bounded_and_drops_no_text(name, monkeypatch):
 def test_known_clauses_around_25_unknown_ones_are_translated():
     middle = HOSTILE["25 clauses"]
     assert (
-        legacy.translate(f"paused by li; {middle}; there is no checkpoint", "zh")
+        translate(f"paused by li; {middle}; there is no checkpoint", "zh")
         == f"被 li 暂停；{middle}；还没有检查点"
     )
 
@@ -66,7 +67,7 @@ def test_known_clauses_around_25_unknown_ones_are_translated():
 def test_a_long_old_failure_is_kept_whole_where_it_is_quoted():
     what = "failed with exit code 1: " + "x; " * 5000
     old = failure(reason=f"rank 1 on n1 {what}", limits={"what": what, "phase": "forward"})
-    quoted = legacy.translate(f"training was refused: {old.reason}", "zh", legacy.failures_in_chinese([old]))
+    quoted = translate(f"training was refused: {old.reason}", "zh", failures_in_chinese([old]))
     assert quoted.startswith("训练程序拒绝启动：")
     assert quoted.count("x") >= 5000
 
@@ -75,7 +76,7 @@ def test_a_new_message_translates_the_old_failure_that_it_quotes():
     old = failure(verdict="node-lost", reason="lost n1: its agent is dead", limits={"dead": True})
     waiting = Message("policy.backoff", reason=old.reason)
     assert (
-        legacy.translate(waiting, "zh", legacy.failures_of(history(old)))
+        translate(waiting, "zh", failures_of(history(old)))
         == "重启前先等待：节点 n1 的代理进程已死，第 7 步之后"
     )
 
@@ -147,4 +148,4 @@ def test_a_recorded_crash_is_fully_described_in_chinese():
         "前向",
         f"第 {recorded.step} 步",
     ):
-        assert fact in legacy.translate(recorded.reason, "zh")
+        assert fact in translate(recorded.reason, "zh")

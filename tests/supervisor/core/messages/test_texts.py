@@ -16,7 +16,7 @@ from supervisor.core.alerting import failures, warnings
 from supervisor.core.detect.causes import End, explain, normalised
 from supervisor.core.detect.evidence import COLLECTIVE
 from supervisor.core.detect.judge import judge
-from supervisor.core.messages._labels import CAUSES, PHASES, STATES, word
+from supervisor.core.messages._labels import label, labels
 from supervisor.core.messages.events import DESCRIPTIONS
 from supervisor.core.messages.failures import sentence
 from supervisor.core.messages.truncate import size
@@ -24,7 +24,6 @@ from supervisor.core.model.actions import Tell
 from supervisor.core.model.metrics_window import Curve, row_from
 from supervisor.core.model.observation import CheckpointLook, JobLook, Observation
 from supervisor.core.model.serialization import observation_from, plain
-from supervisor.core.model.status import status
 from supervisor.core.policy.budget import Stop
 from supervisor.core.policy.decide import decide
 from supervisor.core.policy.nodes.node_exclusion import suspects
@@ -45,15 +44,17 @@ from tests.supervisor.core.make import (
     worker,
 )
 from tests.supervisor.core.world import World, small_config, training
+from tests.supervisor.schemas import check
+from tests.supervisor.view.outputs import status_of
 
 CONFIG = small_config()
 SAVED = CheckpointLook(step=8, attempt=1, generation=1, path="c")
 
 
 def test_every_word_has_both_languages() -> None:
-    assert set(CAUSES) == {cause.value for cause in Cause}
-    assert set(PHASES) == {phase.word for phase in Phase} | {COLLECTIVE}
-    assert set(STATES) == {state.value for state in RunState}
+    assert set(labels("cause")) == {cause.value for cause in Cause}
+    assert set(labels("phase")) == {phase.word for phase in Phase} | {COLLECTIVE}
+    assert set(labels("state")) == {state.value for state in RunState}
 
 
 def test_a_failure_alert_says_who_what_and_what_is_done() -> None:
@@ -417,7 +418,7 @@ def test_the_cause_of_a_failed_save(words: str, cause: Cause) -> None:
     assert found.cause == cause
     alert = warnings.saves_failing(history(found), found)
     for language in ("zh", "en"):
-        assert word(CAUSES, cause, language) in alert.text[language]
+        assert localize(label("cause", cause), language) in alert.text[language]
         assert words in alert.text[language]
 
 
@@ -445,7 +446,7 @@ def test_people_are_told_of_an_episode_of_failed_saves_and_of_its_end() -> None:
 
 def test_status_and_story_tell_of_failed_saves() -> None:
     past = history(NOT_SAVED)
-    assert status(past, seen(), judge(seen(), past, CONFIG, NOW), NOW)["save_problem"] == FULL
+    assert status_of(past, seen(), judge(seen(), past, CONFIG, NOW), CONFIG, NOW)["save_problem"] == FULL
     assert "disk-full" in story(events(NOT_SAVED))[0]
 
 
@@ -454,29 +455,8 @@ def test_status_and_story_tell_of_failed_saves() -> None:
 
 def test_status_has_the_promised_keys() -> None:
     past, observation = history(failure()), seen(checkpoint=SAVED)
-    facts = status(past, observation, judge(observation, past, CONFIG, NOW), NOW)
-    assert list(facts) == [
-        "version",
-        "run",
-        "state",
-        "reason",
-        "trouble",
-        "since",
-        "step",
-        "target_step",
-        "left_s",
-        "attempts",
-        "ranks",
-        "newest_checkpoint",
-        "copies",
-        "hot",
-        "requests",
-        "alerts",
-        "ettr",
-        "journal_problems",
-        "queue_problem",
-        "save_problem",
-    ]
+    facts = status_of(past, observation, judge(observation, past, CONFIG, NOW), CONFIG, NOW)
+    check("status", json.dumps(facts, allow_nan=False))
     assert facts["newest_checkpoint"] == {"step": 8, "path": "c", "valid": True}
     (attempt,) = facts["attempts"]
     assert list(attempt) == ["number", "job_id", "nodes", "spares", "generations"]
@@ -493,14 +473,14 @@ def test_status_has_the_promised_keys() -> None:
         "fallback": None,
         "last_step": 7,
     }
-    assert facts["ranks"][1] == {"rank": 1, "node": "n1", "pid": 101, "phase": "forward", "step": 10}
-    json.dumps(facts, allow_nan=False)
+    rank = {"rank": 1, "node": "n1", "pid": 101, "phase": "forward", "step": 10}
+    assert facts["ranks"][1].items() >= rank.items()
 
 
 def test_status_before_the_first_attempt() -> None:
     past = fold(events(BEGUN[0]))
     observation = observation_from({"attempt": 0, "generation": 0, "job": {"state": "gone"}})
-    facts = status(past, observation, judge(observation, past, CONFIG, NOW), NOW)
+    facts = status_of(past, observation, judge(observation, past, CONFIG, NOW), CONFIG, NOW)
     assert (facts["state"], facts["step"], facts["attempts"], facts["ettr"]) == ("pending", None, [], None)
 
 
@@ -510,19 +490,19 @@ def test_of_a_run_that_has_done_no_step_nobody_says_that_all_its_time_was_effect
     world.move()
     observation, verdict = world.look()
     assert verdict.kind is VerdictKind.STARTING
-    assert status(world.history, observation, verdict, world.wall)["ettr"] is None
+    assert status_of(world.history, observation, verdict, world.config, world.wall)["ettr"] is None
 
 
 def test_ettr_counts_what_was_lost() -> None:
     world = World(config=small_config(run={"steps": 60}))
     world.until(training)
     observation, verdict = world.look()
-    assert status(world.history, observation, verdict, world.wall)["ettr"] == 1.0
+    assert status_of(world.history, observation, verdict, world.config, world.wall)["ettr"] == 1.0
     world.until(lambda world: world.workers()[0].step >= 10)
     world.kill_rank(0)
     world.run()
     observation, verdict = world.look()
-    facts = status(world.history, observation, verdict, world.wall)
+    facts = status_of(world.history, observation, verdict, world.config, world.wall)
     (fault,) = world.history.faults
     lost = fault.detect_s + fault.restart_s + fault.repeated_steps
     assert facts["ettr"] == pytest.approx(1 - lost / 65, abs=0.03)

@@ -15,7 +15,7 @@ from contract.states import ControlPhase, JobState, RunState, VerdictKind
 from supervisor.core.alerting import failures as alerts
 from supervisor.core.detect.causes import End, explain
 from supervisor.core.detect.judge import judge
-from supervisor.core.messages.legacy import chinese
+from supervisor.core.messages.translation import chinese
 from supervisor.core.model import actions as do
 from supervisor.core.model.observation import JobLook, Observation
 from supervisor.core.policy.budget import backoff, jittered

@@ -9,9 +9,9 @@ from contract.copies.store import Trouble
 from contract.copies.target import Kind
 from contract.journaling import _events as ev
 from contract.journaling.history import History
-from contract.messages import Message
+from contract.messages import Message, localize
 from contract.states import JobState, RunState, VerdictKind
-from supervisor.core.messages._labels import TROUBLES, word
+from supervisor.core.messages._labels import label
 from supervisor.core.model.actions import Tell
 from supervisor.core.model.observation import CheckpointLook, JobLook, Observation, ResumeFacts
 from supervisor.core.model.verdict import Verdict
@@ -106,10 +106,10 @@ def test_each_trouble_of_a_place_is_told_in_words(trouble) -> None:
     behind = replace(DONE, behind_since=NOW, trouble=trouble, text="what it said")
     (told,) = replication.tell(case(behind, step=30, now=NOW + 3600))
     for language in ("zh", "en"):
-        words = word(TROUBLES, trouble, language)
+        words = localize(label("trouble", trouble), language)
         assert words in told.alert.text[language]
         assert "what it said" in told.alert.text[language]
-    assert word(TROUBLES, trouble, "zh") != trouble
+    assert localize(label("trouble", trouble), "zh") != trouble
 
 
 def test_a_checkpoint_that_the_script_has_deleted_is_not_behind() -> None:

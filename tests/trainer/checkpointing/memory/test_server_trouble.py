@@ -6,11 +6,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from ciuic_hook._runtime.snapshots import reading
+from ciuic_hook._runtime.snapshots import client, reading
 from contract.checkpoints.manifest import Bounds, Manifest
 from contract.config.sections.checkpoint import Checkpoint
 from contract.layout import RunDir
-from contract.snapshots import client
 from tests.snapshots import Servers
 from tests.waiting import freeze
 from trainer.checkpointing.memory import reader

@@ -9,11 +9,13 @@ import numpy as np
 import pytest
 import xxhash
 
+from tests.corpus import prepare
 from tests.trainer.data.preparation.support import chat, jsonl, prepared, refused, snapshot, texts, write
 from tests.trainer.tiny_published import tokenizer_folder
+from trainer.data.ingest.errors import PrepareError
 from trainer.data.preparation import pipeline, plan, workers, workspace
+from trainer.data.preparation.settings import Options, Recipe
 from trainer.data.preparation.splits import is_held_out
-from trainer.data.prepare import Options, PrepareError, Recipe, prepare
 
 RECIPE = Recipe(vocab_size=280, validation_share=0.2, shard_tokens=90)
 

@@ -9,6 +9,7 @@ import pyarrow as pa
 import pytest
 from pyarrow import feather, parquet
 
+from tests.corpus import prepare
 from tests.trainer.data.preparation.support import (
     chat,
     jsonl,
@@ -22,7 +23,7 @@ from tests.trainer.data.preparation.support import (
 from tests.trainer.data.preparation.test_pipeline import RECIPE, corpus
 from tests.trainer.tiny_published import tokenizer_folder
 from trainer.data.preparation import pipeline, plan
-from trainer.data.prepare import Options, prepare
+from trainer.data.preparation.settings import Options
 
 HELD = "--validation-source"
 WRITERS = {

@@ -12,12 +12,12 @@ from contract.states import RunState
 from supervisor.core.alerting.digest import digests
 from supervisor.core.detect.judge import judge
 from supervisor.core.model.actions import Answer, Tell
-from supervisor.core.model.status import status
 from supervisor.core.policy.commands.silences import heard
 from supervisor.core.policy.decide import decide
 from tests.codes import has
 from tests.supervisor.core.make import NOW, events, failure, history, seen
 from tests.supervisor.core.world import small_config
+from tests.supervisor.view.outputs import status_of
 
 ACK = Request(id="1", kind=RequestKind.ACK, by="li")
 TOLD = ev.AlertQueued(id="f", key="failure:hang", severity="warning", title={}, text={})
@@ -104,9 +104,9 @@ def test_status_shows_who_knows_and_who_wants_silence() -> None:
     told = acknowledged(ev.AlertsSilenced(by="wang", until=NOW + 60))
     observation = seen()
     verdict = judge(observation, told, small_config(), NOW)
-    alerts = status(told, observation, verdict, NOW)["alerts"]
+    alerts = status_of(told, observation, verdict, CONFIG, NOW)["alerts"]
     assert (alerts["acknowledged"]["by"], alerts["silenced"]) == ("li", {"by": "wang", "until": NOW + 60})
-    assert status(told, observation, verdict, NOW + 61)["alerts"]["silenced"] is None
+    assert status_of(told, observation, verdict, CONFIG, NOW + 61)["alerts"]["silenced"] is None
 
 
 # --- the digest

@@ -1,1 +1,0 @@
-"""Wrappers for released names that the current code no longer uses."""

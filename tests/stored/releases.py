@@ -1,0 +1,20 @@
+"""The releases whose runs and code are stored in `tests/data`."""
+
+from pathlib import Path
+
+RELEASES = {
+    "0.1.0": "7a8e1b5",
+    "04f725d": "04f725d",
+    "74934fb4": "74934fb4",
+    "f7408943": "f7408943",
+}  # commits
+WITH_HOOK = list(RELEASES)[1:]
+LATEST = list(RELEASES)[-1]
+CHECKOUT = Path(__file__).parents[2]
+RELEASED = CHECKOUT / "tests/data/released"
+PACKAGES = ("contract", "slurm", "supervisor", "trainer")
+
+
+def upgrades(releases=RELEASES):
+    """Each release is adopted by an installation beside it. Only the latest can be replaced under its running jobs."""
+    return [*((release, "beside") for release in releases), (LATEST, "in place")]

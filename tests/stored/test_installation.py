@@ -1,0 +1,65 @@
+"""The stored archives and schemas are those of the released commits."""
+
+import os
+import shutil
+import subprocess
+import sys
+import tarfile
+from io import BytesIO
+
+import pytest
+
+from tests.stored.installation import source
+from tests.stored.releases import CHECKOUT, LATEST, RELEASED, RELEASES
+
+
+def contents(archive):
+    with tarfile.open(fileobj=BytesIO(archive)) as tar:
+        return {item.name: tar.extractfile(item).read() for item in tar if item.isfile()}
+
+
+@pytest.mark.parametrize(("release", "commit"), RELEASES.items())
+def test_the_archive_equals_the_commit(release, commit):
+    stored = contents(source(release))
+    paths = {name.split("/")[0] for name in stored} - {"tests"} | {"tests/standin.py"}
+    done = subprocess.run(
+        ["git", "-C", CHECKOUT, "archive", commit, *paths], capture_output=True, check=False
+    )
+    if done.returncode:
+        pytest.skip(f"commit {commit} is not in this clone")
+    assert stored == contents(done.stdout)
+
+
+def test_the_stored_schemas_equal_those_in_the_archive():
+    archive = contents(source(LATEST))
+    folder = RELEASED / f"schemas-{LATEST}"
+    assert {f"supervisor/schemas/{path.name}": path.read_bytes() for path in folder.iterdir()} == {
+        name: content for name, content in archive.items() if name.startswith("supervisor/schemas/")
+    }
+
+
+IN_A_JOB = """
+import os, ciuic_hook
+from contract.checkpoints.manifest import directories, examine
+from contract.config import ConfigError, load
+from contract.journaling.journal import JournalReader
+from contract.journaling.replay import fold
+from contract.layout import RunDir
+from contract.protocol.metrics import merged
+
+assert ciuic_hook.__file__.startswith(os.environ["PYTHONPATH"])
+"""
+
+
+@pytest.mark.parametrize("hook", ["1", "0"])
+def test_the_api_and_the_command_work_in_a_job_that_outlives_an_upgrade_in_place(tmp_path, hook):
+    for name, content in contents(source(LATEST)).items():
+        if name.startswith(("ciuic_hook/", "ciuic_progress")):
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).write_bytes(content)
+    shutil.copy(tmp_path / "ciuic_hook/chain.py", tmp_path / "sitecustomize.py")
+    job = {"PYTHONPATH": str(tmp_path), "CIUIC_RANKS": str(tmp_path), "CIUIC_NODE": "n", "CIUIC_HOOK": hook}
+    for arguments in (["-c", IN_A_JOB], ["-m", "ciuic", "status", "--root", tmp_path]):
+        command = [sys.executable, "-P", *arguments]
+        done = subprocess.run(command, env=os.environ | job, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr

@@ -1,0 +1,56 @@
+"""The runs that releases stored are read whole. tests/{cluster,end_to_end}/test_upgrade.py continue them."""
+
+import json
+
+import pytest
+
+from ciuic_hook.resume._entries import EntryReader
+from contract.config import read_resolved
+from contract.journaling.encoding import decode
+from tests.cli import run_ciuic
+from tests.matrix import cases
+from tests.stored.stored_runs import restore
+from tests.supervisor.schemas import check
+
+
+@pytest.mark.parametrize(
+    ("release", "name", "step"),
+    [
+        ("04f725d", "trainer", 26),
+        ("04f725d", "pattern", 30),
+        ("04f725d", "finetune", 28),
+        *(("74934fb4", name, 15) for name in ("trainer", "keep", "lightning", "builtin")),
+    ],
+)
+def test_no_record_is_skipped_and_the_commands_report_the_run(harness, tmp_path, release, name, step):
+    directory, _ = restore(release, name, harness.root.path, tmp_path, harness.bot.url)
+    run = harness.adopt(directory)
+    assert None not in map(decode, run.directory.journal.read_bytes().splitlines())
+    assert read_resolved(run.directory.config).passed_over == ()
+    saves = sorted(run.directory.saves.glob("*"))
+    assert bool(saves) == (name not in {"finetune", "builtin"})
+    for path, entry in zip(saves, EntryReader(str(run.directory.saves)).read(), strict=True):
+        stored = json.loads(path.read_text())
+        assert {key: getattr(entry, key) for key in stored} == stored
+
+    status = check("status", run.status())
+    assert (status["state"], status["newest_checkpoint"]["step"]) == ("paused", step)
+    for command in ("explain", "checkpoints", "report"):
+        done = harness.ciuic(command, run.id, "--json")
+        check(command, done.stdout)
+    replayed = run_ciuic("replay", run.directory.journal)
+    assert replayed.returncode == 0, replayed.stdout + replayed.stderr
+
+
+@pytest.mark.parametrize("store", cases(["run", "beside", "inside"], default=["run", "beside"]))
+def test_a_checkpoint_that_a_pattern_found_is_restored_from_its_protected_copy(harness, tmp_path, store):
+    directory, project = restore("04f725d", "pattern", harness.root.path, tmp_path, harness.bot.url)
+    run = harness.adopt(directory)
+    if store != "run":  # where it is kept if the output is on another file system
+        parent = project.parent if store == "beside" else project
+        (run.directory.path / "protected").rename(parent / f".ciuic-{run.id}")
+    (project / "step-30.json").unlink()
+    harness.supervise()
+    harness.ciuic("resume", run.id)
+    run.wait_for_end()
+    assert (project / "starts").read_text().split() == ["0", "10", "30"]

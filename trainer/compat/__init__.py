@@ -1,1 +1,0 @@
-"""Support for processes and programs of earlier releases."""
