@@ -47,12 +47,12 @@ _LOOKUP_INTERVAL_S = 5.0  # for a submission whose outcome is unknown
 
 @dataclass(kw_only=True)
 class ActionExecutor:
-    """Applies actions to one run: to its journal (`book`), its control.json and its job.
+    """Applies actions to one run: to its journal, its control.json and its job.
 
     `clock` is monotonic; `say` receives log lines.
     """
 
-    book: JournalWriter
+    journal: JournalWriter
     config: RunConfig
     queue: QueueClient
     clock: Callable[[], float]
@@ -63,12 +63,8 @@ class ActionExecutor:
     _unheard: do.Cancel | None = None  # not yet confirmed by the scheduler
 
     @property
-    def _journal(self) -> JournalWriter:
-        return self.book
-
-    @property
     def history(self) -> History:
-        return self._journal.history
+        return self.journal.history
 
     def execute(self, action: do.Action) -> None:
         """Raises OSError if the action fails; the next iteration decides again."""
@@ -80,7 +76,7 @@ class ActionExecutor:
             case do.CloseAttempt() | do.SetBounds() | do.SetState() | do.Answer() | do.Tell():
                 self._record(action)
             case do.Reconfigure():
-                self.config = reconfigure(self._journal, action.request, self.say) or self.config
+                self.config = reconfigure(self.journal, action.request, self.say) or self.config
             case do.PassOn():
                 self._forward(action)
             case do.Flush():
@@ -124,7 +120,7 @@ class ActionExecutor:
                     if action.skip_windows != self.history.skip_windows
                     else action.reason
                 )
-                self._journal.append(
+                self.journal.append(
                     ev.BoundsSet(
                         min_step=action.min_step,
                         max_step=action.max_step,
@@ -135,13 +131,13 @@ class ActionExecutor:
                 )
             case do.SetState():
                 self.say(because(Message("event.state", state=label("state", action.state)), action.reason))
-                self._journal.append(ev.StateChanged(state=action.state, reason=action.reason))
+                self.journal.append(ev.StateChanged(state=action.state, reason=action.reason))
             case do.Answer():
-                answer(self._journal, action, self.say)
+                answer(self.journal, action, self.say)
             case do.Tell():
                 if all(state.alert.id != action.alert.id for state in self.history.outbox.values()):
                     receivers = addressed(action.alert, in_effect(self.config.alerts.receivers))
-                    self._journal.append(replace(action.alert, receivers=receivers))
+                    self.journal.append(replace(action.alert, receivers=receivers))
 
     def _submit(self, action: do.Submit) -> None:
         known = self.history.attempt(action.attempt)
@@ -160,18 +156,18 @@ class ActionExecutor:
             self._check_unrecorded_attempts(action.attempt)
         exclude = self._limit_exclusions(action.exclude)
         if known is None:
-            tag = attempt_tag(self._journal.run.run_id, action.attempt)
-            self._journal.append(
+            tag = attempt_tag(self.journal.run.run_id, action.attempt)
+            self.journal.append(
                 ev.AttemptIntended(attempt=action.attempt, tag=tag, reason=action.reason, exclude=exclude)
             )
         self._write_control(Control(attempt=action.attempt, generation=1, phase=ControlPhase.PREPARE))
         self.say(because(Message("event.submitting", attempt=action.attempt), action.reason))
-        self._journal.guard()
+        self.journal.guard()
         self._refused.discard(action.attempt)
         self._absent.pop(action.attempt, None)
-        answer = submit_attempt(self._journal.run, self.config, action.attempt, exclude)
+        answer = submit_attempt(self.journal.run, self.config, action.attempt, exclude)
         if isinstance(answer, Submitted):
-            self._journal.append(ev.AttemptSubmitted(attempt=action.attempt, job_id=answer.job_id))
+            self.journal.append(ev.AttemptSubmitted(attempt=action.attempt, job_id=answer.job_id))
             return
         self.say(Message("event.rejected", attempt=action.attempt, reason=answer.reason))
         if answer.doubtful:
@@ -181,13 +177,13 @@ class ActionExecutor:
                 return
         else:
             self._refused.add(action.attempt)
-        self._journal.append(
+        self.journal.append(
             ev.SubmitFailed(attempt=action.attempt, reason=answer.reason, permanent=answer.permanent)
         )
 
     def _check_unrecorded_attempts(self, number: int) -> None:
         """A journal that was restored or damaged may not know an attempt whose job still runs (rule 5)."""
-        run = self._journal.run
+        run = self.journal.run
         if (used := highest_used(run)) >= number:
             raise RuntimeError(Message("daemon.directory_in_use", attempt=number, used=used))
         forgotten = [item for item in range(1, used + 1) if self.history.attempt(item) is None]
@@ -228,7 +224,7 @@ class ActionExecutor:
         """Whether no job of this attempt exists. One that does is adopted; in doubt we ask again later."""
         if not self._due(f"find {attempt}", _LOOKUP_INTERVAL_S):
             return False
-        found = find_attempt(self._journal.run, attempt, Patience(_SLURM_TIMEOUT_S))
+        found = find_attempt(self.journal.run, attempt, Patience(_SLURM_TIMEOUT_S))
         if found.finding is Finding.ABSENT:
             if not self._absence_is_certain(attempt):
                 return False
@@ -236,7 +232,7 @@ class ActionExecutor:
             return True
         if found.finding is Finding.FOUND:
             self.say(Message("daemon.adopted", attempt=attempt, job=found.job_id or "unknown"))
-            self._journal.append(ev.AttemptSubmitted(attempt=attempt, job_id=found.job_id, adopted=True))
+            self.journal.append(ev.AttemptSubmitted(attempt=attempt, job_id=found.job_id, adopted=True))
         else:
             self.say(Message("daemon.submission_unknown", attempt=attempt, reason=found.reason))
         return False
@@ -250,7 +246,7 @@ class ActionExecutor:
     def _drop_spares(self, action: do.DropSpares) -> None:
         """Slurm refuses this for a job that has started meanwhile, which is as good."""
         job, nodes = job_id_of(self.history, action.attempt), self.config.job.nodes
-        self._journal.guard()
+        self.journal.guard()
         self.say(action.reason)
         ask = Patience(_SLURM_TIMEOUT_S)
         answer = ask(["scontrol", "update", f"JobId={job}", f"NumNodes={nodes}-{nodes}"])
@@ -273,7 +269,7 @@ class ActionExecutor:
                     reason=action.reason,
                 )
             )
-            self._journal.append(
+            self.journal.append(
                 ev.GenerationIntended(
                     attempt=action.attempt,
                     generation=action.generation,
@@ -297,16 +293,16 @@ class ActionExecutor:
     def _start_cold(self, action: _StartCold) -> None:
         known = self.history.generation(action.attempt, action.generation)
         if known is None or not known.cold:
-            self._journal.append(
+            self.journal.append(
                 ColdRestart(attempt=action.attempt, generation=action.generation, reason=action.reason)
             )
-        if (current := read_control(self._journal.run)) is not None:
+        if (current := read_control(self.journal.run)) is not None:
             self._write_control(current)
 
     def _go(self, action: do.Go) -> None:
         known = self.history.generation(action.attempt, action.generation)
         if known is None or known.went_at is None:
-            self._journal.append(
+            self.journal.append(
                 ev.GenerationWent(
                     attempt=action.attempt,
                     generation=action.generation,
@@ -328,7 +324,7 @@ class ActionExecutor:
         )
 
     def _take_evidence(self, action: do.TakeEvidence) -> None:
-        current = read_control(self._journal.run)
+        current = read_control(self.journal.run)
         if current is None or current.attempt != action.attempt:
             return
         self.say(Message("daemon.dumping", reason=action.reason))
@@ -337,15 +333,15 @@ class ActionExecutor:
             self._handle_failed_nodes(action.attempt, current.generation)
 
     def _flush(self, action: do.Flush) -> None:
-        current = read_control(self._journal.run)
+        current = read_control(self.journal.run)
         if current is None or current.attempt != action.attempt:
             return
         self.say(Message("recovery.flush"))
-        self._journal.append(ev.FlushOrdered(attempt=action.attempt))
+        self.journal.append(ev.FlushOrdered(attempt=action.attempt))
         self._write_control(current, Order(id=action.order, kind=OrderKind.FLUSH))
 
     def _forward(self, action: do.PassOn) -> None:
-        current = read_control(self._journal.run)
+        current = read_control(self.journal.run)
         if current is None or current.attempt != action.attempt:
             return
         self.say(Message("daemon.forwarding", command=action.kind or "settings", reason=action.reason))
@@ -353,7 +349,7 @@ class ActionExecutor:
         if action.kind == OrderKind.PROFILE:
             args = {"steps": action.steps, "ranks": list(action.ranks)}
             if action.order not in self.history.profiles_asked:
-                self._journal.append(
+                self.journal.append(
                     ev.ProfileAsked(
                         order=action.order,
                         attempt=current.attempt,
@@ -372,18 +368,18 @@ class ActionExecutor:
         failure = known.failure if known else None
         if failure is None or not failure.nodes or not executor_of(self.config.job).scheduler:
             return
-        path = self._journal.run.attempt(attempt).evidence(generation) / "scheduler.txt"
+        path = self.journal.run.attempt(attempt).evidence(generation) / "scheduler.txt"
         Thread(target=keep_facts, args=(failure.nodes, path), daemon=True).start()
         if failure.verdict == VerdictKind.NODE_LOST:
             lost = (
                 job_id_of(self.history, attempt),
                 failure.nodes,
-                self._journal.run.attempt(attempt).submission,
+                self.journal.run.attempt(attempt).submission,
             )
             Thread(target=release_nodes, args=lost, daemon=True).start()
 
     def _save_and_leave(self, action: do.SaveAndLeave) -> None:
-        current = read_control(self._journal.run)
+        current = read_control(self.journal.run)
         if current is None or current.attempt != action.attempt or current.phase is ControlPhase.SAVE:
             return
         self.say(Message("daemon.pausing", attempt=action.attempt, reason=action.reason))
@@ -395,14 +391,14 @@ class ActionExecutor:
             self._unheard = None
             return
         if attempt.cancel is None:
-            self._journal.append(ev.CancelIntended(attempt=action.attempt, reason=action.reason))
+            self.journal.append(ev.CancelIntended(attempt=action.attempt, reason=action.reason))
         if not self._due(f"cancel {action.attempt} {action.force}"):
             return
         if action != self._unheard:
             code = "daemon.killing" if action.force else "event.cancelling"
             self.say(because(Message(code, attempt=action.attempt), action.reason))
-        self._journal.guard()
-        job = Job(run=self._journal.run, attempt=action.attempt, job_id=attempt.job_id)
+        self.journal.guard()
+        job = Job(run=self.journal.run, attempt=action.attempt, job_id=attempt.job_id)
         heard = self.queue.cancel(job, force=action.force)
         if not heard and action != self._unheard:
             self.say(Message("daemon.cancel_unconfirmed", attempt=action.attempt))
@@ -411,14 +407,14 @@ class ActionExecutor:
     def _close(self, action: do.CloseAttempt) -> None:
         attempt = self.history.attempt(action.attempt)
         if attempt is not None and attempt.ended is None:
-            self._journal.append(
+            self.journal.append(
                 ev.AttemptEnded(attempt=action.attempt, job_state=action.job_state, reason=action.reason)
             )
 
     def _write_control(self, control: Control, *orders: Order) -> None:
         """Replace control.json, with the resume bounds of the history and what was set while running."""
         try:
-            current = read_control(self._journal.run)
+            current = read_control(self.journal.run)
         except ValueError:  # damaged; what we write now is whole again
             current = None
         generation = self.history.generation(*control.at)
@@ -443,8 +439,8 @@ class ActionExecutor:
             ),
         )
         if current != wanted:
-            self._journal.guard()
-            write_control(self._journal.run, wanted)
+            self.journal.guard()
+            write_control(self.journal.run, wanted)
 
     def _due(self, what: str, after_s: float = _RETRY_S) -> bool:
         now = self.clock()

@@ -113,8 +113,8 @@ class MemoryJournal:
         self._held.append(event)
         self.history = apply(self.history, event)
 
-    def move_to(self, book: JournalWriter) -> None:
+    def move_to(self, journal: JournalWriter) -> None:
         """Write the events with their own times. After an error, the next call continues with the rest."""
         while self._held:
-            book.append(self._held[0].body, self._held[0].time)
+            journal.append(self._held[0].body, self._held[0].time)
             self._held.popleft()

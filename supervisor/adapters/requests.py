@@ -13,35 +13,35 @@ from supervisor.core.messages._labels import label
 from supervisor.core.model import actions as do
 
 
-def reconfigure(book: JournalWriter, request: Request, say: Callable[[str], None]) -> RunConfig | None:
+def reconfigure(journal: JournalWriter, request: Request, say: Callable[[str], None]) -> RunConfig | None:
     """Replace run.toml as the request asks. Returns the new configuration, None when the request was refused.
 
     run.toml first: killed before the journal has it, the same changes are written once more.
     """
     try:
         config, changes = amended(
-            read_resolved(book.run.config),
+            read_resolved(journal.run.config),
             request.settings,
-            source=book.run.run_id,
-            saved=book.history.saved_step,
+            source=journal.run.run_id,
+            saved=journal.history.saved_step,
         )
     except ConfigError as error:
         problems = join(error.problems)
         answer(
-            book,
+            journal,
             do.Answer(request=request, outcome=Message("request.not_resumed", problems=problems), ok=False),
             say,
         )
         return None
-    book.guard()
-    _take(book, request)
+    journal.guard()
+    _take(journal, request)
     text = dump(config)
-    files.replace_file(book.run.config, text.encode())
+    files.replace_file(journal.run.config, text.encode())
     told = tuple(str(item) for item in changes)
     named = {item.partition("=")[0].strip() for item in request.settings}
-    dropped = tuple(sorted(named & set(book.history.hot)))
+    dropped = tuple(sorted(named & set(journal.history.hot)))
     say(Message("daemon.settings_changed", by=request.by, changes=join(told) or Message("phrase.none")))
-    book.append(
+    journal.append(
         ev.SettingsChanged(
             request=request.id,
             by=request.by,
@@ -55,22 +55,22 @@ def reconfigure(book: JournalWriter, request: Request, say: Callable[[str], None
     return config
 
 
-def _take(book: JournalWriter, request: Request) -> None:
-    if request.id not in book.history.requests:
-        book.append(ev.RequestTaken(id=request.id, request=request.kind, by=request.by, args=request.args))
+def _take(journal: JournalWriter, request: Request) -> None:
+    if request.id not in journal.history.requests:
+        journal.append(ev.RequestTaken(id=request.id, request=request.kind, by=request.by, args=request.args))
 
 
-def answer(book: JournalWriter, action: do.Answer, say: Callable[[str], None]) -> None:
+def answer(journal: JournalWriter, action: do.Answer, say: Callable[[str], None]) -> None:
     """Journal the request, what it brings about and its outcome; then the request is gone."""
     request = action.request
-    if request.id not in book.answered:
+    if request.id not in journal.answered:
         say(
             Message(
                 "daemon.request", by=request.by, reason=action.outcome, request=label("request", request.kind)
             )
         )
-        _take(book, request)
+        _take(journal, request)
         for body in action.events:
-            book.append(body)
-        book.append(ev.RequestDone(id=request.id, outcome=action.outcome, ok=action.ok))
-    remove_request(book.run, request.id)
+            journal.append(body)
+        journal.append(ev.RequestDone(id=request.id, outcome=action.outcome, ok=action.ok))
+    remove_request(journal.run, request.id)

@@ -48,7 +48,7 @@ class _RunOutbox:
 class AlertDispatcher:
     """Sends the alerts that runs have queued in their journals, and journals each try and its outcome.
 
-    The keys are read from `environment` at each use. `say` receives log lines; a `book` is a run's journal.
+    The keys are read from `environment` at each use. `say` receives log lines.
     """
 
     def __init__(self, environment: Mapping[str, str], say: Callable[[str], None]) -> None:
@@ -60,19 +60,19 @@ class AlertDispatcher:
         self._runs: dict[str, _RunOutbox] = {}
         self._receivers: dict[str, Receiver] = {}
 
-    def join(self, book: EventLog, receivers: Sequence[Receiver]) -> None:
+    def join(self, journal: EventLog, receivers: Sequence[Receiver]) -> None:
         """Register a run. Tries of earlier supervisors count towards the rate limits."""
-        known = self._runs.get(book.run.run_id)
-        if known is not None and known.journal is book:
+        known = self._runs.get(journal.run.run_id)
+        if known is not None and known.journal is journal:
             return
         receivers = in_effect(receivers, self._environment, self._language)
-        self._runs[book.run.run_id] = _RunOutbox(journal=book, receivers=receivers)
+        self._runs[journal.run.run_id] = _RunOutbox(journal=journal, receivers=receivers)
         for number, receiver in enumerate(receivers):
             self._receivers[receiver.name] = receiver
             channel = self._channel(receiver)
             names = {receiver.name, ""} if number == 0 else {receiver.name}
-            channel.sent_at |= {at for name, at in book.history.sent_at if name in names}
-            channel.delivered_at |= {at for name, at in book.history.delivered_at if name in names}
+            channel.sent_at |= {at for name, at in journal.history.sent_at if name in names}
+            channel.delivered_at |= {at for name, at in journal.history.delivered_at if name in names}
 
     def leave(self, run_id: str) -> None:
         """The run's journal is closed: what is still on its way counts as unanswered."""
@@ -90,11 +90,11 @@ class AlertDispatcher:
             channel.sender.wait(max(0.0, deadline - time.monotonic()))
         self.collect()
 
-    def held(self, book: EventLog, receivers: Sequence[Receiver], now: float) -> bool:
+    def held(self, journal: EventLog, receivers: Sequence[Receiver], now: float) -> bool:
         """Whether each pending alert of this run, if any, is muted by quiet hours or a silence."""
         receivers = in_effect(receivers, self._environment, self._language)
         for receiver in receivers:
-            mine = waiting(book.run.run_id, book.history, names_of(receivers, receiver))
+            mine = waiting(journal.run.run_id, journal.history, names_of(receivers, receiver))
             if mine is None:
                 continue
             planned = next_delivery([mine], (), receiver, now)
@@ -113,13 +113,13 @@ class AlertDispatcher:
             if result is not None:
                 self._record(channel, result)
 
-    def deliver(self, book: EventLog, receivers: Sequence[Receiver], now: float) -> None:
+    def deliver(self, journal: EventLog, receivers: Sequence[Receiver], now: float) -> None:
         """Record finished deliveries, then send the next due message to each idle receiver of this run."""
-        self.join(book, receivers)
+        self.join(journal, receivers)
         self.collect()
-        if not book.history.outbox:
+        if not journal.history.outbox:
             return
-        self._drop_undeliverable(book, self._runs[book.run.run_id])
+        self._drop_undeliverable(journal, self._runs[journal.run.run_id])
         for receiver in in_effect(receivers, self._environment, self._language):
             bot = robot_for(receiver, self._environment)
             channel = self._channel(receiver)
@@ -213,10 +213,10 @@ class AlertDispatcher:
             return False
         return True
 
-    def _drop_undeliverable(self, book: EventLog, run: _RunOutbox) -> None:
+    def _drop_undeliverable(self, journal: EventLog, run: _RunOutbox) -> None:
         """Record a permanent failure for alerts whose receiver has no key or no longer exists."""
         problems = {item.name: robot_for(item, self._environment).problem for item in run.receivers}
-        for state in list(book.history.outbox.values()):
+        for state in list(journal.history.outbox.values()):
             name = state.receiver or (run.receivers[0].name if run.receivers else "")
             missing = (
                 Message("notify.unknown_receiver", name=name) if name else Message("notify.no_receivers")
@@ -224,7 +224,7 @@ class AlertDispatcher:
             if problem := problems.get(name, missing):
                 reason = aside(Message("notify.not_configured"), problem)
                 self._log_once(name, reason)
-                book.append(
+                journal.append(
                     ev.AlertFailed(
                         id=state.alert.id, receiver=state.receiver, errcode=0, reason=reason, permanent=True
                     )

@@ -27,8 +27,10 @@ def still_running(run: RunDir) -> str:
 class DeletedRuns:
     """Their alerts, which are queued in memory as there is no journal any more."""
 
-    def __init__(self, mail: AlertDispatcher, clock: Callable[[], float], say: Callable[[str], None]) -> None:
-        self._mail, self._clock, self._say = mail, clock, say
+    def __init__(
+        self, alerts: AlertDispatcher, clock: Callable[[], float], say: Callable[[str], None]
+    ) -> None:
+        self._alerts, self._clock, self._say = alerts, clock, say
         self.pending: list[tuple[MemoryJournal, RunConfig]] = []
 
     def add(self, run: RunDir, config: RunConfig, history: History) -> None:
@@ -36,18 +38,18 @@ class DeletedRuns:
         if history.state.final or history.newest is None or history.newest.ended is not None:
             return
         self._say(still_running(run))
-        book, title = MemoryJournal(run, history, self._clock), Message("removal.alert_title")
+        journal, title = MemoryJournal(run, history, self._clock), Message("removal.alert_title")
         lines = [Message("removal.job_runs", name=run.run_id)]
         alert = build_alert(history, key="deleted", place="", severity="critical", title=title, lines=lines)
-        _tell(book, config, alert)
-        self.pending.append((book, config))
+        _tell(journal, config, alert)
+        self.pending.append((journal, config))
 
     def deliver(self) -> None:
-        for book, config in list(self.pending):
-            self._mail.deliver(book, config.alerts.receivers, self._clock())
-            if not book.history.outbox:
-                self._mail.leave(book.run.run_id)
-                self.pending.remove((book, config))
+        for journal, config in list(self.pending):
+            self._alerts.deliver(journal, config.alerts.receivers, self._clock())
+            if not journal.history.outbox:
+                self._alerts.leave(journal.run.run_id)
+                self.pending.remove((journal, config))
 
 
 def orphans_named(root: Root, name: str) -> list[Orphan]:

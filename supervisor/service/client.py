@@ -157,12 +157,12 @@ def _hear_ourselves(run: RunDir, leadership: Leadership, say: Callable[[str], No
     try:
         if not lock.acquire(f"ciuic, pid {os.getpid()}, epoch {leadership.epoch}\n"):
             return  # whoever holds it answers, or the next try does
-        book = JournalWriter(run, clock=time.time, epoch=leadership.epoch, guard=leadership.check)
+        journal = JournalWriter(run, clock=time.time, epoch=leadership.epoch, guard=leadership.check)
         try:
-            for action in heard(book.history, read_requests(run), time.time()):
-                answer(book, action, say)
+            for action in heard(journal.history, read_requests(run), time.time()):
+                answer(journal, action, say)
         finally:
-            book.close()
+            journal.close()
     finally:
         lock.release()
         leadership.release()
@@ -200,7 +200,7 @@ def _ourselves(
         text = Message("request.outcome_and_state", outcome=pending, state=watch.where)
         return Outcome(ok=False, text=text, open=watch.look() is None)
     finally:
-        world.mail.wait(TIMEOUT_S + 1)
+        world.alerts.wait(TIMEOUT_S + 1)
         supervision.release()
         leadership.release()
         for line in logged:

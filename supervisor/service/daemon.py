@@ -101,7 +101,7 @@ class Daemon:
         self._world = make_world(
             leadership, say, lambda: [run.history for run in self._runs.values()], self._turn, clocks
         )
-        self._deleted = DeletedRuns(self._world.mail, clocks.wall, self._world.say)
+        self._deleted = DeletedRuns(self._world.alerts, clocks.wall, self._world.say)
         self._exporter = _exporter(root, self._seen, options.metrics_port) if options.metrics_port else None
         self._page = _page(options.page, root, self._seen, say) if options.page else None
 
@@ -137,7 +137,7 @@ class Daemon:
             return
         time.sleep(_DISCOVER_S)
         for name, supervision in list(self._runs.items()):
-            self._world.mail.leave(name)
+            self._world.alerts.leave(name)
             if not _nfs.exists(supervision.run.config):
                 self._drop(name)
         deadline = self._now() + TIMEOUT_S
@@ -228,7 +228,7 @@ class Daemon:
     def _reload(self) -> None:
         """Take up every run afresh: configuration, journal, observer. No job is touched, and the root stays ours."""
         self._notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
-        self._world.mail.wait(TIMEOUT_S + 1)
+        self._world.alerts.wait(TIMEOUT_S + 1)
         for name in [name for name in self._runs if name not in self._lanes.late]:
             self._runs.pop(name).release()
         self._discovered_at, self._ready = None, False
@@ -274,7 +274,7 @@ class Daemon:
         """A run whose round has not come back is not done: a submission on a busy machine takes longer than a round."""
         runs = self._runs.values()
         if self._options.once:
-            done = not self._late and not self._world.mail.busy and all(run.looked for run in runs)
+            done = not self._late and not self._world.alerts.busy and all(run.looked for run in runs)
             return done or elapsed_s > _ONCE_LIMIT_S
         if self._options.until_done:
             return not (self._late or self._deleted.pending) and all(
@@ -286,7 +286,7 @@ class Daemon:
         """Record what is still on its way, let go of every run. No job is touched."""
         self._notify("STOPPING=1")
         last_line = self._results() if self._options.until_done else ""
-        self._world.mail.wait(TIMEOUT_S + 1)
+        self._world.alerts.wait(TIMEOUT_S + 1)
         self._lanes.close()
         for name, supervision in self._runs.items():
             if name not in self._lanes.late:  # what hangs ends with this process, and its locks with it
@@ -347,12 +347,12 @@ def make_world(
     clocks: Clocks = Clocks(),
 ) -> World:
     """What the supervisions of one process share."""
-    mail = AlertDispatcher(os.environ, say)
+    alerts = AlertDispatcher(os.environ, say)
     return World(
         leadership=leadership,
         queues=Queues(clocks.monotonic),
-        mail=mail,
-        say=lambda text: say(mail.scrub(text)),
+        alerts=alerts,
+        say=lambda text: say(alerts.scrub(text)),
         clock=clocks.wall,
         monotonic=clocks.monotonic,
         regain=turn.regain if turn is not None else lambda: None,

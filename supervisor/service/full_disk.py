@@ -31,7 +31,7 @@ _RETRY_S = 10.0  # between tries where the probe passes and a real write does no
 @dataclass(frozen=True, kw_only=True)
 class _Outage:
     config: RunConfig
-    book: MemoryJournal
+    journal: MemoryJournal
     observer: Observer
 
 
@@ -39,9 +39,9 @@ class DiskWatch:
     """One run's disk. `clock`: UTC seconds."""
 
     def __init__(
-        self, run: RunDir, mail: AlertDispatcher, clock: Callable[[], float], monotonic: Callable[[], float]
+        self, run: RunDir, alerts: AlertDispatcher, clock: Callable[[], float], monotonic: Callable[[], float]
     ) -> None:
-        self._run, self._mail, self._clock, self._monotonic = run, mail, clock, monotonic
+        self._run, self._alerts, self._clock, self._monotonic = run, alerts, clock, monotonic
         self._outage: _Outage | None = None
         self._probed_at = -math.inf
         self._failed_at = monotonic()
@@ -56,9 +56,9 @@ class DiskWatch:
     def delivering(self) -> bool:
         """Whether an alert in memory still waits for its first try."""
         outage = self._outage
-        if outage is None or self._mail.held(outage.book, outage.config.alerts.receivers, self._clock()):
+        if outage is None or self._alerts.held(outage.journal, outage.config.alerts.receivers, self._clock()):
             return False
-        return any(not state.tries for state in outage.book.history.outbox.values())
+        return any(not state.tries for state in outage.journal.history.outbox.values())
 
     def check(self, *, now: bool = False) -> None:
         """Probe the disk: every few seconds, or `now`, before something that needs space.
@@ -84,13 +84,15 @@ class DiskWatch:
             self._passed, self._unforeseen = False, (self._failed_at, error)
         outage = self._outage = self._outage or _Outage(
             config=read_resolved(self._run.config),
-            book=MemoryJournal(self._run, history, self._clock),
+            journal=MemoryJournal(self._run, history, self._clock),
             observer=Observer(self._run),
         )
-        config, book, problem = outage.config, outage.book, describe(self._run.path, error)
+        config, journal, problem = outage.config, outage.journal, describe(self._run.path, error)
         if not history.state.final:
             _tell(
-                book, config, full_disk.unwritable(book.history, problem, str(self._run.path), self._clock())
+                journal,
+                config,
+                full_disk.unwritable(journal.history, problem, str(self._run.path), self._clock()),
             )
         observation = outage.observer.look(
             config, lambda number: job(config, history, number), self._monotonic()
@@ -98,7 +100,7 @@ class DiskWatch:
         now = self._clock()
         verdict = judge(observation, history, config, now)
         if not history.state.final and not self._cancelling():
-            _tell(book, config, full_disk.ended(book.history, observation, verdict, problem, now))
+            _tell(journal, config, full_disk.ended(journal.history, observation, verdict, problem, now))
         return Shown(
             at=now, observation=observation, verdict=verdict, actions=(), config=config, disk_problem=problem
         )
@@ -113,24 +115,26 @@ class DiskWatch:
     def deliver(self) -> None:
         """Send what `watch` has queued, and what was waiting before."""
         if self._outage is not None:
-            self._mail.deliver(self._outage.book, self._outage.config.alerts.receivers, self._clock())
+            self._alerts.deliver(self._outage.journal, self._outage.config.alerts.receivers, self._clock())
 
-    def resume(self, book: JournalWriter) -> None:
+    def resume(self, journal: JournalWriter) -> None:
         """Record what happened meanwhile.
 
         Raises:
             OSError: the journal does not take it; the rest stays in memory.
         """
         if self._outage is not None:
-            self._outage.book.move_to(book)
+            self._outage.journal.move_to(journal)
             self._outage = None
 
-    def tell_all_clear(self, book: JournalWriter, config: RunConfig) -> None:
+    def tell_all_clear(self, journal: JournalWriter, config: RunConfig) -> None:
         """Once the disk has taken data for a while."""
-        if full_disk.open_key(book.history) and self._monotonic() - self._failed_at >= _CALM_S:
-            _tell(book, config, None if book.history.state.final else full_disk.writable(book.history))
+        if full_disk.open_key(journal.history) and self._monotonic() - self._failed_at >= _CALM_S:
+            _tell(
+                journal, config, None if journal.history.state.final else full_disk.writable(journal.history)
+            )
 
 
-def _tell(book: EventLog, config: RunConfig, alert: AlertQueued | None) -> None:
-    if alert is not None and alert.key not in book.history.open_keys:
-        book.append(replace(alert, receivers=addressed(alert, in_effect(config.alerts.receivers))))
+def _tell(journal: EventLog, config: RunConfig, alert: AlertQueued | None) -> None:
+    if alert is not None and alert.key not in journal.history.open_keys:
+        journal.append(replace(alert, receivers=addressed(alert, in_effect(config.alerts.receivers))))

@@ -84,7 +84,7 @@ class World:
 
     leadership: AnyLeadership
     queues: Queues
-    mail: AlertDispatcher
+    alerts: AlertDispatcher
     say: Callable[[str], None]
     clock: Callable[[], float]
     monotonic: Callable[[], float]
@@ -130,7 +130,7 @@ class Supervision:
         self._last_copies = LastCopies(run)
         self._code = CodeChanges(run)
         self._lost_job = LostJob(run, world.queues)
-        self._disk = DiskWatch(run, world.mail, world.clock, world.monotonic)
+        self._disk = DiskWatch(run, world.alerts, world.clock, world.monotonic)
         self._failures = 0
         self._last_logged = ""
         self.shown: Shown | None = None  # the last iteration, for the dashboard and the metrics
@@ -150,7 +150,7 @@ class Supervision:
         if active is None:
             return not self._disk.suspended or ended(self._history)
         history = active.journal.history
-        held = self._world.mail.held(active.journal, active.config.alerts.receivers, self._world.clock())
+        held = self._world.alerts.held(active.journal, active.config.alerts.receivers, self._world.clock())
         return ended(history) and held and not active.copying
 
     @property
@@ -197,7 +197,7 @@ class Supervision:
             return
         self._reload_journal()  # the file may have been replaced
         self._active.copiers.close()
-        self._world.mail.leave(self.run.run_id)
+        self._world.alerts.leave(self.run.run_id)
         self._active.journal.close()
         self._active.observer.close()
         self._active.lock.release()
@@ -243,7 +243,7 @@ class Supervision:
         self._last_known = active.config, active.journal.history
         self._disk.tell_all_clear(active.journal, active.config)
         self._world.regain()
-        self._world.mail.deliver(active.journal, active.config.alerts.receivers, self._world.clock())
+        self._world.alerts.deliver(active.journal, active.config.alerts.receivers, self._world.clock())
         if active.journal.error is not None and is_disk_error(active.journal.error):
             raise active.journal.error
         if self._settled(active):
@@ -310,7 +310,7 @@ class Supervision:
         for problem in journal.problems:
             world.say(Message("daemon.skipped_line", run=self.run.run_id, problem=problem))
         executor = ActionExecutor(
-            book=journal,
+            journal=journal,
             config=config,
             queue=world.queues.client(config),
             clock=world.monotonic,
@@ -319,13 +319,13 @@ class Supervision:
         try:
             world.regain()
             self._disk.resume(journal)
-            world.mail.join(journal, config.alerts.receivers)
+            world.alerts.join(journal, config.alerts.receivers)
             journal.append(
                 ev.SupervisorStarted(host=os.uname().nodename, pid=os.getpid(), version=world.version)
             )
             self._lost_job.adopt(journal, self._log)
         except BaseException:
-            world.mail.leave(self.run.run_id)
+            world.alerts.leave(self.run.run_id)
             journal.close()
             raise
         copiers = Copiers(self.run, world.leadership.epoch, config.alerts.secrets, self._log)

@@ -54,7 +54,7 @@ class CustomScript(Workload):
 
     def __init__(
         self,
-        crew: WorkerGroup,
+        group: WorkerGroup,
         processes: JobProcesses,
         run: RunDir,
         attempt: int,
@@ -62,12 +62,12 @@ class CustomScript(Workload):
         me: Identity,
         snapshot_socket: str = "",
     ) -> None:
-        super().__init__(crew, processes, CodeRecorder(run, attempt, config.job, crew.tell))
+        super().__init__(group, processes, CodeRecorder(run, attempt, config.job, group.tell))
         self._run, self._attempt, self._config, self._me = run, attempt, config, me
         on_slurm = config.job.launch_mode == "once" and not me.local
-        self._batch = BatchJob(run, attempt, config, me, crew.tell) if on_slurm else None
-        self._relay = CheckpointRelay(run, attempt, config, me, crew.tell, snapshot_socket)
-        self._links = JobIdLinks(run, attempt, config, me, crew.tell)
+        self._batch = BatchJob(run, attempt, config, me, group.tell) if on_slurm else None
+        self._relay = CheckpointRelay(run, attempt, config, me, group.tell, snapshot_socket)
+        self._links = JobIdLinks(run, attempt, config, me, group.tell)
         self._known = KnownProgram(self._relay._describe)  # noqa: SLF001
         self._hook: Path | None = None
         self._prepared = 0
@@ -377,12 +377,12 @@ def _sigterm_was_sent(place: AttemptDir) -> bool:
 
 
 def workload_of(
-    crew: WorkerGroup, run: RunDir, attempt: int, config: RunConfig, me: Identity, snapshot_socket: str = ""
+    group: WorkerGroup, run: RunDir, attempt: int, config: RunConfig, me: Identity, snapshot_socket: str = ""
 ) -> Workload:
     """The custom script if the job has a command, and otherwise the built-in trainer."""
     processes = JobProcesses(run, attempt, me)
     return (
-        CustomScript(crew, processes, run, attempt, config, me, snapshot_socket)
+        CustomScript(group, processes, run, attempt, config, me, snapshot_socket)
         if config.job.command
-        else Workload(crew, processes, CodeRecorder(run, attempt, config.job, crew.tell))
+        else Workload(group, processes, CodeRecorder(run, attempt, config.job, group.tell))
     )

@@ -75,10 +75,10 @@ def told_of(cpus: Sequence[str]) -> str:
     return Message("agent.not_pinned")
 
 
-def start_workers(crew: WorkerGroup, launch: Launch, listener: socket.socket | None, now: float) -> None:
+def start_workers(group: WorkerGroup, launch: Launch, listener: socket.socket | None, now: float) -> None:
     """Start all of them. Rank 0 takes over the listening socket, or finds its port free."""
     heads = launch.go.members[0] == launch.node
-    hand_over = heads and crew.program.takes_socket and listener is not None
+    hand_over = heads and group.program.takes_socket and listener is not None
     if listener is not None and not hand_over:
         listener.close()  # right before the start: rank 0 of a program that binds the port itself needs it free
     if hand_over and listener is not None:
@@ -87,9 +87,9 @@ def start_workers(crew: WorkerGroup, launch: Launch, listener: socket.socket | N
         place = place_of(launch, local_rank)
         output = WorkerOutput(launch.log, launch.go.generation, place.rank)
         worker = new_worker(Path(place.page), output, rank=place.rank, local_rank=local_rank, now=now)
-        environment = worker_environment(crew.environment, place, launch.control, launch.link)
+        environment = worker_environment(group.environment, place, launch.control, launch.link)
         master = listener.fileno() if hand_over and listener is not None and place.rank == 0 else None
-        crew.start(worker, environment, master=master)
+        group.start(worker, environment, master=master)
     if hand_over and listener is not None:
         listener.close()  # the worker's copy lives: it must close with rank 0, not with us
 

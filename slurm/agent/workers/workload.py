@@ -32,12 +32,12 @@ class Workload:
     `parked`: the heartbeat's offer of a warm restart, while one is under way. `cold`: why the last one was impossible.
     """
 
-    def __init__(self, crew: WorkerGroup, processes: JobProcesses, code: CodeRecorder) -> None:
+    def __init__(self, group: WorkerGroup, processes: JobProcesses, code: CodeRecorder) -> None:
         self.changed = False
         self.parked: tuple[int, ...] = ()
         self.cold = ""
         self.grace = False  # Slurm preempts the job, and has sent SIGTERM to its steps
-        self._group, self._processes, self._code = crew, processes, code
+        self._group, self._processes, self._code = group, processes, code
 
     @property
     def exits(self) -> tuple[WorkerExit, ...]:

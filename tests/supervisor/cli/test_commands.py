@@ -298,7 +298,7 @@ def test_what_the_queue_has_not_heard_it_is_asked_again(root) -> None:
     book = JournalWriter(run, clock=time.time, epoch=1, guard=lambda: None)
     said: list[str] = []
     hands = ActionExecutor(
-        book=book, config=read_resolved(run.config), queue=Deaf(), clock=lambda: now[0], say=said.append
+        journal=book, config=read_resolved(run.config), queue=Deaf(), clock=lambda: now[0], say=said.append
     )
     hands.execute(do.Cancel(attempt=1, reason="asked"))
     for now[0] in (1.0, 11.0, 12.0, 22.0, 33.0, 44.0):

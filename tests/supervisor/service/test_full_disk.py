@@ -62,7 +62,7 @@ def test_one_alert_from_memory_and_an_all_clear(
         for _ in range(12):
             now[0] += 6
             supervision.tick()
-            world.mail.wait(10)
+            world.alerts.wait(10)
 
     with monkeypatch.context() as broken:
         broken.setattr(Journal, "append", _refuse(number))

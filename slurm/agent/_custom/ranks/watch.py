@@ -64,7 +64,7 @@ class ScriptWatch:
 
     def __init__(
         self,
-        crew: WorkerGroup,
+        group: WorkerGroup,
         processes: JobProcesses,
         config: RunConfig,
         launch: Launch,
@@ -79,14 +79,14 @@ class ScriptWatch:
         self._refused = False
         self.awaited = 0
         self.saving_marker = launch.pages / f"{launch.node}-saving"
-        self.survey = Survey(lambda: processes.table(crew.server, steps=batch is not None))
+        self.survey = Survey(lambda: processes.table(group.server, steps=batch is not None))
         self._transcript = Transcript()
         once = config.job.launch_mode == "once"
         self.tracker = RankTracker(self._transcript, launch.pages, launch.node, None)
         self._command_exit = CommandExit(self._transcript, self.tracker, batch, launch, once=once)
         self.numerics, self._stops_on_nan = NumericsTracker(), not alerts_only(config)
         self._output = OutputProgress(config.monitor.log_pattern, now, self.numerics)
-        self._group, self._launch, self._batch, self._started_at = crew, launch, batch, now
+        self._group, self._launch, self._batch, self._started_at = group, launch, batch, now
         self._environments: dict[int, Mapping[str, str]] = {}  # by local rank, like the next two
         self._records: dict[int, RankRecord] = {}
         self._taken: set[int] = set()

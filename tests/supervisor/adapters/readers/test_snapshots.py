@@ -30,7 +30,7 @@ def supervisor(run, *bodies: ev.Body):
         for body in bodies:
             book.append(body)
         yield ActionExecutor(
-            book=book, config=CONFIG, queue=LocalQueue(), clock=time.monotonic, say=lambda _: None
+            journal=book, config=CONFIG, queue=LocalQueue(), clock=time.monotonic, say=lambda _: None
         )
 
 
