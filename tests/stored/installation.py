@@ -49,3 +49,4 @@ class Released:
             shutil.copytree(CHECKOUT / package, self.tree / package)
         for module in CHECKOUT.glob("ciuic*.py"):
             shutil.copy(module, self.tree)
+        shutil.copy(CHECKOUT / "tests/standin.py", self.tree / "tests")  # it uses internal modules

@@ -2,11 +2,13 @@
 
 DATA is `tests/data`. The runs record their paths, host and environment, so use a checkout in /opt/ciuic that is installed
 with `pip install .`, an empty /srv, a neutral host name that resolves, and `env -i`. Each run is copied while it is
-paused, and then continued by the release.
+paused, and then continued by the release. The runs with `--id` are in containers, which need root.
 """
 
 import json
+import re
 import shutil
+import signal
 import sys
 from pathlib import Path
 
@@ -15,25 +17,35 @@ sys.path.append(str(Path(__file__).parents[2]))
 from contract.copies.report import read_report
 from contract.copies.target import Kind
 from contract.journaling import _events as ev
+from contract.journaling._checks import ResumeChecked
 from contract.protocol.control import read_control
+from contract.snapshots.report import snapshot_report
 from tests.corpus import document
 from tests.end_to_end.small import SMALL
+from tests.harness.gates import Arrival
 from tests.harness.harness import STANDIN, TORCHRUN, Harness
-from tests.stored.stored_runs import logged_losses
+from tests.harness.run import Run
+from tests.stored.stored_runs import final_state, logged_losses
+from tests.terminal import CIUIC
 from tests.waiting import wait_for
 
 SRV = Path("/srv")
 RECIPE = Path(__file__).parents[2] / "configs/tiny-local.toml"
 SNAPSHOTS = "checkpoint.memory_interval_steps=1"
-# Locks, logs, keys, the executor's files, and the harness's own.
-OMITTED = shutil.ignore_patterns(
-    "lock", "*.lock", "alive", "logs", "submission", "snapshots.key", "tensorboard", "__pycache__",
+# Logs, keys, and the harness's own files.
+ALWAYS_OMITTED = (
+    "logs", "log", "*.log", "*.out", "*.err", "*_submitted.pkl", "snapshots.key", "tensorboard", "__pycache__",
     "gates", "gate.py", "sitecustomize.py", "events",
 )  # fmt: skip
+# Locks and the executor's files. A run with `--id` keeps them, because a repeated command reads them.
+OMITTED = shutil.ignore_patterns(*ALWAYS_OMITTED, "lock", "*.lock", "alive", "submission")
 BUILT_IN = (
     *SMALL,
     "run.steps=24",
     "model.hidden_size=16",
+    "model.intermediate_size=16",
+    "model.attention_heads=2",
+    "model.v_head_dim=16",
     "model.router_bias_speed=0",
     "model.experts_per_token=4",  # all of them, or another CPU's rounding can send a token to another expert
     "schedule.warmup=2",
@@ -43,9 +55,14 @@ BUILT_IN = (
 )
 
 
-def pause_from_snapshot(harness, start, ranks):
+def assert_verified(run, *steps):
+    checks = {check.at: check for check in run.events(ResumeChecked)}.values()
+    assert [(it.step, it.result) for it in checks] == [(step, "verified") for step in steps], checks
+
+
+def pause_from_snapshot(harness, start, ranks, phase="step"):
     """A rank is killed after step 7 and the run recovers. After step 15 it dies with its supervisor and is paused."""
-    first, second = harness.gate(7), harness.gate(15)
+    first, second = harness.gate(7, phase), harness.gate(15, phase)
     run = start()
     supervisor = harness.supervise()
     for gate in (first, second):
@@ -63,16 +80,25 @@ def pause_from_snapshot(harness, start, ranks):
     return run
 
 
-def store(harness, run, target, losses):
-    shutil.copytree(run.directory.path, target / "runs" / run.id, ignore=OMITTED)
-    shutil.copytree(harness.project, target / harness.project.name, ignore=OMITTED)
+def copy(harness, run, target, omitted=OMITTED):
+    shutil.copytree(run.directory.path, target / "runs" / run.id, ignore=omitted)
+    shutil.copytree(harness.project, target / harness.project.name, ignore=omitted)
+
+
+def store_result(harness, run, target, result):
+    assert_verified(run, 7, 15)
+    (target / harness.project.name / "continued.json").write_text(json.dumps(result) + "\n")
+
+
+def store(harness, run, target, result):
+    copy(harness, run, target)
     harness.supervise()
     harness.ciuic("resume", run.id)
     run.wait_for_end()
-    (target / harness.project.name / "continued.json").write_text(json.dumps(losses()) + "\n")
+    store_result(harness, run, target, result())
 
 
-def script(name, program, target, *launcher, exact=True):
+def script(name, program, target, *launcher):
     with Harness(SRV, name) as harness:
         harness.add(program)
         (harness.project / "backup").mkdir()
@@ -91,7 +117,79 @@ def script(name, program, target, *launcher, exact=True):
         supervisor.terminate()
         supervisor.wait()
         store(harness, run, target, lambda: logged_losses(harness.project))
-        assert not exact or logged_losses(harness.project) == logged_losses(harness.control(*command))
+        assert logged_losses(harness.project) == logged_losses(harness.control(*command))
+
+
+def average(target):
+    """A callback averages the weights. Only ciuic's records hold that state."""
+    with Harness(SRV, "average") as harness:
+        harness.add("stateful/with_trainer.py")
+        harness.add("stateful/shapes.py", "shapes.py")
+        command, settings = (sys.executable, "train.py", "average"), ("run.name=stored-average", SNAPSHOTS)
+        run = pause_from_snapshot(harness, lambda: harness.run(*command, settings=settings), 1, "average")
+        store(harness, run, target, lambda: final_state(harness.project))
+        assert final_state(harness.project) == final_state(harness.control(*command))
+
+
+def with_id(name, nodes, target):
+    """A container for each node. A rank is killed after step 7, and SIGTERM makes the run save step 15."""
+    with Harness(SRV, name) as harness:
+        harness.add("snapshot_loop.py")
+        run = Run(harness, harness.root.run(f"stored-{name}"))
+        options = harness._options([SNAPSHOTS, "node.interface=lo"])
+        words = [CIUIC, "run", "--follow", f"--id={run.id}", *options, "--", sys.executable]
+        commands = [[*words, "train.py"]]
+        if nodes > 1:  # each node's command has its own index
+            commands = [
+                [
+                    "env",
+                    f"NNODES={nodes}",
+                    f"NODE_RANK={it}",
+                    *words,
+                    *TORCHRUN[:2],
+                    "train.py",
+                    f"--index={it}",
+                ]
+                for it in range(nodes)
+            ]
+        (harness.project / "commands.json").write_text(json.dumps(commands, indent=1) + "\n")
+
+        def start():
+            return [harness.container(*command, host=f"pod{it}") for it, command in enumerate(commands)]
+
+        first = harness.gate(7)
+        second = harness.gate(14 if nodes == 1 else 13)  # several ranks need a step to agree on the save
+        boxes = start()
+        wait = boxes[0].wait
+        wait(lambda: first.arrivals() == nodes, str(first))
+        wait(
+            lambda: [it.step if it else 0 for it in map(snapshot_report, run.heartbeats())] == [7] * nodes,
+            "snapshots",
+        )
+        boxes[-1].kill_rank(first, nodes - 1)
+        first.open()
+        wait(lambda: second.arrivals() == nodes and run.events(ev.Recovered), str(second))
+        ranks = [
+            Arrival(0, it.pid, 0, 0, it.started)  # the gate has their pids in the containers
+            for box in boxes
+            for it in box.processes()
+            if inner_pid(it.pid) in {rank.pid for rank in second.arrived() if boxes[rank.rank] is box}
+        ]
+        before = {rank: rank.wakeups for rank in ranks}
+        for box in boxes:
+            box.signal(signal.SIGTERM)
+        wait(lambda: all(rank.wakeups != count for rank, count in before.items()), "the request to save")
+        second.open()
+        assert [box.exit_code() for box in boxes] == [143] * nodes
+        copy(harness, run, target, shutil.ignore_patterns(*ALWAYS_OMITTED))
+        assert [box.exit_code() for box in start()] == [0] * nodes
+        store_result(harness, run, target, logged_losses(harness.project))
+        control = harness.control(sys.executable, *(TORCHRUN if nodes > 1 else ()), "train.py")
+        assert logged_losses(harness.project) == logged_losses(control)
+
+
+def inner_pid(pid):
+    return int(re.search(r"NSpid:.*?(\d+)\n", Path(f"/proc/{pid}/status").read_text())[1])
 
 
 def built_in(target):
@@ -128,5 +226,8 @@ if __name__ == "__main__":
     live(data / "written-before" / release)
     script("trainer", "snapshot_trainer.py", runs, *TORCHRUN)
     script("keep", "snapshot_loop.py", runs, *TORCHRUN)
-    script("lightning", "snapshot_lightning.py", runs, exact=False)  # its checkpoint has no data position
+    script("lightning", "snapshot_lightning.py", runs)
     built_in(runs)
+    average(runs)
+    with_id("id", 1, runs)
+    with_id("nodes", 2, runs)

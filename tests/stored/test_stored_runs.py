@@ -4,13 +4,23 @@ import json
 
 import pytest
 
-from ciuic_hook.resume._entries import EntryReader
+from ciuic_hook.resume._entries import EntryReader, Kind, of_kind
+from contract.checkpoints._resume import check_from
 from contract.config import read_resolved
+from contract.journaling._checks import ResumeChecked
 from contract.journaling.encoding import decode
 from tests.cli import run_ciuic
+from tests.harness.run import Run
 from tests.matrix import cases
-from tests.stored.stored_runs import restore
+from tests.stored.stored_runs import restore, stored_commands
 from tests.supervisor.schemas import check
+
+# The runs of f7408943, and what their resume after step 7 restored.
+RESTORED = {
+    **dict.fromkeys(("trainer", "keep", "builtin", "id", "nodes"), ()),
+    "lightning": ("model.scale",),
+    "average": ("Average.mean", "Average.count"),
+}
 
 
 @pytest.mark.parametrize(
@@ -20,11 +30,12 @@ from tests.supervisor.schemas import check
         ("04f725d", "pattern", 30),
         ("04f725d", "finetune", 28),
         *(("74934fb4", name, 15) for name in ("trainer", "keep", "lightning", "builtin")),
+        *(("f7408943", name, 15) for name in RESTORED),
     ],
 )
 def test_no_record_is_skipped_and_the_commands_report_the_run(harness, tmp_path, release, name, step):
     directory, _ = restore(release, name, harness.root.path, tmp_path, harness.bot.url)
-    run = harness.adopt(directory)
+    run = Run(harness, directory)
     assert None not in map(decode, run.directory.journal.read_bytes().splitlines())
     assert read_resolved(run.directory.config).passed_over == ()
     saves = sorted(run.directory.saves.glob("*"))
@@ -40,6 +51,39 @@ def test_no_record_is_skipped_and_the_commands_report_the_run(harness, tmp_path,
         check(command, done.stdout)
     replayed = run_ciuic("replay", run.directory.journal)
     assert replayed.returncode == 0, replayed.stdout + replayed.stderr
+
+
+@pytest.mark.parametrize("name", cases(RESTORED, default=["average", "builtin"]))
+def test_the_commands_show_a_stored_resume_check(harness, tmp_path, name):
+    directory, _ = restore("f7408943", name, harness.root.path, tmp_path, harness.bot.url)
+    run = Run(harness, directory)
+    assert run.events(ResumeChecked) == [
+        ResumeChecked(attempt=1, generation=2, step=7, restored=RESTORED[name])
+    ]
+    (path,) = directory.attempt(1).path.glob("check-g0002-*.json")
+    found = check_from(json.loads(path.read_text()))
+    assert (found.step, found.verified, found.restored) == (7, True, RESTORED[name])
+    entries = of_kind(EntryReader(str(directory.saves)).read(), Kind.CHECKED)
+    assert {tuple(it.source["restored"]) for it in entries} == (
+        set() if name == "builtin" else {RESTORED[name]}
+    )
+
+    for command in ("status", "explain", "report"):
+        resumed = json.loads(harness.ciuic(command, run.id, "--json").stdout)["resumed"]
+        assert (resumed["step"], resumed["check"]["result"]) == (7, "verified"), command
+        assert all(part in resumed["check"]["reason"] for part in RESTORED[name]), command
+    for command in ("status", "explain"):
+        assert "verified" in harness.ciuic(command, run.id).stdout, command
+
+
+def test_a_stored_id_refuses_another_command(harness, tmp_path):
+    directory, project = restore("f7408943", "id", harness.root.path, tmp_path, harness.bot.url)
+    harness.project, journal = project, directory.journal.read_bytes()
+    (command,) = stored_commands(project)
+    refused = harness.ciuic(*command[1:], "--lr=2", check=False)
+    assert refused.returncode == 78
+    assert "job.command" in refused.stderr
+    assert directory.journal.read_bytes() == journal
 
 
 @pytest.mark.parametrize("store", cases(["run", "beside", "inside"], default=["run", "beside"]))
