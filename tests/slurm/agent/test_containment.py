@@ -34,9 +34,9 @@ FAULTS = {
     "workers.activity:Effort.look": "activity",
     "workers.worker:Watched.spent": "phase times",
     "workers.oom:MemoryWatch._kills": "out-of-memory counter",
-    "ranks.loss_curve:LossCurve.note": "loss curve",
-    "ranks.transcript:Transcript.add": "transcript",
-    "progress.log_lines:LogProgress.read": "progress in the output",
+    "_custom.ranks.loss_curve:LossCurve.note": "loss curve",
+    "_custom.ranks.transcript:Transcript.add": "transcript",
+    "_custom.progress.log_lines:LogProgress.read": "progress in the output",
 }
 BREAK = """
 import functools, importlib, sys

@@ -19,7 +19,10 @@ def stored_run(root: Root, version: str = "0.1.0", name: str = "stored") -> RunD
         location.write_text(json.dumps(json.loads(location.read_text()) | {"path": str(run.path)}))
     found = events(run)
     found[0]["run"] = name
-    write_journal(run, [event | {"time": event["time"] - found[-1]["time"] + end} for event in found])
+    shift = end - found[-1]["time"]
+    for event in found:
+        event |= {key: event[key] + shift for key in ("time", "happened_at") if event.get(key)}
+    write_journal(run, found)
     os.utime(run.attempt(1).beat("0"), (end, end))
     return run
 
