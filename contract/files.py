@@ -39,9 +39,9 @@ def _write_aside(path: Path, data: bytes, mode: int = 0o644) -> Path:
     return aside
 
 
-def replace_file(path: Path, data: bytes) -> None:
+def replace_file(path: Path, data: bytes, *, mode: int = 0o644) -> None:
     """Write `path` whole or not at all; readers see the old content or the new."""
-    aside = _write_aside(path, data)
+    aside = _write_aside(path, data, mode)
     try:
         aside.replace(path)
     except BaseException:

@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 from functools import lru_cache
 
+from contract.messages import Message
+
 _SHAPES = re.compile(
     r"""(?x)
     ://[^/\s\0:@]*:(?P<password>[^/\s\0$][^/\s\0]*)@
@@ -54,6 +56,8 @@ _ABOUT = re.compile(r"_(?:PATH|FILE|DIR|SOCK|ENV|TYPE|MODE|METHOD|BACKEND|PROVID
 _SWITCH = re.compile(r"(?i)true|false|yes|no|on|off|none|null|auto|[01]|<.*>|\[\w+\]")
 _RANDOM = re.compile(r"(?=.*\d)(?=.*[A-Za-z])(?=.*[A-Za-z0-9]{12})[\w+/=.-]{16,}", re.ASCII)
 _PLACEHOLDER = re.compile(r"\{secret:(\w+)\}", re.ASCII)
+_ANY_PLACEHOLDER = re.compile(r"\{secret:(:*\w+)\}", re.ASCII)  # a further colon marks the user's own text
+_NOT_PASSED_ON = ("CIUIC_", "SUBMITIT_", "SLURM_", "SBATCH_")
 _SEARCHABLE = 8  # a shorter value occurs in other text by chance
 
 
@@ -63,14 +67,15 @@ class Certainty(Enum):
     CERTAIN = auto()
 
 
-def is_secret(name: str, value: str) -> bool:
-    """Whether this environment variable is a credential or contains one."""
-    return bool(_spans(value)) or (not name.startswith("BASH_FUNC_") and _by_name(name, value))
+def is_secret(name: str, value: str, *, certain: bool = False) -> bool:
+    """Whether this environment variable may be a credential or contain one, or whether that is `certain`."""
+    named = not name.startswith("BASH_FUNC_") and _by_name(name, value, certain=certain)
+    return named or bool(_spans(value, certain=certain))
 
 
 def secret_variables(environment: Mapping[str, str]) -> dict[str, str]:
-    """The credentials in an environment, and the variables that repeat one of them."""
-    found = {name: value for name, value in environment.items() if is_secret(name, value)}
+    """The certain credentials in an environment, and the variables that repeat one of them."""
+    found = {name: value for name, value in environment.items() if is_secret(name, value, certain=True)}
     values = _searchable(found, environment)
     return found | {
         name: value
@@ -100,12 +105,18 @@ def conceal(text: str, environment: Mapping[str, str]) -> tuple[str, dict[str, s
     for start, end, label in sorted(spans, key=lambda span: (span[0], -span[1])):
         if start >= done:
             value = text[start:end]
-            name = next((name for name, held in (used | known).items() if held == value), "")
-            name = name or _free_name(label, {**environment, **used})
+            holders = (name for name, held in (used | known).items() if held == value)
+            name = next((name for name in holders if not name.startswith(_NOT_PASSED_ON)), "")
+            name = name or _free_name(label, value, {**environment, **used})
             used[name] = value
-            parts += [text[done:start], f"{{secret:{name}}}"]
+            parts += [escape(text[done:start]), f"{{secret:{name}}}"]
             done = end
-    return "".join([*parts, text[done:]]), used
+    return "".join([*parts, escape(text[done:])]), used
+
+
+def escape(text: str) -> str:
+    """The form of a text that `reveal` turns into this text."""
+    return _ANY_PLACEHOLDER.sub(r"{secret::\1}", text)
 
 
 def conceal_words(words: Sequence[str], environment: Mapping[str, str]) -> tuple[list[str], dict[str, str]]:
@@ -115,8 +126,12 @@ def conceal_words(words: Sequence[str], environment: Mapping[str, str]) -> tuple
 
 
 def reveal(text: str, environment: Mapping[str, str]) -> str:
-    """Undo `conceal`. A credential that the environment lacks becomes empty, like an unset variable in a shell."""
-    return _PLACEHOLDER.sub(lambda match: environment.get(match[1], ""), text)
+    """Undo `conceal`. Raises ValueError if the environment lacks a credential."""
+    if missing := [name for name in concealed_names(text) if not environment.get(name)]:
+        raise ValueError(Message("run_command.argument_required", names=", ".join(missing)))
+    return _ANY_PLACEHOLDER.sub(
+        lambda match: f"{{secret{match[1]}}}" if match[1].startswith(":") else environment[match[1]], text
+    )
 
 
 def concealed_names(text: str) -> list[str]:
@@ -160,8 +175,8 @@ def _searchable(secrets: Mapping[str, str], environment: Mapping[str, str]) -> s
     return {value for value in secrets.values() if len(value) >= _SEARCHABLE and value != user}
 
 
-def _by_name(name: str, value: str, *, argument: bool = False) -> bool:
-    """Among arguments, most keys and tokens belong to the data, so an ambiguous name needs a random value too."""
+def _by_name(name: str, value: str, *, certain: bool) -> bool:
+    """Many keys and tokens belong to the data, so an ambiguous name is `certain` only with a random value."""
     words = _words(name)
     if not value or _SWITCH.fullmatch(value) or _ABOUT.search(words):
         return False
@@ -171,10 +186,10 @@ def _by_name(name: str, value: str, *, argument: bool = False) -> bool:
         return True
     if not _LIKELY.search(words) or re.fullmatch(r"[\d.-]{1,9}", value):
         return False
-    return bool(_RANDOM.fullmatch(value)) or not (argument or _DATA.search(words))
+    return bool(_RANDOM.fullmatch(value)) or not (certain or _DATA.search(words))
 
 
-def _spans(text: str) -> list[tuple[int, int, str]]:
+def _spans(text: str, *, certain: bool = False) -> list[tuple[int, int, str]]:
     """Start, end and name (empty if it has none) of each credential that is written out in the text."""
     spans = []
     covered = 0
@@ -191,14 +206,17 @@ def _spans(text: str) -> list[tuple[int, int, str]]:
         value = head[group]
         literal = group in {"single", "word"}
         computed = re.search(r"^\$\{?[A-Z_]+\}?$|\{secret:" if literal else r"\$[\w({]|`|^[({]", value)
-        if not computed and _by_name(name, value, argument=not name.isupper()):
+        if not computed and _by_name(name, value, certain=certain or not name.isupper()):
             start, covered = (_VALUE.match(text, start) or head).span(group)
             spans.append((start, covered, name))
     return spans + [(start, end, "") for start, end in shape_spans(text)]
 
 
-def _free_name(label: str, taken: Mapping[str, str]) -> str:
-    stem = label if re.fullmatch(r"[A-Z_][A-Z0-9_]*", label) else f"SECRET_{label.upper() or 'ARGUMENT'}"
+def _free_name(label: str, value: str, taken: Mapping[str, str]) -> str:
+    stem = f"SECRET_{label.upper() or 'ARGUMENT'}"
+    if re.fullmatch(r"[A-Z_][A-Z0-9_]*", label) and not label.startswith(_NOT_PASSED_ON):
+        # Under its own name, a script's setting would also be in effect before the line that makes it.
+        stem = label if is_secret(label, value, certain=True) else f"VALUE_OF_{label}"
     stem = re.sub(r"\W", "_", stem)
     names = (stem, *(f"{stem}_{number}" for number in range(2, len(taken) + 3)))
     return next(name for name in names if name not in taken)

@@ -10,7 +10,7 @@ from contract import files
 from contract._executors import executor_of
 from contract.config.sections.job import Job
 from contract.layout import RunDir
-from slurm.submission.environment import on_node
+from slurm.submission.environment import on_node, read
 from slurm.submission.local_gpus import gpu_variables
 
 VERSION = 1
@@ -48,12 +48,16 @@ def stored_paths(run: RunDir) -> dict[str, str]:
 
 def for_submission(run: RunDir, environment: Mapping[str, str]) -> dict[str, str]:
     """This environment with the stored PATH after its own, for a supervisor that lacks sbatch or srun."""
+    if environment.get("PATH") == stored_paths(run).get("PATH"):
+        return dict(environment)
     directories = f"{environment.get('PATH', os.defpath)}:{stored_paths(run).get('PATH', '')}".split(":")
     return {**environment, "PATH": ":".join(dict.fromkeys(filter(None, directories)))}
 
 
 def restore(run: RunDir, job: Job) -> None:
-    """Make `restored` the environment of this process."""
+    """Make `restored` the environment of this process, with the submitter's umask."""
+    if (umask := read(run).umask) is not None:
+        os.umask(umask)
     found = restored(run, job, os.environ)
     os.environ.clear()
     os.environ.update(found)

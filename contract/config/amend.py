@@ -28,7 +28,7 @@ from contract.config.sections.job import Job
 from contract.config.sections.monitor import HANG_LIMITS, Monitor
 from contract.errors import located, split_location
 from contract.messages import Message
-from contract.secrets import conceal_words, is_secret
+from contract.secrets import conceal_words, concealed_names, escape, is_secret
 
 _ORDER = "config.fixed_data_order"
 _IDENTITY = "config.fixed_identity"
@@ -174,8 +174,11 @@ def _portable(item: str, job: Job) -> str:
     """The override with an absolute working directory, and without secrets."""
     if _key(item) == "job.workdir" and isinstance(path := _value(item), str) and path:
         return f"job.workdir={json.dumps(os.path.realpath(path), ensure_ascii=False)}"
-    if job.inherit_environment and (words := _words(item)):
-        return f"{_key(item)}={json.dumps(conceal_words(words, os.environ)[0], ensure_ascii=False)}"
+    if words := _words(item):
+        words = conceal_words(words, os.environ)[0] if job.inherit_environment else [*map(escape, words)]
+        for name in concealed_names(" ".join([*job.command, *job.setup])):  # copied from the run's settings
+            words = [word.replace(f"{{secret::{name}}}", f"{{secret:{name}}}") for word in words]
+        return f"{_key(item)}={json.dumps(words, ensure_ascii=False)}"
     return item
 
 

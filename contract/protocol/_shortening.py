@@ -15,7 +15,6 @@ NEEDED_HEALTH: dict[str, tuple[str, ...]] = {
     "folder": (),
     "gpus": (),
     "memory": (),
-    "missing_secrets": (),
     "network": (),
     "preflight": ("notes", "problems", "write_ms", "offset_s"),
     "runaway_output": (),
@@ -29,7 +28,7 @@ QUOTED_NOTES = 3  # the last ones, which the supervisor gives as the reason why 
 PACKED = "packed_workers"  # all workers, compressed; `workers` is then empty
 _SHORTENED = "beat: shortened to fit"
 _TEXT_BYTES = 72  # more than any message code or address
-_QUOTED_LISTS = {"missing_secrets": "names", "runaway_output": "files"}
+_QUOTED_LISTS = {"runaway_output": "files"}
 _QUOTED_ITEMS = 4
 
 

@@ -27,8 +27,6 @@ from contract.states import AgentPhase, Phase, Source
 SIZE = 8192
 UNFIT = "unfit"
 """In a beat's health: `why` its node was left out before it trained."""
-MISSING_SECRETS = "missing_secrets"
-"""In a beat's health: the `names` of secrets that the run was submitted with and this attempt lacks."""
 _MAGIC = b"CIUICBT1"
 _HEADER = len(_MAGIC) + 16  # magic, 8 hex digits of length, 8 of CRC-32
 _PHASES = {phase.word: phase for phase in Phase}

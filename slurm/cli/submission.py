@@ -24,7 +24,7 @@ from contract.installation import TRAINER_MODULES
 from contract.layout import Root, RunDir
 from contract.messages import Message
 from contract.options import echo
-from contract.secrets import conceal_words, concealed_names, is_secret
+from contract.secrets import conceal_words, concealed_names, escape, is_secret
 from contract.states import ExitCode
 from contract.variables import referenced
 from slurm._machine import wrappers
@@ -102,7 +102,8 @@ def without_secrets(config: RunConfig) -> RunConfig:
     """Move the secrets in the job's settings to this process's environment, from which the job takes them."""
     job = config.job
     if not job.inherit_environment:
-        return config
+        literal = {"command": [*map(escape, job.command)], "setup": [*map(escape, job.setup)]}
+        return config.model_copy(update={"job": job.model_copy(update=literal)})
     written = {
         name: value
         for name, value in job.environment.items()
@@ -144,6 +145,7 @@ def submit_run(  # noqa: PLR0913 - the options of two commands
     With `follow` the run is returned instead, and nothing is printed to stdout. With `run_id` it is returned too, and
     may exist already. `announce` is called only for a new run. `node`: the command is one of several.
     """
+    environment.undo_locale_coercion()
     config = without_secrets(config)
     # The exit of a container's command would kill the job, and report success.
     follow = (
@@ -298,7 +300,7 @@ def _report(outcome: Outcome, config: RunConfig, *, follow: bool = False) -> Non
 
 def _name_secrets(config: RunConfig) -> None:
     placeholders = concealed_names(" ".join(config.job.command))
-    if config.job.inherit_environment and (names := environment.select(config, os.environ).secrets):
+    if names := environment.select(config, os.environ).secrets:
         echo(Message("run_command.secrets_needed", names=", ".join(names), count=len(names)), err=True)
         for name in (name for name in names if name.startswith("SECRET_") and name in placeholders):
             echo(Message("run_command.secret_argument", name=name), err=True)

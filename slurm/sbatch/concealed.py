@@ -7,19 +7,16 @@ from contract.secrets import conceal, concealed_names
 from slurm.sbatch.options import Option
 
 _LITERAL = r"([^\s$`]+)"  # not what a later edit computes
-_EXPORT_DIRECTIVE = re.compile(r"^#SBATCH.*--export.*$", re.MULTILINE)
+_EXPORT_DIRECTIVE = re.compile(r"^(#SBATCH.*--export.*)$", re.MULTILINE)
 
 
 def conceal_script(text: str, environment: Mapping[str, str]) -> tuple[str, dict[str, str]]:
     """The text with placeholders, and the secrets by name."""
     secrets: dict[str, str] = {}
-
-    def in_directive(found: re.Match[str]) -> str:
-        return _conceal_items(found[0], environment, secrets)
-
-    text = _EXPORT_DIRECTIVE.sub(in_directive, text)
-    text, more = conceal(text, {**environment, **secrets})
-    return text, secrets | more
+    parts = _EXPORT_DIRECTIVE.split(text)
+    for index, part in enumerate(parts):
+        parts[index] = _conceal_items(part.split(",") if index % 2 else [part], environment, secrets)
+    return "".join(parts), secrets
 
 
 def conceal_options(
@@ -28,7 +25,8 @@ def conceal_options(
     """The same for the values of options."""
     secrets: dict[str, str] = {}
     found = tuple(
-        Option(item.name, item.value and _conceal_items(item.value, environment, secrets)) for item in options
+        Option(item.name, item.value and _conceal_items(item.value.split(","), environment, secrets))
+        for item in options
     )
     return found, secrets
 
@@ -47,10 +45,10 @@ def recover_secrets(concealed: str, text: str) -> dict[str, str]:
     return found
 
 
-def _conceal_items(text: str, environment: Mapping[str, str], secrets: dict[str, str]) -> str:
+def _conceal_items(texts: Sequence[str], environment: Mapping[str, str], secrets: dict[str, str]) -> str:
     """In `--export=A=1,B=2`, a comma ends a value. Adds to `secrets`."""
     items = []
-    for item in text.split(","):
+    for item in texts:
         concealed, more = conceal(item, {**environment, **secrets})
         secrets.update(more)
         items.append(concealed)

@@ -24,7 +24,7 @@ from contract.messages import Message
 from slurm import search_paths
 from slurm._machine import is_here
 from slurm.sbatch.stored import read_script, read_submission
-from slurm.submission import environment
+from slurm.submission import environment, withheld
 from slurm.submission._platforms import Position
 from slurm.submission.create import new_run_id
 
@@ -152,10 +152,10 @@ def _script(run: RunDir) -> list[str]:
 def renew_environment(run: RunDir) -> None:
     """Later attempts get this process's variables: a new container has other GPUs, addresses and paths."""
     config = read_resolved(run.config)
+    withheld.require(run, config.job)
     with TemporaryDirectory(dir=run.path, prefix=".") as folder:
         scratch = RunDir(path=Path(folder))
         search_paths.keep(scratch, config.job, os.environ)
-        if config.job.inherit_environment:
-            environment.store(scratch, config, os.environ)
+        environment.store(scratch, config, os.environ)
         for path in list(scratch.path.iterdir()):
             path.replace(run.path / path.name)

@@ -1,6 +1,5 @@
 """Submits a `once` job with sbatch itself: submitit would start the agents in a step that blocks the command's own."""
 
-import contextlib
 import os
 import re
 import subprocess
@@ -12,12 +11,12 @@ from contract import files
 from contract.config.sections.job import Job
 from contract.installation import module_command
 from contract.layout import RunDir
-from contract.secrets import concealed_names, reveal
+from contract.secrets import reveal
 from slurm.sbatch import _spares, header
-from slurm.sbatch.concealed import recover_secrets
 from slurm.sbatch.options import Option, values
 from slurm.sbatch.request import Attempt, batch_script, command_options, script_options
 from slurm.sbatch.stored import read_script, read_submission
+from slurm.submission.environment import placeholders
 from slurm.submission.request import Request
 
 _JOB_ID = re.compile(r"^(\d+)(?:;\S+)?$", re.MULTILINE)
@@ -51,9 +50,9 @@ class BatchSubmission:
     def script(self, fill: Callable[[str], str] = lambda text: text) -> str:
         """The batch script; `fill` replaces the placeholders of secrets."""
         options = [Option(item.name, item.value and fill(item.value)) for item in self._options]
-        words = [*self._job.command, read_script(self._run) if self._stored else ""]
-        variables = {name: fill(f"{{secret:{name}}}") for name in concealed_names(" ".join(words))}
-        variables = self._variables | {name: value for name, value in variables.items() if value}
+        variables = self._variables | {
+            name: fill(f"{{secret:{name}}}") for name in placeholders(self._run, self._job)
+        }
         if paths := _own_python_path():
             variables["PYTHONPATH"] = paths
         if "PYTHONUSERBASE" in os.environ:
@@ -65,15 +64,14 @@ class BatchSubmission:
     def submit(self) -> dict[str, str]:
         """The submitter's answer. The script goes through a pipe, since it may hold secrets."""
         environment = {name: value for name, value in os.environ.items() if name not in _OF_SUBMITTER}
-        secrets = self._secrets_in_file() | environment
         directory = self._stored.directory if self._stored else self._job.workdir
         # On the command line, accounting keeps the tag even where it keeps no comments.
-        comment = reveal(values(self._options)["comment"], secrets)
+        comment = reveal(values(self._options)["comment"], environment)
         try:
             files.replace_file(Path(self._request.folder, "job.sbatch"), header.encode(self.script()))
             done = subprocess.run(
                 ["sbatch", "--parsable", f"--comment={comment}"],
-                input=header.encode(self.script(lambda text: reveal(text, secrets))),
+                input=header.encode(self.script(lambda text: reveal(text, environment))),
                 capture_output=True,
                 cwd=directory if os.path.isdir(directory) else None,  # noqa: PTH112 - "" is no directory
                 umask=self._stored.umask if self._stored else -1,
@@ -90,15 +88,6 @@ class BatchSubmission:
         return {
             "error": said if done.returncode and said else f"Could not make sense of sbatch output {said}"
         }
-
-    def _secrets_in_file(self) -> dict[str, str]:
-        """A supervisor that lacks the script's secrets still finds them while the user's file has them."""
-        with contextlib.suppress(OSError):
-            if self._stored is not None:
-                return recover_secrets(
-                    read_script(self._run), header.decode(Path(self._job.script).read_bytes())
-                )
-        return {}
 
 
 def _own_python_path() -> str:

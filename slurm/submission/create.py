@@ -150,8 +150,7 @@ def _fill(place: RunDir, run_id: str, config: RunConfig) -> None:
     text = dump(config)
     files.replace_file(place.config, text.encode())
     search_paths.keep(place, config.job, os.environ)
-    if config.job.inherit_environment:
-        environment.store(place, config, os.environ)
+    environment.store(place, config, os.environ)
     for directory in (place.requests, place.attempts, place.checkpoints, place.metrics):
         directory.mkdir()
     _nfs.touch(place.lock)

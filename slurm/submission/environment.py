@@ -1,123 +1,188 @@
-"""The submitter's environment, stored so that every attempt of a run with `job.inherit_environment` gets it.
+"""The submitter's environment, stored so that every attempt of a run gets it.
 
-Secrets are stored by name only. Each attempt takes their values from the process that submits it.
+Secrets are withheld: the file has their names and digests. Each attempt takes them from the process that submits it.
 """
 
+import contextlib
+import hashlib
 import json
 import os
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, field, fields, replace
+from functools import lru_cache
 from pathlib import Path
 
-from contract import _nfs, files
+from contract import files
 from contract._executors import executor_of
 from contract.config import RunConfig
 from contract.config.sections.job import Job
 from contract.layout import RunDir
 from contract.secrets import concealed_names, secret_variables
+from slurm.sbatch import header
+from slurm.sbatch.concealed import recover_secrets
+from slurm.sbatch.stored import read_script, read_submission
 
 VERSION = 1
-# These describe the login session, the shell, make, a service or ciuic itself, and would be wrong in the job.
-_SESSION = re.compile(
-    r"_|PWD|OLDPWD|SHLVL|HOSTNAME|DISPLAY|WAYLAND_DISPLAY|XAUTHORITY|TMUX|TMUX_PANE|STY|WINDOW|GPG_TTY"
-    r"|(?:SSH|XDG_SESSION|DBUS|VSCODE|SUBMITIT|CIUIC|WATCHDOG|LISTEN)_.*|XDG_RUNTIME_DIR|PYTHONSAFEPATH"
-    r"|MAKEFLAGS|MAKELEVEL|MAKEOVERRIDES|MFLAGS|MAKE_TERM(?:OUT|ERR)"
-    r"|NOTIFY_SOCKET|INVOCATION_ID|JOURNAL_STREAM|SYSTEMD_EXEC_PID|CREDENTIALS_DIRECTORY"
+# These describe ciuic's own process, or the service that it runs as.
+_OURS = re.compile(
+    r"_|(?:SUBMITIT|CIUIC)_.*|PYTHONSAFEPATH|WATCHDOG_(?:PID|USEC)|LISTEN_(?:PID|FDS|FDNAMES)"
+    r"|NOTIFY_SOCKET|INVOCATION_ID|JOURNAL_STREAM|SYSTEMD_EXEC_PID"
 )
-_ENCLOSING_JOB = re.compile(r"(?!SLURM_CONF$)(?:SLURMD?|SRUN|PMIX?)_.*|ENVIRONMENT")
-_ENCLOSING_NODE = re.compile(r"(?:CUDA|ROCR)_VISIBLE_DEVICES|GPU_DEVICE_ORDINAL|ZE_AFFINITY_MASK|TMPDIR")
+# These describe the login session, and would be wrong on another machine.
+_SESSION = re.compile(
+    r"HOSTNAME|DISPLAY|WAYLAND_DISPLAY|XAUTHORITY|TMUX|TMUX_PANE|STY|GPG_TTY|XDG_RUNTIME_DIR|CREDENTIALS_DIRECTORY"
+    r"|SSH_(?:AUTH_SOCK|AGENT_PID|CLIENT|CONNECTION|TTY)|(?:XDG_SESSION|DBUS|VSCODE)_.*|STARSHIP_SESSION_KEY"
+)
+_ENCLOSING_JOB = re.compile(
+    r"(?!SLURM_CONF$)(?:SLURMD?|SRUN|PMIX?)_.*"
+    r"|(?:CUDA|ROCR)_VISIBLE_DEVICES|GPU_DEVICE_ORDINAL|ZE_AFFINITY_MASK|TMPDIR"
+)
+_SEARCH_PATHS = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH")  # of a recipe: see `slurm.search_paths`
 
 
 @dataclass(frozen=True, kw_only=True)
 class Inherited:
-    """Variables with their values, and the names of the secret ones."""
+    """Variables with their values, and the names of the withheld ones. `whole`: the job gets no others."""
 
     variables: Mapping[str, str]
     secrets: tuple[str, ...]
+    whole: bool = True
+    umask: int | None = None
+    salt: str = ""
+    digests: Mapping[str, str] = field(default_factory=dict)
 
-    def complete(self, environment: Mapping[str, str]) -> dict[str, str]:
-        """The variables, and those of the secrets that this environment has."""
-        return {**self.variables, **{name: environment[name] for name in self.secrets if name in environment}}
+    def matches(self, name: str, value: str) -> bool:
+        """Any value does where no digest is stored."""
+        return name not in self.digests or self.digests[name] == _digest(self.salt + name, value)
+
+    def expecting(self, values: Mapping[str, str]) -> "Inherited":
+        """With these as withheld variables. An empty one is no secret, so no process needs to have it."""
+        salt, empty = self.salt or os.urandom(16).hex(), {name: "" for name in values if not values[name]}
+        digests = {**self.digests, **{name: _digest(salt + name, value) for name, value in values.items()}}
+        return replace(
+            self,
+            variables={name: value for name, value in self.variables.items() if name not in values} | empty,
+            secrets=tuple(sorted({*self.secrets, *values} - set(empty))),
+            salt=salt,
+            digests={name: digest for name, digest in digests.items() if name not in empty},
+        )
 
 
 def select(config: RunConfig, environment: Mapping[str, str]) -> Inherited:
     """What a run inherits from this environment."""
-    job = config.job
-    dropped = [_SESSION]
-    if "SLURM_JOB_ID" in environment:
-        dropped += [_ENCLOSING_JOB, _ENCLOSING_NODE] if executor_of(job).scheduler else [_ENCLOSING_JOB]
-    secret = {*secret_variables(environment), *job.export}
+    job, scheduler = config.job, executor_of(config.job).scheduler
+    dropped = [_OURS, _SESSION] if scheduler else [_OURS]
+    dropped += [_ENCLOSING_JOB] if scheduler and "SLURM_JOB_ID" in environment else []
     passed = {
         name: value
         for name, value in environment.items()
-        if name not in config.alerts.secrets and not any(pattern.fullmatch(name) for pattern in dropped)
+        if name not in config.alerts.secrets
+        and (name in job.inherited or not any(pattern.fullmatch(name) for pattern in dropped))
     }
+    if not (whole := job.inherit_environment or (bool(job.command) and not scheduler)):
+        passed = {
+            name: passed[name] for name in job.inherited if name in passed and name not in _SEARCH_PATHS
+        }
+    secret = {*secret_variables(environment), *job.export} & set(passed)
     return Inherited(
         variables={name: value for name, value in passed.items() if name not in secret},
-        secrets=tuple(sorted(secret & set(passed))),
+        # A login session's own secret is of no use later, and no supervisor has it.
+        secrets=tuple(sorted(name for name in secret if name in job.export or not _SESSION.fullmatch(name))),
+        whole=whole,
     )
 
 
 def store(run: RunDir, config: RunConfig, environment: Mapping[str, str]) -> None:
-    """Write the file into a run directory that is still being created. Only its owner can read it."""
+    """Fill a run directory that is still being created."""
     inherited = select(config, environment)
-    value = {"version": VERSION, "variables": inherited.variables, "secrets": inherited.secrets}
-    descriptor = _nfs.open_shared(_path(run), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with os.fdopen(descriptor, "w", encoding="ascii") as file:
-        json.dump(value, file, indent=1, sort_keys=True)  # escaped, because a value need not be valid UTF-8
-        file.flush()
-        os.fsync(descriptor)
+    os.umask(umask := os.umask(0o077))
+    write(run, replace(inherited, umask=umask).expecting({n: environment[n] for n in inherited.secrets}))
 
 
-def read(run: RunDir) -> Inherited | None:
-    """None for a run that inherits nothing.
+def write(run: RunDir, inherited: Inherited) -> None:
+    # In ASCII, because a value need not be valid UTF-8.
+    text = json.dumps({"version": VERSION, **asdict(inherited)}, indent=1, sort_keys=True)
+    files.replace_file(_path(run), text.encode(), mode=0o600)
 
-    Raises:
-        ValueError: the file is damaged (the message names it).
-    """
+
+def read(run: RunDir) -> Inherited:
+    """Raises ValueError if the file is damaged (the message names it)."""
     value = files.read_json(_path(run))
     if value is None:
-        return None
+        return Inherited(variables={}, secrets=(), whole=False)
     try:
-        return Inherited(variables=dict(value["variables"]), secrets=tuple(value["secrets"]))
+        known = {item.name: value[item.name] for item in fields(Inherited) if item.name in value}
+        return Inherited(
+            **known | {"variables": dict(value["variables"]), "secrets": tuple(value["secrets"])}
+        )
     except (KeyError, TypeError, ValueError) as error:
         raise ValueError(f"{_path(run)}: not a stored environment") from error
 
 
-def for_attempt(run: RunDir, job: Job, environment: Mapping[str, str]) -> Mapping[str, str]:
+def placeholders(run: RunDir, job: Job) -> list[str]:
+    """The variables that hold what is concealed in the command, the setup lines and the sbatch script."""
+    submission = read_submission(run)
+    script = [read_script(run), *map(str, submission.options)] if submission else []
+    return concealed_names(" ".join([*job.command, *job.setup, *script]))
+
+
+def available(run: RunDir, job: Job, environment: Mapping[str, str]) -> dict[str, str]:
+    """This environment, and the secrets of the sbatch script while the user's file still has them."""
+    inherited, found = read(run), {}
+    with contextlib.suppress(OSError):
+        if job.script:
+            found = recover_secrets(read_script(run), header.decode(Path(job.script).read_bytes()))
+    return {
+        **found,
+        **environment,
+        **{name: found[name] for name in found if inherited.matches(name, found[name])},
+    }
+
+
+def for_attempt(run: RunDir, job: Job, environment: Mapping[str, str]) -> dict[str, str]:
     """The environment from which an attempt is submitted by a process that has `environment`."""
-    inherited = read(run) if job.inherit_environment else None
-    if inherited is None:
-        return environment
-    later = [*job.export, *concealed_names(" ".join([*job.command, *job.setup]))]  # also from `resume --set`
-    return {name: environment[name] for name in later if name in environment} | inherited.complete(
-        environment
-    )
+    inherited, found = read(run), available(run, job, environment)
+    taken = {*inherited.secrets, *job.export, *placeholders(run, job)} if inherited.whole else found
+    return {name: found[name] for name in taken if name in found} | dict(inherited.variables)
 
 
 def on_node(run: RunDir, job: Job, environment: Mapping[str, str]) -> dict[str, str]:
     """A node agent's environment, without the changes that the submission made to the inherited one."""
-    found = dict(environment)
-    inherited = read(run) if job.inherit_environment else None
-    if inherited is None:
+    found, inherited = dict(environment), read(run)
+    if not (job.inherit_environment and inherited.whole):
         return found
     if executor_of(job).one_machine and not job.gpus_per_node:
         found.pop("CUDA_VISIBLE_DEVICES", None)  # submitit's local executor has emptied it
+    if found.get("LC_CTYPE") == "C.UTF-8" and not job.image:  # see `undo_locale_coercion`
+        del found["LC_CTYPE"]
     if job.workdir:
-        found["PWD"] = job.workdir
-    # Input variables of sbatch and srun were withheld from the submission, but the command's own calls need them.
-    withheld = ("SLURM_", "SBATCH_", "SQUEUE_", "SRUN_", *(["CUDA_"] if executor_of(job).one_machine else []))
-    return {name: value for name, value in inherited.variables.items() if name.startswith(withheld)} | found
+        own = inherited.variables.get("PWD", job.workdir)
+        found["PWD"] = own if os.path.realpath(own) == job.workdir else job.workdir
+    # Input variables of sbatch and srun were kept from the submission, but the command's own calls need them.
+    restored = (
+        "SLURM_",
+        "SBATCH_",
+        "SQUEUE_",
+        "SRUN_",
+        "LC_CTYPE",
+        *["CUDA_"] * executor_of(job).one_machine,
+    )
+    return {name: value for name, value in inherited.variables.items() if name.startswith(restored)} | found
 
 
-def missing_secrets(run: RunDir, environment: Mapping[str, str]) -> list[str]:
-    """The secrets that the run was submitted with and this attempt lacks."""
-    inherited = read(run)
-    if inherited is None:
-        return []
-    needed = {*inherited.secrets, *concealed_names((files.read_bytes(run.config) or b"").decode())}
-    return sorted(needed - set(environment))
+def undo_locale_coercion() -> None:
+    """Python sets LC_CTYPE when it starts in the C locale, which changes how other programs read text."""
+    with contextlib.suppress(OSError):
+        if os.environ.get("LC_CTYPE") == "C.UTF-8":
+            given = re.search(rb"(?:^|\0)LC_CTYPE=([^\0]*)", Path("/proc/self/environ").read_bytes())
+            del os.environ["LC_CTYPE"]
+            os.environb.update({b"LC_CTYPE": given[1]} if given else {})
+
+
+@lru_cache(maxsize=1024)
+def _digest(salt: str, value: str) -> str:
+    return hashlib.scrypt(os.fsencode(value), salt=os.fsencode(salt), n=2**14, r=8, p=1, dklen=32).hex()
 
 
 def _path(run: RunDir) -> Path:

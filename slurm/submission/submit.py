@@ -21,7 +21,7 @@ from contract.layout import RunDir
 from contract.messages import Message, code_of, join
 from contract.slurm_reasons import exceeds_limit, remedy, subject_of
 from slurm.code.identity import record_image
-from slurm.job import submission_lock, write_job
+from slurm.job import read_job, submission_lock, write_job
 from slurm.location import record_location
 from slurm.search_paths import for_submission
 from slurm.submission._allocation import Allocation, obstacle, read_allocation, start_step
@@ -129,6 +129,8 @@ def submit_attempt(  # noqa: PLR0911 - one for each way to fail
         place.submission.mkdir(parents=True, exist_ok=True)
         if not lock.acquire(f"submission by pid {os.getpid()}\n"):
             return SubmitFailed(reason=Message("submit.in_progress"), doubtful=True)
+        if executor_of(config.job).scheduler and (known := read_job(run, attempt)) and known.job_id:
+            return Submitted(job_id=known.job_id)  # by a command that has the withheld variables
         record_location(run)
         record_image(run, attempt, config.job)
         if executor_of(config.job).nodes_join:  # each starts its agent when it sees the record
@@ -241,7 +243,7 @@ def submitter_environment(environment: Mapping[str, str] = os.environ) -> dict[s
     kept = {
         name: value
         for name, value in environment.items()
-        if (not name.startswith(inside) or name in {"SLURM_CONF", "SLURM_CONF_SERVER"})
+        if (not name.startswith(inside) or name in {"SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JWT"})
         and name not in foreign
     }
     # `python -m submitit…`, started by submitit itself, must not look into the working directory either.

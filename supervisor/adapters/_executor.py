@@ -4,6 +4,7 @@ Each action is idempotent, because the supervisor may be killed between these st
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from threading import Thread
 from typing import Any, assert_never
@@ -25,7 +26,9 @@ from slurm.scheduler.nodes import keep_facts, list_nodes, release_nodes
 from slurm.scheduler.queue import Job, QueueClient
 from slurm.scheduler.timeouts import Patience, unheard
 from slurm.submission.request import attempt_tag
-from slurm.submission.submit import Submitted, submit_attempt
+from slurm.submission.submit import SubmitFailed, Submitted, submit_attempt
+from slurm.submission.withheld import lacking
+from supervisor.adapters.adoption import run_arguments
 from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.queues import job_id_of
 from supervisor.adapters.readers.rundir import highest_used
@@ -60,6 +63,7 @@ class ActionExecutor:
     _done_at: dict[str, float] = field(default_factory=dict)
     _absent: dict[int, float] = field(default_factory=dict)  # attempt → when it was looked for in vain first
     _refused: set[int] = field(default_factory=set)  # attempts whose last submission was rejected
+    _waiting: str = ""  # why the last submission was not tried
     _unheard: do.Cancel | None = None  # not yet confirmed by the scheduler
 
     @property
@@ -154,6 +158,9 @@ class ActionExecutor:
             return
         if known is None:
             self._check_unrecorded_attempts(action.attempt)
+        waiting = self._why_waiting(action.attempt)
+        if waiting and waiting == self._waiting:
+            return
         exclude = self._limit_exclusions(action.exclude)
         if known is None:
             tag = attempt_tag(self.journal.run.run_id, action.attempt)
@@ -165,7 +172,11 @@ class ActionExecutor:
         self.journal.guard()
         self._refused.discard(action.attempt)
         self._absent.pop(action.attempt, None)
-        answer = submit_attempt(self.journal.run, self.config, action.attempt, exclude)
+        answer = (
+            SubmitFailed(reason=waiting)
+            if waiting
+            else submit_attempt(self.journal.run, self.config, action.attempt, exclude)
+        )
         if isinstance(answer, Submitted):
             self.journal.append(ev.AttemptSubmitted(attempt=action.attempt, job_id=answer.job_id))
             return
@@ -180,6 +191,16 @@ class ActionExecutor:
         self.journal.append(
             ev.SubmitFailed(attempt=action.attempt, reason=answer.reason, permanent=answer.permanent)
         )
+        self._waiting = waiting
+
+    def _why_waiting(self, attempt: int) -> str:
+        run = self.journal.run
+        with suppress(ValueError):  # the submission reports a damaged file
+            if what := lacking(run, self.config.job):
+                return Message(
+                    "run_command.waits_for_variables", attempt=attempt, what=what, run=run_arguments(run)
+                )
+        return ""
 
     def _check_unrecorded_attempts(self, number: int) -> None:
         """A journal that was restored or damaged may not know an attempt whose job still runs (rule 5)."""

@@ -514,7 +514,8 @@ def _is_news(body: ev.Body) -> bool:
         return not body.ok
     if isinstance(body, ev.AlertFailed):  # having no receiver is a fault only if this shell names one
         return bool(body.errcode or not body.permanent or set_in(os.environ))
-    return isinstance(body, _REPORTED)
+    waits = isinstance(body, ev.SubmitFailed) and code_of(body.reason) == "run_command.waits_for_variables"
+    return isinstance(body, _REPORTED) and not waits  # said only if this command lacks them too
 
 
 def _facts(view: RunView) -> RunRow:

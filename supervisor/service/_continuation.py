@@ -25,6 +25,7 @@ from slurm.cli._allocation import for_resume
 from slurm.cli._follow import Followed
 from slurm.processes import boot_id
 from slurm.scheduler.queue import Job, LocalQueue
+from slurm.submission import withheld
 from slurm.submission._identity import renew_environment
 from supervisor.core.policy.commands._sigterm import (
     AUTOMATIC,
@@ -34,12 +35,13 @@ from supervisor.core.policy.commands._sigterm import (
     may_continue,
     pauses_after,
 )
-from supervisor.core.policy.guards import ended
+from supervisor.core.policy.guards import ended, waits_for_variables
 from supervisor.service._takeover import Takeover, job_elsewhere, last_job, ran_here
 from supervisor.service.client import await_answer
+from supervisor.service.waiting_attempt import submit_after_resume, submit_waiting
 from supervisor.view.effective_state import kept_true
 
-_ANSWER_S = 600.0
+_ANSWER_S, _SUBMIT_S = 600.0, 6.0
 _COPY_TRIES, _COPIER_START_S = 3, 15.0
 
 
@@ -57,7 +59,8 @@ class Continuation:
         self._machine = f"{socket.gethostname()} {boot_id()} {pid_namespace()}"
         self._pauses: Pauses = {}
         self._pause = self._resume = ""  # our requests, until they are answered
-        self._refused, self._renews = False, followed.repeated and self._local
+        self._refused, self._renews = False, followed.repeated
+        self._submit_at = 0.0
         waiting = [request.id for request in read_requests(self._run)]
         self._read()
         self._earlier = {*waiting, *self._pauses}
@@ -83,9 +86,13 @@ class Continuation:
         self._read()
         if self._followed.interrupts and self._followed.interrupts.terminated:
             self._save()
-        elif self._followed.continues and self._ours:
+        elif self._ours:
             try:
-                self._continue(waiting=waiting)
+                if self._followed.continues:
+                    self._continue(waiting=waiting)
+                if waits_for_variables(self.history) and time.monotonic() >= self._submit_at:
+                    self._say(submit_waiting(self._run, self.history))
+                    self._submit_at = time.monotonic() + _SUBMIT_S
             except OSError as error:  # such as a full disk; a container's exit would kill its job
                 if self._followed.detached or self.history.state.final:
                     raise
@@ -154,6 +161,9 @@ class Continuation:
                 self.pending, self._renews = lifts or not takeover.alive, self._followed.repeated
                 return
             self._renew()
+        elif self._renews and not self._local and (lifts or waits_for_variables(history)):
+            self._renews = False
+            withheld.accept(self._run, read_resolved(self._run.config))
         if lifts and ended(history) and not (waiting or self._resume):
             job, self._reallocates = read_resolved(self._run.config).job, False
             settings = for_resume(job, (), follow=not self._followed.detached)
@@ -173,4 +183,6 @@ class Continuation:
         write_request(self._run, request)
         if not self.has_supervisor or (self._followed.detached and not self._own):  # we start no supervisor
             await_answer(supervisor_root(self._run), self._run, request.id, kind, _ANSWER_S, lambda _: None)
+            if kind is RequestKind.RESUME:
+                self._say(submit_after_resume(self._run, self.history, _ANSWER_S))
         return request.id

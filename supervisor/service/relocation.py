@@ -8,6 +8,7 @@ from typing import Any
 from contract._executors import executor_of
 from contract._run_id import has_id, has_own_supervisor, supervisor_root
 from contract.config import ConfigError, read_resolved
+from contract.config.amend import amended
 from contract.files import FileLock, lock_is_held
 from contract.journaling import _events as ev
 from contract.journaling.journal import JournalReader
@@ -18,10 +19,13 @@ from contract.protocol.requests import RequestKind, read_requests, remove_reques
 from contract.states import RunState
 from slurm.location import Kind, Location, locate, record_location, relatives
 from slurm.scheduler.live_jobs import LiveJob, jobs_named, live_jobs
+from slurm.submission import withheld
 from supervisor.adapters.adoption import adopt, beginning, close_attempts, run_arguments
 from supervisor.adapters.journal import JournalWriter
 from supervisor.core.messages._labels import label
+from supervisor.core.policy.guards import waits_for_variables
 from supervisor.service.client import Outcome, ask, check_owner
+from supervisor.service.waiting_attempt import may_submit, submit_after_resume
 
 
 def running_jobs(run: RunDir) -> list[LiveJob]:
@@ -77,7 +81,16 @@ def resume(
     check_owner(run, RequestKind.RESUME)
     if reason := _prepare_resume(run):
         return Outcome(ok=False, text=reason)
-    return ask(root, run, RequestKind.RESUME, wait_s=wait_s, say=say, args=args)
+    history, settings = fold(JournalReader(run.journal).new()), args.get("set", ())
+    if (history.state.final or (waits_for_variables(history) and not settings)) and may_submit(run, history):
+        config = read_resolved(run.config)
+        config = (
+            amended(config, settings, source=run.run_id, saved=history.saved_step)[0] if settings else config
+        )
+        withheld.accept(run, config, settings)
+    outcome = ask(root, run, RequestKind.RESUME, wait_s=wait_s, say=say, args=args)
+    problem = outcome.ok and submit_after_resume(run, history, wait_s)
+    return Outcome(ok=False, text=problem) if problem else outcome
 
 
 def _prepare_resume(run: RunDir) -> str:

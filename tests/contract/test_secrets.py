@@ -57,6 +57,40 @@ def test_other_values_are_not(name, value) -> None:
     assert not is_secret(name, value)
 
 
+@pytest.mark.parametrize(
+    ("name", "value", "withheld"),
+    [
+        ("TARGET_KEY", "corrected", False),
+        ("DATASET_KEY", "wiki_zh", False),
+        ("MODEL_KEY", "qwen7b", False),
+        ("PASS_AT_K", "1,10,100", False),
+        ("DB_PASS", "hunter2hunter", False),
+        ("EXTRA_ARGS", "--lr 1 TARGET_KEY=corrected", False),
+        ("MY_KEY", "a1B2c3D4e5F6g7H8i9", True),
+        ("PGPASSWORD", "123456", True),
+        ("ANYTHING", HF, True),
+    ],
+)
+def test_only_a_certain_credential_is_withheld_but_a_possible_one_is_masked(name, value, withheld) -> None:
+    assert bool(secret_variables({name: value})) == withheld
+    assert is_secret(name, value)
+
+
+@pytest.mark.parametrize(
+    "word", ["{secret:HOME}", "{secret::HOME}", "a{secret:HF_TOKEN}{secret:}", "{secret:" + HF + "}"]
+)
+def test_text_that_looks_like_a_placeholder_is_restored_as_it_was(word) -> None:
+    concealed, secrets = conceal(word, {"HF_TOKEN": HF})
+    assert HF not in concealed
+    assert reveal(concealed, {"HOME": "/home", "HF_TOKEN": HF} | secrets) == word
+
+
+@pytest.mark.parametrize("environment", [{}, {"HF_TOKEN": ""}])
+def test_a_placeholder_never_becomes_empty(environment) -> None:
+    with pytest.raises(ValueError, match="HF_TOKEN"):
+        reveal("--token={secret:HF_TOKEN}", environment)
+
+
 def test_a_variable_that_repeats_a_secret_is_one_unless_it_is_a_path() -> None:
     environment = {"DB_PASSWORD": "swordfish", "COPY": "x swordfish", "HOME": "/tmp/swordfish", "A": "b"}
     assert set(secret_variables(environment)) == {"DB_PASSWORD", "COPY"}
@@ -69,6 +103,8 @@ def test_a_variable_that_repeats_a_secret_is_one_unless_it_is_a_path() -> None:
         (["--hub_token=letmein"], ["--hub_token={secret:SECRET_HUB_TOKEN}"]),
         (["logger.api_key=letmein"], ["logger.api_key={secret:SECRET_LOGGER_API_KEY}"]),
         (["env", "WANDB_API_KEY=letmein", "x"], ["env", "WANDB_API_KEY={secret:WANDB_API_KEY}", "x"]),
+        (["env", "TARGET_KEY=corrected"], ["env", "TARGET_KEY={secret:VALUE_OF_TARGET_KEY}"]),
+        (["env", "CIUIC_WEBHOOK=letmein"], ["env", "CIUIC_WEBHOOK={secret:SECRET_CIUIC_WEBHOOK}"]),
         (["env", "HF_TOKEN=another"], ["env", "HF_TOKEN={secret:HF_TOKEN_2}"]),
         (["--password", "two words!", "x"], ["--password", "{secret:SECRET_PASSWORD}", "x"]),
         (["s3://li:letmein@host/x"], ["s3://li:{secret:SECRET_ARGUMENT}@host/x"]),
@@ -79,7 +115,8 @@ def test_a_secret_argument_is_replaced_and_restored(words, stored) -> None:
     concealed, secrets = conceal_words(words, {"HF_TOKEN": HF})
     assert concealed == stored
     assert [reveal(word, secrets) for word in concealed] == words
-    assert conceal_words(concealed, secrets) == (stored, {})
+    again, none = conceal_words(concealed, secrets)
+    assert ([reveal(word, {}) for word in again], none) == (stored, {})
 
 
 def test_arguments_about_data_stay() -> None:

@@ -190,13 +190,13 @@ class CustomScript(Workload):
             environment[protocol.VARIABLE] = wanted if job.warm else ""
         else:
             environment, module = self._with_progress_module(environment)
-        if job.workdir:
+        if job.workdir and os.path.realpath(environment.get("PWD", "/")) != job.workdir:
             environment["PWD"] = job.workdir
         if self._batch is not None:
             environment = self._batch.environment(environment, launch.go.members)
         command = with_setup(
             [reveal(line, os.environ) for line in job.setup],
-            [reveal(word, os.environ) for word in (*job.command, *resume.arguments)],
+            [*(reveal(word, os.environ) for word in job.command), *resume.arguments],
             first=str(self._hook or ""),
             last=module,
         )

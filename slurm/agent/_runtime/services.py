@@ -6,7 +6,6 @@ from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.messages import Message
 from contract.protocol._gpu_recovery import GPUS
-from contract.protocol.heartbeat import MISSING_SECRETS
 from slurm.agent._runtime.reporting import NodeReporter
 from slurm.agent.diagnostics._collector_client import EvidenceCollector, Place
 from slurm.agent.diagnostics.exporter_client import Measuring
@@ -16,7 +15,6 @@ from slurm.agent.snapshots._service import SnapshotService, settings_of
 from slurm.agent.startup.preflight import Preflight
 from slurm.agent.startup.staging import Staging
 from slurm.agent.workers.environment import base_environment
-from slurm.submission.environment import missing_secrets
 
 
 class NodeServices:
@@ -47,17 +45,14 @@ class NodeServices:
         self.evidence = EvidenceCollector(
             Place(attempt=place, number=attempt, node=me.node, gpus=gpus, environment=environment)
         )
-        self._report_unset_variables(run, config)
+        self._report_unset_variables(config)
 
-    def _report_unset_variables(self, run: RunDir, config: RunConfig) -> None:
+    def _report_unset_variables(self, config: RunConfig) -> None:
         notify = self._reporter.notify
         if unset := [name for name in config.job.export if name not in self.environment]:
             notify(Message("agent.export_unset", names=", ".join(unset)))
         if unset := config.job.undefined_on(self.environment):
             notify(Message("agent.variable_unset", names=", ".join(unset)))
-        if unset := missing_secrets(run, os.environ):
-            notify(Message("run_command.secrets_missing", names=", ".join(unset), count=len(unset)))
-            self._reporter.heartbeat.health(MISSING_SECRETS, {"names": unset[:20]})
 
     @property
     def checks_complete(self) -> bool:

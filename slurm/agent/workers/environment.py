@@ -47,6 +47,8 @@ def base_environment(
         **NCCL_LOGGING,
         "TORCH_EXTENSIONS_DIR": str(operators_directory()),
     }
+    if job.inherit_environment and job.command:  # as under torchrun, OpenBLAS follows OMP_NUM_THREADS
+        del defaults["OPENBLAS_NUM_THREADS"]
     if job.image:  # is read-only, and has no home directory: what is compiled on the way goes elsewhere
         defaults["TRITON_CACHE_DIR"] = str(Path(tempfile.gettempdir()) / f"ciuic-{os.getuid()}" / "triton")
     devices = {"CUDA_VISIBLE_DEVICES": visible_devices(environment, job.gpus_per_node, index, local=local)}

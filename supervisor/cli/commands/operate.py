@@ -61,13 +61,15 @@ def resume(
     from contract.config import read_resolved
     from supervisor.adapters._runs import NoSuchRunError, root_of
     from supervisor.cli import _follow
+    from supervisor.core.policy.guards import waits_for_variables
+    from supervisor.view.load import read_journal
 
     try:
         found = _target(root_of(root), run)[1]
         followed = replace(_follow.from_now(found, Interrupts(saves=has_id(found))), continues=True)
     except (NoSuchRunError, OSError) as error:
         fail("resume", error)
-    if followed.tail and not (overrides or skip_batch):
+    if followed.tail and not (overrides or skip_batch or waits_for_variables(read_journal(found)[1])):
         typer.echo(text("follow.already_active", run=found.run_id), err=True)
     else:
         _ask(

@@ -63,19 +63,16 @@ def unprotected(history: History, note: CheckpointNote) -> AlertQueued:
     return replace(found, asks=True)
 
 
-def secrets_missing(history: History, attempt: int, names: Sequence[str]) -> AlertQueued:
-    """The attempt runs all the same: most of a shell's secrets have nothing to do with the job."""
-    return build_alert(
+def lacks_variables(history: History, attempt: int, reason: str) -> AlertQueued:
+    found = build_alert(
         history,
-        key=f"secrets:{attempt}",
+        key=f"variables:{attempt}",
         place="",
         severity="warning",
-        title=Message("run_command.secrets_title"),
-        lines=[
-            Message("run_command.secrets_missing", names=", ".join(names), count=len(names)),
-            Message("run_command.secrets_advice"),
-        ],
+        title=Message("run_command.variables_title"),
+        lines=[reason],
     )
+    return replace(found, asks=True)
 
 
 def not_restarted(

@@ -3,6 +3,7 @@
 from contract.config import RunConfig
 from contract.config.sections.run import Metadata
 from contract.journaling.history import History
+from contract.messages import code_of
 from contract.states import JobState, RunState
 from supervisor.core.model import actions as do
 from supervisor.core.model.observation import Observation
@@ -30,6 +31,14 @@ def ended(history: History) -> bool:
     newest = history.newest
     at_rest = newest is None or newest.ended is not None or newest.submitted_at is None
     return history.state.final and at_rest
+
+
+def waits_for_variables(history: History) -> bool:
+    """The newest attempt is not submitted, because the supervisor lacks a variable that the run withholds."""
+    newest = history.newest
+    if newest is None or newest.ended is not None or history.state.final:
+        return False
+    return code_of(newest.submit_failure) == "run_command.waits_for_variables"
 
 
 def allowed(

@@ -6,6 +6,7 @@ from contract.messages import Message, code_of, join
 from contract.snapshots._preservation import Ending
 from contract.states import JobState, RunState, VerdictKind
 from supervisor.core.alerting import failures, warnings
+from supervisor.core.alerting.resuming import lacks_variables
 from supervisor.core.detect._non_finite import KEY, last_finite
 from supervisor.core.detect.evidence import order_for
 from supervisor.core.model._capabilities import Capability, can
@@ -23,6 +24,7 @@ from supervisor.core.policy.case import Case
 from supervisor.core.policy.commands._sigterm import leave_to_platform, pause_without_nodes
 from supervisor.core.policy.commands.requests import newest_checkpoint
 from supervisor.core.policy.dumps import evidence_first
+from supervisor.core.policy.guards import waits_for_variables
 from supervisor.core.policy.nodes.placement import (
     _to_be_replaced,
     awaited,
@@ -38,6 +40,7 @@ from supervisor.core.policy.terminate import LEAVE_S, close, end_job, ending
 
 _SUBMIT_FIRST_S = 5.0
 _TELL_SUBMIT_AFTER = 3
+_COMMAND_SUBMITS_S = 10.0  # before the alert: a `--follow` may have the variables that the supervisor lacks
 
 
 def submit_again(case: Case) -> tuple[Action, ...]:
@@ -53,6 +56,11 @@ def submit_again(case: Case) -> tuple[Action, ...]:
         return (*case.tell(alert), *case.state(RunState.FAILED, reason))
     tries, failed_at = newest.submit_failures, newest.submit_failed_at
     told: tuple[Action, ...] = ()
+    again = Submit(attempt=newest.number, reason=newest.reason, exclude=newest.exclude)
+    if waits_for_variables(case.history):
+        late = not (0 <= case.now - (failed_at or 0) < _COMMAND_SUBMITS_S or case.job_state.alive)
+        alert = lacks_variables(case.history, newest.number, newest.submit_failure)
+        return (again, *case.tell(alert)) if late else (again,)
     if tries >= _TELL_SUBMIT_AFTER:
         told = case.tell(warnings.cannot_submit(case.history, newest.number, tries, newest.submit_failure))
     policy = case.config.supervisor
@@ -63,7 +71,7 @@ def submit_again(case: Case) -> tuple[Action, ...]:
             *told,
             Wait(until=failed_at + wait, reason=Message("policy.resubmit", reason=newest.submit_failure)),
         )
-    return (*told, Submit(attempt=newest.number, reason=newest.reason, exclude=newest.exclude))
+    return (*told, again)
 
 
 def submit_next(case: Case) -> tuple[Action, ...]:

@@ -10,7 +10,6 @@ from contract.config import RunConfig
 from contract.journaling._events import Judged, ResumeMethodFound
 from contract.journaling.history import GenerationHistory, History
 from contract.messages import Message
-from contract.protocol.heartbeat import MISSING_SECRETS
 from contract.states import Cause, RunState, Source
 from supervisor.core.alerting import resuming as alerts
 from supervisor.core.detect._non_finite import last_finite
@@ -94,11 +93,6 @@ def warn(case: Case) -> tuple[Action, ...]:
         told += case.tell(alerts.method_found(history))
     if facts is not None and facts.unprotected is not None:
         told += case.tell(alerts.unprotected(history, facts.unprotected))
-    beats = (beat for _, beat in case.observation.agents if MISSING_SECRETS in beat.health)
-    if (beat := next(beats, None)) is not None:
-        told += case.tell(
-            alerts.secrets_missing(history, beat.attempt, beat.health[MISSING_SECRETS]["names"])
-        )
     return told
 
 

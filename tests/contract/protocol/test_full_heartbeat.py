@@ -52,7 +52,6 @@ def health_with(text):
         "folder": {"folder": text, "run": text},
         "gpus": {"drain": list(range(16)), "contained": list(range(16))},
         "memory": MemoryReport(generation=9, ends_s=10**9, writes=9, forecast=forecast),
-        "missing_secrets": {"names": [text] * 20},
         "network": {f"enp{index}s0f0np0": link | {"sinks": {ADDRESS: 65535}} for index in range(6)},
         "preflight": {"notes": [text] * 9, "problems": [text] * 9, "gpu_mib": 81559, "host_mib": 2_000_000},
         "runaway_output": {"omitted_bytes": 10**13, "files": (text, text)},
@@ -174,7 +173,6 @@ def check_kept(beat):
     assert found.health["preflight"].items() >= {"gpu_mib": 81559, "host_mib": 2_000_000}.items()
     assert found.health["runaway_output"]["omitted_bytes"] == 10**13
     assert found.health["unfit"]["why"]
-    assert found.health["missing_secrets"]["names"]
     assert [note[0] for note in found.notes[-3:]] == ["5", "6", "7"]
 
 

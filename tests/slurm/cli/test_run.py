@@ -42,8 +42,11 @@ def test_every_attempt_gets_the_callers_arguments_and_variables_and_no_secret_is
         "MAX_TOKENS": "7",
         "BASH_FUNC_module%%": "() { echo 加载\n}",
         "ODD": "\udcff",
+        "SSH_TTY": "/dev/pts/0",
+        "SLURM_JOB_ID": "1",
+        "SLURM_NTASKS": "4",
     }
-    caller = shell(**kept, HF_TOKEN=TOKEN, SSH_TTY="/dev/pts/0", SLURM_JOB_ID="1", SLURM_NTASKS="4")
+    caller = shell(**kept, HF_TOKEN=TOKEN)
     arguments = [
         "$HOME",
         "~/a",
@@ -63,24 +66,20 @@ def test_every_attempt_gets_the_callers_arguments_and_variables_and_no_secret_is
     for said in ("executor local", "HF_TOKEN", "SECRET_PASSWORD", "supervise --root"):
         assert said in done.stderr
     bare = {name: value for name, value in os.environ.items() if name.startswith("TEST_OWNER_")}
-    bare |= {"PATH": "/nowhere", "HF_TOKEN": TOKEN, "SUPERVISORS_OWN": "1"}
+    bare |= {name: caller[name] for name in environment.read(run).secrets if name in caller}
+    bare |= {"PATH": "/nowhere", "SECRET_PASSWORD": PASSWORD, "SUPERVISORS_OWN": "1"}
     supervised = run_ciuic("supervise", "--until-done", cwd=project, env=bare)
     assert supervised.returncode == 0, supervised.stderr
     first, second = (json.loads(Path(f"{record}{attempt}").read_text()) for attempt in (1, 2))
-    assert (first["argv"], first["cwd"]) == (arguments, str(project))
+    assert (first["argv"], second["argv"], first["cwd"]) == (arguments, arguments, str(project))
     assert first["env"].items() >= {**kept, "HF_TOKEN": TOKEN}.items()
-    assert not {"SSH_TTY", "SLURM_NTASKS", "RANK", "CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS"} & set(
-        first["env"]
-    )
+    assert not {"RANK", "CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS"} & set(first["env"])
 
     assert read_resolved(run.config).checkpoint.without_resume == "stop"
     own = {name for name in first["env"] if name.startswith("CIUIC_")} | {"PYTHONPATH", "BASH_ENV"}
     differing = {name for name, _ in first["env"].items() ^ second["env"].items()} - own
-    assert differing == set(environment.read(run).secrets) - {"HF_TOKEN"}
-    assert "lacks" in (log := run.attempt(2).log("0").read_text())
-    assert "SECRET_PASSWORD" in log
+    assert not differing
     assert "SECRET_PASSWORD stands for a secret in the command" in done.stderr
-    assert "started without secrets" in run.journal.read_text()
 
     stored = b"".join(path.read_bytes() for path in run.path.rglob("*") if path.is_file())
     for secret in (TOKEN, PASSWORD):
@@ -165,7 +164,11 @@ def test_defaults_fit_the_partition(given, minutes, signal_s, cpus):
 
 
 def test_a_slurm_job_inherits_no_gpus_from_the_job_that_submits_it():
-    config = parse({"job": {"executor": "slurm", "command": ["true"]}}, source="test", bases=[])
+    config = parse(
+        {"job": {"executor": "slurm", "command": ["true"], "inherit_environment": True}},
+        source="test",
+        bases=[],
+    )
     profile = {"SLURM_CONF": "/etc/slurm.conf", "SLURM_MPI_TYPE": "pmix", "CUDA_VISIBLE_DEVICES": "3"}
     assert environment.select(config, profile).variables == profile
     assert set(environment.select(config, profile | {"SLURM_JOB_ID": "1"}).variables) == {"SLURM_CONF"}

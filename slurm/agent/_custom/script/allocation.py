@@ -16,7 +16,7 @@ from contract import hostlist
 from contract.config import RunConfig
 from contract.installation import module_command
 from contract.layout import RunDir
-from contract.secrets import concealed_names, reveal
+from contract.secrets import reveal
 from slurm.agent._custom.script.steps import AGENTS_STEP
 from slurm.agent.identity import Identity
 from slurm.agent.termination import GRACE
@@ -143,7 +143,7 @@ def _stored_command(run: RunDir, config: RunConfig, node: str) -> Iterator[list[
             path = str(_container_script())
             stack.callback(Path(path).unlink, missing_ok=True)
             _write_container_script(run)
-        elif concealed_names(text):
+        elif reveal(text, os.environ) != text:
             file = stack.enter_context(tempfile.TemporaryFile(dir="/dev/shm"))
             file.write(header.encode(reveal(text, os.environ)))
             file.flush()

@@ -28,6 +28,7 @@ from supervisor.core.policy.commands._sigterm import (
     refused_alert,
 )
 from supervisor.core.policy.commands.profiles import kept_for
+from supervisor.core.policy.guards import waits_for_variables
 from supervisor.core.policy.resuming import _advice, _declare, _lacks_method, would_start_over
 from supervisor.core.policy.terminate import LEAVE_S, close, end_job
 
@@ -277,7 +278,7 @@ def _not_possible(case: Case, request: Request) -> Answer:
             code = "request.pause_first"
         # A resume that was interrupted halfway, or that of another node.
         case RequestKind.RESUME if state is RunState.PENDING or (
-            AUTOMATIC in request.args and not state.final
+            (AUTOMATIC in request.args or waits_for_variables(case.history)) and not state.final
         ):
             return Answer(request=request, outcome=Message("request.resumed"), ok=True)
         case RequestKind.RESUME:
