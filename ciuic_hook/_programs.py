@@ -71,6 +71,7 @@ class Program(NamedTuple):
     `module`: where the hook reads its settings; without one, or with `on_command_line`, the agent reads its arguments.
     `signal`: the option that makes it save and exit with 0, the option that names the signal, and its default.
     `unsaved`: an option that makes it exit on SIGTERM and SIGINT without saving.
+    `budget`: the option with the minutes after which it saves and exits with 0, and the line that it then prints.
     """
 
     name: str
@@ -82,6 +83,7 @@ class Program(NamedTuple):
     on_command_line: bool = False
     signal: tuple[str, str, str] | None = None
     unsaved: str = ""
+    budget: tuple[str, str] | None = None
     exits: tuple[tuple[int, str], ...] = ()
 
 
@@ -106,6 +108,7 @@ PROGRAMS = (
         on_command_line=True,
         signal=("--exit-signal-handler", "--exit-signal", "SIGTERM"),
         unsaved="--exit-signal-handler-for-training",
+        budget=("--exit-duration-in-mins", rf"\[exiting program after {NUMBER} minutes\]"),
         exits=((16, "Megatron asks to rerun a suspect iteration from its checkpoint on another GPU"),),
     ),
     Program(

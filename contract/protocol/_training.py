@@ -13,8 +13,8 @@ class Training:
 
     step: int = 0
     total: int = 0  # the step at which it is to end; 0: unknown
-    finished: bool = False  # it has reached its end, or has stopped early by its own criterion
-    certain: bool = False  # an end before `total` cannot be early stopping
+    finished: bool = False  # it has reached its end, or its framework has stopped it early
+    out_of_time: bool = False  # a known program has used up its own time budget
     exact: bool = False  # a rank has reported `total`; otherwise it is from the output
     relative: bool = False  # `step` may count from this start, and not from the beginning
     live: bool = False  # a command or a training rank runs

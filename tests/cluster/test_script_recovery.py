@@ -185,11 +185,11 @@ def test_a_timed_exit_is_continued_in_the_next_job(project: Project) -> None:
 
 @slow
 @pytest.mark.timeout(600)
-def test_work_through_ssh_that_was_never_seen_is_not_finished(project: Project) -> None:
+def test_work_through_ssh_that_was_never_seen_is_pointed_out(project: Project) -> None:
     (project.path / "ssh").write_text('#!/bin/bash\nshift; exec env -i /bin/bash -c "$*"\n')
     (project.path / "ssh").chmod(0o755)
     run = project.submit("\nfor host in $(scontrol show hostnames); do ./ssh $host false & done\nwait\n")
-    assert project.field.until_end(run) == "failed"
+    assert project.field.until_end(run) == "completed"
     assert "through ssh" in history(run).reason
 
 

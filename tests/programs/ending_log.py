@@ -40,14 +40,8 @@ while step < 30:
         Path("again").touch()
         threading.Thread(target=time.sleep, args=(600,)).start()
         raise ValueError("bad batch")
-    if step == start + 10 < 30 and WANTED & {"timed", "silent", "early"}:
-        print(
-            ""
-            if "silent" in WANTED
-            else "\nEarly stopping"
-            if "early" in WANTED
-            else "\n[exiting program after 2 minutes]"
-        )
+    if step == start + 10 < 30 and WANTED & {"timed", "silent"}:
+        print("\n[exiting program after 2 minutes]" if "timed" in WANTED else "")
         sys.exit(0)
 while "lingers" in WANTED and not Path("go").exists():
     time.sleep(0.2)

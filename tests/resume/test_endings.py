@@ -32,9 +32,7 @@ def failures(run):
     return [item for item in run.run.events(ev.Judged) if not isinstance(item, ev.Noticed)]
 
 
-@pytest.mark.parametrize(
-    "arguments", ["timed", pytest.param("silent", marks=slow), pytest.param("timed bar", marks=slow)]
-)
+@pytest.mark.parametrize("arguments", ["timed", pytest.param("timed bar", marks=slow)])
 def test_a_timed_exit_is_continued_until_the_total(start, arguments):
     run = start("log", arguments)
     run.ends("completed")
@@ -43,45 +41,32 @@ def test_a_timed_exit_is_continued_until_the_total(start, arguments):
     assert "at step 10 of 30" in run.alerts[0]
 
 
-@pytest.mark.parametrize(
-    ("program", "arguments", "starts", "said"),
-    [
-        ("log", "timed unsaved", [0], "at step 10 of 30, without having saved"),
-        pytest.param("log", "skips", [0, 10], "at step 10 of 30", marks=slow),
-        pytest.param("log", "skips bar", [0, 10], "had reached step 15", marks=slow),
-    ],
-)
-def test_an_exit_that_cannot_be_continued_says_where_it_ended(start, program, arguments, starts, said):
-    run = start(program, arguments)
-    assert said in run.ends("failed").reason
-    assert said in run.alerts[-1]
-    assert run.starts == starts
-
-
 @slow
+@pytest.mark.parametrize("arguments", ["skips", "skips bar"])
+def test_a_restart_that_exits_behind_the_failure_has_not_completed(start, arguments):
+    run = start("log", arguments)
+    assert "had reached step 15" in run.ends("failed").reason
+    assert "had reached step 15" in run.alerts[-1]
+    assert run.starts == [0, 10]
+
+
 @pytest.mark.parametrize(
     ("program", "arguments", "said"),
     [
-        ("log", "early", ""),
-        ("torch", "trainer stops", "stopped early"),
-        ("log", "silent bar", "step 10 of 30"),
+        ("log", "silent", "at step 10 of 30"),
+        pytest.param("log", "silent bar", "at step 10 of 30", marks=slow),
+        pytest.param("log", "timed unsaved", "at step 10 of 30, without having saved", marks=slow),
+        pytest.param("torch", "trainer stops", "at step 14 of 30; it stopped early", marks=slow),
+        pytest.param("torch", "trainer exits", "at step 14 of 30", marks=slow),
     ],
 )
-def test_early_stopping_is_success_and_a_bar_left_without_a_word_is_pointed_out(
-    start, program, arguments, said
-):
+def test_an_early_exit_with_0_is_the_programs_decision(start, program, arguments, said):
     run = start(program, arguments)
     assert said in run.ends("completed").reason
-    assert ("perhaps unfinished" in run.alerts[-1]) == ("bar" in arguments)
-    assert run.starts == [0]
-
-
-@slow
-def test_a_trainer_that_exits_in_mid_training_is_continued(start):
-    run = start("torch", "trainer exits")
-    run.ends("completed")
-    assert run.starts[0] == 0 < run.starts[1]
-    assert failures(run)[0].reason == "the program exited with 0 at step 14 of 30"
+    assert said in run.alerts[-1]
+    assert ("perhaps unfinished" in run.alerts[-1]) == ("stops" not in arguments)
+    assert (run.starts, failures(run)) == ([0], [])
+    assert not list(run.project.glob("out/ciuic-*"))  # no snapshot is written
 
 
 @slow
@@ -128,10 +113,10 @@ def test_a_program_without_torch_does_not_outlive_its_exception(harness, tmp_pat
 
 
 @slow
-def test_a_command_that_does_not_wait_for_its_training_has_failed(harness, tmp_path):
+def test_a_command_that_does_not_wait_for_its_training_is_pointed_out(harness, tmp_path):
     script = '"$@" & while [ ! -e step-10.json ]; do sleep 0.1; done'
     command = ["sh", "-c", script, "sh", sys.executable, *TORCHRUN, PROGRAMS / "ending_torch.py", "locks"]
-    assert "still training (2)" in Run(harness, tmp_path, command, [NUMBERED]).ends("failed").reason
+    assert "still training (2)" in Run(harness, tmp_path, command, [NUMBERED]).ends("completed").reason
 
 
 @pytest.mark.parametrize(

@@ -77,7 +77,7 @@ class CustomScript(Workload):
         self._bar: BarMemory | None = None
         self._warm: WarmRestart | None = None
         self._arguments: tuple[str, ...] = ()  # with which the running command resumes
-        self._released = False
+        self._released = self._signalled = False
 
     @property
     def exits(self) -> tuple[WorkerExit, ...]:
@@ -91,12 +91,12 @@ class CustomScript(Workload):
     def outlook(self) -> Outlook:
         found = self._watch.outlook if self._watch else Outlook()
         training = self._watch.training if self._watch else Training()
-        short = training.abandoned or (training.certain and training.step < training.total)
+        cut_short = training.out_of_time or (self._signalled and training.step < training.total)
         return replace(
             found,
             custom=True,
             save_due=self._batch is not None and self._batch.save_due,
-            unfinished=bool(short) and not training.finished,
+            unfinished=cut_short and not training.finished,
         )
 
     @property
@@ -248,7 +248,7 @@ class CustomScript(Workload):
         self, now: float, generation: int, peers: Mapping[str, Beat], *, signalled: bool
     ) -> list[WorkerExit]:
         super().poll(now, generation, peers, signalled=signalled)
-        self._relay.peers = peers
+        self._relay.peers, self._signalled = peers, signalled
         self._relay.poll(now, generation, running=self._watch is not None or not self._prepared)
         if self._batch is not None:
             self._batch.poll(now, signalled=signalled)
@@ -355,8 +355,10 @@ class CustomScript(Workload):
 
     def wind_up(self, code: int) -> None:
         super().wind_up(code)
-        training = self._watch.training if self._watch else None
-        doubtful = training is not None and not training.finished and (training.total or training.abandoned)
+        training = self._watch.training if self._watch else Training()
+        # A later start that ends early may have lost steps, which the supervisor takes for a failure.
+        early = training.total and not training.finished and (self._attempt, self._prepared) != (1, 1)
+        doubtful = early or training.abandoned or self.outlook.unfinished
         self._relay.end(completed=code == ExitCode.FINISHED and not doubtful)
 
     def clear(self) -> None:

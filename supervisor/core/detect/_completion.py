@@ -1,4 +1,7 @@
-"""Whether a custom script that has exited with 0 has finished its training, and ranks that exit before the others."""
+"""What a custom script's exit with 0 means, and ranks that exit before the others.
+
+The exit is the program's decision, unless a signal or its time budget caused it, or it has lost an earlier start's steps.
+"""
 
 from dataclasses import replace
 
@@ -11,7 +14,7 @@ from supervisor.core.model._context import Look, progress, some
 from supervisor.core.model._training import training_of
 from supervisor.core.model.verdict import Verdict
 
-CAVEAT = "caveat"  # in a completion's limits: it is no plain success
+CAVEAT = "caveat"  # in a completion's limits: its alert gives the reason; True if it is no plain success
 _BEATS_S = 5.0  # exit records may be read before the last heartbeats
 _RECORDS_S = 30.0  # for the record of a checkpoint from the program's last moment
 _ENDED_BY_SLURM = frozenset({JobState.ENDED_LIMIT, JobState.ENDED_PREEMPTED, JobState.ENDED_CANCELLED})
@@ -31,23 +34,23 @@ def checked(look: Look, completion: Verdict) -> Verdict | None:
     if training.step < training.total and (signalled or not training.finished):
         if look.ending or (observation.job.state in _ENDED_BY_SLURM and not signalled):
             return None
-        if signalled or (training.certain and not training.live):
-            return _on_request(look, training) if signalled else _short(look, training)
-    if lacking := _lacking(look, training):
-        return None if look.ending else _failure(look, training, lacking)
-    return _qualified(look, training, completion)
-
-
-def _qualified(look: Look, training: Training, completion: Verdict) -> Verdict:
-    reason, doubt = completion.reason, _doubt(look, training)
-    if doubt:
-        return replace(completion, reason=join([reason, doubt]), limits={**completion.limits, CAVEAT: True})
+        if signalled:
+            return _on_request(look, training)
+    timed = training.out_of_time and not training.finished and not 0 < training.total <= training.step
+    if timed and not _not_continued(look, training):
+        reason = join([_where(training), Message("completion.out_of_time")], "comma")
+        return Verdict(kind=VerdictKind.SAVED, reason=reason, cause=Cause.EARLY_EXIT, step=training.step)
+    if lost := _lost_steps(look, training):
+        return None if look.ending else _failure(look, training, lost)
+    if timed and not _waited(look, _RECORDS_S):
+        return None
+    doubt = _doubt(look, training)
+    if timed:
+        doubt = join([_where(training), _not_continued(look, training)], "comma")
     early = training.exact and training.step < training.total
-    return (
-        replace(completion, reason=join([reason, Message("completion.stopped_early", total=training.total)]))
-        if early
-        else completion
-    )
+    said = doubt or (join([_where(training), Message("completion.stopped_early")]) if early else "")
+    limits = {**completion.limits, CAVEAT: bool(doubt)} if said else completion.limits
+    return replace(completion, reason=join([completion.reason, said]), limits=limits)
 
 
 def with_total(look: Look, verdict: Verdict) -> Verdict:
@@ -56,13 +59,7 @@ def with_total(look: Look, verdict: Verdict) -> Verdict:
     if training is None:
         return verdict
     known = _with_earlier_total(look, training)
-    facts = (
-        {"trained": True}
-        if known.finished
-        else {"total": known.total}
-        if known.certain and known.total
-        else {}
-    )
+    facts = {"trained": True} if known.finished else {"total": known.total} if known.total else {}
     return replace(verdict, limits={**verdict.limits, **facts})
 
 
@@ -117,7 +114,7 @@ def _with_earlier_total(look: Look, training: Training) -> Training:
     failure = _last_failure(look)
     if training.total or training.finished or failure is None or "total" not in failure.limits:
         return training
-    return replace(training, total=failure.limits["total"], certain=not training.relative)
+    return replace(training, total=failure.limits["total"])
 
 
 def _has_saved(look: Look) -> bool:
@@ -135,16 +132,19 @@ def _on_request(look: Look, training: Training) -> Verdict:
     return Verdict(kind=VerdictKind.SAVED, reason=reason, cause=cause, step=training.step)
 
 
-def _short(look: Look, training: Training) -> Verdict:
-    """It is continued if it has advanced, and the next start will keep that."""
+def _where(training: Training) -> str:
+    if not training.total:
+        return Message("completion.exited")
+    return Message("completion.short", step=training.step, total=training.total)
+
+
+def _not_continued(look: Look, training: Training) -> str:
+    """Why another start would gain nothing after the program's time budget."""
     failure, settings = _last_failure(look), look.config.checkpoint
-    where = Message("completion.short", step=training.step, total=training.total)
-    advanced = failure is None or failure.cause != Cause.EARLY_EXIT or training.step > failure.step
+    if failure is not None and failure.cause == Cause.EARLY_EXIT and training.step <= failure.step:
+        return Message("completion.no_progress")
     unseen = settings.resume == "self" and look.observation.checkpoint is None and not settings.foreign_glob
-    if advanced and (_has_saved(look) or (unseen and training.step > 0)):
-        return Verdict(kind=VerdictKind.SAVED, reason=where, cause=Cause.EARLY_EXIT, step=training.step)
-    why = Message("completion.unsaved" if advanced else "completion.no_progress")
-    return _failure(look, training, join([where, why], "comma"))
+    return "" if _has_saved(look) or (unseen and training.step > 0) else Message("completion.unsaved")
 
 
 def _failure(look: Look, training: Training, reason: str) -> Verdict:
@@ -164,21 +164,20 @@ def _reached(look: Look, training: Training) -> int:
     return failure.step if failure.limits.get("step_known", True) and failure.step > training.step else 0
 
 
-def _lacking(look: Look, training: Training) -> str:
-    """Why the training cannot be taken as finished, apart from its total."""
-    if training.finished:
+def _lost_steps(look: Look, training: Training) -> str:
+    """A start that has saved may have gone on to another training, unless its ranks report the same total."""
+    failure, reached = _last_failure(look), _reached(look, training)
+    if failure is None or not reached or training.finished or training.relative:
         return ""
-    if training.abandoned:
-        return Message("completion.abandoned", count=training.abandoned)
-    if training.remote and not training.ranks and not _has_saved(look):
-        return Message("completion.remote")
-    if (reached := _reached(look, training)) and not training.relative and not _has_saved(look):
-        return Message("completion.behind", step=training.step, reached=reached)
-    return ""
+    same = training.exact and training.total == failure.limits.get("total")
+    lost = same or not _has_saved(look)
+    return Message("completion.behind", step=training.step, reached=reached) if lost else ""
 
 
 def _doubt(look: Look, training: Training) -> str:
-    """What may have a harmless reason."""
+    """Why the training may be unfinished."""
+    if training.abandoned and not training.finished:
+        return Message("completion.abandoned", count=training.abandoned)
     total = training.total or (look.history.target_steps if training.step else 0)
     if training.step < total and not training.finished:
         return Message("completion.perhaps_short", step=training.step, total=total)

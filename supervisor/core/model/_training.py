@@ -21,6 +21,7 @@ def training_of(observation: Observation) -> Training | None:
     return replace(
         best,
         finished=best.finished or best.total in ended,
+        out_of_time=any(item.out_of_time for item in nodes),
         live=any(item.live for item in nodes),
         ranks=sum(item.ranks for item in nodes),
         world_size=max(item.world_size for item in nodes),

@@ -117,7 +117,7 @@ def _over(case: Case) -> tuple[Action, ...] | None:
             case.verdict.step,
             end.happened_at or case.now,
             join([caveat, unrepaired(case.history)]),
-            doubtful=CAVEAT in case.verdict.limits,
+            doubtful=bool(case.verdict.limits.get(CAVEAT)),
         )
         told = case.tell(alert)
         reason = join([case.verdict.reason, unrepaired(case.history)])

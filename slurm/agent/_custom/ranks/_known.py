@@ -1,5 +1,7 @@
 """Recognizes a known program by the arguments of its ranks, which needs no hook."""
 
+import contextlib
+import math
 import os
 import signal
 from collections.abc import Callable, Sequence
@@ -34,6 +36,7 @@ class KnownProgram:
         self._program: Program | None = None
         self._likely: tuple[Program, Found] | None = None
         self._due = 0.0
+        self.budget_s = math.inf  # after which it exits with 0, to be started again
 
     def look(self, workers: Sequence[Watched], now: float, *, ended: bool) -> None:
         pids = (one.inner if one.stand_in else one.process for one in workers if one.alive)
@@ -57,6 +60,9 @@ class KnownProgram:
         for program in PROGRAMS:
             if program.on_command_line:
                 found = describe(program, settings.get, directory)._replace(exact=False)
+                if program.budget and program.budget[0] in settings:
+                    with contextlib.suppress(ValueError):
+                        self.budget_s = 60 * float(str(settings[program.budget[0]])) or math.inf
                 if settings.keys() & program.signs:
                     self._take(program, found)
                 elif found.folder:

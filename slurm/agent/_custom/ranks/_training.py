@@ -5,6 +5,7 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
+from ciuic_hook._programs import PROGRAMS
 from ciuic_hook.record import RankRecord
 from contract.protocol._training import Training
 from contract.states import ExitCode, Phase
@@ -14,27 +15,16 @@ from slurm.process_tree import Table
 
 _LONGEST = 1024
 _MOST_RANKS = 4
-_STOPS_EARLY = re.compile(
-    r"early[ _-]?stop(?!\w*['\"]?\s*[=:]\s*\w|\w* counter)|stop\w* early|signaling trainer to stop|早停|提前停止"
-    r"|no improvement.*\bstopping",
-    re.IGNORECASE,
-)
-_INTERRUPTED = re.compile(
-    r"exiting program|(?:time|duration)[ _-]?limit(?![\s:=]*\d(?!.*(?:reached|exceeded)))"
-    r"|wall[ _-]?time (?:limit|reached|exceeded)|preempt|requeu|sig(?:term|usr)",
-    re.IGNORECASE,
-)
-_ERROR = re.compile(r"[a-z]Error\b|\b(?:CUDA|NCCL) error|Exception\b|out of memory")
+_OUT_OF_TIME = re.compile("|".join(program.budget[1] for program in PROGRAMS if program.budget))
 
 
 class LoggedTraining:
-    """The training as its output shows it. Words count only after the last step."""
+    """The training as its output shows it."""
 
     def __init__(self) -> None:
         self.state = Training()
         self._stride = 0  # steps between two lines, by which the last line may fall short of the total
         self._first: int | None = None
-        self._words = ""  # that have told how it ends, since the last step
 
     def take(self, text: str, mark: LogMark | None) -> None:
         before = self.state
@@ -43,25 +33,13 @@ class LoggedTraining:
             and mark.step is not None
             and (mark.step, mark.total or before.total) != (before.step, before.total)
         ):
-            words, self._words = self._words, ""
             self._advance(mark.step, mark)
-            if mark.guessed:  # a bar is drawn once more when it closes, and a message may continue its line
-                self._read_words(words)
-                self._words = ""
-                self._read_words(text[:_LONGEST].partition("]")[2])
         elif mark is not None and mark.finished:
             self.state = replace(before, finished=True)
         elif mark is not None and mark.total > before.total:
-            self.state = replace(before, total=mark.total, certain=not mark.guessed)
-        else:
-            self._read_words(text[:_LONGEST])
-
-    def _read_words(self, text: str) -> None:
-        before = self.state
-        if before.step and _STOPS_EARLY.search(text) and not _ERROR.search(text):
-            self.state, self._words = replace(before, finished=True), text
-        elif 0 < before.step < before.total and not before.certain and _INTERRUPTED.search(text):
-            self.state, self._words = replace(before, certain=True), text
+            self.state = replace(before, total=mark.total)
+        elif _OUT_OF_TIME.search(text[:_LONGEST]):
+            self.state = replace(before, out_of_time=True, finished=0 < before.total <= before.step)
 
     def _advance(self, step: int, mark: LogMark) -> None:
         before = self.state
@@ -73,7 +51,6 @@ class LoggedTraining:
             step=step,
             total=total,
             finished=mark.finished or 0 < total < step + max(1, 0 if mark.guessed else self._stride),
-            certain=not mark.guessed if mark.total else before.certain,
             relative=self._first <= max(1, self._stride),
         )
 
@@ -100,8 +77,9 @@ class TrainingWatch:
             if record is not None and record.confirmed:
                 self._world_size = max(self._world_size, record.world_size)
             if record is not None and record.total:
-                for others in self._by_total.values():  # the same process has gone on to another training
-                    if worker.rank in others and others[worker.rank].worker is worker:
+                for others in self._by_total.values():  # it replaces its process's last one, or a failed one
+                    last = others[worker.rank].worker if worker.rank in others else None
+                    if last is worker or (last and last.exit and last.exit.code):
                         del others[worker.rank]
                 self._by_total.setdefault(record.total, {})[worker.rank] = seen
 
@@ -132,7 +110,7 @@ class TrainingWatch:
         """The training that is least complete."""
         found = [_of_ranks(total, ranks.values()) for total, ranks in self._by_total.items() if ranks]
         if found:
-            return min(reversed(found), key=lambda item: (item.finished, not item.certain))
+            return min(reversed(found), key=lambda item: item.finished)
         logged = self._logged.state
         counted = max((seen.worker.reading.step for seen in self._newest.values()), default=0)
         return logged if logged.total or not counted else replace(logged, step=counted, relative=False)
@@ -161,8 +139,7 @@ def _of_ranks(total: int, ranks: Iterable[_Seen]) -> Training:
         step = max(step, seen.worker.reading.step)
         records += [seen.record] if seen.record else []
     finished = step >= total or any(record.finished for record in records)
-    certain = not all(record.left or record.managed for record in records)
-    return Training(step=step, total=total, finished=finished, certain=certain, exact=True)
+    return Training(step=step, total=total, finished=finished, exact=True)
 
 
 def _left_midway(seen: _Seen) -> bool:

@@ -14,8 +14,9 @@ from supervisor.core.model.observation import CheckpointLook
 from tests.supervisor.core.detect.test_custom_scripts import UNCOUNTED, config, launcher, rank, verdict
 from tests.supervisor.core.make import control, exit_of, seen
 
-SHORT = Training(step=10, total=30, certain=True, exact=True, ranks=1)
+SHORT = Training(step=10, total=30, exact=True, ranks=1)
 SAVED = CheckpointLook(step=10, attempt=1, generation=1, path="c")
+TIMED = "[exiting program after 230.1 minutes] datetime: 2025-03-02 10:12:11"
 STEPPING = Training(live=True, ranks=2, stepping=True)
 
 
@@ -32,15 +33,24 @@ def bar(step):
     return f"train: 33%|#| {step}/30 [00:01<00:02, 9.00it/s]"
 
 
-def test_a_short_training_is_continued_only_from_a_checkpoint_of_this_start():
-    older = replace(SAVED, attempt=0)
-    kinds = [ended(SHORT, checkpoint=checkpoint).kind for checkpoint in (SAVED, older, None)]
-    assert kinds == [VerdictKind.SAVED, VerdictKind.ENDED, VerdictKind.ENDED]
+@pytest.mark.parametrize("training", [SHORT, replace(SHORT, exact=False), replace(SHORT, finished=True)])
+@pytest.mark.parametrize("checkpoint", [SAVED, None])
+def test_an_early_exit_with_0_completes_and_names_its_step(training, checkpoint):
+    found = ended(training, checkpoint=checkpoint)
+    assert (found.kind, "at step 10 of 30" in found.reason) == (VerdictKind.COMPLETED, True)
+    assert found.limits[CAVEAT] is not training.finished
+
+
+def test_a_time_budget_is_continued_only_from_a_checkpoint_of_this_start():
+    older, first = replace(SAVED, attempt=0), Training(out_of_time=True)  # the last rank prints the steps
+    kinds = [ended(first, SHORT, checkpoint=checkpoint).kind for checkpoint in (SAVED, older, None)]
+    assert kinds == [VerdictKind.SAVED, VerdictKind.COMPLETED, VerdictKind.COMPLETED]
+    assert ended(first, replace(SHORT, step=30), checkpoint=SAVED).kind is VerdictKind.COMPLETED
 
 
 def test_late_heartbeats_and_checkpoint_records_are_waited_for():
     stale = ended(Training(), replace(SHORT, live=True), exits_seen_s=1.0)
-    unsaved = ended(SHORT, exits_seen_s=1.0)
+    unsaved = ended(replace(SHORT, out_of_time=True), exits_seen_s=1.0)
     assert not any(item.failed or item.kind is VerdictKind.COMPLETED for item in (stale, unsaved))
 
 
@@ -61,7 +71,8 @@ def test_an_exit_after_a_signal_or_a_pause_is_no_early_stopping(finished):
 def test_ranks_that_were_never_seen_are_no_plain_success():
     partly = ended(Training(step=30, total=30, finished=True, ranks=1, world_size=4))
     assert (partly.kind, "only 1 of its 4 ranks" in partly.reason) == (VerdictKind.COMPLETED, True)
-    assert ended(Training(remote=True)).cause is Cause.EARLY_EXIT
+    for found in (ended(Training(remote=True)), ended(replace(SHORT, abandoned=2))):
+        assert (found.kind, found.limits[CAVEAT]) == (VerdictKind.COMPLETED, True)
 
 
 def standing(idle_s, inactive_s=None, *, training=STEPPING, past=UNCOUNTED, usual=0.1, **monitor):
@@ -94,31 +105,23 @@ def test_a_hooked_loop_is_restarted_when_idle_and_left_alone_while_it_works(foun
 
 
 @pytest.mark.parametrize(
-    ("lines", "finished", "certain"),
+    ("lines", "finished", "out_of_time"),
     [
-        (["iteration 10/ 30 |", "iteration 20/ 30 |"], False, True),
-        (["iteration 10/ 25 |", "iteration 20/ 25 |"], True, True),
-        (["early_stopping_patience: 3", "iteration 10/ 30 |", "early_stopping=False"], False, True),
-        (["iteration 10/ 30 |", "Early stopping triggered"], True, True),
-        (["total steps 30 (warmup 2)", "[titan] - step: 10  loss:  2.0"], False, True),
-        (["Total training steps: 10", "step:10 - train/loss:2.0"], True, True),
-        (["Early stopping is on", "iteration 10/ 30 |"], False, True),
-        (["time limit: 4 h", "train: 33%|#| 10/30 [00:01<00:02, 9.00it/s]"], False, False),
-        (["train: 33%|#| 10/30 [00:01<00:02, 9.00it/s]", "Got SIGTERM, saving"], False, True),
-        ([bar(9), "Training stopped early: CUDA error: an illegal memory access"], False, False),
-        ([bar(9), "No improvement for 3 evaluations, stopping (time limit 3600s)"], True, False),
-        ([bar(9), "Done after 6 s (time limit: 3600 s)"], False, False),
-        ([bar(9), "Time limit 3600 s reached"], False, True),
-        ([bar(9), "Time limit reached", bar(10)], False, True),
-        ([bar(9), bar(10) + "Time limit reached", bar(10)], False, True),
-        ([bar(8), "The time limit is near", bar(9), bar(10)], False, False),
+        (["iteration 10/ 30 |", "iteration 20/ 30 |"], False, False),
+        (["iteration 10/ 25 |", "iteration 20/ 25 |"], True, False),
+        (["Total training steps: 10", "step:10 - train/loss:2.0"], True, False),
+        (["iteration 10/ 30 |", "Early stopping triggered"], False, False),
+        ([bar(9), "Got SIGTERM, saving", "Time limit 3600 s reached"], False, False),
+        (["iteration 10/ 30 |", "[exiting program at iteration 10] datetime: 2025-03-02"], False, False),
+        (["iteration 10/ 25 |", "iteration 20/ 25 |", TIMED], False, True),
+        (["iteration 10/ 30 |", TIMED, "iteration 11/ 30 |"], False, False),
     ],
 )
-def test_the_output_tells_whether_a_training_has_ended(lines, finished, certain):
+def test_the_output_tells_whether_a_training_has_ended(lines, finished, out_of_time):
     progress, training = LogProgress(), LoggedTraining()
     for line in lines:
         training.take(line, progress.read(line))
-    assert (training.state.finished, training.state.certain) == (finished, certain)
+    assert (training.state.finished, training.state.out_of_time) == (finished, out_of_time)
 
 
 def test_the_training_of_32_ranks_fits_a_heartbeat():
