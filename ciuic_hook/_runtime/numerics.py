@@ -1,4 +1,4 @@
-"""Watches loss, gradient norm and weights, and ends a rank whose weights are not finite before it saves them.
+"""Watches loss, gradient norm and weights, and holds a rank whose weights are not finite before it saves them.
 
 Only the weights decide, and a program gets a few steps to repair them. They are checked before every save, around an update with a non-finite loss or norm, and
 otherwise as often as `_SHARE` of the time allows. Results from a GPU arrive later; only a save waits for them.
@@ -16,11 +16,11 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from ciuic_hook import startup
-from ciuic_hook._log import attempt, exit_with_note
-from ciuic_hook._progress import step_on
+from ciuic_hook import lineage, startup
+from ciuic_hook._log import attempt, exit_with_note, note
+from ciuic_hook._progress import StopVote, default_store, step_on
 from ciuic_hook._runtime.readback import Readback, capturing, readable
-from ciuic_hook._runtime.trials import Trials
+from ciuic_hook._runtime.trials import Trials, no_restart_path
 from ciuic_hook._runtime.weights import Weights, is_sharded, step_counter
 from ciuic_hook.lineage import _origin
 from ciuic_hook.record import Source
@@ -35,13 +35,13 @@ _SKIPPED_S = 5.0  # a program may skip the update that would end a step
 _GRACE_STEPS, _GRACE_S = 3, 60.0  # for a program that notices NaN itself, and reloads or gives up a trial
 _FILES = 16
 _PUBLISH_S = 1.0
-_SAVE_WAIT_S, _EXIT_WAIT_S = 600.0, 10.0
+_SAVE_WAIT_S, _EXIT_WAIT_S, _RESTART_WAIT_S = 600.0, 10.0, 60.0
 
 
 class Watch:
     """One per process. Call its methods through `run`.
 
-    `stops`: non-finite weights end the process; with `trials_may_diverge`, only in the run's first trial.
+    `stops`: non-finite weights end the process; with `trials_may_diverge`, only if the agent restarts it.
     `resumed`: the program may have loaded a checkpoint. `training` names the current one, if the hook resumes it.
     `paused`: true while the program lets a training diverge on purpose.
     """
@@ -67,6 +67,8 @@ class Watch:
         self._bad_loss = self._bad_weights = False
         self._spoiled: Weights | None = None  # those that were last found not finite
         self._moved_on = False  # others have been updated since
+        self._goes_on = False  # no restart follows for them
+        self._exiting = False
         self._grace = (0, 0.0)  # the step and the time at which it ends
         self._report: dict[str, Any] = {}
 
@@ -187,7 +189,8 @@ class Watch:
             self._report["files"] = [*earlier, [status.st_size, status.st_mtime_ns]]
             self._publish(now=True)
 
-    def finish(self) -> None:
+    def finish(self, exiting: bool = False) -> None:
+        self._exiting = exiting
         if self._thread:
             self._settle(_EXIT_WAIT_S)
             if self._bad is not None:
@@ -228,7 +231,13 @@ class Watch:
         return bool(self._trials.current if trial is None else trial)
 
     def may_diverge(self) -> bool:
-        return self.trials_may_diverge and self._in_later_trial()
+        """A restart would repeat the trials before a later one."""
+        return self.trials_may_diverge and (self._goes_on or self._exiting or self._in_later_trial())
+
+    def has_diverged(self) -> bool:
+        """Whether the current training's weights are lost for good."""
+        current = self._goes_on and any(item is self._spoiled for _, item in self._watched())
+        return current and self.is_broken()
 
     def _is_fatal(self) -> bool:
         return self.broken and self.stops and not self.may_diverge()
@@ -255,7 +264,8 @@ class Watch:
             self._stop()
 
     def _check_if_due(self, step: int) -> None:
-        if self._checks_wanted or self._is_fatal() or time.monotonic() >= self._check_at:
+        undecided = self.broken and self.stops and not self._goes_on
+        if self._checks_wanted or undecided or time.monotonic() >= self._check_at:
             self._checks_wanted = max(0, self._checks_wanted - 1)
             self._check(step)
 
@@ -322,7 +332,7 @@ class Watch:
             self._report["sharded"] = any(item.sharded for item in self._owners.values())
             if self.broken:  # the program has repaired them, or trains another model
                 self._report.update(abandoned=abandoned, replaced_at=began)
-                self.broken = self._report["ongoing"] = self._report["fatal"] = False
+                self.broken = self._goes_on = self._report["ongoing"] = self._report["fatal"] = False
                 self._bad = None
             self._publish(now=urgent)
             return
@@ -336,6 +346,7 @@ class Watch:
                 training=self.training(),
                 later_trial=self._in_later_trial(),
                 abandoned=False,
+                found_at=began,
             )
             self._grace = (step + _GRACE_STEPS, began + _GRACE_S)
         self._report["fatal"] = self._is_fatal()
@@ -345,12 +356,26 @@ class Watch:
 
     def _stop(self) -> None:
         rank = startup.current()
-        if self._is_fatal() and (rank is not None or not _origin.pid):  # never a rank's helper
+        if self.stops and self.trials_may_diverge:
+            if rank is not None and self._is_fatal():
+                self._await_restart()
+            self._goes_on, self._report["fatal"], self._report["waits"] = True, False, False
+            self._publish(now=True)
+        elif self.stops and (rank is not None or not _origin.pid):  # never a rank's helper
             step = self._report["step"]
             text = "the weights are not finite" + (f" since step {step}" if step else "")
             if rank is not None:
                 rank.page.exception("NumericsError", text)
             exit_with_note(ExitCode.NUMERICS, f"stopping before the next save: {text}")
+
+    def _await_restart(self) -> None:
+        """The agent ends the whole program. If this process exited, its parent could take that for a result."""
+        self._report["waits"] = True
+        self._publish(now=True)
+        refusal = no_restart_path(lineage.directory(), lineage.node())
+        deadline = time.monotonic() + _RESTART_WAIT_S
+        while not os.path.exists(refusal) and time.monotonic() < deadline:
+            time.sleep(0.01)
 
     def _confirm(self) -> bool:
         """Waits for the device. The earlier check may have read memory that another stream was reusing."""
@@ -387,3 +412,25 @@ class Watch:
 
 
 watch = Watch()
+
+
+class Ending:
+    """When a framework is to end a training that has diverged. All ranks create one for each training."""
+
+    _trainings = 0
+
+    def __init__(self) -> None:
+        Ending._trainings += 1
+        start = (os.environ.get(name) for name in ("CIUIC_GENERATION", "TORCHELASTIC_RESTART_COUNT"))
+        self._vote = StopVote("ciuic/diverged/{}/{}/{}".format(*start, Ending._trainings))
+        self._joined = self.agreed = False
+
+    def due(self, step: int, size: int) -> bool:
+        """Call it after every step. True on all `size` ranks at one step, once all have diverged."""
+        self._joined = self._joined or bool(watch.run(watch.has_diverged))
+        if self.agreed or not self._joined or (size > 1 and default_store() is None):
+            return False
+        self.agreed = bool(attempt("ending a diverged training", self._vote.reached, step))
+        if self.agreed:
+            note(f"ending this training at step {step}: its weights are not finite")
+        return self.agreed

@@ -11,7 +11,7 @@ from ciuic_hook import lineage
 from ciuic_hook._runtime.weights import Weights
 from ciuic_hook.record import RankRecord, read_records
 
-MAY_DIVERGE = "trials-may-diverge"  # a file in the mailbox: NaN ends only the first trial
+MAY_DIVERGE = "trials-may-diverge"  # a file in the mailbox: NaN ends a process only for a restart
 
 
 class Trials:
@@ -50,6 +50,11 @@ def has_trained(record: RankRecord) -> bool:
 def trained_path(directory: str, node: str) -> str:
     """The agent creates it before it removes the record of a rank that has trained and exited with 0."""
     return os.path.join(directory, f"{node}-trained")
+
+
+def no_restart_path(directory: str, node: str) -> str:
+    """The agent creates it to answer a rank whose weights are not finite."""
+    return os.path.join(directory, f"{node}-no-restart")
 
 
 def _follows_another_process() -> bool:

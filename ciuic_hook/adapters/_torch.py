@@ -193,7 +193,7 @@ def _at_exit() -> None:
     if activity.counted and (rank := current()) is not None:
         attempt(counting.FEATURE, lambda: rank.update(**activity.counted))
     if not hasattr(sys, "last_value"):  # an exception says more, and may have left the device unusable
-        watch.run(watch.finish)
+        watch.run(watch.finish, True)
 
 
 def _after_fork() -> None:

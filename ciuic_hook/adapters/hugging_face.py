@@ -18,7 +18,7 @@ from ciuic_hook import saving
 from ciuic_hook._log import attempt, note
 from ciuic_hook._progress import TrainerEvents, default_store
 from ciuic_hook._runtime.batches import FEATURE as _BATCHES
-from ciuic_hook._runtime.numerics import watch
+from ciuic_hook._runtime.numerics import Ending, watch
 from ciuic_hook.adapters._state.identity import of_trainer
 from ciuic_hook.adapters._state.trainer import TrainerProgram
 from ciuic_hook.adapters._trainer_loads import SHARD_LOADS, Loads
@@ -143,7 +143,7 @@ class _Listener:
         self.progress, self.handler = progress, handler
         self._request: saving.SaveRequest | None = None
         self._trainer: Any = None
-        self._events = TrainerEvents(progress)
+        self._events, self._ending = TrainerEvents(progress), Ending()
         self._control: Any = None
         self._epoch_began = -1  # at this step, unless the training was to stop already
 
@@ -185,6 +185,8 @@ class _Listener:
         self._control = control
         if event == "on_epoch_begin":
             self._epoch_began = -1 if control.should_training_stop else state.global_step
+        if event == "on_step_end" and self._ending.due(state.global_step, args.world_size):
+            attempt(_FEATURE, _end_training, args, control)
         if self._request and event == "on_step_end":
             due = functools.partial(self._request.due, ends_epoch=bool(state.epoch and not state.epoch % 1))
             attempt(saving.FEATURE, self._events.save_if_due, args, state, control, due)
@@ -200,6 +202,14 @@ class _Listener:
             self.progress.close()
             if self._request is not None:
                 self._request.close()
+
+
+def _end_training(args: Any, control: Any) -> None:
+    """With what follows a last step: the program may read the newest evaluation, or load the newest checkpoint."""
+    control.should_training_stop = True
+    control.should_log |= args.logging_strategy == "steps"
+    control.should_evaluate |= (getattr(args, "eval_strategy", None) or args.evaluation_strategy) == "steps"
+    control.should_save |= args.save_strategy == "steps"
 
 
 class _Call:

@@ -18,7 +18,7 @@ from typing import Any
 from ciuic_hook import saving
 from ciuic_hook._log import attempt
 from ciuic_hook._runtime.batches import FEATURE as _BATCHES
-from ciuic_hook._runtime.numerics import watch
+from ciuic_hook._runtime.numerics import Ending, watch
 from ciuic_hook._runtime.position import random_state, set_random_state
 from ciuic_hook._runtime.snapshots.capture import replaced
 from ciuic_hook.adapters._state.identity import is_search, of_lightning
@@ -69,7 +69,8 @@ class _Listener:
     def __init__(self, progress: Training, trainer: Any) -> None:
         self.progress, self.trainer, self.step = progress, trainer, 0
         self.request: saving.SaveRequest | None = None
-        self.leaving = self.searching = False
+        self.leaving = self.searching = self._has_stepped = False
+        self._ending = Ending()
 
     @classmethod
     def open(cls, trainer: Any) -> _Listener | None:
@@ -91,7 +92,7 @@ class _Listener:
             if self.request is not None:
                 self.request.delay_sigterm_again()
         elif event == "on_train_batch_end":
-            output = arguments[0]
+            output, self._has_stepped = arguments[0], trainer.global_step != self.step
             # Lightning has divided an automatically optimized loss by the number of accumulated batches.
             factor = trainer.accumulate_grad_batches if trainer.lightning_module.automatic_optimization else 1
             self.progress.report_tensor(output.get("loss") if isinstance(output, Mapping) else output, factor)
@@ -105,6 +106,8 @@ class _Listener:
     def after(self, event: str) -> None:
         if not self.searching and event in _PHASES and (phase := _PHASES[event][1]) is not None:
             self.progress.enter(phase)
+        if event == "on_train_batch_end" and self._has_stepped and not self.searching:
+            self.trainer.should_stop |= self._ending.due(self.trainer.global_step, self.trainer.world_size)
 
     def checkpoint_due(self) -> str:
         """Where to save now; empty if not. Never in the middle of accumulated batches, or after the last step."""
@@ -128,6 +131,8 @@ class _Listener:
 
     def close(self) -> None:
         _Listener.active = None
+        if self._ending.agreed:  # older versions would skip this trainer's next fit
+            self.trainer.should_stop = False
         self.progress.close()
         if self.request is not None:
             self.request.close()

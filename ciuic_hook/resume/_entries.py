@@ -23,6 +23,7 @@ PATTERN = "pattern"  # the training and framework of checkpoints that `foreign_g
 ENGINE = "deepspeed"  # the same for a script that drives the DeepSpeed engine itself
 ACCELERATE, DCP = "accelerate", "dcp"  # and for a loop that saves through these
 SETTINGS = "settings"
+DIVERGED = "diverged"  # the reason of a FINISHED whose weights were not finite
 BEFORE_JUMP = "-before-jump"  # after a training's name: the place of the checkpoint that is kept for JUMPED
 JUMPS = "jumps"  # in the run directory: the built-in trainer's JUMPED entries
 _SUFFIX = ".json"
@@ -274,8 +275,28 @@ def doubt_entry(save: Entry, *, resumable: bool = False) -> Entry:
 
 
 def avoided_saves(entries: list[Entry]) -> set[str]:
-    """The checkpoints that a restart passes over for NaN. A trial that may diverge is not trained again."""
-    return {item.save for item in of_kind(entries, Kind.DOUBTED) if not item.source.get("resumable")}
+    """The checkpoints that a restart passes over for NaN.
+
+    A training that went on despite NaN continues from them, unless it has ended as the run's last.
+    """
+    if not (doubts := of_kind(entries, Kind.DOUBTED)):
+        return set()
+    last = _last_training(entries)
+    over = newest(entries, Kind.FINISHED, last) or newest(entries, Kind.LEFT, last)
+    until = {last: over.name} if over else {}
+    followed = max((item.name for item in trusted_saves(entries)), default="")
+    return {
+        item.save
+        for item in doubts
+        if not item.source.get("resumable")
+        or item.name < until.get(item.training, "")
+        or (item.training in OBSERVED and item.name > followed)  # these never tell that they have ended
+    }
+
+
+def _last_training(entries: list[Entry]) -> str:
+    """Their names sort by their first start."""
+    return max((it.training for it in of_kind(entries, Kind.STARTED) if is_resumed(it.framework)), default="")
 
 
 def trusted_saves(entries: list[Entry], training: str | None = None) -> list[Entry]:
@@ -290,9 +311,10 @@ def newest_jumps(entries: list[Entry]) -> list[Entry]:
 
 
 def end_entry(entries: list[Entry], training: str) -> Entry | None:
-    """Its FINISHED entry, unless it has to train again because the program has removed its checkpoint."""
+    """Its FINISHED entry, unless it has to train again: its checkpoint was removed, or it diverged as the last."""
     end, release = newest(entries, Kind.FINISHED, training), newest(entries, Kind.RELEASED, training)
-    return None if end and release and end.name < release.name else end
+    diverged = end and end.reason == DIVERGED and training == _last_training(entries)
+    return None if diverged or (end and release and end.name < release.name) else end
 
 
 def written_folders(entries: list[Entry], training: str) -> set[str]:

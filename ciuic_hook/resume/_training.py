@@ -26,6 +26,7 @@ from ciuic_hook.resume._checking import FEATURE as _CHECKING
 from ciuic_hook.resume._checking import Checker
 from ciuic_hook.resume._claiming import SEARCH, claim
 from ciuic_hook.resume._entries import (
+    DIVERGED,
     Entry,
     Kind,
     end_entry,
@@ -346,7 +347,7 @@ class Training:
     def finished(self, step: int, result: dict[str, Any] | None = None) -> None:
         if self._ranks.first:
             end = self._entry(Kind.FINISHED, self._start.folder, _FINISHED)
-            self._job.report(replace(end, step=step, source=result or {}))
+            self._job.report(replace(end, step=step, source=result or {}, reason=DIVERGED * watch.broken))
             atexit.register(_release, self._job, self._start.training, self._folders)
 
     def left(self) -> None:

@@ -11,7 +11,10 @@ if TYPE_CHECKING:
 _LASTING_STEPS = 10
 NORM, LOSS, WEIGHTS = "norm", "loss", "weights"
 # The last words of a rank that the hook ends, or of a command that the agent gives up.
-FAILURE = re.compile(r"the (weights are|loss is) not finite(?: since step (\d+))?$")
+AT_THE_END = ", and the program has ended"
+FAILURE = re.compile(
+    rf"the (weights|loss)(?: of rank (\d+))? (?:are|is) not finite(?: since step (\d+))?({AT_THE_END})?$"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -19,7 +22,7 @@ class NonFinite:
     """The newest series of steps with such a value, from `step` (0: unknown) on. It stays after the series has ended.
 
     `rank` is None for what the output shows. `checked`: the hook checks the weights. `doubtful`: a checkpoint that is
-    written now may hold NaN. `fatal`: the hook is ending the rank. `abandoned`: the series ended because
+    written now may hold NaN. `fatal`: a restart or a stop may follow. `abandoned`: the series ended because
     another training began. `training`: that of non-finite weights, if the hook resumes it. `later_trial`: an
     independent training came before it.
     """

@@ -43,6 +43,7 @@ class Control:
     `disk_only`: this generation must not resume from a snapshot, and none from before it is written to disk.
     `warm`: the agents may keep the launchers, and restart only the ranks.
     `after_oom`: no snapshots are taken, since they may have caused an out-of-memory kill.
+    `nan_after`: NaN in a custom script earns a restart after this step; at any if it is 0, and never if it is -1.
     `failed_step`, `suspect_step` and `skips`: see `ciuic_hook._runtime.retry.Retry`.
     """
 
@@ -64,6 +65,7 @@ class Control:
     suspect_step: int = 0
     skips: tuple[tuple[Any, ...], ...] = ()
     after_oom: bool = False
+    nan_after: int = 0
 
     @property
     def at(self) -> tuple[int, int]:
@@ -107,6 +109,7 @@ def read_control(run: RunDir) -> Control | None:
             suspect_step=int(value.get("suspect_step", 0)),
             skips=tuple(map(tuple, value.get("skips", ()))),
             after_oom=bool(value.get("after_oom")),
+            nan_after=int(value.get("nan_after", 0)),
         )
     except (KeyError, TypeError, ValueError) as error:
         raise ValueError(f"{run.control}: {type(error).__name__}: {error}") from error

@@ -40,6 +40,7 @@ from supervisor.core.model._snapshot_oom import after_oom
 from supervisor.core.model._snapshots import distrust, retry_steps
 from supervisor.core.model._warm import is_warm
 from supervisor.core.model.actions import _StartCold
+from supervisor.core.policy._non_finite import nan_after
 from supervisor.core.policy.nodes.placement import affordable
 
 _KEPT_COMMANDS = 16
@@ -448,6 +449,7 @@ class ActionExecutor:
             skip_windows=self.history.skip_windows,
             disk_only=bool(distrust(self.history, control.at)),
             after_oom=after_oom(self.history, control.at),
+            nan_after=nan_after(self.history, self.config, control.at),
             warm=is_warm(self.history, self.config, control.at),
             failed_step=failed_step,
             suspect_step=suspect_step,

@@ -8,7 +8,6 @@ from contract.slurm_reasons import never_clears, remedy, setting_of, subject_of
 from contract.states import Cause, JobState, RunState, Source, VerdictKind
 from supervisor.core.alerting.alert import _verifiable, advice
 from supervisor.core.detect import _kills
-from supervisor.core.detect._non_finite import how_to_go_on
 from supervisor.core.messages._batches import batch_line, way_on
 from supervisor.core.messages._labels import label, verdict_label
 from supervisor.core.model._batches import last_failure
@@ -82,12 +81,9 @@ def recommendation(view: RunView, ciuic: str, options: str = "") -> str:
             else label("fix", Cause.SILENCE)
         )
     else:
-        step, cause = _next_step(view, _manual_step(view), ciuic, run), view.history.open_failure
+        step = _next_step(view, _manual_step(view), ciuic, run)
         if code_of(step) == "view.resume" and _awaits_nodes(view.history.reason):
             step = Message("platform.restart_node")
-        if view.state is RunState.FAILED and cause:
-            other = how_to_go_on(cause.verdict, ciuic, run, starts_over=_would_start_over(view))
-            step = join([step, other]) if other else step
         return step
     return Message(code, ciuic=ciuic, run=run)
 

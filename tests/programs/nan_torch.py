@@ -1,6 +1,7 @@
 """Trains for 30 steps and saves every five. In step 13, the last rank meets NaN.
 
-Arguments: trainer, lightning, engine or loop; then options. `once`: only in the first start. `masked`: only the loss is
+Arguments: trainer, lightning, engine or loop; then options. `once`: only in the first start. A file `fixed` prevents it.
+`masked`: only the loss is
 NaN. `silent`: only a weight is, and the loss does not use it. `zero2`, `zero3`: the learning rate is, since ZeRO
 skips an update with such gradients. `sgd`. A loop resumes from `last.pt`.
 """
@@ -14,6 +15,7 @@ import torch
 framework, *options = sys.argv[1:]
 rank, size = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
 fails = rank == size - 1 and ("once" not in options or os.environ["CIUIC_GENERATION"] == "1")
+fails = fails and not Path("fixed").exists()
 stage = next((int(word[-1]) for word in options if word.startswith("zero")), 0)
 ZERO = {"train_micro_batch_size_per_gpu": 4, "zero_optimization": {"stage": stage}}
 if "old" in options:  # transformers 4.37 cannot otherwise load its random state with this torch
@@ -100,7 +102,7 @@ def lightning():
             return torch.optim.AdamW(self.parameters())
 
     saver = pl.callbacks.ModelCheckpoint("out", every_n_train_steps=5)
-    pl.Trainer(accelerator="cpu", max_steps=30, logger=False, callbacks=[saver]).fit(
+    pl.Trainer(accelerator="cpu", devices=size, max_steps=30, logger=False, callbacks=[saver]).fit(
         Module(), torch.utils.data.DataLoader(data, batch_size=4)
     )
 
@@ -139,3 +141,4 @@ def loop():
 torch.manual_seed(0)
 model, data = Regression(), torch.randn(512, 256)
 globals()[framework]()
+Path(f"ended-{rank}").write_text(str(model.step))

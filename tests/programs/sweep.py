@@ -1,10 +1,12 @@
 """Arguments: trainer, lightning, keep or loop; then a learning rate for each trial of 12 steps, with a save every four.
 
 1e30 diverges before the first save. `stages`: all use one model. `deletes`: each removes its folder.
-A gate's phase is the learning rate.
+`children`, `forks`: each trial is a process, and the parent logs its exit code. A gate's phase is the learning rate.
 """
 
+import multiprocessing
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -76,9 +78,8 @@ def loop(model, rate):
     return optimizer
 
 
-framework, *words = sys.argv[1:]
-kept = []
-for word in (word for word in words if word not in {"stages", "deletes"}):
+def trial(word):
+    global network, data
     if not kept or "stages" not in words:
         torch.manual_seed(0)
         network, data = Regression(8, 8), torch.randn(32, 8)
@@ -86,3 +87,23 @@ for word in (word for word in words if word not in {"stages", "deletes"}):
     Path(f"{word}.score").write_text(repr(network(data)["loss"].item()))
     if "deletes" in words:
         shutil.rmtree(f"out/{word}", ignore_errors=True)
+
+
+def in_process(word):
+    if "children" in words:
+        return subprocess.call([sys.executable, __file__, framework, word])
+    child = multiprocessing.get_context("fork").Process(target=trial, args=(word,))
+    child.start()
+    child.join()
+    return child.exitcode
+
+
+framework, *words = sys.argv[1:]
+kept, network, data = [], None, None
+for word in (word for word in words if word[0].isdigit()):
+    if {"children", "forks"} & set(words):
+        code = in_process(word)
+        with Path("codes.score").open("a") as codes:
+            print(word, code, file=codes)
+    else:
+        trial(word)

@@ -20,7 +20,7 @@ from slurm.agent._custom.ranks.output_progress import OutputProgress
 from supervisor.core.detect._non_finite import KEY, SINCE
 from supervisor.core.model.actions import Tell
 from supervisor.core.model.observation import ResumeFacts
-from supervisor.core.policy._non_finite import stop_for_non_finite
+from supervisor.core.policy._non_finite import nan_after, stop_for_non_finite
 from supervisor.view.timeline import story
 from tests.resume.test_keeper import impatient, kept, save, weights  # noqa: F401
 from tests.resume.test_policy import config, running, saved, went
@@ -245,6 +245,8 @@ def test_a_restart_must_get_further(steps, code):
             ]
     stop = stop_for_non_finite(history(*bodies), bodies[-1], config())
     assert (stop and code_of(stop.en.args["what"])) == code
+    after = nan_after(history(*bodies[:-1]), config(), (1, len(steps)))
+    assert (after == 0 or 0 < after < steps[-1]) == (code is None and steps != [0, "saved", 0])
 
 
 def test_the_timeline_does_not_merge_a_step_back_into_a_series_of_checkpoints():
@@ -261,3 +263,13 @@ def test_a_trial_whose_process_is_forgotten_stays_doubtful_until_the_next_one_re
     tracker.take_records([RankRecord(2, 2, 0, 0, 1, "", numerics={"finite_at": 5.0})])
     assert tracker.finiteness([]) == Finiteness(finite_at=5.0, abandoned_at=5.0)
     assert tracker.finding.abandoned
+
+
+@pytest.mark.parametrize(("finite_at", "fails"), [(1.0, True), (3.0, False)])
+@pytest.mark.parametrize("code", [None, 0, 1])
+def test_the_last_training_decides_however_the_diverged_ranks_ended(finite_at, fails, code):
+    tracker, report = NumericsTracker(), {"what": "weights", "ongoing": True, "found_at": 2.0}
+    diverged = [RankRecord(rank, 5, rank, rank, 2, "", numerics=report, exit_code=code) for rank in (0, 1)]
+    tracker.take_records([*diverged, RankRecord(2, 4, 0, 0, 1, "", numerics={"finite_at": finite_at})])
+    assert not tracker.failure(finished=False)
+    assert bool(tracker.failure(finished=True)) == fails

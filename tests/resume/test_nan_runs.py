@@ -103,6 +103,8 @@ def is_finite(path):
         ("trainer", "", "checkpoint-10"),
         pytest.param("trainer ranks", "", "checkpoint-10", marks=slow),
         pytest.param("trainer old", "", "checkpoint-10", marks=slow),
+        pytest.param("lightning ranks", "", "*step=10.ckpt", marks=slow),
+        pytest.param("trainer zero2 ranks", "", "checkpoint-10", marks=slow),
         pytest.param("lightning", "", "*step=10.ckpt", marks=slow),
         pytest.param("engine zero2 ranks", SELF, "last", marks=slow),
         pytest.param("engine zero3 ranks", SELF, "last", marks=slow),
@@ -122,7 +124,26 @@ def test_nan_that_recurs_fails_the_run_and_names_its_step_and_the_kept_checkpoin
         assert str(kept.parent) in text.partition("the last finite checkpoint")[2]
     assert not any(item.nodes for item in run.run.events(ev.Judged))
     assert not any("Training continues" in text for text in run.alerts)
-    assert not list(run.project.rglob("*15*"))
+    ends = [int(path.read_text()) for path in run.project.glob("ended-*")]
+    assert ends == ends[:1] * (2 if "ranks" in arguments else 1)
+    assert (ends[0] < 20) == arguments.startswith(("trainer", "lightning"))
+
+
+@slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("arguments", "settings"),
+    [("trainer", ""), ("lightning", ""), ("engine zero2 ranks", SELF), ("loop", IN_PLACE)],
+)
+def test_a_run_that_ended_in_nan_is_resumed_from_its_last_finite_checkpoint(training, arguments, settings):
+    run = training(arguments, settings)
+    run.ends("failed")
+    (run.project / "fixed").touch()
+    run.harness.ciuic("resume", run.run.id)
+    wait_for(lambda: len(run.starts) == 3, seconds=200, what="the third start")
+    assert "NaN" not in run.ends("completed").reason
+    assert run.starts == [0, 10, 10]
+    assert (run.project / "ended-0").read_text() == "30"
 
 
 @slow
@@ -176,7 +197,7 @@ def test_stop_ends_the_run_at_the_first_nan(training):
     [
         ("--format bar", [NUMBERED]),
         pytest.param("--format trainer", [NUMBERED], marks=slow),
-        pytest.param("--steps 4000", [NUMBERED], marks=slow),
+        pytest.param("--steps 300", [NUMBERED], marks=slow),
         pytest.param(
             "--name last.json",
             [IN_PLACE, r"monitor.log_pattern = 'iter (?P<step>\d+): loss (?P<loss>[\d.]+)'"],
@@ -184,16 +205,19 @@ def test_stop_ends_the_run_at_the_first_nan(training):
         ),
     ],
 )
-def test_a_program_that_only_logs_nan_goes_back_behind_its_rotated_checkpoints(logging, arguments, settings):
+def test_a_program_that_only_logs_nan_fails_at_its_end_and_keeps_a_rotated_checkpoint(
+    logging, arguments, settings
+):
     run = logging(arguments, *settings)
-    assert "came back at step 18" in run.ends("failed").reason
-    assert run.starts == [0, 15]
+    assert "NaN or Inf at step 18" in run.ends("failed").reason
+    assert run.starts == ([0, 15] if "--steps" in arguments else [0])  # no restart follows the program's end
+    assert "--steps" not in arguments or (run.project / "step-300.json").exists()
     (kept,) = run.kept("step-15.json") or [path for path in run.kept("last.json") if "15" in path.read_text()]
     assert json.loads(kept.read_text()) == {"step": 15, "weight": 1.0}
     assert str(kept) in run.alerts[-1]
     assert str(kept) in run.show("checkpoints")
-    assert re.search(SHOWN, run.show("status")) or "4000" in arguments  # an unknown format gives no curve
-    assert "4000" not in arguments or any("later checkpoints" in text for text in run.alerts)
+    assert re.search(SHOWN, run.show("status")) or "300" in arguments  # an unknown format gives no curve
+    assert "300" not in arguments or any("later checkpoints" in text for text in run.alerts)
 
 
 @slow
@@ -218,8 +242,8 @@ def test_a_logged_loss_that_recovers_is_only_a_warning(logging):
 
 @slow
 @pytest.mark.timeout(900)
-def test_a_program_that_cannot_resume_is_told_why_it_was_ended(training):
-    run = training("loop", 'checkpoint.without_resume = "stop"')
-    run.ends("failed")
+def test_a_program_that_cannot_resume_runs_to_its_end_and_fails(training):
+    run = training("loop")
+    assert "its last training diverged" in run.ends("failed").reason
+    assert (run.starts, (run.project / "ended-0").read_text()) == ([0], "30")
     assert "stopped: NaN" in run.alerts[-1]
-    assert "numerics.on_nan=alert" in run.alerts[-1]

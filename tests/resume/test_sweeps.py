@@ -1,6 +1,5 @@
 """Sweeps in which a trial diverges, compared with the same program without ciuic."""
 
-import re
 import shlex
 import sys
 
@@ -17,7 +16,11 @@ def start(harness, arguments, *settings):
     harness.add("sweep.py")
     command = [sys.executable, "train.py", *arguments.split()]
     if command[2] == "shell":
-        command = ["bash", "-ec", "; ".join(shlex.join([*command[:2], "loop", rate]) for rate in command[3:])]
+        command = [
+            "bash",
+            "-ec",
+            "; ".join(shlex.join([*command[:2], command[3], rate]) for rate in command[4:]),
+        ]
     run = harness.run(*command, settings=settings)
     harness.supervise()
     return run, command
@@ -36,21 +39,53 @@ def assert_same_scores(harness, command):
     assert ours["1e30.score"] == "nan"
 
 
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    "arguments",
+    ("arguments", "starts"),
     [
-        "loop 0.01 1e30 0.03",
-        pytest.param("shell 0.01 1e30 0.03", marks=slow),
-        *(pytest.param(f"{name} 0.01 1e30", marks=slow) for name in ("loop", "trainer", "lightning")),
+        ("loop 1e30 0.01 1e31 0.03", 1),
+        *(
+            pytest.param(*case, marks=slow)
+            for case in [
+                ("trainer 1e30 0.01 1e31 0.03", 2),
+                ("lightning 1e30 1e31 0.03", 2),
+                ("keep 1e30 0.03", 2),
+                ("trainer 0.01 1e30 0.03", 1),
+                ("shell loop 0.01 1e30 0.03", 1),
+                ("shell loop 1e30 0.03", 1),
+                ("shell trainer 1e30 0.03", 2),
+                ("keep children 1e30 1e31 0.03", 2),
+                ("loop forks 1e30 0.03", 1),
+            ]
+        ),
     ],
 )
-def test_a_later_trial_that_diverges_only_alerts(harness, arguments):
+def test_a_sweep_goes_on_after_a_trial_that_diverges(harness, arguments, starts):
     run, command = start(harness, arguments)
-    run.wait_for_end()
-    assert run.history().at == (1, 1)
+    history = run.wait_for_end()
+    assert history.at == (1, starts)
     assert "the weights of rank 0 became NaN or Inf at step" in alerts(run)
-    assert ("began another" in run.history().reason) == arguments.endswith("0.03")
+    assert "began another" in history.reason
     assert "out/0.01" not in alerts(run)
+    assert_same_scores(harness, command)
+
+
+@slow
+@pytest.mark.parametrize("framework", ["loop", "trainer", "lightning", "shell loop", "loop forks"])
+def test_a_sweep_whose_last_trial_diverges_writes_its_results_and_fails(harness, framework):
+    run, command = start(harness, f"{framework} 0.01 1e30")
+    history = run.wait_for_end("failed")
+    assert history.at == (1, 1)
+    assert "its last training diverged: the weights of rank 0 became NaN or Inf at step" in history.reason
+    assert "out/0.01" not in alerts(run)
+    assert_same_scores(harness, command)
+
+
+@slow
+@pytest.mark.parametrize("setting", ["supervisor.max_failures=1", "supervisor.rules.nan.retry=never"])
+def test_no_program_is_ended_for_a_restart_that_the_limits_forbid(harness, setting):
+    run, command = start(harness, "keep 1e30 0.03", setting)
+    assert run.wait_for_end().at == (1, 1)
     assert_same_scores(harness, command)
 
 
@@ -75,12 +110,11 @@ def test_the_next_trial_has_checkpoints_and_snapshots_and_survives_a_kill(harnes
 @slow
 @pytest.mark.parametrize("framework", ["trainer", "lightning"])
 def test_a_diverged_trial_is_still_a_later_one_after_a_restart(harness, framework):
-    gate = harness.gate(7, "1e30")
+    gate = harness.gate(2, "1e30")
     run, _ = start(harness, f"{framework} 0.01 1e30")
     run.wait_at(gate)
     gate.kill()
-    run.wait_for_end()
-    assert run.history().at == (1, 2)
+    assert run.wait_for_end("failed").at == (1, 2)
 
 
 @slow
@@ -95,20 +129,6 @@ def test_stop_and_a_later_stage_fail_without_naming_another_trainings_checkpoint
     run.wait_for_end("failed")
     assert run.history().at == (1, starts)
     assert "no finite checkpoint is known" in run.history().reason
-
-
-@slow
-@pytest.mark.parametrize("framework", ["trainer", "loop"])
-def test_after_a_first_trial_diverges_the_advised_command_completes_the_sweep(harness, framework):
-    run, command = start(harness, f"{framework} 1e30 0.03")
-    run.wait_for_end("failed")
-    advised = re.search(r"as in a sweep: ciuic (.*)", alerts(run))[1]
-    status = " ".join(harness.ciuic("status", run.id).stdout.split())
-    assert re.sub(r" --root \S+", "", advised) in status.partition("Next:")[2]
-    harness.ciuic(*shlex.split(advised))
-    run.settle()
-    run.wait_for_end()
-    assert_same_scores(harness, command)
 
 
 @slow

@@ -13,7 +13,6 @@ from contract.messages import Message, join
 from contract.messages.compose import aside, bilingual, without
 from contract.states import Cause, RunState, VerdictKind
 from supervisor.core.alerting.alert import _verifiable, advice, build_alert, description
-from supervisor.core.detect._non_finite import how_to_go_on
 from supervisor.core.detect.causes import _telling
 from supervisor.core.detect.divergence import jumped_window
 from supervisor.core.detect.evidence import order_for
@@ -143,7 +142,6 @@ def stopped(history: History, config: RunConfig, failure: Judged, stop: Stop, sa
             batch_line(failure),
             _last_line(failure),
             Message("alert.stopped", reason=bilingual(without(stop.en, {failure.reason}), stop.zh)),
-            _despite_nan(history, config, failure, starts_over=False),
             way_on(history, failure, "ciuic", _run_arguments(history, config)),
             saved,
             Message("alert.fix", fix=_fix(config, failure)),
@@ -376,10 +374,6 @@ def _evidence(history: History, config: RunConfig, failure: Judged) -> str:
 
 def _attempt_directory(history: History, config: RunConfig, attempt: int) -> AttemptDir:
     return RunDir(path=Path(history.moved_to or Path(config.run.root, history.run))).attempt(attempt)
-
-
-def _despite_nan(history: History, config: RunConfig, failure: Judged, *, starts_over: bool) -> str:
-    return how_to_go_on(failure, "ciuic", _run_arguments(history, config), starts_over=starts_over)
 
 
 def _run_arguments(history: History, config: RunConfig) -> str:

@@ -11,7 +11,7 @@ from contract.journaling._events import AlertQueued, Judged
 from contract.journaling.history import History
 from contract.messages import Message
 from supervisor.core.alerting.alert import build_alert, description
-from supervisor.core.alerting.failures import _despite_nan, _fix, location
+from supervisor.core.alerting.failures import _fix, location
 from supervisor.core.detect._non_finite import KEY
 from supervisor.core.messages._labels import cause_label
 from supervisor.core.messages.truncate import one_line
@@ -96,7 +96,6 @@ def not_restarted(
     ]
     lines = [
         description(failure),
-        _despite_nan(history, config, failure, starts_over=not harmless),
         finite if KEY in failure.limits else "",
         Message("alert.fix", fix=_fix(config, failure))
         if harmless or failure.signature or KEY in failure.limits

@@ -2,10 +2,9 @@
 
 from dataclasses import replace
 
-from contract.journaling._events import Judged
 from contract.journaling.history import History, Notice
 from contract.messages import Message, join
-from contract.protocol._non_finite import FAILURE, LOSS, WEIGHTS, NonFinite
+from contract.protocol._non_finite import AT_THE_END, FAILURE, WEIGHTS, NonFinite
 from contract.states import Cause, ExitCode, VerdictKind
 from supervisor.core.detect.causes import End
 from supervisor.core.model._context import Look, is_training
@@ -14,6 +13,7 @@ from supervisor.core.model.verdict import Verdict
 
 KEY = "non_finite"  # in a verdict's limits: what is not finite
 SINCE = "since"  # and from which step on; 0: unknown
+ENDED = "program_ended"  # and that the program has run to its end
 
 
 def finding_in(observation: Observation) -> NonFinite | None:
@@ -52,10 +52,16 @@ def advice_for(found: NonFinite) -> str:
     return "numerics.fix_lasting" if found.lasts else "numerics.fix_warning"
 
 
-def how_to_go_on(failure: Judged, ciuic: str, run: str, *, starts_over: bool) -> str:
-    """The command after a stop for NaN, else "". A sweep's first trial cannot be told from a single training."""
-    code = "numerics.start_over" if starts_over else "numerics.go_on"
-    return Message(code, ciuic=ciuic, run=run) if KEY in failure.limits else ""
+def awaits_other_nodes(look: Look, failed: list[End]) -> bool:
+    """Whether the program has ended with NaN on some nodes, and may still be writing its results on others."""
+    if not all(item.exception_text.endswith(AT_THE_END) for item in failed):
+        return False
+    nodes = {item.node for item in failed}
+    return any(
+        worker.exit_code is None and (worker.stand_in or not look.launched)
+        for seen, worker in look.observation.workers
+        if seen.node not in nodes and look.is_fresh(seen)
+    )
 
 
 def has_passed(history: History, observation: Observation) -> bool:
@@ -78,8 +84,10 @@ def explained(verdict: Verdict, end: End) -> Verdict:
     found = next(filter(None, map(FAILURE.search, texts)), None)
     if found is None:
         return verdict
-    what, step = WEIGHTS if found[1].startswith(WEIGHTS) else LOSS, int(found[2] or 0)
-    reason = _not_finite(what, step, None if end.stand_in else end.rank, ongoing=True)
+    what, step = found[1], int(found[3] or 0)
+    rank = int(found[2]) if found[2] else None if end.stand_in else end.rank
+    reason = _not_finite(what, step, rank, ongoing=True)
+    limits = {KEY: what, SINCE: step, ENDED: bool(found[4]), "step_known": bool(step) or verdict.step > 0}
     return replace(
         verdict,
         reason=reason if what == WEIGHTS else join([reason, Message("numerics.presumed")]),
@@ -88,7 +96,7 @@ def explained(verdict: Verdict, end: End) -> Verdict:
         nodes=(),
         signature="",
         lines=(),
-        limits={**verdict.limits, KEY: what, SINCE: step, "step_known": bool(step) or verdict.step > 0},
+        limits={**verdict.limits, **limits},
     )
 
 

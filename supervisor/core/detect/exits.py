@@ -10,7 +10,7 @@ from contract.protocol.heartbeat import WorkerBeat
 from contract.states import Cause, ExitCode, JobState, Phase, Source, VerdictKind
 from supervisor.core.detect._completion import checked
 from supervisor.core.detect._integrity import with_evidence
-from supervisor.core.detect._non_finite import explained
+from supervisor.core.detect._non_finite import awaits_other_nodes, explained
 from supervisor.core.detect.causes import End, explain, explain_roughly, from_outside
 from supervisor.core.detect.interruptions import job_terminated, why_saved
 from supervisor.core.detect.slurm_output import explain_job
@@ -227,7 +227,7 @@ def _unsettled(look: Look, failed: list[End]) -> bool:
         for item in failed
     ):
         return True
-    if _heartbeat_due(look, failed):
+    if _heartbeat_due(look, failed) or awaits_other_nodes(look, failed):
         return True
     # A launcher ends its own ranks with SIGTERM when it loses the node that holds the rendezvous.
     joined = executor_of(look.config.job).nodes_join

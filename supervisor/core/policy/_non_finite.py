@@ -1,15 +1,18 @@
 """The answer to NaN and infinity in a custom script. Its data cannot be skipped, so a restart must get further."""
 
+from dataclasses import replace
+
 from contract.config import RunConfig
 from contract.journaling._events import Judged
-from contract.journaling.history import History, Notice
+from contract.journaling.history import Failure, History, Notice
 from contract.messages import Message
 from contract.states import Cause, VerdictKind
 from supervisor.core.alerting.alert import build_alert
-from supervisor.core.detect._non_finite import KEY, SINCE, advice_for, describe, finding_in, notice_in
+from supervisor.core.detect._non_finite import ENDED, KEY, SINCE, advice_for, describe, finding_in, notice_in
 from supervisor.core.messages._labels import label
 from supervisor.core.model.actions import Action
 from supervisor.core.model.verdict import Stop
+from supervisor.core.policy.budget import stop_reason
 from supervisor.core.policy.case import Case
 
 
@@ -17,15 +20,42 @@ def stop_for_non_finite(history: History, failure: Judged, config: RunConfig) ->
     """None if the run restarts from its last finite checkpoint."""
     if config.numerics.on_nan == "stop":
         return Stop.of(Message("policy.nan_stop"), failure.reason)
+    ended = Stop.of(Message("numerics.ended"), failure.reason) if failure.limits.get(ENDED) else None
+    return _futile(history, failure, config) or ended or stop_reason(history, failure, config.supervisor)
+
+
+def nan_after(history: History, config: RunConfig, at: tuple[int, int]) -> int:
+    """`Control.nan_after` for the generation `at`: its agents end a program only for a restart that will follow."""
+    after = max((item.limits[SINCE] + 1 for item in _earlier(history, at)), default=0)
+    failure = Judged(
+        attempt=at[0],
+        generation=at[1],
+        verdict=VerdictKind.CRASHED,
+        cause=Cause.NAN,
+        reason="",
+        step=after + 1,
+        signature="",
+        limits={SINCE: after + 1},
+    )
+    failed = replace(history, failures=(*history.failures, Failure(at=0.0, verdict=failure)))
+    return -1 if stop_for_non_finite(failed, failure, config) else 0 if _always(config) else after
+
+
+def _always(config: RunConfig) -> bool:
     rule = config.supervisor.rules.get(Cause.NAN)
-    if rule is not None and rule.retry == "always":
-        return None
-    at, step = (failure.attempt, failure.generation), failure.limits[SINCE]
-    unsaved = {(item.verdict.attempt, item.verdict.generation) for item in history.failures}
+    return rule is not None and rule.retry == "always"
+
+
+def _earlier(history: History, at: tuple[int, int]) -> list[Judged]:
     failures = (item.failure for attempt in history.attempts for item in attempt.generations)
-    earlier = [
-        item for item in failures if item and KEY in item.limits and (item.attempt, item.generation) < at
-    ]
+    return [item for item in failures if item and KEY in item.limits and (item.attempt, item.generation) < at]
+
+
+def _futile(history: History, failure: Judged, config: RunConfig) -> Stop | None:
+    if _always(config):
+        return None
+    step, earlier = failure.limits[SINCE], _earlier(history, (failure.attempt, failure.generation))
+    unsaved = {(item.verdict.attempt, item.verdict.generation) for item in history.failures}
     tries = 1
     for other in reversed(earlier):
         before, no_progress = other.limits[SINCE], (other.attempt, other.generation) in unsaved

@@ -30,7 +30,7 @@ def stop_or_go(history: History, failure: Judged, config: RunConfig) -> Stop | N
         return None  # it says nothing about the full size, a cold start or the disk; the failure before it has counted
     policy = config.supervisor
     if KEY in failure.limits:
-        return stop_for_non_finite(history, failure, config) or stop_reason(history, failure, policy)
+        return stop_for_non_finite(history, failure, config)
     if failure.verdict == VerdictKind.DIVERGED:
         rule = rule_for(Cause(failure.cause), config)
         if rule == "stop":

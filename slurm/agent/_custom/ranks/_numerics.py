@@ -3,12 +3,26 @@
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from itertools import product
 
 from ciuic_hook.record import RankRecord
-from contract.protocol._non_finite import LOSS, NORM, WEIGHTS, NonFinite
+from ciuic_hook.resume._entries import Entry, Kind, described_program, is_resumed, newest
+from contract.config import RunConfig
+from contract.protocol._non_finite import AT_THE_END, LOSS, NORM, WEIGHTS, NonFinite
 from slurm.agent._custom.checkpoints._trust import Finiteness
 
 _LASTING_STEPS = 100  # no series of masked batches or overflows is this long
+
+
+def can_go_back(entries: list[Entry], config: RunConfig) -> bool:
+    """Whether the program is known to have a resume method."""
+    start, program = newest(entries, Kind.STARTED), described_program(entries)
+    return bool(
+        config.checkpoint.resume == "self"
+        or (program and program.resumes)
+        or (start and is_resumed(start.framework) and not start.reason)
+        or (config.checkpoint.resume_args and newest(entries, Kind.SAVED) and not (start and start.reason))
+    )
 
 
 class NumericsTracker:
@@ -17,7 +31,8 @@ class NumericsTracker:
     def __init__(self) -> None:
         self.watched = False
         self._hooked: NonFinite | None = None
-        self._diverged: dict[int, RankRecord] = {}  # by rank: the last process to exit with 0 despite NaN
+        self._diverged: dict[int, RankRecord] = {}  # by rank: the last process to end with NaN
+        self._records: Sequence[RankRecord] = ()
         self._checks = Finiteness()
         self._seen: NonFinite | None = None  # in the losses
         self._finite_at: float | None = None
@@ -31,8 +46,10 @@ class NumericsTracker:
         self._bad_from = 0
         self._abandoned_at: float | None = None
 
-    def take_records(self, records: Sequence[RankRecord]) -> None:
-        reports = [(record.rank, record.numerics) for record in self._with_abandoned(records)]
+    def take_records(self, records: Sequence[RankRecord], *, ended: bool = False) -> None:
+        """`ended`: the program has, whatever its records say."""
+        self._records = records
+        reports = [(record.rank, record.numerics) for record in self._with_abandoned(records, ended=ended)]
         self.watched = any(record.numerics for record in records) if records else self.watched
         if not reports:
             return
@@ -59,22 +76,23 @@ class NumericsTracker:
             finite_at=min(shards, default=max(times)), files=files, abandoned_at=replaced
         )
 
-    def _with_abandoned(self, records: Sequence[RankRecord]) -> list[RankRecord]:
-        """Those with a report. A trial that ended in NaN is abandoned once a later process of its rank reports."""
+    def _with_abandoned(self, records: Sequence[RankRecord], *, ended: bool) -> list[RankRecord]:
+        """Those with a report. A trial that ended in NaN is abandoned once another process has finite weights."""
         others = []
         for record in records:
             report, known = record.numerics, self._diverged.get(record.rank)
-            if record.exit_code == 0 and report.get("what") == WEIGHTS and report["ongoing"]:
-                if known is None or known.started < record.started:
+            over = ended or record.exit_code is not None
+            if over and report.get("what") == WEIGHTS and report["ongoing"]:
+                if known is None or known.numerics.get("found_at", 0.0) < report.get("found_at", 0.0):
                     self._diverged[record.rank] = record
             elif report:
                 others.append(record)
-        for record in others:
-            known = self._diverged.get(record.rank)
-            if known is not None and known.numerics["ongoing"] and known.started < record.started:
-                at = record.numerics.get("finite_at", 0.0)
-                over = {**known.numerics, "ongoing": False, "abandoned": True, "replaced_at": at}
-                self._diverged[record.rank] = replace(known, numerics=over)
+        for record, known in product(others, list(self._diverged.values())):
+            at, report = record.numerics.get("finite_at", 0.0), known.numerics
+            follows = known.rank == record.rank or known.rank >= record.world_size
+            if follows and report["ongoing"] and report.get("found_at", 0.0) < at:
+                report = {**report, "ongoing": False, "abandoned": True, "replaced_at": at}
+                self._diverged[known.rank] = replace(known, numerics=report)
         return [*others, *self._diverged.values()]
 
     def take(self, step: int, loss: float | None, norm: float | None, now: float, *, source: str) -> None:
@@ -136,12 +154,16 @@ class NumericsTracker:
         return replace(self._checks if self.watched else known, doubtful=doubtful)
 
     def failure(self, *, finished: bool) -> str:
-        """Why weights that cannot be checked are taken for lost, or "". A single report never suffices."""
-        seen = self._seen
-        if seen is None or not seen.doubtful or seen.what != LOSS:
+        """Why the weights are taken for lost, or "". Where they cannot be checked, a single report never suffices."""
+        if finished:
+            self.take_records(self._records, ended=True)
+        hooked, seen = self._hooked, self._seen
+        waits = any(item.numerics.get("waits") and item.exit_code is None for item in self._records)
+        limit = max(1, self._gap) if finished and not self._guessed else max(_LASTING_STEPS, 2 * self._gap)
+        if hooked and hooked.doubtful and (finished or waits):
+            text, step = f"the weights of rank {hooked.rank} are not finite", hooked.step
+        elif seen and seen.doubtful and seen.what == LOSS and seen.count > limit:
+            text, step = "the loss is not finite", seen.step
+        else:
             return ""
-        if seen.count <= (
-            max(1, self._gap) if finished and not self._guessed else max(_LASTING_STEPS, 2 * self._gap)
-        ):
-            return ""
-        return "the loss is not finite" + (f" since step {seen.step}" if seen.step else "")
+        return text + f" since step {step}" * bool(step) + AT_THE_END * finished

@@ -5,9 +5,13 @@ import time
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
+from ciuic_hook._runtime.trials import no_restart_path
 from ciuic_hook.record import RankRecord, read_records
+from ciuic_hook.resume._entries import EntryReader, mailbox
 from contract.config import RunConfig
+from contract.layout import RunDir
 from contract.masking import mask_lines
 from contract.messages import Message
 from contract.protocol._non_finite import alerts_only
@@ -15,7 +19,8 @@ from contract.protocol._training import Training
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import Beat
 from contract.states import ExitCode, Source
-from slurm.agent._custom.ranks._numerics import NumericsTracker
+from slurm.agent._custom.checkpoints.ledger import Ledger
+from slurm.agent._custom.ranks._numerics import NumericsTracker, can_go_back
 from slurm.agent._custom.ranks._training import LoggedTraining, RemoteWork, TrainingWatch
 from slurm.agent._custom.ranks.causes import UNSAVED, WELL, Settled, settle, wrapped_code
 from slurm.agent._custom.ranks.command_exit import CommandExit, Judgement, peer_codes
@@ -84,7 +89,7 @@ class ScriptWatch:
         once = config.job.launch_mode == "once"
         self.tracker = RankTracker(self._transcript, launch.pages, launch.node, None)
         self._command_exit = CommandExit(self._transcript, self.tracker, batch, launch, once=once)
-        self.numerics, self._stops_on_nan = NumericsTracker(), not alerts_only(config)
+        self.numerics, self._config, self._despite_nan = NumericsTracker(), config, False
         self._output = OutputProgress(config.monitor.log_pattern, now, self.numerics)
         self._group, self._launch, self._batch, self._started_at = group, launch, batch, now
         self._environments: dict[int, Mapping[str, str]] = {}  # by local rank, like the next two
@@ -218,8 +223,8 @@ class ScriptWatch:
         elif self.state.outcome is None:
             self._take_rank_exits(now)
             self._take_command_exit(now)
-        finished = not self.launched and any(item.code == ExitCode.FINISHED for item in self.exits)
-        self._fail_on_nan(now, finished=finished)
+        finished = sum(item.code == ExitCode.FINISHED for item in self.exits) == len(self.commands) > 0
+        self._fail_on_nan(now, finished=finished and not self.launched)
         news |= self.state.outcome is None and bool(self._follow_training(now))
         return news or before != [worker.pid for worker in self.workers]
 
@@ -403,14 +408,31 @@ class ScriptWatch:
     # -- exits -------------------------------------------------------------------------------------------------
 
     def _fail_on_nan(self, now: float, *, finished: bool) -> bool:
-        """In place of the hook, where that does not see the weights. The supervisor ends the processes."""
-        text = self.numerics.failure(finished=finished) if self._stops_on_nan else ""
-        if not text or not self.state.judges_numerics:
+        """While the program works, only for a restart or under `stop`. The supervisor ends the processes."""
+        if alerts_only(self._config) or self.state.failed or (self._despite_nan and not finished):
+            return False
+        if not (text := self.numerics.failure(finished=finished)):
+            return False
+        wanted = finished or self._config.numerics.on_nan == "stop" or self._restarts_after_nan()
+        if not (wanted and self.state.judges_numerics):
+            self._despite_nan = True
+            with contained("NaN reports"):
+                Path(no_restart_path(str(self._launch.pages), self._launch.node)).touch()
             return False
         found = self._command_exit.record(ExitCode.NUMERICS, now)
         self.exits.append(replace(found, exception_type="NumericsError", exception_text=text))
         self.apply(Event.NON_FINITE)
         return True
+
+    @contained("NaN reports")
+    def _restarts_after_nan(self) -> bool:
+        launch, found = self._launch, self.numerics.finding
+        after = launch.control.nan_after if launch.control else -1
+        if found is None or not (after == 0 or 0 < after < found.step):
+            return False
+        unrelayed = EntryReader(mailbox(str(launch.pages.parent), launch.node)).read()
+        entries = [*Ledger(RunDir(path=launch.run_dir)).read(), *unrelayed]
+        return can_go_back(sorted(entries, key=lambda item: item.name), self._config)
 
     def _take_held_exit(self, worker: Worker, now: float) -> None:
         """A command that is its rank's keeper stays alive after the rank has failed."""
