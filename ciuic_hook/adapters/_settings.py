@@ -87,6 +87,7 @@ def _write(found: Found) -> None:
     from ciuic_hook.resume import _entries as entries
 
     mailbox = entries.mailbox(os.path.dirname(lineage.directory()), lineage.node())
-    if os.environ.get("RANK", os.environ.get("SLURM_PROCID", "0")) == "0" and os.path.isdir(mailbox):
+    task = os.environ.get("SLURM_PROCID", "0") if lineage.below_srun() else "0"  # not an enclosing job's
+    if os.environ.get("RANK", task) == "0" and os.path.isdir(mailbox):
         at = int(os.environ["CIUIC_ATTEMPT"]), int(os.environ["CIUIC_GENERATION"])
         entries.write_entry(mailbox, entries.Entry(entries.Kind.PROGRAM, *at, source=found._asdict()))

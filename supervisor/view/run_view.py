@@ -37,6 +37,7 @@ from supervisor.core.model.signals import signal_of, witnesses
 from supervisor.core.model.status import idle_s, left_s, since_of
 from supervisor.core.model.verdict import HALTED, Verdict
 from supervisor.core.policy.commands.requests import newest_checkpoint
+from supervisor.core.policy.guards import waits_for_variables
 from supervisor.core.policy.resuming import resume_method
 from supervisor.view.effective_state import _unrecorded, snapshot, with_failure
 from supervisor.view.load import Reading
@@ -77,7 +78,9 @@ class RunView:
     @property
     def reason(self) -> str:
         """What ended the run or caused its recovery; otherwise the current verdict."""
-        caused = self.state.final or self.state is RunState.RECOVERING
+        caused = self.state.final or (
+            self.state is RunState.RECOVERING and not waits_for_variables(self.history)
+        )
         reason = (self.history.reason if caused else "") or self.verdict.reason
         if not (self.config and isinstance(reason, Message) and reason.code == "join.clauses"):
             return reason

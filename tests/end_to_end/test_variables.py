@@ -87,6 +87,7 @@ def test_a_run_waits_for_its_variable_and_a_person_can_renew_or_drop_it(harness)
     run = started(harness, starts=4)
     harness.supervise()
     assert "there is no HF_TOKEN" in wait_for_alert(harness, run)
+    assert "HF_TOKEN" in harness.ciuic("status").stdout
     status = harness.ciuic("status", run.id).stdout
     assert ("HF_TOKEN" in status, f"ciuic resume {run.id}" in status) == (True, True), status
     refused = harness.ciuic("resume", run.id, check=False)
