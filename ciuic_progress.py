@@ -356,7 +356,7 @@ def page_from_environment() -> WorkerPage:
     path = hook.page_for_program() if hook else None
     if path is None:
         path = os.environ.get(VARIABLE, "")
-    if not path:
+    if not os.access(path, os.F_OK):  # also in a process that has outlived its run
         return NullPage()
     page = WorkerPage(Path(path))
     page.started()
@@ -632,7 +632,8 @@ def keep(*, folder: str | os.PathLike[str] = "", save_steps: int = 500, **object
                 f"keep() cannot restore {name} ({type(item).__name__}); put plain values into a dict"
             )
     loop = None
-    if "ciuic_hook.startup" in sys.modules:
+    outlives_run = getattr(sys.modules.get("ciuic_hook._log"), "outlives_run", bool)
+    if "ciuic_hook.startup" in sys.modules and not outlives_run():
         loop = import_module("ciuic_hook.adapters._loop").open_loop(objects, os.fspath(folder), save_steps)
     if loop is None and "CIUIC_RUN_DIR" in os.environ:
         sys.stderr.write(

@@ -11,10 +11,30 @@ if TYPE_CHECKING:
     from typing import Any, NoReturn
 
 _failed: set[str] = set()
+_access = os.access  # the warm restart replaces it, to watch the program
+
+
+def outlives_run() -> bool:
+    """Whether the run has completed and the agent has removed the hook, which from then on does nothing.
+
+    systemd-logind may remove it too, for a moment, so the run directory is asked as well.
+    """
+    if _access(__file__, os.F_OK):
+        return False
+    run, number = os.environ.get("CIUIC_RUN_DIR", ""), os.environ.get("CIUIC_ATTEMPT", "").zfill(4)
+    name = os.path.basename(os.path.dirname(os.path.dirname(os.path.dirname(__file__))))
+    try:
+        with open(f"{run}/id-suffix", encoding="ascii") as file:
+            replaced = not name.endswith(file.read().strip())  # by a run with the same `--id`
+    except OSError:
+        replaced = not _access(run, os.F_OK)
+    return replaced or _access(f"{run}/attempts/{number}/submission/completed", os.F_OK)
 
 
 def note(text: str) -> None:
     """Write one line to standard error, past any replacement of `sys.stderr`."""
+    if outlives_run():
+        return
     try:  # noqa: SIM105 - contextlib is slow to import
         os.write(2, f"ciuic: {' '.join(text.splitlines())}\n".encode(errors="replace"))
     except OSError:
@@ -43,7 +63,7 @@ def from_a_signal(error: BaseException) -> bool:
 
 def attempt(feature: str, function: Callable[..., Any], *arguments: Any) -> Any:
     """Call the function. Its first error is noted and turns the feature off; the result is then None."""
-    if feature in _failed:
+    if feature in _failed or outlives_run():
         return None
     try:
         return function(*arguments)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from operator import attrgetter
 from typing import Any
 
-from ciuic_hook._log import note
+from ciuic_hook._log import note, outlives_run
 
 
 def _find_is_compiling() -> Callable[[], bool]:
@@ -29,7 +29,7 @@ def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
 
     @functools.wraps(original)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        if is_compiling():
+        if is_compiling() or outlives_run():
             return original(*args, **kwargs)
         return around(original, *args, **kwargs)
 

@@ -58,6 +58,11 @@ class AttemptDir:
         return self.path / "submission"
 
     @property
+    def completed(self) -> Path:
+        """An empty file: the run has completed in this attempt. The hook and the batch script know the path."""
+        return self.submission / "completed"
+
+    @property
     def alive(self) -> Path:
         return self.path / "alive"
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
+from ciuic_hook._run_name import unique_name
 from contract.layout import RunDir
 from slurm.process_tree import descendants, environment_of, read_process, read_table, send
 
@@ -47,10 +48,13 @@ def find(run: RunDir, attempt: int) -> list[Found]:
 
 
 def started_for(run: RunDir, environment: Mapping[str, str]) -> int | None:
-    """The attempt of this run whose command a process with these variables descends from, or None."""
+    """The attempt of this run to whose job a process with these variables belongs, or None."""
     attempt = environment.get("CIUIC_ATTEMPT", "")
-    ours = environment.get("CIUIC_RUN_DIR") == str(run.path) and "CIUIC_RANKS" in environment
-    return int(attempt) if ours and attempt.isdecimal() else None
+    if environment.get("CIUIC_RUN_DIR") != str(run.path) or not attempt.isdecimal():
+        return None
+    # A removed run with the same `--id` had the same directory, and a completed one lets its processes go on.
+    ours = unique_name(run.path) in environment.get("CIUIC_RANKS", "")
+    return int(attempt) if ours and not os.access(run.attempt(int(attempt)).completed, os.F_OK) else None
 
 
 def _workers(run: RunDir, attempt: int) -> list[int]:

@@ -12,7 +12,7 @@ from importlib import import_module
 from typing import Any, NoReturn
 
 from ciuic_hook import saving
-from ciuic_hook._log import attempt
+from ciuic_hook._log import attempt, outlives_run
 from ciuic_hook._progress import default_store
 from ciuic_hook._run_name import unique_name
 from ciuic_hook._runtime.batches import FEATURE as _BATCHES
@@ -97,10 +97,10 @@ class Loop:
                     and request is not None
                     and attempt(saving.FEATURE, request.due, self.step)
                 )
-                if self._snapshots is not None and not leaves:
+                if self._snapshots is not None and not (leaves or outlives_run()):
                     self._mark(Phase.UNKNOWN)
                     self._snapshots.between_steps(self.step, pending=self._saves(total))
-                if leaves or self._saves(total):
+                if (leaves or self._saves(total)) and not outlives_run():
                     self._save(whole=bool(leaves))
                 if leaves and request is not None:
                     request.leave(self._barrier)

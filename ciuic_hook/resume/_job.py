@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import cache
 from typing import Any, NoReturn
 
-from ciuic_hook._log import attempt, exit_with_note, note
+from ciuic_hook._log import attempt, exit_with_note, note, outlives_run
 from ciuic_hook._progress import default_store
 from ciuic_hook._runtime.agreement import load_secret
 from ciuic_hook._runtime.numerics import watch
@@ -64,6 +64,8 @@ class Job:
         return Entry(kind=kind, attempt=self.at[0], generation=self.at[1], **facts)
 
     def report(self, entry: Entry) -> None:
+        if outlives_run():
+            return
         self.on_report(entry)
         entries.write_entry(self.mailbox, entry)
         if entry.kind in _DURABLE:  # the agent may never relay it
@@ -88,7 +90,7 @@ class Job:
         if watch.broken if _broken is None else _broken:  # the last finite one stays protected too
             but += [item.name for item in trusted_saves(self.entries(), save.training)[-1:]]
             self.report(doubt_entry(save, resumable=watch.may_diverge()))
-        if self.settings.protect and save.files:
+        if self.settings.protect and save.files and not outlives_run():
             try:
                 self.protection.keep(save, link=True)
             except OSError as error:  # the agent tries a copy, and reports if that fails too

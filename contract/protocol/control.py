@@ -66,6 +66,7 @@ class Control:
     skips: tuple[tuple[Any, ...], ...] = ()
     after_oom: bool = False
     nan_after: int = 0
+    reached_step: int = 0  # at which the previous start has ended
 
     @property
     def at(self) -> tuple[int, int]:
@@ -110,6 +111,7 @@ def read_control(run: RunDir) -> Control | None:
             skips=tuple(map(tuple, value.get("skips", ()))),
             after_oom=bool(value.get("after_oom")),
             nan_after=int(value.get("nan_after", 0)),
+            reached_step=int(value.get("reached_step", 0)),
         )
     except (KeyError, TypeError, ValueError) as error:
         raise ValueError(f"{run.control}: {type(error).__name__}: {error}") from error

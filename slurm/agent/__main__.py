@@ -3,7 +3,6 @@
 import contextlib
 import ctypes
 import os
-import subprocess
 import sys
 import time
 import traceback
@@ -21,8 +20,8 @@ from slurm.agent._custom.script.allocation import in_allocation
 from slurm.agent.identity import Identity, identify
 from slurm.agent.loop import Agent
 from slurm.node.settings import raise_limits
-from slurm.sbatch.shell import NO_DEPENDENTS
 from slurm.scheduler._platform import IDENTITY, exit_marker
+from slurm.submission.environment import undo_locale_coercion
 
 _PR_SET_CHILD_SUBREAPER = 36
 _LOCK_PATIENCE_S = 5.0  # whoever asks whether the lock is held, holds it for a moment
@@ -36,6 +35,7 @@ def main(arguments: Sequence[str]) -> int:
         config = read_resolved(run.config)
         if me.joined:  # it has its node's own environment
             del os.environ[IDENTITY]
+            undo_locale_coercion()
             config = config.model_copy(update={"job": config.job.model_copy(update={"command": me.command})})
         else:
             search_paths.restore(run, config.job)
@@ -58,8 +58,6 @@ def main(arguments: Sequence[str]) -> int:
     if me.joined:
         with contextlib.suppress(OSError):  # then its silence tells
             _nfs.touch(exit_marker(run.attempt(attempt), me.node))
-    if me.batch and code == ExitCode.SAVED:  # it would be the job's
-        return code if subprocess.run(["/bin/bash", "-c", NO_DEPENDENTS], check=False).returncode else 0
     return code
 
 

@@ -159,10 +159,11 @@ class Save:
 
 @dataclass(frozen=True, kw_only=True)
 class Leave:
-    """End what runs, and exit."""
+    """End what runs, and exit. `finished`: the program has exited with 0 on all members."""
 
     code: int
     why: str
+    finished: bool = field(default=False, compare=False)
 
 
 Action = Wait | Prepare | Compare | Elect | Start | Save | Leave
@@ -278,9 +279,8 @@ def _spare(now: Situation, members: tuple[str, ...]) -> Action:
     """Stand by as long as the members train, and leave as they do."""
     codes = [beat.done_code for node in members if (beat := now.peers.get(node)) is not None]
     if len(codes) == len(members) and None not in codes:
-        return Leave(
-            code=max(code for code in codes if code is not None), why=Message("agent.members_exited")
-        )
+        code = max(code for code in codes if code is not None)
+        return Leave(code=code, why=Message("agent.members_exited"), finished=not code)
     return _given_up(now, members) or _unattended(now) or Wait()
 
 
@@ -317,7 +317,8 @@ def _together(now: Situation, code: int, members: tuple[str, ...]) -> Action:
     others = [node for node in members if node != now.node]
     waiting = [node for node in others if node not in now.peers or now.peers[node].done_code is None]
     if not waiting:
-        return Leave(code=code, why=Message("agent.all_done"))
+        finished = not (code or any(now.peers[node].done_code for node in others))
+        return Leave(code=code, why=Message("agent.all_done"), finished=finished)
     if now.since_done_s > TOGETHER_S:
         return Leave(code=code, why=Message("agent.peers_timed_out", nodes=", ".join(waiting)))
     return Wait(done=code)

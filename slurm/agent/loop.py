@@ -5,14 +5,14 @@ import time
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.messages import Message
-from contract.states import Phase
+from contract.states import ExitCode, Phase
 from slurm.agent._inbox import Inbox
 from slurm.agent._runtime.lifecycle import Lifecycle
 from slurm.agent._runtime.program import ProgramRunner
 from slurm.agent._runtime.reporting import NodeReporter
 from slurm.agent._runtime.services import NodeServices
 from slurm.agent._runtime.timers import WaitTimers
-from slurm.agent.decide import Action, Situation, Stage, awaited, decide, done_code
+from slurm.agent.decide import Action, Leave, Situation, Stage, Wait, awaited, decide, done_code
 from slurm.agent.identity import Identity
 from slurm.agent.wakeup import Wake
 from slurm.scheduler._platform import current
@@ -55,7 +55,7 @@ class Agent:
             self._poll(now)
             action = self._decide(now)
             self._act(action, now)
-            if self._lifecycle.exit_code is not None and self._program.workload.over():
+            if self._lifecycle.exit_code is not None and self._program.over():
                 return self._close(self._lifecycle.exit_code)
             self._report(now)
             self._sleep(now)
@@ -95,6 +95,12 @@ class Agent:
         self._program.set_grace(situation.grace)
         self._inbox.expect(awaited(situation), now)
         action = decide(situation)
+        if (
+            isinstance(action, Leave)
+            and action.finished
+            and self._program.awaits_verdict(now, situation.orders)
+        ):
+            action = Wait(done=action.code)
         flushing = self._services.snapshots.holds(situation, action, self._lifecycle.rendezvous.link, now)
         return None if flushing else action
 
@@ -173,4 +179,5 @@ class Agent:
         self._report(time.monotonic(), last=True)
         self._program.close()
         self._reporter.node_log.close()
-        return code
+        # Slurm would start the jobs that wait for this one's success.
+        return ExitCode.SAVED if code == ExitCode.FINISHED and not self._program.completed else code

@@ -16,17 +16,14 @@ DETECT_GRACE = (
     f" then export {SIGTERM_DELAY_VARIABLE}={SIGTERM_DELAY_S}; fi"
 )
 
-# A save is no failure, so the job exits with 0. But `--dependency=afterok` must not start a job before training is done.
-NO_DEPENDENTS = (
-    "_ciuic_waiting=$(timeout 10 squeue --me --all -h -t PENDING -o %E 2>&1)"
-    ' && ! grep -qE "ok(:[0-9]+)*:$SLURM_JOB_ID([^0-9]|$)" <<<"$_ciuic_waiting"'
-)
-
 
 def exit_trap(folder: str) -> list[str]:
-    """For a batch shell that waits for srun. bash runs the trap at once when SIGTERM ends it."""
-    ending = shlex.quote(f"{folder}/{ENDING}")
-    saved = f'[ "$1" = {int(ExitCode.SAVED)} ] && {NO_DEPENDENTS}'
+    """For a batch shell that waits for srun. bash runs the trap at once when SIGTERM ends it.
+
+    A completed run's job succeeds, although srun fails, or waits, for the task of a node that was replaced.
+    """
     # A duplicate job that was refused shares the folder with the one that runs.
-    mark = f'[ "$1" = {int(ExitCode.REFUSED)} ] || : >{ending}'
-    return [f"_ciuic_exit() {{ {mark}; if {saved}; then exit 0; fi; }}", "trap '_ciuic_exit $?' EXIT"]
+    refused = f'[ "$1" != {int(ExitCode.REFUSED)} ] || return'
+    ending, completed = (shlex.quote(f"{folder}/{name}") for name in (ENDING, "completed"))
+    body = f"{refused}; : >{ending}; [ ! -e {completed} ] || exec true"  # `exit 0` would not overrule SIGTERM
+    return [f"_ciuic_exit() {{ {body}; }}", "trap '_ciuic_exit $?' EXIT"]

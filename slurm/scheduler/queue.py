@@ -1,6 +1,7 @@
 """What the queue knows of our jobs, and how a job is ended. One protocol; this machine and Slurm behind it."""
 
 import contextlib
+import os
 import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -209,7 +210,9 @@ class SlurmQueue:
     def cancel(self, job: Job, *, force: bool) -> bool:
         if _allocation_of(job.run, job.attempt, job.job_id):
             return _steps.cancel(job.run, job.attempt, self._hurried(), force=force)
-        how = ["--signal=KILL", "--full"] if force else []
+        # The batch script of a completed run answers SIGTERM with exit code 0. A cancel would hold `afterok` back.
+        completed = os.access(job.run.attempt(job.attempt).completed, os.F_OK)
+        how = ["--signal=KILL", "--full"] if force else ["--signal=TERM", "--batch"] if completed else []
         # A submission in doubt may have got in twice: nothing that carries the attempt's tag may stay.
         rows = squeue.list_jobs(self._hurried())
         others = [row.job_id for row in of_attempt(job, rows or []) if row.state.alive]

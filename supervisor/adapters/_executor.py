@@ -3,6 +3,7 @@
 Each action is idempotent, because the supervisor may be killed between these steps and repeat it.
 """
 
+import contextlib
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -19,7 +20,7 @@ from contract.layout import RunDir
 from contract.messages import Message
 from contract.messages.compose import because
 from contract.protocol.control import Control, Order, OrderKind, read_control, write_control
-from contract.states import ControlPhase, JobState, VerdictKind
+from contract.states import ControlPhase, JobState, RunState, VerdictKind
 from slurm.job import read_job
 from slurm.scheduler.find import Finding, find_attempt
 from slurm.scheduler.nodes import keep_facts, list_nodes, release_nodes
@@ -137,6 +138,9 @@ class ActionExecutor:
             case do.SetState():
                 self.say(because(Message("event.state", state=label("state", action.state)), action.reason))
                 self.journal.append(ev.StateChanged(state=action.state, reason=action.reason))
+                if action.state is RunState.COMPLETED:  # agents that cannot tell wait for this
+                    with contextlib.suppress(OSError):
+                        self.journal.run.attempt(self.history.at[0]).completed.touch()
             case do.Answer():
                 answer(self.journal, action, self.say)
             case do.Tell():
@@ -441,6 +445,7 @@ class ActionExecutor:
             current = None
         generation = self.history.generation(*control.at)
         failed_step, suspect_step = retry_steps(self.history, control.at)
+        earlier = (item.verdict for item in reversed(self.history.failures))
         wanted = replace(
             control,
             micro_batch=generation.micro_batch if generation else 0,
@@ -449,6 +454,9 @@ class ActionExecutor:
             skip_windows=self.history.skip_windows,
             disk_only=bool(distrust(self.history, control.at)),
             after_oom=after_oom(self.history, control.at),
+            reached_step=next(
+                (item.step for item in earlier if (item.attempt, item.generation) < control.at), 0
+            ),
             nan_after=nan_after(self.history, self.config, control.at),
             warm=is_warm(self.history, self.config, control.at),
             failed_step=failed_step,

@@ -224,26 +224,6 @@ def test_a_lost_node_that_returns_does_not_end_the_job(field: Field) -> None:
 
 
 @slow
-@pytest.mark.parametrize("kind", ["recipe", "script"])
-@pytest.mark.parametrize("dependent", [False, True], ids=["alone", "afterok"])
-def test_a_saved_job_fails_only_to_hold_a_dependent_job_back(project: Project, kind, dependent) -> None:  # noqa: F811
-    field = project.field
-    if kind == "script":
-        run = project.submit(SCRIPTS["steps on two nodes"][0])
-        project.training(2)
-    else:
-        run = training(field)
-    job, at = job_id(run), newest(run)
-    if dependent:
-        after = field.cluster.run("sbatch", "--parsable", f"--dependency=afterok:{job}", "--wrap=true")
-    field.cluster.run("scancel", "--signal=USR1", *["--batch"] * (kind == "script"), job)
-    assert field.recovered(run, at, 120)[0].cause == Cause.TIME_LIMIT
-    assert ("ExitCode=75:0" if dependent else "JobState=COMPLETED") in job_line(field, job)
-    if dependent:
-        assert "JobState=PENDING" in job_line(field, after)
-
-
-@slow
 def test_a_job_without_agents_shows_its_output(field: Field, tmp_path: Path) -> None:
     apptainer = tmp_path / "bin" / "apptainer"
     apptainer.parent.mkdir()

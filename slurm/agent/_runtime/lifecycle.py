@@ -110,10 +110,10 @@ class Lifecycle:
                 self._start(go, now)
             case Save(pause=pause):
                 self._program.workload.ask_to_save(now, pause=pause)
-            case Leave(why=why, code=code):
+            case Leave(why=why, code=code, finished=finished):
                 self._reporter.notify(Message("agent.exiting", reason=why, code=int(code)))
                 self.exit_code = code
-                self._program.workload.end()
+                self._program.leave(finished=finished)
             case other:
                 assert_never(other)
         self._program.forward_commands(self._inbox.control)

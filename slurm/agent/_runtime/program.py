@@ -1,11 +1,13 @@
 """The training program on this node, across generations."""
 
+import contextlib
 import os
 import socket
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
+from contract import _nfs
 from contract._executors import executor_of
 from contract.config import RunConfig
 from contract.layout import RunDir
@@ -13,9 +15,10 @@ from contract.messages import Message
 from contract.protocol._peers import SAVE_DUE
 from contract.protocol.control import Control, Go
 from contract.protocol.heartbeat import Beat
-from contract.states import ExitCode
+from contract.states import ControlPhase, ExitCode
 from slurm.agent._custom.workload import workload_of
 from slurm.agent._network import Link
+from slurm.agent._runtime.completion import VERDICT_S, completes
 from slurm.agent._runtime.exits import ExitRecorder
 from slurm.agent._runtime.reporting import NodeReporter
 from slurm.agent._runtime.services import NodeServices
@@ -33,7 +36,12 @@ from slurm.agent.workers._shared_folder import FolderWatch
 from slurm.agent.workers.fork_server import _SHUTDOWN
 from slurm.agent.workers.job_processes import JobProcesses
 from slurm.agent.workers.launch import Launch, cpus_of, threads_of, told_of
-from slurm.agent.workers.progress_records import make_page_directory, page_directory, remove_pages
+from slurm.agent.workers.progress_records import (
+    make_page_directory,
+    page_directory,
+    remove_hook,
+    remove_pages,
+)
 
 _RECENT_OUTPUT_S = 10.0
 _DISK_LOCAL_S, _DISK_S = 0.5, 5.0
@@ -41,7 +49,10 @@ _FOLDER_LOCAL_S, _FOLDER_S = 1.0, 10.0
 
 
 class ProgramRunner:
-    """Starts the workload, passes signals and commands to it, and records its exits and evidence."""
+    """Starts the workload, passes signals and commands to it, and records its exits and evidence.
+
+    `completed`: it has finished by its own decision.
+    """
 
     def __init__(
         self,
@@ -85,7 +96,8 @@ class ProgramRunner:
                 self.signalled or self.workload.outlook.save_due or self.termination.at is not None
             ),
         )
-        self._peer_signalled = False
+        self._peer_signalled = self.completed = self._released = False
+        self._unscheduled, self._finished_at = me.local or me.joined, float("inf")
         self._commands = CommandForwarder()
         self._disk, self._leads = DiskWatch(run, config), False
         self._disk.start(_DISK_LOCAL_S if me.local else _DISK_S)
@@ -212,7 +224,37 @@ class ProgramRunner:
         """Forget the workers, once all have ended."""
         self._exits.finish()
         self.workload.clear()
+        self._leads, self._finished_at = False, float("inf")
         remove_pages(self._run, self._node, but=page_directory(self._run, self._attempt, next_generation))
+
+    def awaits_verdict(self, now: float, control: Control | None) -> bool:
+        """Call after an exit with 0 on all members, until it returns False. Then `completed` is known."""
+        paused = control is not None and control.phase is ControlPhase.SAVE
+        own = completes(
+            self.workload.report(now).training,
+            asked=paused or self.signalled or self.termination.at is not None,
+            reached=control.reached_step if control else 0,
+        )
+        self.completed = _nfs.exists(self._run.attempt(self._attempt).completed) if own is None else own
+        self._finished_at = min(self._finished_at, now)
+        return own is None and not self.completed and now - self._finished_at < VERDICT_S
+
+    def leave(self, *, finished: bool) -> None:
+        """Kill the job's processes. Without a scheduler, those of a completed script go on, as after a shell command."""
+        self.completed &= finished
+        if self.completed and (self._leads or self._unscheduled):
+            with contextlib.suppress(OSError):  # unmarked, they would count as the job's for ever
+                _nfs.touch(self._run.attempt(self._attempt).completed)
+                self._released = self._unscheduled and bool(self._config.job.command)
+        if self._released:
+            self.group.release()
+            remove_hook(self._run, self._attempt)  # first: that tells them to use nothing else of the run
+        else:
+            self.workload.end()
+
+    def over(self) -> bool:
+        """After `leave`: whether the processes that were to end are gone."""
+        return self._released or self.workload.over()
 
     def finish(self, code: int) -> None:
         """Complete the records before the agent's last heartbeat."""
@@ -224,5 +266,6 @@ class ProgramRunner:
     def close(self) -> None:
         self._folder.active = False
         self.workload.close()
+        self._processes.kill_templates()
         self._folder.remove_markers()
         remove_pages(self._run, self._node)

@@ -164,6 +164,13 @@ class WorkerGroup:
                 self._parent.end()
                 self._ping(self._parent)
 
+    def release(self) -> None:
+        """End only the fork server, before it can clean up. What the workers have left becomes the agent's."""
+        if self._warm is not None:
+            self._warm.kill()
+            self._warm.close()
+        self._warm = self._parent = None
+
     def over(self) -> bool:
         """Whether no worker is left. A killed one may take long to exit, which no second kill would shorten."""
         if self._ending_since is None:

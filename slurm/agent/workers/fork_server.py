@@ -160,8 +160,9 @@ class Spawner:
         killable = kill_descendants() if self._ending else True
         try:
             while (seen := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is not None:
-                terminated = (seen.si_code, seen.si_status) == (os.CLD_KILLED, signal.SIGTERM)
-                self._reap_one(seen.si_pid, spare_group=terminated and _SHUTDOWN in os.environ)
+                saves = (seen.si_code, seen.si_status) == (os.CLD_KILLED, signal.SIGTERM)
+                saves &= _SHUTDOWN in os.environ
+                self._reap_one(seen.si_pid, spare_group=saves or not seen.si_status)  # the run may complete
         except ChildProcessError:  # a subreaper without children has no descendants
             killable = False
         if self._ending and not self._children and not killable:

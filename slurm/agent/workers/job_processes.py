@@ -9,6 +9,7 @@ import os
 import signal
 from collections.abc import Iterable, Mapping
 
+from ciuic_hook._warm.protocol import TEMPLATE
 from contract.layout import RunDir
 from slurm.agent.identity import Identity
 from slurm.process_tree import (
@@ -59,6 +60,12 @@ class JobProcesses:
             item for item in others if item.alive and item.pid not in served and send(item, signal.SIGKILL)
         ]
         return kill_with_groups(adopted) + killed
+
+    def kill_templates(self) -> None:
+        """A Python process that outlives the run may have parked a copy of itself for a warm restart."""
+        for process in _below_agent(read_table(), 0):
+            if process.name == TEMPLATE:
+                send(process, signal.SIGKILL)
 
     def _elsewhere(self, table: Table, *, every_step: bool) -> list[Process]:
         ours = {os.getpid(), *(process.pid for process in descendants(table, [os.getpid()]))}

@@ -11,6 +11,7 @@ from supervisor.core.policy.case import Case
 from supervisor.core.policy.commands._sigterm import LEFT_TO_PLATFORM, NODES_MISSING
 
 FORCE_S = 60.0
+_BATCH_S = 30.0  # for a completed run's batch script to exit; it cannot if its node is lost
 STUCK_S = 900.0
 LEAVE_S = 600.0  # agents leave together within this time after the first is done
 
@@ -25,6 +26,8 @@ def end_job(case: Case, reason: str, ending: Ending = Ending.INTERRUPTED) -> tup
     if attempt.cancel is None or attempt.cancelled_at is None:
         return flush_first(case, ending) or (Cancel(attempt=attempt.number, reason=reason),)
     waited = case.now - attempt.cancelled_at
+    if ending is Ending.FINISHED and _BATCH_S <= waited < FORCE_S:
+        return (Cancel(attempt=attempt.number, reason=reason, force=True),)
     for after_s, key in ((STUCK_S, "stuck"), (FORCE_S, "forced")):
         told = case.tell(warnings.will_not_end(case.history, attempt.number, key, waited))
         if waited >= after_s and told:

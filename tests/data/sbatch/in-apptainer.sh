@@ -23,7 +23,7 @@
 ln -f /shared/runs/dry-run/attempts/0001/submission/agent.pkl /shared/runs/dry-run/attempts/0001/submission/"$SLURM_JOB_ID"_submitted.pkl 2>/dev/null || cp -f /shared/runs/dry-run/attempts/0001/submission/agent.pkl /shared/runs/dry-run/attempts/0001/submission/"$SLURM_JOB_ID"_submitted.pkl
 if scontrol show config | grep -Eiq '^(ProctrackType *= *proctrack/linuxproc|SignalChildrenProcesses *= *(yes|true))'; then export APPTAINER_UNSQUASH="${APPTAINER_UNSQUASH:-1}"; fi
 if ! _ciuic_site=$(timeout 10 scontrol show config 2>&1 && timeout 10 scontrol --all show partition "$SLURM_JOB_PARTITION" 2>&1) || grep -qE '^PreemptType +=.*qos|GraceTime=[1-9]' <<<"$_ciuic_site"; then export CIUIC_SIGTERM_DELAY_S=15; fi
-_ciuic_exit() { [ "$1" = 77 ] || : >/shared/runs/dry-run/attempts/0001/submission/job-ending; if [ "$1" = 75 ] && _ciuic_waiting=$(timeout 10 squeue --me --all -h -t PENDING -o %E 2>&1) && ! grep -qE "ok(:[0-9]+)*:$SLURM_JOB_ID([^0-9]|$)" <<<"$_ciuic_waiting"; then exit 0; fi; }
+_ciuic_exit() { [ "$1" != 77 ] || return; : >/shared/runs/dry-run/attempts/0001/submission/job-ending; [ ! -e /shared/runs/dry-run/attempts/0001/submission/completed ] || exec true; }
 trap '_ciuic_exit $?' EXIT
 unset LD_LIBRARY_PATH
 

@@ -1,4 +1,4 @@
-"""No process of a command outlives its generation, however it hides."""
+"""No process of a command outlives a restart or a cancel, however it hides."""
 
 import fcntl
 import os
@@ -114,7 +114,11 @@ def test_a_cancel_ends_what_agent_and_fork_server_leave_when_killed_together(sta
 @pytest.mark.slow
 def test_a_task_that_is_no_descendant_is_ended_on_its_own_node_only(start, tmp_path):
     trial = hidden(start, tmp_path, [])
-    marks = {"CIUIC_RUN_DIR": str(trial.run.path), "CIUIC_ATTEMPT": "1", "CIUIC_RANKS": "/none"}
+    marks = {
+        "CIUIC_RUN_DIR": str(trial.run.path),
+        "CIUIC_ATTEMPT": "1",
+        "CIUIC_RANKS": f"/{trial.run.run_id}/a",
+    }
     here, there = (subprocess.Popen(["/bin/sleep", "120"], env=marks | {"SLURMD_NODENAME": n}) for n in "01")
     try:
         trial.in_place(2, ("0",))

@@ -73,21 +73,22 @@ def test_a_cancel_reaches_the_agents_through_the_batch_shell(tmp_path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "squeue", "result"),
+    ("end", "completed", "result"),
     [
-        (75, "echo '(null)'; echo 'afterok:123(unfulfilled),afterany:12(unfulfilled)'", 0),
-        (75, "echo 'afterok:5(unfulfilled),afterok:12(unfulfilled)'", 75),
-        (75, "echo 'afternotok:5:12'", 75),
-        (75, "exit 1", 75),
-        (1, "", 1),
+        ("(exit 75)", False, 75),
+        ("(exit 1)", False, 1),
+        ("kill $$", False, -signal.SIGTERM),
+        ("(exit 137)", True, 0),
+        ("kill $$", True, 0),
+        ("(exit 77)", True, 77),
     ],
 )
-def test_a_saved_job_exits_with_0_unless_another_waits_for_its_success(
-    tmp_path, code, squeue, result
-) -> None:
-    with with_slurm(
-        tmp_path, "\n".join([*exit_trap(str(tmp_path)), f"(exit {code})"]), squeue=squeue
-    ) as shell:
+def test_the_batch_script_succeeds_if_the_run_has_completed(tmp_path, end, completed, result) -> None:
+    place = RunDir(path=tmp_path).attempt(1)
+    place.submission.mkdir(parents=True)
+    if completed:
+        place.completed.touch()
+    with with_slurm(tmp_path, "\n".join([*exit_trap(str(place.submission)), end])) as shell:
         assert shell.wait(30) == result
 
 
