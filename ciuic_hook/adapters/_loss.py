@@ -95,8 +95,7 @@ class _Jumps:
             self._reads.poll()
             self._end_step()
             if entry.kind is Kind.SAVING and self._level.since and not self._level.high:
-                if (held := self._hold()) and free_space(held.folder) < size_of(held):
-                    self._release()  # the save needs its room, and the jump is not yet certain
+                self._hold()
             elif self._held and not self._level.high:
                 self._release()
 

@@ -28,7 +28,7 @@ from ciuic_hook._runtime.weights import is_sharded
 from ciuic_hook.adapters._steps import steps
 from ciuic_hook.resume._entries import DCP, ENGINE, Entry, Kind, newest, of_kind
 from ciuic_hook.resume._job import Job, current_job, stop
-from ciuic_hook.resume._protection import SMALL, detach, stamps
+from ciuic_hook.resume._protection import SMALL, stamps
 from ciuic_hook.resume.matching import stable
 from ciuic_hook.training import Training
 from ciuic_progress import Phase
@@ -259,7 +259,7 @@ class Observer:
                 self._open = [*self._open[-_UNFINISHED:], save]
             save.written = False
             if self._records:
-                detach(call.path, "_states.pt" if call.framework == ENGINE else "")
+                self._job.protection.detach(call.path)
         self.last, self._saver = (call, save), call.framework
         return key
 

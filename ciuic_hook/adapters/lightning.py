@@ -31,7 +31,6 @@ from ciuic_hook.resume._checking import STEPS
 from ciuic_hook.resume._claiming import SEARCH
 from ciuic_hook.resume._entries import Kind
 from ciuic_hook.resume._job import Job, current_job, in_framework
-from ciuic_hook.resume._protection import detach
 from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
 from ciuic_hook.resume._space import PLAN
 from ciuic_hook.resume._training import Training as Resumable
@@ -543,8 +542,8 @@ def _save_checkpoint(
         attempt(_FEATURE, listener.progress.enter, Phase.SAVE)
     if training is not None:
         attempt("preparing Lightning's saves", training.before_save, path, _key(trainer, path))
-    elif trainer.is_global_zero and os.path.isfile(path):
-        attempt("preparing Lightning's saves", detach, path)
+    elif trainer.is_global_zero and (job := attempt("resuming", current_job)):
+        attempt("preparing Lightning's saves", job.protection.detach, path)
     result = original(trainer, filepath, *args, **kwargs)  # ends with a barrier
     if fit is not None and training is not None:
         fit.saved = "" if trainer.validating else path  # a resume then completes the epoch

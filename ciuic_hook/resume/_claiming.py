@@ -9,7 +9,7 @@ from ciuic_hook._log import note
 from ciuic_hook._runtime.verification.result import PROGRESS, Check
 from ciuic_hook.resume._entries import Entry, Kind, end_entry, newest, of_kind
 from ciuic_hook.resume._job import Job
-from ciuic_hook.resume._protection import damaged
+from ciuic_hook.resume._protection import UNFINISHED, damaged
 from ciuic_hook.resume._recognition import Earlier, Identity, Match, differences
 from ciuic_hook.resume._releasing import ended
 from ciuic_hook.resume.matching import recognize
@@ -82,7 +82,7 @@ def _by_order(job: Job, entries: list[Entry], start: Entry, trainings: set[str])
 
 def _held(save: Entry) -> Entry:
     """Under this name, a copy outlives the run."""
-    return replace(save, training=f"unfinished-{save.training}")
+    return replace(save, training=UNFINISHED + save.training)
 
 
 def _hold(job: Job, saves: list[Entry], folder: str) -> None:

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import glob
+import json
 import os
+import re
 import shutil
 import tempfile
 import time
@@ -12,13 +15,19 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 
 from ciuic_hook.resume._access import is_exposed, make_folders, make_private, tighten
-from ciuic_hook.resume._entries import Entry
+from ciuic_hook.resume._entries import PATTERN, Entry
 from ciuic_hook.resume._records import ENTRIES, RECORDS, stores
 from ciuic_hook.resume._space import free_space
 
 _FICLONE = 0x40049409
 SMALL = 65_536  # smaller files are always copied: programs rewrite markers such as `latest` in place
-_SET_ASIDE = 2  # restarts whose incomplete files are kept
+MOVED, ORIGIN = "incomplete", ".json"  # see `moved`
+UNFINISHED = "unfinished-"  # before a training's name: the place of copies that outlive the run
+_ROTATED = 3  # so many originals may be deleted between two checks of the room
+# The large files that a library's save writes every time, relative to its folder.
+_REWRITTEN = re.compile(
+    r"\.|.*_states\.pt|[^/]*\.distcp|(optimizer|(pytorch_|adapter_)?model)[-_\dof]*\.(pt|bin|safetensors)"
+)
 
 
 def files_under(path: str) -> Iterator[str]:
@@ -45,6 +54,12 @@ def stamps(folder: str, paths: Iterable[str]) -> dict[str, list[int]]:
     return {os.path.relpath(file, folder): value for file, value in found if value is not None}
 
 
+def last_change(path: str) -> list[int]:
+    """The newest stamp of a file, or of a directory and its files. Empty if it is not there."""
+    found = filter(None, map(stamp, (path, *files_under(path))))
+    return max(found, key=lambda value: value[::-1], default=[])
+
+
 def damaged(save: Entry, folder: str | None = None, *, exact: bool = True) -> list[str]:
     """The files of the checkpoint that are missing or changed. Without `exact`, only sizes count."""
     compared = 2 if exact else 1
@@ -53,13 +68,6 @@ def damaged(save: Entry, folder: str | None = None, *, exact: bool = True) -> li
         for name, expected in save.files.items()
         if (stamp(os.path.join(folder or save.folder, name)) or [])[:compared] != expected[:compared]
     ]
-
-
-def detach(path: str, suffix: str = "") -> None:
-    """Before `path` is written again: unlink files that have another link, which a write would change too."""
-    for file in files_under(path):
-        if file.endswith(suffix) and not os.path.islink(file) and os.stat(file).st_nlink > 1:
-            os.unlink(file)
 
 
 def _clone(source: str, target: str, reserve: int) -> None:
@@ -114,6 +122,8 @@ class Protection:
     def __init__(self, run_directory: str, at: tuple[int, int] = (0, 0)) -> None:
         self.at = at  # the generation that is being started
         self._run = run_directory
+        self._last: Entry | None = None
+        self._needed = 0  # by the next save: the size of the largest one so far
 
     def find(self, save: Entry) -> str:
         """The directory with an undamaged kept instance of the checkpoint, "" if there is none."""
@@ -141,7 +151,10 @@ class Protection:
         if not save.files or self.find(save):
             return
         error = OSError(f"no writable directory on the file system of {save.folder}")
-        for store in self._usable(save.folder):
+        usable, (own, _, inside) = list(self._usable(save.folder)), self._stores(save.folder)
+        if save.training == PATTERN:  # an unknown program may list its folder
+            usable = [store for store in dict.fromkeys([*usable, own]) if store != inside]
+        for store in usable:
             try:
                 make_private(store)
                 parent = os.path.join(store, "kept", save.training)
@@ -152,6 +165,61 @@ class Protection:
             else:
                 return
         raise error
+
+    def check_room(self, save: Entry) -> None:
+        """Before `keep`. A link costs room once the program deletes the original, and then there is no time to react.
+
+        Raises:
+            OSError: the next save might not fit beside another kept checkpoint, even in place of the present ones.
+        """
+        self._needed = max(self._needed, size_of(save))
+        wanted = size_of(save) + self._needed
+        if self._needed < SMALL or (free := free_space(save.folder)) >= wanted:
+            return
+        if free + sum(_held(place, shared=False) for place in self._kept_at(save.folder)) < wanted:
+            raise OSError(f"{free} bytes are free, too few for a copy of {save.path} and another save")
+
+    def give_way(self, save: Entry, but: Collection[str] = ()) -> None:
+        """Release kept checkpoints, the newest first, until a save like this fits even if their originals are deleted."""
+        self._last, self._needed = save, (needed := max(self._needed, size_of(save)))
+        if needed < SMALL or not os.path.isdir(save.folder):
+            return
+        if (free := free_space(save.folder)) >= (1 + _ROTATED) * needed:
+            return
+        places = [at for at in self._kept_at(save.folder) if f"/{UNFINISHED}" not in at and at != save.folder]
+        shared = {place: _held(place, shared=True) for place in places}
+        for place in places:
+            if free < needed + sum(shared.values()) and os.path.basename(place) not in but:
+                free += _held(place, shared=False)
+                del shared[place]
+                store, _, training, name = place.rsplit("/", 3)
+                remove_copies(store, training, name.__eq__)
+
+    def detach(self, path: str) -> None:
+        """Before a save to `path`: give it room, and keep it from writing through the kept links.
+
+        What the save certainly replaces is unlinked. Other files, and those with a link of the user's, are copied.
+        """
+        if self._last is not None:
+            self.give_way(self._last)
+        linked = {os.stat(file).st_ino: file for file in files_under(path) if os.lstat(file).st_nlink > 1}
+        ours: dict[str, list[str]] = {}
+        for place in self._kept_at(os.path.dirname(path)) if linked else ():
+            for link in files_under(place):
+                if file := linked.get(os.stat(link).st_ino):
+                    ours.setdefault(file, []).append(link)
+        for file, links in ours.items():
+            if _REWRITTEN.fullmatch(os.path.relpath(file, path)) and os.stat(file).st_nlink == len(links) + 1:
+                os.unlink(file)
+                continue
+            for link in links:
+                with contextlib.suppress(OSError):  # `restore` notices a link that was written through
+                    _duplicate(link, link, link=False, reserve=self._needed)
+
+    def _kept_at(self, folder: str) -> list[str]:
+        """The kept checkpoints of all trainings on its file system, the newest first."""
+        found = (at for store in self._usable(folder) for at in glob.glob(f"{glob.escape(store)}/kept/*/a*"))
+        return sorted(found, key=os.path.basename, reverse=True)
 
     def separate(self, save: Entry) -> None:
         """Replace the kept hard links by copies, which survive overwriting in place."""
@@ -167,37 +235,35 @@ class Protection:
         place = self._intact(save) if names else ""
         if not place:
             return not names
-        paths = [os.path.join(save.folder, name) for name in names]
-        if set_aside:
-            self.set_aside(save.folder, [path for path in paths if os.path.lexists(path)])
         for name in names:
             target = os.path.join(save.folder, name)
+            if set_aside and os.path.lexists(target):
+                self.set_aside(target, size_of(save))
             make_folders(os.path.dirname(target), save.access)
             _duplicate(os.path.join(place, name), target, link=link, private=is_exposed(target, save.access))
         return True
 
-    def set_aside(self, folder: str, paths: Collection[str], *, _suffix: str = "") -> str:
-        """Move incomplete files out of the program's sight, and return where to."""
-        error = None
-        for store in self._usable(folder) if paths else ():
-            parent = os.path.join(store, "incomplete")
-            place = os.path.join(parent, "a{:04d}-g{:04d}".format(*self.at), f"{time.time_ns()}{_suffix}")
+    def set_aside(self, path: str, needed: int = 0) -> str:
+        """Move it out of the program's sight, and return where to. It leaves a disk that lacks the `needed` bytes."""
+        folder, size = os.path.dirname(path), sum(size for size, _ in stamps(path, [path]).values())
+        usable, error = list(self._usable(folder)), OSError(f"no writable directory for {path}")
+        needed = max(needed, size)
+        if free_space(folder) < needed and os.path.isdir(self._run) and free_space(self._run) > 2 * size:
+            usable.insert(0, self._stores(folder)[0])
+        for store in usable:
+            place = os.path.join(store, MOVED, "a{:04d}-g{:04d}".format(*self.at), str(time.time_ns()))
             try:
                 make_private(store)
                 make_private(place)  # another process may have removed the empty store meanwhile
-                for path in paths:
-                    target = os.path.join(place, os.path.relpath(path, folder))
-                    os.makedirs(os.path.dirname(target), exist_ok=True)
-                    os.rename(path, target)
+                with contextlib.suppress(OSError), open(place + ORIGIN, "w", encoding="utf-8") as file:
+                    json.dump([path, last_change(path)], file)
+                move = shutil.move if os.stat(place).st_dev != os.stat(folder).st_dev else os.rename
+                move(path, os.path.join(place, os.path.basename(path)))
             except OSError as found:
                 error = found
-                continue
-            for name in sorted(os.listdir(parent))[:-_SET_ASIDE]:
-                shutil.rmtree(os.path.join(parent, name), ignore_errors=True)
-            return place
-        if error is not None:
-            raise error
-        return ""
+            else:
+                return place
+        raise error
 
     def release(
         self, training: str, folders: Iterable[str], but: Collection[str] = (), *, until: str = ""
@@ -251,9 +317,28 @@ class Protection:
             shutil.rmtree(partial, ignore_errors=True)
 
 
+def is_stand_in(save: Entry) -> bool:
+    """Whether ciuic has written it for a pause or a restart, under a name that the program does not rotate."""
+    name = os.path.basename(save.path)
+    return name.startswith("ciuic-step=" if save.reason != "flushed" else "ciuic-")
+
+
+def remove(path: str) -> None:
+    with contextlib.suppress(OSError):
+        os.unlink(path)
+    shutil.rmtree(path, ignore_errors=True)
+
+
 def size_of(save: Entry) -> int:
     """Also what the program's next save needs."""
     return sum(size for size, _ in save.files.values())
+
+
+def _held(place: str, *, shared: bool) -> int:
+    """The bytes of a kept checkpoint that have another link, or that have none."""
+    with contextlib.suppress(FileNotFoundError):  # another process releases it
+        return sum(it.st_size for it in map(os.stat, files_under(place)) if (it.st_nlink > 1) == shared)
+    return 0
 
 
 def names_in(directory: str) -> list[str]:
@@ -266,9 +351,7 @@ def names_in(directory: str) -> list[str]:
 def remove_copies(store: str, training: str, unwanted: Callable[[str], bool], part: str = "kept") -> None:
     parent = os.path.join(store, part, training)
     for name in filter(unwanted, names_in(parent)):
-        with contextlib.suppress(OSError):
-            os.unlink(os.path.join(parent, name))
-        shutil.rmtree(os.path.join(parent, name), ignore_errors=True)
+        remove(os.path.join(parent, name))
     _remove_if_empty(store, training, part)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
-import shutil
 import sys
 from collections.abc import Callable
 from dataclasses import asdict, replace
@@ -38,9 +37,8 @@ from ciuic_hook.resume._entries import (
 )
 from ciuic_hook.resume._interrupted import EDITED, complete_saves
 from ciuic_hook.resume._job import Job, adopt_folder, stop
-from ciuic_hook.resume._partial import set_aside_partial
 from ciuic_hook.resume._program import Program
-from ciuic_hook.resume._protection import damaged, detach, stamps
+from ciuic_hook.resume._protection import damaged, is_stand_in, remove, stamps
 from ciuic_hook.resume._recognition import Identity
 from ciuic_hook.resume._records import find_record, new_record
 from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
@@ -243,7 +241,7 @@ class Training:
         if self._ranks.first:
             try:
                 self._job.report(self._entry(Kind.SAVING, path, _SAVING))
-                detach(path)
+                self._job.protection.detach(path)
             finally:
                 if key:
                     self._ranks.if_reachable(self._ranks.publish, f"detached/{key}", None)
@@ -270,14 +268,10 @@ class Training:
         save = replace(save, files=stamps(save.folder, [path]) if shared else {})
         self._job.saved(save)
         self._newest, self._key = save if self._ranks.first and shared else None, ""
-        old, name = self.save, f"ciuic-{os.path.basename(path)}"
-        if (
-            old
-            and old.reason == FLUSHED
-            and os.path.basename(old.path) == name
-            and WEIGHTS_ONLY not in save.source
-        ):
-            shutil.rmtree(old.path, ignore_errors=True)  # it stood in for this save
+        if self.save is not None and WEIGHTS_ONLY not in save.source and not watch.broken:
+            for old in filter(is_stand_in, of_kind(self._job.entries(), Kind.SAVED, save.training)):
+                if old.path != path and (old.step or 0) <= step:
+                    remove(old.path)
 
     def written(self, path: str, step: int, key: str, source: dict[str, Any], *, needs: str) -> None:
         """On every rank, between the framework's save and its callbacks. `needs`: a file that a resume reads."""
@@ -399,17 +393,11 @@ class Training:
         save, wanted = resume_point(entries, saves, rules, self._usable)
         if save is None and wanted is not None and rules.newest_only:
             save = job.refusal(Kind.LOST, wanted)
-        begun = [item for item in unfinished(entries) if item.training == training]
-        for item in begun if self._ranks.first else ():
-            if os.path.exists(item.path):
-                place = set_aside_partial(os.environ["CIUIC_RUN_DIR"], job.at, item.path, wanted)
-                note(
-                    f"moved the incomplete {item.path} to {place}"
-                    if place
-                    else f"deleted the incomplete {item.path}"
-                )
+        begun = [item.path for item in unfinished(entries) if item.training == training]
+        for item in filter(os.path.exists, begun) if self._ranks.first and not job.settings.automatic else ():
+            note(f"moved the incomplete {item} to {job.protection.set_aside(item)}")
         path = requested() or ""
-        suspect = os.path.abspath(path) in {item.path for item in self._suspects}
+        suspect = os.path.abspath(path) in {*begun, *(item.path for item in self._suspects)}
         if path and (
             suspect or not os.path.exists(path)
         ):  # the program had found that one, or now expects one

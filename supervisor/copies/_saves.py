@@ -24,6 +24,7 @@ def pinned(run: RunDir, save: Entry, holder: str) -> Iterator[Path]:
     protection.release(holder, [save.folder])
     try:
         with contextlib.suppress(OSError):  # without links, a change is still noticed
+            protection.check_room(pin)
             protection.keep(pin, link=True, source=place)
         yield Path(protection.find(pin) or place)
     finally:

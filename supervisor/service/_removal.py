@@ -1,4 +1,4 @@
-"""Removes the directory of a run that has ended, and nothing outside it."""
+"""Removes the directory of a run that has ended, and nothing outside it. Files that were moved into it go back first."""
 
 import contextlib
 import os
@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
+from ciuic_hook.resume.moved import Moved
 from contract.files import FileLock
 from contract.layout import Root, RunDir
 from contract.messages import Message
@@ -35,7 +36,7 @@ def remove(run: RunDir, *, dry_run: bool) -> int:
     """Returns the bytes that are freed.
 
     Raises:
-        ValueError: the run is in use.
+        ValueError: the run is in use, or holds files of its program.
         OSError: it cannot be removed.
     """
     if (owner := run.path.stat().st_uid) != os.getuid():
@@ -43,6 +44,7 @@ def remove(run: RunDir, *, dry_run: bool) -> int:
     if run.path.is_symlink():
         raise ValueError(Message("removal.link", run=run.run_id, target=run.path.resolve()))
     _refuse_in_use(run)
+    _return_moved(run, dry_run=dry_run)
     size = _freed_bytes(run.path)
     if dry_run:
         return size
@@ -66,6 +68,14 @@ def remove(run: RunDir, *, dry_run: bool) -> int:
     except OSError as error:
         raise OSError(Message("removal.incomplete", path=doomed, error=error)) from error
     return size
+
+
+def _return_moved(run: RunDir, *, dry_run: bool) -> None:
+    moved = Moved(str(run.path), ())
+    if not dry_run:
+        moved.put_back(final=True)
+    if left := moved.remaining():
+        raise ValueError(Message("removal.moved", run=run.run_id, paths=", ".join(left)))
 
 
 def _state(run: RunDir) -> RunState:

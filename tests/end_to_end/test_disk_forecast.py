@@ -14,7 +14,6 @@ from tests.end_to_end.small import SMALL
 
 pytestmark = [pytest.mark.train, pytest.mark.slow, pytest.mark.timeout(600)]
 
-PATTERN = ("checkpoint.foreign_glob=out/step-*/state.bin", "checkpoint.resume=self")
 SIZE = 3_000_000
 
 
@@ -33,9 +32,7 @@ def leave(folder, room):
 
 def start(harness, kind, kept):
     harness.add("large_saves.py")
-    run = harness.run(
-        sys.executable, "train.py", kind, str(kept), settings=PATTERN if kind == "plain" else ()
-    )
+    run = harness.run(sys.executable, "train.py", kind, str(kept))
     harness.supervise()
     return run
 
@@ -54,21 +51,17 @@ def assert_fits(run, gate):
     assert not run.history().warnings
 
 
-def test_a_plain_script_is_warned_after_the_save_before_and_the_warning_is_withdrawn(harness, out):
-    first, writing, second = harness.gate(11), harness.gate(20, "save"), harness.gate(21)
-    leave(out, 2.6 * SIZE)
-    run = start(harness, "plain", 0)
-    assert_fits(run, first)
-    first.open()
-    assert_fits(run, writing)
-    writing.open()
+def test_the_warning_names_the_room_and_is_withdrawn(harness, out):
+    gate = harness.gate(11)
+    leave(out, 1.6 * SIZE)
+    run = start(harness, "keep", 2)
     reason = warning(run, "disk")
-    assert reason.startswith(f"the save at step 30 will fail: {out} has")
-    assert (reason.args["free"], reason.args["needed"]) == (shutil.disk_usage(out).free / 1e9, SIZE / 1e9)
+    assert reason.startswith(f"the save at step 20 will fail: {out} has")
+    assert reason.args["free"] == shutil.disk_usage(out).free / 1e9
     assert reason in run.status()["warning"]
     (out / "ballast").unlink()
     run.wait(lambda: not run.history().warnings, "the withdrawal")
-    second.open()
+    gate.open()
     run.wait_for_end()
     assert [bool(item.reason) for item in run.events(Warned)] == [True, False]
 
@@ -92,9 +85,7 @@ def test_the_whole_run_is_forecast_at_the_first_save(harness, out, kind, kept):
     run.wait_for_end()
 
 
-@pytest.mark.parametrize(
-    ("kind", "kept"), [("trainer", 1), ("trainer", 2), ("lightning", 2), ("keep", 2), ("plain", 1)]
-)
+@pytest.mark.parametrize(("kind", "kept"), [("trainer", 1), ("trainer", 2), ("lightning", 2), ("keep", 2)])
 def test_rotation_that_fits_gives_no_warning(harness, out, kind, kept):
     gates = [harness.gate(step) for step in (11, 21, 31)]
     leave(out, (kept + 1.6) * SIZE)

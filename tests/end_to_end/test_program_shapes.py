@@ -138,7 +138,7 @@ def test_what_a_callback_does_is_part_of_the_checkpoint(harness, shapes, place, 
     gate.kill()
     assert_same_result(harness, run, command)
     assert resumed(run) == [expected]
-    assert (run.directory.path / "protected/incomplete").exists() == (place[1] != "step")
+    assert not (run.directory.path / "protected/incomplete").exists()
 
 
 @slow

@@ -1,29 +1,14 @@
-"""Saves about 3 MB every 10 of 40 steps, in `out`. Arguments: trainer, lightning, keep or plain; how many it keeps (0: all)."""
+"""Saves about 3 MB every 10 of 40 steps, in `out`. Arguments: trainer, lightning or keep; how many it keeps (0: all)."""
 
-import shutil
 import sys
 from pathlib import Path
+
+import torch
 
 sys.path.append(str(Path(__file__).parent))
 import gate
 
 KIND, KEPT, STEPS, EVERY = sys.argv[1], int(sys.argv[2]), 40, 10
-
-
-def plain():
-    from ciuic_progress import Phase, page_from_environment
-
-    page, out = page_from_environment(), Path("out")
-    for step in range(1, STEPS + 1):
-        gate.reach(step - 1)
-        page.mark(step=step, phase=Phase.FORWARD)
-        if step % EVERY == 0:
-            (out / "partial").write_bytes(bytes([step]) * 3_000_000)
-            gate.reach(step, "save")
-            (out / f"step-{step}").mkdir()
-            (out / "partial").rename(out / f"step-{step}/state.bin")
-            if KEPT:
-                shutil.rmtree(out / f"step-{step - KEPT * EVERY}", ignore_errors=True)
 
 
 def keep():
@@ -77,6 +62,4 @@ def lightning():
     made.fit(Model(), torch.utils.data.DataLoader(torch.ones(64, 500)))
 
 
-if KIND != "plain":
-    import torch
 globals()[KIND]()

@@ -31,7 +31,7 @@ def mode(path):
 def test_what_is_set_aside_is_private(tmp_path, store, existing):
     (tmp_path / "out/half").mkdir(parents=True)
     (tmp_path / store if existing else (tmp_path / store).parent).mkdir(parents=True, exist_ok=True)
-    Protection(str(tmp_path / "run")).set_aside(str(tmp_path / "out"), [str(tmp_path / "out/half")])
+    Protection(str(tmp_path / "run")).set_aside(str(tmp_path / "out/half"))
     assert mode(tmp_path / store) == 0o700
 
 

@@ -113,17 +113,17 @@ def test_a_file_from_before_the_run_survives_the_first_save_too(make_starts):
 
 @pytest.mark.parametrize("pattern", ["out/step-*", "out/step-*/optimizer.pt"])
 def test_a_half_written_folder_is_moved_away_and_latest_corrected(make_starts, pattern):
-    starts = make_starts(foreign_glob=pattern, resume_args=ARGUMENTS)
+    starts = make_starts(foreign_glob=pattern, resume="self")
     starts.restart()
     folder = save_folder(starts, 120, "model.pt", "optimizer.pt")
-    write(starts.work / "out/step-140/model.pt", weights(140))
+    write(starts.work / "out/step-140/model.pt", weights(140)[:999])
     latest = write(starts.work / "out/latest", b"step-140")
     shutil.rmtree(folder)
-    assert starts.restart().arguments == (f"--resume={folder}",)
+    assert starts.restart().environment == {"CIUIC_CHECKPOINT": str(folder)}
     assert sorted(path.name for path in folder.parent.iterdir()) == ["latest", "step-120"]
     assert (folder / "model.pt").read_bytes() == weights(120)
     assert latest.read_text() == "step-120"
-    assert next(starts.run.path.glob("protected/incomplete/**/model.pt")).read_bytes() == weights(140)
+    assert next(starts.run.path.glob("protected/incomplete/**/model.pt")).read_bytes() == weights(140)[:999]
 
 
 def test_a_folder_that_mixes_two_saves_is_put_back(make_starts):

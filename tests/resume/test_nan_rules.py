@@ -191,8 +191,8 @@ def test_nan_before_the_first_finite_checkpoint_starts_over(make_starts):
     show(starts, finite_at=0.0, doubtful=True)
     save(starts, "last.pt", weights(10))
     assert starts.restart().arguments == ()
-    assert not list(starts.work.iterdir())
-    assert [path.read_bytes() for path in starts.run.path.glob("protected/incomplete/*/*/*")] == [weights(10)]
+    assert starts.restart().arguments == ()
+    assert [path.read_bytes() for path in starts.work.iterdir()] == [weights(10)]
 
 
 def test_without_a_confirmed_checkpoint_the_oldest_stays(make_starts):

@@ -32,7 +32,7 @@ class Trials:
         self.guardian = CheckpointProtector(self.run, (1, 1), config, self.notes.append)
         monkeypatch.setenv("CIUIC_RUN_DIR", str(self.run.path))
         monkeypatch.setenv("CIUIC_ATTEMPT", "1")
-        monkeypatch.setattr("ciuic_hook.resume._training.watch", Mock())
+        monkeypatch.setattr("ciuic_hook.resume._training.watch", Mock(broken=False))
         monkeypatch.setattr("atexit.register", lambda *_: None)
         monkeypatch.setattr("ciuic_hook.resume._job.exit_with_note", self._refuse)
         self.restart()

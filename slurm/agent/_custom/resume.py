@@ -135,6 +135,8 @@ class CheckpointRelay:
         self._wake.set()
         if self._thread is not None:
             self._thread.join(_CLEAN_UP_S if completed else _END_S)
+        while not self._notes.empty():
+            self._tell(self._notes.get())
         self._mailbox.remove()
         self._mailbox = None
 
@@ -199,11 +201,16 @@ class CheckpointRelay:
                 self._report(error)
             pause = min(max(_SCAN_S, (time.thread_time() - began) / _SCAN_SHARE), _SLOWEST_SCAN_S)
             pause = pause if self._me.local or protector.saving else _IDLE_SCAN_S
+        if leads:
+            self._leave(protector)
+
+    def _leave(self, protector: CheckpointProtector) -> None:
         try:
-            if leads and self._prepared == self._generation:
+            if self._prepared == self._generation:
                 protector.leave()
-            if leads and self._completed:
+            if self._completed:
                 protector.clean_up()
+            protector.put_back(completed=self._completed)
         except OSError as error:
             self._report(error)
 

@@ -11,7 +11,6 @@ from ciuic_hook._runtime.snapshots.names import PRIVATE, RECORD, WEIGHTS_ONLY, o
 from ciuic_hook.resume._access import access_of, make_folders, make_private, tighten
 from ciuic_hook.resume._entries import Entry, Kind, newest, of_kind, unfinished
 from ciuic_hook.resume._fallback import unrecorded
-from ciuic_hook.resume._partial import remove_partial
 from ciuic_hook.resume._protection import Protection, stamps
 from ciuic_hook.resume._records import PROTECTED, new_record
 from ciuic_hook.resume._space import free_space
@@ -111,9 +110,11 @@ class ProgramCheckpoint(RunCheckpoint):
         self.name = str(self._path)
 
     def remove_partial(self, before: tuple[int, int]) -> bool:
-        ended = (item for item in unfinished(self._entries()) if item.at < before)
-        paths = [item.path for item in ended if Path(item.folder) == self.folder]
-        return remove_partial(str(self._run.path), str(self.folder), paths)
+        """Only those of `keep`, which ciuic has written."""
+        own = [item for item in unfinished(self._entries()) if item.at < before and item.framework == "loop"]
+        for item in own:
+            shutil.rmtree(item.path, ignore_errors=True)
+        return bool(own)
 
     def _entries(self) -> list[Entry]:
         """With the saves that a full run directory could not record."""
@@ -176,12 +177,19 @@ class ProgramCheckpoint(RunCheckpoint):
         at, facts = (found.attempt, found.generation), found.facts
         for leftover in self.directory.rglob(f"{TEMPORARY}*"):
             leftover.unlink(missing_ok=True)
+        if _nfs.exists(self._path) and all(item.path != str(self._path) for item in self._entries()):
+            self._path = self._path.with_name(
+                f"ciuic-{self._path.name.removeprefix('ciuic-')}"
+            )  # not this run's
+            self.name = str(self._path)
         if _nfs.exists(self._path):
-            Protection(str(self._run.path), at).set_aside(str(folder), [str(self._path)])
+            Protection(str(self._run.path), at).set_aside(str(self._path))
         tighten(str(self.directory / "checkpoint"))
         (self.directory / "checkpoint").rename(self._path)
         files.sync_directory(folder)
-        known = {name: facts[name] for name in ("serial", "training", "framework", "path")}
+        known = {name: facts[name] for name in ("serial", "training", "framework")} | {
+            "path": str(self._path)
+        }
         known["source"] = {RECORD: (record := record_name(*at, facts["serial"]))}
         with contextlib.suppress(OSError):  # the resume is then not checked
             target = new_record(str(self._run.path), str(folder), facts["training"], record, prune=False)

@@ -9,8 +9,8 @@ import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from ciuic_hook.resume._entries import PATTERN, EntryReader, Kind, newest, of_kind, unconfirmed_saves
-from ciuic_hook.resume._protection import Protection, stamps
+from ciuic_hook.resume._entries import EntryReader, Kind, newest, of_kind, unconfirmed_saves
+from ciuic_hook.resume._protection import stamps
 from ciuic_hook.resume._space import PLAN, free_space
 from contract import _nfs
 from contract.checkpoints import manifest
@@ -37,7 +37,6 @@ class Plan:
     last: int = 0
     more: int = 0  # so many are added before rotation begins
     spacing: int = 0  # after that, one in so many steps stays for good
-    announced: bool = True  # otherwise less free space may mean that the next one has begun
 
 
 def forecast(plan: Plan, step: int, free: int) -> dict[str, object]:
@@ -64,7 +63,7 @@ class DiskWatch:
         self.facts: dict[str, object] | None = None
         self.seen = ((0, 0), Report())  # the generation, and its report if this is its first node
         self._run, self._config, self._entries = run, config, EntryReader(str(run.saves), _nfs.open_shared)
-        self._before: tuple[Plan | None, int, object] = (None, 0, "")
+        self._kind: object = ""
 
     def start(self, period_s: float) -> None:
         def work() -> None:
@@ -83,14 +82,12 @@ class DiskWatch:
         if not live or training.finished or any(item.phase is Phase.SAVE for item in live):
             return
         step = max(training.counted, *(item.step for item in live))
-        plan = self._of_script(at, step, training.total) if self._config.job.command else self._of_trainer(at)
+        plan = self._of_script(at, training.total) if self._config.job.command else self._of_trainer(at)
         if plan is None or 0 < step == plan.step or not shutil.disk_usage(plan.folder).total:
             return
-        before, most, kind = self._before
-        free = max(free_space(plan.folder), most if plan == before and not plan.announced else 0)
-        found = forecast(plan, step if plan.announced else 0, free)
-        self._before = (plan, free, found.get("next"))
-        if kind == found.get("next"):
+        found = forecast(plan, step, free_space(plan.folder))
+        kind, self._kind = self._kind, found.get("next")
+        if kind == self._kind:
             self.facts = found
 
     def _of_trainer(self, at: tuple[int, int]) -> Plan | None:
@@ -112,7 +109,8 @@ class DiskWatch:
         )
         return _with_interval(plan, own)
 
-    def _of_script(self, at: tuple[int, int], step: int, total: int) -> Plan | None:
+    def _of_script(self, at: tuple[int, int], total: int) -> Plan | None:
+        """Only if its settings are known: any other program may delete a checkpoint before it writes the next."""
         entries = self._entries._poll()  # noqa: SLF001
         latest, start = newest(entries, Kind.SAVED), newest(entries, Kind.STARTED)
         training = latest.training if latest else ""
@@ -123,11 +121,11 @@ class DiskWatch:
             return None
         save, paths = saves[-1], [item.path for item in saves]
         in_place = save.rewritten or (paths[-2] == save.path if len(paths) > 1 else save.step is None)
-        ended = PLAN in save.source and start is not None and start.training != training
+        ended = start is not None and start.training != training
         visible = self.facts or Path(save.path).exists()  # in a container, it may be another folder than here
-        if ended or not visible or (in_place and not save.kept):
+        if PLAN not in save.source or ended or not visible or (in_place and not save.kept):
             return None
-        every, last, more = save.source.get(PLAN, (0, 0, 0))
+        every, last, more = save.source[PLAN]
         plan = Plan(
             folder=save.folder,
             size=sum(size for size, _ in (save.files or stamps(save.folder, [save.path])).values()),
@@ -136,14 +134,8 @@ class DiskWatch:
             last=total if last is None else last,
             more=max(0, (more or 0) - (latest is not save)),  # a flushed snapshot is rotated too
             spacing=int(more is None and all(map(os.path.exists, paths))),  # a callback may delete them
-            announced=training != PATTERN,
         )
-        plan = _with_interval(plan, [item.step or 0 for item in saves if item.attempt == at[0]])
-        early = training == PATTERN and plan.step < step < plan.step + plan.every / 2
-        if early and not Path(paths[-2]).exists() and Protection(str(self._run.path)).find(saves[-2]):
-            return None  # our copy of the rotated one goes once this one is known to be finite
-        last = total - (total - plan.step) % (plan.every or 1)  # an unknown program may not save at its end
-        return plan if PLAN in save.source or total < plan.step else replace(plan, last=last)
+        return _with_interval(plan, [item.step or 0 for item in saves if item.attempt == at[0]])
 
 
 def _with_interval(plan: Plan, steps: list[int]) -> Plan:

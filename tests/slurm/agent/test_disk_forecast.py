@@ -117,25 +117,10 @@ def test_a_training_that_another_has_followed_saves_no_more(script):
     assert script.measure(3) is None
 
 
-@pytest.mark.parametrize(("total", "fails"), [(0, 30), (30, 30), (29, None), (20, None)])
-def test_a_pattern_is_expected_to_keep_its_interval(script, total, fails):
-    script.save(10, training=PATTERN)
-    script.save(20, training=PATTERN)
-    assert script.measure(21, total=total).get("step") == fails
-
-
-def test_our_copy_of_a_rotated_match_counts_unless_it_goes_soon(script):
-    Protection(str(script.run.path)).keep(script.save(10, training=PATTERN), link=True)
-    script.save(20, training=PATTERN)
-    (script.folder / "step-10").unlink()
-    assert script.measure(24) is None
-    assert script.measure(25)["step"] == 30
-
-
-def test_a_match_that_is_overwritten_needs_no_room(script):
-    for _ in range(2):
-        script.save(None, "model.pt", training=PATTERN)
-        assert script.measure(11) is None
+def test_an_unknown_program_may_delete_a_checkpoint_before_it_writes_the_next(script):
+    for step in (10, 20):
+        script.save(step, training=PATTERN)
+        assert script.measure(step + 1) is None
 
 
 def test_a_hanging_file_system_blocks_only_the_thread(script, monkeypatch):

@@ -208,7 +208,8 @@ class Recall:
             (staging / shard.path).parent.mkdir(parents=True, exist_ok=True)
             stage_shard(store, staging, shard, moved=lambda _: None, pace=pace)
         paths = [folder / shard.path for shard in wrong]
-        self._protection.set_aside(str(folder), [str(path) for path in paths if os.path.lexists(path)])
+        for path in filter(os.path.lexists, paths):
+            self._protection.set_aside(str(path))
         for shard, path in zip(wrong, paths, strict=True):
             make_folders(str(path.parent), access)
             restore_access(str(_aside(staging, shard)), str(path), access)

@@ -9,6 +9,7 @@ from ciuic_hook.resume._protection import Protection
 from contract import files
 
 _MOST_BYTES = 4096
+_POINTER = re.compile(r"(latest|last)([-_]?(checkpoint|ckpt|step|iter)\w*)?(\.txt)?")
 
 
 def repoint(removed: Path, save: Entry | None, protection: Protection) -> None:
@@ -21,10 +22,12 @@ def repoint(removed: Path, save: Entry | None, protection: Protection) -> None:
         else:
             continue
         by_step = named.isdecimal() and bool(re.search(rf"(?<!\d)0*{int(named)}$", removed.stem))
-        if named and Path(named).name != removed.name and not by_step:
+        if Path(named).name != removed.name and not (
+            (by_step or not named) and _POINTER.fullmatch(pointer.name)
+        ):
             continue
         if save is None:
-            protection.set_aside(str(removed.parent), [str(pointer)])
+            protection.set_aside(str(pointer))
             continue
         by_step = by_step or pointer.name == MARKER
         target = str(save.step) if by_step else str(Path(named).parent / Path(save.path).name)

@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -18,19 +18,30 @@ from ciuic_hook.resume._entries import (
     avoided_saves,
     described_program,
     doubt_entry,
+    end_entry,
     is_resumed,
     newest,
     newest_jumps,
     of_kind,
     resume_point,
     trusted_saves,
+    unconfirmed_saves,
     unfinished,
     written_folders,
 )
 from ciuic_hook.resume._interrupted import complete_saves
-from ciuic_hook.resume._partial import set_aside_partial
-from ciuic_hook.resume._protection import Protection, damaged, stamp
+from ciuic_hook.resume._protection import (
+    Protection,
+    damaged,
+    is_stand_in,
+    last_change,
+    remove,
+    size_of,
+    stamp,
+)
 from ciuic_hook.resume._releasing import Releaser
+from ciuic_hook.resume._space import free_space
+from ciuic_hook.resume.moved import Moved
 from contract.checkpoints._marker import MarkedPattern, point_to
 from contract.checkpoints.pattern import CheckpointPattern, Match
 from contract.config import RunConfig
@@ -43,10 +54,19 @@ from slurm.agent._custom.checkpoints._recall import Recall
 from slurm.agent._custom.checkpoints._trust import Finiteness, Trust
 from slurm.agent._custom.checkpoints.ledger import Ledger
 from slurm.agent._custom.checkpoints.pointers import repoint
-from slurm.agent._custom.checkpoints.scanner import Candidate, PatternScanner, _digest, is_complete
+from slurm.agent._custom.checkpoints.scanner import (
+    Candidate,
+    PatternScanner,
+    _digest,
+    _files,
+    is_complete,
+    was_interrupted,
+)
 
 _LATE_WRITE_NS = 2 * 10**9  # ranks on other nodes end a moment after the first node's
 _SAVING_S = 5.0
+_RAPID_S, _ROOMY = 0.5, 16  # saves that follow faster can fill a disk with room for fewer between two scans
+_MEASURING = 0.02  # the share of the time that is spent on the free space
 _DIGESTS = "digests"  # in a save's source: of this checkpoint and the earlier ones that exist, by path
 
 
@@ -76,6 +96,8 @@ class CheckpointProtector:
             self._scanner = PatternScanner(pattern)
         self._tried = ""  # the newest save whose protection was tried
         self._failing = self._started = False
+        self._moved: Moved | None = None
+        self._measure_at = 0.0
         self.saving = False  # the last scan found a match that has just changed and is not complete
         self._restart: Entry | None = None  # the save that this generation was given
         self._trust = Trust()
@@ -126,8 +148,7 @@ class CheckpointProtector:
             return False
         if doubted:
             self._withdraw(doubted, entries, save)
-        self._set_aside_incomplete(entries, save)
-        self._set_aside(recall.remains, save, "resume.set_aside")
+        self._set_aside(self._interrupted(entries, save, recall.remains), save, "resume.set_aside")
         if save is not None and (protect or doubted or recall.restored_from):
             point_to(save)
         self._restart = save = save if wanted else None
@@ -135,6 +156,7 @@ class CheckpointProtector:
         if save is not None:
             self._tried = ""
             self._protect(save, link=save.training != PATTERN or _has_own_name(save))
+            self._give_way(save)
         given = {"path": save.path, "save": save.name, "step": save.step} if save else {}
         source = {"restored_from": recall.restored_from} if recall.restored_from else {}
         self._add(Kind.RESTART, files=self._passed_over(save), source=source, **given)
@@ -142,6 +164,7 @@ class CheckpointProtector:
 
     def separate(self) -> None:
         """After `prepare`: nobody warns us before this program overwrites a file, so links are not enough."""
+        self._moved = self._find_moved()
         save = self._restart
         if save is not None and save.training == PATTERN and self._settings.protect:
             try:
@@ -155,9 +178,15 @@ class CheckpointProtector:
             self._discover()
             self._scan(ended=ended)
             self._release_removed()
-            save = newest(self._ledger.read(), Kind.SAVED)
+            save = newest(entries := self._ledger.read(), Kind.SAVED)
+        if self._moved is not None:
+            self._moved.forget_replaced()
         if save is not None and save.training != PATTERN and not save.kept and not ended:
             self._protect(save, link=save.reason == FLUSHED)  # otherwise the hook could not link it
+        if save is not None and not ended and (began := time.monotonic()) >= self._measure_at:
+            if not (_fell_behind(entries) or any(it.at == self._at for it in unconfirmed_saves(entries))):
+                self._give_way(save)
+            self._measure_at = began + (time.monotonic() - began) / _MEASURING
 
     def leave(self) -> None:
         """The job's processes are gone, so whatever matches later is not theirs."""
@@ -177,10 +206,23 @@ class CheckpointProtector:
             usable = [*filter(None, [self._first_doubted]), *trusted] if in_doubt else []
             kept = [item.name for item in usable if self._protection.find(item)]
             but.update(kept[-1:])
+            for save in filter(is_stand_in, saves) if end_entry(entries, training) and not in_doubt else ():
+                remove(save.path)
         jumped = {item.training for item in newest_jumps(entries) if item.source["high"]}
         trainings |= {training + BEFORE_JUMP for training in trainings - jumped}
         self._protection._release_all(trainings, {item.folder for item in entries if item.folder}, but)  # noqa: SLF001
         self._ledger._adopt(self._config, completed=True)  # noqa: SLF001
+
+    def put_back(self, *, completed: bool) -> None:
+        """At the end of every job, since any may be the last."""
+        moved = self._find_moved()
+        moved.put_back(final=completed)
+        for path in moved.remaining():
+            self._tell(Message("resume.stays_aside", path=path))
+
+    def _find_moved(self) -> Moved:
+        folders = self._ledger._folders(self._config)  # noqa: SLF001
+        return Moved(str(self._run.path), folders)
 
     # -- checkpoints that the pattern finds
 
@@ -230,18 +272,18 @@ class CheckpointProtector:
         return ""
 
     def _passed_over(self, save: Entry | None) -> dict[str, list[int]]:
-        """Matches that are newer than `save` and will never count, such as those of a start that fell behind."""
-        if self._scanner is None or _hook_resumes(self._ledger.read()):
+        """Matches that are newer than `save` and count only once they are written again."""
+        if self._scanner is None or _hook_resumes(entries := self._ledger.read()):
             return {}
-        later = [item for item in PatternScanner(self._scanner.pattern).scan(0.0) if not _is_old(item, save)]
-        return {str(item.match.path): stamp(str(item.match.path)) or [] for item in later if save}
+        later = [
+            item.match for item in PatternScanner(self._scanner.pattern).scan(0.0) if not _is_old(item, save)
+        ]
+        paths = [item.path for item in later if save or self._is_own(item.path, entries)]
+        return {str(path): last_change(str(path)) for path in paths}
 
     def _is_own(self, path: Path, entries: list[Entry]) -> bool:
         assert self._scanner is not None
         baseline, found = newest(entries, Kind.BASELINE), stamp(str(path))
-        restart = newest(entries, Kind.RESTART)
-        if restart is not None and restart.files.get(str(path), []) == found:
-            return False
         if baseline is not None and baseline.path == self._scanner.pattern.text:
             return baseline.files.get(str(path)) != found and self._has_started()
         starts = [item.stat().st_mtime_ns for item in self._run.attempts.glob("*/go-g*.json")]
@@ -264,7 +306,7 @@ class CheckpointProtector:
             and sum(not _is_older(item, previous) for item in found) == 1
         )
         is_old = _is_older if alone else _is_old
-        for candidate in found:
+        for candidate in (item for item in found if not _is_passed_over(item.match.path, entries)):
             if not self._is_own(candidate.match.path, entries) or is_old(candidate, previous):
                 candidate.settled = True
                 if candidate.marker and previous is None and not newest(entries, Kind.INHERITED):
@@ -273,6 +315,8 @@ class CheckpointProtector:
                 complete.append(candidate)
             else:
                 self.saving |= now - candidate.since < _SAVING_S
+        rapid = bool(complete) and not ended and now - found[-1].since < _RAPID_S and _is_tight(complete[-1])
+        complete, self.saving = ([], True) if rapid else (complete, self.saving)
         complete.sort(key=lambda item: not _same_content(item.match, previous))
         for candidate in complete:
             candidate.settled = True
@@ -309,6 +353,8 @@ class CheckpointProtector:
         if protect:
             self._protect_finite(ended=not copy)
         self._release_before(save)
+        if protect and copy:
+            self._give_way(save)
         return True
 
     def _save_of(self, candidate: Candidate) -> Entry:
@@ -362,7 +408,8 @@ class CheckpointProtector:
                 if not _is_old(item, save)
             )
             paths += [item.checkpoint for item in later if self._is_own(item.path, entries)]
-        self._set_aside(paths, save, "numerics.set_aside")
+        if self._chooses(entries):
+            self._set_aside(paths, save, "numerics.set_aside")
         others = {item.name for item in entries} - {item.name for item in doubted}
         for item in doubted:
             self._ledger._remove(item)  # noqa: SLF001
@@ -380,6 +427,7 @@ class CheckpointProtector:
             return True
         for linking in (True, False) if link else (False,):
             try:
+                self._protection.check_room(save)
                 self._protection.keep(save, link=linking)
             except OSError as error:
                 if damaged(save):
@@ -392,6 +440,11 @@ class CheckpointProtector:
                     self._release_before(save)
                 return True
         return False
+
+    def _give_way(self, save: Entry) -> None:
+        """The last finite checkpoint stays while a restart from it may follow."""
+        doubtful = self._avoids_nan and self._finiteness().doubtful
+        self._protection.give_way(save, [self._finite.name] if doubtful and self._finite else ())
 
     def _release_before(self, save: Entry) -> None:
         """Without steps nothing shows that a restart has resumed, so the checkpoint that it was given stays."""
@@ -430,6 +483,7 @@ class CheckpointProtector:
     # -- before a restart
 
     def _tidy(self, at: tuple[int, int]) -> None:
+        self._find_moved().move_again()
         folders = {item.folder for item in self._ledger.read() if item.folder}
         self._protection._tighten({str(self._run.path), *folders})  # noqa: SLF001
         if at[0] == self._at[0]:  # what vanished between two jobs, the program has not removed
@@ -457,47 +511,49 @@ class CheckpointProtector:
                 self._unprotected(save, error)
         return False
 
-    def _set_aside_incomplete(self, entries: list[Entry], save: Entry | None) -> None:
-        """A program that takes the highest name, or what `latest` names, must find a complete checkpoint."""
-        paths = partial = [Path(item.path) for item in unfinished(entries)]
-        if self._scanner is not None and not _hook_resumes(entries):
-            paths = partial + [item.checkpoint for item in self._incomplete(self._scanner, entries, save)]
-        self._set_aside(paths, save, "resume.set_aside", partial)
+    def _chooses(self, entries: list[Entry]) -> bool:
+        """Whether the program looks for its newest checkpoint by itself. Otherwise nothing needs to be moved."""
+        if self._settings.resume == "self":
+            return True
+        if _hook_resumes(entries):  # its last start may have failed on reading one before the hook's resume
+            start, restart = newest(entries, Kind.STARTED), newest(entries, Kind.RESTART)
+            return bool(start and restart and start.at < restart.at)
+        return not self._settings.resume_args
 
-    def _set_aside(
-        self, paths: list[Path], save: Entry | None, code: str, partial: Collection[Path] = ()
-    ) -> None:
-        whole = {Path(save.folder, name) for name in save.files} if save else set()
-        for path in dict.fromkeys(paths):
-            if path.exists() and not any(file.is_relative_to(path) for file in whole):
-                if path in partial:
-                    place = set_aside_partial(str(self._run.path), self._protection.at, str(path), save)
-                else:
-                    place = self._protection.set_aside(str(path.parent), [str(path)])
-                moved = Message(code, path=str(path), place=place)
-                self._tell(moved if place else Message("resume.partial_removed", path=str(path)))
-                if save is None or save.training == PATTERN:  # DeepSpeed's `latest` has been restored
-                    repoint(path, save, self._protection)
-
-    def _incomplete(self, scanner: PatternScanner, entries: list[Entry], save: Entry | None) -> list[Match]:
-        """Of this run, and ahead of the newest complete checkpoint."""
+    def _interrupted(self, entries: list[Entry], save: Entry | None, remains: list[Path]) -> list[Path]:
+        """The saves that are proven half-written and in the way. Accelerate refuses to save into one."""
+        chooses, scanner = self._chooses(entries), self._scanner
+        paths = [Path(item.path) for item in unfinished(entries) if chooses or item.training in OBSERVED]
+        paths += remains if chooses else []
+        if scanner is None or _hook_resumes(entries) or not chooses:
+            return paths
         step = save.step if save and save.step is not None else -1
+        baseline = newest(entries, Kind.BASELINE)
         found = [
-            item.match
+            item
             for item in scanner.scan(time.monotonic())
             if self._is_own(item.match.path, entries)
-            and (item.match.step is None or item.match.step > step)
             and not _is_old(item, save)
             and not is_complete(item, [save] if save else [], 0.0, ended=True)
         ]
-        unmarked = [item for item in scanner.pattern.unmarked() if item.step is not None and item.step > step]
-        baseline = newest(entries, Kind.BASELINE)
-        return found + [
-            item
-            for item in unmarked
-            if self._is_own(item.checkpoint, entries)
+        found += [
+            Candidate(match=item, files=_files(item), since=0.0)
+            for item in scanner.pattern.unmarked()
+            if item.step is not None
+            and self._is_own(item.checkpoint, entries)
             and not (baseline and str(item.checkpoint) in baseline.files)
         ]
+        ahead = (item for item in found if item.match.step is None or item.match.step > step)
+        return paths + [item.match.checkpoint for item in ahead if was_interrupted(item, save)]
+
+    def _set_aside(self, paths: list[Path], save: Entry | None, code: str) -> None:
+        whole = {Path(save.folder, name) for name in save.files} if save else set()
+        for path in dict.fromkeys(paths):
+            if path.exists() and not any(file.is_relative_to(path) for file in whole):
+                place = self._protection.set_aside(str(path), size_of(save) if save else 0)
+                self._tell(Message(code, path=str(path), place=place))
+                if save is None or save.training == PATTERN:  # DeepSpeed's `latest` has been restored
+                    repoint(path, save, self._protection)
 
     def _entry(self, kind: Kind, **facts: Any) -> Entry:
         return Entry(kind=kind, attempt=self._at[0], generation=self._at[1], **facts)
@@ -514,6 +570,15 @@ def _has_own_name(save: Entry) -> bool:
 def _may_link(save: Entry, saves: list[Entry]) -> bool:
     """The first is copied: only a second name shows that the program does not write in place."""
     return _has_own_name(save) and any(item.path != save.path for item in saves)
+
+
+def _is_tight(candidate: Candidate) -> bool:
+    return free_space(str(candidate.match.checkpoint.parent)) < _ROOMY * candidate.size
+
+
+def _is_passed_over(path: Path, entries: list[Entry]) -> bool:
+    known = restart.files.get(str(path)) if (restart := newest(entries, Kind.RESTART)) else None
+    return bool(known) and known == last_change(str(path))
 
 
 def _hook_resumes(entries: list[Entry]) -> bool:

@@ -4,12 +4,13 @@ import contextlib
 import hashlib
 import itertools
 import os
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from ciuic_hook.resume._entries import Entry
-from ciuic_hook.resume._protection import stamp, stamps
+from ciuic_hook.resume._protection import SMALL, stamp, stamps
 from ciuic_hook.resume.formats import is_whole
 from contract._nfs import open_shared
 from contract.checkpoints._marker import MarkedPattern
@@ -32,6 +33,7 @@ class Candidate:
     since: float
     writers: set[int] = field(default_factory=set)  # those that have a file open, or died with it open
     at_rest: bool = False  # no file is open or visibly cut short
+    closed: bool = False  # it was seen at rest, and without a writer, while the program ran
     verified: bool = False  # every file's format shows that it is whole
     repeated: bool = False  # the program has saved again since, or had saved the like before
     settled: bool = False  # recorded, or not this run's
@@ -123,6 +125,20 @@ def _inspect(candidate: Candidate, quiet_s: float, *, ended: bool) -> None:
     else:
         candidate.writers = {pid for pid in candidate.writers if not _lives(pid)}
         candidate.at_rest = quiet_s >= _QUIET_S
+        candidate.closed = candidate.at_rest and not candidate.writers
+
+
+def was_interrupted(candidate: Candidate, previous: Entry | None) -> bool:
+    """After the program's end: whether it was writing one of the files. That others are missing proves nothing."""
+    known = {re.sub(r"\d+", "", name): size for name, (size, _) in previous.files.items()} if previous else {}
+    for name, (size, _) in candidate.files.items():
+        path, usual = candidate.match.checkpoint.parent / name, known.get(re.sub(r"\d+", "", name), 0)
+        saved = path == candidate.match.path  # other files in a folder may be results of any size and form
+        whole = is_whole(str(path)) if saved or usual or path.suffix != ".json" else True
+        short = (saved or usual >= SMALL) and size < _SHRINKS_TO * usual and not candidate.closed
+        if whole is False or (whole is None and (short or (candidate.writers and (saved or usual)))):
+            return True
+    return False
 
 
 def _has_full_size(candidate: Candidate, previous: Entry) -> bool:
