@@ -14,7 +14,7 @@ from typing import Any
 
 import typer
 
-from contract import _nfs, _streams, files
+from contract import _nfs, files, spool
 from contract._executors import executor_of
 from contract._run_id import SIGTERM_MARKER, has_id, has_own_supervisor, normalized, supervisor_root
 from contract.config import ConfigError, Problem, RunConfig, parse
@@ -27,6 +27,7 @@ from contract.options import echo
 from contract.secrets import conceal_words, concealed_names, escape, is_secret
 from contract.states import ExitCode
 from contract.variables import referenced
+from slurm import standard_input
 from slurm._machine import wrappers
 from slurm.cli._existing import run_with_id, warn_of_same_command
 from slurm.cli._follow import Followed, Interrupts
@@ -246,7 +247,8 @@ def _create_and_submit(
         if run_id or follow:
             choose_supervisor(run, config)
         if follow:
-            _streams.request(run)
+            spool.request(run)
+        standard_input.record(run, config.job)
         locks.append(files.FileLock(run.lock))
         locks[0].acquire(f"submit pid {os.getpid()}\n")
 

@@ -25,7 +25,7 @@ from contract.layout import RunDir
 from contract.messages import Message
 from contract.protocol.control import Control, write_control
 from contract.states import ControlPhase, RunState
-from slurm import search_paths
+from slurm import search_paths, standard_input
 from slurm.scheduler.find import Finding, find_attempt
 from slurm.scheduler.timeouts import Patience
 from slurm.submission import environment, submit
@@ -173,7 +173,8 @@ def _fill(place: RunDir, run_id: str, config: RunConfig) -> None:
 def _submit_first(run: RunDir, config: RunConfig, journal: Journal) -> Outcome:
     reason = Message("policy.first_attempt")
     journal.append(AttemptIntended(attempt=1, tag=attempt_tag(run.run_id, 1), reason=reason))
-    answer = submit.submit_attempt(run, config, 1)
+    with standard_input.for_agent(config.job, first=True) as stdin:
+        answer = submit.submit_attempt(run, config, 1, stdin=stdin)
     # Only here: for a later attempt, the same error means that the supervisor's environment lacks SLURM_CONF.
     if isinstance(answer, submit.SubmitFailed) and (why := submit._unconfigured(answer.reason)):  # noqa: SLF001
         journal.append(SubmitFailed(attempt=1, reason=why, permanent=True))

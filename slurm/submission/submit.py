@@ -101,10 +101,12 @@ def submit_attempt(  # noqa: PLR0911 - one for each way to fail
     attempt: int,
     exclude: Sequence[str] = (),
     timeout_s: float | None = None,
+    stdin: int = subprocess.DEVNULL,
 ) -> Submitted | SubmitFailed:
     """Hand in this attempt. The caller has journalled the intent and holds the run's lock.
 
     Call `slurm.scheduler.find.find_attempt` first when an earlier call for the same attempt may have got through.
+    `stdin`: for a local job's agents.
     """
     place = run.attempt(attempt)
     tag = attempt_tag(run.run_id, attempt)
@@ -146,6 +148,7 @@ def submit_attempt(  # noqa: PLR0911 - one for each way to fail
                 exclude,
                 lock,
                 environment,
+                stdin=stdin,
                 patience=(timeout_s, executor_of(config.job).scheduler),
             )
     except subprocess.TimeoutExpired:
@@ -257,6 +260,7 @@ def _run_submitter(
     lock: FileLock,
     environment: Mapping[str, str],
     *,
+    stdin: int,
     patience: tuple[float, bool],
 ) -> dict[str, Any]:
     """Start the submitter in a session of its own; its output goes to files, because a local job inherits them.
@@ -270,7 +274,7 @@ def _run_submitter(
     with out.open("wb") as stdout, err.open("wb") as stderr:
         process = subprocess.Popen(
             command,
-            stdin=subprocess.DEVNULL,
+            stdin=stdin,
             stdout=stdout,
             stderr=stderr,
             cwd=run.path,

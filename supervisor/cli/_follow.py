@@ -11,7 +11,7 @@ from functools import partial
 
 import typer
 
-from contract import _streams
+from contract import spool
 from contract._executors import executor_of
 from contract._run_id import has_id, has_own_supervisor, supervisor_root
 from contract.config import RunConfig, read_resolved
@@ -37,6 +37,7 @@ from supervisor.adapters.leadership import current_holder
 from supervisor.adapters.readers.rundir import Observer
 from supervisor.cli._common import root_option
 from supervisor.cli._terminal import Terminal
+from supervisor.cli.delivery import Delivery
 from supervisor.cli.log_merge import _ProgramOutput
 from supervisor.cli.sparkline import read_trend
 from supervisor.cli.tables import problem_lines, progress_line
@@ -94,7 +95,7 @@ def from_now(run: RunDir, interrupts: Interrupts | None) -> Followed:
     seq, attempt = events[-1].seq if events else 0, history.at[0]
     if history.state.final:
         if interrupts:
-            _streams.request(run)
+            spool.request(run)
         return Followed(run=run, interrupts=interrupts, seq=seq, attempt=attempt + 1)
     return Followed(run=run, interrupts=interrupts, seq=seq, attempt=attempt, tail=_TAIL)
 
@@ -159,6 +160,17 @@ def exit_code(history: History, failure: ev.Judged | None, *, interrupted: bool)
     return int(code if code > 0 else _SIGNAL - code)
 
 
+def _delivery(followed: Followed, terminal: Terminal) -> Delivery | None:
+    """None if this command shows the log instead of the program's own bytes."""
+    redirection = spool.own_redirection()
+    if not followed.interrupts or redirection is spool.Redirection.NONE:
+        return None
+    if redirection is spool.Redirection.SEPARATE:
+        terminal.bars = sys.stderr
+    delivery = Delivery(followed.run, terminal.deliver, terminal.say)
+    return delivery if delivery.claim(followed.node_rank) else None
+
+
 class _Follower:
     """`code`: the exit code, once the run has ended."""
 
@@ -169,11 +181,13 @@ class _Follower:
         self._config = read_resolved(run.config)
         self._journal, self._history = JournalReader(run.journal), History()
         self._observer = Observer(run)
-        if separate := bool(self._config.job.command) and _streams.differ():
-            terminal.bars = sys.stderr
+        self._delivery = _delivery(followed, terminal) if self._config.job.command else None
         self._output = (
             _ProgramOutput(
-                run, followed.attempt, followed.tail * (followed.node_rank is None), separate=separate
+                run,
+                followed.attempt,
+                followed.tail * (followed.node_rank is None),
+                delivered=bool(self._delivery),
             )
             if followed.interrupts
             else None
@@ -236,6 +250,9 @@ class _Follower:
                 raise
             self._terminal.say(still_running(self._run))
             return self._finish(ExitCode.FAILED)
+        if self._delivery:
+            self._delivery.finish(self._history.at[0])
+            self._show([])
         view = self._summarize()
         if view.verdict.failed and not self._continuation.has_supervisor:
             self._failure = judgement(view.observation, view.verdict)
@@ -244,6 +261,8 @@ class _Follower:
     def _exit_code(self, view: RunView) -> int:
         """With `--id`, a platform must be able to tell a run that its restart would continue from all others."""
         code = exit_code(view.history, self._failure, interrupted=self._answered > 0)
+        if code == ExitCode.FINISHED and self._delivery and not self._delivery.complete:
+            return ExitCode.FAILED
         if code == ExitCode.FINISHED or self._answered:
             return code
         continuation = self._continuation
@@ -332,7 +351,8 @@ class _Follower:
                 self._output.only(self.node.member.attempt, self.node.member.name)
             written = self._output.new()
             self._terminal.output([line for line in written.merged if not self._is_trainer_frame(line)])
-            self._terminal.write(sys.stdout, written.stdout)
+            if self._delivery:
+                self._delivery.poll(self._history.at[0], self.node and self.node.member.name)
             self._terminal.write(sys.stderr, "".join(written.stderr))
             news = [*written.notes, *news]
         for line in news:

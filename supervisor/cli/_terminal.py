@@ -3,6 +3,7 @@
 import contextlib
 import math
 import os
+import select
 import sys
 import time
 from collections.abc import Sequence
@@ -12,6 +13,7 @@ from rich.cells import cell_len, set_cell_size
 
 from contract.masking import strip_escapes
 from contract.messages import Message, localize
+from contract.spool import Redirection, own_redirection
 
 _CLEAR = "\r\x1b[K"
 _PLAIN_S = 10.0  # into a file or a pipe, progress is written as a line of its own at most so often
@@ -24,17 +26,29 @@ class Terminal:
         self.bars: TextIO = sys.stdout
         self._drawn = self._offered = ""
         self._written_at = -math.inf
+        self._merged, self._in_line = own_redirection() is Redirection.MERGED, False
 
     def output(self, lines: Sequence[str]) -> None:
         self.write(sys.stdout, "".join(lines))
 
-    def write(self, stream: TextIO, data: str | bytes) -> None:
+    def write(self, stream: TextIO, data: str) -> None:
         if data:
             self._write(self.bars, self._erased())
             self._write(stream, data)
 
+    def deliver(self, data: bytes) -> None:
+        """The program's own bytes. Raises OSError if stdout does not take them, unless its reader has left."""
+        self._write(self.bars, self._erased())
+        self._in_line, rest = self._merged and not data.endswith(b"\n"), memoryview(data)
+        try:
+            while rest and select.select([], [1], []):  # the caller's pipe may be non-blocking
+                rest = rest[os.write(1, rest) :]
+        except (BrokenPipeError, ConnectionResetError):
+            self._discard(sys.stdout)
+
     def say(self, message: str) -> None:
-        self.write(sys.stderr, f"ciuic: {localize(message)}\n")
+        start, self._in_line = "\n" * self._in_line, False
+        self.write(sys.stderr, f"{start}ciuic: {localize(message)}\n")
 
     def draw(self, text: str, *, whole: bool = False) -> None:
         """Show the line that has no end yet. `whole`: it is certainly no beginning of a longer one."""
@@ -61,16 +75,15 @@ class Terminal:
                 return set_cell_size(text, columns)
         return text
 
-    def _write(self, stream: TextIO, data: str | bytes) -> None:
+    def _write(self, stream: TextIO, text: str) -> None:
         try:
-            if isinstance(data, str):
-                stream.write(data)
-            else:
-                while data:  # an unbuffered stream may take only a part
-                    data = data[stream.buffer.write(data) :]
+            stream.write(text)
             stream.flush()
         except OSError:  # else the interpreter would fail to flush it at exit, and change the exit code
-            with open(os.devnull, "wb") as nowhere:
-                os.dup2(nowhere.fileno(), stream.fileno())
-            if stream is sys.stdout:
-                self.say(Message("follow.output_closed"))
+            self._discard(stream)
+
+    def _discard(self, stream: TextIO) -> None:
+        with open(os.devnull, "wb") as nowhere:
+            os.dup2(nowhere.fileno(), stream.fileno())
+        if stream is sys.stdout:
+            self.say(Message("follow.output_closed"))

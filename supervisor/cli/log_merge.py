@@ -1,6 +1,5 @@
 """Merges the logs of a run's nodes and attempts by timestamp."""
 
-import contextlib
 import heapq
 import json
 import os
@@ -11,7 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from contract import _streams, files
+from contract import _nfs, files, spool
 from contract.config import ConfigError, read_resolved
 from contract.layout import _UNFINISHED, RunDir, by_number
 from contract.masking import mask_lines, masker, strip_escapes
@@ -164,15 +163,16 @@ def follow(run: RunDir, wanted: Wanted, tail: int, wait: Callable[[], bool]) -> 
 class _Logs:
     """The logs of the attempts from `oldest` on. `found`: those of the last read.
 
-    `separate`: a node's two streams are read instead of its log, if it has stored them.
+    `delivered`: of a node whose standard output is delivered as it is, only the separate stderr is read.
     """
 
-    def __init__(self, run: RunDir, wanted: Wanted, oldest: int, *, separate: bool = False) -> None:
-        self._separate = separate
+    def __init__(self, run: RunDir, wanted: Wanted, oldest: int, *, delivered: bool = False) -> None:
+        self._delivered = delivered
+        self.merged_streams = False  # whether the newest node delivers its stderr too
         self.own: dict[Path, int] | None = None  # the only logs to read, with their attempts
         self.found: list[tuple[int, list[Path]]] = []
         self._run, self._wanted, self._oldest = run, wanted, oldest
-        self._places: dict[Path, list[_Place]] = {}
+        self._places: dict[Path, _Place] = {}
 
     def new(self) -> list[tuple[Path, str]]:
         """The lines since the last call, merged by time."""
@@ -183,21 +183,21 @@ class _Logs:
         fresh: list[tuple[str, Path, str]] = []
         for path in (path for _, paths in self.found for path in paths):
             if path not in self._places:
-                streams = _streams.paths(path)
-                stored = self._separate and streams[0].exists()
-                self._places[path] = [_Place(one) for one in (streams if stored else (path,))]
-            for place in self._places[path]:
-                fresh += place.new()
+                stream = spool.stream_of(path)
+                source = (
+                    spool.errors(stream) if self._delivered and _nfs.exists(spool.delivered(stream)) else path
+                )
+                self._places[path], self.merged_streams = _Place(source), not source.exists()
+            fresh += self._places[path].new()
         self._oldest = self.found[-2][0] if len(self.found) > 1 else self._oldest
         return [(path, text) for _, path, text in sorted(fresh, key=lambda item: item[0])]
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Written:
-    """`merged`: of jobs with one pipe for both streams. `notes`: what was changed or left out of the others."""
+    """`merged`: of jobs with one pipe for both streams. `notes`: what was left out of `stderr`."""
 
     merged: list[str]
-    stdout: bytes
     stderr: list[str]
     notes: list[str]
 
@@ -205,9 +205,9 @@ class _Written:
 class _ProgramOutput:
     """What the program itself has written, without stamps and the agents' lines. `tail`: of what is there already."""
 
-    def __init__(self, run: RunDir, attempt: int, tail: int, *, separate: bool = False) -> None:
+    def __init__(self, run: RunDir, attempt: int, tail: int, *, delivered: bool = False) -> None:
         self._run = run
-        self._logs, self._tail = _Logs(run, Wanted(attempt=-1), attempt, separate=separate), tail
+        self._logs, self._tail = _Logs(run, Wanted(attempt=-1), attempt, delivered=delivered), tail
 
     def only(self, attempt: int, node: str) -> None:
         """Read this node's log from now on, and no other node's."""
@@ -216,7 +216,7 @@ class _ProgramOutput:
         )
 
     def new(self) -> _Written:
-        both, errors, output, notes = [], [], [], []
+        both, errors, notes = [], [], []
         for path, line in self._logs.new():
             if (head := _LINE.match(line)) is None:
                 continue
@@ -225,15 +225,11 @@ class _ProgramOutput:
                 notes += [] if path.suffix == ".log" else [text.rstrip()]
             elif path.suffix == ".log":
                 both.append(text)
-            elif path.suffix == ".stderr":
-                errors.append(text)
             else:
-                with contextlib.suppress(ValueError):  # cut off by a full disk
-                    output.append(json.loads(text).encode(errors="surrogateescape"))
-        tail, self._tail, data = self._tail, 0, b"".join(output)
+                errors.append(text)
+        tail, self._tail = self._tail, 0
         return _Written(
             merged=self._without_inner_bars(both[-tail:]),
-            stdout=b"".join(data.splitlines(keepends=True)[-tail:]) if tail else data,
             stderr=self._without_inner_bars(errors[-tail:]),
             notes=notes,
         )
@@ -251,7 +247,7 @@ class _ProgramOutput:
 
     def unfinished(self) -> str:
         """The present state of a progress bar, on the first node that has one."""
-        for _, paths in self._logs.found[-1:]:
+        for _, paths in () if self._logs.merged_streams else self._logs.found[-1:]:
             found = (
                 [paths[0].with_suffix(_UNFINISHED)]
                 if self._logs.own

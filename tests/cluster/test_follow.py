@@ -78,6 +78,35 @@ def test_redirected_streams_stay_apart(field, tmp_path, start):
     assert "\nwarning\n" in done.stderr
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("run cat < numbers", None),
+        ("run srun cat < numbers", None),
+        ("seq 3 | run seq 3000000", None),
+        ("seq 3 | run srun seq 3000000", None),
+        ("seq 3 | run cat", "waits for standard input"),
+        ("seq 3 | run srun cat", "waits for standard input"),
+    ],
+)
+def test_input_and_output_are_whole_or_refused(field, tmp_path, line, expected):
+    numbers = b"".join(b"%d\n" % number for number in range(1, 3_000_001))
+    (tmp_path / "numbers").write_bytes(numbers)
+    script = f'run() {{ {shlex.join([str(CIUIC), "run", "--follow", *QUICK])} -- "$@"; }}; {line}'
+    done = subprocess.run(
+        ["bash", "-c", script],
+        env=field.environment,
+        cwd=tmp_path,
+        capture_output=True,
+        timeout=200,
+        check=False,
+    )
+    only_run(field)
+    assert (done.returncode, done.stdout == numbers) == ((1, False) if expected else (0, True)), done.stderr
+    assert not expected or expected in done.stderr.decode()
+
+
 def test_in_an_allocation_a_recipe_recovers_and_pauses_without_another_job(field, allocate, tmp_path):
     environment = allocate("--nodes=2")
     path = recipe(field, tmp_path, supervisor={"in_place_limit": 0})

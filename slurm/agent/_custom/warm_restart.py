@@ -17,6 +17,7 @@ from contract.messages import Message
 from slurm.agent._custom.ranks.tracker import Rank, dead_launcher
 from slurm.agent._custom.ranks.watch import ScriptWatch
 from slurm.process_tree import Process, ancestors, current, descendants, read_table, send
+from slurm.standard_input import input_of
 
 _PATIENCE_S = 30.0  # for the keepers to answer, and for the ranks to exit
 _INPUTS = (".sh", ".bash", ".sbatch", ".slurm", ".py", ".yaml", ".yml", ".json", ".toml")
@@ -34,8 +35,13 @@ def _failed_or_running(watch: ScriptWatch) -> list[Rank]:
     return [*failed, *watch.tracker.ranks.values()]
 
 
-def obstacle(watch: ScriptWatch, config: RunConfig, entries: list[Entry], *, batch: bool) -> str:
-    """Why the job's processes on this node must all start again; empty if the ranks are enough."""
+def obstacle(
+    watch: ScriptWatch, config: RunConfig, entries: list[Entry], endless: str, *, batch: bool
+) -> str:
+    """Why the job's processes on this node must all start again; empty if the ranks are enough.
+
+    `endless`: the agent's substitute for standard input.
+    """
     ranks = ranks_of(watch)
     records = [record for record in ranks if record is not None and record.keeper]
     if len(records) < len(ranks):
@@ -45,7 +51,7 @@ def obstacle(watch: ScriptWatch, config: RunConfig, entries: list[Entry], *, bat
         return Message("warm.later_stage")
     watch.survey.refresh(time.monotonic(), 0.0)
     keepers = [record.keeper for record in records]
-    if reason := _obstacle_above(watch, keepers):
+    if reason := _obstacle_above(watch, keepers) or _consumed_input(watch, keepers, endless):
         return reason
     table, programs = watch.survey.table, watch.survey.programs
     above = [process.pid for pid in keepers for process in ancestors(table, pid)]
@@ -72,6 +78,18 @@ def _obstacle_above(watch: ScriptWatch, keepers: list[int]) -> str:
         return Message("warm.stopped", name=stopped.name, pid=stopped.pid)
     edited = (path for process in outside for path in _edited(process, programs[process.pid].arguments))
     return Message("warm.changed", path=path) if (path := next(edited, "")) else ""
+
+
+def _consumed_input(watch: ScriptWatch, keepers: list[int], endless: str) -> str:
+    """A copy would get what the failed rank has left of a pipe. srun and mpirun make one also without any input."""
+    for pid in keepers:
+        if (source := input_of(pid)).startswith(("pipe:", "socket:")) and source != endless:
+            above = [item.pid for item in ancestors(watch.survey.table, pid)]
+            maker = next((other for other in above if input_of(other) != source), None)
+            by_step = maker is None and {pid, *above}.isdisjoint(worker.pid for worker in watch.commands)
+            if not (by_step or (maker and (watch.survey.programs[maker].launcher or is_launcher(maker)))):
+                return Message("warm.input")
+    return ""
 
 
 def _edited(process: Process, arguments: Iterable[str]) -> Iterable[str]:

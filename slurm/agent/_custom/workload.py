@@ -18,6 +18,7 @@ from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import Beat
 from contract.secrets import reveal
 from contract.states import ExitCode
+from slurm import standard_input
 from slurm.agent._custom import command_environment
 from slurm.agent._custom.progress._resumed import BarMemory
 from slurm.agent._custom.progress_module import install_hook, supply, with_hook
@@ -69,6 +70,7 @@ class CustomScript(Workload):
         self._relay = CheckpointRelay(run, attempt, config, me, group.tell, snapshot_socket)
         self._links = JobIdLinks(run, attempt, config, me, group.tell)
         self._known = KnownProgram(self._relay._describe)  # noqa: SLF001
+        self._input = standard_input.CommandInput(run, inherits=me.local or me.joined, recorded=not me.joined)
         self._hook: Path | None = None
         self._prepared = 0
         self._watch: ScriptWatch | None = None
@@ -200,11 +202,20 @@ class CustomScript(Workload):
             first=str(self._hook or ""),
             last=module,
         )
+        environment[standard_input.VARIABLE] = self._input.endless
         watch.add_command(worker, environment)
         streams = self._batch.descriptors if self._batch else None
+        stdin = self._input.open(place.generation)
         self._group.start(
-            worker, environment, master=None, command=command, directory=job.workdir, streams=streams
+            worker,
+            environment,
+            master=None,
+            command=command,
+            directory=job.workdir,
+            streams=streams,
+            stdin=stdin,
         )
+        os.close(stdin)
 
     def _environment(self, launch: Launch, place: Placement) -> dict[str, str]:
         job, base = self._config.job, self._group.environment
@@ -256,6 +267,8 @@ class CustomScript(Workload):
             return []
         watch, known = self._watch, len(self._watch.exits)
         self.changed |= watch.poll(now, peers)
+        if reader := self._input.reader(watch.survey.table):
+            watch.fail_for_input(reader, now)
         if len(watch.exits) > known:  # a rank's last reports are published before its exit
             self._relay.poll(now, generation, running=True)
         if self._bar is not None:
@@ -327,7 +340,7 @@ class CustomScript(Workload):
         if watch is None or watch.state.killed or self._hook is None:
             return
         entries = EntryReader(mailbox(str(self._hook.parent), self._me.node)).read()
-        self.cold = obstacle(watch, self._config, entries, batch=self._batch is not None)
+        self.cold = obstacle(watch, self._config, entries, self._input.endless, batch=self._batch is not None)
         if not self.cold:
             self._warm = WarmRestart(self._hook, watch, generation)
             self.parked = self._warm.offer

@@ -217,7 +217,7 @@ class ProgramRunner:
             yield self.group.descriptor
         for worker in self.group.workers.values():
             for pipe in worker.output.pipes:
-                if pipe.open and (not worker.stand_in or now - pipe.loud_at < _RECENT_OUTPUT_S):
+                if pipe.readable and (not worker.stand_in or now - pipe.loud_at < _RECENT_OUTPUT_S):
                     yield pipe.reader
 
     def clear(self, next_generation: int) -> None:

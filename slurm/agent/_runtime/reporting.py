@@ -1,12 +1,14 @@
 """The agent's two outputs: the node's log and its heartbeat."""
 
+import contextlib
 import os
 import threading
 import time
 from collections.abc import Mapping
 from dataclasses import replace
+from pathlib import Path
 
-from contract import _streams
+from contract import spool
 from contract._nfs import _is_nfs4
 from contract.config import RunConfig
 from contract.layout import RunDir
@@ -18,6 +20,20 @@ from slurm.agent.containment import contained, or_withheld, report_failures
 from slurm.agent.heartbeat import Report, Reporter, first_beat
 from slurm.agent.identity import Identity
 from slurm.agent.workers.output import NodeLog
+from slurm.agent.workers.spool import Spool
+
+
+def _open_log(run: RunDir, path: Path, config: RunConfig, me: Identity) -> NodeLog:
+    """The streams come first: a follower that finds the log must find them too."""
+    job, limit, stream = config.job, config.monitor.log_mb_per_hour, spool.stream_of(path)
+    wanted = spool.requested(run) if job.command else spool.Redirection.NONE
+    if wanted is not spool.Redirection.NONE:
+        with contextlib.suppress(OSError):  # a full disk, which takes no log either
+            stderr = NodeLog(spool.errors(stream), limit) if wanted is spool.Redirection.SEPARATE else None
+            several = {"rank": job.world_size, "node": job.nodes}.get(job.launch_mode, 1) > 1
+            follower = spool.follower_lock(run, me.index if me.joined else None)
+            return NodeLog(path, limit, Spool(stream, follower, shared=not me.local, several=several), stderr)
+    return NodeLog(path, limit)
 
 
 class NodeReporter:
@@ -26,8 +42,7 @@ class NodeReporter:
     def __init__(self, run: RunDir, attempt: int, config: RunConfig, me: Identity) -> None:
         self._run, place = run, run.attempt(attempt)
         self.generation = 1
-        separate = bool(config.job.command) and _streams.requested(run)
-        self.node_log = NodeLog(place.log(me.node), config.monitor.log_mb_per_hour, separate=separate)
+        self.node_log = _open_log(run, place.log(me.node), config, me)
         environment = {**os.environ, **config.job.environment_on(os.environ)}
         self.mask = self.node_log.mask = or_withheld(masker(environment, config.job.export))
         beat = first_beat(me.node, attempt, 1, me.host)

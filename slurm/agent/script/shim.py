@@ -187,6 +187,11 @@ def main(arguments: list[str]) -> int:
             "CIUIC_STEP_NAME"
         ):  # in the user's allocation, our steps are known by name
             options = [*options, ("--job-name", f"{ours}+")]
+        with contextlib.suppress(OSError):  # see slurm.standard_input
+            own_input = any(name == "--input" or name.startswith("-i") for name, _ in given)
+            source = os.readlink("/proc/self/fd/0")  # noqa: PTH115 - pathlib would delay each step
+            if not own_input and environment.get("CIUIC_ENDLESS_INPUT") == source:
+                environment["CIUIC_ENDLESS_INPUT"] = "srun"
         if second:
             options = _with_hook(_with_bash_env(options, environment, program), environment, second)
         changed = rest if options == given else [*_words(options), *command]

@@ -129,6 +129,7 @@ class WorkerGroup:
         command: Sequence[str] = (),
         directory: str = "",
         streams: tuple[int, int] | None = None,
+        stdin: int | None = None,
     ) -> None:
         """Start one worker. Call only when `ready`. `command` replaces the program's, `streams` its pipe."""
         assert self._warm is not None
@@ -145,6 +146,7 @@ class WorkerGroup:
             output=streams[0] if streams else worker.output.writer,
             master=master,
             errors=streams[1] if streams else None,
+            stdin=stdin,
             directory=directory,
         )
         worker.output.close_writer()

@@ -60,6 +60,8 @@ def base_environment(
     safe = job.environment.get("PYTHONSAFEPATH", "") if job.command else "1"
     # Unbuffered from the warm process on: a fork's streams are made before its output is a pipe.
     streams = {"PYTHONSAFEPATH": safe, "PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8:backslashreplace"}
+    if job.command:  # its output keeps its encoding, and the user's own choice of buffering holds
+        streams, defaults["PYTHONUNBUFFERED"] = {"PYTHONSAFEPATH": safe}, "1"
     copies = {} if stage is None else {staged.VARIABLE: str(stage)}
     node = defaults | kept | devices | copies
     return node | job.environment_on(node) | streams

@@ -70,7 +70,7 @@ class WarmProcess:
         self.ready = False
         self.lost = False
 
-    def spawn(
+    def spawn(  # noqa: PLR0913 - one for each descriptor
         self,
         worker: int,
         *,
@@ -80,10 +80,11 @@ class WarmProcess:
         output: int,
         master: int | None,
         errors: int | None = None,
+        stdin: int | None = None,
         directory: str = "",
     ) -> None:
         """Start one worker; the descriptors are ours to close afterwards. `errors`: its stderr, if not `output`."""
-        descriptors = [item for item in (output, master, errors) if item is not None]
+        descriptors = [item for item in (output, master, errors, stdin) if item is not None]
         order = {
             "order": "spawn",
             "worker": worker,
@@ -91,6 +92,7 @@ class WarmProcess:
             "entry": entry,
             "environment": dict(environment),
             "errors": errors is not None,
+            "stdin": stdin is not None,
             "directory": directory,
         }
         with contextlib.suppress(BrokenPipeError, ConnectionResetError):  # `Lost` will be heard

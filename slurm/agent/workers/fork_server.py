@@ -116,7 +116,7 @@ class Spawner:
 
     def _obey(self, selector: selectors.BaseSelector) -> bool:
         try:
-            data, descriptors, _, _ = socket.recv_fds(self._agent, PACKET, 3)
+            data, descriptors, _, _ = socket.recv_fds(self._agent, PACKET, 4)
         except ConnectionResetError:  # the agent left without reading the last reports
             return False
         if not data:
@@ -192,8 +192,9 @@ def become_worker(order: Mapping[str, Any], descriptors: Sequence[int], parent: 
         _kill_first_without_memory(os.getpid())
         _stay_beside_the_gpu(order["environment"])
         descriptors = list(descriptors)
+        stdin = descriptors.pop() if order.get("stdin") else os.open(os.devnull, os.O_RDONLY)
         errors = descriptors.pop() if order.get("errors") else descriptors[0]
-        _redirect(descriptors[0], errors)
+        _redirect(stdin, descriptors[0], errors)
         environment = dict(order["environment"])
         if len(descriptors) > 1:
             os.set_inheritable(descriptors[1], True)
@@ -258,12 +259,11 @@ def _reset_signals() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
 
-def _redirect(output: int, errors: int) -> None:
-    nothing = os.open(os.devnull, os.O_RDONLY)
-    os.dup2(nothing, 0)
+def _redirect(stdin: int, output: int, errors: int) -> None:
+    os.dup2(stdin, 0)
     os.dup2(output, 1)
     os.dup2(errors, 2)
-    for descriptor in {nothing, output, errors} - {0, 1, 2}:
+    for descriptor in {stdin, output, errors} - {0, 1, 2}:
         os.close(descriptor)
 
 

@@ -2,21 +2,21 @@
 
 import contextlib
 import fcntl
-import json
 import os
+import subprocess
 import time
 from collections import deque
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
-from contract import _streams
 from contract._nfs import make_directory, open_shared
 from contract.layout import _UNFINISHED
 from contract.masking import mask_lines
 from contract.messages import Message
 from slurm.agent.containment import contained
 from slurm.agent.workers.output_limit import DEFAULT_MB_PER_HOUR, OutputLimit, abridged
+from slurm.agent.workers.spool import Spool
 
 LONGEST_LINE = 64 * 1024
 KEPT_LINES = 20
@@ -27,7 +27,6 @@ _LOUD = 4096
 _UNWRITTEN_BYTES = 256 * 1024
 _REDRAW_S = 0.08
 _DRAWN_BYTES = 1000
-_PIECE = 16 * 1024  # characters; even escaped they fit a line that `Tail` returns whole
 _CUT = " … (cut)"
 
 
@@ -105,15 +104,17 @@ class NodeLog:
     """attempts/N/logs/<node>.log: `<UTC> g0001 r3 | text`. Written once per turn of the loop.
 
     A file that was moved away (rotation) is noticed within seconds, and a new one begun; what came until then is in the
-    old one.
+    old one. `stdout` and `stderr` are for a redirected `--follow`. Without `stderr`, `stdout` takes both streams.
     """
 
     def __init__(
-        self, path: Path, mb_per_hour: float = DEFAULT_MB_PER_HOUR, *, separate: bool = False
+        self,
+        path: Path,
+        mb_per_hour: float = DEFAULT_MB_PER_HOUR,
+        stdout: Spool | None = None,
+        stderr: "NodeLog | None" = None,
     ) -> None:
-        self._path = path
-        # Created first: a reader that finds the log must find these too.
-        self.streams = _SeparateStreams(self, path, mb_per_hour) if separate else None
+        self._path, self.stdout, self.stderr = path, stdout, stderr
         try:
             self._descriptor = _opened(path)
         except OSError:  # a full disk: writes fail until `_follow_the_name` can open the file
@@ -152,8 +153,8 @@ class NodeLog:
     @contained("node log")
     def flush(self) -> None:
         """Write what has come in. A full disk costs lines, never the workers; the newest wait for space."""
-        if self.streams:
-            self.streams.flush()
+        for stream in filter(None, (self.stdout, self.stderr)):
+            stream.flush()
         if self.limit.due(time.monotonic()):
             self._take_sample()
         if self._waiting or self._unwritten:
@@ -165,6 +166,15 @@ class NodeLog:
                 os.fdatasync(self._descriptor)
                 if self._bar.descriptor is not None:
                     os.fdatasync(self._bar.descriptor)
+
+    @contained("standard output")
+    def finish(self, rank: int) -> None:
+        """Pass on all that waits of this rank, before its exit is reported."""
+        if self.stdout:
+            self.stdout.finish(rank)
+        if self.stderr:
+            self.stderr._take_sample()  # noqa: SLF001
+            self.stderr.flush()
 
     def _write(self) -> None:
         self._follow_the_name()
@@ -181,8 +191,8 @@ class NodeLog:
         self._take_sample()
         self.unfinished.clear()
         self.flush()
-        if self.streams:
-            self.streams.close()
+        for stream in filter(None, (self.stderr, self.stdout)):
+            stream.close()
         os.close(self._descriptor)
         if self._bar.descriptor is not None:
             os.close(self._bar.descriptor)
@@ -224,57 +234,6 @@ class NodeLog:
             return
 
 
-class _SeparateStreams:
-    """Writes the files of `contract._streams`. Each has a limit of its own, so a flood on stderr costs no result."""
-
-    def __init__(self, log: NodeLog, path: Path, mb_per_hour: float) -> None:
-        self._stdout, self.stderr = (NodeLog(one, mb_per_hour) for one in _streams.paths(path))
-        self._log, self._masked = log, False
-        self._rests: dict[tuple[int, int], bytes] = {}  # by generation and rank
-
-    @contained("standard output")
-    def feed(self, generation: int, rank: int, data: bytes, skipped: int = 0) -> None:
-        """Take raw stdout. A line waits for its end, because a secret is recognized only as a whole."""
-        kept = abridged(data) if self._stdout.limit.flooding else data
-        if skipped := skipped + len(data) - len(kept):
-            self._stdout.limit.skip(skipped, time.monotonic())
-        if (generation, rank) not in self._rests:
-            self.finish(rank)  # of an earlier generation
-        data = self._rests.get((generation, rank), b"") + kept
-        end = max(data.rfind(b"\n"), data.rfind(b"\r")) + 1
-        if len(data) - end > _AT_ONCE:
-            end = data.rfind(b",", -LONGEST_LINE) + 1 or len(data)
-        self._rests[generation, rank] = data[end:]
-        self._add(generation, rank, data[:end])
-
-    @contained("standard output")
-    def finish(self, rank: int | None = None) -> None:
-        """Write all that waits of this rank, or of each, before its exit is reported."""
-        for key in [key for key in self._rests if rank in {None, key[1]}]:
-            self._add(*key, self._rests.pop(key))
-            for log in (self._stdout, self.stderr):
-                log._take_sample()  # noqa: SLF001
-                log.flush()
-
-    def flush(self) -> None:
-        self._stdout.flush()
-        self.stderr.flush()
-
-    def close(self) -> None:
-        self.finish()
-        self._stdout.close()
-        self.stderr.close()
-
-    def _add(self, generation: int, rank: int, data: bytes) -> None:
-        text = data.decode(errors="surrogateescape")
-        masked = self._log.mask(text)
-        if masked != text and not self._masked:
-            self._masked = True
-            self._stdout.add(generation, None, Message("output.masked"))
-        for start in range(0, len(masked), _PIECE):
-            self._stdout.add_masked(generation, rank, json.dumps(masked[start : start + _PIECE]))
-
-
 def _stamped(generation: int, rank: int | None, text: str) -> str:
     now = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     return f"{now} g{generation:04d} r{'-' if rank is None else rank} | {text}\n"
@@ -305,7 +264,11 @@ class WorkerOutput:
         self._log, self._generation, self._rank = log, generation, rank
         self._splitter = LineSplitter()
         self._last: deque[str] = stdout._last if stdout else deque(maxlen=KEPT_LINES)  # noqa: SLF001
-        self.errors = WorkerOutput(log, generation, rank, self) if log.streams and not stdout else None
+        self.errors = WorkerOutput(log, generation, rank, self) if log.stderr and not stdout else None
+        self._spool = None if stdout else log.stdout
+        self._is_data = bool(
+            self.errors
+        )  # the user has all of it, so the log's copy must not slow the program
         self.pipes: tuple[WorkerOutput, ...] = (self, self.errors) if self.errors else (self,)
         self.open = True
         self.loud_at = float("-inf")  # when a single read last brought more than a few lines
@@ -317,17 +280,22 @@ class WorkerOutput:
         unfinished = (self._log.mask(pipe._splitter.unfinished) for pipe in self.pipes)  # noqa: SLF001
         return (*self._last, *filter(None, unfinished))[-KEPT_LINES:]
 
+    @property
+    def readable(self) -> bool:
+        """Not while the follower is so far behind that the program must wait, as it would for a slow pipe."""
+        return self.open and not (self._spool and self._spool.full)
+
     def close_writer(self) -> None:
         """After the worker has its own copy."""
         for pipe in self.pipes:
             os.close(pipe.writer)
 
-    def drain(self) -> None:
+    def drain(self, *, last: bool = False) -> None:
         """Take over what is there, up to a portion. Stderr comes last, as a traceback does."""
         taken = 0
-        while self.open and taken < _AT_ONCE:
+        while (self.open if last else self.readable) and taken < _AT_ONCE:
             try:
-                data = os.read(self.reader, _AT_ONCE if self._log.limit.flooding else 65536)
+                data = os.read(self.reader, _AT_ONCE if self._log.limit.flooding or self._is_data else 65536)
             except BlockingIOError:
                 break
             taken += len(data)
@@ -341,21 +309,45 @@ class WorkerOutput:
 
     @contained("output")
     def _feed(self, data: bytes) -> None:
-        streams = self._log.streams
-        if streams and self.errors:
-            streams.feed(self._generation, self._rank, data)
-        if self._log.limit.flooding:
+        if self._spool:
+            self._spool.feed(self._rank, data)
+        if self._log.limit.flooding or (self._is_data and len(data) > _AT_ONCE // 2):
             kept = abridged(data)
             self._log.limit.skip(len(data) - len(kept), time.monotonic())
-            if streams and not self.errors:
-                streams.stderr.limit.skip(len(data) - len(kept), time.monotonic())
+            if self._log.stderr and not self.errors:
+                self._log.stderr.limit.skip(len(data) - len(kept), time.monotonic())
             data = kept
         self.on_data(data)
         self._take(self._splitter.feed(data) if data else self._splitter.finish())
 
     def close(self) -> None:
         for pipe in self.pipes:
+            for _ in range(2):  # a full pipe, and then its end
+                pipe.drain(last=True)
+            if pipe.open:
+                pipe._hand_over()  # noqa: SLF001
             pipe._close()  # noqa: SLF001
+        self._log.finish(self._rank)
+
+    @contained("output")
+    def _hand_over(self) -> None:
+        """A process that outlives the worker still has the pipe. It must neither block nor die of SIGPIPE."""
+        name = f"{self._generation}-{self._rank}"
+        target = self._spool.later_output(name) if self._spool else os.open(os.devnull, os.O_WRONLY)
+        os.set_blocking(self.reader, True)
+        try:  # the second `cat` takes over on a full disk
+            subprocess.run(
+                ["/bin/sh", "-c", "exec 3<&0; { cat || exec cat >/dev/null; } <&3 &"],
+                stdin=self.reader,
+                stdout=target,
+                stderr=subprocess.DEVNULL,
+                cwd="/",
+                env={"PATH": os.defpath},
+                start_new_session=True,
+                check=False,
+            )
+        finally:
+            os.close(target)
 
     def _close(self) -> None:
         if self.open:
@@ -371,8 +363,8 @@ class WorkerOutput:
             with contained("transcript"):
                 rank = self.on_line(line)
             self._log.add_masked(self._generation, self._rank if rank is None else rank, line)
-            if self._log.streams and not self.errors:
-                self._log.streams.stderr.add_masked(self._generation, self._rank, line)
+            if self._log.stderr and not self.errors:
+                self._log.stderr.add_masked(self._generation, self._rank, line)
             self._last.append(line[:2000])
 
 

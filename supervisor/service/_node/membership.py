@@ -19,6 +19,7 @@ from contract.layout import RunDir
 from contract.messages import Message
 from contract.protocol.heartbeat import read_beat
 from contract.states import VerdictKind
+from slurm import standard_input
 from slurm.process_tree import arguments_of, descendants, environment_of, read_process, read_table, send
 from slurm.processes import started_for
 from slurm.scheduler._platform import IDENTITY, Silence, exit_marker, node_name
@@ -43,6 +44,7 @@ class Membership:
         self._run, self._config, self._rank, self._command, self._say = run, config, rank, command, say
         self._agent: subprocess.Popen[bytes] | None = None
         self._restarts, self._kill_at = 0, float("inf")
+        self._has_joined = False
         self._local_disk = on_local_disk(run.path)
         self._silences: dict[tuple[int, str], Silence] = {}
 
@@ -113,13 +115,15 @@ class Membership:
                 job = self._config.job.model_copy(update={"command": self._command})
                 record_master(self._run, position(os.environ, launcher_of(job)).master)
             me = {"node": name, "index": self._rank, "job_id": newest.job_id, "command": self._command}
-            self._agent = subprocess.Popen(
-                module_command("slurm.agent", self._run.path, newest.number),
-                stdin=subprocess.DEVNULL,
-                cwd=self._run.path,
-                env=submitter_environment() | {IDENTITY: json.dumps(me), _COMMAND: str(os.getpid())},
-                start_new_session=True,  # the terminal's signals are for the command
-            )
+            first, self._has_joined = not self._has_joined, True
+            with standard_input.for_agent(self._config.job, first=first) as stdin:
+                self._agent = subprocess.Popen(
+                    module_command("slurm.agent", self._run.path, newest.number),
+                    stdin=stdin,
+                    cwd=self._run.path,
+                    env=submitter_environment() | {IDENTITY: json.dumps(me), _COMMAND: str(os.getpid())},
+                    start_new_session=True,  # the terminal's signals are for the command
+                )
             self._say(Message("platform.joined", node=name, total=self._config.job.nodes))
 
     def _has_left(self, attempt: int, name: str) -> bool:

@@ -1,16 +1,22 @@
 """A redirected `--follow` gives each stream what the program wrote there."""
 
+import errno
 import os
+import stat
 import subprocess
 import sys
 
 import pytest
 
-from contract import _streams
+from contract import spool
 from contract.journaling._events import Judged
 from contract.masking import masker
+from contract.messages import code_of
+from slurm.agent.workers import spool as writing
 from slurm.agent.workers.output import NodeLog, WorkerOutput
+from slurm.agent.workers.spool import Spool
 from supervisor.adapters._runs import runs_under
+from supervisor.cli.delivery import Delivery
 from supervisor.cli.log_merge import _ProgramOutput
 from tests.harness.harness import SETTINGS, TORCHRUN
 from tests.supervisor.conftest import bare_run
@@ -45,11 +51,11 @@ import missing
 """
 
 
-def follow(harness, *command, stderr=subprocess.PIPE):
+def follow(harness, *command, stdout=subprocess.PIPE, stderr=subprocess.PIPE):
     settings = (*SETTINGS, f"alerts.wecom.base_url={harness.bot.url}", "checkpoint.resume=self")
     words = [CIUIC, "run", "--follow", *(f"--set={item}" for item in settings), "--", *command]
     process = subprocess.Popen(
-        words, cwd=harness.project, env=harness.environment(), stdout=subprocess.PIPE, stderr=stderr
+        words, cwd=harness.project, env=harness.environment(), stdout=stdout, stderr=stderr
     )
     return process, harness.adopt(wait_for(lambda: runs_under(harness.root), what="the run")[0])
 
@@ -101,9 +107,47 @@ def test_streams_that_go_to_one_place_keep_their_order(harness):
     assert b"out\nerr\n" * 50 in process.communicate(timeout=200)[0]
 
 
-def written(run, *pieces, **options):
-    """What a follower gets of these pairs of a pipe's index and its data."""
-    log = NodeLog(run.attempt(1).log("0"), **options)
+def test_output_that_the_file_does_not_take_is_kept_for_the_next_follower(harness):
+    with open("/dev/full", "wb") as full:
+        process, run = follow(harness, "seq", "5", stdout=full)
+    errors = process.communicate(timeout=200)[1].decode()
+    assert (process.returncode, "No space left on device" in errors) == (1, True), errors
+    assert [harness.ciuic("wait", "--follow", run.id).stdout for _ in range(2)] == ["1\n2\n3\n4\n5\n", ""]
+
+
+@pytest.mark.slow
+def test_a_follower_that_takes_over_continues_where_the_last_one_stopped(harness):
+    (harness.project / "two.py").write_text("import gate; print('one'); gate.reach(0); print('two')")
+    gate = harness.gate(0)
+    process, run = follow(harness, sys.executable, "two.py")
+    assert process.stdout.readline() == b"one\n"
+    process.terminate()
+    assert process.communicate(timeout=200)[0] == b""
+    gate.open()
+    assert harness.ciuic("wait", "--follow", run.id).stdout == "two\n"
+
+
+class Follower(Delivery):
+    def __init__(self, run):
+        self.output, self.said = bytearray(), []
+        super().__init__(run, self.output.extend, self.said.append)
+
+
+def writer_of(run, node="0", *, several=False):
+    stream = spool.stream_of(run.attempt(1).log(node))
+    return Spool(stream, spool.follower_lock(run, None), shared=True, several=several)
+
+
+def stored(run):
+    return [path for path in run.path.rglob("*.out") if path.stat().st_size]
+
+
+def written(run, *pieces, mb_per_hour=0):
+    """Write these pairs of a pipe's index and its data, as a worker with separate streams."""
+    path = run.attempt(1).log("0")
+    log = NodeLog(
+        path, mb_per_hour, writer_of(run), NodeLog(spool.errors(spool.stream_of(path)), mb_per_hour)
+    )
     log.mask = masker({"MY_PASSWORD": "example-value-123"})
     output = WorkerOutput(log, 1, 0)
     for index, data in pieces:
@@ -111,27 +155,79 @@ def written(run, *pieces, **options):
         output.drain()
         log.flush()
     output.close_writer(), output.close(), log.close()
-    return _ProgramOutput(run, 1, 0, separate=True).new()
+    return _ProgramOutput(run, 1, 0, delivered=True).new()
 
 
-def test_a_job_with_one_pipe_is_still_followed(root):
-    assert written(bare_run(root), (0, b"old\n")).merged == ["old\n"]
+def delivered(run):
+    follower = Follower(run)
+    follower.finish(1)
+    return bytes(follower.output)
 
 
-def test_a_secret_is_stored_in_neither_stream_and_the_change_is_named(root):
-    run, pieces = (
-        bare_run(root),
-        [(index, part) for part in (b"is example-", b"value-123") for index in (0, 1)],
-    )
-    found = written(run, *pieces, separate=True)
-    assert (found.stdout, found.stderr) == (b"is ***", ["is ***\n"])
-    assert "credential" in found.notes[0]
-    assert not any("example" in path.read_text() for path in _streams.paths(run.attempt(1).log("0")))
+def test_a_job_without_a_stream_is_followed_in_its_log(root):
+    run = bare_run(root)
+    log = NodeLog(run.attempt(1).log("0"))
+    log.add(1, 0, "old"), log.close()
+    assert _ProgramOutput(run, 1, 0, delivered=True).new().merged == ["old\n"]
+
+
+def test_a_secret_reaches_stdout_through_a_private_file_and_stays_nowhere(root):
+    run = bare_run(root)
+    found = written(run, *((index, part) for part in (b"is example-", b"value-123") for index in (0, 1)))
+    assert [stat.S_IMODE(path.stat().st_mode) for path in stored(run)] == [0o600]
+    assert (delivered(run), found.stderr, found.merged) == (b"is example-value-123", ["is ***\n"], [])
+    assert not any(b"value-123" in path.read_bytes() for path in run.path.rglob("*") if path.is_file())
 
 
 @pytest.mark.parametrize("flooded", [0, 1])
-def test_a_flood_is_named_and_does_not_cut_the_other_stream(root, flooded):
-    pieces = [(flooded, b"a line of the flood\n" * 3000), (1 - flooded, b"kept\n")] * 20
-    found = written(bare_run(root), *pieces, separate=True, mb_per_hour=1)
-    assert (found.stdout.decode() if flooded else "".join(found.stderr)) == "kept\n" * 20
-    assert "left out" in found.notes[0]
+def test_only_stderr_has_a_limit(root, flooded):
+    run, pieces = bare_run(root), [(flooded, b"a line of the flood\n" * 3000), (1 - flooded, b"kept\n")] * 20
+    found = written(run, *pieces, mb_per_hour=1)
+    assert delivered(run) == b"".join(data for index, data in pieces if index == 0)
+    assert "left out" in found.notes[0] if flooded else (found.stderr, found.notes) == (["kept\n"] * 20, [])
+
+
+def test_delivered_segments_are_removed_while_the_job_runs(root, monkeypatch):
+    monkeypatch.setattr(writing, "_SEGMENT", 10)
+    run = bare_run(root)
+    writer, follower = writer_of(run), Follower(run)
+    for number in range(100):
+        writer.feed(0, b"%d," % number)
+        follower.poll(1)
+        assert len(stored(run)) == 1
+    writer.close(), follower.finish(1)
+    assert (follower.output, stored(run)) == (b"".join(b"%d," % number for number in range(100)), [])
+
+
+def test_lines_of_several_ranks_and_nodes_stay_whole(root):
+    run = bare_run(root)
+    first, second, follower = writer_of(run, several=True), writer_of(run, "1", several=True), Follower(run)
+    for writer, rank, data in [
+        (first, 0, b"ze"),
+        (first, 1, b"o"),
+        (second, 2, b"two\n"),
+        (first, 1, b"ne\n"),
+    ]:
+        writer.feed(rank, data)
+        follower.poll(1)
+    first.feed(0, b"ro"), first.close(), second.close(), follower.finish(1)
+    assert follower.output == b"two\none\nzero"
+
+
+@pytest.mark.parametrize("followed", [True, False])
+def test_on_a_full_disk_the_program_waits_for_a_follower_or_the_loss_is_named(root, monkeypatch, followed):
+    def refuse(*_):
+        raise OSError(errno.ENOSPC, "full")
+
+    monkeypatch.setattr(writing, "_IN_MEMORY", 3)
+    run = bare_run(root)
+    writer, follower = writer_of(run), Follower(run)
+    assert not followed or (follower.claim(None) and not Follower(run).claim(None))
+    writer.feed(0, b"one ")
+    with monkeypatch.context() as disk:
+        disk.setattr(os, "write", refuse)
+        writer.feed(0, b"two "), writer.flush()
+        assert writer.full == followed
+    writer.feed(0, b"three"), writer.close(), follower.finish(1)
+    expected = (b"one two three", True, []) if followed else (b"one three", False, ["output.lost"])
+    assert (follower.output, follower.complete, list(map(code_of, follower.said))) == expected

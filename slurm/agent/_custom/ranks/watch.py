@@ -53,7 +53,7 @@ from slurm.agent.workers.job_processes import JobProcesses
 from slurm.agent.workers.launch import Launch
 from slurm.agent.workers.worker import Watched, Worker, _capabilities
 from slurm.agent.workers.workload import Outlook
-from slurm.process_tree import read_process
+from slurm.process_tree import Process, read_process
 
 _MOST_WORKERS = 32  # the capacity of a heartbeat
 _SURVEY_S = 1.0
@@ -202,8 +202,10 @@ class ScriptWatch:
         before = [worker.pid for worker in self.workers]
         self._read_batch_output()
         for command in self.commands:
-            if self._launch.log.streams and not command.alive:
-                self._launch.log.streams.finish(command.rank)
+            if not command.alive:
+                if self._batch is not None:
+                    self._batch.read_to_end(now, self._read_batch_output)
+                self._launch.log.finish(command.rank)
         self._find_ranks(now)
         news = self.tracker.watch(now)
         self.tracker.forget(now)
@@ -404,6 +406,16 @@ class ScriptWatch:
         )
         self._refused = True
         self.apply(Event.REFUSED)
+
+    def fail_for_input(self, reader: Process, now: float) -> None:
+        """All processes end at once, so that none takes the reader's end for the end of its own input."""
+        if not (self.state.failed or self.state.killed):
+            text = (
+                f"{reader.name} (pid {reader.pid}) waits for standard input, which this start does not have"
+            )
+            found = self._command_exit.record(ExitCode.FAILED, now)
+            self.exits.append(replace(found, exception_type="InputError", exception_text=text, last_lines=()))
+            self.apply(Event.REFUSED)
 
     # -- exits -------------------------------------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from ciuic_hook.record import DIRECTORY_VARIABLE, Source, read_records
-from contract import _streams, files, hostlist
+from contract import files, hostlist, spool
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.masking import mask_lines
@@ -51,7 +51,7 @@ class BatchJob:
         self._script = read_script(run) if submission else " ".join(config.job.command)
         self._warning = parse_signal(values(submission.options).get("signal", "")) if submission else None
         own_files = (STDOUT, STDERR) if submission else (None, None)
-        self._streams = streams(*own_files, separate=_streams.requested(run)) if me.batch else None
+        self._streams = streams(*own_files, spool.requested(run)) if me.batch else None
         self._killer = StepKiller(me.job_id)
         self._failures = StepFailures("")
         self._progress = LogProgress()
@@ -133,17 +133,26 @@ class BatchJob:
         return found
 
     def _copy_streams(self, log: NodeLog, generation: int) -> None:
-        """Pass on what was read, if the log keeps the streams apart. A script's only output file counts as stdout."""
+        """Pass on what was read to a redirected follower. A script's only output file counts as stdout."""
         for errors, stream in enumerate(dict.fromkeys(self._streams or ())):
-            if log.streams:
+            if log.stderr:
                 log.unfinished[-1] = stream.unfinished if errors else ""
+            stream.paused = bool(log.stdout and log.stdout.full and not errors)
             while stream.reads:
-                data, lines, unread = stream.reads.pop(0)
-                if log.streams and errors:
+                data, lines = stream.reads.pop(0)
+                if log.stderr and errors:
                     for line in mask_lines(lines, log.mask):
-                        log.streams.stderr.add_masked(generation, 0, line)
-                elif log.streams:
-                    log.streams.feed(generation, 0, data, unread)
+                        log.stderr.add_masked(generation, 0, line)
+                elif log.stdout:
+                    log.stdout.feed(0, data)
+
+    def read_to_end(self, now: float, copy: Callable[[], None]) -> None:
+        """The command has ended. `copy` passes on each portion."""
+        for stream in dict.fromkeys(self._streams or ()):
+            for _ in range(stream.portions_left):
+                stream.paused = False
+                self._read(now)
+                copy()
 
     def observed(self, now: float, *, launcher: bool, ranks: bool) -> None:
         """`launcher`: a step runs one on this node. `ranks`: some rank runs on any node."""

@@ -6,6 +6,7 @@ import os
 import stat
 from pathlib import Path
 
+from contract.spool import Redirection
 from slurm.agent.workers.output import LineSplitter
 from slurm.agent.workers.output_limit import abridged
 
@@ -20,7 +21,8 @@ class Stream:
     def __init__(self, descriptor: int | None) -> None:
         self.path: Path | None = None
         self.skipped = 0  # bytes that were passed over
-        self.reads: list[tuple[bytes, list[str], int]] | None = None  # bytes, lines and bytes unread
+        self.reads: list[tuple[bytes, list[str]]] | None = None  # for a follower; then no byte is skipped
+        self.paused = False  # while that one is behind
         self._splitter = LineSplitter()
         if descriptor is not None and stat.S_ISREG(os.fstat(descriptor).st_mode):
             link = Path(f"/proc/self/fd/{descriptor}")
@@ -38,6 +40,13 @@ class Stream:
         return os.fstat(self._reader).st_size
 
     @property
+    def portions_left(self) -> int:
+        """How many calls of `read` a follower needs for what has been written."""
+        if self.reads is None or self.path is None:
+            return int(self.reads is not None)
+        return -((os.lseek(self._reader, 0, os.SEEK_CUR) - self.size) // _BACKLOG)
+
+    @property
     def unfinished(self) -> str:
         """The line that has no end yet, such as a progress bar."""
         return self._splitter.unfinished
@@ -49,7 +58,8 @@ class Stream:
         """
         if afresh:
             self._splitter.finish()
-        before = self.skipped
+        if self.paused:
+            return [], False
         try:
             data = os.read(self._reader, _AT_ONCE if self.path is None else self._backlog())
         except OSError:  # an empty pipe, or a file server that does not answer
@@ -57,7 +67,7 @@ class Stream:
         kept = abridged(data) if flooding or data.count(b"\n") > _MOST_LINES else data
         lines = self._splitter.feed(kept)
         if data and self.reads is not None:
-            self.reads.append((data, lines, self.skipped - before))
+            self.reads.append((data, lines))
         self.skipped += len(data) - len(kept)
         return lines, bool(data)
 
@@ -66,18 +76,21 @@ class Stream:
         size, position = self.size, os.lseek(self._reader, 0, os.SEEK_CUR)
         if size < position:  # truncated
             position = 0
-        if size - position > _BACKLOG:
+        if size - position > _BACKLOG and self.reads is None:
             self.skipped += size - _AT_ONCE - position
             position = size - _AT_ONCE
         os.lseek(self._reader, position, os.SEEK_SET)
-        return size - position
+        return min(size - position, _BACKLOG)
 
 
-def streams(stdout: int | None, stderr: int | None, *, separate: bool = False) -> tuple[Stream, Stream]:
-    """The same stream twice if both go to one place. `separate`: two pipes instead of one, and `reads` are kept."""
+def streams(stdout: int | None, stderr: int | None, wanted: Redirection) -> tuple[Stream, Stream]:
+    """The same stream twice if both go to one place. `wanted`: by the follower."""
     first = Stream(stdout)
-    same = not separate if stdout is None or stderr is None else os.path.sameopenfile(stdout, stderr)
+    if stdout is None or stderr is None:
+        same = wanted is not Redirection.SEPARATE
+    else:
+        same = os.path.sameopenfile(stdout, stderr)
     second = first if same else Stream(stderr)
-    if separate:
+    if wanted is not Redirection.NONE:
         first.reads, second.reads = [], []
     return first, second

@@ -1,0 +1,157 @@
+"""Gives a command the standard input of `ciuic run`, without reading any of it.
+
+A pipe goes to the first start of a local job. A file is opened again for every start that can reach it. In any other
+case, such as a terminal, the command gets an empty pipe that never ends: a program that does not read is unaffected,
+and one that does waits there until the node agent reports it.
+"""
+
+import contextlib
+import fcntl
+import os
+import select
+import stat
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+from contract import files
+from contract._executors import executor_of
+from contract.config.sections.job import Job
+from contract.layout import RunDir
+from slurm.process_tree import Process, Table, ancestors, environment_of
+
+VARIABLE = "CIUIC_ENDLESS_INPUT"  # the pipe's name. srun's wrapper replaces it, if srun has that pipe
+THROUGH_SRUN = "srun"
+_RECORD = "input.json"
+
+
+def _is_empty(descriptor: int) -> bool:
+    """/dev/null, or a pipe that has ended without any data. `nohup` leaves a /dev/null that refuses to be read."""
+    if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_WRONLY:
+        return False
+    poll = select.poll()
+    poll.register(descriptor, select.POLLIN)
+    found = os.fstat(descriptor)
+    if stat.S_ISFIFO(found.st_mode):
+        return poll.poll(0) == [(descriptor, select.POLLHUP)]
+    return stat.S_ISCHR(found.st_mode) and found.st_rdev == Path(os.devnull).stat().st_rdev
+
+
+def _offset(descriptor: int) -> int | None:
+    """None for what can be read only once."""
+    with contextlib.suppress(OSError):
+        if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY and not os.isatty(descriptor):
+            return os.lseek(descriptor, 0, os.SEEK_CUR)
+    return None
+
+
+def _opened(path: str, offset: int) -> int:
+    """With a position of its own: a shell's `while read` may share the caller's."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    os.lseek(descriptor, offset, os.SEEK_SET)
+    return descriptor
+
+
+def _takes_input(job: Job) -> bool:
+    return bool(job.command) and not job.script  # sbatch gives a script none
+
+
+def record(run: RunDir, job: Job) -> None:
+    """Note this process's input in a new run, unless it is empty."""
+    with contextlib.suppress(OSError):
+        if not _takes_input(job) or _is_empty(0):
+            return
+    offset = _offset(0)
+    path = "" if offset is None else input_of(os.getpid())
+    files.replace_json(run.path / _RECORD, {"file": path, "offset": offset or 0})
+
+
+@contextlib.contextmanager
+def for_agent(job: Job, *, first: bool) -> Iterator[int]:
+    """The `stdin` of a subprocess that leads to the job's agents. `first`: no job has had this process's input."""
+    descriptor = subprocess.DEVNULL
+    with contextlib.suppress(OSError):
+        inherits = _takes_input(job) and not executor_of(job).scheduler
+        if inherits and (offset := _offset(0)) is not None:
+            descriptor = _opened("/proc/self/fd/0", offset)
+        elif inherits and first and not os.isatty(0):
+            descriptor = os.dup(0)
+    try:
+        yield descriptor
+    finally:
+        if descriptor != subprocess.DEVNULL:
+            os.close(descriptor)
+
+
+class CommandInput:
+    """The node agent's side. `inherits`: the agent's own input is from `for_agent`.
+
+    `recorded`: the run's record describes this node's input; not so if each node has a command of its own.
+    """
+
+    def __init__(self, run: RunDir, *, inherits: bool, recorded: bool) -> None:
+        self._record = files.read_json(run.path / _RECORD)
+        self._file = (self._record["file"], self._record["offset"]) if self._record and recorded else ("", 0)
+        self._pipe: int | None = None
+        self._first = 0  # the generation that has got the pipe
+        self._endless, self._writer = os.pipe2(os.O_CLOEXEC)
+        self.endless = f"pipe:[{os.fstat(self._endless).st_ino}]"  # as /proc names it
+        self._searched: Table = {}
+        if inherits and not Path("/proc/self/fd/0").samefile(os.devnull):
+            own = fcntl.fcntl(0, fcntl.F_DUPFD_CLOEXEC, 3)
+            with open(os.devnull, "rb") as nothing:  # for what the agent starts for itself
+                os.dup2(nothing.fileno(), 0)
+            self._record = self._record or {"file": ""}
+            if (offset := _offset(own)) is None:
+                self._pipe = own
+            else:
+                self._file = f"/proc/self/fd/{own}", offset
+
+    def open(self, generation: int) -> int:
+        """A descriptor for one command of this generation. The caller closes it."""
+        self._first = self._first or generation
+        if self._pipe is not None and generation == self._first:
+            return os.dup(self._pipe)
+        with contextlib.suppress(OSError):
+            return _opened(*self._file) if self._record else _opened(os.devnull, 0)
+        return os.dup(self._endless)
+
+    def reader(self, table: Table) -> Process | None:
+        """A process whose main thread waits for the endless pipe, also through srun. Each table is searched once."""
+        if not self._record or table is self._searched:
+            return None
+        self._searched = table
+        for pid, process in table.items():
+            source = _read_by(pid)
+            if source == self.endless or (source.startswith("pipe:") and _is_from_srun(table, pid, source)):
+                return process
+        return None
+
+
+def _is_from_srun(table: Table, pid: int, pipe: str) -> bool:
+    """Whether this is the input of a task whose srun has the endless pipe. Then slurmstepd is its only writer."""
+    task = [table[pid], *ancestors(table, pid)][-1].pid
+    if input_of(task) != pipe or environment_of(task).get(VARIABLE) != THROUGH_SRUN:
+        return False
+    with contextlib.suppress(OSError):  # a process has changed meanwhile
+        links = (link for other in table for link in Path(f"/proc/{other}/fd").iterdir())
+        return not any(str(link.readlink()) == pipe and link.lstat().st_mode & stat.S_IWUSR for link in links)
+    return False
+
+
+def input_of(pid: int, descriptor: int = 0) -> str:
+    """What the process has open there, as /proc names it; "" if that is unknown."""
+    with contextlib.suppress(OSError):
+        return str(Path(f"/proc/{pid}/fd/{descriptor}").readlink())
+    return ""
+
+
+def _read_by(pid: int) -> str:
+    """What the main thread waits to read; "" if it does something else."""
+    with contextlib.suppress(OSError, ValueError):
+        call, descriptor, *_ = Path(f"/proc/{pid}/syscall").read_bytes().split()
+        # The number of `read` differs between architectures. A thread shows it while it reads that file.
+        reading = Path("/proc/thread-self/syscall").read_bytes().split()[0]
+        if call == reading or b"pipe" in Path(f"/proc/{pid}/wchan").read_bytes():  # or readv, or splice
+            return input_of(pid, int(descriptor, 16))
+    return ""

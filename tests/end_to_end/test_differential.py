@@ -1,0 +1,111 @@
+"""Without a failure, ciuic changes nothing: a program's standard output, exit code and files are those of a run alone.
+
+Each case is a line of shell, in which `run` stands for nothing or for `ciuic run --follow --`.
+"""
+
+import hashlib
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.harness.harness import SETTINGS
+from tests.terminal import CIUIC
+
+PROGRAMS = Path(__file__).parents[1] / "programs"
+TORCHRUN = "python -m torch.distributed.run --standalone --nproc_per_node 2"
+slow, train = pytest.mark.slow, pytest.mark.train
+
+OTHERS = {
+    "credentials": "run python ordinary.py credentials > out.jsonl",
+    "one-file": "run sh -c 'python ordinary.py credentials; printf \"\\r1%%|#\\r2%%|##\\n\" >&2' 2>&1 | sed /^ciuic:/d",
+    "filter": "seq 200000 | run python ordinary.py scores | sort -n | tail -3",
+    "binary": "seq 300000 | gzip -n | run gzip -d | run gzip -n > numbers.gz",
+    "large": "run python ordinary.py embeddings | cksum",
+    "slow-reader": "mkfifo go; run sh -c 'head -c 60000 /dev/zero; echo > go; seq 3000000' | { cat go; cksum; }",
+    "file-input": "seq 50 > in.txt; { read first; run python ordinary.py twice; } < in.txt",
+    "here-document": "run awk '{ total += $1 } END { print total }' <<END\n1\n2\nEND",
+    "named-input": "seq 5 | run paste /dev/stdin -s",
+    "empty-input": "true | run wc -l; run wc -l < /dev/null",
+    "while-read-pipe": 'seq 3 | while read n; do run sh -c "echo $n > $n.txt"; done',
+    "while-read-file": 'seq 3 > list; while read n; do run echo "$n"; done < list',
+    "pipeline": "run bash -c 'yes | head -100000 | sort | uniq -c'",
+    "tee": "run bash -c 'exec > >(tee copy.txt); seq 100000' | cat",
+    "no-line-end": "run printf 'a\\0b\\377'",
+    "other-encoding": "PYTHONIOENCODING=gbk run python -c 'print(\"损失\")'",
+    "arguments": "run printf '[%s]' '' ' a  b ' '$HOME' '{secret:HOME}' '%j' \"'\" '*' $'x\\ny'",
+    "variables": "TARGET_KEY=corrected DISPLAY=:7 run sh -c 'echo $TARGET_KEY $DISPLAY; umask'",
+    "exit-code": "run sh -c 'echo partial; no-such-program'",
+    "early-exit": "run python ordinary.py early",
+    "error-text": "run python ordinary.py error_text",
+    "caught-child": "run python ordinary.py caught_child",
+    "fallback": "run sh -c 'python -c \"raise ValueError\" || python ordinary.py credentials'",
+    "pool": "run python ordinary.py pool",
+    "daemon": "mkfifo ask answer; run python ordinary.py daemon; echo hello > ask; cat answer",
+    "background": "mkfifo go; { run sh -c '{ cat go; seq 100000; } & echo first'; echo later > go; } | cksum",
+    "archive": "mkdir in; seq 9 > in/a; run tar --mtime=@0 -cf - in | tar -xf - --one-top-level=out",
+}
+DEFAULT = {"credentials", "filter", "while-read-file", "background"}
+TRAININGS = {
+    "loop": ("shapes_loop.py", "python train.py"),
+    "trainer": (
+        "shapes_trainer.py",
+        "python train.py merging save_calls unfrozen renamed_keys added_adapter",
+    ),
+    "trainer-stages": ("shapes_trainer.py", "python train.py stages smaller_batches"),
+    "lightning": ("shapes_lightning.py", "python train.py shrinking counted_saves"),
+}
+
+
+def outcome(harness, name, line, program, wrapper=()):
+    """Both runs use one path, which a program may record in its files."""
+    folder = harness.folder / "work"
+    folder.mkdir()
+    shutil.copy(PROGRAMS / program, folder / name)
+    shutil.copy(PROGRAMS / "gate.py", folder)
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    done = subprocess.run(
+        ["bash", "-c", f'set -o pipefail; run() {{ {shlex.join(wrapper)} "$@"; }}\n{line}'],
+        cwd=folder,
+        env=harness.environment() | {"PATH": path, "PYTHONDONTWRITEBYTECODE": "1"},
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        timeout=600,
+        check=False,
+    )
+    found = {
+        str(item.relative_to(folder)): item.is_file() and hashlib.sha256(item.read_bytes()).hexdigest()
+        for item in folder.rglob("*")
+    }
+    folder.rename(harness.folder / ("ours" if wrapper else "alone"))
+    return {"stdout": done.stdout, "code": done.returncode, "files": found}, done.stderr.decode(
+        errors="replace"
+    )
+
+
+def assert_equal(harness, *case):
+    options = [f"--set={item}" for item in (*SETTINGS, f"alerts.wecom.base_url={harness.bot.url}")]
+    alone, _ = outcome(harness, *case)
+    ours, errors = outcome(harness, *case, (str(CIUIC), "run", "--follow", *options, "--"))
+    assert alone["stdout"] or len(alone["files"]) > 2
+    assert ours == alone, errors[-3000:]
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name in DEFAULT else slow) for name in OTHERS]
+)
+def test_a_program_that_is_no_training(harness, name):
+    assert_equal(harness, "ordinary.py", OTHERS[name], "ordinary.py")
+
+
+@train
+@slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", TRAININGS)
+def test_a_training(harness, name):
+    program, command = TRAININGS[name]
+    assert_equal(harness, "train.py", f"run {command} | sed /runtime/d", program)  # Trainer prints its speed
