@@ -92,18 +92,21 @@ class Job:
             self.report(doubt_entry(save, resumable=watch.may_diverge()))
         if self.settings.protect and save.files and not outlives_run():
             try:
+                self.protection.check_room(save)
                 self.protection.keep(save, link=True)
             except OSError as error:  # the agent tries a copy, and reports if that fails too
                 if not self._unprotected:
                     note(f"cannot link {save.path}: {error}")
                 self._unprotected = True
+                self.report(save)
             else:
                 # First, so that what the newest entry names always exists.
                 self.report(replace(save, kept=self.protection.kept_path(save)))
                 self.protection.release(save.training, self._folders_of(save), but)
                 self.releaser.release()
-                return
-        self.report(save)
+            self.protection.give_way(save)
+        else:
+            self.report(save)
 
     def _folders_of(self, save: Entry) -> set[str]:
         """The entries are read only when a training saves in a new folder."""
