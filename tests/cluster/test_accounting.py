@@ -69,7 +69,7 @@ def test_how_jobs_ended_is_read_from_sacct(place: Field) -> None:
         until_forgotten(place, run)
     found = {run.run_id: seen(run) for run in (good, saved, unwanted)}
     assert (found[good.run_id].state, found[good.run_id].exit) == (JobState.ENDED_OK, "0:0")
-    assert (found[saved.run_id].state, found[saved.run_id].exit) == (JobState.ENDED_OK, "0:0")
+    assert (found[saved.run_id].state, found[saved.run_id].exit) == (JobState.ENDED_FAILED, "75:0")
     cancelled = found[unwanted.run_id]
     assert cancelled.state is JobState.ENDED_CANCELLED
     assert cancelled.reason.startswith("CANCELLED by ")

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import sys
 
 import pytest
 
@@ -140,3 +141,29 @@ def test_the_exit_code_counts_only_if_the_program_has_chosen_it(project: Project
         field.ciuic("pause", run.run_id)
     assert field.until_end(run) == end, field.story(run)
     assert starts(field, job, after) == (end == "completed"), field.story(run)
+
+
+# Its first start dies at step 30. The later ones exit with 0 at step 3, after a save if the argument is "saves".
+BEHIND = """
+import os, pathlib, sys, time
+first = (os.environ["CIUIC_ATTEMPT"], os.environ["CIUIC_GENERATION"]) == ("1", "1")
+for step in range(1, 31 if first else 4):
+    print(f"step {step} loss 1.0", flush=True)
+    time.sleep(0.1)
+if first:
+    os.kill(os.getpid(), 9)
+if sys.argv[1] == "saves":
+    pathlib.Path("save-3.pt").write_text("weights")
+"""
+
+
+@slow
+@pytest.mark.parametrize("saves", [True, False])
+def test_the_supervisor_decides_on_a_start_that_ends_behind_the_last(project: Project, saves) -> None:
+    field = project.field
+    (project.path / "behind.py").write_text(BEHIND)
+    sets = ("job.executor=slurm", "checkpoint.resume=self", "checkpoint.foreign_glob=save-*.pt")
+    run = project.start("run", "--", sys.executable, "behind.py", "saves" if saves else "no", sets=sets)
+    after = dependent(field, job := job_id(run))
+    assert starts(field, job, after) == saves, field.story(run)
+    assert (history(run).state == "completed") == saves, field.story(run)

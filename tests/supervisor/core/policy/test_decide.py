@@ -737,6 +737,13 @@ def test_after_completion_the_agents_have_ten_minutes_to_leave() -> None:
     assert names(act(past, over)) == ["CloseAttempt"]
 
 
+def test_a_completed_runs_job_whose_batch_script_is_lost_is_killed_without_an_alert() -> None:
+    past = history(ev.StateChanged(state="completed", reason="x"), ev.CancelIntended(attempt=1, reason="x"))
+    deserted, at = seen(node(0, silent_s=50.0), node(1, silent_s=50.0)), past.newest.cancelled_at
+    assert names(act(past, deserted, CONFIG, at + 20)) == ["Wait"]
+    assert [action.force for action in act(past, deserted, CONFIG, at + 31)] == [True]
+
+
 def test_a_run_directory_that_cannot_be_read_leads_to_no_submission() -> None:
     blind = Observation(
         attempt=0,
