@@ -19,7 +19,8 @@ class Numerics(Section):
     """Action on a non-finite loss or gradient on any rank. roll-back: restart from the latest earlier checkpoint
     and skip the step's data if a replay fails too. skip: drop the update on all ranks. lower-scale (fp16): also halve the loss scale.
     stop: end the run and alert. Non-finite parameters always roll back or stop. A custom script whose weights are not
-    finite is restarted from its last finite checkpoint, unless this is stop, or alert, which only sends alerts."""
+    finite is restarted once from its last finite checkpoint, and fails at its end if its last training diverged,
+    unless this is stop, or alert, which only sends alerts."""
     replay: bool = True
     """Repeat a step with NaN or infinity before its data is skipped, to find out whether a device caused it."""
     watch_gradients: bool = False
