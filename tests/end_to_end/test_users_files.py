@@ -49,3 +49,20 @@ def test_a_program_that_deletes_its_checkpoint_to_make_room_gets_that_room(harne
         assert not run.history().faults
         assert not run.events(Warned)
         assert tree(out) == tree(harness.control(sys.executable, "train.py") / "out")
+
+
+@slow
+@pytest.mark.parametrize(
+    ("kind", "megabytes"), [("accelerate", 4), ("accelerate", 10), ("trainer", 7), ("lightning", 7)]
+)
+def test_a_librarys_rotation_fits_and_leaves_only_its_own_files(harness, kind, megabytes):
+    harness.add("large_saves.py")
+    (out := harness.project / "out").mkdir()
+    with small_disk(out, megabytes):
+        run = harness.run(sys.executable, "train.py", kind, "1")
+        harness.supervise()
+        run.wait_for_end()
+        assert not run.history().faults
+        alone = tree(harness.control(sys.executable, "train.py", kind, "1") / "out")
+        run.wait(lambda: not list(out.glob(".ciuic-*")), "the removal of the links")
+        assert tree(out).keys() == alone.keys()

@@ -1,4 +1,4 @@
-"""Saves about 3 MB every 10 of 40 steps, in `out`. Arguments: trainer, lightning or keep; how many it keeps (0: all)."""
+"""Saves about 3 MB every 10 of 40 steps, in `out`. Arguments: trainer, lightning, accelerate or keep; how many it keeps (0: all)."""
 
 import sys
 from pathlib import Path
@@ -23,6 +23,20 @@ def keep():
         level = 5 if step >= 17 and "rising" in sys.argv else 2
         (0 * model(torch.ones(500)).mean() + level).backward()
         optimizer.step()
+
+
+def accelerate():
+    from accelerate import Accelerator
+    from accelerate.utils import ProjectConfiguration
+
+    project = ProjectConfiguration("out", automatic_checkpoint_naming=True, total_limit=KEPT or None)
+    accelerator, model = Accelerator(cpu=True, project_config=project), torch.nn.Linear(500, 500)
+    model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
+    for step in range(1, STEPS + 1):
+        accelerator.backward(model(torch.ones(500)).mean())
+        optimizer.step()
+        if step % EVERY == 0:
+            accelerator.save_state()
 
 
 def trainer():

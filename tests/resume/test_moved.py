@@ -69,6 +69,14 @@ def test_a_file_of_unknown_format_is_moved_if_the_program_ended_before_its_usual
     assert not path.exists()
 
 
+def test_arguments_without_a_path_leave_the_choice_to_the_program(make_starts):
+    starts = make_starts(foreign_glob="step-*.pt", resume_args=["--resume"])
+    starts.restart()
+    path = write(starts.work / "step-20.pt", weights(20)[:999])
+    starts.restart()
+    assert not path.exists()
+
+
 def test_no_later_restart_deletes_it(torn):
     starts, path = torn
     for size in (100, 200, 300):

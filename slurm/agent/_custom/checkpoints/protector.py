@@ -300,13 +300,14 @@ class CheckpointProtector:
         if _hook_resumes(entries) or _fell_behind(entries):
             return
         complete, found = [], self._scanner.scan(now, previous.path if previous else "")
+        found = [item for item in found if not _is_passed_over(item.match.path, entries)]
         # A program that starts over may write the same bytes again, but one checkpoint at a time.
         alone = (
             _unsaved_since_restart(entries, previous)
             and sum(not _is_older(item, previous) for item in found) == 1
         )
         is_old = _is_older if alone else _is_old
-        for candidate in (item for item in found if not _is_passed_over(item.match.path, entries)):
+        for candidate in found:
             if not self._is_own(candidate.match.path, entries) or is_old(candidate, previous):
                 candidate.settled = True
                 if candidate.marker and previous is None and not newest(entries, Kind.INHERITED):
@@ -408,7 +409,7 @@ class CheckpointProtector:
                 if not _is_old(item, save)
             )
             paths += [item.checkpoint for item in later if self._is_own(item.path, entries)]
-        if self._chooses(entries):
+        if self._chooses(entries) or doubted[-1].training in OBSERVED:
             self._set_aside(paths, save, "numerics.set_aside")
         others = {item.name for item in entries} - {item.name for item in doubted}
         for item in doubted:
@@ -518,7 +519,7 @@ class CheckpointProtector:
         if _hook_resumes(entries):  # its last start may have failed on reading one before the hook's resume
             start, restart = newest(entries, Kind.STARTED), newest(entries, Kind.RESTART)
             return bool(start and restart and start.at < restart.at)
-        return not self._settings.resume_args
+        return not any("{checkpoint}" in word or "{step}" in word for word in self._settings.resume_args)
 
     def _interrupted(self, entries: list[Entry], save: Entry | None, remains: list[Path]) -> list[Path]:
         """The saves that are proven half-written and in the way. Accelerate refuses to save into one."""
