@@ -179,6 +179,11 @@ def node() -> str:
     return os.environ.get("CIUIC_NODE") or os.environ.get("SLURMD_NODENAME", "")
 
 
+def status_path(folder: str, node_name: str, pid: int) -> str:
+    """The agent creates it for a process that is no rank, which then leaves its exit code there."""
+    return os.path.join(folder, f"{node_name}-status{pid}")
+
+
 def uncaught_path(folder: str, node_name: str) -> str:
-    """Holds the exception of the Python process that ended last on a node, if it raised one and was no rank."""
+    """Holds the name and the exception of the Python process that ended last on a node, if it raised one and was no rank."""
     return os.path.join(folder, f"{node_name}-uncaught")

@@ -63,6 +63,7 @@ def register(*, sibling: bool = False, **known: Any) -> Rank | None:
         return None
     pid = os.getpid()
     known["managed"] = any(name in os.environ for name in MANAGED_BY)
+    known["parent"] = os.getppid()
     record = RankRecord(
         pid=pid, started=lineage.status(pid)[2], page="", **{**_numbers(sibling=sibling), **known}
     )

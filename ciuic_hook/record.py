@@ -43,6 +43,7 @@ class RankRecord:
     exit_code: int | None = None  # set by the process as it exits, or by a parent that has the hook
     confirmed: bool = False  # it has joined a process group or trains; until then the record may be removed
     numerics: dict[str, Any] = field(default_factory=dict, hash=False)  # the report of its NaN watch
+    parent: int = 0  # for a rank that is gone before the agent looks
     keeper: int = 0  # the parent that can restart it warm
     cold: dict[str, Any] = field(
         default_factory=dict, hash=False

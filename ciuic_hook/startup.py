@@ -70,6 +70,7 @@ def start() -> None:
     _watch_children()
     _watch_exceptions()
     atexit.register(_clear_uncaught)
+    atexit.register(attempt, "exit reporting", _leave_status)
     _await_frameworks(_PROCESSES)
     if "CIUIC_SIGTERM_DELAY_S" in os.environ:
         attempt("saving on preemption", lambda: after_import("signal", _load("preemption").instrument))
@@ -228,7 +229,14 @@ def _report(error: BaseException) -> None:
         atexit.unregister(_clear_uncaught)
         text = text if len(text := str(error)) <= 1000 else f"{text[:180]} …\n{text[-800:]}"
         with open(lineage.uncaught_path(lineage.directory(), lineage.node()), "wb") as file:
-            file.write(f"{type(error).__name__}\n{text}".encode(errors="replace"))
+            name = lineage.program(os.getpid())
+            file.write(f"{name}\n{type(error).__name__}\n{text}".encode(errors="replace"))
+
+
+def _leave_status() -> None:
+    """A shell may drop the exit code of a rank's parent."""
+    if os.path.exists(path := lineage.status_path(lineage.directory(), lineage.node(), os.getpid())):
+        _load("exits")._write_status_on_exit(path)  # noqa: SLF001
 
 
 def _clear_uncaught() -> None:

@@ -22,6 +22,7 @@ class Training:
     world_size: int = 0  # as ranks that train report it
     remote: bool = False  # the command has ended, and had started its work through ssh
     abandoned: int = 0  # ranks that still trained when the command ended
+    caught: bool = False  # a parent has gone on after a rank's failure, and no training has completed since
     exited: tuple[int, ...] = ()  # ranks that have exited with 0 in mid-training
     stepping: bool = False  # the hook has seen optimizer steps in every rank that runs
     waiting: int = 0  # ranks that stand still in a collective or a backward pass

@@ -1,7 +1,7 @@
 """Recognizes how a script starts its work, from its text alone. Pure."""
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import dropwhile
 
 _BEFORE_PROGRAM = re.compile(
@@ -16,6 +16,17 @@ _HOUSEKEEPING = re.compile(
 _DEEPSPEED_OVER_SSH = re.compile(r"\s(?:-H|--hostfile|--deepspeed_hostfile)[\s=](?!/dev/null)")
 _DEEPSPEED_WITHOUT = re.compile(
     r"--no_ssh\s|launcher[\s=](?!pdsh)|--num_(?:nodes|machines)[\s=]1\s", re.IGNORECASE
+)
+_KEYWORDS = r"\s*(?:(?:do|then|else|if|elif|while|until|!|\{)\s+)*"
+_STARTS = r"\b(?:python[\d.]*|torchrun|accelerate|deepspeed|srun|mpirun)\s|\.(?:py|sh)\b"
+_CONDITION = re.compile(r"\s*(?:(?:do|then|else)\s+)?(?:if|elif|(?P<loop>while|until))\s")
+_TESTED = re.compile(
+    r"\|\|[ \t]*+(?!(?:true|echo|exit|return)\b|[:;\n]|\Z|\{[^}]*\bexit\b)"
+    r"|&&[^\n]*\b(?:break|exit|return)\b"
+    r"|[;\n]\s*+(?!(?:echo|exit|return)\b)[^;\n]*\$(?:\?|\{PIPESTATUS)"
+)
+_ON_FAILURE = re.compile(
+    r"(?:\|\||\bif !|\s(?:-ne|-gt|!=|else)\s|&&\s*exit)(.*?)(?:\b(?:exit|fi)\b|\Z)", re.DOTALL
 )
 
 
@@ -44,6 +55,41 @@ def calls(text: str) -> Iterator[tuple[str, list[str]]]:
             )
             if words:
                 yield words[0].strip("'\""), words[1:]
+
+
+def scripts_in(arguments: Iterable[str]) -> set[str]:
+    return {word.rpartition("/")[2] for word in arguments if word.endswith((".py", ".sh"))}
+
+
+def has_fallback(text: str, names: Collection[str], *, any_handler: bool = False) -> bool:
+    """Whether the script tests the status of the program with one of these names, and can then start one again.
+
+    `any_handler`: it is enough that the script goes on by `||` or `if`.
+    """
+    text = "\n".join(line for _, line in command_lines(re.sub(r"(\|\||&&)[ \t]*\n", r"\1", text)))
+    functions = "".join(rf"|{name}\b(?!\s*\()" for name in re.findall(r"(\w+)\s*\(\)", text))
+    indirect = rf'(?:^|(?<=[;|&\n])){_KEYWORDS}(?:"?\$[@{{\w]{functions})'
+    starts = re.compile(f"{_STARTS}|{indirect}")
+
+    def is_ours(command: str) -> bool:
+        if any(re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w.-])", command) for name in names if name):
+            return True
+        unnamed = ("$" in command or re.match(indirect, command)) and not re.search(r"\.py\b| -c ", command)
+        return bool(starts.search(command) and (unnamed or not names))
+
+    parts = re.split(r"(\|\||&&|[;\n])", text)
+    places = [place for place in range(0, len(parts), 2) if is_ours(parts[place])]
+    for place in places:
+        condition, rest = _CONDITION.match(parts[place]), "".join(parts[place + 1 :])
+        if any_handler and (condition or rest.startswith("||")):
+            return True
+        if condition or _TESTED.match(rest):
+            loops = len(re.findall(r"\bdone\b", rest)) > len(re.findall(r"\bdo\b", rest))
+            handler = _ON_FAILURE.search(parts[place] + rest)
+            after = handler[1].replace(parts[place].partition("!")[2], "", 1) if handler else ""
+            if loops or (condition and condition["loop"]) or place < places[-1] or starts.search(after):
+                return True
+    return False
 
 
 def starts_work_through_ssh(text: str) -> bool:

@@ -275,6 +275,11 @@ class CustomScript(Workload):
             self._bar.keep()
         with contained("known programs"):
             self._known.look(watch.workers, now, ended=len(watch.exits) > known)
+        watch.budget_s = self._known.budget_s
+        if watch.released and self._hook is not None:
+            with contained("warm restart"):
+                order(self._hook, watch.released, protocol.RELEASE)
+            watch.released = []
         self._save.poll(now)
         if (watch.state.saving or watch.state.script_saves) and self._hook is not None and not self._released:
             self._released = True  # no restart follows, and a script may wait for its ranks

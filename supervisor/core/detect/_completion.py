@@ -36,17 +36,24 @@ def checked(look: Look, completion: Verdict) -> Verdict | None:
             return None
         if signalled:
             return _on_request(look, training)
+    return _unrequested(look, training, completion)
+
+
+def _unrequested(look: Look, training: Training, completion: Verdict) -> Verdict | None:
     timed = training.out_of_time and not training.finished and not 0 < training.total <= training.step
     if timed and not _not_continued(look, training):
         reason = join([_where(training), Message("completion.out_of_time")], "comma")
         return Verdict(kind=VerdictKind.SAVED, reason=reason, cause=Cause.EARLY_EXIT, step=training.step)
     if lost := _lost_steps(look, training):
         return None if look.ending else _failure(look, training, lost)
-    if timed and not _waited(look, _RECORDS_S):
-        return None
-    doubt = _doubt(look, training)
     if timed:
         doubt = join([_where(training), _not_continued(look, training)], "comma")
+        return _qualified(training, completion, doubt) if _waited(look, _RECORDS_S) else None
+    caught = Message("completion.caught") if training.caught else ""
+    return _qualified(training, completion, join([_doubt(look, training), caught]))
+
+
+def _qualified(training: Training, completion: Verdict, doubt: str) -> Verdict:
     early = training.exact and training.step < training.total
     said = doubt or (join([_where(training), Message("completion.stopped_early")]) if early else "")
     limits = {**completion.limits, CAVEAT: bool(doubt)} if said else completion.limits

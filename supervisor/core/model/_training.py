@@ -27,6 +27,7 @@ def training_of(observation: Observation) -> Training | None:
         world_size=max(item.world_size for item in nodes),
         remote=any(item.remote for item in nodes),
         abandoned=sum(item.abandoned for item in nodes),
+        caught=any(item.caught for item in nodes),
         exited=tuple(sorted({rank for item in nodes for rank in item.exited})),
         stepping=bool(running) and all(item.stepping for item in running),
         logged=any(item.logged for item in nodes),

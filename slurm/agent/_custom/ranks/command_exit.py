@@ -1,4 +1,4 @@
-"""Judges the end of a command that starts ranks, when none of the ranks on this node has failed."""
+"""Judges the end of a command that starts ranks, and the failures of ranks that the command may catch."""
 
 import time
 from collections.abc import Mapping, Sequence
@@ -6,18 +6,22 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ciuic_hook.lineage import uncaught_path
-from contract.protocol._training import LAUNCHER_DIED
+from contract.config import RunConfig
+from contract.protocol._training import LAUNCHER_DIED, Training
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import Beat
 from contract.states import ExitCode, Phase, Source
+from slurm.agent._custom.ranks.caught import CaughtFailure
 from slurm.agent._custom.ranks.causes import UNSAVED, WELL
 from slurm.agent._custom.ranks.discovery import launcher_in_step
+from slurm.agent._custom.ranks.parents import Parent, Parents, script_of
 from slurm.agent._custom.ranks.survey import Survey
 from slurm.agent._custom.ranks.tracker import Rank, RankTracker, dead_launcher
 from slurm.agent._custom.ranks.transcript import Blame, Transcript
 from slurm.agent._custom.script.job import BatchJob
 from slurm.agent.workers.launch import Launch
 from slurm.agent.workers.worker import Worker
+from slurm.sbatch._commands import has_fallback
 
 _PEERS_S = 5.0  # for another node to judge its ranks' exits, and for its heartbeat to be read here
 _SUMMARY_S = 2.0  # for torchrun to name the rank after it has named the pid
@@ -59,18 +63,23 @@ class CommandExit:
         tracker: RankTracker,
         batch: BatchJob | None,
         launch: Launch,
-        *,
-        once: bool,
+        config: RunConfig,
     ) -> None:
         self._transcript, self._tracker, self._batch = transcript, tracker, batch
         self._node, self._index = launch.node, launch.go.members.index(launch.node)
-        self._spans_nodes = once and batch is not None and len(launch.go.members) > 1
+        self._spans_nodes = (
+            config.job.launch_mode == "once" and batch is not None and len(launch.go.members) > 1
+        )
         self._suspected_at: float | None = None
         self._orphaned_at: float | None = None
         self._doubt: _Doubt | None = None
         self._doubted: WorkerExit | None = None
         self._uncaught = Path(uncaught_path(str(launch.pages), launch.node))
         self._trained = self._launched = False
+        self.caught = CaughtFailure(config.monitor)
+        self.parents = Parents(launch.pages, launch.node, script_of(config.job, launch.run_dir))
+        self._seen: dict[int, tuple[Parent, ...]] = {}  # the parents of launchers and main programs, by pid
+        self._newest: tuple[Parent, ...] | None = None  # those of the newest rank or launcher
 
     @property
     def doubtful(self) -> bool:
@@ -90,6 +99,41 @@ class CommandExit:
             source=Source.PROCESS,
             stand_in=True,
         )
+
+    def find_parents(
+        self, new: Sequence[Rank], survey: Survey, commands: Sequence[Worker], step: int
+    ) -> None:
+        """Of new ranks, and of the programs whose failure only the output tells."""
+        hooked = self._tracker.hooked or not any(one.stand_in for one in commands)
+        launchers = [] if hooked else [pid for pid, one in survey.programs.items() if one.launcher]
+        for pid in (*launchers, *(one.inner for one in commands)):
+            if pid in survey.table and pid not in self._seen:
+                self._seen[pid] = self.parents.of(pid, survey.table[pid].parent, commands)
+                self._newest = self._seen[pid] if pid in launchers else self._newest
+        for rank in new:
+            parent = rank.record.parent if rank.record else rank.process.parent
+            self._newest = rank.parents = self.parents.of(rank.process.pid, parent, commands)
+        for command in commands:
+            self.parents.follow(command, step)
+
+    def uncaught(
+        self,
+        commands: Sequence[Worker],
+        peers: Mapping[str, Beat],
+        survey: Survey,
+        written_at: float,
+        now: float,
+    ) -> list[WorkerExit]:
+        """The held exits of ranks, once they count."""
+        blame = self._transcript.blame
+        if blame is not None and blame.code != ExitCode.SAVED and self._newest:
+            if not self.caught.open and not any(rank.record for rank in self._tracker.past.values()):
+                self.caught.hold(self._blamed(blame, "", now), self._newest)
+            self._transcript.next_launch()
+        codes = {one.pid: one.exit.code if one.exit else None for one in commands}
+        failed = any(code not in {*WELL, UNSAVED} for code in peer_codes(peers, stand_ins=True))
+        counted = self.caught.counted(codes, now, failed=failed)
+        return counted or self.caught.stalled(self._tracker.running, survey.table, written_at, now)
 
     def may_be_expected(self, rank: Rank, failure: WorkerExit, peers: Mapping[str, Beat], now: float) -> bool:
         """Whether this may be a step such as `srun python check.py || true`.
@@ -111,7 +155,9 @@ class CommandExit:
             launcher = not (ranks or self._launched) and launcher_in_step(survey.programs)
             self._batch.observed(now, launcher=launcher, ranks=ranks)
 
-    def judge(self, commands: Sequence[Worker], peers: Mapping[str, Beat], now: float) -> Judgement:
+    def judge(
+        self, commands: Sequence[Worker], peers: Mapping[str, Beat], training: Training, now: float
+    ) -> Judgement:
         """Called each turn until it returns a code."""
         if (doubt := self._doubt) is not None:
             if not doubt.witnesses & self._running(peers):
@@ -121,11 +167,16 @@ class CommandExit:
         if any(rank.trains for rank in self._tracker.running):
             self._doubted = None
         self._trained |= any(rank.trains for rank in (*self._tracker.running, *self._tracker.past.values()))
-        return self._judge_command(commands, peers, now)
+        return self._judge_command(commands, peers, training, now)
 
-    def _judge_command(self, commands: Sequence[Worker], peers: Mapping[str, Beat], now: float) -> Judgement:
+    def _judge_command(
+        self, commands: Sequence[Worker], peers: Mapping[str, Beat], training: Training, now: float
+    ) -> Judgement:
         ended = bool(commands) and all(worker.exit is not None for worker in commands)
         failure = self._failure(commands, now, ended=ended) or self._lost_launcher(now)
+        if failure is None and ended and not self._trained:
+            dropped = (self.parents.dropped_code(one, training) for one in commands)
+            failure = next((self.record(code, now) for code in dropped if code), None)
         if failure is None and not ended:
             return Judgement()
         self._suspected_at = now if self._suspected_at is None else self._suspected_at
@@ -157,7 +208,8 @@ class CommandExit:
         """The most exact account of a failure, if there is one. Code 75 means that unseen ranks have saved."""
         own = next((one.exit for one in commands if one.exit and one.exit.code not in WELL), None)
         step = self._batch.failure(ended=ended and own is None) if self._batch else None
-        blame = self._transcript.blame
+        # A program that has started no launcher may only have printed such a report.
+        blame = self._transcript.blame if own or step or self._newest is not None else None
         if blame is not None and (blame.code != ExitCode.SAVED or ended):
             return self._blamed(blame, step.node if step else "", now)
         if self._doubted is not None and (own or step):
@@ -168,7 +220,7 @@ class CommandExit:
         killed = [
             self._transcript.codes[one.last_inner]
             for one in commands
-            if one.last_inner in self._transcript.codes
+            if one.last_inner in self._transcript.codes and (ended or not self._seen.get(one.last_inner))
         ]
         if killed:
             return self.record(killed[0], now)
@@ -192,11 +244,12 @@ class CommandExit:
         """As in `python train.py; echo done`, where the program failed before it was known to be a rank."""
         try:
             age = time.time() - self._uncaught.stat().st_mtime
-            kind, _, text = self._uncaught.read_text(encoding="utf-8", errors="replace").partition("\n")
-        except FileNotFoundError:
+            name, kind, text = self._uncaught.read_text(encoding="utf-8", errors="replace").split("\n", 2)
+        except (FileNotFoundError, ValueError):
             return None
         found = replace(self.record(ExitCode.FAILED, now), exception_type=kind, exception_text=text)
-        return found if age < _CLOSING_S else None
+        handled = has_fallback(self.parents.script, [name], any_handler=True)
+        return found if age < _CLOSING_S and not handled else None
 
     def _blamed(self, blame: Blame, node: str, now: float) -> WorkerExit:
         """The rank that the launcher names. deepspeed names none: then it is the first that went without a word."""

@@ -40,13 +40,14 @@ _FAMILIES = (
 
 @dataclass(frozen=True, kw_only=True)
 class Program:
-    """What a process runs. `launcher`: its name, if it is one."""
+    """What a process runs. `launcher`: its name, if it is one and never a rank. `launches`: it may be one."""
 
     environment: Mapping[str, str]
     arguments: Sequence[str] = ()
     python: bool = False
     shell: bool = False
     launcher: str = ""
+    launches: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,6 +77,7 @@ def program_of(process: Process) -> Program:
         python=python,
         shell=executable in _SHELLS,
         launcher=launcher.name if launcher and launcher.name in _NEVER_RANKS else "",
+        launches=launcher is not None,
     )
 
 

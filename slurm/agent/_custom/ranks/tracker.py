@@ -14,6 +14,7 @@ from ciuic_progress import NullPage, WorkerPage
 from contract.states import ExitCode, Phase, Source
 from slurm.agent._custom.ranks.causes import Ending
 from slurm.agent._custom.ranks.discovery import Found, program_of
+from slurm.agent._custom.ranks.parents import Parent
 from slurm.agent._custom.ranks.transcript import RankLines, Transcript
 from slurm.agent.workers.worker import Watched
 from slurm.process_tree import Process, _kill_first_without_memory, current, read_process
@@ -33,6 +34,7 @@ class Rank:
     record: RankRecord | None = None
     has_launcher: bool = False
     launcher: Process | None = None  # a parent such as torchrun, which always outlives its ranks
+    parents: tuple[Parent, ...] = ()  # that may catch its failure
     code: int | None = None
     raised_at: float | None = None
     gone_at: float | None = None

@@ -63,6 +63,10 @@ class Transcript:
             self._lines.setdefault(rank, deque(maxlen=KEPT_LINES)).append((self._count, line))
         return rank
 
+    def next_launch(self) -> None:
+        """The program goes on after the failure that its launcher has reported."""
+        self.blame, self._in_report = None, False
+
     def lines_of(self, rank: int | None) -> tuple[str, ...]:
         """The lines of this rank and those without a prefix, up to the launcher's report."""
         own = list(self._lines.get(rank, ())) if rank is not None else []

@@ -1,5 +1,6 @@
 """One generation of a custom script on one node: who its workers are, and what their exits amount to."""
 
+import math
 import signal
 import time
 from collections.abc import Collection, Mapping
@@ -83,18 +84,20 @@ class ScriptWatch:
         self._state, self.signals = ScriptState(), SaveSignals()
         self._refused = False
         self.awaited = 0
+        self.budget_s = math.inf  # a known program's own
+        self.released: list[int] = []  # keepers that are to pass their rank's failure on to its parents
         self.saving_marker = launch.pages / f"{launch.node}-saving"
         self.survey = Survey(lambda: processes.table(group.server, steps=batch is not None))
         self._transcript = Transcript()
-        once = config.job.launch_mode == "once"
         self.tracker = RankTracker(self._transcript, launch.pages, launch.node, None)
-        self._command_exit = CommandExit(self._transcript, self.tracker, batch, launch, once=once)
+        self._command_exit = CommandExit(self._transcript, self.tracker, batch, launch, config)
         self.numerics, self._config, self._despite_nan = NumericsTracker(), config, False
         self._output = OutputProgress(config.monitor.log_pattern, now, self.numerics)
         self._group, self._launch, self._batch, self._started_at = group, launch, batch, now
         self._environments: dict[int, Mapping[str, str]] = {}  # by local rank, like the next two
         self._records: dict[int, RankRecord] = {}
         self._taken: set[int] = set()
+        self._catching: dict[int, bool] = {}  # by a record's pid: a Python program is above it
         self._searched = self.survey.table
         self._furthest = (0, Source.PROCESS)
         self._first_steps: dict[int, set[int]] = {}  # by rank
@@ -297,10 +300,13 @@ class ScriptWatch:
         if self._training.has_total:
             self._output.training = None
         self.remote.take(self.survey.table)
+        state = self._training.state(running, count=not self._furthest[0])
         before, self.training = (
             self.training,
             replace(
-                self._training.state(running, count=not self._furthest[0]),
+                state,
+                out_of_time=state.out_of_time or now - self._started_at > self.budget_s,
+                caught=self._command_exit.caught.unrepaired,
                 logged=self._furthest[0] > 0 and self._furthest[1] not in EXACT,
                 live=live,
                 abandoned=len(trains) if ended else 0,
@@ -318,6 +324,9 @@ class ScriptWatch:
         for record in sorted(records, key=lambda record: record.started):
             if record.page in inherited and not self.launched:
                 self._records[inherited[record.page].local_rank] = record
+                if record.pid not in self._catching:
+                    parents = self._command_exit.parents.of(record.pid, record.parent, self.commands)
+                    self._catching[record.pid] = any(parent.status for parent in parents)
         if any(record.page not in inherited for record in records):
             self._become_launched()
         new = self.tracker.take_records(records, now) if self.launched else []
@@ -331,6 +340,7 @@ class ScriptWatch:
                     worker.source = Source.PROCESS
             elif self.tracker.hooked:
                 worker.inner = worker.last_inner = 0
+        self._command_exit.find_parents(new, self.survey, self.commands, self.training.step)
         if new:
             self.awaited = max(0, self.awaited - len(new))
             self._check_new(new, now)
@@ -469,7 +479,13 @@ class ScriptWatch:
                     self._transcript.codes.get(record.pid) if record.exit_code is None else record.exit_code
                 )
                 worker.source = source_of(record, worker)
+                caught = (
+                    found.code == ExitCode.FINISHED and told not in WELL and self._catching.get(record.pid)
+                )
+                told = None if caught else told
                 found = replace(found, code=wrapped_code(found.code, told), source=worker.position.source)
+            elif record is None and found.code == ExitCode.FINISHED and not self.state.saving:
+                found = replace(found, code=self._command_exit.parents.dropped_code(worker, self.training))
             if found.code == ExitCode.FINISHED and self.signals.exit_saved:
                 found = replace(found, code=ExitCode.SAVED)
             if found.code not in WELL and worker.pid in self.signals.deaf:
@@ -498,9 +514,16 @@ class ScriptWatch:
             self._output.finish()
             for worker in self.commands:
                 worker.blink(now)
+        caught = self._command_exit.caught
         event = RankExited(code=item.code, ordered=item.ordered, deaf=item.pid in self.signals.deaf)
         if self.state.counts(event) and not (self.state.failed or item.ordered):
-            event = replace(event, expected=self._command_exit.may_be_expected(rank, found, self.peers, now))
+            expected = self._command_exit.may_be_expected(rank, found, self.peers, now)
+            if not expected and self.state.judges_command and caught.hold(found, rank.parents, rank):
+                expected = True
+                self.released += [rank.record.keeper] if rank.record and rank.record.keeper else []
+            event = replace(event, expected=expected)
+        elif item.code == ExitCode.FINISHED:
+            caught.completed(rank)
         if self.state.counts(event):
             self.exits.append(found)
         self.apply(event)
@@ -516,7 +539,15 @@ class ScriptWatch:
                 self.finish(ExitCode.SAVED, now)
             return
         self._command_exit.observe_launchers(self.survey, self.peers, now)
-        verdict = self._command_exit.judge(self.commands, self.peers, now)
+        held = self._command_exit.uncaught(
+            self.commands, self.peers, self.survey, self._output.written_at, now
+        )
+        self.exits += held
+        verdict = (
+            Judgement(code=ExitCode.FAILED)
+            if held
+            else self._command_exit.judge(self.commands, self.peers, self.training, now)
+        )
         if verdict.code == ExitCode.FINISHED and self._fail_on_nan(now, finished=True):
             return
         if verdict.code in WELL and self.awaited:  # its launcher was lost between two generations

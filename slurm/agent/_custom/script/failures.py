@@ -3,7 +3,7 @@
 A step that was seen to train has crashed as soon as one of its tasks fails. So has a step of launchers that start no
 rank after such a failure: they wait for that task at their rendezvous. Any other failed step is judged when the script
 has exited with 0: it does not count if the script expects the failure (`srun ... || true`), ended the step itself, or
-went on to train or to run longer steps.
+went on to train or to run longer steps. If the script has a fallback for a step, a later training excuses it too.
 """
 
 import re
@@ -14,6 +14,7 @@ from dataclasses import dataclass
 
 from contract._log_formats import launchers
 from contract.states import ExitCode
+from slurm.sbatch._commands import has_fallback, scripts_in
 
 _REPORT, _EXIT, _OOM = map(re.compile, (launchers.SRUN_TASK + ".+", launchers.SRUN_EXIT, launchers.SRUN_OOM))
 _TOLERATED = re.compile(
@@ -45,6 +46,7 @@ class _Step:
     stuck: bool = False
     trained: bool = False
     excused: bool = False
+    has_fallback: bool = False
 
 
 def reported_failure(line: str) -> StepFailure | None:
@@ -63,13 +65,14 @@ class StepFailures:
     """The steps of one start of the script. Times are monotonic, of the batch host."""
 
     def __init__(self, script: str) -> None:
-        self._tolerated = list(_tolerated_steps(script))
+        self._script, self._tolerated = script, list(_tolerated_steps(script))
         self._steps: list[_Step] = []
         self._running: dict[int, _Step] = {}
         self._trained_unwrapped = False  # while no known step ran
 
     def started(self, pid: int, at: float, words: Sequence[str]) -> None:
-        self._running[pid] = _Step(started=at, words=words)
+        fallback = has_fallback(self._script, scripts_in(words))
+        self._running[pid] = _Step(started=at, words=words, has_fallback=fallback)
         self._steps.append(self._running[pid])
         self._trained_unwrapped = False
 
@@ -120,7 +123,12 @@ class StepFailures:
                 continue
             # SIGTERM may come from the script, which only the end of the step tells.
             certain = step.trained and (step.ended is not None or step.failure.code != -signal.SIGTERM)
-            if certain or step.stuck or (script_ended and self._counts(step, self._steps[place + 1 :])):
+            later = self._steps[place + 1 :]
+            if certain and step.has_fallback:
+                certain = script_ended and not any(other.trained and not other.failure for other in later)
+            elif script_ended:
+                certain = certain or self._counts(step, later)
+            if certain or step.stuck:
                 return step.failure
         return None
 
