@@ -451,7 +451,9 @@ def test_a_later_attempt_finds_what_the_submitters_shell_found_and_takes_other_a
     program, recipe = tmp_path / "env/bin/their-python", tmp_path / "own.toml"
     program.parent.mkdir(parents=True)
     program.symlink_to("/bin/sh")
-    (tmp_path / "train.sh").write_text('echo "libraries: $LD_LIBRARY_PATH"; exit "$1"')
+    (tmp_path / "train.sh").write_text(
+        'echo "libraries: $LD_LIBRARY_PATH token: ${THEIR_TOKEN:+set}"; exit "$1"'
+    )
     recipe.write_text(
         '[run]\nsteps = 1\n[job]\ncommand = ["their-python", "train.sh", "78"]\nexport = ["THEIR_TOKEN"]\n'
         f'[alerts.wecom]\nbase_url = "{harness.bot.url}"\n'
@@ -468,6 +470,7 @@ def test_a_later_attempt_finds_what_the_submitters_shell_found_and_takes_other_a
         'job.command=["their-python", "train.sh", "0", "no.py"]',
         "--set",
         "checkpoint.keep_last=5",
+        THEIR_TOKEN="untold",
     )
     assert done.stderr.count("warning: checkpoint.keep_last: no effect on a custom command") == 1
     assert "no.py was not found" in done.stderr
@@ -475,7 +478,7 @@ def test_a_later_attempt_finds_what_the_submitters_shell_found_and_takes_other_a
     run.wait_for_end()
     log = run.directory.attempt(2).log("0").read_text()
     assert "libraries: /their/cuda" in log
-    assert "not set when this attempt was submitted: THEIR_TOKEN" in log
+    assert "token: set" in log
     assert "untold" not in run.directory.search_paths.read_text()
 
 
