@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from contract.config import RunConfig
     from contract.config.sections.job import Job
 
+_DESCRIPTOR = re.compile(r"(?:[\w.-]+=)?/(?:dev|proc/self)/fd/(?:[3-9]|\d\d+)")  # as a shell makes of `<(…)`
 _SOURCE = "ciuic run"
 
 
@@ -166,6 +167,8 @@ def _load(
     # Compute nodes, and the lines of job.setup, may have programs that are not found here.
     if not executor_of(job).scheduler and job.command and not job.setup and not program_exists(job):
         problems += [located("job.command", Message("run_command.program_missing", program=job.command[0]))]
+    for word in filter(_DESCRIPTOR.fullmatch, job.command):
+        problems += [located("job.command", Message("run_command.descriptor", word=word))]
     if problems:
         raise ConfigError(_SOURCE, as_problems(problems))
     return config

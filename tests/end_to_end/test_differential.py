@@ -22,7 +22,7 @@ slow, train = pytest.mark.slow, pytest.mark.train
 
 OTHERS = {
     "credentials": "run python ordinary.py credentials > out.jsonl",
-    "one-file": "run sh -c 'python ordinary.py credentials; printf \"\\r1%%|#\\r2%%|##\\n\" >&2' 2>&1 | sed /^ciuic:/d",
+    "one-file": "run sh -c 'python ordinary.py credentials; printf \"\\r1%%|#\\r2%%|##\\n\" >&2' 2>&1 | grep -e '^{' -e '%|'",
     "filter": "seq 200000 | run python ordinary.py scores | sort -n | tail -3",
     "binary": "seq 300000 | gzip -n | run gzip -d | run gzip -n > numbers.gz",
     "large": "run python ordinary.py embeddings | cksum",

@@ -121,3 +121,8 @@ def test_a_program_that_does_not_read_is_restarted(harness):
     process, _ = start(harness, pipe(), modules="gate, os", data=listens)
     kill_once(gate)
     assert_result(harness, process, b"done")
+
+
+def test_a_process_substitution_is_refused(harness):
+    done = harness.ciuic("run", "--executor=local", "--", "cat", "--data=/dev/fd/63", check=False)
+    assert (done.returncode, "bash -c" in done.stderr, runs_under(harness.root)) == (78, True, [])
