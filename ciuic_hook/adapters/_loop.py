@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from functools import partial
 from importlib import import_module
-from typing import Any, NoReturn
+from typing import Any
 
 from ciuic_hook import saving
 from ciuic_hook._log import attempt, outlives_run
@@ -85,7 +85,6 @@ class Loop:
         if self._random:
             set_random_state(self._random)
             self._random = {}
-        exits = _Exits()
         try:
             self._repeat_save(total)
             while self.step < total:
@@ -105,11 +104,10 @@ class Loop:
                 if leaves and request is not None:
                     request.leave(self._barrier)
         except GeneratorExit:  # `break`, or an exception in the loop's body
-            if progress is not None and not exits.called:
+            if progress is not None:
                 attempt(_FEATURE, lambda: progress.rank.update(left=True))
             raise
         finally:
-            exits.close()
             self._program.begin(None)  # or the loader's position would keep the model in memory
             self._mark(Phase.UNKNOWN)
             for item in filter(None, (progress, request, batches)):
@@ -185,19 +183,3 @@ def open_loop(objects: Mapping[str, Any], folder: str, save_steps: int) -> Loop 
     """None if no agent takes this process's reports."""
     job = attempt("resuming", current_job)
     return None if job is None else Loop(job, objects, folder, save_steps)
-
-
-class _Exits:
-    """Notices `sys.exit` in a loop's body. Unlike `break`, that is no early stopping."""
-
-    def __init__(self) -> None:
-        self.called, self._original = False, sys.exit
-        sys.exit = self._exit
-
-    def _exit(self, code: Any = None) -> NoReturn:
-        self.called = True
-        self._original(code)
-
-    def close(self) -> None:
-        if sys.exit == self._exit:
-            sys.exit = self._original

@@ -242,6 +242,16 @@ echo done
 
 
 @slow
+def test_a_scripts_own_fallback_is_left_to_it(project: Project) -> None:
+    run = project.submit(f"#SBATCH -N2\nsrun -K {TRAIN} --reports || srun {TRAIN} --reports small\n")
+    first = project.training(2)
+    os.kill(next(start["pid"] for start in first if start["rank"] == 1), signal.SIGKILL)
+    assert [start["arguments"][-1] for start in project.starts(4)[2:]] == ["small"] * 2
+    project.finish()
+    assert [item.verdict for item in bodies(run, ev.Judged)] in ([], [VerdictKind.COMPLETED])
+
+
+@slow
 def test_a_failed_python_probe_is_no_crash(project: Project) -> None:
     run = project.submit(f"#SBATCH -N2\nsrun {PYTHON} -c 'import missing' || true\nsrun {TRAIN} --reports\n")
     project.training(2)

@@ -19,6 +19,7 @@ parser.add_argument("--train-iters", type=int, default=40)
 parser.add_argument("--save-interval", type=int, default=10)
 parser.add_argument("--exit-signal-handler", action="store_true")
 parser.add_argument("--exit-signal", type=lambda name: signal.Signals[name], default=signal.SIGTERM)
+parser.add_argument("--exit-duration-in-mins", type=float)
 parser.add_argument("--hold", type=int, default=0)
 args = parser.parse_args()
 MARKER = "latest_checkpointed_iteration.txt"
@@ -68,7 +69,7 @@ def leave(code):
     sys.exit(code)
 
 
-iteration = 0
+iteration, began = 0, time.monotonic()
 if args.load and (args.load / MARKER).exists() and (named := (args.load / MARKER).read_text()) != "release":
     loaded = int((args.load / f"iter_{int(named):07d}" / f"__{rank}_0.distcp").read_text()[:8])
     iteration = 0 if args.finetune else loaded
@@ -91,7 +92,8 @@ while iteration < args.train_iters:
         )
     while any_rank(iteration == args.hold and not Path("go").exists()) and not any_rank(received):
         time.sleep(0.05)
-    if any_rank(received):
+    late = args.exit_duration_in_mins and time.monotonic() - began > 60 * args.exit_duration_in_mins
+    if any_rank(received or late):
         save()
         leave(0)
     if args.save and iteration % args.save_interval == 0:

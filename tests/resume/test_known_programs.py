@@ -60,6 +60,13 @@ def test_megatron_continues_from_what_its_marker_names(start, arguments, setting
     assert "moved the incomplete checkpoint" in run.show("logs")
 
 
+@slow
+def test_megatron_is_continued_after_the_duration_in_its_arguments(start):
+    run = start(MEGATRON, f"{RESUMING} --exit-duration-in-mins 0.05")
+    assert "of 40" not in run.ends("completed").reason
+    assert len(run.starts) > 1
+
+
 def test_a_lost_checkpoint_and_its_marker_are_put_back(start):
     run = start(MEGATRON, f"{RESUMING} --hold 25", files={"do-kill-25": "x"})
     complete = "protected/kept/*/a*/iter_0000020"  # not `partial-*`, which is still being copied

@@ -68,9 +68,11 @@ def test_a_caught_error_leaves_the_programs_own_result(ending, script):
 
 
 @slow
-@pytest.mark.parametrize("how", ["retries", "raises"])
-def test_a_worker_that_catches_its_childs_error_ends_with_its_own_code(ending, how):
-    assert ending(f"{PARENT} {how}", launch="rank").code == 0
+@pytest.mark.parametrize(
+    ("how", "code"), [("retries", 0), ("raises", 0), ("raises | cat", 0), ("passes-on | cat", 1)]
+)
+def test_a_worker_ends_with_its_own_code_if_it_has_caught_its_childs_error(ending, how, code):
+    assert ending(f"{PARENT} {how}", launch="rank").code == code
 
 
 @pytest.mark.parametrize(

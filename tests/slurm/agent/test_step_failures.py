@@ -42,6 +42,8 @@ def after(script: str, *steps: tuple[str, float, int]) -> StepFailures:
         ("srun probe || true", [("probe", 1, 1), ("train", 100, 2)], 2),
         ("srun train || echo failed", [("train", 100, 1)], 1),
         ("srun train -v || true", [("train -v", 1, 1), ("evaluate", 100, 0)], 1),
+        ("srun train -v || srun train -v", [("train -v", 9, 1), ("train -v", 1, 0)], None),
+        ("srun train -v || srun report", [("train -v", 1, 1), ("report", 9, 0)], 1),
     ],
 )
 def test_the_verdict_when_the_script_exits_with_0(

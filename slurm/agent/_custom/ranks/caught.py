@@ -64,9 +64,7 @@ class CaughtFailure:
             process = parent.process
             if process is None or parent.alive or codes.get(process.pid, 0) is None:
                 return []
-            code = codes.get(process.pid, parent.code)
-            killed = self._exits[0].code < 0 and self._exits[0].code != -signal.SIGTERM
-            if parent.status and code == ExitCode.FINISHED and not (killed and parent.unchecked):
+            if parent.has_caught(self._exits[0].code, codes):
                 self._exits = []
                 return []
         exits, self._exits = self._exits if self.open else [], []

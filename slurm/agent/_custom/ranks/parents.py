@@ -4,7 +4,7 @@ import contextlib
 import os
 import re
 import signal
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -45,6 +45,12 @@ class Parent:
         with contextlib.suppress(OSError):
             return next(iter(self.status.read_bytes()), None) if self.status else None
         return None
+
+    def has_caught(self, failure: int, codes: Mapping[int, int | None]) -> bool:
+        """Whether a Python program has ended well after a rank's exit with this code. `codes`: the commands'."""
+        killed = failure < 0 and failure != -signal.SIGTERM
+        well = self.process is not None and codes.get(self.process.pid, self.code) == 0
+        return self.status is not None and well and not (killed and self.unchecked)
 
 
 class Parents:

@@ -33,6 +33,7 @@ from slurm.agent._custom.ranks.discovery import (
     started_twice,
 )
 from slurm.agent._custom.ranks.output_progress import EXACT, OutputProgress
+from slurm.agent._custom.ranks.parents import Parent
 from slurm.agent._custom.ranks.save_plan import SaveSignals
 from slurm.agent._custom.ranks.state import (
     AnyEvent,
@@ -97,7 +98,7 @@ class ScriptWatch:
         self._environments: dict[int, Mapping[str, str]] = {}  # by local rank, like the next two
         self._records: dict[int, RankRecord] = {}
         self._taken: set[int] = set()
-        self._catching: dict[int, bool] = {}  # by a record's pid: a Python program is above it
+        self._parents: dict[int, tuple[Parent, ...]] = {}  # by the pid of such a record
         self._searched = self.survey.table
         self._furthest = (0, Source.PROCESS)
         self._first_steps: dict[int, set[int]] = {}  # by rank
@@ -324,9 +325,10 @@ class ScriptWatch:
         for record in sorted(records, key=lambda record: record.started):
             if record.page in inherited and not self.launched:
                 self._records[inherited[record.page].local_rank] = record
-                if record.pid not in self._catching:
-                    parents = self._command_exit.parents.of(record.pid, record.parent, self.commands)
-                    self._catching[record.pid] = any(parent.status for parent in parents)
+                if record.pid not in self._parents:
+                    self._parents[record.pid] = self._command_exit.parents.of(
+                        record.pid, record.parent, self.commands
+                    )
         if any(record.page not in inherited for record in records):
             self._become_launched()
         new = self.tracker.take_records(records, now) if self.launched else []
@@ -479,10 +481,9 @@ class ScriptWatch:
                     self._transcript.codes.get(record.pid) if record.exit_code is None else record.exit_code
                 )
                 worker.source = source_of(record, worker)
-                caught = (
-                    found.code == ExitCode.FINISHED and told not in WELL and self._catching.get(record.pid)
-                )
-                told = None if caught else told
+                parents, own = self._parents.get(record.pid, ()), {worker.pid: found.code}
+                if told and told not in WELL and any(parent.has_caught(told, own) for parent in parents):
+                    told = None
                 found = replace(found, code=wrapped_code(found.code, told), source=worker.position.source)
             elif record is None and found.code == ExitCode.FINISHED and not self.state.saving:
                 found = replace(found, code=self._command_exit.parents.dropped_code(worker, self.training))
