@@ -231,7 +231,7 @@ class CommandExit:
     def _lost_launcher(self, now: float) -> WorkerExit | None:
         """Its ranks keep srun's output open, so that its exit is not reported, and they have lost their store."""
         training = (rank for rank in self._tracker.running if not (rank.record and rank.record.finished))
-        launcher = dead_launcher(training)
+        launcher = dead_launcher(rank for rank in training if not any(one.alive for one in rank.parents))
         self._orphaned_at = (self._orphaned_at or now) if launcher else None
         if launcher is None or now - (self._orphaned_at or now) < _SUMMARY_S:  # its exit code may yet arrive
             return None
