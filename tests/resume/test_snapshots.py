@@ -193,6 +193,19 @@ def test_a_flush_that_lacks_the_files_of_a_callback_has_another_name(starts):
 
 
 @slow
+def test_a_flush_leaves_a_folder_of_its_name_that_is_not_this_runs(starts):
+    command = (sys.executable, TRAINER)
+    assert starts.execute(*command, DIE="15")[0]
+    (other := starts.work / "out/checkpoint-15").mkdir()
+    (other / "results").touch()
+    starts.servers.flush()
+    starts.new_attempt()
+    assert (starts.execute(*command)[0], starts.record["step"]) == (0, 15)
+    assert (other / "results").exists()
+    assert not list(other.parent.glob("ciuic-*"))
+
+
+@slow
 def test_a_trainer_with_a_format_of_its_own_resumes_exactly(starts, tmp_path):
     command = (sys.executable, TRAINER, "counting")
     assert kill_and_resume(starts, command, (7, 13)) == [(7, "memory"), (13, "memory")]

@@ -173,7 +173,7 @@ def test_the_agent_stores_what_it_cannot_relay(trials):
         trials.mailbox.remove()
     trials.restart()
     assert recorded(trials, Kind.RESTART).step == 4
-    assert not half.exists()
+    assert recorded(trials, Kind.SAVING).path == str(half)
 
 
 def test_a_completed_run_keeps_its_entries_until_they_are_recorded(trials):
