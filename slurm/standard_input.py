@@ -11,6 +11,8 @@ import os
 import select
 import stat
 import subprocess
+import sys
+import termios
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -35,6 +37,14 @@ def _is_empty(descriptor: int) -> bool:
     if stat.S_ISFIFO(found.st_mode):
         return poll.poll(0) == [(descriptor, select.POLLHUP)]
     return stat.S_ISCHR(found.st_mode) and found.st_rdev == Path(os.devnull).stat().st_rdev
+
+
+def _unread(pipe: int) -> int:
+    """Its bytes; -1 once it has ended."""
+    with contextlib.suppress(OSError):
+        count = fcntl.ioctl(pipe, termios.FIONREAD, bytes(4))
+        return -1 if _is_empty(pipe) else int.from_bytes(count, sys.byteorder)
+    return 0
 
 
 def _offset(descriptor: int) -> int | None:
@@ -93,6 +103,7 @@ class CommandInput:
         self._record = files.read_json(run.path / _RECORD)
         self._file = (self._record["file"], self._record["offset"]) if self._record and recorded else ("", 0)
         self._pipe: int | None = None
+        self._given = 0  # its bytes at first
         self._first = 0  # the generation that has got the pipe
         self._endless, self._writer = os.pipe2(os.O_CLOEXEC)
         self.endless = f"pipe:[{os.fstat(self._endless).st_ino}]"  # as /proc names it
@@ -103,7 +114,7 @@ class CommandInput:
                 os.dup2(nothing.fileno(), 0)
             self._record = self._record or {"file": ""}
             if (offset := _offset(own)) is None:
-                self._pipe = own
+                self._pipe, self._given = own, _unread(own)
             else:
                 self._file = f"/proc/self/fd/{own}", offset
 
@@ -115,6 +126,10 @@ class CommandInput:
         with contextlib.suppress(OSError):
             return _opened(*self._file) if self._record else _opened(os.devnull, 0)
         return os.dup(self._endless)
+
+    def is_spent(self) -> bool:
+        """Whether the program is known to have read what no restart can give it again."""
+        return self._pipe is not None and _unread(self._pipe) < self._given
 
     def reader(self, table: Table) -> Process | None:
         """A process whose main thread waits for the endless pipe, also through srun. Each table is searched once."""

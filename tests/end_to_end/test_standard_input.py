@@ -126,3 +126,14 @@ def test_a_program_that_does_not_read_is_restarted(harness):
 def test_a_process_substitution_is_refused(harness):
     done = harness.ciuic("run", "--executor=local", "--", "cat", "--data=/dev/fd/63", check=False)
     assert (done.returncode, "bash -c" in done.stderr, runs_under(harness.root)) == (78, True, [])
+
+
+@slow
+def test_nan_does_not_restart_a_sweep_that_has_read_its_trials_from_a_pipe(harness):
+    harness.add("sweep.py")
+    reader, writer = os.pipe()
+    os.write(writer, b"1e30 0.03")
+    os.close(writer)
+    process, run = start(harness, reader, "xargs", sys.executable, "train.py", "loop")
+    output = process.communicate()[0]
+    assert (process.returncode, run.history().at) == (0, (1, 1)), output

@@ -142,3 +142,30 @@ def test_deleted_trials_leave_no_copy(harness, framework):
     gate.kill()
     run.wait_for_end()
     assert_same_scores(harness, command)
+
+
+ENDS_FIRST = """
+import os, gate
+if os.environ["RANK"] == "0":
+    print("step 1 loss 2.0\\nstep 2 loss nan\\nstep 3 loss nan")
+else:
+    gate.reach(0)
+    open("results", "w").close()
+"""
+
+
+def test_a_node_that_ends_in_nan_does_not_cut_off_another_that_writes_the_results(harness):
+    (harness.project / "ends.py").write_text(ENDS_FIRST)
+    gate = harness.gate(0)
+    shape = ["job.nodes=2", "job.ranks_per_node=1", "job.launch=rank"]
+    run = harness.run(sys.executable, "ends.py", settings=shape)
+    harness.supervise()
+    run.wait(lambda: gate.arrivals() and any(beat.non_finite for beat in run.heartbeats()), "NaN")
+    run.wait(
+        lambda: any(item.exit_code == 0 for beat in run.heartbeats() for item in beat.workers), "an exit"
+    )
+    run.settle()
+    assert not run.history().failures
+    gate.open()
+    assert "its last training diverged" in run.wait_for_end("failed").reason
+    assert (harness.project / "results").exists()

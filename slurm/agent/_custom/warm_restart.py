@@ -14,6 +14,7 @@ from ciuic_hook.resume._entries import Entry, Kind, is_resumed, of_kind
 from contract import files
 from contract.config import RunConfig
 from contract.messages import Message
+from contract.states import ExitCode
 from slurm.agent._custom.ranks.tracker import Rank, dead_launcher
 from slurm.agent._custom.ranks.watch import ScriptWatch
 from slurm.process_tree import Process, ancestors, current, descendants, read_table, send
@@ -67,8 +68,10 @@ def _obstacle_above(watch: ScriptWatch, keepers: list[int]) -> str:
     """What is wrong with the processes that would stay."""
     table, programs = watch.survey.table, watch.survey.programs
     state = watch.state
-    ended = state.saving or state.outcome is not None or any(item.stand_in for item in watch.exits)
-    if ended or dead_launcher(_failed_or_running(watch)):
+    exited = any(
+        item.stand_in and item.code != ExitCode.NUMERICS for item in watch.exits
+    )  # for NaN, it waits
+    if state.saving or state.outcome is not None or exited or dead_launcher(_failed_or_running(watch)):
         return Message("warm.launcher_gone")
     if not all(pid in table for pid in (*keepers, *(worker.pid for worker in watch.commands))):
         return Message("warm.launcher_gone")

@@ -130,6 +130,7 @@ class CustomScript(Workload):
         job, generation = self._config.job, launch.go.generation
         self._install_hook()
         self._watch = ScriptWatch(self._group, self._processes, self._config, launch, self._batch, now)
+        self._watch.input_is_spent = self._input.is_spent
         self._save = SaveRequest(self._watch, self._batch, released=not job.inherit_environment)
         self._curve = LossCurve(
             self._run.metrics_of(self._attempt, generation), launch.go.members, launch.node

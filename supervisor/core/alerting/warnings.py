@@ -9,9 +9,11 @@ from contract.journaling._events import AlertQueued, NodeLeftOut, SaveFailed
 from contract.journaling.history import History, Notice
 from contract.messages import Message
 from contract.messages.compose import aside
+from contract.protocol._non_finite import WEIGHTS
 from contract.slurm_reasons import never_clears, remedy, subject_of
 from contract.states import JobState, VerdictKind
 from supervisor.core.alerting.alert import advice, build_alert, description
+from supervisor.core.detect._non_finite import KEY
 from supervisor.core.messages._labels import label
 from supervisor.core.messages.snapshots import degradation
 from supervisor.core.messages.truncate import duration, one_line
@@ -23,6 +25,7 @@ SNAPSHOTS_OFF = "snapshots:off"
 def noticed(history: History, notice: Notice) -> AlertQueued:
     """Training goes on; people should know. Once a notice."""
     seen = notice.seen
+    goes_on = "numerics.goes_on" if seen.limits.get(KEY) == WEIGHTS else "alert.training_continues"
     return build_alert(
         history,
         key=notice.key,
@@ -33,7 +36,7 @@ def noticed(history: History, notice: Notice) -> AlertQueued:
         else label("cause", seen.cause),
         lines=[
             description(seen),
-            "" if seen.verdict == VerdictKind.SILENT else Message("alert.training_continues"),
+            "" if seen.verdict == VerdictKind.SILENT else Message(goes_on),
             Message("alert.fix", fix=advice(seen)),
         ],
     )

@@ -3,7 +3,7 @@
 import math
 import signal
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -85,6 +85,7 @@ class ScriptWatch:
         self._state, self.signals = ScriptState(), SaveSignals()
         self._refused = False
         self.awaited = 0
+        self.input_is_spent: Callable[[], bool] = bool
         self.budget_s = math.inf  # a known program's own
         self.released: list[int] = []  # keepers that are to pass their rank's failure on to its parents
         self.saving_marker = launch.pages / f"{launch.node}-saving"
@@ -452,7 +453,7 @@ class ScriptWatch:
     def _restarts_after_nan(self) -> bool:
         launch, found = self._launch, self.numerics.finding
         after = launch.control.nan_after if launch.control else -1
-        if found is None or not (after == 0 or 0 < after < found.step):
+        if found is None or not (after == 0 or 0 < after < found.step) or self.input_is_spent():
             return False
         unrelayed = EntryReader(mailbox(str(launch.pages.parent), launch.node)).read()
         entries = [*Ledger(RunDir(path=launch.run_dir)).read(), *unrelayed]
