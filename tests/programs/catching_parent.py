@@ -53,6 +53,10 @@ def main(how):
             with contextlib.suppress(MemoryError):
                 pool.apply(train, ("raises" if how == "pool" else "killed",))
             pool.apply(train, ("completes",))
+    elif how == "first-rank":  # as Lightning starts its ranks
+        train("completes")
+        subprocess.Popen([sys.executable, __file__, "child", "raises"], env=os.environ | {"LOCAL_RANK": "1"})
+        time.sleep(600)
     elif how == "prints":
         try:
             train("raises")

@@ -83,6 +83,7 @@ def test_a_worker_ends_with_its_own_code_if_it_has_caught_its_childs_error(endin
             pytest.param(*case, marks=slow)
             for case in (
                 (f"{PARENT} passes-on", 1),
+                (f"{PARENT} first-rank", 1),
                 (f"{PARENT} pool-hangs", -9),
                 (f"{CHILD} raises | cat; {CHILD} completes", 1),
                 (f"{CHILD} killed || {CHILD} raises; echo done", 1),

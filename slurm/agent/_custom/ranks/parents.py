@@ -65,7 +65,8 @@ class Parents:
 
     def of(self, pid: int, parent: int, workers: Sequence[Worker]) -> tuple[Parent, ...]:
         """The nearest first. Launchers such as torchrun and other wrappers pass a failure on."""
-        found, names, commands = [], set[str](), [one.pid for one in workers]
+        found: list[Parent] = []
+        names, commands = set[str](), [one.pid for one in workers]
         below = program_of(Process(pid=pid))
         while pid not in commands and parent not in {1, os.getpid()} and (process := read_process(parent)):
             names |= scripts_in(below.arguments) | ({program(pid)} if below.python else set())

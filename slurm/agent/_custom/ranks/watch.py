@@ -520,9 +520,13 @@ class ScriptWatch:
         event = RankExited(code=item.code, ordered=item.ordered, deaf=item.pid in self.signals.deaf)
         if self.state.counts(event) and not (self.state.failed or item.ordered):
             expected = self._command_exit.may_be_expected(rank, found, self.peers, now)
-            if not expected and self.state.judges_command and caught.hold(found, rank.parents, rank):
+            ranks = {*self.tracker.ranks, *self.tracker.past}  # Lightning's first rank starts the others
+            parents = [one for one in rank.parents if not (one.process and one.process.pid in ranks)]
+            if not expected and self.state.judges_command and caught.hold(found, parents, rank):
                 expected = True
                 self.released += [rank.record.keeper] if rank.record and rank.record.keeper else []
+            elif not expected:  # a held failure may be its cause
+                self.exits += caught.counted({}, now, failed=True)
             event = replace(event, expected=expected)
         elif item.code == ExitCode.FINISHED:
             caught.completed(rank)
