@@ -34,10 +34,10 @@ from benchmarks.document import put
 from contract.config import RunConfig, parse
 from contract.journaling import _events as ev
 from contract.layout import RunDir
-from supervisor.demo.webhook_server import Robot
 from tests.cluster import faults
 from tests.cluster.conftest import KEY, Field, events, newest
 from tests.cluster.slurm_cluster import PACKAGES, Cluster, missing_programs
+from tests.webhook_server import Robot
 
 HERE = Path(__file__).resolve().parents[1]
 CASES: tuple[tuple[str, int, faults.Fault], ...] = (  # name, spare nodes, fault

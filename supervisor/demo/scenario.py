@@ -23,8 +23,8 @@ from contract.protocol.heartbeat import WorkerBeat, read_beat
 from contract.protocol.metrics import merged
 from supervisor.core.messages.snapshots import source
 from supervisor.demo.display import Display
+from supervisor.demo.receiver import receiver
 from supervisor.demo.starter import CORPUS, DemoError, prepare_arguments, run_ciuic
-from supervisor.demo.webhook_server import Robot
 
 _CIUIC = tuple(module_command("ciuic"))
 _KEY_VARIABLE = "CIUIC_WECOM_KEY"
@@ -65,22 +65,23 @@ def tell_the_story(recipe: Path, root: Path, display: Display) -> bool:
     """
     root.mkdir(parents=True, exist_ok=True)
     _prepare_data(recipe, display)
-    with Robot(key=secrets.token_hex(16)) as robot:
+    key, alerts = secrets.token_hex(16), list[str]()
+    with receiver(key, alerts) as url:
         environment = {
             name: value for name, value in os.environ.items() if not name.startswith(_NOT_INHERITED)
         }
-        environment[_KEY_VARIABLE] = robot.key
+        environment[_KEY_VARIABLE] = key
         started = time.monotonic()
-        run = _submit(recipe, root, robot, environment, display.language)
+        run = _submit(recipe, root, url, environment, display.language)
         display.submitted(run.run_id)
         with _cancelled_on_the_way(run, environment), _supervisor(root, run, environment) as supervisor:
-            state = _follow(run, robot, display, supervisor)
+            state = _follow(run, alerts, display, supervisor)
             _wait(lambda: not _undelivered(run), 10.0)
         display.summary(
             run,
             _recoveries(run),
             list(merged(run).values()),
-            robot.texts(),
+            alerts,
             seconds=time.monotonic() - started,
         )
     return state == "completed" and len(_recoveries(run)) == len(FAULTS)
@@ -97,7 +98,7 @@ def _prepare_data(recipe: Path, display: Display) -> None:
     run_ciuic(prepare_arguments(target))
 
 
-def _submit(recipe: Path, root: Path, robot: Robot, environment: dict[str, str], language: str) -> RunDir:
+def _submit(recipe: Path, root: Path, url: str, environment: dict[str, str], language: str) -> RunDir:
     settings = [
         "--set",
         "run.name=demo",
@@ -108,7 +109,7 @@ def _submit(recipe: Path, root: Path, robot: Robot, environment: dict[str, str],
         "--set",
         "monitor.hang_floor_s=3",
         "--set",
-        f'alerts.wecom.base_url="{robot.url}"',
+        f'alerts.wecom.base_url="{url}"',
         "--set",
         f"alerts.wecom.language={language}",
     ]
@@ -153,7 +154,7 @@ def _cancelled_on_the_way(run: RunDir, environment: dict[str, str]) -> Iterator[
         raise
 
 
-def _follow(run: RunDir, robot: Robot, display: Display, supervisor: subprocess.Popen[bytes]) -> str:
+def _follow(run: RunDir, alerts: list[str], display: Display, supervisor: subprocess.Popen[bytes]) -> str:
     """Watch until the run is at its end, hurting it on the way. Returns the final state."""
     journal = JournalReader(run.journal)
     waiting = list(FAULTS)
@@ -172,7 +173,7 @@ def _follow(run: RunDir, robot: Robot, display: Display, supervisor: subprocess.
             for event in journal.new():
                 state = event.body.state if isinstance(event.body, StateChanged) else state
                 _tell(event.body, display)
-            for text in robot.texts()[told:]:
+            for text in alerts[told:]:
                 display.alert(text)
                 told += 1
             display.update(rows, state)

@@ -18,11 +18,11 @@ from contract.protocol.heartbeat import read_beat
 from contract.snapshots.report import snapshot_report
 from slurm.agent.workers.progress_records import page_directory
 from slurm.process_tree import send
-from supervisor.demo.webhook_server import Answer
 from tests.chaos import invariants
 from tests.disks import fill
 from tests.terminal import CIUIC
 from tests.waiting import wait_for
+from tests.webhook_server import Answer
 
 SAVE_STEPS = 10
 PATIENCE_S = 300  # longer than every limit in SETTINGS

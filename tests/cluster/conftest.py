@@ -29,7 +29,6 @@ from slurm.scheduler import squeue
 from slurm.scheduler.job_states import Row
 from slurm.scheduler.queue import Job, SlurmQueue
 from slurm.submission.create import create_run, first_attempt
-from supervisor.demo.webhook_server import Robot
 from tests.cleanup import afterwards
 from tests.cli import Command
 from tests.cluster import slurm_cluster
@@ -37,6 +36,7 @@ from tests.cluster.site.cluster import INSIDE, Site
 from tests.cluster.slurm_cluster import PACKAGES, Cluster, missing_programs
 from tests.harness.harness import STANDIN, Harness
 from tests.waiting import wait_for
+from tests.webhook_server import Robot
 
 pytest.register_assert_rewrite("tests.cluster.faults")
 

@@ -11,11 +11,11 @@ from contract.journaling import _events as ev
 from contract.layout import RunDir
 from contract.states import JobState
 from slurm.scheduler.queue import Job, JobSeen, SlurmQueue
-from supervisor.demo.webhook_server import Robot
 from tests.cluster import accounting, slurm_cluster
 from tests.cluster.conftest import KEY, Field, bodies, history, job_id, running
 from tests.cluster.slurm_cluster import Cluster, missing_programs
 from tests.waiting import wait_for
+from tests.webhook_server import Robot
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 

@@ -5,9 +5,9 @@ import shutil
 
 import pytest
 
-from supervisor.demo.webhook_server import Robot
 from tests.docs.examples import CHEAP, NOT_RUN, SLOW, WALKTHROUGHS, commands
 from tests.docs.pages import ROOT, block, blocks, command_line
+from tests.webhook_server import Robot
 
 RUN = "up-20261201t032014-df00"
 

@@ -25,7 +25,6 @@ from contract.config import dump, load
 from contract.layout import Root, RunDir
 from slurm.agent.workers.progress_records import page_directory
 from slurm.submission.create import create_run, first_attempt
-from supervisor.demo.webhook_server import Robot
 from tests.cli import run_ciuic
 from tests.harness.containers import Container
 from tests.harness.forked import ForkedSupervisor
@@ -33,6 +32,7 @@ from tests.harness.gates import Gate
 from tests.harness.run import Run, is_running
 from tests.ports import NO_PROVIDERS
 from tests.waiting import wait_for
+from tests.webhook_server import Robot
 
 PROGRAMS = Path(__file__).parents[1] / "programs"
 STANDIN = PROGRAMS.with_name("standin.py")

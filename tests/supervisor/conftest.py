@@ -11,8 +11,8 @@ from contract.journaling import _events as ev
 from contract.journaling.journal import Journal, JournalReader
 from contract.journaling.replay import fold
 from contract.layout import Root, RunDir
-from supervisor.demo.webhook_server import Robot
 from tests.harness.harness import Harness
+from tests.webhook_server import Robot
 
 
 @pytest.fixture

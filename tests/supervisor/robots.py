@@ -15,7 +15,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Self
 from urllib.parse import urlsplit
 
-from supervisor.demo.webhook_server import Answer, Asked, Robot
+from tests.webhook_server import Answer, Asked, Robot
 
 HOUR_S = 3600
 

@@ -14,12 +14,12 @@ from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.leadership import take
 from supervisor.cli.tables import alert_notes
 from supervisor.core.alerting.outbox import addressed
-from supervisor.demo.webhook_server import Answer
 from supervisor.notify._dispatcher import AlertDispatcher, held_back
 from tests.matrix import cases
 from tests.supervisor.conftest import bare_run, config_of
 from tests.supervisor.robots import DingTalkRobot, FeishuRobot, JsonServer
 from tests.waiting import wait_for
+from tests.webhook_server import Answer
 
 
 def _alert(key: str, severity: str = "critical") -> ev.AlertQueued:

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from contract.journaling import _events as ev
-from supervisor.demo.webhook_server import Answer
 from supervisor.notify._dispatcher import held_back
 from tests.supervisor.notify.test_dispatcher import Office, _alert, _bodies
+from tests.webhook_server import Answer
 
 
 @pytest.fixture

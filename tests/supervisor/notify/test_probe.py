@@ -3,10 +3,10 @@
 import os
 import subprocess
 
-from supervisor.demo.webhook_server import Answer
 from tests.cli import run_ciuic
 from tests.supervisor.robots import DingTalkRobot
 from tests.supervisor.schemas import check
+from tests.webhook_server import Answer
 
 
 def alert_test(folder, recipe: str, *options: str, **environment: str) -> subprocess.CompletedProcess:

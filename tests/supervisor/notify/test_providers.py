@@ -9,11 +9,11 @@ import pytest
 
 from contract.config.sections.alerts import DingTalk, Feishu, Webhook, WeCom
 from supervisor.core.alerting.providers import Fate, classify
-from supervisor.demo.webhook_server import Answer, Robot
 from supervisor.notify.http import Letter
 from supervisor.notify.webhooks import robot_for, without_mentions
 from tests.supervisor.notify.test_dispatcher import Office, _alert
 from tests.supervisor.robots import DingTalkRobot, FeishuRobot, JsonServer
+from tests.webhook_server import Answer, Robot
 
 SERVERS = {WeCom: Robot, Feishu: FeishuRobot, DingTalk: DingTalkRobot, Webhook: JsonServer}
 

@@ -9,11 +9,11 @@ import pytest
 from contract.config.sections.alerts import DingTalk, Feishu, Webhook, WeCom
 from supervisor.core.alerting.providers import SERVICES, Fate, classify
 from supervisor.core.messages.truncate import cut
-from supervisor.demo.webhook_server import Answer
 from supervisor.notify.http import Letter
 from supervisor.notify.webhooks import robot_for
 from tests.codes import has
 from tests.supervisor.robots import DingTalkRobot, FeishuRobot, JsonServer, Proxy
+from tests.webhook_server import Answer
 
 WRONG = "00000000-1111-2222-3333-444444444444"
 SECRET = "SEC0123456789abcdef"

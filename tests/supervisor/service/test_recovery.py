@@ -8,10 +8,10 @@ import pytest
 
 from contract.checkpoints.manifest import directories, read_resumes, retire
 from contract.journaling import _events as ev
-from supervisor.demo.webhook_server import Answer
 from tests.harness.harness import UNMANAGED
 from tests.standin import expected_losses
 from tests.waiting import freeze, wait_for
+from tests.webhook_server import Answer
 
 
 def test_killed_and_frozen_ranks_are_recovered_in_place(harness) -> None:

@@ -5,12 +5,10 @@
         robot.messages                # what arrived
 
 `robot.script(Answer(errcode=45009), Answer(status=500), Answer(hang_s=9), Answer(body=b"?"))` makes the next
-requests fail in this order. `python -m supervisor.demo.webhook_server` runs it alone and prints each message as a line.
+requests fail in this order.
 """
 
-import argparse
 import json
-import sys
 import threading
 import time
 from collections import deque
@@ -226,27 +224,3 @@ class Robot:
                 """Nothing: the request line holds the key."""
 
         return Handler
-
-
-def main() -> None:
-    """Serve until interrupted; the first line of stdout is the address, then one line of JSON a message."""
-    argparse.ArgumentParser(
-        prog="python -P -m supervisor.demo.webhook_server", description=main.__doc__
-    ).parse_args()
-    with Robot() as robot:
-        sys.stdout.write(json.dumps({"url": robot.url, "key": robot.key}) + "\n")
-        sys.stdout.flush()
-        shown = 0
-        try:
-            while True:
-                time.sleep(0.1)
-                for text in robot.texts()[shown:]:
-                    sys.stdout.write(json.dumps({"text": text}, ensure_ascii=False) + "\n")
-                    shown += 1
-                sys.stdout.flush()
-        except KeyboardInterrupt:
-            return
-
-
-if __name__ == "__main__":
-    main()
