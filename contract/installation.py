@@ -17,7 +17,7 @@ TRAINER_MODULES = ("torch", "deepspeed", "transformers")
 # Module -> the extra of pyproject.toml that installs it.
 EXTRAS = {
     **dict.fromkeys([*TRAINER_MODULES, "tokenizers", "safetensors", "numpy", "pyarrow"], "train"),
-    **dict.fromkeys(["charset_normalizer", "torchao", "ninja"], "train"),
+    **dict.fromkeys(["torchao", "ninja"], "train"),
     "obstore": "s3",
     "tensorboard": "trackers",
     "apprise": "apprise",

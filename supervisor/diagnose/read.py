@@ -54,6 +54,7 @@ _NOT_LOGS = frozenset(
     ]
 )
 _HEAD = 4096
+_UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _TELLING = 64  # bytes; fewer do not tell text from noise
 _IN_TEXT = bytes([0, 8, 9, 10, 11, 12, 13, 27, *range(32, 127), *range(128, 256)])
 _UNPACKED = (OSError, EOFError, zlib.error, lzma.LZMAError, tarfile.TarError, zipfile.BadZipFile)
@@ -162,7 +163,11 @@ def _opened(name: str, raw: IO[bytes], depth: int = 0) -> Iterator[Source | Prob
 
 def _binary(head: bytes) -> bool:
     """Whether these bytes are no text in any encoding: control characters among them. Zeros are holes in a log."""
-    return not _wide(head) and len(head) >= _TELLING and len(head.translate(None, _IN_TEXT)) > len(head) // 20
+    return (
+        not head.startswith(_UTF16)
+        and len(head) >= _TELLING
+        and len(head.translate(None, _IN_TEXT)) > len(head) // 20
+    )
 
 
 def _gzip(stream: IO[bytes]) -> IO[bytes]:
@@ -227,24 +232,10 @@ def _line_feeds(chunks: Iterator[bytes]) -> Iterator[bytes]:
 
 def _utf8(stream: IO[bytes]) -> Iterator[bytes]:
     data = stream.read(BLOCK)
-    encoding = _wide(data[:4096])
-    decoder = codecs.getincrementaldecoder(encoding)("replace") if encoding else None
+    decoder = codecs.getincrementaldecoder("utf-16")("replace") if data.startswith(_UTF16) else None
     while data:
         yield decoder.decode(data).encode(errors="replace") if decoder else data
         data = stream.read(BLOCK)
-
-
-def _wide(head: bytes) -> str:
-    """UTF-16 by its mark or by the zero in every other byte; "" for all that is ASCII's kin."""
-    if head.startswith((b"\xff\xfe", b"\xfe\xff")):
-        return "utf-16"
-    if len(head) >= 64 and head.count(b"\0") > len(head) // 3:
-        even, odd = head[::2].count(b"\0"), head[1::2].count(b"\0")
-        if odd > 4 * (even + 1):
-            return "utf-16-le"
-        if even > 4 * (odd + 1):
-            return "utf-16-be"
-    return ""
 
 
 def _why(error: BaseException) -> str:

@@ -44,7 +44,7 @@ _Field = Annotated[
         help="Read conversations from these fields; ROLE is prompt, response, messages, system or reasoning. Repeatable.",
     ),
 ]
-_Encoding = Annotated[str, typer.Option(help="Encoding of files that are not UTF-8; detected by default.")]
+_Encoding = Annotated[str, typer.Option(help="Encoding of files without a byte order mark. Default: UTF-8.")]
 _ChatTemplate = Annotated[str, typer.Option(help="Jinja file, or another model whose chat template is used.")]
 _EosToken = Annotated[str, typer.Option(help="End-of-text token, if the tokenizer names none.")]
 _MaxLength = Annotated[

@@ -36,7 +36,7 @@ class WrittenFloat(float):
 
 
 def read_text(path: Path) -> str:
-    """The text of a file in UTF-8, GBK, or UTF-16/32 with a byte order mark. Raises OSError or ValueError."""
+    """The text of a file in UTF-8, or in UTF-16/32 with a byte order mark. Raises OSError or ValueError."""
     with path.open("rb") as file:
         data = file.read(MAX_BYTES + 1)
     if len(data) > MAX_BYTES:
@@ -44,12 +44,9 @@ def read_text(path: Path) -> str:
     encoding = next((name for marks, name in _MARKS.items() if data.startswith(marks)), "utf-8-sig")
     try:
         text = data.decode(encoding)
-    except UnicodeDecodeError:
-        text = data.decode("gbk")
-        # GBK would also accept, and garble, most Latin-1 text; in Chinese text most characters are in GB2312.
-        wide = [character for character in text if not character.isascii()]
-        if 2 * sum(bool(character.encode("gb2312", "ignore")) for character in wide) < len(wide):
-            raise
+    except UnicodeDecodeError as error:
+        line = error.object[: error.start].decode(encoding, "replace").count("\n") + 1
+        raise ValueError(Message("config.not_utf8", line=line)) from error
     return re.sub(r"\r\n?", "\n", text)
 
 

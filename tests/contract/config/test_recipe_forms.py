@@ -4,7 +4,7 @@ from operator import attrgetter
 
 import pytest
 
-from contract.config import dump, load
+from contract.config import ConfigError, dump, load
 from contract.config.amend import amended, expanded
 from contract.config.recipe.synonyms import SETTING_FOR
 from tests.contract.coded import Coded, refused
@@ -26,9 +26,14 @@ def read(tmp_path, monkeypatch):
     return run
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32", "gbk"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32"])
 def test_encodings(read, encoding):
     assert read('metadata.labels.team = "训练"\r\n', encoding=encoding).metadata.labels == {"team": "训练"}
+
+
+def test_another_encoding_is_refused_with_its_line(read):
+    with pytest.raises(ConfigError, match=f"line {len(BASE.splitlines()) + 1} is not UTF-8"):
+        read('metadata.labels.team = "训练"\n', encoding="gbk")
 
 
 @pytest.mark.parametrize(
@@ -133,12 +138,6 @@ def test_credentials_are_neither_stored_nor_printed(read, monkeypatch, name):
     with refused(Coded("config.credential")) as caught:
         read(recipe, f"data.path=/data/${name}")
     assert "not-for-files" not in str(caught.value)
-
-
-def test_gbk_may_hold_traditional_characters(tmp_path):
-    path = tmp_path / "recipe.toml"
-    path.write_bytes('# 张國的训练任务\n[run]\nsteps = 7\n[job]\ncommand = ["true"]\n'.encode("gbk"))
-    assert load(path).run.steps == 7
 
 
 def test_suggested_settings_exist(read):

@@ -1,12 +1,12 @@
 """The format of a file, from its first bytes and its name."""
 
-import codecs
 import re
 from contextlib import closing
 from dataclasses import replace
 from itertools import islice
 
 from contract.messages import Message
+from trainer.data.ingest.charsets import encoding_of
 from trainer.data.ingest.errors import PrepareError
 from trainer.data.ingest.layouts import has_layout
 from trainer.data.ingest.records import Reader
@@ -47,21 +47,20 @@ def detect_format(file: SourceFile, reader: Reader) -> Format:
 
 
 def _by_content(file: SourceFile, head: bytes, reader: Reader) -> Format:
-    if _has_table_header(head, reader.column):
+    if _has_table_header(head, reader):
         return Format.CSV
     may_be_json = _JSON_START.match(head)
     is_json = may_be_json and (b'\n{"' in head or count_json_values(file, reader, 1))  # line 1 may be damaged
     return Format.JSON if is_json else Format.TEXT
 
 
-def _has_table_header(head: bytes, text_field: str) -> bool:
-    """Excel saves tables as .txt: in UTF-16, UTF-8 or the system's code page."""
-    for encoding in ("utf-16",) if head.startswith(codecs.BOM_UTF16_LE) else ("utf-8-sig", "gbk"):
-        line = head[:512].decode(encoding, "replace").partition("\n")[0].strip()
-        cells = line.split("," if _COMMA_HEADER.fullmatch(line) else "\t")
-        if len(cells) > 1 and (text_field in cells if text_field else has_layout(dict.fromkeys(cells, ""))):
-            return True
-    return False
+def _has_table_header(head: bytes, reader: Reader) -> bool:
+    """Excel saves tables as .txt."""
+    line = head[:512].decode(encoding_of(head, reader.encoding), "replace").partition("\n")[0].strip()
+    cells = line.split("," if _COMMA_HEADER.fullmatch(line) else "\t")
+    return len(cells) > 1 and (
+        reader.column in cells if reader.column else has_layout(dict.fromkeys(cells, ""))
+    )
 
 
 def count_json_values(file: SourceFile, reader: Reader, limit: int) -> int:

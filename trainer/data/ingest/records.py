@@ -90,6 +90,6 @@ class Reader:
     def _text(self, stream: Stream, file: SourceFile) -> Iterator[str]:
         decoder = TextDecoder(stream.content, str(file), self.encoding)
         for block in decoder:
-            if decoder.encoding not in {"", "utf-8", "utf-8-sig"}:
+            if decoder.encoding not in {"utf-8", "utf-8-sig"}:
                 self.encodings[str(file)] = decoder.encoding
             yield block

@@ -219,7 +219,8 @@ def test_a_stray_quotation_mark_does_not_merge_tsv_rows(tmp_path):
     ids=["utf-16", "gbk", "no suffix"],
 )
 def test_records_are_recognized_whatever_the_file_is_called(tmp_path, name, content):
-    prepared(tmp_path / "out", write(tmp_path / "in" / name, content).parent)
+    options = ("--encoding", "gbk") if name.endswith(".txt") else ()
+    prepared(tmp_path / "out", write(tmp_path / "in" / name, content).parent, *options)
     assert texts(tmp_path / "out") == ["今天", "明天"]
 
 

@@ -64,7 +64,7 @@ FORMS = {
     "strings.json": json.dumps(TEXTS),
     "wrapped.json": json.dumps({"version": 1, "data": RECORDS}),
     "windows.jsonl": jsonl(RECORDS, ensure_ascii=False).replace("\n", "\r\n\r\n").encode("utf-16"),
-    "excel.csv": ("sep=;\n" + as_csv(";") + ";\n").encode("gbk"),
+    "excel.csv": ("sep=;\n" + as_csv(";") + ";\n").encode("utf-8-sig"),
     "bom.csv": as_csv(",").encode("utf-8-sig"),
     "spaced.csv": as_csv("|").replace("|", ", "),
     "a.tsv": as_csv("\t"),
@@ -101,60 +101,43 @@ def test_formats(tmp_path, name):
     ("encoding", "text"),
     [
         ("gbk", "你好"),
-        ("gbk", "今天的天氣很好，我們去公園散步。"),
         ("gb18030", TEXTS[0] + "😀"),
         ("big5", "今天的天氣很好，我們去公園散步。"),
         ("cp1252", "Un café très “spécial” für 5 €"),
-        ("cp1252", "Größe, Maße"),
-        ("cp1252", "não, informações"),
         ("cp1252", "café"),
+        ("cp1251", "Я и ты"),
+        ("shift_jis", "今日はとてもいい天気ですね。"),
         ("utf-16-le", "one\n" + TEXTS[0]),
         ("utf-16-be", "one\n" + TEXTS[0]),
-        ("utf-32", TEXTS[0]),
         pytest.param("gbk", "ascii\n" * 50_000 + TEXTS[0], id="late"),
     ],
 )
-def test_encodings_are_detected_and_reported(tmp_path, encoding, text):
+def test_other_encodings_must_be_named(tmp_path, encoding, text):
     source = write(tmp_path / "a.txt", text.encode(encoding))
-    assert list(prepared(tmp_path / "out", source)["encodings"]) == [str(source)]
+    error, line = refused(tmp_path / "out", source), 1 + text.count("ascii\n")
+    assert (f"{source}:{line}: " in error, "--encoding" in error) == (True, True)
+    assert list(prepared(tmp_path / "out", source, "--encoding", encoding)["encodings"]) == [str(source)]
     assert "".join(texts(tmp_path / "out")) == text
 
 
-@pytest.mark.parametrize(
-    ("encoding", "text"),
-    [
-        ("cp1251", "Сегодня хорошая погода"),
-        ("cp1251", "Я и ты"),
-        ("cp1250", "Jó időt, erős tető"),
-        ("euc_jp", "今日はとてもいい天気ですね。"),
-        ("shift_jis", "今日はとてもいい天気ですね。"),
-        ("euc_kr", "오늘은 날씨가 좋아서 공원에 갑니다"),
-    ],
-)
-def test_other_encodings_must_be_named(tmp_path, encoding, text):
-    write(tmp_path / "in/a.txt", text.encode(encoding))
-    write(tmp_path / "in/b.txt", text)
-    assert "--encoding" in refused(tmp_path / "out", tmp_path / "in")
-    prepared(tmp_path / "out", tmp_path / "in", "--encoding", encoding)
-    assert texts(tmp_path / "out") == [text, text]
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32"])
+def test_a_byte_order_mark_decides(tmp_path, encoding):
+    prepared(tmp_path / "out", write(tmp_path / "a.txt", TEXTS[0].encode(encoding)), "--encoding", "gbk")
+    assert texts(tmp_path / "out") == TEXTS[:1]
 
 
-@pytest.mark.parametrize(
-    ("encoding", "text"),
-    [
-        ("cp1251", "Привет"),
-        ("cp1251", "Сегодня хорошая погода"),
-        ("cp1253", "Καλημέρα κόσμε"),
-        ("cp932", "こんにちは"),
-    ],
-)
-def test_an_uncertain_encoding_lists_candidates_with_previews(tmp_path, encoding, text):
-    source = write(tmp_path / "a.jsonl", f'{{"id": 1, "text": "{text}"}}\n'.encode(encoding))
-    assert f"--encoding {encoding} gives {text!r}" in refused(tmp_path / "out", source).splitlines()[1]
+@pytest.mark.parametrize(("encoding", "lines"), [("gb18030", 1), ("cp1252", 50_000)])
+def test_utf8_is_not_read_in_another_encoding(tmp_path, encoding, lines):
+    write(tmp_path / "in/a.txt", "café".encode(encoding))
+    source = write(tmp_path / "in/b.txt", "ascii\n" * lines + "café")
+    error = refused(tmp_path / "out", source.parent, "--encoding", encoding)
+    assert f"{source}:{lines + 1}: the file is valid UTF-8, and --encoding {encoding}" in error
 
 
 def test_the_euro_sign_of_windows_gbk(tmp_path):
-    prepared(tmp_path / "out", write(tmp_path / "a.txt", TEXTS[0].encode("gbk") + b"5\x80"))
+    prepared(
+        tmp_path / "out", write(tmp_path / "a.txt", TEXTS[0].encode("gbk") + b"5\x80"), "--encoding", "gbk"
+    )
     assert texts(tmp_path / "out") == [TEXTS[0] + "5€"]
 
 
