@@ -352,7 +352,7 @@ class _Follower:
             written = self._output.new()
             self._terminal.output([line for line in written.merged if not self._is_trainer_frame(line)])
             if self._delivery:
-                self._delivery.poll(self._history.at[0], self.node and self.node.member.name)
+                self._delivery.poll(self._history.at[0])
             self._terminal.write(sys.stderr, "".join(written.stderr))
             news = [*written.notes, *news]
         for line in news:

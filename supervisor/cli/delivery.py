@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -26,23 +27,22 @@ class Delivery:
     def __init__(self, run: RunDir, write: Callable[[bytes], None], say: Callable[[str], None]) -> None:
         self._run, self._write, self._say = run, write, say
         self.complete = True
-        self._nodes: set[str] = set()  # if not all
+        self._node_rank: int | None = None
         self._lock: files.FileLock | None = None
         self._positions: dict[Path, int] = {}
         self._oldest = 1  # earlier attempts have nothing left
         self._refused, self._copied_at = False, 0.0
 
     def claim(self, node_rank: int | None) -> bool:
-        """False if the output is another follower's, or another user's."""
-        self._lock = files.FileLock(spool.follower_lock(self._run, node_rank))
+        """False if the output is another follower's, or another user's. `node_rank`: the only node to deliver."""
+        self._lock, self._node_rank = files.FileLock(spool.follower_lock(self._run, node_rank)), node_rank
         try:
             return self._lock.acquire()
         except OSError as error:  # or the file system has no locks
             return not isinstance(error, PermissionError)
 
-    def poll(self, newest: int, node: str | None = None) -> None:
-        """`newest`: the run's newest attempt. `node`: the present name of the only one to deliver."""
-        self._nodes |= set() if node is None else {node}
+    def poll(self, newest: int) -> None:
+        """`newest`: the run's newest attempt."""
         for attempt in range(self._oldest, newest + 1):
             for stream, offsets in self._streams(attempt):
                 self._copy(stream, offsets, last=attempt < newest - 1)
@@ -87,7 +87,7 @@ class Delivery:
         folder = spool.stream_of(self._run.attempt(attempt).log("any")).parent
         _nfs.revalidate(folder)
         for stream, offsets in spool.segments(folder).items():
-            if not self._nodes or stream.name.partition("+")[0] in self._nodes:
+            if self._node_rank is None or re.match(rf"{self._node_rank}\b", stream.name):
                 yield stream, offsets
 
     def _copy(self, stream: Path, offsets: list[int], *, last: bool) -> None:

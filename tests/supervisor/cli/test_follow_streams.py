@@ -214,6 +214,17 @@ def test_lines_of_several_ranks_and_nodes_stay_whole(root):
     assert follower.output == b"two\none\nzero"
 
 
+def test_each_nodes_command_delivers_its_own_stream_and_its_predecessors(root):
+    run = bare_run(root)
+    for node in ("1", "1-restart1", "10", "0"):
+        writer = writer_of(run, node)
+        writer.feed(0, f"{node};".encode()), writer.close()
+    follower = Follower(run)
+    assert follower.claim(1)
+    follower.finish(1)
+    assert follower.output == b"1;1-restart1;"
+
+
 @pytest.mark.parametrize("followed", [True, False])
 def test_on_a_full_disk_the_program_waits_for_a_follower_or_the_loss_is_named(root, monkeypatch, followed):
     def refuse(*_):
