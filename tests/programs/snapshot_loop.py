@@ -73,6 +73,9 @@ state = ciuic_progress.keep(
 if os.environ.get("FAIL"):
     Path("out").mkdir(exist_ok=True)
     Path("out", os.environ["FAIL"].replace("save", "step")).touch()  # where the folder belongs
+else:
+    for obstacle in filter(Path.is_file, Path("out").glob("step-*")):
+        obstacle.unlink(missing_ok=True)
 if "peek" in WANTED:
     next(iter(loader))
 for step in state.steps(24):
