@@ -120,7 +120,7 @@ COUNTER = """
 import os, signal, sys, time
 signal.signal(signal.SIGUSR1, lambda *_: sys.exit(0))
 for step in range(1, int(os.environ["LAST"])):
-    print(f"step {step}/100000 loss 1.0", flush=True)
+    print(f" iteration {step}/ 100000 | lm loss: 2.0E+00 |", flush=True)
     time.sleep(0.1)
 sys.exit(int(os.environ["CODE"]))
 """
@@ -148,7 +148,7 @@ BEHIND = """
 import os, pathlib, sys, time
 first = (os.environ["CIUIC_ATTEMPT"], os.environ["CIUIC_GENERATION"]) == ("1", "1")
 for step in range(1, 31 if first else 4):
-    print(f"step {step} loss 1.0", flush=True)
+    print(f" iteration {step}/ 100 | lm loss: 2.0E+00 |", flush=True)
     time.sleep(0.1)
 if first:
     os.kill(os.getpid(), 9)
