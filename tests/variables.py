@@ -41,7 +41,6 @@ ADDED = (
     "PYTHONPATH",
     "BASH_ENV",
     "PYTHONUNBUFFERED",
-    "NCCL_DEBUG",
     "TORCH_FR_",
     "TORCH_NCCL_TRACE_",
 )

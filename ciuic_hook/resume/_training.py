@@ -394,8 +394,10 @@ class Training:
         if save is None and wanted is not None and rules.newest_only:
             save = job.refusal(Kind.LOST, wanted)
         begun = [item.path for item in unfinished(entries) if item.training == training]
-        for item in filter(os.path.exists, begun) if self._ranks.first and not job.settings.automatic else ():
-            note(f"moved the incomplete {item} to {job.protection.set_aside(item)}")
+        for place in (
+            filter(os.path.exists, begun) if self._ranks.first and not job.settings.automatic else ()
+        ):
+            note(f"moved the incomplete {place} to {job.protection.set_aside(place)}")
         path = requested() or ""
         suspect = os.path.abspath(path) in {*begun, *(item.path for item in self._suspects)}
         if path and (

@@ -31,7 +31,7 @@ WALKTHROUGHS = {
 NOT_RUN = {
     r"demo|doctor$|service install|supervise --metrics-port|\w+ --follow --id": "other tests run it, with their own options",
     r"trainer build-ops": "changes the installation",
-    r"submit (--set \S+ |--follow )?job.sbatch|run (--nodes|--set)|(doctor --config|submit) CONFIG": "needs the reader's job",
+    r"submit (--set \S+ |--follow )?job.sbatch|run (--nodes|--set|--follow -- python score)|(doctor --config|submit) CONFIG": "needs the reader's job",
     r"trainer prepare-data data/(web|ads|books|code|split)": "needs the reader's data",
     r".*r1-(distill-)?qwen-7b|export RUN --out my-model": "needs a 7B model and eight GPUs",
     r"resume RUN --set run.epochs": "needs a long fine-tuning run",

@@ -51,14 +51,26 @@ OTHERS = {
 }
 DEFAULT = {"credentials", "filter", "while-read-file", "background"}
 TRAININGS = {
+    "torchrun": ("plain.py", f"{TORCHRUN} train.py out 40 | wc"),
     "loop": ("shapes_loop.py", "python train.py"),
     "trainer": (
         "shapes_trainer.py",
         "python train.py merging save_calls unfrozen renamed_keys added_adapter",
     ),
-    "trainer-stages": ("shapes_trainer.py", "python train.py stages smaller_batches"),
-    "lightning": ("shapes_lightning.py", "python train.py shrinking counted_saves"),
+    "trainer-saves": ("shapes_trainer.py", "python train.py stages smaller_batches edits renames exports"),
+    "lightning": ("shapes_lightning.py", "python train.py shrinking counted_saves outside best"),
+    "stateful-loop": ("stateful/with_loop.py", "python train.py plain outside_state_dict accumulation"),
+    "stateful-trainer": (
+        "stateful/with_trainer.py",
+        "python train.py average reference rollouts critic noise",
+    ),
+    "stateful-lightning": (
+        "stateful/with_lightning.py",
+        "python train.py plain backbone average plateau manual",
+    ),
 }
+TIMED = r"/runtime\|^\[20..-/d"  # Trainer prints its speed, and DeepSpeed the time
+ASKED_FOR = "ciuic-checkpoints"  # by a program that calls `keep`
 
 
 def outcome(harness, name, line, program, wrapper=()):
@@ -66,12 +78,17 @@ def outcome(harness, name, line, program, wrapper=()):
     folder = harness.folder / "work"
     folder.mkdir()
     shutil.copy(PROGRAMS / program, folder / name)
-    shutil.copy(PROGRAMS / "gate.py", folder)
+    for module in ("gate.py", "stateful/shapes.py"):
+        shutil.copy(PROGRAMS / module, folder)
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     done = subprocess.run(
-        ["bash", "-c", f'set -o pipefail; run() {{ {shlex.join(wrapper)} "$@"; }}\n{line}'],
+        [
+            "bash",
+            "-c",
+            f'set -o pipefail; unset PYTHONUNBUFFERED; run() {{ {shlex.join(wrapper)} "$@"; }}\n{line}',
+        ],
         cwd=folder,
-        env=harness.environment() | {"PATH": path, "PYTHONDONTWRITEBYTECODE": "1"},
+        env=harness.environment() | {"PATH": path, "PYTHONDONTWRITEBYTECODE": "1", "PYTHONHASHSEED": "0"},
         stdin=subprocess.DEVNULL,
         capture_output=True,
         timeout=600,
@@ -80,6 +97,7 @@ def outcome(harness, name, line, program, wrapper=()):
     found = {
         str(item.relative_to(folder)): item.is_file() and hashlib.sha256(item.read_bytes()).hexdigest()
         for item in folder.rglob("*")
+        if ASKED_FOR not in item.parts
     }
     folder.rename(harness.folder / ("ours" if wrapper else "alone"))
     return {"stdout": done.stdout, "code": done.returncode, "files": found}, done.stderr.decode(
@@ -91,7 +109,8 @@ def assert_equal(harness, *case):
     options = [f"--set={item}" for item in (*SETTINGS, f"alerts.wecom.base_url={harness.bot.url}")]
     alone, _ = outcome(harness, *case)
     ours, errors = outcome(harness, *case, (str(CIUIC), "run", "--follow", *options, "--"))
-    assert alone["stdout"] or len(alone["files"]) > 2
+    assert alone["code"] in {0, 127}  # the case has worked as written
+    assert alone["stdout"] or len(alone["files"]) > 3
     assert ours == alone, errors[-3000:]
 
 
@@ -108,4 +127,4 @@ def test_a_program_that_is_no_training(harness, name):
 @pytest.mark.parametrize("name", TRAININGS)
 def test_a_training(harness, name):
     program, command = TRAININGS[name]
-    assert_equal(harness, "train.py", f"run {command} | sed /runtime/d", program)  # Trainer prints its speed
+    assert_equal(harness, "train.py", f"run {command} | sed '{TIMED}'", program)

@@ -10,7 +10,6 @@ from contract.config.launchers import launcher_of, launcher_variables
 from contract.config.sections.job import Job
 from contract.data import staged
 from slurm.agent.workers.environment import (
-    NCCL_LOGGING,
     Placement,
     _retry_variables,
     network_variables,
@@ -79,7 +78,7 @@ def for_once(
         ours["CIUIC_NODE"] = place.node
         ours |= {} if config.monitor.hook else {"CIUIC_PAGE": place.page}
     ours |= {name: base[name] for name in (staged.VARIABLE,) if name in base}
-    return NCCL_LOGGING | _recorder_sizes(kept | config.job.environment_on(kept)) | ours
+    return _recorder_sizes(kept | config.job.environment_on(kept)) | ours
 
 
 def for_joined(

@@ -18,8 +18,6 @@ from contract.snapshots.records import DISK_ONLY_VARIABLE
 from slurm.agent._network import Link
 from slurm.node import affinity
 
-NCCL_LOGGING = {"NCCL_DEBUG": "WARN"}  # without it NCCL does not say which link it is retrying
-
 
 def base_environment(
     environment: Mapping[str, str],
@@ -44,7 +42,6 @@ def base_environment(
         "OPENBLAS_NUM_THREADS": "1",  # numpy would leave threads behind, and a fork copies only one
         "PYTORCH_NVML_BASED_CUDA_CHECK": "1",  # otherwise asking for CUDA initialises the driver in the warm process
         "TORCH_FR_BUFFER_SIZE": "256",  # entries of torch's flight recorder, whose dumps must stay small
-        **NCCL_LOGGING,
         "TORCH_EXTENSIONS_DIR": str(operators_directory()),
     }
     if job.inherit_environment and job.command:  # as under torchrun, OpenBLAS follows OMP_NUM_THREADS
@@ -62,6 +59,8 @@ def base_environment(
     streams = {"PYTHONSAFEPATH": safe, "PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8:backslashreplace"}
     if job.command:  # its output keeps its encoding, and the user's own choice of buffering holds
         streams, defaults["PYTHONUNBUFFERED"] = {"PYTHONSAFEPATH": safe}, "1"
+    else:  # NCCL then names a link that it retries, but also prints its version to standard output
+        defaults["NCCL_DEBUG"] = "WARN"
     copies = {} if stage is None else {staged.VARIABLE: str(stage)}
     node = defaults | kept | devices | copies
     return node | job.environment_on(node) | streams

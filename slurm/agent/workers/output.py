@@ -153,8 +153,9 @@ class NodeLog:
     @contained("node log")
     def flush(self) -> None:
         """Write what has come in. A full disk costs lines, never the workers; the newest wait for space."""
-        for stream in filter(None, (self.stdout, self.stderr)):
-            stream.flush()
+        for stream in (self.stdout, self.stderr):
+            if stream:
+                stream.flush()
         if self.limit.due(time.monotonic()):
             self._take_sample()
         if self._waiting or self._unwritten:
@@ -191,8 +192,9 @@ class NodeLog:
         self._take_sample()
         self.unfinished.clear()
         self.flush()
-        for stream in filter(None, (self.stderr, self.stdout)):
-            stream.close()
+        for stream in (self.stderr, self.stdout):
+            if stream:
+                stream.close()
         os.close(self._descriptor)
         if self._bar.descriptor is not None:
             os.close(self._bar.descriptor)

@@ -173,11 +173,14 @@ def test_a_submitter_inherits_no_job_and_no_secret():
 
 @pytest.mark.parametrize(
     ("inherited", "recipe", "level"),
-    [({}, {}, "WARN"), ({"NCCL_DEBUG": "INFO"}, {}, "INFO"), ({}, {"NCCL_DEBUG": "VERSION"}, "VERSION")],
+    [({}, {}, None), ({"NCCL_DEBUG": "INFO"}, {}, "INFO"), ({}, {"NCCL_DEBUG": "VERSION"}, "VERSION")],
 )
-def test_nccl_logs_its_warnings_unless_told_otherwise(inherited, recipe, level):
+def test_nccl_writes_to_a_commands_output_only_if_asked(inherited, recipe, level):
     config = RunConfig.model_validate({"job": {"command": ["true"], "environment": recipe}})
     base = base_environment(inherited, config, 0, local=True)
     assert (
-        base["NCCL_DEBUG"] == for_once(config, inherited, base, place(), local=False)["NCCL_DEBUG"] == level
+        base.get("NCCL_DEBUG")
+        == for_once(config, inherited, base, place(), local=False).get("NCCL_DEBUG")
+        == level
     )
+    assert base_environment({}, RunConfig(), 0, local=True)["NCCL_DEBUG"] == "WARN"

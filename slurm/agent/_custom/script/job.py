@@ -51,7 +51,7 @@ class BatchJob:
         self._script = read_script(run) if submission else " ".join(config.job.command)
         self._warning = parse_signal(values(submission.options).get("signal", "")) if submission else None
         own_files = (STDOUT, STDERR) if submission else (None, None)
-        self._streams = streams(*own_files, spool.requested(run)) if me.batch else None
+        self._streams = streams(*own_files, wanted=spool.requested(run)) if me.batch else None
         self._killer = StepKiller(me.job_id)
         self._failures = StepFailures("")
         self._progress = LogProgress()

@@ -83,7 +83,7 @@ class Stream:
         return min(size - position, _BACKLOG)
 
 
-def streams(stdout: int | None, stderr: int | None, wanted: Redirection) -> tuple[Stream, Stream]:
+def streams(stdout: int | None, stderr: int | None, *, wanted: Redirection) -> tuple[Stream, Stream]:
     """The same stream twice if both go to one place. `wanted`: by the follower."""
     first = Stream(stdout)
     if stdout is None or stderr is None:
