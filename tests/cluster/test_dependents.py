@@ -146,9 +146,11 @@ def test_the_exit_code_counts_only_if_the_program_has_chosen_it(project: Project
 # Its first start dies at step 30. The later ones exit with 0 at step 3, after a save if the argument is "saves".
 BEHIND = """
 import os, pathlib, sys, time
+from ciuic_progress import Phase, page_from_environment
+page = page_from_environment()
 first = (os.environ["CIUIC_ATTEMPT"], os.environ["CIUIC_GENERATION"]) == ("1", "1")
 for step in range(1, 31 if first else 4):
-    print(f" iteration {step}/ 100 | lm loss: 2.0E+00 |", flush=True)
+    page.mark(step=step, phase=Phase.FORWARD)
     time.sleep(0.1)
 if first:
     os.kill(os.getpid(), 9)
@@ -162,8 +164,14 @@ if sys.argv[1] == "saves":
 def test_the_supervisor_decides_on_a_start_that_ends_behind_the_last(project: Project, saves) -> None:
     field = project.field
     (project.path / "behind.py").write_text(BEHIND)
-    sets = ("job.executor=slurm", "checkpoint.resume=self", "checkpoint.foreign_glob=save-*.pt")
+    sets = (
+        "job.executor=slurm",
+        "checkpoint.resume=self",
+        "checkpoint.foreign_glob=save-*.pt",
+        "supervisor.max_failures=2",
+    )
     run = project.start("run", "--", sys.executable, "behind.py", "saves" if saves else "no", sets=sets)
     after = dependent(field, job := job_id(run))
     assert starts(field, job, after) == saves, field.story(run)
     assert (history(run).state == "completed") == saves, field.story(run)
+    assert "waiting" in (run.attempt(1).logs / "n1.log").read_text()
