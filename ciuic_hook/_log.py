@@ -41,8 +41,16 @@ def note(text: str) -> None:
         pass
 
 
-def exit_with_note(code: int, why: str) -> NoReturn:
-    """End the process at once: the program's `finally` blocks might save."""
+def own_exit_path(folder: str) -> str:
+    """In the ranks' directory: the hook has ended a rank, which its parent must not take for the program's error."""
+    return os.path.join(folder, "ended-by-hook")
+
+
+def exit_with_note(code: int, why: str, *, own: bool = True) -> NoReturn:
+    """End the process at once: the program's `finally` blocks might save. `own`: it has not failed by itself."""
+    lineage = sys.modules.get("ciuic_hook.lineage")
+    if own and lineage and lineage.directory():
+        attempt("exit reporting", lambda: open(own_exit_path(lineage.directory()), "wb").close())
     for stream in (sys.stdout, sys.stderr):
         try:  # noqa: SIM105
             stream.flush()

@@ -40,7 +40,9 @@ def end_process() -> None:
     while (now := _bytes_written()) - written >= _WRITING and time.monotonic() - began < _MOST_S:
         written = now
         time.sleep(_WAIT_S)
-    exit_with_note(1, "ending this process: a thread or an exit handler kept it alive after its exception")
+    exit_with_note(
+        1, "ending this process: a thread or an exit handler kept it alive after its exception", own=False
+    )
 
 
 def _bytes_written() -> int:

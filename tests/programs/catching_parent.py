@@ -24,6 +24,8 @@ def train(fate):
         time.sleep(0.02)
     if fate == "raises" or (fate == "once" and first):
         raise MemoryError("CUDA out of memory")
+    if fate == "stopped":  # as for a snapshot that is rejected
+        sys.modules["ciuic_hook._log"].exit_with_note(1, "the next start does not use it")
     if fate == "killed":
         os.kill(os.getpid(), signal.SIGKILL)
     Path("trained").touch()
@@ -40,7 +42,7 @@ def main(how):
         print("waiting", flush=True)
         time.sleep(6)  # longer than the limits of a hang
         sys.exit(child("completes"))
-    elif how in {"raises", "killed"}:
+    elif how in {"raises", "killed", "stopped"}:
         print("the child ended with", child(how))
     elif how == "passes-on":
         sys.exit(child("raises"))

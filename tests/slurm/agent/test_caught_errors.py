@@ -67,6 +67,10 @@ def test_a_caught_error_leaves_the_programs_own_result(ending, script):
     assert (found.stand_in, found.code) == (True, 0)
 
 
+def test_a_parent_cannot_catch_the_hooks_own_stop(ending):
+    assert ending(f"{PARENT} stopped").code == 1
+
+
 @slow
 @pytest.mark.parametrize(
     ("how", "code"), [("retries", 0), ("raises", 0), ("raises | cat", 0), ("passes-on | cat", 1)]

@@ -7,16 +7,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from ciuic_hook._log import own_exit_path
 from ciuic_hook._runtime.trials import has_trained
 from contract.config.sections.monitor import Monitor
 from contract.protocol.exits import WorkerExit
-from contract.states import ExitCode
 from slurm.agent._custom.ranks.parents import Parent
 from slurm.agent._custom.ranks.tracker import Rank
 from slurm.agent.workers.activity import Effort
 from slurm.process_tree import Table, descendants
 
-_OWN_CODES = frozenset({ExitCode.NUMERICS, ExitCode.REFUSED})  # the hook's requests to the supervisor
 _TOGETHER_S = 45.0  # torch gives the other ranks 30 s to end
 _LATE_S = 1.0
 _BLOCKED = ("futex", "pipe_read", "do_wait")  # kernel functions
@@ -25,7 +24,8 @@ _BLOCKED = ("futex", "pipe_read", "do_wait")  # kernel functions
 class CaughtFailure:
     """The newest one on this node: the exits of the ranks that failed together, the cause first."""
 
-    def __init__(self, monitor: Monitor) -> None:
+    def __init__(self, monitor: Monitor, directory: Path) -> None:
+        self._own_exit = Path(own_exit_path(str(directory)))
         self.unrepaired = False  # the program has gone on without completing another training
         self._monitor = monitor
         self._exits: list[WorkerExit] = []
@@ -41,7 +41,7 @@ class CaughtFailure:
 
     def hold(self, found: WorkerExit, parents: Sequence[Parent], rank: Rank | None = None) -> bool:
         """False if the failure counts at once."""
-        if not parents or found.code in _OWN_CODES:
+        if not parents or self._own_exit.exists():
             return False
         together = self.open and found.ended_s - self._exits[0].ended_s < _TOGETHER_S
         if together and (found.code == -signal.SIGTERM or not self._follows(rank)):

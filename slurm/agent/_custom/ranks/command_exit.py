@@ -76,7 +76,7 @@ class CommandExit:
         self._doubted: WorkerExit | None = None
         self._uncaught = Path(uncaught_path(str(launch.pages), launch.node))
         self._trained = self._launched = False
-        self.caught = CaughtFailure(config.monitor)
+        self.caught = CaughtFailure(config.monitor, launch.pages)
         self.parents = Parents(launch.pages, launch.node, script_of(config.job, launch.run_dir))
         self._seen: dict[int, tuple[Parent, ...]] = {}  # the parents of launchers and main programs, by pid
         self._newest: tuple[Parent, ...] | None = None  # those of the newest rank or launcher
