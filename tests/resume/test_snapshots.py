@@ -199,9 +199,9 @@ def test_a_flush_leaves_a_folder_of_its_name_that_is_not_this_runs(starts):
     (other := starts.work / "out/checkpoint-15").mkdir()
     (other / "results").touch()
     starts.servers.flush()
+    assert (other / "results").exists()  # until Trainer's own rotation
     starts.new_attempt()
     assert (starts.execute(*command)[0], starts.record["step"]) == (0, 15)
-    assert (other / "results").exists()
     assert not list(other.parent.glob("ciuic-*"))
 
 
