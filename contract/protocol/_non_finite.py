@@ -5,6 +5,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any
 
+from contract.states import Cause
+
 if TYPE_CHECKING:
     from contract.config import RunConfig
 
@@ -55,3 +57,10 @@ class NonFinite:
 def alerts_only(config: "RunConfig") -> bool:
     """Whether NaN must neither end the program nor decide where it resumes."""
     return config.numerics.on_nan == "alert" or config.supervisor.observe_only or not config.metadata.watched
+
+
+def first_nan_after(config: "RunConfig") -> int:
+    """`Control.nan_after` for a new run, which may start before its supervisor."""
+    rule = config.supervisor.rules.get(Cause.NAN)
+    never = rule is not None and (rule.retry == "never" or rule.budget == 1)
+    return -1 if never or config.supervisor.max_failures <= 1 else 0

@@ -23,6 +23,7 @@ from contract.journaling._events import (
 from contract.journaling.journal import Journal
 from contract.layout import RunDir
 from contract.messages import Message
+from contract.protocol._non_finite import first_nan_after
 from contract.protocol.control import Control, write_control
 from contract.states import ControlPhase, RunState
 from slurm import search_paths, standard_input
@@ -154,7 +155,8 @@ def _fill(place: RunDir, run_id: str, config: RunConfig) -> None:
     for directory in (place.requests, place.attempts, place.checkpoints, place.metrics):
         directory.mkdir()
     _nfs.touch(place.lock)
-    write_control(place, Control(attempt=1, generation=1, phase=ControlPhase.PREPARE))
+    first = Control(attempt=1, generation=1, phase=ControlPhase.PREPARE, nan_after=first_nan_after(config))
+    write_control(place, first)
     journal = Journal(place.journal, clock=time.time, epoch=0)
     try:
         journal.append(

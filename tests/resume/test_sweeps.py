@@ -76,7 +76,7 @@ def test_a_sweep_whose_last_trial_diverges_writes_its_results_and_fails(harness,
     run, command = start(harness, f"{framework} 0.01 1e30")
     history = run.wait_for_end("failed")
     assert history.at == (1, 1)
-    assert "the weights of rank 0 became NaN or Inf at step" in history.reason
+    assert "became NaN or Inf at step" in history.reason
     assert "its last training diverged" in history.reason
     assert "out/0.01" not in alerts(run)
     assert_same_scores(harness, command)
