@@ -52,6 +52,9 @@ OTHERS = {
 DEFAULT = {"credentials", "filter", "while-read-file", "background"}
 TRAININGS = {
     "torchrun": ("plain.py", f"{TORCHRUN} train.py out 40 | wc"),
+    "sweep": ("sweep.py", "python train.py loop 1e30 0.01 1e31 0.03"),
+    "sweep-of-processes": ("sweep.py", "python train.py loop forks 1e30 0.03"),
+    "result-folders": ("step_folders.py", "python train.py"),
     "loop": ("shapes_loop.py", "python train.py"),
     "trainer": (
         "shapes_trainer.py",
@@ -62,7 +65,7 @@ TRAININGS = {
     "stateful-loop": ("stateful/with_loop.py", "python train.py plain outside_state_dict accumulation"),
     "stateful-trainer": (
         "stateful/with_trainer.py",
-        "python train.py average reference rollouts critic noise",
+        "python train.py average reference rollouts critic annealing",
     ),
     "stateful-lightning": (
         "stateful/with_lightning.py",
@@ -70,7 +73,10 @@ TRAININGS = {
     ),
 }
 TIMED = r"/runtime\|^\[20..-/d"  # Trainer prints its speed, and DeepSpeed the time
-ASKED_FOR = "ciuic-checkpoints"  # by a program that calls `keep`
+KEPT = {
+    "loop": "ciuic-checkpoints",
+    "stateful-loop": "plain outside_state_dict accumulation",
+}  # `keep` saves only under ciuic
 
 
 def outcome(harness, name, line, program, wrapper=()):
@@ -97,7 +103,6 @@ def outcome(harness, name, line, program, wrapper=()):
     found = {
         str(item.relative_to(folder)): item.is_file() and hashlib.sha256(item.read_bytes()).hexdigest()
         for item in folder.rglob("*")
-        if ASKED_FOR not in item.parts
     }
     folder.rename(harness.folder / ("ours" if wrapper else "alone"))
     return {"stdout": done.stdout, "code": done.returncode, "files": found}, done.stderr.decode(
@@ -127,4 +132,5 @@ def test_a_program_that_is_no_training(harness, name):
 @pytest.mark.parametrize("name", TRAININGS)
 def test_a_training(harness, name):
     program, command = TRAININGS[name]
-    assert_equal(harness, "train.py", f"run {command} | sed '{TIMED}'", program)
+    line = f"run {command} | sed '{TIMED}' && rm -rf {KEPT.get(name, '')}"
+    assert_equal(harness, "train.py", line, program)

@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from contract.journaling._events import GenerationWent, Judged
 from slurm.sbatch._commands import has_fallback
 from tests.slurm.agent.launchers import PROGRAMS, exits_of
 from tests.slurm.conftest import config_of
@@ -65,6 +66,19 @@ def ending(start, tmp_path):
 def test_a_caught_error_leaves_the_programs_own_result(ending, script):
     found = ending(script)
     assert (found.stand_in, found.code) == (True, 0)
+
+
+@pytest.mark.train
+def test_the_error_of_a_command_that_can_restart_warm_is_its_ranks(harness):
+    harness.add("shapes_loop.py")
+    gate = harness.gate(3, generation=1)
+    run = harness.run(sys.executable, "train.py")
+    harness.supervise()
+    run.wait_at(gate)
+    gate.kill()
+    run.wait_for_end()
+    assert [(item.step, item.suspects) for item in run.events(Judged)] == [(3, (0,))]
+    assert [item.warm for item in run.events(GenerationWent)] == [False, True]
 
 
 def test_a_parent_cannot_catch_the_hooks_own_stop(ending):

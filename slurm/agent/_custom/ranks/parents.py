@@ -69,6 +69,8 @@ class Parents:
         names, commands = set[str](), [one.pid for one in workers]
         below = program_of(Process(pid=pid))
         while pid not in commands and parent not in {1, os.getpid()} and (process := read_process(parent)):
+            if process.parent == os.getpid():  # the fork server, which a rank below its keeper names
+                break
             names |= scripts_in(below.arguments) | ({program(pid)} if below.python else set())
             if process.name == _STEP_DAEMON:
                 batch = next(filter(None, map(read_process, commands)), None)
