@@ -85,6 +85,9 @@ def main() -> None:
     """Entry point of `ciuic`."""
     if os.getpid() == 1:  # the kernel drops a signal for which a container's first process has no handler
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    for name in ("stdin", "stdout", "stderr"):
+        if getattr(sys, name) is None:  # closed: the next file that is opened would take its place
+            setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_WRONLY), "w"))
     pin_packages()
     _anchor_python_path()
     for stream in (sys.stdout, sys.stderr):

@@ -225,7 +225,9 @@ def _report(error: BaseException) -> None:
         rank = register()
     if rank is not None:
         _load("exits").report_exception(rank, error)
-    elif not is_child():
+    elif not (
+        is_child() or sys.argv[0] == "-c" or isinstance(error, BrokenPipeError)
+    ):  # a probe, or `| head`
         atexit.unregister(_clear_uncaught)
         text = text if len(text := str(error)) <= 1000 else f"{text[:180]} …\n{text[-800:]}"
         with open(lineage.uncaught_path(lineage.directory(), lineage.node()), "wb") as file:

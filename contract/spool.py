@@ -17,6 +17,7 @@ from contract import files
 from contract.layout import RunDir
 
 _MARKER = "redirected"
+LATE_ERRORS = "-errors"  # ends the name of a stream with the stderr of processes that outlive the run
 
 
 class Redirection(Enum):

@@ -1,7 +1,7 @@
 """Gives a command the standard input of `ciuic run`, without reading any of it.
 
 A pipe goes to the first start of a local job. A file is opened again for every start that can reach it. In any other
-case, such as a terminal, the command gets an empty pipe that never ends: a program that does not read is unaffected,
+case, such as a terminal, the command gets a silent pipe or terminal that never ends: a program that does not read is unaffected,
 and one that does waits there until the node agent reports it.
 """
 
@@ -73,7 +73,7 @@ def record(run: RunDir, job: Job) -> None:
             return
     offset = _offset(0)
     path = "" if offset is None else input_of(os.getpid())
-    files.replace_json(run.path / _RECORD, {"file": path, "offset": offset or 0})
+    files.replace_json(run.path / _RECORD, {"file": path, "offset": offset or 0, "terminal": os.isatty(0)})
 
 
 @contextlib.contextmanager
@@ -106,7 +106,10 @@ class CommandInput:
         self._given = 0  # its bytes at first
         self._first = 0  # the generation that has got the pipe
         self._endless, self._writer = os.pipe2(os.O_CLOEXEC)
-        self.endless = f"pipe:[{os.fstat(self._endless).st_ino}]"  # as /proc names it
+        if self._record and self._record.get("terminal"):  # many programs read only what is no terminal
+            with contextlib.suppress(OSError):
+                self._writer, self._endless = os.openpty()
+        self.endless = input_of(os.getpid(), self._endless)
         self._searched: Table = {}
         if inherits and not Path("/proc/self/fd/0").samefile(os.devnull):
             own = fcntl.fcntl(0, fcntl.F_DUPFD_CLOEXEC, 3)

@@ -152,7 +152,7 @@ def submit_run(  # noqa: PLR0913 - the options of two commands
     follow = (
         follow or bool(node) or (bool(run_id) and not executor_of(config.job).scheduler and wrappers() == [])
     )
-    if follow and sys.stdout.isatty():  # without a terminal, progress bars take their size from these
+    if follow and os.isatty(1):  # without a terminal, progress bars take their size from these
         os.environ.update(zip(("COLUMNS", "LINES"), map(str, shutil.get_terminal_size()), strict=True))
     place = Path(root or os.environ.get("CIUIC_ROOT") or config.run.root).expanduser().resolve()
 

@@ -64,7 +64,7 @@ def scripts_in(arguments: Iterable[str]) -> set[str]:
 def has_fallback(text: str, names: Collection[str], *, any_handler: bool = False) -> bool:
     """Whether the script tests the status of the program with one of these names, and can then start one again.
 
-    `any_handler`: it is enough that the script goes on by `||` or `if`.
+    `any_handler`: it is enough that the script goes on by `||` or `if`, or reads `$?`.
     """
     text = "\n".join(line for _, line in command_lines(re.sub(r"(\|\||&&)[ \t]*\n", r"\1", text)))
     functions = "".join(rf"|{name}\b(?!\s*\()" for name in re.findall(r"(\w+)\s*\(\)", text))
@@ -81,7 +81,7 @@ def has_fallback(text: str, names: Collection[str], *, any_handler: bool = False
     places = [place for place in range(0, len(parts), 2) if is_ours(parts[place])]
     for place in places:
         condition, rest = _CONDITION.match(parts[place]), "".join(parts[place + 1 :])
-        if any_handler and (condition or rest.startswith("||")):
+        if any_handler and (condition or rest.startswith("||") or _TESTED.match(rest)):
             return True
         if condition or _TESTED.match(rest):
             loops = len(re.findall(r"\bdone\b", rest)) > len(re.findall(r"\bdo\b", rest))

@@ -55,10 +55,11 @@ class Delivery:
             if time.monotonic() - self._copied_at > _WRITERS_S:
                 break
             time.sleep(_POLL_S)
-        if any("+" in name for name in self._rest(newest)) and not os.fork():
+        if (late := [name for name in self._rest(newest) if "+" in name]) and not os.fork():
             try:
                 os.setsid()
-                for descriptor in (0, 2):
+                used = {2 if name.endswith(spool.LATE_ERRORS) else 1 for name in late}
+                for descriptor in {0, 1, 2} - used:
                     os.dup2(os.open(os.devnull, os.O_RDWR), descriptor)
                 os.closerange(3, os.sysconf("SC_OPEN_MAX"))
                 for number in (signal.SIGINT, signal.SIGTERM):
@@ -106,15 +107,18 @@ class Delivery:
                 open(_nfs.open_shared(path, os.O_RDONLY), "rb") as file,
             ):
                 file.seek(self._positions[stream] - offset)
-                while (data := file.read(_AT_ONCE)) and self._passed_on(data):
+                while (data := file.read(_AT_ONCE)) and self._passed_on(stream, data):
                     self._positions[stream] += len(data)
                     _record(spool.delivered(stream), self._positions[stream])
             if (last or offset != offsets[-1]) and not self._refused:
                 path.unlink(missing_ok=True)
 
-    def _passed_on(self, data: bytes) -> bool:
+    def _passed_on(self, stream: Path, data: bytes) -> bool:
         try:
-            self._write(data)
+            if stream.name.endswith(spool.LATE_ERRORS):
+                os.write(2, data)
+            else:
+                self._write(data)
             self._copied_at = time.monotonic()
         except OSError as error:
             self._say(Message("output.refused", why=plainly(error), run=self._run.run_id))

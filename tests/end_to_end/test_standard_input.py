@@ -123,6 +123,14 @@ def test_a_program_that_does_not_read_is_restarted(harness):
     assert_result(harness, process, b"done")
 
 
+@slow
+def test_a_program_that_reads_no_terminal_sees_one(harness):
+    terminal, side = pty.openpty()
+    process, _ = start(harness, side, data="'default' if sys.stdin.isatty() else sys.stdin.read()")
+    assert_result(harness, process, b"default")
+    os.close(terminal)
+
+
 def test_a_process_substitution_is_refused(harness):
     done = harness.ciuic("run", "--executor=local", "--", "cat", "--data=/dev/fd/63", check=False)
     assert (done.returncode, "bash -c" in done.stderr, runs_under(harness.root)) == (78, True, [])

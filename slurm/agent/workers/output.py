@@ -14,6 +14,7 @@ from contract._nfs import make_directory, open_shared
 from contract.layout import _UNFINISHED
 from contract.masking import mask_lines
 from contract.messages import Message
+from contract.spool import LATE_ERRORS
 from slurm.agent.containment import contained
 from slurm.agent.workers.output_limit import DEFAULT_MB_PER_HOUR, OutputLimit, abridged
 from slurm.agent.workers.spool import Spool
@@ -334,8 +335,8 @@ class WorkerOutput:
     @contained("output")
     def _hand_over(self) -> None:
         """A process that outlives the worker still has the pipe. It must neither block nor die of SIGPIPE."""
-        name = f"{self._generation}-{self._rank}"
-        target = self._spool.later_output(name) if self._spool else os.open(os.devnull, os.O_WRONLY)
+        name, spool = f"{self._generation}-{self._rank}{'' if self._spool else LATE_ERRORS}", self._log.stdout
+        target = spool.later_output(name) if spool else os.open(os.devnull, os.O_WRONLY)
         os.set_blocking(self.reader, True)
         try:  # the second `cat` takes over on a full disk
             subprocess.run(

@@ -77,7 +77,7 @@ def test_a_rank_that_vanishes_under_a_shell_is_a_crash(start, tmp_path, launch):
 @pytest.mark.parametrize(
     ("script", "exception"),
     [
-        ('"$@" -c "1 / 0" 2>&1 | tee log; echo done', "ZeroDivisionError"),
+        ('echo "1 / 0" | "$@" - 2>&1 | tee log; echo done', "ZeroDivisionError"),
         pytest.param('"$@" -c "1 / 0" || true; "$@" -c pass', "", marks=slow),
         pytest.param(
             """"$@" -c 'import subprocess, sys; subprocess.run([sys.executable, "-c", "1 / 0"])'""",
