@@ -81,18 +81,23 @@ def _anchor_python_path() -> None:
         os.environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(entries))
 
 
+def _prepare_streams() -> None:
+    for name in ("stdin", "stdout", "stderr"):
+        if (
+            stream := getattr(sys, name)
+        ) is None:  # closed: the next file that is opened would take its place
+            setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_WRONLY), "w", errors="replace"))
+        elif name != "stdin" and isinstance(stream, TextIOWrapper):
+            stream.reconfigure(errors="replace")  # a terminal in GBK or ASCII must not end a command
+
+
 def main() -> None:
     """Entry point of `ciuic`."""
     if os.getpid() == 1:  # the kernel drops a signal for which a container's first process has no handler
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    for name in ("stdin", "stdout", "stderr"):
-        if getattr(sys, name) is None:  # closed: the next file that is opened would take its place
-            setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_WRONLY), "w"))
+    _prepare_streams()
     pin_packages()
     _anchor_python_path()
-    for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, TextIOWrapper):
-            stream.reconfigure(errors="replace")  # a terminal in GBK or ASCII must not end a command
     try:
         application()(prog_name="ciuic")
     except KeyboardInterrupt:  # during the imports, before typer handles it
