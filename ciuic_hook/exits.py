@@ -39,7 +39,7 @@ def watch(rank: Rank) -> None:
     atexit.register(attempt, "exit reporting", at_exit)
     _exit.__module__, _exit.__qualname__ = "os", "_exit"  # so that it still pickles
     os._exit = _exit
-    _write_status_on_exit(exit_path(rank.path))
+    write_status_on_exit(exit_path(rank.path))
 
 
 def _hold_launcher() -> None:
@@ -53,7 +53,7 @@ def _reached_the_top(error: BaseException) -> bool:
     return error.__traceback__ is not None and error.__traceback__.tb_frame.f_back is None
 
 
-def _write_status_on_exit(path: str) -> None:
+def write_status_on_exit(path: str) -> None:
     """Python shows no exit handler the code of a SystemExit, but the C library does.
 
     `on_exit` calls `function(status, argument)` after the interpreter has gone, which fits `fputc(byte, file)`.

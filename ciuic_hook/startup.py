@@ -238,7 +238,7 @@ def _report(error: BaseException) -> None:
 def _leave_status() -> None:
     """A shell may drop the exit code of a rank's parent."""
     if os.path.exists(path := lineage.status_path(lineage.directory(), lineage.node(), os.getpid())):
-        _load("exits")._write_status_on_exit(path)  # noqa: SLF001
+        _load("exits").write_status_on_exit(path)
 
 
 def _clear_uncaught() -> None:

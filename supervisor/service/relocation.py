@@ -22,6 +22,7 @@ from slurm.scheduler.live_jobs import LiveJob, jobs_named, live_jobs
 from slurm.submission import withheld
 from supervisor.adapters.adoption import adopt, beginning, close_attempts, run_arguments
 from supervisor.adapters.journal import JournalWriter
+from supervisor.adapters.leadership import current_holder
 from supervisor.core.messages._labels import label
 from supervisor.core.policy.guards import waits_for_variables
 from supervisor.service.client import Outcome, ask, check_owner
@@ -87,7 +88,11 @@ def resume(
         config = (
             amended(config, settings, source=run.run_id, saved=history.saved_step)[0] if settings else config
         )
-        withheld.accept(run, config, settings)
+        try:
+            withheld.accept(run, config, settings)
+        except ValueError:  # a supervisor that has not yet tried may have what this shell lacks
+            if not (history.state.final and current_holder(supervisor_root(run))):
+                raise
     outcome = ask(root, run, RequestKind.RESUME, wait_s=wait_s, say=say, args=args)
     problem = outcome.ok and submit_after_resume(run, history, wait_s)
     return Outcome(ok=False, text=problem) if problem else outcome

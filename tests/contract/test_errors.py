@@ -55,5 +55,5 @@ def test_what_a_value_must_be_is_said_in_words(value, said) -> None:
 def test_a_recipe_that_is_no_text_is_said(tmp_path) -> None:
     path = tmp_path / "recipe.toml"
     path.write_bytes(b"\xff\xfe\xfa")
-    with pytest.raises(ConfigError, match="is not UTF-8 text: is it the right file"):
+    with pytest.raises(ConfigError, match="line 1 is not UTF-8 text"):
         load(path)

@@ -56,10 +56,17 @@ class Job:
         self.rank(0)
         return self.run.history().newest.newest
 
-    def finish(self):
+    def finish(self, left=()):
+        """`left`: the names of the processes that the completed program leaves running."""
+
+        def alive():
+            return {item.pid: item for item in self.seen if (now := current(item)) and now.alive}.values()
+
         (self.folder / "finish").touch()
         self.run.wait_for_end()
-        self.wait(lambda: not [item for item in self.seen if (now := current(item)) and now.alive])
+        self.wait(lambda: [item.name for item in alive()] == list(left))
+        for item in alive():
+            os.kill(item.pid, signal.SIGKILL)
 
 
 def launchers(rank):
@@ -92,7 +99,7 @@ def test_ranks_restart_below_the_same_launcher_until_the_code_is_edited(harness,
     assert not job.restart().warm
     assert job.run.status()["resumed"]["cold"].endswith("train.py has changed since the program started")
     assert job.restart().warm
-    job.finish()
+    job.finish(left=["sleep"] * 2)
     assert (tmp_path / "edited").exists()
     said = [item.text["en"] for item in job.run.events(ev.AlertQueued)]
     assert any("warm restart" in text for text in said)

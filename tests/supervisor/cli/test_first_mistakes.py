@@ -108,8 +108,8 @@ def test_a_missing_interpreter_and_a_question_get_their_own_fix():
     Path("train.py").chmod(0o755)
     fixes = {
         start("./train.py")[0]: "the interpreter in its #! line",
-        start(sys.executable, "-c", "input('Continue? ')")[0]: "jobs have no standard input",
-        start(sys.executable, "-c", "import getpass; getpass.getpass()")[0]: "jobs have no standard input",
+        start(sys.executable, "-c", "input('Continue? ')")[0]: "its standard input is empty",
+        start(sys.executable, "-c", "import getpass; getpass.getpass()")[0]: "jobs have no terminal",
     }
     for run, fix in fixes.items():
         assert fix in "\n".join(finish(run))
