@@ -107,15 +107,15 @@ def test_a_snapshot_that_cannot_be_loaded_is_written_and_then_passed_over(harnes
 
 
 @slow
-def test_a_script_that_swallows_its_error_continues_from_the_step_before_and_then_stops(harness):
+def test_a_script_that_catches_its_error_and_exits_with_0_is_not_restarted(harness):
     harness.add("snapshot_trainer.py", "inner.py")
     caught = "import contextlib, runpy\nwith contextlib.suppress(RuntimeError): runpy.run_path('inner.py')"
     (harness.project / "train.py").write_text(caught)
     harness.variables["FAIL"] = "step-13"
     run = harness.run(sys.executable, "train.py", settings=[ALWAYS])
     harness.supervise()
-    run.wait_for_end("failed")
-    assert (resumes(run), saved_step(run)) == ([(13, "disk")], 13)
+    assert "it ended at step 13 of 24" in run.wait_for_end().reason
+    assert not resumes(run)
 
 
 def signal_agent(_harness, run):
