@@ -2,12 +2,15 @@
 
 import contextlib
 import os
+import re
 import shutil
 import stat
 import time
 from collections import Counter
 from pathlib import Path
 
+from ciuic_hook.resume._entries import EntryReader
+from ciuic_hook.resume._protection import damaged
 from ciuic_hook.resume.moved import Moved
 from contract.files import FileLock
 from contract.layout import Root, RunDir
@@ -22,6 +25,11 @@ from supervisor.view.effective_state import snapshot
 from supervisor.view.load import read, read_journal
 
 _LOCK_S = 5.0
+_OWN_FOLDERS = re.compile(
+    r"\.supervisor|attempts|checkpoints|copies|exports|jumps|metrics|protected|requests|saves|sbatch|start"
+    r"|tensorboard|trackers"
+)
+_OWN_SUFFIXES = {"", ".html", ".json", ".jsonl", ".key", ".lock", ".toml"}
 
 
 def ended_runs(root: Root) -> list[RunDir]:
@@ -30,6 +38,18 @@ def ended_runs(root: Root) -> list[RunDir]:
     return [
         run for run in runs_under(root) if run.path.lstat().st_uid == os.getuid() and _state(run) in wanted
     ]
+
+
+def models(run: RunDir) -> list[str]:
+    """What may be the only copy of a model, relative to the run's directory. Its program may have saved there too."""
+    saves = [item for item in EntryReader(str(run.saves)).read() if item.files and item.folder]
+    whole = {item.name for item in saves if not (Path(item.path).is_relative_to(run.path) or damaged(item))}
+    found = [*run.exports.glob("[!.]*"), *run.checkpoints.glob("[!.]*")]
+    found += [path for path in run.path.glob("protected/kept/*/a*") if path.name not in whole]
+    for path in (path for path in run.path.iterdir() if not path.is_symlink()):
+        if not (_OWN_FOLDERS.fullmatch(path.name) if path.is_dir() else path.suffix in _OWN_SUFFIXES):
+            found.append(path)
+    return sorted(str(path.relative_to(run.path)) for path in found)
 
 
 def remove(run: RunDir, *, dry_run: bool) -> int:

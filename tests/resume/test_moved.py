@@ -190,3 +190,11 @@ def test_ciuics_own_checkpoint_goes_with_the_next_save_or_the_runs_end(trials):
     trials.poll()
     trials.guardian.clean_up()
     assert list(own.parent.iterdir()) == [own]
+
+
+def test_a_protected_copy_counts_as_a_model_once_its_original_is_gone(trials):
+    path = trials.save(trials.begin("a"), "a")
+    trials.poll()
+    assert _removal.models(trials.run) == []
+    shutil.rmtree(path)
+    assert [name.rsplit("/", 2)[0] for name in _removal.models(trials.run)] == ["protected/kept"]

@@ -28,8 +28,9 @@ def rm(
     from contract.errors import plainly
     from contract.language import spoken
     from supervisor.adapters._runs import NoSuchRunError, find_run, root_of
+    from supervisor.adapters.adoption import run_arguments
     from supervisor.cli.tables import byte_count
-    from supervisor.service._removal import ended_runs, remove
+    from supervisor.service._removal import ended_runs, models, remove
 
     if bool(runs) == ended:
         raise typer.BadParameter(text("removal.name_or_ended"))
@@ -37,7 +38,9 @@ def rm(
     for name in dict.fromkeys(runs or [run.run_id for run in ended_runs(place)]):
         try:
             run = find_run(place, name)
-            exports = ", ".join(sorted(path.name for path in run.exports.glob("[!.]*")))
+            if (held := ", ".join(models(run))) and ended:
+                echo(Message("removal.kept", name=run.run_id, names=held, run=run_arguments(run)))
+                continue
             freed.append(remove(run, dry_run=dry_run))
         except (NoSuchRunError, OSError, ValueError) as error:
             typer.echo(f"rm: {plainly(error, spoken())}", err=True)
@@ -45,7 +48,7 @@ def rm(
         else:
             code = "removal.would_remove" if dry_run else "removal.removed"
             said = Message(code, run=run.run_id, size=byte_count(freed[-1]))
-            echo(join([said, exports and Message("removal.exports", names=exports)], "comma"))
+            echo(join([said, held and Message("removal.models", names=held)], "comma"))
     if len(freed) > 1 or not (freed or failed):
         echo(Message("removal.total", count=len(freed), size=byte_count(sum(freed))))
     if failed:

@@ -90,7 +90,8 @@ def test_rm_frees_what_only_the_run_holds(root, three, tmp_path):
     run.checkpoints.chmod(0o555)
     assert "would remove" in run_ciuic("rm", "--dry-run", "ffff", "--root", root.path).stdout
     done = run_ciuic("rm", "ffff", "--root", root.path)
-    assert (done.returncode, done.stdout) == (0, f"removed {OLD}: 2.0 MB freed\n")
+    names = "checkpoints/again, checkpoints/protected, checkpoints/shard"
+    assert (done.returncode, done.stdout) == (0, f"removed {OLD}: 2.0 MB freed, including {names}\n")
     assert sorted(path.name for path in root.path.iterdir()) == [OTHER, NEW]
     assert (outside / "model").stat().st_size == 3_000_000
 
@@ -151,7 +152,29 @@ def test_a_deleted_directory_is_reported_and_its_job_can_be_cancelled(harness, w
 def test_rm_names_the_exports_that_go_with_a_run(root, three):
     (stopped(three[0], "completed").exports / "step-4-bf16").mkdir(parents=True)
     done = run_ciuic("rm", "--dry-run", OLD, "--root", root.path)
-    assert "including its exported models (step-4-bf16)" in done.stdout
+    assert "including exports/step-4-bf16" in done.stdout
+
+
+def test_rm_ended_skips_each_run_that_holds_a_model(root, three):
+    models = [
+        "exports/step-4-bf16",
+        "checkpoints/step-000000004-a0001-g0001",
+        "protected/kept/training-before-jump/a0001-g0001-1-saved",
+        "restored",
+        "my-output",
+    ]
+    runs = [stopped(bare_run(root, f"model-{number}"), "failed") for number in range(len(models))]
+    for run, model in zip(runs, models, strict=True):
+        (run.path / model).mkdir(parents=True)
+        (run.path / model / "weights").write_bytes(b"weights")
+    stopped(three[0], "completed")
+    (stopped(three[1], "completed").path / "model.pt").write_bytes(b"weights")
+    done = run_ciuic("rm", "--ended", "--root", root.path)
+    assert (done.returncode, set(runs_under(root))) == (0, {*runs, *three[1:]})
+    for run, model in zip(runs, models, strict=True):
+        assert any(model in line and f"ciuic rm {run.run_id}" in line for line in done.stdout.splitlines())
+    assert run_ciuic("rm", runs[0].run_id, "--root", root.path).returncode == 0
+    assert not runs[0].path.exists()
 
 
 @pytest.mark.parametrize(("ended", "code"), [(True, 0), (False, 1)])
