@@ -17,6 +17,7 @@ from slurm.sbatch import header, review, stored
 from slurm.sbatch.concealed import conceal_options, conceal_script
 from slurm.sbatch.options import MissingValueError, NotAnOptionError, Option, effective, parse, values
 from slurm.sbatch.resources import job_settings
+from slurm.sbatch.syntax import syntax_error
 from slurm.scheduler.squeue import Ask
 from slurm.scheduler.timeouts import Patience
 
@@ -58,6 +59,9 @@ def from_script(
     given = values(found)
     if problems := list(review.refusals(given, text, path)):
         raise ConfigError(str(path), problems)
+    error, certain = syntax_error(text)
+    if certain:
+        _refuse(path, "file", Message("sbatch.syntax", error=error))
     script = str(path.absolute())
     workdir = Path.cwd() / given.get("chdir", "")
     derived = job_settings(given, lambda partition: _default_time(partition, ask))
@@ -66,6 +70,7 @@ def from_script(
     kept, more = conceal_options(named, {**environment, **secrets})
     command = [*header.interpreter(text), script, *arguments]
     remarks = [*review.remarks(given, text), *_missing_folders(given, workdir)]
+    remarks += [Message("sbatch.syntax", error=error)] if error else []
     return ScriptRecipe(
         settings={
             "run": {"name": run_name(given.get("job-name") or path.stem)},

@@ -203,3 +203,43 @@ def test_secrets_are_recovered_from_an_edited_file_under_their_stored_names() ->
     assert secrets["HF_TOKEN_2"] == TOKEN
     edited = text.replace("0123456789abcdef", "$KEY") + "echo more\n"
     assert recover_secrets(concealed, edited) == {"HF_TOKEN_2": TOKEN}
+
+
+def script(text: str) -> ScriptRecipe:
+    Path("job.sh").write_text(text)
+    return from_script(Path("job.sh"), environment={}, ask=slurm)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "#!/bin/bash\ntouch ran\nif true; then\nsrun train\n",
+        "#!/bin/bash -l\ncd . || exit\n[ -d . ] || { exit 1; }\nexec >log\nsrun train 'a\n",
+        "#!/usr/bin/env bash\nif true; then\n  exit 0\nsrun train\n",
+        "#!/usr/bin/env -S bash -e\nshopt -s extglob\nls !(a)\ndone\nexit 0\n",
+        f"#!/bin/sh\n$(touch ran)\nsrun train --token {TOKEN} )",
+    ],
+)
+def test_a_script_that_its_shell_cannot_parse_is_refused_and_never_run(text: str) -> None:
+    with pytest.raises(ConfigError, match=r"syntax.*\d") as refusal:
+        script(text)
+    assert TOKEN not in str(refusal.value)
+    assert not Path("ran").exists()
+
+
+@pytest.mark.parametrize(
+    ("text", "warned"),
+    [
+        ("#!/bin/bash\nshopt -s extglob\nls !(a)\ncase a in +(a)) ;; esac\n", False),
+        ("#!/bin/bash\nsource options.sh\nls !(a)\n", True),
+        ("#!/bin/bash\nsrun train\nexit\n__DATA__\nit's (not shell\n", True),
+        ("#!/bin/bash\nif srun train; then\n  exit 0\nelse\n  exit 1\nfi\nnotes (a\n", True),
+        ("#!/bin/sh\nexec srun python -x \\\n  $0\nprint(1)\n", True),
+        ("#!/bin/sh\nalias end=fi\nif true; then true; end\n", True),
+        ("#!/usr/bin/env python3\nopen('ran', 'w')\n", False),
+        ("#!/only/on/nodes/bash\nif\n", False),
+    ],
+)
+def test_a_script_that_may_run_well_is_accepted(text: str, warned: bool) -> None:
+    assert any("syntax" in line for line in script(text).warnings) == warned
+    assert not Path("ran").exists()
