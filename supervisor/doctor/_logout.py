@@ -2,7 +2,7 @@
 
 from contract.messages import Message
 from slurm.node._logind import Logind
-from supervisor.doctor.finding import Finding, State, ok, skipped
+from supervisor.doctor.finding import Finding, ok, skipped, warning
 
 
 def judge_logout(seen: Logind | None, *, user_service: bool, private_shm: bool = False) -> list[Finding]:
@@ -14,27 +14,9 @@ def judge_logout(seen: Logind | None, *, user_service: bool, private_shm: bool =
     ipc = ok("machine.remove-ipc", Message("doctor.ipc_kept"))
     kill = ok("machine.kill-user-processes", Message("doctor.processes_kept"))
     if user_service and not seen.lingers:
-        linger = Finding(
-            id=linger.id,
-            state=State.WARN,
-            what=Message("doctor.linger_off", user=user),
-            why=Message("doctor.linger_why"),
-            fix=Message("doctor.linger_fix", user=user),
-        )
+        linger = warning(linger.id, Message("doctor.linger_off", user=user), "doctor.linger", user=user)
     if seen.removes_ipc and not private_shm:
-        ipc = Finding(
-            id=ipc.id,
-            state=State.WARN,
-            what=Message("doctor.ipc_removed", user=user),
-            why=Message("doctor.ipc_why"),
-            fix=Message("doctor.ipc_fix", user=user),
-        )
+        ipc = warning(ipc.id, Message("doctor.ipc_removed", user=user), "doctor.ipc", user=user)
     if seen.kills_processes:
-        kill = Finding(
-            id=kill.id,
-            state=State.WARN,
-            what=Message("doctor.processes_killed", user=user),
-            why=Message("doctor.processes_why"),
-            fix=Message("doctor.processes_fix", user=user),
-        )
+        kill = warning(kill.id, Message("doctor.processes_killed", user=user), "doctor.processes", user=user)
     return [linger, ipc, kill]

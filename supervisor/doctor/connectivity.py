@@ -6,7 +6,7 @@ from contract.config import RunConfig
 from contract.copies.store import StoreError
 from contract.copies.target import Kind, open_store, wanted
 from contract.messages import Message
-from supervisor.doctor.finding import Finding, State, ok, skipped
+from supervisor.doctor.finding import Finding, State, failure, ok, skipped, warning
 from supervisor.notify.probe import try_receivers
 
 _NO_RUN = "doctor"  # a name no run has: its list of checkpoints is empty
@@ -16,15 +16,7 @@ def probe_alerts(config: RunConfig) -> list[Finding]:
     """Sends one message to each receiver of [alerts]."""
     receivers = config.alerts.receivers
     if not receivers:
-        return [
-            Finding(
-                id="alerts",
-                state=State.WARN,
-                what=Message("doctor.no_receiver"),
-                why=Message("doctor.no_receiver_why"),
-                fix=Message("doctor.no_receiver_fix"),
-            )
-        ]
+        return [warning("alerts", Message("doctor.no_receiver"), "doctor.no_receiver")]
     return [
         ok(f"alerts.{trial.receiver}", Message("doctor.delivered"))
         if trial.delivered
@@ -52,11 +44,5 @@ def _store(config: RunConfig, kind: Kind) -> Finding:
         store = open_store(config, kind, _NO_RUN, os.environ)
         store.names()
     except StoreError as error:
-        return Finding(
-            id=f"copies.{kind}",
-            state=State.FAIL,
-            what=str(error),
-            why=Message("doctor.store_why"),
-            fix=Message("doctor.store_fix"),
-        )
+        return failure(f"copies.{kind}", str(error), "doctor.store")
     return ok(f"copies.{kind}", Message("doctor.store_ok", store=store.where))

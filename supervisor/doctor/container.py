@@ -10,7 +10,7 @@ from contract.config.sections.job import Job
 from contract.messages import Message
 from slurm.submission.container import SIGNALS_EVERY_PROCESS, explicit_mounts, mounts_image
 from slurm.submission.container_checks import container_doubts
-from supervisor.doctor.finding import Finding, State, ok, skipped
+from supervisor.doctor.finding import Finding, State, ok, skipped, warning
 
 _START_S = 30.0
 _START = "container.start"
@@ -43,13 +43,7 @@ def judge_unpacking(cluster: Mapping[str, str], config: RunConfig | None) -> lis
     if config is None or not setting or not mounts_image(config.job) or os.path.isdir(config.job.image):  # noqa: PTH112 - "" is no directory
         return []
     return [
-        Finding(
-            id="container.unpacked",
-            state=State.WARN,
-            what=Message("container.unpacked", setting=setting),
-            why=Message("container.unpacked_why"),
-            fix=Message("container.unpacked_fix"),
-        )
+        warning("container.unpacked", Message("container.unpacked", setting=setting), "container.unpacked")
     ]
 
 

@@ -16,7 +16,7 @@ from contract.installation import module_command
 from contract.language import spoken
 from contract.messages import Message, restore_codes
 from slurm.process_tree import _thread_state
-from supervisor.doctor.finding import Finding, State
+from supervisor.doctor.finding import Finding, State, warning
 
 LIMIT_S = 40.0
 _POLL_S = 0.02
@@ -106,13 +106,7 @@ class _Probe:
 
 
 def _unfinished(id_: str) -> Finding:
-    return Finding(
-        id=id_,
-        state=State.WARN,
-        what=Message("doctor.probe_starved"),
-        why=Message("doctor.probe_starved_why"),
-        fix=Message("doctor.probe_starved_fix"),
-    )
+    return warning(id_, Message("doctor.probe_starved"), "doctor.probe_starved")
 
 
 def _is_runnable(pid: int) -> bool:

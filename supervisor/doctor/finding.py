@@ -1,13 +1,13 @@
 """The findings of `ciuic doctor`, its report and its exit code."""
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Literal
 
 from rich.cells import cell_len, set_cell_size
 
-from contract.messages import localize, text
+from contract.messages import Message, localize, text
 from contract.states import ExitCode
 
 
@@ -43,6 +43,20 @@ def ok(id_: str, what: str) -> Finding:
 
 def skipped(id_: str, what: str) -> Finding:
     return Finding(id=id_, state=State.SKIPPED, what=what)
+
+
+def warning(id_: str, what: str, topic: str, **args: object) -> Finding:
+    """`why` and `fix` are the messages `TOPIC_why` and `TOPIC_fix`. `args` are those of the fix."""
+    why, fix = Message(f"{topic}_why"), Message(f"{topic}_fix", **args)
+    return Finding(id=id_, state=State.WARN, what=what, why=why, fix=fix)
+
+
+def failure(id_: str, what: str, topic: str) -> Finding:
+    return replace(warning(id_, what, topic), state=State.FAIL)
+
+
+def checked(id_: str, what: str, topic: str, *, warn: bool) -> Finding:
+    return warning(id_, what, topic) if warn else ok(id_, what)
 
 
 def exit_code(findings: Iterable[Finding], *, strict: bool) -> int:

@@ -11,7 +11,7 @@ from contract.messages import Message, code_of, join
 from slurm.agent.diagnostics.stacks import StacksError, by_py_spy
 from slurm.node.settings import Setting, read_settings
 from slurm.node.settings import State as SettingState
-from supervisor.doctor.finding import Finding, State, ok, skipped
+from supervisor.doctor.finding import Finding, State, ok, skipped, warning
 
 # Kernel modules that what is installed must fit, and where each tells its version.
 _DRIVERS = {"nvidia": Path("/proc/driver/nvidia/version"), "mlx5_core": Path("/sys/module/mlx5_core/version")}
@@ -70,13 +70,7 @@ def _clock(code: int) -> Finding:
         return skipped("machine.clock", Message("doctor.clock_unknown"))
     if code != _UNSYNCHRONISED:
         return ok("machine.clock", Message("doctor.clock_ok"))
-    return Finding(
-        id="machine.clock",
-        state=State.WARN,
-        what=Message("doctor.clock_unsynchronised"),
-        why=Message("doctor.clock_why"),
-        fix=Message("doctor.clock_fix"),
-    )
+    return warning("machine.clock", Message("doctor.clock_unsynchronised"), "doctor.clock")
 
 
 def _stacks(seen: MachineSeen) -> Finding:

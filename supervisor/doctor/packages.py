@@ -12,7 +12,7 @@ from pathlib import Path
 from contract.config import RunConfig
 from contract.installation import _release, install_command, operators_directory
 from contract.messages import Message
-from supervisor.doctor.finding import Finding, State, ok, skipped
+from supervisor.doctor.finding import Finding, State, ok, skipped, warning
 
 _TRAINING = ("torch", "deepspeed", "transformers")
 _NCCL = re.compile(r"nvidia-nccl-cu\d+\Z")
@@ -91,12 +91,11 @@ def _package(name: str, seen: PackagesSeen, *, foreign: bool) -> Finding:
     if not version:
         if foreign:
             return skipped(f"packages.{name}", Message("doctor.package_not_needed"))
-        return Finding(
-            id=f"packages.{name}",
-            state=State.WARN,
-            what=Message("doctor.package_missing", prefix=seen.python),
-            why=Message("doctor.package_missing_why"),
-            fix=Message("doctor.package_missing_fix", command=install_command("train")),
+        return warning(
+            f"packages.{name}",
+            Message("doctor.package_missing", prefix=seen.python),
+            "doctor.package_missing",
+            command=install_command("train"),
         )
     if least and _release(version) < _release(least):
         return Finding(

@@ -4,7 +4,7 @@ import re
 import shutil
 import subprocess
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from contract._executors import executor_of
 from contract.config import RunConfig
@@ -12,7 +12,7 @@ from contract.messages import Message
 from slurm.limits.site import parse_config, read_site
 from slurm.scheduler.timeouts import Patience
 from supervisor.doctor.container import judge_unpacking
-from supervisor.doctor.finding import Finding, State, ok, skipped
+from supervisor.doctor.finding import Finding, State, failure, ok, skipped, warning
 from supervisor.doctor.slurm_limits import judge_limits
 from supervisor.doctor.slurm_memory import judge_default_memory
 from supervisor.doctor.slurm_preemption import judge_preemption
@@ -67,30 +67,16 @@ def judge_slurm(seen: SlurmSeen, config: RunConfig | None) -> list[Finding]:
     if len(seen.missing) == len(_CLIENTS) and not needed:
         return [skipped("slurm.clients", Message("doctor.no_slurm"))]
     if seen.missing:
-        return [
-            Finding(
-                id="slurm.clients",
-                state=State.FAIL,
-                what=Message("doctor.clients_missing", names=", ".join(seen.missing)),
-                why=Message("doctor.clients_why"),
-                fix=Message("doctor.clients_fix"),
-            )
-        ]
+        what = Message("doctor.clients_missing", names=", ".join(seen.missing))
+        return [failure("slurm.clients", what, "doctor.clients")]
     found = [
         ok("slurm.clients", Message("doctor.clients_ok")),
         *([_version(seen.version)] if seen.version else []),
     ]
     if seen.config is None:
-        return [
-            *found,
-            Finding(
-                id="slurm.controller",
-                state=State.FAIL if needed else State.WARN,
-                what=Message("doctor.controller_down", error=seen.problem),
-                why=Message("doctor.controller_why"),
-                fix=Message("doctor.controller_fix"),
-            ),
-        ]
+        what = Message("doctor.controller_down", error=seen.problem)
+        down = warning("slurm.controller", what, "doctor.controller")
+        return [*found, replace(down, state=State.FAIL) if needed else down]
     found.append(
         ok("slurm.controller", Message("doctor.controller_ok", cluster=seen.config.get("ClusterName", "?")))
     )
@@ -107,13 +93,7 @@ def _version(text: str) -> Finding:
     numbers = re.search(r"(\d+)\.(\d+)", text)
     if numbers is None or (int(numbers[1]), int(numbers[2])) >= _OLDEST:
         return ok("slurm.version", text)
-    return Finding(
-        id="slurm.version",
-        state=State.WARN,
-        what=text,
-        why=Message("doctor.slurm_old_why"),
-        fix=Message("doctor.slurm_old_fix"),
-    )
+    return warning("slurm.version", text, "doctor.slurm_old")
 
 
 def _ask(*command: str) -> tuple[str, str]:

@@ -2,35 +2,18 @@
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 
 from contract.config import RunConfig
 from contract.messages import Message
-from supervisor.doctor.finding import Finding, State, ok
+from supervisor.doctor.finding import Finding, State, checked, ok
 
 _DEFAULT_QUEUE_S = 15.0
 _DEFAULT_WARNING_S = 300
 
 
-@dataclass(frozen=True, kw_only=True)
-class _Row:
-    """`what` the setting is, "" when it is not known; `why` that hurts, "" when it does not; what to do then."""
-
-    id: str
-    what: str
-    why: str
-    fix: str
-
-
 def judge_settings(values: Mapping[str, str], config: RunConfig | None) -> list[Finding]:
-    """What `scontrol show config` says (by name), for this recipe."""
-    return [
-        Finding(id=row.id, state=State.WARN, what=row.what, why=row.why, fix=row.fix)
-        if row.why
-        else ok(row.id, row.what)
-        for row in _rows(_Values(values), config)
-        if row.what
-    ]
+    """What `scontrol show config` says (by name), for this recipe. A setting that is not known is left out."""
+    return [finding for finding in _findings(_Values(values), config) if finding.what]
 
 
 class _Values:
@@ -68,79 +51,51 @@ class _Values:
         return "" if kind.endswith("/none") else kind
 
 
-def _rows(slurm: _Values, config: RunConfig | None) -> Iterator[_Row]:
+def _findings(slurm: _Values, config: RunConfig | None) -> Iterator[Finding]:
     forced = "ForceRequeueOnFail" in slurm.text("PrologFlags")
-    yield _Row(
-        id="slurm.requeue",
-        what=Message("doctor.forced_requeue")
-        if forced
-        else Message("doctor.requeue_ok", value=slurm.text("JobRequeue") or "?"),
-        why=Message("doctor.requeue_why") if forced else "",
-        fix=Message("doctor.requeue_fix"),
-    )
-    yield _Row(
-        id="slurm.kill-wait",
-        what=slurm.said("KillWait"),
-        why=Message("doctor.kill_wait_why") if slurm.below("KillWait", 30) else "",
-        fix=Message("doctor.kill_wait_fix"),
-    )
+    requeue = Message("doctor.requeue_ok", value=slurm.text("JobRequeue") or "?")
+    requeue = Message("doctor.forced_requeue") if forced else requeue
+    yield checked("slurm.requeue", requeue, "doctor.requeue", warn=forced)
+    short = slurm.below("KillWait", 30)
+    yield checked("slurm.kill-wait", slurm.said("KillWait"), "doctor.kill_wait", warn=short)
     yield _min_job_age(slurm, config)
-    yield _Row(
-        id="slurm.slurmd-timeout",
-        what=slurm.said("SlurmdTimeout"),
-        why=Message("doctor.slurmd_timeout_off_why")
-        if slurm.seconds("SlurmdTimeout") == 0
-        else Message("doctor.slurmd_timeout_short_why")
-        if slurm.below("SlurmdTimeout", 60)
-        else Message("doctor.slurmd_timeout_long_why")
-        if slurm.above("SlurmdTimeout", 600)
-        else "",
-        fix=Message("doctor.slurmd_timeout_fix"),
-    )
-    yield _Row(
-        id="slurm.message-timeout",
-        what=slurm.said("MessageTimeout"),
-        why=Message("doctor.message_timeout_why") if slurm.above("MessageTimeout", 60) else "",
-        fix=Message("doctor.message_timeout_fix"),
-    )
+    yield _slurmd_timeout(slurm)
+    long = slurm.above("MessageTimeout", 60)
+    yield checked("slurm.message-timeout", slurm.said("MessageTimeout"), "doctor.message_timeout", warn=long)
     warning_s = config.job.signal_before_limit_s if config else _DEFAULT_WARNING_S
-    yield _Row(
-        id="slurm.time-limit-signal",
-        what=Message("doctor.limit_signal", seconds=warning_s),
-        why=Message("doctor.limit_signal_why") if warning_s < 120 else "",
-        fix=Message("doctor.limit_signal_fix"),
-    )
-    tracking = slurm.text("ProctrackType")
-    yield _Row(
-        id="slurm.proctrack",
-        what=f"ProctrackType={tracking}" if tracking else "",
-        why="" if tracking.endswith("/cgroup") else Message("doctor.proctrack_why"),
-        fix=Message("doctor.proctrack_fix"),
-    )
-    yield _Row(
-        id="slurm.unkillable",
-        what=slurm.said("UnkillableStepTimeout"),
-        why=Message("doctor.unkillable_why") if slurm.below("UnkillableStepTimeout", 60) else "",
-        fix=Message("doctor.unkillable_fix"),
-    )
-    yield _Row(
-        id="slurm.accounting",
-        what=slurm.accounting or Message("doctor.no_accounting"),
-        why="" if slurm.accounting else Message("doctor.accounting_why"),
-        fix=Message("doctor.accounting_fix"),
-    )
+    signal = Message("doctor.limit_signal", seconds=warning_s)
+    yield checked("slurm.time-limit-signal", signal, "doctor.limit_signal", warn=warning_s < 120)
+    if tracking := slurm.text("ProctrackType"):
+        loose = not tracking.endswith("/cgroup")
+        yield checked("slurm.proctrack", f"ProctrackType={tracking}", "doctor.proctrack", warn=loose)
+    short = slurm.below("UnkillableStepTimeout", 60)
+    yield checked("slurm.unkillable", slurm.said("UnkillableStepTimeout"), "doctor.unkillable", warn=short)
+    accounting = slurm.accounting or Message("doctor.no_accounting")
+    yield checked("slurm.accounting", accounting, "doctor.accounting", warn=not slurm.accounting)
 
 
-def _min_job_age(slurm: _Values, config: RunConfig | None) -> _Row:
+def _slurmd_timeout(slurm: _Values) -> Finding:
+    id_, what = "slurm.slurmd-timeout", slurm.said("SlurmdTimeout")
+    if slurm.seconds("SlurmdTimeout") == 0:
+        why = Message("doctor.slurmd_timeout_off_why")
+    elif slurm.below("SlurmdTimeout", 60):
+        why = Message("doctor.slurmd_timeout_short_why")
+    elif slurm.above("SlurmdTimeout", 600):
+        why = Message("doctor.slurmd_timeout_long_why")
+    else:
+        return ok(id_, what)
+    return Finding(id=id_, state=State.WARN, what=what, why=why, fix=Message("doctor.slurmd_timeout_fix"))
+
+
+def _min_job_age(slurm: _Values, config: RunConfig | None) -> Finding:
     queue_s = config.supervisor.queue_s if config else _DEFAULT_QUEUE_S
     least = max(60.0, 4 * queue_s)
-    soon = slurm.seconds("MinJobAge") != 0 and slurm.below("MinJobAge", least)
-    said = slurm.said("MinJobAge")
-    return _Row(
+    if slurm.seconds("MinJobAge") == 0 or not slurm.below("MinJobAge", least):
+        return ok("slurm.min-job-age", slurm.said("MinJobAge"))
+    return Finding(
         id="slurm.min-job-age",
-        what=Message("doctor.job_age", setting=said, seconds=queue_s) if soon else said,
-        why=Message("doctor.job_age_why" if slurm.accounting else "doctor.job_age_no_accounting_why")
-        if soon
-        else "",
+        state=State.WARN,
+        what=Message("doctor.job_age", setting=slurm.said("MinJobAge"), seconds=queue_s),
+        why=Message("doctor.job_age_why" if slurm.accounting else "doctor.job_age_no_accounting_why"),
         fix=Message("doctor.job_age_fix", minimum=least),
     )

@@ -12,7 +12,7 @@ from pathlib import Path
 from contract.files import FileLock, create_file, lock_is_held, replace_file
 from contract.messages import Message
 from supervisor.adapters.lag import Mount, is_network_kind, mount_of
-from supervisor.doctor.finding import Finding, State, ok
+from supervisor.doctor.finding import Finding, State, checked, failure, ok, warning
 
 _TRIES = 5
 _SLOW_S = 0.25
@@ -70,13 +70,7 @@ def judge_storage(seen: StorageSeen) -> list[Finding]:
     if seen.problem:
         return [
             _place(seen),
-            Finding(
-                id="storage.write",
-                state=State.FAIL,
-                what=f"{seen.root}: {seen.problem}",
-                why=Message("doctor.unwritable_why"),
-                fix=Message("doctor.unwritable_fix"),
-            ),
+            failure("storage.write", f"{seen.root}: {seen.problem}", "doctor.unwritable"),
         ]
     return [
         _place(seen),
@@ -92,40 +86,22 @@ def judge_storage(seen: StorageSeen) -> list[Finding]:
 def _place(seen: StorageSeen) -> Finding:
     kind = seen.mount.kind or Message("doctor.unknown_file_system")
     root = seen.root if seen.exists else Message("doctor.root_not_created", root=seen.root)
-    if not is_network_kind(seen.mount.kind):
-        return Finding(
-            id="storage.kind",
-            state=State.OK,
-            what=Message("doctor.local_storage", root=root, kind=kind),
-            why=Message("doctor.local_storage_why"),
-        )
-    nfs = seen.mount.kind.startswith("nfs")
-    return Finding(
-        id="storage.kind",
-        state=State.OK,
-        what=Message("doctor.shared_storage", root=root, kind=kind),
-        why=Message("doctor.nfs_why") if nfs else "",
-    )
+    if is_network_kind(seen.mount.kind):
+        what = Message("doctor.shared_storage", root=root, kind=kind)
+        why = Message("doctor.nfs_why") if seen.mount.kind.startswith("nfs") else ""
+    else:
+        what, why = Message("doctor.local_storage", root=root, kind=kind), Message("doctor.local_storage_why")
+    return Finding(id="storage.kind", state=State.OK, what=what, why=why)
 
 
 def _locking(seen: StorageSeen) -> Finding:
     options = set(seen.mount.options)
     local = sorted(options & {"localflock", "noflock", "nolock", "local_lock=all", "local_lock=flock"})
     if not seen.locks:
-        return Finding(
-            id="storage.lock",
-            state=State.FAIL,
-            what=Message("doctor.locks_broken"),
-            why=Message("doctor.locks_broken_why"),
-            fix=Message("doctor.locks_broken_fix"),
-        )
+        return failure("storage.lock", Message("doctor.locks_broken"), "doctor.locks_broken")
     if local:
-        return Finding(
-            id="storage.lock",
-            state=State.WARN,
-            what=Message("doctor.locks_local", options=", ".join(local)),
-            why=Message("doctor.locks_local_why"),
-            fix=Message("doctor.locks_local_fix"),
+        return warning(
+            "storage.lock", Message("doctor.locks_local", options=", ".join(local)), "doctor.locks_local"
         )
     return ok("storage.lock", Message("doctor.locks_ok"))
 
@@ -133,38 +109,18 @@ def _locking(seen: StorageSeen) -> Finding:
 def _linking(seen: StorageSeen) -> Finding:
     if seen.links:
         return ok("storage.create", Message("doctor.create_ok"))
-    return Finding(
-        id="storage.create",
-        state=State.FAIL,
-        what=Message("doctor.create_broken"),
-        why=Message("doctor.create_why"),
-        fix=Message("doctor.create_fix"),
-    )
+    return failure("storage.create", Message("doctor.create_broken"), "doctor.create")
 
 
 def _latency(id_: str, what: str, seconds: float) -> Finding:
     text = Message("doctor.latency", operation=what, ms=seconds * 1000, count=_TRIES)
-    if seconds <= _SLOW_S:
-        return ok(id_, text)
-    return Finding(
-        id=id_,
-        state=State.WARN,
-        what=text,
-        why=Message("doctor.latency_why"),
-        fix=Message("doctor.latency_fix"),
-    )
+    return checked(id_, text, "doctor.latency", warn=seconds > _SLOW_S)
 
 
 def _clocks(seconds: float) -> Finding:
     if abs(seconds) <= _CLOCK_S:
         return ok("storage.clock", Message("doctor.clock_skew", seconds=round(seconds, 1) + 0.0))
-    return Finding(
-        id="storage.clock",
-        state=State.WARN,
-        what=Message("doctor.clock_skew", seconds=seconds),
-        why=Message("doctor.clock_skew_why"),
-        fix=Message("doctor.clock_skew_fix"),
-    )
+    return warning("storage.clock", Message("doctor.clock_skew", seconds=seconds), "doctor.clock_skew")
 
 
 def _room(seen: StorageSeen) -> Finding:
@@ -172,13 +128,10 @@ def _room(seen: StorageSeen) -> Finding:
     few = seen.inodes > 0 and seen.free_inodes < 10_000
     if seen.free >= _LITTLE and not few:
         return ok("storage.space", text)
-    return Finding(
-        id="storage.space",
-        state=State.FAIL if seen.free < _TOO_LITTLE else State.WARN,
-        what=Message("doctor.few_inodes", space=text, count=seen.free_inodes) if few else text,
-        why=Message("doctor.space_why"),
-        fix=Message("doctor.space_fix"),
-    )
+    what = Message("doctor.few_inodes", space=text, count=seen.free_inodes) if few else text
+    if seen.free < _TOO_LITTLE:
+        return failure("storage.space", what, "doctor.space")
+    return warning("storage.space", what, "doctor.space")
 
 
 @contextlib.contextmanager

@@ -16,7 +16,7 @@ from pathlib import Path
 from contract._nfs import open_shared
 from contract.files import read_bytes
 from contract.messages import Message
-from supervisor.doctor.finding import Finding, State, ok, skipped
+from supervisor.doctor.finding import Finding, failure, ok, skipped, warning
 
 ID = "storage.lag"
 LIMIT_S = 30.0  # from the first of srun's tasks to the last; below the limit of a probe
@@ -115,18 +115,16 @@ def judge_news(seen: NewsSeen | None) -> Finding:
     if seen is None:
         return skipped(ID, Message("doctor.visibility_skipped"))
     if seen.silent:
-        return Finding(
-            id=ID,
-            state=State.FAIL,
-            what=Message(
+        return failure(
+            ID,
+            Message(
                 "doctor.writes_invisible",
                 nodes=seen.nodes,
                 count=len(seen.silent),
                 seconds=LIMIT_S,
                 ids=", ".join(map(str, seen.silent)),
             ),
-            why=Message("doctor.writes_invisible_why"),
-            fix=Message("doctor.writes_invisible_fix"),
+            "doctor.writes_invisible",
         )
     worst = max(seen.taken_s, default=LIMIT_S)
     text = Message("doctor.visibility", nodes=seen.nodes, seconds=worst, count=len(seen.taken_s))
@@ -134,13 +132,7 @@ def judge_news(seen: NewsSeen | None) -> Finding:
         text = Message("doctor.visibility_timeout", nodes=seen.nodes, seconds=LIMIT_S)
     elif worst < _LATE_S:
         return ok(ID, text)
-    return Finding(
-        id=ID,
-        state=State.WARN,
-        what=text,
-        why=Message("doctor.visibility_why"),
-        fix=Message("doctor.visibility_fix"),
-    )
+    return warning(ID, text, "doctor.visibility")
 
 
 def _write(path: Path, data: bytes) -> None:

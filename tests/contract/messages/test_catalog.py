@@ -26,7 +26,17 @@ def nodes():
     tops = ("ciuic_hook", "contract", "slurm", "supervisor", "trainer", "tools")
     paths = [*ROOT.glob("*.py"), *(path for top in tops for path in (ROOT / top).rglob("*.py"))]
     trees = {str(path.relative_to(ROOT)): ast.parse(path.read_bytes()) for path in paths}
-    return [(path, node) for path, tree in trees.items() for node in ast.walk(tree)]
+    found = [(path, node) for path, tree in trees.items() for node in ast.walk(tree)]
+    return found + [(path, implied) for path, node in found for implied in advice_nodes(path, node)]
+
+
+def advice_nodes(path, node):
+    """The calls of `Message` for which a warning or a failure of the doctor stands."""
+    if path.startswith("supervisor/doctor/") and called(node) in {"warning", "failure", "checked"}:
+        for topic in literals(node.args[2]):
+            for part, keywords in (("why", []), ("fix", node.keywords)):
+                call = ast.Call(ast.Name("Message"), [ast.Constant(f"{topic}_{part}")], keywords)
+                yield from ast.walk(ast.copy_location(call, node))
 
 
 def fields(*templates):
