@@ -1,29 +1,86 @@
 """metrics/aNNNN-gNNNN.jsonl: one line a step. For a step that two generations have, the later one counts."""
 
 import json
-from collections.abc import Mapping
+import math
+import os
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
+from contract._nfs import open_shared
 from contract.checkpoints.manifest import in_lineage, read_resumes
 from contract.layout import RunDir, parse_metrics_name
+
+Row = dict[str, Any]
+Writer = tuple[int, int]  # attempt, generation
+_BLOCK = 64 << 10  # read and parsed at once: for so short a time no other thread is held up
+
+
+def metrics_files(run: RunDir) -> list[tuple[Writer, Path]]:
+    """Oldest first."""
+    found = run.metrics.glob("*.jsonl")
+    return sorted((writer, path) for path in found if (writer := parse_metrics_name(path.name)))
+
+
+class RowReader:
+    """Follows one file. One that has become shorter is another one: `replaced` is called, and it is read anew."""
+
+    def __init__(self, path: Path, replaced: Callable[[], None] = lambda: None) -> None:
+        self._path, self._replaced = path, replaced
+        self._offset = 0
+        self.rest = b""  # a line that has no end yet
+        self.taken = self.behind = 0  # bytes that the last call has read, and left unread
+
+    def blocks(self, *, most: float = math.inf, tail: int | None = None) -> Iterator[list[Row]]:
+        """The rows of the new lines, many at a time: from about `most` bytes, or only from the last `tail` bytes."""
+        with open(self._path, "rb", opener=open_shared) as file:
+            size = file.seek(0, os.SEEK_END)
+            if size < self._offset:
+                self._offset, self.rest = 0, b""
+                self._replaced()
+            if tail is not None and size - self._offset > tail:
+                self._offset, self.rest = size - tail, b""
+            start = file.seek(self._offset)
+            while self._offset - start < most and (block := file.read(_BLOCK)):
+                self._offset += len(block)
+                *lines, self.rest = (self.rest + block).split(b"\n")
+                yield _parsed(lines)
+        self.taken, self.behind = self._offset - start, max(0, size - self._offset)
+
+
+def read_blocks(path: Path, tail: int | None = None) -> Iterator[list[Row]]:
+    """The rows of a file that is read once, so that its last line needs no end."""
+    reader = RowReader(path)
+    yield from reader.blocks(tail=tail)
+    yield _parsed([reader.rest])
+
+
+def read_rows(path: Path, tail: int | None = None) -> Iterator[Row]:
+    return (row for rows in read_blocks(path, tail) for row in rows)
 
 
 def merged(run: RunDir) -> dict[int, Mapping[str, Any]]:
     """Step → its row, over all generations of the lineage, in order of steps."""
     resumes = read_resumes(run)
-    rows: dict[int, Mapping[str, Any]] = {}
-    writers = sorted(
-        (writer, path) for path in run.metrics.glob("*.jsonl") if (writer := parse_metrics_name(path.name))
-    )
-    for writer, path in writers:
-        for line in path.read_bytes().split(b"\n"):
-            row = row_of(line)
-            if row is not None and in_lineage(row["step"], writer, resumes):
-                rows[row["step"]] = row
+    rows = {
+        row["step"]: row
+        for writer, path in metrics_files(run)
+        for row in read_rows(path)
+        if in_lineage(row["step"], writer, resumes)
+    }
     return dict(sorted(rows.items()))
 
 
-def row_of(line: bytes) -> dict[str, Any] | None:
+def _parsed(lines: list[bytes]) -> list[Row]:
+    """All lines in one call of the parser, which is several times as fast; one by one if that fails."""
+    try:
+        values = json.loads(b"[" + b",".join(filter(None, lines)) + b"]")
+    except ValueError:
+        values = map(row_of, lines)
+    return [row for row in values if row.__class__ is dict and row.get("step").__class__ is int]
+
+
+def row_of(line: bytes) -> Row | None:
     """The row in this line; None for a torn one (killed in mid-write)."""
     try:
         row = json.loads(line)

@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from contract.layout import RunDir, parse_metrics_name
-from contract.protocol.metrics import row_of
+from contract.layout import RunDir
+from contract.protocol.metrics import metrics_files, read_rows
 
 _TAIL = 64 << 10  # bytes of the newest file
 _BARS = "▁▂▃▄▅▆▇█"
@@ -26,14 +26,8 @@ class Trend:
 
 def read_trend(run: RunDir) -> Trend | None:
     """None while there are no metrics. Costs one read of the end of one file."""
-    found = sorted(
-        (writer, path) for path in run.metrics.glob("*.jsonl") if (writer := parse_metrics_name(path.name))
-    )
-    for _, path in reversed(found):
-        with path.open("rb") as file:
-            file.seek(max(0, file.seek(0, 2) - _TAIL))
-            rows = [row for line in file.read().split(b"\n") if (row := row_of(line)) is not None]
-        if rows:
+    for _, path in reversed(metrics_files(run)):
+        if rows := list(read_rows(path, _TAIL)):
             newest = [row for row in rows if "loss" in row][-1:]
             return Trend(
                 first=rows[0]["step"],

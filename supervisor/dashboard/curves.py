@@ -6,36 +6,32 @@ read again: what lies beyond the resume was done again.
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from pathlib import Path
 
 from contract.journaling.history import History
-from contract.layout import RunDir, parse_metrics_name
-from supervisor.report.curves import Curves, parsed, resume_steps, width_of
+from contract.layout import RunDir
+from contract.protocol.metrics import Row, RowReader, Writer, metrics_files
+from supervisor.report.curves import Curves, resume_steps, width_of
 
-_BLOCK = 64 << 10  # read and parsed at once: for so short a time nobody else in this process is held up
 _GROWS = 2  # newest files that may still grow
 _AT_ONCE = 8 << 20  # bytes in one look
 
-Writer = tuple[int, int]
 
-
-@dataclass(kw_only=True)
 class _File:
     """One generation's metrics, as far as they were read. `limit`: the steps beyond it were done again."""
 
-    path: Path
-    limit: float
-    unread: bool = True
-    offset: int = 0
-    rest: bytes = b""
-    last: int = 0
-    curves: Curves = field(default_factory=lambda: Curves(width=1))
+    def __init__(self, path: Path, limit: float) -> None:
+        self.reader = RowReader(path, self._forget)
+        self.limit = limit
+        self.unread = True
+        self.last, self.curves = 0, Curves(width=1)
 
-    def take(self, lines: list[bytes]) -> None:
-        rows = parsed(lines)
+    def _forget(self) -> None:
+        self.last, self.curves = 0, Curves(width=self.curves.width)
+
+    def take(self, rows: list[Row]) -> None:
         if rows:
-            self.last = max(self.last, rows[-1]["step"])
+            self.last = max(self.last, *(row["step"] for row in rows))
             self.widen(width_of(self.last))
             self.curves.add(rows, self.limit)
 
@@ -77,31 +73,19 @@ class GrowingCurves:
 
     def _find(self, resumes: Mapping[Writer, int]) -> None:
         """New files, and old ones of which less counts now."""
-        for path in self._run.metrics.glob("*.jsonl"):
-            writer = parse_metrics_name(path.name)
-            if writer is None:
-                continue
+        for writer, path in metrics_files(self._run):
             limit = min((step for later, step in resumes.items() if later > writer), default=math.inf)
             known = self._files.get(writer)
             if known is None or limit < min(known.limit, known.last):
-                self._files[writer] = _File(path=path, limit=limit)
+                self._files[writer] = _File(path, limit)
             else:
                 known.limit = limit
 
     def _read(self, file: _File, most: int) -> int:
         """Bytes that were read, at most about `most`."""
-        done = 0
-        with file.path.open("rb") as source:
-            size = source.seek(0, 2)
-            if size < file.offset:  # another file stands there
-                file.offset, file.rest, file.last, file.curves = 0, b"", 0, Curves(width=file.curves.width)
-            source.seek(file.offset)
-            while done < most and (block := source.read(_BLOCK)):
-                done += len(block)
-                *lines, file.rest = (file.rest + block).split(b"\n")
-                file.take(lines)
-                self._breathe()
-        file.offset += done
-        file.unread = size > file.offset
-        self.behind += max(0, size - file.offset)
-        return done
+        for rows in file.reader.blocks(most=most):
+            file.take(rows)
+            self._breathe()
+        file.unread = file.reader.behind > 0
+        self.behind += file.reader.behind
+        return file.reader.taken

@@ -3,20 +3,18 @@
 Buckets are powers of two of steps, so that one more step moves no other point.
 """
 
-import json
 import math
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
-from typing import Any
+from operator import itemgetter
 
 from contract.checkpoints.manifest import read_resumes
 from contract.journaling.history import History
-from contract.layout import RunDir, parse_metrics_name
+from contract.layout import RunDir
 from contract.messages import restore_codes
-from contract.protocol.metrics import row_of
+from contract.protocol.metrics import Row, metrics_files, read_blocks, read_rows, row_of
 from contract.schedule import INNER
 
 QUANTITIES = (
@@ -34,11 +32,9 @@ QUANTITIES = (
     "gpu_memory",
 )
 _BUCKETS = 1024
-_BLOCK = 1 << 20  # bytes read at once
 _TAIL = 1 << 16
 _CHANGES = 200
 _NUMBERS = (float, int)
-_Row = dict[str, Any]
 
 
 @dataclass(kw_only=True)
@@ -79,8 +75,9 @@ class Curves:
     dropped: int = 0
     done_again_by: Counter[tuple[int, int]] = field(default_factory=Counter)
 
-    def add(self, rows: list[_Row], limit: float) -> None:
-        """Rows of one generation in order of steps; those beyond `limit` were done again later."""
+    def add(self, rows: list[Row], limit: float) -> None:
+        """Rows of one generation, which are sorted in place; those beyond `limit` were done again later."""
+        rows.sort(key=itemgetter("step"))
         steps = [row["step"] for row in rows]
         kept = bisect_right(steps, limit)
         self.rows += _steps_in(rows[:kept])
@@ -103,7 +100,7 @@ class Curves:
         self.rows, self.undone_rows = self.rows + other.rows, self.undone_rows + other.undone_rows
         self.reached, self.dropped = max(self.reached, other.reached), self.dropped + other.dropped
 
-    def _take(self, key: int, part: list[_Row]) -> None:
+    def _take(self, key: int, part: list[Row]) -> None:
         for name in QUANTITIES:
             _widen(self.points[name], key, _values(part, name))
         lost = sum("loss" in row for row in part) - len(_values(part, "loss"))
@@ -116,7 +113,7 @@ class Curves:
         del self.changes[:-_CHANGES]
 
 
-def _steps_in(rows: list[_Row]) -> int:
+def _steps_in(rows: list[Row]) -> int:
     """A row is one step, but for the samples of a custom script."""
     if not rows or "steps" not in rows[0]:
         return len(rows)
@@ -131,8 +128,8 @@ def resume_steps(run: RunDir, history: History) -> dict[tuple[int, int], int]:
         for generation in attempt.generations
         if generation.resume_step is not None
     }
-    for path in run.metrics.glob("*.jsonl"):
-        if (writer := parse_metrics_name(path.name)) and writer not in found:
+    for writer, path in metrics_files(run):
+        if writer not in found:
             with path.open("rb") as file:
                 first = row_of(file.readline(_TAIL))
             if first is not None and "steps" in first:
@@ -145,23 +142,21 @@ def read_curves(run: RunDir, history: History | None = None) -> Curves:
 
     `history`: of a custom script, whose resumes are not recorded beside its checkpoints.
     """
-    found = sorted(
-        (writer, path) for path in run.metrics.glob("*.jsonl") if (writer := parse_metrics_name(path.name))
-    )
+    found = metrics_files(run)
     resumes = {**(resume_steps(run, history) if history else {}), **read_resumes(run)}
-    last = max((_last_step(path) for _, path in found), default=0)
+    last = max((row["step"] for _, path in found for row in read_rows(path, _TAIL)), default=0)
     curves = Curves(width=width_of(last))
     for writer, path in found:
         later = {other: step for other, step in sorted(resumes.items()) if other > writer}
         limit = min(later.values(), default=math.inf)
-        for rows in _rows(path):
+        for rows in read_blocks(path):
             curves.add(rows, limit)
             curves.done_again_by.update(_undone_by(rows, limit, later))
     return curves
 
 
 def _undone_by(
-    rows: list[_Row], limit: float, later: Mapping[tuple[int, int], int]
+    rows: list[Row], limit: float, later: Mapping[tuple[int, int], int]
 ) -> Iterator[tuple[int, int]]:
     """Of each row beyond `limit`, the first resume from before it."""
     for row in reversed(rows):
@@ -179,7 +174,7 @@ def width_of(last: int) -> int:
     return width
 
 
-def _buckets(rows: list[_Row], steps: list[int], width: int) -> Iterator[tuple[int, list[_Row]]]:
+def _buckets(rows: list[Row], steps: list[int], width: int) -> Iterator[tuple[int, list[Row]]]:
     begin = 0
     while begin < len(rows):
         key = steps[begin] // width
@@ -188,7 +183,7 @@ def _buckets(rows: list[_Row], steps: list[int], width: int) -> Iterator[tuple[i
         begin = end
 
 
-def _values(rows: list[_Row], name: str) -> list[float]:
+def _values(rows: list[Row], name: str) -> list[float]:
     return [value for row in rows if (value := row.get(name)).__class__ in _NUMBERS and math.isfinite(value)]
 
 
@@ -210,32 +205,3 @@ def _join(points: dict[int, Point], more: dict[int, Point], narrower: int) -> No
             continue
         mine.low, mine.high = min(mine.low, other.low), max(mine.high, other.high)
         mine.total, mine.count = mine.total + other.total, mine.count + other.count
-
-
-def _rows(path: Path) -> Iterator[list[_Row]]:
-    """The file's rows, many at a time; a torn line is left out."""
-    rest = b""
-    with path.open("rb") as file:
-        while block := file.read(_BLOCK):
-            *lines, rest = (rest + block).split(b"\n")
-            yield parsed(lines)
-    yield parsed([rest])
-
-
-def parsed(lines: list[bytes]) -> list[_Row]:
-    """All lines in one call of the parser, which is several times as fast; one by one if that fails."""
-    lines = [line for line in lines if line]
-    try:
-        values = json.loads(b"[" + b",".join(lines) + b"]")
-    except ValueError:
-        values = [row_of(line) for line in lines]
-    rows = [row for row in values if row.__class__ is dict and row.get("step").__class__ is int]
-    steps = [row["step"] for row in rows]
-    return rows if steps == sorted(steps) else sorted(rows, key=lambda row: row["step"])
-
-
-def _last_step(path: Path) -> int:
-    with path.open("rb") as file:
-        file.seek(max(0, file.seek(0, 2) - _TAIL))
-        rows = [row for line in file.read().split(b"\n") if (row := row_of(line)) is not None]
-    return max((row["step"] for row in rows), default=0)

@@ -8,6 +8,7 @@ import hashlib
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from ciuic_hook._run_name import unique_name
 from contract import files
 from contract.config.sections.trackers import Trackers
 from contract.layout import RunDir
-from contract.protocol.metrics import merged, row_of
+from contract.protocol.metrics import RowReader, merged
 from trainer.trackers.scalars import scalars
 
 _LOOK_S = 1.0
@@ -37,29 +38,16 @@ class Rows:
 
     def __init__(self, run: RunDir, attempt: int, generation: int, *, resumed_at: int, after: int) -> None:
         self._waiting = [row for step, row in merged(run).items() if after < step <= resumed_at]
-        self._path, self._after = run.metrics_of(attempt, generation), max(after, resumed_at)
-        if after > resumed_at:
-            self._after = after
-        self._offset, self._rest = 0, b""
+        self._reader, self._after = RowReader(run.metrics_of(attempt, generation)), max(after, resumed_at)
 
     def each(self) -> Iterator[Mapping[str, Any]]:
         """One at a time; a row counts as taken when the next one is asked for."""
-        self._read()
+        with suppress(OSError):
+            for rows in self._reader.blocks():
+                self._waiting += [row for row in rows if row["step"] > self._after]
         while self._waiting:
             yield self._waiting[0]
             del self._waiting[0]
-
-    def _read(self) -> None:
-        try:
-            with self._path.open("rb") as file:
-                file.seek(self._offset)
-                data = file.read()
-        except OSError:
-            return
-        self._offset += len(data)
-        *lines, self._rest = (self._rest + data).split(b"\n")
-        rows = (row for line in lines if (row := row_of(line)) is not None)
-        self._waiting += [row for row in rows if row["step"] > self._after]
 
 
 def feed(

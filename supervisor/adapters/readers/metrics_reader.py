@@ -1,11 +1,8 @@
 """Reads a run's metrics incrementally, starting near the end of a long history."""
 
-from pathlib import Path
-
-from contract import _nfs
 from contract.config import RunConfig
-from contract.layout import RunDir, parse_metrics_name
-from contract.protocol.metrics import row_of
+from contract.layout import RunDir
+from contract.protocol.metrics import RowReader, Writer, metrics_files
 from supervisor.core.model.metrics_window import Curve, CurveLook, row_from
 
 _TAIL = 256 << 10  # bytes of one file, some 1,000 steps; what lies before them is not usual any more
@@ -19,18 +16,21 @@ class CurveReader:
         self._run = run
         self._curve = Curve()
         self._at = (0, 0)
-        self._offset = 0
-        self._rest = b""
+        self._reader: RowReader | None = None
         self._seen: CurveLook | None = None
         self._first = True
 
     def look(self, at: tuple[int, int], config: RunConfig) -> CurveLook | None:
-        """What the metrics say when (attempt, generation) is the newest. Generations before it write no more."""
-        grown = self._catch_up() if self._first else False
-        for path, key in self._next_files(at):
-            if key != self._at:
-                self._at, self._offset, self._rest = key, 0, b""
-            grown = self._read(path) or grown
+        """What the metrics say when (attempt, generation) is the newest. Generations before it write no more.
+
+        The first call also reads the newest files that earlier generations left.
+        """
+        writers = [writer for writer, _ in metrics_files(self._run)[-_FILES:]] if self._first else []
+        writers = writers or [self._at]
+        if at > writers[-1]:
+            writers.append(at)
+        grown = sum(self._read(writer) for writer in writers if writer != (0, 0))
+        self._first = False
         if grown:
             self._seen = self._curve.look(
                 slow_s=config.monitor.slow_s,
@@ -39,44 +39,17 @@ class CurveReader:
             )
         return self._seen
 
-    def _catch_up(self) -> bool:
-        """The newest files that earlier generations left, the first time."""
-        found = sorted(
-            (key, path)
-            for path in self._run.metrics.glob("*.jsonl")
-            if (key := parse_metrics_name(path.name))
-        )
-        grown = False
-        for key, path in found[-_FILES:]:
-            self._at, self._offset, self._rest = key, 0, b""
-            grown = self._read(path) or grown
-        self._first = False
-        return grown
-
-    def _next_files(self, at: tuple[int, int]) -> list[tuple[Path, tuple[int, int]]]:
-        """The file where we stand, to its end, and then that of the newest generation."""
-        keys = [self._at] if at <= self._at else [self._at, at]
-        return [(self._run.metrics_of(*key), key) for key in keys if key != (0, 0)]
-
-    def _read(self, path: Path) -> bool:
-        """Add the whole lines that are new. A file that is shorter than before is another one."""
+    def _read(self, writer: Writer) -> int:
+        """Add this generation's new rows, and count them."""
+        if self._reader is None or writer != self._at:
+            self._at, self._reader = writer, RowReader(self._run.metrics_of(*writer))
         try:
-            with open(path, "rb", opener=_nfs.open_shared) as file:
-                size = file.seek(0, 2)
-                if size < self._offset:
-                    self._offset, self._rest = 0, b""
-                if size - self._offset > _TAIL:
-                    self._offset, self._rest = size - _TAIL, b""
-                file.seek(self._offset)
-                data = file.read(size - self._offset)
+            rows = [row for block in self._reader.blocks(tail=_TAIL) for row in block]
         except FileNotFoundError:
-            return False
-        self._offset += len(data)
-        *lines, self._rest = (self._rest + data).split(b"\n")
-        rows = [row for line in lines if (row := row_of(line)) is not None]
+            return 0
         for row in rows:
-            self._curve.add(row_from(row, self._at))
-        return bool(rows)
+            self._curve.add(row_from(row, writer))
+        return len(rows)
 
 
 def least_scale(config: RunConfig) -> float:

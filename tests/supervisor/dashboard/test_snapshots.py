@@ -129,7 +129,7 @@ def test_a_resume_takes_back_steps_that_were_drawn_already(root) -> None:
 
 def test_a_long_past_is_read_a_piece_at_a_time(root, monkeypatch) -> None:
     monkeypatch.setattr("supervisor.dashboard.curves._AT_ONCE", 50_000)
-    monkeypatch.setattr("supervisor.dashboard.curves._BLOCK", 10_000)
+    monkeypatch.setattr("contract.protocol.metrics._BLOCK", 10_000)
     run = long_run(root, steps=3000, faults=6)
     over = fold(JournalReader(run.journal).new())
     breaths = []
