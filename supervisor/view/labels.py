@@ -10,6 +10,7 @@ from typing import Any
 from contract.messages import Message, join, localize, text
 from contract.states import Source, VerdictKind
 from supervisor.core.messages._labels import label
+from supervisor.core.messages.ranks import ranges
 from supervisor.core.model.verdict import HALTED, NOTICES
 
 # Run state → (glyph, style). The style says what the reader should do, not which state it is.
@@ -72,14 +73,8 @@ def state_style(state: str) -> str:
 
 def number_ranges(numbers: Iterable[int], limit: int = 12) -> str:
     """`0-3, 7, 9-12`, with at most `limit` ranges."""
-    runs: list[list[int]] = []
-    for number in sorted(numbers):
-        if runs and number == runs[-1][1] + 1:
-            runs[-1][1] = number
-        else:
-            runs.append([number, number])
-    shown = ", ".join(str(low) if low == high else f"{low}-{high}" for low, high in runs[:limit])
-    return shown + (" …" if len(runs) > limit else "")
+    runs = ranges(numbers)
+    return ", ".join(runs[:limit]) + (" …" if len(runs) > limit else "")
 
 
 def signals_line(sources: Sequence[Source], *, saves: bool) -> str:

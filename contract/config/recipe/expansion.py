@@ -13,7 +13,7 @@ from typing import Any
 
 from contract.errors import located
 from contract.messages import Message
-from contract.secrets import is_path
+from contract.secrets import is_path, is_secret
 from contract.variables import node_specific, referenced, substitute, undefined
 
 _PATHS = frozenset(
@@ -23,10 +23,6 @@ _PATHS = frozenset(
     }
 )  # fmt: skip
 _NAMES = frozenset({"run.name", "job.partition", "job.account", "job.qos"})
-_CREDENTIAL = re.compile(
-    r"(?:^|_)(?:\w*TOKEN|(?:API|ACCESS)?KEY|SECRET|\w*PASSWORD|PASSWD|PASS|AUTH|CREDENTIALS?|WEBHOOK)(?:_|$)",
-    re.IGNORECASE,
-)
 _INTERPRETER = re.compile(r"(?:ba|da|z|k|c|tc|fi|a)?sh|python[\d.]*")
 
 
@@ -122,7 +118,7 @@ class _Expander:
         value = os.environ[name]
         if name in self.secrets or re.search(r"://[^/]*@", value):
             return True
-        return bool(_CREDENTIAL.search(name)) and not is_path(value)
+        return value != "/" and not is_path(value) and is_secret(name, value)  # PWD is also a password's name
 
 
 def _home(text: str) -> str:

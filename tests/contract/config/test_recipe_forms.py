@@ -130,7 +130,7 @@ def test_a_directory_with_a_dollar_in_its_name_is_still_found(read, tmp_path):
     assert read('data.path = "a$UNSET"').data.path == str(tmp_path / "a$UNSET")
 
 
-@pytest.mark.parametrize("name", ["HF_TOKEN", "OPS"])
+@pytest.mark.parametrize("name", ["HF_TOKEN", "OPS", "GH_PAT", "DB_PASSPHRASE"])
 def test_credentials_are_neither_stored_nor_printed(read, monkeypatch, name):
     monkeypatch.setenv(name, "not-for-files")
     recipe = f'alerts.wecom.key_env = "OPS"\njob.environment.A = "${name}"'

@@ -6,7 +6,7 @@ import pytest
 
 from contract.config import RunConfig
 from contract.journaling import _events as ev
-from contract.messages import Message
+from contract.messages import Message, localize
 from contract.protocol.control import Order, OrderKind
 from contract.protocol.evidence import Collective, Frame, NodeEvidence, Thread, WorkerEvidence
 from contract.protocol.requests import Request, RequestKind
@@ -255,7 +255,7 @@ def test_who_is_accused_and_in_which_phase(workers, expected, said) -> None:
     found = accused([kept(*(worker(rank, **changes) for rank, changes in workers.items()))])
     assert found == expected
     event = ev.EvidenceKept(attempt=1, generation=1, path="p", suspects=found.ranks, phase=found.phase)
-    assert (suspicion(event, "en"), suspicion(event, "zh")) == said
+    assert (suspicion(event), localize(suspicion(event), "zh")) == said
     past = history(replace(failure(verdict="hung", suspects=(0, 1)), limits={"phase": "optimizer"}), event)
     assert past.newest.newest.accused == (found.ranks or (0, 1), found.phase or "optimizer")
 
