@@ -6,7 +6,6 @@ standstill of a save; ℓ (`lag`): time after the stall until the save can be re
 """
 
 import math
-from collections.abc import Callable
 from dataclasses import dataclass
 from statistics import NormalDist
 
@@ -49,45 +48,6 @@ def ettr_tiered(mtbf: float, dead: float, disk: Saving, memory: Saving, disk_sha
         return pace * ettr(mtbf, dead, used.interval, used.stall, used.lag)
 
     return disk_share * resuming_from(disk, memory) + (1 - disk_share) * resuming_from(memory, disk)
-
-
-def ettr_exposed(mtbf: float, restart: float, interval: float, stall: float = 0.0) -> float:
-    """The same when failures may also strike a restart of fixed length R: Δ/(M·e^(R/M)·(e^((Δ+w)/M) - 1)).
-
-    J. T. Daly, A higher order estimate of the optimum checkpoint interval, FGCS 22 (2006).
-    """
-    if (restart + interval + stall) / mtbf > _NEVER:
-        return 0.0
-    return interval / (mtbf * math.exp(restart / mtbf) * math.expm1((interval + stall) / mtbf))
-
-
-def ettr_renewal(
-    survival: Callable[[float], float],
-    mtbf: float,
-    dead: float,
-    interval: float,
-    stall: float = 0.0,
-    lag: float = 0.0,
-) -> float:
-    """The same for any distribution of the running time, with survival function S: Δ·Σ S(k(Δ+w)+ℓ)/(E[T]+D)."""
-    saved, count = 0.0, 1
-    while True:
-        term = survival(count * (interval + stall) + lag)
-        saved += term
-        if term < 1e-12:
-            return interval * saved / (mtbf + dead)
-        count += 1
-
-
-def ettr_small(mtbf: float, dead: float, interval: float, stall: float = 0.0) -> float:
-    """For small losses: (1 - (u0+Δ/2)/M)/(1+w/Δ). Kokolis et al., arXiv 2410.21680; u0 is D plus the lag."""
-    return (1 - (dead + interval / 2) / mtbf) / (1 + stall / interval)
-
-
-def daly_interval(mtbf: float, stall: float) -> float:
-    """Daly's series for the same: y·(1+⅓√(w/2M)+(w/2M)/9)-w with y = √(2wM), for w < 2M."""
-    half = stall / (2 * mtbf)
-    return math.sqrt(2 * stall * mtbf) * (1 + math.sqrt(half) / 3 + half / 9) - stall
 
 
 def spares_needed(in_repair: float, certainty: float = 0.99) -> int:

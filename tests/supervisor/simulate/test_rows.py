@@ -1,6 +1,7 @@
 """The validation table: inputs of worked and published examples, and the ratio that must come out (minutes)."""
 
 import math
+from collections.abc import Callable
 
 import pytest
 
@@ -61,6 +62,43 @@ SPARES = [
 ]
 
 
+def ettr_exposed(mtbf: float, restart: float, interval: float, stall: float = 0.0) -> float:
+    """`forms.ettr` when failures may also strike a restart of fixed length R: Δ/(M·e^(R/M)·(e^((Δ+w)/M) - 1)).
+
+    J. T. Daly, A higher order estimate of the optimum checkpoint interval, FGCS 22 (2006).
+    """
+    return interval / (mtbf * math.exp(restart / mtbf) * math.expm1((interval + stall) / mtbf))
+
+
+def ettr_renewal(
+    survival: Callable[[float], float],
+    mtbf: float,
+    dead: float,
+    interval: float,
+    stall: float = 0.0,
+    lag: float = 0.0,
+) -> float:
+    """`forms.ettr` for any distribution of the running time, with survival function S: Δ·Σ S(k(Δ+w)+ℓ)/(E[T]+D)."""
+    saved, count = 0.0, 1
+    while True:
+        term = survival(count * (interval + stall) + lag)
+        saved += term
+        if term < 1e-12:
+            return interval * saved / (mtbf + dead)
+        count += 1
+
+
+def ettr_small(mtbf: float, dead: float, interval: float, stall: float = 0.0) -> float:
+    """For small losses: (1 - (u0+Δ/2)/M)/(1+w/Δ). Kokolis et al., arXiv 2410.21680; u0 is D plus the lag."""
+    return (1 - (dead + interval / 2) / mtbf) / (1 + stall / interval)
+
+
+def daly_interval(mtbf: float, stall: float) -> float:
+    """Daly's series for the best interval: y·(1+⅓√(w/2M)+(w/2M)/9)-w with y = √(2wM), for w < 2M."""
+    half = stall / (2 * mtbf)
+    return math.sqrt(2 * stall * mtbf) * (1 + math.sqrt(half) / 3 + half / 9) - stall
+
+
 def mtbf_min(nodes: int, rate: float) -> float:
     return 24_000 / (nodes * rate) * 60
 
@@ -68,10 +106,10 @@ def mtbf_min(nodes: int, rate: float) -> float:
 @pytest.mark.parametrize("name", WORKED)
 def test_closed_forms_give_the_worked_ratios(name):
     mtbf, dead, interval, stall, lag, small, exact, exposed = WORKED[name]
-    assert forms.ettr_small(mtbf, dead + lag, interval, stall) == pytest.approx(small, abs=1.5e-5)
+    assert ettr_small(mtbf, dead + lag, interval, stall) == pytest.approx(small, abs=1.5e-5)
     assert forms.ettr(mtbf, dead, interval, stall, lag) == pytest.approx(exact, abs=1.5e-5)
     if exposed is not None:
-        assert forms.ettr_exposed(mtbf, dead, interval, stall) == pytest.approx(exposed, abs=1.5e-5)
+        assert ettr_exposed(mtbf, dead, interval, stall) == pytest.approx(exposed, abs=1.5e-5)
 
 
 @pytest.mark.parametrize(
@@ -112,7 +150,7 @@ def test_simulated_worked_example_where_restarts_fail_too(name):
 @pytest.mark.parametrize("shape", cases(SHAPES, default=[*SHAPES][:1]))
 def test_other_failure_laws(shape):
     scale = 474 / math.gamma(1 + 1 / shape)
-    exact = forms.ettr_renewal(lambda t: math.exp(-((t / scale) ** shape)), 474, 20, 60, 2)
+    exact = ettr_renewal(lambda t: math.exp(-((t / scale) ** shape)), 474, 20, 60, 2)
     assert exact == pytest.approx(SHAPES[shape], abs=6e-5)
     assert run(474, 20, 60, 2, shape=shape).ettr == pytest.approx(SHAPES[shape], abs=0.003)
 
@@ -121,14 +159,14 @@ def test_other_failure_laws(shape):
 def test_best_interval(stall, mtbf, young, first, daly, exact):
     assert math.sqrt(2 * stall * mtbf) == pytest.approx(young, abs=0.006)
     assert math.sqrt(2 * stall * mtbf) - stall == pytest.approx(first, abs=0.006)
-    assert forms.daly_interval(mtbf, stall) == pytest.approx(daly, abs=0.002)
+    assert daly_interval(mtbf, stall) == pytest.approx(daly, abs=0.002)
     assert best_interval(mtbf, stall) == pytest.approx(exact, abs=0.002)
 
 
 @pytest.mark.parametrize(("nodes", "rate", "dead", "interval", "stall", "small", "exact"), WHAT_IFS)
 def test_published_what_ifs(nodes, rate, dead, interval, stall, small, exact):
     mtbf = mtbf_min(nodes, rate)
-    assert forms.ettr_small(mtbf, dead, interval, stall) == pytest.approx(small, abs=0.006)
+    assert ettr_small(mtbf, dead, interval, stall) == pytest.approx(small, abs=0.006)
     if exact is not None:
         saves = {"checkpoint_interval": interval * 60, "checkpoint_cost": stall * 60}
         found = asked(nodes=nodes, rate=rate, downtime=dead * 60, **saves)
@@ -139,7 +177,7 @@ def test_published_what_ifs(nodes, rate, dead, interval, stall, small, exact):
 def test_published_what_ifs_at_the_best_interval(rate, stall, ratio):
     mtbf = mtbf_min(1500, rate)
     interval = math.sqrt(2 * stall * mtbf)
-    assert forms.ettr_small(mtbf, 5, interval, stall) == pytest.approx(ratio, abs=0.015)
+    assert ettr_small(mtbf, 5, interval, stall) == pytest.approx(ratio, abs=0.015)
 
 
 @pytest.mark.parametrize(
