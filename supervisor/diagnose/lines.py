@@ -3,7 +3,6 @@
 Launchers put their own prefix before every line; signatures are anchored on messages, so prefixes come off here.
 """
 
-import codecs
 import re
 from dataclasses import dataclass, replace
 
@@ -96,38 +95,6 @@ class Line:
     def quiet(self) -> bool:
         """A remark, by its own level: worth something only in a job that failed."""
         return self.level in {"DEBUG", "INFO", "WARNING"}
-
-
-def as_utf8(block: bytes) -> bytes:
-    """The block without byte order marks, and with its lines in GBK converted. Other bytes stay as they are.
-
-    Several programs write into one log, so each line may have its own encoding.
-    """
-    if block.isascii():
-        return block
-    block = block.replace(codecs.BOM_UTF8, b"")
-    if _is_utf8(block):
-        return block
-    return b"\n".join(line if _is_utf8(line) else _from_gbk(line) for line in block.split(b"\n"))
-
-
-def _is_utf8(data: bytes) -> bool:
-    try:
-        data.decode()
-    except UnicodeDecodeError:
-        return False
-    return True
-
-
-def _from_gbk(line: bytes) -> bytes:
-    """Nearly any bytes decode as GB18030, so most characters must be everyday Chinese, which GB2312 holds."""
-    try:
-        text = line.decode("gb18030")
-    except UnicodeDecodeError:
-        return line
-    wide = len(text) - len(text.encode("ascii", "ignore"))
-    rare = len(text) - len(text.encode("gb2312", "ignore").decode("gb2312"))
-    return text.encode() if 4 * rare < wide else line
 
 
 def clean(raw: bytes) -> str:

@@ -13,7 +13,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, cast
+from typing import IO, Any
 
 from contract.errors import strerror
 from contract.layout import by_number
@@ -57,6 +57,11 @@ _HEAD = 4096
 _UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _TELLING = 64  # bytes; fewer do not tell text from noise
 _IN_TEXT = bytes([0, 8, 9, 10, 11, 12, 13, 27, *range(32, 127), *range(128, 256)])
+_COMPRESSED: dict[bytes, Callable[[IO[bytes]], Any]] = {
+    b"\x1f\x8b": gzip.open,
+    b"BZh": bz2.open,
+    b"\xfd7zXZ": lzma.open,
+}
 _UNPACKED = (OSError, EOFError, zlib.error, lzma.LZMAError, tarfile.TarError, zipfile.BadZipFile)
 
 
@@ -141,17 +146,10 @@ def _opened(name: str, raw: IO[bytes], depth: int = 0) -> Iterator[Source | Prob
     """Look at the first bytes: packed, an archive, or the log itself."""
     stream = raw if isinstance(raw, io.BufferedReader) else io.BufferedReader(_Raw(raw), BLOCK)
     head = stream.peek(8)[:8]
-    unpack: Callable[[IO[bytes]], IO[bytes]] | None = None
-    if head.startswith(b"\x1f\x8b"):
-        unpack = _gzip
-    elif head.startswith(b"BZh"):
-        unpack = bz2.BZ2File
-    elif head.startswith(b"\xfd7zXZ"):
-        unpack = lzma.LZMAFile
-    elif head.startswith(b"\x28\xb5\x2f\xfd"):
+    unpack = next((opener for magic, opener in _COMPRESSED.items() if head.startswith(magic)), None)
+    if head.startswith(b"\x28\xb5\x2f\xfd"):
         yield Problem(name=name, why=ZSTD)
-        return
-    if unpack is not None and depth < 3:
+    elif unpack is not None and depth < 3:
         yield from _opened(name, io.BufferedReader(_Raw(unpack(stream)), BLOCK), depth + 1)
     elif stream.peek(512)[257:262] == b"ustar" and depth < 3:
         yield from _archived(name, stream, depth)
@@ -168,10 +166,6 @@ def _binary(head: bytes) -> bool:
         and len(head) >= _TELLING
         and len(head.translate(None, _IN_TEXT)) > len(head) // 20
     )
-
-
-def _gzip(stream: IO[bytes]) -> IO[bytes]:
-    return cast("IO[bytes]", gzip.GzipFile(fileobj=stream, mode="rb"))
 
 
 def _archived(name: str, stream: IO[bytes], depth: int) -> Iterator[Source | Problem]:

@@ -4,6 +4,7 @@ Reads blocks of whole lines. The gate finds the lines worth a look; only those, 
 are decoded. Bounded in memory: what training has long outlived is forgotten.
 """
 
+import codecs
 import re
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -17,7 +18,7 @@ from supervisor.diagnose.excerpts import above, frames_above, last_lines
 from supervisor.diagnose.exits import entry_of_exit, exit_code, names_signal_of, number_of, who_ended
 from supervisor.diagnose.file_names import Place, place_of
 from supervisor.diagnose.findings import AT_THE_START, Event, FileScan
-from supervisor.diagnose.lines import LONGEST, Line, as_utf8, clean, parse, pieces, said
+from supervisor.diagnose.lines import LONGEST, Line, clean, parse, pieces, said
 from supervisor.diagnose.prefilter import Gate
 from supervisor.diagnose.progress import Progress
 from supervisor.diagnose.raised import goes_on, identify, is_handled, says_more
@@ -116,7 +117,7 @@ class Scanner:
 
     def take(self, block: bytes) -> None:
         """One block of whole lines."""
-        block = as_utf8(block)
+        block = block.replace(codecs.BOM_UTF8, b"")  # each program that writes into a log may add one
         lower = b"\n" + block.lower()
         places = self._gate.places(lower)
         at = counted = steps_to = 0

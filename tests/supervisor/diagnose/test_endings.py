@@ -80,12 +80,12 @@ def test_many_restarts_leave_room_for_the_last_attempt():
 @pytest.mark.parametrize(
     "encode",
     [
-        lambda text: text.encode("gbk"),
+        lambda text: text.encode("utf-16"),
         lambda text: codecs.BOM_UTF8 + text.encode(),
         lambda text: text.replace("\n", "\r").encode(),
         lambda text: text.replace("\n", "\r\n").encode(),
     ],
-    ids=["gbk", "bom", "cr", "crlf"],
+    ids=["utf-16", "bom", "cr", "crlf"],
 )
 def test_other_encodings_and_line_ends_read_as_plain_utf8(tmp_path, encode):
     log = CRASH.format("数据文件格式错误") + "step 1 loss 2\n"
@@ -93,9 +93,10 @@ def test_other_encodings_and_line_ends_read_as_plain_utf8(tmp_path, encode):
     assert read(tmp_path, log)[0]["text"] == "ValueError: 数据文件格式错误"
 
 
-def test_western_accents_are_not_read_as_chinese(tmp_path):
-    facts, _ = read(tmp_path, CRASH.format("données répétées").encode("cp1252"))
-    assert not any("\u4e00" <= letter <= "\u9fff" for letter in facts["text"])
+@pytest.mark.parametrize(("words", "encoding"), [("données répétées", "cp1252"), ("数据文件格式错误", "gbk")])
+def test_no_encoding_is_guessed(tmp_path, words, encoding):
+    facts, _ = read(tmp_path, CRASH.format(words).encode(encoding))
+    assert facts["text"] == "ValueError: " + words.encode(encoding).decode(errors="replace")
 
 
 @pytest.mark.parametrize("log", [CRASH, "login with {}\nsrun: error: n1: task 0: Exited with exit code 3\n"])
