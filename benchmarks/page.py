@@ -33,7 +33,7 @@ from benchmarks.document import put
 from benchmarks.supervisor import Field, Running, one_round
 from supervisor.adapters.leadership import take
 from supervisor.adapters.queues import Queues
-from supervisor.dashboard.auth import Place
+from supervisor.dashboard.auth import Door, Place
 from supervisor.service.daemon import Daemon, Options
 
 ROWS = {
@@ -41,6 +41,7 @@ ROWS = {
     "100 runs, one node × 8 ranks each": (100, 1, ""),
     "one run, 2,048 nodes × 8 ranks": (1, 2048, "r-0"),
 }
+TOKEN = "benchmark-on-loopback"
 CROWD = 200
 STEPS = 20_000
 PACE_S = 1.0  # between two rounds: the daemon's own
@@ -69,10 +70,14 @@ def free_port() -> int:
         return server.getsockname()[1]
 
 
+def cookie(port: int) -> str:
+    return Door(Place(host="", port=port, token=TOKEN)).cookie_for(TOKEN).partition(";")[0]
+
+
 def picture(port: int, run: str) -> tuple[str, int, int]:
     """(version, bytes sent, bytes unpacked) of the whole picture."""
     address = f"http://127.0.0.1:{port}/picture" + (f"?run={run}" if run else "")
-    asked = urllib.request.Request(address, headers={"Accept-Encoding": "gzip"})
+    asked = urllib.request.Request(address, headers={"Accept-Encoding": "gzip", "Cookie": cookie(port)})
     with urllib.request.urlopen(asked, timeout=60) as answer:
         packed = answer.read()
     data = gzip.decompress(packed)
@@ -88,7 +93,7 @@ def view(port: int, run: str, count: int, version: str) -> None:
     asked = f"/events?since={version}" + (f"&run={run}" if run else "")
     for _ in range(count):
         link = socket.create_connection(("127.0.0.1", port), timeout=60)
-        link.sendall(f"GET {asked} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+        link.sendall(f"GET {asked} HTTP/1.1\r\nCookie: {cookie(port)}\r\n\r\n".encode())
         link.setblocking(False)
         chosen.register(link, selectors.EVENT_READ, bytearray())
     chosen.register(sys.stdin, selectors.EVENT_READ, None)
@@ -153,7 +158,7 @@ def measure(runs: int, nodes: int, run: str, ticks: int) -> dict[str, float]:
         field = Field(Path(folder), runs, nodes, 0)
         metrics(field)
         leadership = take(field.root)
-        place = Place(host="127.0.0.1", port=free_port())
+        place = Place(host="127.0.0.1", port=free_port(), token=TOKEN)
         daemon = Daemon(field.root, leadership, Options(page=place), lambda _: None)
         daemon._world = replace(daemon._world, queues=Queues(time.monotonic, slurm=Running()))
         one_round(daemon)
@@ -199,7 +204,7 @@ def first_paint(port: int, run: str) -> float:
         for _ in range(5):
             context = browser.new_context(viewport={"width": 1280, "height": 900})
             view = context.new_page()
-            view.goto(f"http://127.0.0.1:{port}/#/{run}", wait_until="commit")
+            view.goto(f"http://127.0.0.1:{port}/?token={TOKEN}#/{run}", wait_until="commit")
             view.locator(there).first.wait_for()
             view.evaluate("new Promise(done => requestAnimationFrame(() => setTimeout(done)))")
             found.append(view.evaluate("performance.now()") / 1000)

@@ -94,13 +94,13 @@ def _list(directory: Path) -> bool:
     return True
 
 
-def make_directory(path: Path, *, parents: bool = False) -> None:
+def make_directory(path: Path, *, parents: bool = False, mode: int = 0o777) -> None:
     """`Path.mkdir(exist_ok=True)`, which fails if another host has created a name that is cached as missing."""
     try:
-        path.mkdir(parents=parents, exist_ok=True)
+        path.mkdir(mode, parents=parents, exist_ok=True)
     except FileExistsError as error:
         refresh(Path(error.filename).parent)
-        path.mkdir(parents=parents, exist_ok=True)
+        path.mkdir(mode, parents=parents, exist_ok=True)
 
 
 def exists(path: Path) -> bool:

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
-from contract import _nfs, files
+from contract import _nfs, files, privacy
 from contract.config import ConfigError, Problem, RunConfig, digest, dump, hub
 from contract.files import FileLock
 from contract.journaling._events import (
@@ -70,7 +70,7 @@ def create_run(
     problems = submission_problems(config, root) or _fetch_model(config)
     if problems:
         raise ConfigError(config.run.name, problems)
-    _nfs.make_directory(root, parents=True)
+    privacy.make_root(root)
     if problems := storage_problems(root):
         raise ConfigError(config.run.name, problems)
     # What was asked for may be relative, or another place than --root: alerts name files by what stands here.
@@ -79,7 +79,7 @@ def create_run(
     # Whoever looks through the root sees it only when it is whole.
     aside = RunDir(path=root / f".{run_id}.{secrets.token_hex(4)}")
     try:
-        aside.path.mkdir()
+        aside.path.mkdir(privacy.mode_under(root))
         _fill(aside, run_id, config)
         prepare(aside)
         run = RunDir(path=root / run_id)

@@ -91,6 +91,8 @@ def _matching(root: Root, name: str) -> list[RunDir]:
         path = path.parent.resolve() / path.name if RUN_ID.match(path.name) else path.resolve()
         if name and RUN_ID.match(path.name) and RunDir(path=path).config.is_file():
             return [RunDir(path=path)]
+    if private := match_ids(Path(name).name, [run.run_id for run in _folders(root) if _is_private(run)]):
+        raise NoSuchRunError(Message("command.run_private", path=root.path / private[0]))
     if not known:
         raise NoSuchRunError(Message("command.root_empty", name=name, root=root.path))
     close = ", ".join(difflib.get_close_matches(name, known, n=3, cutoff=0.4) or sorted(known)[-3:])
@@ -129,13 +131,17 @@ def _created_at(run: RunDir) -> tuple[str, float]:
 
 
 def runs_under(root: Root) -> list[RunDir]:
-    """Every directory that looks like a run's, by name."""
+    """Every directory that looks like a run's, by name, except the private ones of other users."""
+    return [run for run in _folders(root) if _is_run(run)]
+
+
+def _folders(root: Root) -> list[RunDir]:
     try:
         with os.scandir(root.path) as entries:
             names = sorted(entry.name for entry in entries if RUN_ID.match(entry.name) and entry.is_dir())
     except FileNotFoundError:
         return []
-    return [run for name in names if _is_run(run := root.run(name))]
+    return [root.run(name) for name in names]
 
 
 def _is_run(run: RunDir) -> bool:
@@ -143,4 +149,10 @@ def _is_run(run: RunDir) -> bool:
     try:
         return _nfs.exists(run.config)
     except OSError:
-        return True
+        return not _is_private(run)
+
+
+def _is_private(run: RunDir) -> bool:
+    with contextlib.suppress(OSError):
+        return run.path.stat().st_uid != os.getuid() and not os.access(run.path, os.X_OK)
+    return False

@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from contract import _nfs, files
+from contract import _nfs, files, privacy
 from contract._mounts import on_local_disk
 from contract.layout import Root, RunDir, SupervisorDir
 from contract.messages import Message, join
@@ -197,8 +197,7 @@ def take(
     Raises:
         RefusedError: somebody else is.
     """
-    place = root.supervisor(os.getuid())
-    place.path.mkdir(parents=True, exist_ok=True)
+    place = privacy.make_supervisor_dir(root)
     lock = files.FileLock(place.lock)
     _acquire(root, lock, patience_s, say, wait)
     try:

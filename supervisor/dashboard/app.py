@@ -35,10 +35,8 @@ class Page:
 
     @property
     def address(self) -> str:
-        """For people: where, and what they need."""
-        host = f"[{self._place.host}]" if ":" in self._place.host else self._place.host
-        code = "daemon.page_token" if self._place.token else "daemon.page_open"
-        return Message(code, url=f"http://{host}:{self._place.port}/")
+        """For the log: where, and where the token is."""
+        return Message("daemon.page_source", url=self._place.url, source=self._place.source)
 
     def ticked(self) -> None:
         """The supervisor has ended a round."""

@@ -1,49 +1,65 @@
-"""Dashboard access control: localhost only, or anyone with the token.
+"""Dashboard access control: anyone with the token, and nobody else.
 
 The browser keeps a value made from the token, never the token itself; both are compared in constant time.
 """
 
+import contextlib
 import hmac
+import secrets
 from collections.abc import MutableMapping
 from dataclasses import dataclass, field
 from http.cookies import CookieError, SimpleCookie
-from urllib.parse import urlsplit
 
+from contract import files, privacy
+from contract.layout import Root
 from contract.messages import Message
 
 TOKEN = "CIUIC_PAGE_TOKEN"  # noqa: S105 - the variable's name
 _LEAST = 16
-_HERE = frozenset({"127.0.0.1", "::1", "localhost"})
 
 
 @dataclass(frozen=True, kw_only=True)
 class Place:
-    """Where the page is served. `token` "": whoever reaches it may look."""
+    """Where the page is served. `source`: where a visitor finds the token, for the log."""
 
     host: str
     port: int
-    token: str = field(default="", repr=False)
+    token: str = field(repr=False)
+    source: str = TOKEN
 
     @property
-    def local(self) -> bool:
-        return self.host in _HERE
+    def url(self) -> str:
+        return (
+            f"http://[{self.host}]:{self.port}/" if ":" in self.host else f"http://{self.host}:{self.port}/"
+        )
 
 
-def page_place(host: str, port: int, environment: MutableMapping[str, str]) -> Place | None:
+def page_place(host: str, port: int, environment: MutableMapping[str, str], root: Root) -> Place | None:
     """Where, None for a port of 0. The token is taken out of the environment: no child of ours inherits it.
 
     Raises:
-        ValueError: it would be open to others without a token, or the token is too short to be one.
+        ValueError: the token is too short to be one.
     """
-    token = environment.pop(TOKEN, "").strip()
+    token, source = environment.pop(TOKEN, "").strip(), TOKEN
     if not port:
         return None
-    place = Place(host=host, port=port, token=token)
-    if token and len(token) < _LEAST:
-        raise ValueError(Message("command.short_token", name=TOKEN, count=len(token), minimum=_LEAST))
-    if not token and not place.local:
-        raise ValueError(Message("command.token_required", host=host, name=TOKEN))
-    return place
+    if not token:
+        token, source = _own_token(root)
+    if len(token) < _LEAST:
+        raise ValueError(Message("command.short_token", name=source, count=len(token), minimum=_LEAST))
+    return Place(host=host, port=port, token=token, source=source)
+
+
+def _own_token(root: Root) -> tuple[str, str]:
+    """The stored one and its file. Where none can be kept secret, as on a full disk, one for this process."""
+    new = secrets.token_hex(16)
+    with contextlib.suppress(OSError):
+        path = privacy.make_supervisor_dir(root).path / "page-token"
+        if not path.exists():
+            files.create_file(path, f"{new}\n".encode(), mode=0o600)
+        if not path.stat().st_mode & 0o077:
+            return path.read_text(errors="replace").strip(), str(path)
+    return new, Message("daemon.token_not_kept", name=TOKEN)
 
 
 class Door:
@@ -52,27 +68,19 @@ class Door:
     def __init__(self, place: Place) -> None:
         self._place = place
         self._name = f"ciuic_page_{place.port}"  # cookies do not tell ports apart
-        self._value = (
-            hmac.new(place.token.encode(), b"ciuic page", "sha256").hexdigest() if place.token else ""
-        )
+        self._value = hmac.new(place.token.encode(), b"ciuic page", "sha256").hexdigest()
 
     def cookie_for(self, token: str) -> str | None:
         """The header that lets this browser in from now on; None for a wrong token.
 
         Without a path, so that it holds for wherever a proxy has put us. Lax, not Strict: the link comes from a chat.
         """
-        if not self._place.token or not _same(token, self._place.token):
+        if not _same(token, self._place.token):
             return None
         return f"{self._name}={self._value}; HttpOnly; SameSite=Lax; Max-Age=2592000"
 
-    def opens(self, cookies: str, host: str) -> bool:
-        """Whether a request with these headers is answered.
-
-        Without a token, the name in the address bar must be this machine's: a page elsewhere, whose name was made to
-        point here, could read us through its visitor's browser.
-        """
-        if not self._place.token:
-            return _name_of(host) in _HERE
+    def opens(self, cookies: str) -> bool:
+        """Whether a request with this header is answered."""
         try:
             found = SimpleCookie(cookies).get(self._name)
         except CookieError:
@@ -86,10 +94,3 @@ def _same(one: str, other: str) -> bool:
         hmac.digest(b"length", one.encode(errors="replace"), "sha256"),
         hmac.digest(b"length", other.encode(errors="replace"), "sha256"),
     )
-
-
-def _name_of(host: str) -> str:
-    try:
-        return urlsplit(f"//{host}").hostname or ""
-    except ValueError:
-        return ""

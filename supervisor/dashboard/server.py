@@ -78,7 +78,7 @@ class _Http(ThreadingHTTPServer):
 
     def __init__(self, place: Place, door: Door, painter: Painter) -> None:
         self.address_family = socket.AF_INET6 if ":" in place.host else socket.AF_INET
-        self.place, self.door, self.painter = place, door, painter
+        self.door, self.painter = door, painter
         self.files = _files()
         self.ended = False
         self.viewers = threading.BoundedSemaphore(_MOST_VIEWERS)
@@ -113,7 +113,7 @@ class _Handler(BaseHTTPRequestHandler):
         query = {name: values[-1] for name, values in parse_qs(asked.query, max_num_fields=8).items()}
         if "token" in query:
             self._let_in(query)
-        elif not self.server.door.opens(self.headers.get("Cookie", ""), self.headers.get("Host", "")):
+        elif not self.server.door.opens(self.headers.get("Cookie", "")):
             self._deny()
         else:
             self._answer(asked, query)
@@ -124,16 +124,13 @@ class _Handler(BaseHTTPRequestHandler):
         """Nothing: addresses may hold the token, and the supervisor's log is about runs."""
 
     def _deny(self) -> None:
-        reason = said("token-required" if self.server.place.token else "localhost-only")
-        self._say(HTTPStatus.FORBIDDEN, _DENIED.format(*reason))
+        self._say(HTTPStatus.FORBIDDEN, _DENIED.format(*said("token-required")))
 
     def _let_in(self, query: Mapping[str, str]) -> None:
-        cookie = self.server.door.cookie_for(query["token"])
-        if cookie is None and self.server.place.token:
+        if cookie := self.server.door.cookie_for(query["token"]):
+            self._send(HTTPStatus.SEE_OTHER, b"", {"Location": "./", "Set-Cookie": cookie})
+        else:
             self._deny()
-            return
-        headers = {"Location": "./"} | ({"Set-Cookie": cookie} if cookie else {})
-        self._send(HTTPStatus.SEE_OTHER, b"", headers)
 
     def _answer(self, asked: SplitResult, query: Mapping[str, str]) -> None:
         name = asked.path.rpartition("/")[2]

@@ -8,7 +8,7 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-from contract import files
+from contract import files, privacy
 from contract.installation import module_command
 from contract.language import spoken
 from contract.layout import Root
@@ -56,7 +56,7 @@ class Crontab:
         if not root.is_dir():
             raise UnitError(Message("unit.no_root", root=root))
         entry, table = self._entry(job_options), self._read()
-        log_of(root).parent.mkdir(parents=True, exist_ok=True)
+        privacy.make_supervisor_dir(Root(path=root))
         self.script.parent.mkdir(parents=True, exist_ok=True)
         before, script = files.read_bytes(self.script), os.fsencode(self._script(root))
         # The table comes first: if it is refused, an earlier installation stays as it was.

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-from contract import _nfs
+from contract import _nfs, privacy
 from contract._executors import executor_of
 from contract._run_id import has_own_supervisor, supervisor_root
 from contract.config import read_resolved
@@ -149,7 +149,7 @@ def main(run_dir: str) -> int:
     root, journal, history = supervisor_root(run), JournalReader(run.journal), History()
     with contextlib.suppress(OSError):
         run.config.stat()
-        _log_of(root).parent.mkdir(parents=True, exist_ok=True)
+        privacy.make_supervisor_dir(root)
     say, due_at = line_log(spoken(), _log_of(root)), 0.0
     while _nfs.exists(run.config):
         history = fold(journal.new(), history)

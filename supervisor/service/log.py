@@ -5,6 +5,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable
+from functools import partial
 from io import TextIOWrapper
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
@@ -25,9 +26,8 @@ class _LogFile(RotatingFileHandler):
             self.doRollover()
 
     def _open(self) -> TextIOWrapper:
-        stream = open(  # noqa: SIM115
-            self.baseFilename, "a", encoding=self.encoding, errors=self.errors, opener=_nfs.open_shared
-        )
+        private = partial(_nfs.open_shared, mode=0o600)
+        stream = open(self.baseFilename, "a", encoding=self.encoding, errors=self.errors, opener=private)  # noqa: SIM115
         os.dup2(stream.fileno(), 2)
         return stream
 

@@ -79,8 +79,9 @@ def test_a_run_is_watched_profiled_and_resharded():
     try:
         wait_for(lambda: history(run).state == "running", 300, "the training")
         with closing(HTTPConnection("127.0.0.1", port)) as dashboard:
-            dashboard.request("GET", "/")
-            assert dashboard.getresponse().status == 200
+            token = next(Path("runs").glob(".supervisor/*/page-token")).read_text().strip()
+            dashboard.request("GET", f"/?token={token}")
+            assert dashboard.getresponse().status == 303
         execute(WALKTHROUGHS["profile"], run.run_id)
         assert list(run.attempt(1).profiles.iterdir())
         execute(WALKTHROUGHS["live commands"], run.run_id)

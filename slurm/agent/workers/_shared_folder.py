@@ -8,13 +8,12 @@ import contextlib
 import hashlib
 import os
 import re
-import shutil
 import threading
 import time
 from pathlib import Path
 
 from ciuic_hook.resume._entries import Entry, EntryReader, Kind, described_program, newest, of_kind
-from contract import _nfs
+from contract import _nfs, privacy
 from contract.layout import RunDir
 from slurm.agent.containment import contained
 from slurm.agent.workers.progress_records import _make_user_directory
@@ -94,9 +93,7 @@ class FolderWatch:
         ]
 
     def _exchange(self, own: Path) -> None:
-        if not own.parent.is_dir():
-            own.parent.mkdir()
-            shutil.copymode(own.parent.parent, own.parent)  # a team may share the root
+        privacy.make_shared(own.parent)
         with open(_nfs.open_shared(own, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW), "wb") as file:
             file.write(os.urandom(_TOKEN) + bytes(self._run))
         for path in set(own.parent.glob(f"{own.stem}.*")) - {own}:

@@ -26,6 +26,7 @@ def report(
     """
     from contract.errors import plainly
     from contract.language import language
+    from contract.privacy import mode_under
     from supervisor.adapters._runs import NoSuchRunError, find_newest, root_of
     from supervisor.report.build import report_facts
     from supervisor.report.page import page
@@ -44,6 +45,8 @@ def report(
             typer.echo(text, nl=False)
             return
         place = output or Path(f"{found.run_id}.html")
+        if not place.exists():
+            place.touch(mode_under(found.path.parent) & 0o666)
         place.write_text(text, encoding="utf-8")
     except (NoSuchRunError, OSError, ValueError) as error:
         typer.echo(f"report: {plainly(error, language(lang))}", err=True)

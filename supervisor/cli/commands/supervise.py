@@ -49,12 +49,7 @@ def supervise(  # noqa: PLR0913, PLR0917 - each is an option of the command
         ),
     ] = 0,
     page_host: Annotated[
-        str,
-        typer.Option(
-            "--page-host",
-            envvar="CIUIC_PAGE_HOST",
-            help="Listen address of the dashboard; any other than 127.0.0.1 or ::1 needs CIUIC_PAGE_TOKEN.",
-        ),
+        str, typer.Option("--page-host", envvar="CIUIC_PAGE_HOST", help="Listen address of the dashboard.")
     ] = "127.0.0.1",
     lang: Lang = "",
     log: Annotated[
@@ -67,7 +62,7 @@ def supervise(  # noqa: PLR0913, PLR0917 - each is an option of the command
 
     from supervisor.adapters._runs import root_of
     from supervisor.adapters.leadership import RefusedError, take, take_or_defer
-    from supervisor.dashboard.auth import page_place
+    from supervisor.dashboard.auth import TOKEN, page_place
     from supervisor.service.daemon import Daemon, Options
     from supervisor.service.log import line_log
     from supervisor.service.systemd import credentials
@@ -79,7 +74,7 @@ def supervise(  # noqa: PLR0913, PLR0917 - each is an option of the command
         fail("supervise", ValueError(Message("command.root_missing", path=place.path)))
     with exit_on(RefusedError, OSError, ValueError, command="supervise"):
         os.environ.update(credentials(os.environ))
-        page = page_place(page_host, page_port, os.environ)
+        page = page_place(page_host, page_port, os.environ, place)
         leadership = take_or_defer(
             place, lambda: take(place, takeover=takeover, patience_s=_COMMAND_S, say=say), say
         )
@@ -91,4 +86,6 @@ def supervise(  # noqa: PLR0913, PLR0917 - each is an option of the command
     except OSError as error:
         leadership.release()
         fail("supervise", error)
+    if page and page.source != TOKEN and (os.isatty(1) or os.isatty(2)):  # anything else may be a log
+        typer.echo(f"{page.url}?token={page.token}", err=not os.isatty(1))
     raise typer.Exit(daemon.run())

@@ -15,11 +15,12 @@ from contract.states import AgentPhase, ControlPhase, JobState, Phase
 from supervisor.core.detect.judge import judge
 from supervisor.core.model.observation import JobLook, NodeSeen, Observation
 from supervisor.dashboard.app import Page
-from supervisor.dashboard.auth import Place
+from supervisor.dashboard.auth import Door, Place
 from supervisor.view.snapshot import RunSeen, Shown
 from tests.ports import free_port
 from tests.supervisor.conftest import config_of
 
+TOKEN = "0123456789abcdef0123456789abcdef"
 PATIENCE = 60_000  # ms; a condition is waited for, and the machine may be busy
 
 
@@ -85,10 +86,10 @@ def _node(number: int, size: int, step: int, odd: dict[int, dict]) -> NodeSeen:
 
 
 @contextmanager
-def page_of(root: Root, runs, *, token: str = "", host: str = "127.0.0.1", port: int = 0):
+def page_of(root: Root, runs, *, host: str = "127.0.0.1", port: int = 0):
     """A page over what `runs()` gives, and its port; as after a round of the supervisor."""
     said = []
-    place = Place(host=host, port=port or free_port(), token=token)
+    place = Place(host=host, port=port or free_port(), token=TOKEN)
     page = Page(place, root, runs, said.append)
     page.ticked()
     try:
@@ -98,11 +99,16 @@ def page_of(root: Root, runs, *, token: str = "", host: str = "127.0.0.1", port:
         assert not said, said
 
 
+def cookie(port: int) -> str:
+    """Of a browser that has opened the link."""
+    return Door(Place(host="", port=port, token=TOKEN)).cookie_for(TOKEN).partition(";")[0]
+
+
 def ask(port: int, path: str, method: str = "GET", **headers: str):
-    """(status, headers, body) as it comes, no redirect followed. A Host header is localhost unless given."""
+    """(status, headers, body) as it comes, no redirect followed. With the cookie, unless another is given."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
     try:
-        connection.request(method, path, headers={"Host": "localhost", **headers})
+        connection.request(method, path, headers={"Cookie": cookie(port), **headers})
         answer = connection.getresponse()
         return answer.status, dict(answer.getheaders()), answer.read()
     finally:

@@ -2,15 +2,20 @@
 
 import gzip
 import json
+import os
+import stat
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from contract.layout import Root
 from supervisor.dashboard.auth import Door, Place, page_place
+from tests.cli import run_ciuic
+from tests.ports import free_port
 from tests.supervisor.conftest import bare_run
-from tests.supervisor.dashboard.scenes import ask, look_at, page_of
-
-TOKEN = "0123456789abcdef0123456789abcdef"
+from tests.supervisor.dashboard.scenes import TOKEN, ask, look_at, page_of
 
 
 @pytest.fixture(scope="module")
@@ -21,65 +26,78 @@ def place(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def guarded(place):
-    with page_of(place, lambda: [look_at("t-1")], token=TOKEN) as (_, port):
-        yield port
-
-
-@pytest.fixture(scope="module")
 def port(place):
     with page_of(place, lambda: [look_at("t-1")]) as (_, number):
         yield number
 
 
-def test_elsewhere_only_with_a_token_that_is_one() -> None:
-    assert page_place("0.0.0.0", 0, {}) is None
-    with pytest.raises(ValueError, match="CIUIC_PAGE_TOKEN"):
-        page_place("0.0.0.0", 80, {})
+def test_a_token_from_the_environment_must_be_one_and_is_not_stored(root) -> None:
+    assert page_place("0.0.0.0", 0, {}, root) is None
     with pytest.raises(ValueError, match="5 characters"):
-        page_place("127.0.0.1", 80, {"CIUIC_PAGE_TOKEN": "short"})
+        page_place("127.0.0.1", 80, {"CIUIC_PAGE_TOKEN": "short"}, root)
     environment = {"CIUIC_PAGE_TOKEN": TOKEN, "HOME": "/h"}
-    place = page_place("0.0.0.0", 80, environment)
+    place = page_place("0.0.0.0", 80, environment, root)
     assert TOKEN not in repr(place)
     assert environment == {"HOME": "/h"}, "no child of ours inherits it"
+    assert not list(root.path.rglob("page-token"))
 
 
-def test_the_link_lets_in_once_and_for_all_and_a_wrong_one_does_not(guarded) -> None:
+def test_concurrent_and_later_starts_share_one_private_token(root) -> None:
+    with ThreadPoolExecutor(8) as pool:
+        (token,) = set(pool.map(lambda _: page_place("127.0.0.1", 80, {}, root).token, range(16)))
+    (path,) = root.path.rglob("*page-token*")
+    assert (path.read_text(), stat.S_IMODE(path.stat().st_mode)) == (f"{token}\n", 0o600)
+    path.chmod(0o644)
+    exposed = page_place("127.0.0.1", 80, {}, root)
+    assert exposed.token != token
+    assert "set CIUIC_PAGE_TOKEN" in exposed.source
+
+
+def test_the_link_goes_to_a_terminal_and_never_to_a_log(root, tmp_path) -> None:
+    port, log = free_port(), tmp_path / "log"
+    arguments = ("supervise", "--once", "--root", root.path, "--page-port", port)
+    piped = run_ciuic(*arguments)
+    (path,) = root.path.rglob("page-token")
+    token = path.read_text().strip()
+    assert str(path) in piped.stderr
+    assert token not in piped.stdout + piped.stderr
+    screen, terminal = os.openpty()
+    command = [sys.executable, "-P", "-m", "ciuic", *map(str, arguments), "--log", log]
+    subprocess.run(command, stdout=terminal, stderr=terminal, check=True)
+    assert os.read(screen, 1000).decode().strip() == f"http://127.0.0.1:{port}/?token={token}"
+    os.close(screen)
+    os.close(terminal)
+    assert token not in log.read_text()
+    assert stat.S_IMODE(log.stat().st_mode) == 0o600
+
+
+def test_the_link_lets_in_once_and_for_all_and_a_wrong_one_does_not(port) -> None:
     for path in ("/", "/picture", "/events?since=", "/static/app.js", "/static/words.json"):
-        status, headers, body = ask(guarded, path)
+        status, headers, body = ask(port, path, Cookie="")
         assert status == 403
         assert b"t-1" not in body
         assert "Set-Cookie" not in headers
     for wrong in ("", "x", TOKEN[:-1], TOKEN + "0", "%00", "%ff", "%C3%A9"):
-        status, headers, _ = ask(guarded, f"/?token={wrong}")
+        status, headers, _ = ask(port, f"/?token={wrong}", Cookie="")
         assert (status, "Set-Cookie" in headers) == (403, False)
-    status, headers, _ = ask(guarded, f"/?token={TOKEN}")
+    status, headers, _ = ask(port, f"/?token={TOKEN}")
     assert (status, headers["Location"]) == (303, "./"), "under whatever prefix"
     assert TOKEN not in headers["Set-Cookie"], "the browser keeps what was made from it"
     assert "HttpOnly" in headers["Set-Cookie"]
     assert "SameSite" in headers["Set-Cookie"]
     cookie = headers["Set-Cookie"].partition(";")[0]
-    assert ask(guarded, "/picture", Cookie=cookie)[0] == 200
-    assert ask(guarded, "/picture", Cookie=cookie, Host="portal.example")[0] == 200
-    assert ask(guarded, "/picture", Cookie=cookie[:-1])[0] == 403
-    assert ask(guarded, "/picture", Cookie=cookie.partition("=")[0] + '="\\')[0] == 403
+    assert ask(port, "/picture", Cookie=cookie)[0] == 200
+    assert ask(port, "/picture", Cookie=cookie, Host="portal.example")[0] == 200
+    assert ask(port, "/picture", Cookie=cookie[:-1])[0] == 403
+    assert ask(port, "/picture", Cookie=cookie.partition("=")[0] + '="\\')[0] == 403
 
 
 def test_a_cookie_is_of_one_token_and_one_port() -> None:
     place = Place(host="127.0.0.1", port=80, token=TOKEN)
     cookie = Door(place).cookie_for(TOKEN).partition(";")[0]
-    assert Door(place).opens(cookie, "")
-    assert not Door(Place(host="127.0.0.1", port=81, token=TOKEN)).opens(cookie, "")
-    assert not Door(Place(host="127.0.0.1", port=80, token=TOKEN[::-1])).opens(cookie, "")
-
-
-def test_without_a_token_a_strange_name_is_refused(port) -> None:
-    """A page elsewhere may have had its own name point here: what it asks for bears that name."""
-    assert ask(port, "/picture", Host="evil.example")[0] == 403
-    assert ask(port, "/picture", Host="localhost.evil.example:80")[0] == 403
-    for name in ("localhost", f"127.0.0.1:{port}", f"LOCALHOST:{port}", "[::1]:80"):
-        assert ask(port, "/picture", Host=name)[0] == 200
-    assert ask(port, "/?token=anything")[0] == 303, "a link of before leads to the page"
+    assert Door(place).opens(cookie)
+    assert not Door(Place(host="127.0.0.1", port=81, token=TOKEN)).opens(cookie)
+    assert not Door(Place(host="127.0.0.1", port=80, token=TOKEN[::-1])).opens(cookie)
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from tests.matrix import cases
 from tests.ports import free_port
 from tests.supervisor.conftest import bare_run
 from tests.supervisor.core.make import failure
-from tests.supervisor.dashboard.scenes import PATIENCE, history_of, look_at, page_of
+from tests.supervisor.dashboard.scenes import PATIENCE, TOKEN, history_of, look_at, page_of
 from tests.supervisor.report.long_run import long_run
 from tests.supervisor.report.test_report import HARMFUL
 from tests.supervisor.view.stored import append, stored_run
@@ -43,6 +43,11 @@ def view(browser):
     assert not [
         line for line in trouble if "ERR_CONNECTION_REFUSED" not in line and "ERR_INCOMPLETE" not in line
     ]
+
+
+def visit(view, port: int, place: str) -> None:
+    view.context.request.get(f"http://127.0.0.1:{port}/?token={TOKEN}")  # leaves the cookie
+    view.goto(f"http://127.0.0.1:{port}/{place}")
 
 
 def text_of(view, selector: str) -> str:
@@ -84,9 +89,9 @@ def test_a_run_that_crashes_and_recovers_is_followed_without_a_reload(harness, v
     gate = harness.gate(12, generation=2)
     run = harness.standin("--fail-once-at=7", "--fail-rank=2", steps=60, ranks=3)
     other = harness.standin("--fail-at", "3", "--fail-code", "78", steps=400)
-    daemon = harness.supervise(CIUIC_PAGE_PORT=str(port))
+    daemon = harness.supervise(CIUIC_PAGE_PORT=str(port), CIUIC_PAGE_TOKEN=TOKEN)
     wait_for(lambda: f"dashboard: http://127.0.0.1:{port}/" in harness.log.read_text())
-    view.goto(f"http://127.0.0.1:{port}/#/")
+    visit(view, port, "#/")
     view.evaluate("window.mark = 'not reloaded'")
     view.locator(f"tr.needs a >> text={other.id}").wait_for()
     assert view.locator(".fleet a").first.inner_text() == other.id, "who needs a person stands first"
@@ -106,7 +111,7 @@ def test_a_run_that_crashes_and_recovers_is_followed_without_a_reload(harness, v
     daemon.wait()
     view.locator("body[data-status=gone]").wait_for()
     assert "The supervisor does not answer" in text_of(view, "#age")
-    harness.supervise(CIUIC_PAGE_PORT=str(port))
+    harness.supervise(CIUIC_PAGE_PORT=str(port), CIUIC_PAGE_TOKEN=TOKEN)
     view.locator("body[data-status=live]").wait_for()
 
     gate.open()
@@ -131,10 +136,10 @@ def test_words_of_a_run_do_no_harm(root, view) -> None:
     failed = apply(over, ev.Event(seq=9999, time=2e9, epoch=1, body=state))
     runs = [RunSeen(run=run.run_id, history=failed), RunSeen(run=HARMFUL, history=failed)]
     with page_of(root, lambda: runs) as (_, port):
-        view.goto(f"http://127.0.0.1:{port}/#/")
+        visit(view, port, "#/")
         view.locator(".fleet tbody tr").nth(1).wait_for()
         assert HARMFUL in view.locator(".fleet a").all_inner_texts()
-        view.goto(f"http://127.0.0.1:{port}/?lang=zh#/{run.run_id}")
+        visit(view, port, f"?lang=zh#/{run.run_id}")
         view.locator(".verdict.needs").wait_for()
         assert HARMFUL in view.locator(".reason").inner_text()
         assert view.locator("img").count() == 0
@@ -147,11 +152,11 @@ def test_a_run_that_is_not_there_is_said_so_and_one_that_goes_keeps_its_picture(
     over = history_of("r-2", 2, ev.StateChanged(state="cancelled", reason="asked"), at=1.0)
     runs = [look_at("r-1"), look_at("r-2", history=over)]
     with page_of(root, lambda: runs) as (page, port):
-        view.goto(f"http://127.0.0.1:{port}/")
+        visit(view, port, "")
         view.locator(
             ".fleet a", has_text="r-2"
         ).wait_for()  # all stand there, also where one alone is not over
-        view.goto(f"http://127.0.0.1:{port}/#/%")  # no address that anything could decode
+        visit(view, port, "#/%")  # no address that anything could decode
         view.locator("#age", has_text="There is no run %.").wait_for()
         view.locator("main a", has_text="All runs").click()
         view.locator(".fleet a", has_text="r-1").click()
@@ -168,10 +173,10 @@ def test_of_a_run_in_trouble_the_trouble_stands_first(root, view) -> None:
     bare_run(root, "r-1")
     hung = {rank: {"idle_s": 1e5} for rank in range(16)}
     with page_of(root, lambda: [look_at("r-1", odd=hung)]) as (_, port):
-        view.goto(f"http://127.0.0.1:{port}/#/")
+        visit(view, port, "#/")
         view.locator(".fleet .state", has_text="✖ Hung").wait_for()
         assert "Training" not in text_of(view, ".fleet tbody")
-        view.goto(f"http://127.0.0.1:{port}/?lang=zh#/r-1")
+        visit(view, port, "?lang=zh#/r-1")
         view.locator(".verdict .word", has_text="✖ 卡住").wait_for()
 
 
@@ -201,7 +206,7 @@ def test_a_suspension_is_drawn_over_the_training(root, view, resumed) -> None:
 
     seen = look_at(run.run_id, history=fold(JournalReader(run.journal).new()))
     with page_of(root, lambda: [seen]) as (_, port):
-        view.goto(f"http://127.0.0.1:{port}/?lang=zh#/{run.run_id}")
+        visit(view, port, f"?lang=zh#/{run.run_id}")
         check_timeline("被 Slurm 挂起")
         view.goto("about:blank")
     view.set_content(report_page(facts, "en"))
@@ -219,7 +224,7 @@ def many(root, count: int):
 def test_keys_and_filters_lead_through_a_hundred_runs(root, view) -> None:
     runs = many(root, 100)
     with page_of(root, lambda: runs) as (page, port):
-        view.goto(f"http://127.0.0.1:{port}/")
+        visit(view, port, "")
         view.locator(".fleet tbody tr").nth(99).wait_for()
         before = view.locator(".fleet tbody tr").evaluate_all("all => all.map(row => row.className)")
         order = ["needs", "bad", "acting", "watch", "ok", "waiting", "done"]
@@ -273,7 +278,7 @@ def test_nothing_hangs_over_the_edge_and_axe_finds_no_serious_fault(
     with page_of(root, lambda: runs) as (_, port):
         for place, there in (("", ".fleet tbody tr"), (run.run_id, "rect.verdict")):
             view.goto("about:blank")
-            view.goto(f"http://127.0.0.1:{port}/?lang={language}#/{place}")
+            visit(view, port, f"?lang={language}#/{place}")
             view.locator(there).first.wait_for(state="attached")
             assert view.evaluate("document.documentElement.scrollWidth") <= width
             if place:  # 400 steps of 78 minutes
@@ -306,7 +311,7 @@ def test_states_are_told_by_words_and_shapes_besides_colours(root, view) -> None
     run = bare_run(root, "r-1")
     odd = {1: {"exit_code": 1}, 2: {"os_state": "T"}, 5: {"idle_s": 40.0}}
     with page_of(root, lambda: [look_at(run.run_id, odd=odd)]) as (_, port):
-        view.goto(f"http://127.0.0.1:{port}/#/{run.run_id}")
+        visit(view, port, f"#/{run.run_id}")
         view.locator(".legend .key").first.wait_for()
         legend = view.locator(".legend .key").all_inner_texts()
         assert {line.partition(":")[0] for line in legend} >= {
@@ -325,7 +330,7 @@ def test_16384_ranks_are_drawn_and_a_rank_is_found_under_the_pointer(root, view)
     odd = {9000: {"exit_code": 1}, **{rank: {"idle_s": 40.0} for rank in range(8, 16)}}
     seen = [look_at(run.run_id, nodes=2048, odd=odd)]
     with page_of(root, lambda: seen) as (_, port):
-        view.goto(f"http://127.0.0.1:{port}/")
+        visit(view, port, "")
         view.locator(".legend", has_text="16,375").wait_for()
         assert view.evaluate("document.querySelectorAll('*').length") < 1500, "no element a rank"
         row = view.locator("#ranks tbody tr").first.locator("td").all_inner_texts()
@@ -352,7 +357,7 @@ def test_incidents_come_first_constants_have_no_chart_and_counts_match(
         path.write_text("".join(json.dumps(row) + "\n" for row in rows))
     runs = [RunSeen(run=run.run_id, history=fold(JournalReader(run.journal).new())), *many(root, 3)]
     with page_of(root, lambda: runs) as (_, port):
-        view.goto(f"http://127.0.0.1:{port}/?lang={language}#/{run.run_id}")
+        visit(view, port, f"?lang={language}#/{run.run_id}")
         chart = view.locator("figure[data-chart]").first.bounding_box()
         assert view.locator("#incidents").bounding_box()["y"] < chart["y"]
         assert view.locator("#incidents tbody tr").count() == 7
@@ -379,10 +384,10 @@ def test_a_failed_run_is_red_and_shows_its_traceback_as_it_was_printed(root, vie
     runs = [RunSeen(run="r-1", history=failed), RunSeen(run="r-2", history=History(run="r-2"))]
     view.set_viewport_size({"width": 390, "height": 800})
     with page_of(root, lambda: runs) as (_, port):
-        view.goto(f"http://127.0.0.1:{port}/#/")
+        visit(view, port, "#/")
         view.locator(".fleet tbody tr").nth(1).wait_for()
         assert "-" not in view.locator(".fleet td:visible").all_inner_texts()
-        view.goto(f"http://127.0.0.1:{port}/#/r-1")
+        visit(view, port, "#/r-1")
         bar = view.locator(".verdict.needs")
         bar.wait_for()
         assert bar.evaluate("bar => getComputedStyle(bar).borderLeftColor") == "rgb(165, 15, 45)"

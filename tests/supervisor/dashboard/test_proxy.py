@@ -9,11 +9,10 @@ import pytest
 
 from tests.ports import free_port
 from tests.supervisor.conftest import bare_run
-from tests.supervisor.dashboard.scenes import PATIENCE, ask, look_at, page_of
+from tests.supervisor.dashboard.scenes import PATIENCE, TOKEN, ask, look_at, page_of
 from tests.waiting import wait_for
 
 DOCUMENTS = Path(__file__).resolve().parents[3] / "docs"
-TOKEN = "0123456789abcdef0123456789abcdef"
 NGINX = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
 CONFIG = """
 daemon off;
@@ -81,7 +80,7 @@ def test_the_page_is_followed_under_a_path_and_goes_on_when_the_supervisor_is_ba
 ) -> None:
     bare_run(root, "r-1")
     seen = [look_at("r-1")]
-    with page_of(root, lambda: seen, token=TOKEN) as (page, port):
+    with page_of(root, lambda: seen) as (page, port):
         front = nginx(port)
         context = browser.new_context(locale="en-US")
         context.set_default_timeout(PATIENCE)
@@ -97,7 +96,7 @@ def test_the_page_is_followed_under_a_path_and_goes_on_when_the_supervisor_is_ba
         view.locator("text=2,345 / 10,000").first.wait_for()
     view.locator("body[data-status=gone]").wait_for()
     seen[0] = look_at("r-1", step=3456)
-    with page_of(root, lambda: seen, token=TOKEN, port=port):
+    with page_of(root, lambda: seen, port=port):
         view.locator("text=3,456 / 10,000").first.wait_for()
         view.locator("body[data-status=live]").wait_for()
         assert view.evaluate("window.mark") == "not reloaded"
@@ -105,5 +104,7 @@ def test_the_page_is_followed_under_a_path_and_goes_on_when_the_supervisor_is_ba
         view.goto(f"http://127.0.0.1:{front}/kept/?token={TOKEN}#/r-1")
         view.locator("text=3,456 / 10,000").first.wait_for()
         view.locator("body[data-status=live]").wait_for()
-        assert ask(front, "/ciuic/picture?run=r-1")[0] == 403, "who has no token sees nothing here either"
+        assert ask(front, "/ciuic/picture?run=r-1", Cookie="")[0] == 403, (
+            "who has no token sees nothing here either"
+        )
     context.close()

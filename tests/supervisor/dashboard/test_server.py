@@ -9,7 +9,7 @@ from supervisor.dashboard import server
 from supervisor.dashboard.auth import Door, Place
 from supervisor.dashboard.channel import Channel
 from tests.ports import free_port
-from tests.supervisor.dashboard.scenes import ask
+from tests.supervisor.dashboard.scenes import TOKEN, ask, cookie
 from tests.waiting import wait_for
 
 
@@ -26,7 +26,7 @@ class One:
 
 @pytest.fixture
 def served():
-    place = Place(host="127.0.0.1", port=free_port())
+    place = Place(host="127.0.0.1", port=free_port(), token=TOKEN)
     painter = One()
     made = server.Server(place, Door(place), painter)
     made.start()
@@ -37,7 +37,7 @@ def served():
 
 def follow(port: int, version: str) -> socket.socket:
     link = socket.create_connection(("127.0.0.1", port), timeout=30)
-    link.sendall(f"GET /events?since={version} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+    link.sendall(f"GET /events?since={version} HTTP/1.1\r\nCookie: {cookie(port)}\r\n\r\n".encode())
     return link
 
 

@@ -44,7 +44,7 @@ from supervisor.view.summary import next_line, situation
 from tests.cli import Command
 from tests.ports import free_port
 from tests.supervisor.conftest import config_of
-from tests.supervisor.dashboard.scenes import ask, look_at
+from tests.supervisor.dashboard.scenes import TOKEN, ask, look_at
 from tests.supervisor.schemas import check
 from tests.supervisor.service.test_exporter import samples, scrape
 from tests.supervisor.view.stored import (
@@ -237,7 +237,7 @@ def test_the_daemon_notices_a_deleted_checkpoint(root, tmp_path):
     stored_run(root, name="unreadable").config.write_text("[run")
     metrics, page, log = free_port(), free_port(), tmp_path / "log"
     arguments = ("supervise", "--root", root.path, "--metrics-port", metrics, "--page-port", page)
-    daemon = Command(*arguments, env=os.environ, stdout=log, stderr=log)
+    daemon = Command(*arguments, env=os.environ | {"CIUIC_PAGE_TOKEN": TOKEN}, stdout=log, stderr=log)
 
     def shown():
         try:
