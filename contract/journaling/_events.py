@@ -440,7 +440,7 @@ class AlertQueued(Body):
 
     `receivers`: names of those it is for; () is nobody, "" (also what older versions wrote) the first one.
     `answers`: severity of what this is the end of: whoever was told of that is told this too. `ends`: its key.
-    `asks`: somebody must act, although nothing has failed.
+    `asks`: somebody must act, although nothing has failed. `full_text`: with the program's words, until it is queued.
     """
 
     id: str
@@ -451,6 +451,7 @@ class AlertQueued(Body):
     answers: str = ""
     ends: str = ""
     asks: bool = False
+    full_text: Mapping[str, str] = field(default_factory=dict)
     receivers: tuple[str, ...] = ("",)
 
 

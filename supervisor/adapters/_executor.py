@@ -34,7 +34,7 @@ from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.queues import job_id_of
 from supervisor.adapters.readers.rundir import highest_used
 from supervisor.adapters.requests import answer, reconfigure
-from supervisor.core.alerting.outbox import addressed
+from supervisor.core.alerting.outbox import to_queue
 from supervisor.core.messages._labels import label
 from supervisor.core.model import actions as do
 from supervisor.core.model._snapshot_oom import after_oom
@@ -145,8 +145,8 @@ class ActionExecutor:
                 answer(self.journal, action, self.say)
             case do.Tell():
                 if all(state.alert.id != action.alert.id for state in self.history.outbox.values()):
-                    receivers = addressed(action.alert, in_effect(self.config.alerts.receivers))
-                    self.journal.append(replace(action.alert, receivers=receivers))
+                    receivers, full = in_effect(self.config.alerts.receivers), self.config.alerts.full_text
+                    self.journal.append(to_queue(action.alert, receivers, full_text=full))
 
     def _submit(self, action: do.Submit) -> None:
         known = self.history.attempt(action.attempt)

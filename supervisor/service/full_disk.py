@@ -5,7 +5,7 @@ Alerts are queued and delivered in memory, and enter the journal with their own 
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from contract.config import RunConfig, read_resolved
 from contract.config._receivers import in_effect
@@ -17,7 +17,7 @@ from supervisor.adapters.disk import describe, probe
 from supervisor.adapters.journal import EventLog, JournalWriter, MemoryJournal
 from supervisor.adapters.readers.rundir import Observer
 from supervisor.core.alerting import full_disk
-from supervisor.core.alerting.outbox import addressed
+from supervisor.core.alerting.outbox import to_queue
 from supervisor.core.detect.judge import judge
 from supervisor.core.model.observation import JobLook
 from supervisor.notify._dispatcher import AlertDispatcher
@@ -137,4 +137,4 @@ class DiskWatch:
 
 def _tell(journal: EventLog, config: RunConfig, alert: AlertQueued | None) -> None:
     if alert is not None and alert.key not in journal.history.open_keys:
-        journal.append(replace(alert, receivers=addressed(alert, in_effect(config.alerts.receivers))))
+        journal.append(to_queue(alert, in_effect(config.alerts.receivers), full_text=config.alerts.full_text))

@@ -155,12 +155,16 @@ class Alerts(Section):
     """Generic webhooks, which receive JSON: `{"title", "text", "severity", "run", ...}`."""
     apprise: Annotated[list[_Apprise], BeforeValidator(_listed)] = Field(default_factory=list)
     """Slack, e-mail and other services, through Apprise."""
+    full_text: bool = False
+    """Quote the program's error message and last output, which may hold its data."""
 
     @model_validator(mode="before")
     @classmethod
     def _somebody(cls, value: Any) -> Any:
         """Where nobody is named, the WeChat Work robot of CIUIC_WECOM_KEY is told. `wecom = []` is nobody."""
-        return {"wecom": [{}]} if isinstance(value, Mapping) and not value else value
+        return (
+            {"wecom": [{}], **value} if isinstance(value, Mapping) and set(value) <= {"full_text"} else value
+        )
 
     @property
     def receivers(self) -> tuple[Receiver, ...]:

@@ -13,9 +13,9 @@ from contract.masking import sanitize
 from contract.messages import Message, localize
 from contract.messages.compose import bilingual
 from contract.states import Cause, Phase
+from supervisor.core.alerting.quoting import discreet
 from supervisor.core.detect._non_finite import KEY
 from supervisor.core.messages._labels import label
-from supervisor.core.messages.failures import sentence
 from supervisor.core.messages.translation import translate
 from supervisor.core.messages.truncate import cut, one_line, truncation_note
 from supervisor.core.model._capabilities import Capability, presumed
@@ -53,8 +53,9 @@ def build_alert(
         severity=severity,
         answers=answers,
         ends=ends,
-        title={language: one_line(localize(head, language), 160) for language in LANGUAGES},
-        text={language: _text([head, *lines], language) for language in LANGUAGES},
+        title={language: one_line(localize(discreet(head), language), 160) for language in LANGUAGES},
+        text={language: _text(discreet([head, *lines]), language) for language in LANGUAGES},
+        full_text={language: _text([head, *lines], language) for language in LANGUAGES},
     )
 
 
@@ -62,11 +63,6 @@ def _text(lines: Sequence[str], language: str) -> str:
     note = truncation_note(language)
     rendered = (sanitize(translate(line, language)) for line in lines)
     return cut("\n".join(cut(line, LINE_BYTES, note) for line in rendered if line), _TEXT_BYTES, note)
-
-
-def description(failure: Judged) -> str:
-    """The reason of a failure as a message, also if it was recorded without a code."""
-    return bilingual(failure.reason, sentence(failure, "zh"))
 
 
 def _verifiable(config: RunConfig, failure: Judged) -> bool:

@@ -10,9 +10,9 @@ from contract.journaling._events import AlertQueued, EvidenceKept, Judged, Recov
 from contract.journaling.history import History
 from contract.layout import AttemptDir, RunDir
 from contract.messages import Message, join
-from contract.messages.compose import aside, bilingual, without
+from contract.messages.compose import aside, without
 from contract.states import Cause, RunState, VerdictKind
-from supervisor.core.alerting.alert import _verifiable, advice, build_alert, description
+from supervisor.core.alerting.alert import _verifiable, advice, build_alert
 from supervisor.core.detect.causes import _telling
 from supervisor.core.detect.divergence import jumped_window
 from supervisor.core.detect.evidence import order_for
@@ -86,7 +86,7 @@ def failed(
         else "alert.cost_unreported"
     )
     lines = [
-        description(failure),
+        failure.reason,
         batch_line(failure),
         _last_line(failure),
         Message(
@@ -138,10 +138,10 @@ def stopped(history: History, config: RunConfig, failure: Judged, stop: Stop, sa
         severity="critical",
         title=aside(title, Message("alert.only_observed") if config.supervisor.observe_only else ""),
         lines=[
-            description(failure),
+            failure.reason,
             batch_line(failure),
             _last_line(failure),
-            Message("alert.stopped", reason=bilingual(without(stop.en, {failure.reason}), stop.zh)),
+            Message("alert.stopped", reason=without(stop.en, {failure.reason})),
             way_on(history, failure, "ciuic", _run_arguments(history, config)),
             saved,
             Message("alert.fix", fix=_fix(config, failure)),

@@ -4,7 +4,7 @@ from contract.journaling._events import AlertQueued
 from contract.journaling.history import History
 from contract.messages import Message
 from contract.states import VerdictKind
-from supervisor.core.alerting.alert import build_alert, description
+from supervisor.core.alerting.alert import build_alert
 from supervisor.core.alerting.failures import completed
 from supervisor.core.messages.failures import title
 from supervisor.core.messages.truncate import duration
@@ -47,7 +47,7 @@ def ended(
         place="",
         severity="critical",
         title=Message("disk.down_title", failure=title(failure)),
-        lines=[description(failure), Message("disk.down", problem=problem), Message("disk.advice")],
+        lines=[failure.reason, Message("disk.down", problem=problem), Message("disk.advice")],
     )
 
 

@@ -6,7 +6,7 @@ sends `text` once. When the robot accepts it, it journals `AlertDelivered` likew
 """
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import accumulate
 
 from contract.config.sections.alerts import Receiver
@@ -94,6 +94,12 @@ def addressed(alert: AlertQueued, receivers: Iterable[Receiver]) -> tuple[str, .
         return tuple(names) or alert.receivers
     rank = max(_rank(alert.severity), _rank(alert.answers))
     return tuple(receiver.name for receiver in receivers if rank >= _rank(receiver.min_severity))
+
+
+def to_queue(alert: AlertQueued, receivers: Iterable[Receiver], *, full_text: bool) -> AlertQueued:
+    """With its receivers and the one text that they get."""
+    text = (full_text and alert.full_text) or alert.text
+    return replace(alert, receivers=addressed(alert, receivers), text=text, full_text={})
 
 
 def _rank(severity: str) -> int:

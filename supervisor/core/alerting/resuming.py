@@ -10,7 +10,7 @@ from contract.config import RunConfig
 from contract.journaling._events import AlertQueued, Judged
 from contract.journaling.history import History
 from contract.messages import Message
-from supervisor.core.alerting.alert import build_alert, description
+from supervisor.core.alerting.alert import build_alert
 from supervisor.core.alerting.failures import _fix, location
 from supervisor.core.detect._non_finite import KEY
 from supervisor.core.messages._labels import cause_label
@@ -95,7 +95,7 @@ def not_restarted(
         Message("resume.allow_restart"),
     ]
     lines = [
-        description(failure),
+        failure.reason,
         finite if KEY in failure.limits else "",
         Message("alert.fix", fix=_fix(config, failure))
         if harmless or failure.signature or KEY in failure.limits

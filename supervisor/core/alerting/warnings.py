@@ -8,11 +8,11 @@ from contract.copies.target import Kind
 from contract.journaling._events import AlertQueued, NodeLeftOut, SaveFailed
 from contract.journaling.history import History, Notice
 from contract.messages import Message
-from contract.messages.compose import aside
+from contract.messages.compose import aside, bilingual
 from contract.protocol._non_finite import WEIGHTS
 from contract.slurm_reasons import never_clears, remedy, subject_of
 from contract.states import JobState, VerdictKind
-from supervisor.core.alerting.alert import advice, build_alert, description
+from supervisor.core.alerting.alert import advice, build_alert
 from supervisor.core.detect._non_finite import KEY
 from supervisor.core.messages._labels import label
 from supervisor.core.messages.snapshots import degradation
@@ -35,7 +35,7 @@ def noticed(history: History, notice: Notice) -> AlertQueued:
         if seen.limits.get("lingers")
         else label("cause", seen.cause),
         lines=[
-            description(seen),
+            seen.reason,
             "" if seen.verdict == VerdictKind.SILENT else Message(goes_on),
             Message("alert.fix", fix=advice(seen)),
         ],
@@ -292,7 +292,7 @@ def copy_back(history: History, kind: Kind, report: Report) -> AlertQueued:
         place=str(int(report.was_behind_since)),
         severity="info",
         title=Message("alert.replica_current_title", replica=label("replica", kind)),
-        lines=[aside(_copied(report), report.where)],
+        lines=[aside(_copied(report), report.where and bilingual(report.where, report.where))],
     )
 
 

@@ -8,8 +8,10 @@ from functools import lru_cache
 
 from contract.messages import Message, join
 from contract.protocol._training import LAUNCHER_DIED
+from contract.protocol.evidence import Frame
 from contract.protocol.exits import KERNEL_OOM
 from contract.states import Cause, ExitCode
+from supervisor.core.detect.stacks import place
 from supervisor.core.detect.worker_output import absent_ranks, missed_master
 from supervisor.core.messages.truncate import one_line
 from supervisor.diagnose.catalogue import Entry, Retry, Tier, load
@@ -34,6 +36,7 @@ _INVALID_FIELD = re.compile(r"(?m)^(\S.*)\n *(\S.*?) [\[(]type=")  # pydantic's
 _NOT_LOADED = re.compile(r"ciuic: stopping before anything is overwritten: .* was not loaded")
 # Up to the exception of the last traceback that a message quotes, as those of a DataLoader's worker and of Ray do.
 _QUOTED = re.compile(r'(?ms).*^ *File "[^\n]*", line \d+.*?\n(?=[\w.]*[A-Z]\w*(?::|$))')
+_FRAME = re.compile(r'  File "([^"\n]+\.py)", line (\d{1,9}), in ')
 _CUT_BYTES = 900  # an exception of this size may have been shortened
 _OUTSIDE = frozenset({"SIGKILL", "SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"})
 # Exit codes with a fixed meaning: the failure catalogue's entry and the message.
@@ -232,8 +235,14 @@ def _last(end: End, said: str = "") -> str:
         text = _gist(_opening(end.exception_text))
         if end.exception_type not in text:
             text = f"{end.exception_type}: {text}" if text else end.exception_type
-        return one_line(text)
+        return Message("detect.raised", text=one_line(text), type=end.exception_type, where=_raised_at(end))
     return one_line(said or _BAR.sub("", "".join(_telling(end.lines)[-1:])))
+
+
+def _raised_at(end: End) -> str:
+    """`train.py:12`, the innermost place in the program's own code that its traceback shows."""
+    found = _FRAME.findall("\n".join([*end.lines, end.exception_text]))
+    return place([Frame(file=file, line=int(line), name="") for file, line in reversed(found)])[1]
 
 
 def _opening(text: str) -> str:

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from contract.messages import Message, localize
+from contract.messages import Message
 from contract.states import Cause, VerdictKind
 
 FAILURES = frozenset(
@@ -63,16 +63,14 @@ class Verdict:
 
 @dataclass(frozen=True, kw_only=True)
 class Stop:
-    """Why the run is stopped instead of restarted. `en` is the message for the journal, `zh` its gist for alerts."""
+    """Why the run is stopped instead of restarted. `en` is the message for the journal."""
 
     en: str
-    zh: str
 
     @classmethod
     def of(cls, rule: str, failure: str = "") -> "Stop":
         """From the rule that applies and the reason of the failure."""
-        en = Message("policy.stopped", what=rule, reason=failure) if failure else rule
-        return cls(en=en, zh=localize(rule, "zh"))
+        return cls(en=Message("policy.stopped", what=rule, reason=failure) if failure else rule)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -8,6 +8,7 @@ import requests
 
 from tests.cli import run_ciuic
 from tests.ports import free_ports
+from tests.supervisor.dashboard.scenes import TOKEN, cookie
 from tests.waiting import wait_for
 
 PROGRAM = r"""
@@ -24,13 +25,16 @@ job = {{ command = {command}, export = ["LICENCE"], warm = false }}
 monitor = {{ beat_s = 0.1, log_mb_per_hour = 4 }}
 supervisor = {{ tick_s = 0.1, max_failures = 1 }}
 alerts.wecom = {{ base_url = "{url}", language = "en" }}
+alerts.full_text = true
 """
 
 
 def _dashboard(port: int, run: str) -> str:
     with requests.Session() as session:
         session.trust_env = False
-        text = session.get(f"http://127.0.0.1:{port}/picture?run={run}", timeout=30).text
+        text = session.get(
+            f"http://127.0.0.1:{port}/picture?run={run}", headers={"Cookie": cookie(port)}, timeout=30
+        ).text
     return text.replace("\\u001b", "\x1b") if "401" in text else ""
 
 
@@ -46,7 +50,7 @@ def test_a_flood_is_reported_and_no_output_shows_a_secret(harness, tmp_path, mon
         submitter.setenv("LICENCE", licence)
         run = harness.create(recipe)
     (port,) = free_ports(1)
-    harness.supervise("--page-port", str(port))
+    harness.supervise("--page-port", str(port), CIUIC_PAGE_TOKEN=TOKEN)
     wait_for(harness.bot.texts, 60, "the alert about the flood")
     assert "exceeded its limit" in harness.ciuic("status", run.id).stdout
     enough.touch()

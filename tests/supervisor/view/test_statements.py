@@ -51,7 +51,7 @@ def shown_state(run, observation, **supervision):
 
 def alert_of(observation):
     verdict = judge(observation, history(), CONFIG, NOW)
-    return failed(history(), CONFIG, judgement(observation, verdict), "attempt", None, 2).text["en"]
+    return failed(history(), CONFIG, judgement(observation, verdict), "attempt", None, 2).full_text["en"]
 
 
 def on_terminal(root, listed):

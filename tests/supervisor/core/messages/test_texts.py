@@ -61,13 +61,12 @@ def test_a_failure_alert_says_who_what_and_what_is_done() -> None:
     hung = failure(
         verdict="hung",
         cause="hang",
-        reason="rank 1 on n1 stands still in forward after step 7 for 9.0 s",
-        limits={"phase": "forward", "idle_s": 9.0, "limit_s": 8.0},
+        reason=Message("detect.requeued", job="77"),
     )
     found = failures.failed(history(), CONFIG, hung, "in-place", SAVED, 2)
-    assert found.text["zh"] == (
+    assert found.full_text["zh"] == (
         "【r】rank 1：卡住\n"
-        "rank 1（节点 n1）停在前向阶段，9.0 秒没有进展（上限 8.0 秒），第 7 步之后\n"
+        f"{localize(hung.reason, 'zh')}\n"
         "最后输出：RuntimeError: bug\n"
         "处理：原地重启（第 2 代），从第 8 步的检查点继续\n"
         "代价：发现用时 0.0 秒，约 0 步要重新训练\n"
@@ -80,10 +79,10 @@ def test_a_failure_alert_says_who_what_and_what_is_done() -> None:
 
 def test_the_final_alert_has_the_last_line_a_fix_and_the_evidence() -> None:
     config = small_config(run={"root": "/shared/runs"})
-    stop = failures.Stop(en="twice", zh="两次")
+    stop = Stop.of(Message("policy.config_error"))
     found = failures.stopped(history(), config, failure(cause="gpu-oom"), stop)
-    for text in ("RuntimeError: bug", "micro_batch_size", "/shared/runs/r/attempts/0001", "两次"):
-        assert text in found.text["zh"]
+    for text in ("RuntimeError: bug", "micro_batch_size", "/shared/runs/r/attempts/0001", "不会重试"):
+        assert text in found.full_text["zh"]
     assert found.severity == "critical"
 
 
@@ -93,9 +92,9 @@ def test_every_failure_has_a_sentence_in_both_languages_and_fits(verdict: str, c
     item = failure(verdict=verdict, cause=cause, lines=("错" * 3000,), reason="r" * 5000)
     for found in (
         failures.failed(history(), CONFIG, item, "attempt", None, 2),
-        failures.stopped(history(), CONFIG, item, failures.Stop(en="x" * 3000, zh="x")),
+        failures.stopped(history(), CONFIG, item, failures.Stop(en="x" * 3000)),
     ):
-        assert all(0 < size(text) <= 2000 for text in found.text.values())
+        assert all(0 < size(text) <= 2000 for text in (*found.text.values(), *found.full_text.values()))
 
 
 def test_a_refused_configuration_is_said_in_chinese_with_the_programs_own_words() -> None:
@@ -130,7 +129,7 @@ def test_the_time_lost_is_told_after_recovery() -> None:
 def test_an_unexplained_end_is_told_with_its_last_lines() -> None:
     lines = tuple(f"odd line {number}" for number in range(8))
     what = failure(cause="unexplained", entry="ciuic-rank-ended", signature="", lines=lines)
-    text = failures.failed(history(), CONFIG, what, "in-place", SAVED, 2).text["zh"]
+    text = failures.failed(history(), CONFIG, what, "in-place", SAVED, 2).full_text["zh"]
     assert "原因不明" in text
     assert "odd line 7" in text
     assert "odd line 4" in text
@@ -138,7 +137,7 @@ def test_an_unexplained_end_is_told_with_its_last_lines() -> None:
 
 def test_the_advice_is_the_catalogues() -> None:
     what = failure(cause="config", entry="command-file-missing", signature="")
-    text = failures.stopped(history(), CONFIG, what, Stop(en="x", zh="x")).text
+    text = failures.stopped(history(), CONFIG, what, Stop(en="x")).text
     assert "命令指定的脚本不存在" in text["zh"]
     assert "check its name and the working directory" in text["en"]
 
@@ -419,7 +418,7 @@ def test_the_cause_of_a_failed_save(words: str, cause: Cause) -> None:
     alert = warnings.saves_failing(history(found), found)
     for language in ("zh", "en"):
         assert localize(label("cause", cause), language) in alert.text[language]
-        assert words in alert.text[language]
+        assert words in alert.full_text[language]
 
 
 def test_people_are_told_of_an_episode_of_failed_saves_and_of_its_end() -> None:
@@ -430,7 +429,7 @@ def test_people_are_told_of_an_episode_of_failed_saves_and_of_its_end() -> None:
     assert key == alert.key
     assert "磁盘已满" in alert.text["zh"]
     assert "最近的有效检查点在第 6 步" in alert.text["zh"]
-    assert "rank 1: OSError: [Errno 28]" in alert.text["en"]
+    assert "rank 1: OSError: [Errno 28]" in alert.full_text["en"]
     assert all(size(text) <= 2048 for text in alert.text.values())
     more = replace(NOT_SAVED, step=12, reason=FULL.replace("9-a", "12-a"))
     assert told(fold(events(alert, more, at=9_500.0), past), observation) == [], "one message an episode"
@@ -661,4 +660,4 @@ def test_the_final_alert_quotes_the_error_once(language) -> None:
     error = "ValueError: the fuse has blown"
     item = failure(reason=Message("detect.crashed_unreported", rank=1, node="n1", what=error), lines=(error,))
     stop = Stop.of(Message("policy.config_error"), item.reason)
-    assert failures.stopped(history(), CONFIG, item, stop).text[language].count(error) == 1
+    assert failures.stopped(history(), CONFIG, item, stop).full_text[language].count(error) == 1

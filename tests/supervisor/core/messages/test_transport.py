@@ -51,7 +51,7 @@ def test_truncating_and_masking_reach_nested_arguments():
 
 def test_an_alert_uses_one_language_for_reasons_and_truncation_marks():
     assert "Slurm 尚未应答" in cannot_submit(history(), 1, 3, Message("daemon.slurm_pending")).text["zh"]
-    text = failed(history(), small_config(), failure(reason="x" * 5000), "attempt", None, 2).text
+    text = failed(history(), small_config(), failure(reason="x" * 5000), "attempt", None, 2).full_text
     assert "(truncated)" in text["en"]
     assert "已截断" in text["zh"]
 
