@@ -10,6 +10,7 @@ from ciuic_hook._proc import read_file, read_stat
 FOLDER = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 AGENT_PREFIX = "agent-"  # FOLDER/agent-PID holds the name of that agent's Slurm node
 OWNER_VARIABLE = "CIUIC_RANK_PID"  # the nearest ancestor that has registered as a rank
+LIVE_VARIABLE = "CIUIC_LIVE_OUTPUT"  # the name of the job's output pipe, if that stands for a terminal
 
 _LAUNCHER_VARIABLES = ("TORCHELASTIC_RESTART_COUNT", "CROSS_RANK")  # set by torchrun and by deepspeed
 _LAUNCHERS = (

@@ -58,6 +58,8 @@ def start() -> None:
     global _unreported  # noqa: PLW0603
     if _origin.pid or not lineage.directory() or lineage.is_ciuic():
         return
+    if (live := os.environ.get(lineage.LIVE_VARIABLE)) and os.path.realpath("/proc/self/fd/1").endswith(live):
+        _write_by_line()
     _unreported = not os.path.isdir(lineage.directory()) or not lineage.node()
     if not _unreported and lineage.has_private_pids():
         note("ranks in a container with its own process ids are not reported")
@@ -82,6 +84,14 @@ def start() -> None:
         register(sibling=True)
         return
     attempt("warm restart", _prepare_warm_restart)
+
+
+def _write_by_line() -> None:
+    """As on a terminal. Any other process keeps its buffer, which decides the order of its and its children's lines."""
+    try:  # noqa: SIM105 - contextlib is slow to import
+        sys.__stdout__.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+    except (AttributeError, OSError, ValueError):  # it is closed
+        pass
 
 
 def _prepare_warm_restart() -> None:
@@ -153,6 +163,10 @@ def changed(variable: str) -> bool:
 
 def register(**known: Any) -> Rank | None:
     """See `ciuic_hook.rank.register`; None also if that fails."""
+    if (
+        known.get("confirmed") or "source" in known
+    ):  # a kill must not lose the lines of steps that are not repeated
+        _write_by_line()
     if _unreported:
         return None
     _before_use()

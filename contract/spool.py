@@ -10,6 +10,7 @@ Two pipes lose the order between stdout and stderr, so a job has two only if the
 
 import contextlib
 import os
+import stat
 from enum import Enum
 from pathlib import Path
 
@@ -36,6 +37,12 @@ def own_redirection() -> Redirection:
     return Redirection.NONE if os.isatty(1) else Redirection.MERGED
 
 
+def own_file_size() -> int | None:
+    """None unless this process's stdout is a file."""
+    found = os.fstat(1)
+    return found.st_size if stat.S_ISREG(found.st_mode) else None
+
+
 def request(run: RunDir) -> None:
     """The run's jobs that start from now on serve a follower that is redirected like this process."""
     files.replace_file(run.path / _MARKER, own_redirection().value)
@@ -50,6 +57,11 @@ def requested(run: RunDir) -> Redirection:
 def follower_lock(run: RunDir, node_rank: int | None) -> Path:
     """`node_rank`: with `--id` on several nodes, each node's command delivers its own stream."""
     return run.path / f"{_MARKER}{'' if node_rank is None else f'-{node_rank}'}.lock"
+
+
+def used_marker(run: RunDir) -> Path:
+    """It exists once a follower's output has held bytes of the program."""
+    return run.path / f"{_MARKER}.used"
 
 
 def stream_of(log: Path) -> Path:

@@ -3,12 +3,15 @@
 A pipe goes to the first start of a local job. A file is opened again for every start that can reach it. In any other
 case, such as a terminal, the command gets a silent pipe or terminal that never ends: a program that does not read is unaffected,
 and one that does waits there until the node agent reports it.
+
+If `--follow` is redirected to a file, a local command writes to that file itself, so it can seek in it and read it back.
 """
 
 import contextlib
 import fcntl
 import os
 import select
+import socket
 import stat
 import subprocess
 import sys
@@ -16,7 +19,7 @@ import termios
 from collections.abc import Iterator
 from pathlib import Path
 
-from contract import files
+from contract import files, spool
 from contract._executors import executor_of
 from contract.config.sections.job import Job
 from contract.layout import RunDir
@@ -25,6 +28,7 @@ from slurm.process_tree import Process, Table, ancestors, environment_of
 VARIABLE = "CIUIC_ENDLESS_INPUT"  # the pipe's name. srun's wrapper replaces it, if srun has that pipe
 THROUGH_SRUN = "srun"
 _RECORD = "input.json"
+_STREAMS = b"ciuic-streams"
 
 
 def _is_empty(descriptor: int) -> bool:
@@ -91,6 +95,37 @@ def for_agent(job: Job, *, first: bool) -> Iterator[int]:
     finally:
         if descriptor != subprocess.DEVNULL:
             os.close(descriptor)
+
+
+@contextlib.contextmanager
+def with_own_file(run: RunDir, job: Job, stdin: int) -> Iterator[int]:
+    """`stdin` of `for_agent`, or a socket that holds it and the file: submitit passes on no other descriptor."""
+    one_writer = job.launch_mode == "once" and not executor_of(job).scheduler
+    redirected = spool.requested(run) is spool.Redirection.SEPARATE and spool.own_file_size() is not None
+    if not (one_writer and redirected and os.access("/proc/self/fd/1", os.R_OK)):
+        yield stdin
+        return
+    ours, theirs = socket.socketpair()
+    with ours, theirs, open(os.devnull, "rb") as nothing:
+        socket.send_fds(ours, [_STREAMS], [nothing.fileno() if stdin == subprocess.DEVNULL else stdin, 1])
+        yield theirs.fileno()
+
+
+def receive_streams() -> int | None:
+    """In the agent: unpack the socket of `with_own_file`, if that is its input, and return the file."""
+    if not stat.S_ISSOCK(os.fstat(0).st_mode):
+        return None
+    with contextlib.suppress(OSError), socket.socket(fileno=os.dup(0)) as channel:
+        flags = (
+            socket.MSG_PEEK | socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
+        )  # a spare's agent reads it too
+        word, rights, _, _ = channel.recvmsg(len(_STREAMS), socket.CMSG_SPACE(8), flags)
+        if word == _STREAMS:
+            stdin, file = memoryview(rights[0][2]).cast("i")
+            os.dup2(stdin, 0)
+            os.close(stdin)
+            return file
+    return None
 
 
 class CommandInput:

@@ -81,11 +81,14 @@ def signals_blocked() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def flush_output() -> None:
-    """Or a copy would write it again."""
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(Exception):
-            stream.flush()
+def drop_buffered_output() -> None:
+    """In a copy: the original writes it, when it would without ciuic."""
+    with contextlib.suppress(Exception), open(os.devnull, "wb") as nowhere, open(os.dup(1), "wb") as output:
+        os.dup2(nowhere.fileno(), 1)
+        try:
+            sys.stdout.flush()
+        finally:
+            os.dup2(output.fileno(), 1)
 
 
 def rename(name: str) -> Callable[[], None]:
@@ -114,7 +117,6 @@ def ask_child(query: Callable[[], Any]) -> tuple[Any, ...]:
     """The result of `query` in a fork, in a tuple. That is empty if it fails, or if a fork would not work."""
     if _cuda_started() or _other_threads():
         return ()
-    flush_output()
     (reading, writing), parent = os.pipe(), os.getpid()
     with open(reading, "rb") as answer:
         with open(writing, "wb") as output, signals_blocked():

@@ -71,7 +71,6 @@ class Process:
         if self.effects.cold:
             self._parked()
             return False
-        forking.flush_output()
         (requests, request), (replies, reply), keeper = os.pipe(), os.pipe(), os.getpid()
         with forking.signals_blocked():
             if rank := forking.fork():

@@ -30,12 +30,12 @@ def park(keeper: int, requests: int, replies: int, effects: Effects, since: floa
     def reply(**fields: object) -> None:
         os.write(replies, json.dumps(fields).encode() + b"\n")
 
-    forking.flush_output()
     positions = _positions()
     with forking.signals_blocked():
         if not forking.fork_to(keeper, lambda _: None):
             return False
         try:
+            forking.drop_buffered_output()
             undo = forking.rename(TEMPLATE)
             stamps = _stamps(effects, since)
             gc.freeze()  # a rank's collector would otherwise copy the pages of everything imported

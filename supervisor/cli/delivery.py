@@ -69,6 +69,16 @@ class Delivery:
             finally:
                 os._exit(0)
 
+    def check_not_empty(self, *, repeated: bool) -> None:
+        """After `finish`. A repeated command's `>` empties the file, and a completed run does not write it again."""
+        size, marker = spool.own_file_size(), spool.used_marker(self._run)
+        if size or any(self._positions.values()):
+            with contextlib.suppress(OSError):
+                _nfs.touch(marker)
+        if repeated and size == 0 and _nfs.exists(marker):
+            self._say(Message("output.delivered_before", run=self._run.run_id))
+            self.complete = False
+
     def _rest(self, newest: int) -> list[str]:
         """Copy what is there; the names of the streams that are still being written."""
         self.poll(newest - 1)

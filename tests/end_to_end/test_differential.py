@@ -49,12 +49,20 @@ OTHERS = {
     "closed-inner-pipe": "run sh -c 'python ordinary.py embeddings | head -1'",
     "late-error": "mkfifo go; { run sh -c '{ cat go; echo late >&2; } &' 2>&1 >/dev/null; echo > go; } | grep late",
     "closed-streams": "run touch result <&- >&- 2>&-",
+    "buffered": "run python ordinary.py with_child | cat",
+    "buffered-inside": "run sh -c 'python ordinary.py with_child > out.txt'",
+    "buffered-with-torch": "run python ordinary.py with_torch",
+    "own-file": "{ echo first; run sh -c 'python ordinary.py with_child; seq 9999; wc -l < out'; echo last; } > out",
+    "own-file-and-pipe": "seq 5 > out; seq 9 | run sh -c 'cat; wc -l < out' >> out",
+    "own-file-late": "mkfifo go done; run sh -c '{ cat go; echo > done; } &' > out; echo late > go; cat done",
+    "one-file-for-two": "{ run seq 30000 & run seq 30000; wait; } > out; wc -c out; rm out",
+    "seekable": "run python ordinary.py archive > out.zip",
     "pool": "run python ordinary.py pool",
     "daemon": "mkfifo ask answer; run python ordinary.py daemon; echo hello > ask; cat answer",
     "background": "mkfifo go; { run sh -c '{ cat go; seq 100000; } & echo first'; echo later > go; } | cksum",
     "archive": "mkdir in; seq 9 > in/a; run tar --mtime=@0 -cf - in | tar -xf - --one-top-level=out",
 }
-DEFAULT = {"credentials", "filter", "while-read-file", "background"}
+DEFAULT = {"credentials", "filter", "while-read-file", "background", "own-file"}
 TRAININGS = {
     "torchrun": ("plain.py", f"{TORCHRUN} train.py out 40 | wc"),
     "sweep": ("sweep.py", "python train.py loop 1e30 0.01 1e31 0.03"),

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import traceback
+import zipfile
 from pathlib import Path
 
 
@@ -60,6 +61,27 @@ def pool():
                 print(result.get())
             except ValueError as error:
                 print(error)
+
+
+def with_child():
+    """Its own lines wait in its buffer, so the child's come first."""
+    print("parent")
+    subprocess.run(["echo", "child"], check=True)
+    sys.stdout.buffer.write(b"bytes\n")
+
+
+def with_torch():
+    print("before the import")
+    import torch
+
+    print(torch.nn.Linear(2, 2)(torch.ones(2)).shape)
+    with_child()
+
+
+def archive():
+    """In a file, zipfile goes back to write each member's size."""
+    with zipfile.ZipFile(sys.stdout.buffer, "w") as file:
+        file.writestr(zipfile.ZipInfo("a"), "text")
 
 
 def daemon():

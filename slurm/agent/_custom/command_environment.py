@@ -67,7 +67,8 @@ def for_once(
         for name, value in agent.items()
         if name not in config.alerts.secrets and not name.startswith("SUBMITIT_") and name != "PYTHONSAFEPATH"
     }
-    kept.setdefault("PYTHONUNBUFFERED", "1")  # or the last lines of a killed rank are lost
+    if config.monitor.log_pattern or not config.monitor.hook:  # its lines are to show its progress
+        kept.setdefault("PYTHONUNBUFFERED", "1")
     ours = {
         "CIUIC_RUN_DIR": place.run_dir,
         "CIUIC_ATTEMPT": str(place.attempt),

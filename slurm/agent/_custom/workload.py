@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from ciuic_hook._warm import protocol
+from ciuic_hook.lineage import LIVE_VARIABLE
 from ciuic_hook.resume._entries import EntryReader, mailbox
 from contract import _nfs
 from contract._run_id import SIGTERM_MARKER
@@ -70,6 +71,7 @@ class CustomScript(Workload):
         self._relay = CheckpointRelay(run, attempt, config, me, group.tell, snapshot_socket)
         self._links = JobIdLinks(run, attempt, config, me, group.tell)
         self._known = KnownProgram(self._relay._describe)  # noqa: SLF001
+        self._own_file = standard_input.receive_streams() if me.local else None
         self._input = standard_input.CommandInput(run, inherits=me.local or me.joined, recorded=not me.joined)
         self._hook: Path | None = None
         self._prepared = 0
@@ -183,7 +185,7 @@ class CustomScript(Workload):
             job, variables = with_present_master(self._run, job, os.environ, place.master)
             if (job, variables) != (self._config.job, dict(os.environ)):
                 self._group.tell(Message("platform.master_moved", address=place.master))
-        output = WorkerOutput(launch.log, place.generation, place.rank)
+        output = WorkerOutput(launch.log, place.generation, place.rank, file=self._own_file)
         worker = new_worker(Path(place.page), output, rank=place.rank, local_rank=place.local_rank, now=now)
         environment = self._environment(launch, place) | dict(resume.environment)
         module = ""
@@ -204,8 +206,10 @@ class CustomScript(Workload):
             last=module,
         )
         environment[standard_input.VARIABLE] = self._input.endless
-        watch.add_command(worker, environment)
         streams = self._batch.descriptors if self._batch else None
+        if launch.log.stdout is None and not job.script:
+            environment[LIVE_VARIABLE] = standard_input.input_of(os.getpid(), (streams or [output.writer])[0])
+        watch.add_command(worker, environment)
         stdin = self._input.open(place.generation)
         self._group.start(
             worker,

@@ -255,23 +255,34 @@ def _opened(path: Path) -> int:
 
 
 class WorkerOutput:
-    """The reading end of one worker's pipe. `errors`: a second one for stderr, if the log keeps the streams apart."""
+    """The reading end of one worker's pipe. `errors`: a second one for stderr, if the log keeps the streams apart.
+
+    `file`: the user's own, which takes stdout instead of a pipe. It is read back for the log.
+    """
 
     def __init__(
-        self, log: NodeLog, generation: int, rank: int, stdout: "WorkerOutput | None" = None
+        self,
+        log: NodeLog,
+        generation: int,
+        rank: int,
+        stdout: "WorkerOutput | None" = None,
+        file: int | None = None,
     ) -> None:
-        self.reader, self.writer = os.pipe2(os.O_CLOEXEC)
-        os.set_blocking(self.reader, False)
-        with contextlib.suppress(OSError):  # beyond the user's limit: the default size does too
-            fcntl.fcntl(self.writer, fcntl.F_SETPIPE_SZ, _AT_ONCE)
+        self.is_file = file is not None and log.stderr is not None
+        if file is not None and self.is_file:
+            self.reader, self.writer = os.open(f"/proc/self/fd/{file}", os.O_RDONLY), os.dup(file)
+            os.lseek(self.reader, 0, os.SEEK_END)
+        else:
+            self.reader, self.writer = os.pipe2(os.O_CLOEXEC)
+            os.set_blocking(self.reader, False)
+            with contextlib.suppress(OSError):  # beyond the user's limit: the default size does too
+                fcntl.fcntl(self.writer, fcntl.F_SETPIPE_SZ, _AT_ONCE)
         self._log, self._generation, self._rank = log, generation, rank
         self._splitter = LineSplitter()
         self._last: deque[str] = stdout._last if stdout else deque(maxlen=KEPT_LINES)  # noqa: SLF001
         self.errors = WorkerOutput(log, generation, rank, self) if log.stderr and not stdout else None
-        self._spool = None if stdout else log.stdout
-        self._is_data = bool(
-            self.errors
-        )  # the user has all of it, so the log's copy must not slow the program
+        self._spool = None if stdout or self.is_file else log.stdout
+        self._is_data = bool(self.errors)  # the user has all of it: the log's copy must not slow it
         self.pipes: tuple[WorkerOutput, ...] = (self, self.errors) if self.errors else (self,)
         self.open = True
         self.loud_at = float("-inf")  # when a single read last brought more than a few lines
@@ -285,8 +296,8 @@ class WorkerOutput:
 
     @property
     def readable(self) -> bool:
-        """Not while the follower is so far behind that the program must wait, as it would for a slow pipe."""
-        return self.open and not (self._spool and self._spool.full)
+        """Whether to wait for it. Not while the follower is so far behind that the program must wait, as for a pipe."""
+        return self.open and not self.is_file and not (self._spool and self._spool.full)
 
     def close_writer(self) -> None:
         """After the worker has its own copy."""
@@ -296,7 +307,9 @@ class WorkerOutput:
     def drain(self, *, last: bool = False) -> None:
         """Take over what is there, up to a portion. Stderr comes last, as a traceback does."""
         taken = 0
-        while (self.open if last else self.readable) and taken < _AT_ONCE:
+        if self.is_file and self.open:
+            self._read_back()
+        while (self.open and not self.is_file if last else self.readable) and taken < _AT_ONCE:
             try:
                 data = os.read(self.reader, _AT_ONCE if self._log.limit.flooding or self._is_data else 65536)
             except BlockingIOError:
@@ -309,6 +322,18 @@ class WorkerOutput:
                 self._close()
         if self.errors:
             self.errors.drain()
+
+    @contained("output")
+    def _read_back(self) -> None:
+        """Of more than a portion only the end, so that the agent never falls behind."""
+        size, position = os.fstat(self.reader).st_size, os.lseek(self.reader, 0, os.SEEK_CUR)
+        start = os.lseek(self.reader, max(size - _AT_ONCE, position * (position <= size)), os.SEEK_SET)
+        data = os.read(self.reader, size - start)
+        if start > position:
+            self._log.limit.skip(start - position, time.monotonic())
+            self._splitter, data = LineSplitter(), data.partition(b"\n")[2]
+        if data:
+            self._feed(data)
 
     @contained("output")
     def _feed(self, data: bytes) -> None:
@@ -327,7 +352,7 @@ class WorkerOutput:
         for pipe in self.pipes:
             for _ in range(2):  # a full pipe, and then its end
                 pipe.drain(last=True)
-            if pipe.open:
+            if pipe.open and not pipe.is_file:
                 pipe._hand_over()  # noqa: SLF001
             pipe._close()  # noqa: SLF001
         self._log.finish(self._rank)

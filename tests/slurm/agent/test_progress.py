@@ -14,6 +14,7 @@ from contract.config.sections.monitor import Monitor
 from slurm.agent._custom.progress._resumed import BarMemory
 from slurm.agent._custom.progress.curve import CurveWriter
 from slurm.agent._custom.progress.log_lines import LogMark, LogProgress
+from slurm.agent._custom.ranks.output_progress import OutputProgress
 
 
 def bar(done: int, total: int, description: str = "", elapsed: float | None = None, **options) -> str:
@@ -233,3 +234,11 @@ def test_a_bar_that_starts_at_0_after_a_resume(tmp_path, total, drawn, expected)
     memory.keep()
     BarMemory(tmp_path, second._bar, 40)
     assert [second.read(bar(done, total)).step for done in drawn] == expected
+
+
+@pytest.mark.parametrize(("lines", "after_s", "watched"), [(100, 900, False), (1, 900, True), (100, 1, True)])
+def test_the_silence_after_lines_that_have_waited_in_a_buffer_is_no_hang(lines, after_s, watched):
+    progress = OutputProgress(r"step (?P<step>\d+)", 0.0)
+    progress.assign([], after_s)
+    progress.feed(0, b"".join(b"step %d\n" % (step + 1) for step in range(lines)))
+    assert (progress._logged.step, not progress._logged.finished) == (lines, watched)

@@ -51,9 +51,9 @@ import missing
 """
 
 
-def follow(harness, *command, stdout=subprocess.PIPE, stderr=subprocess.PIPE):
+def follow(harness, *command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, options=()):
     settings = (*SETTINGS, f"alerts.wecom.base_url={harness.bot.url}", "checkpoint.resume=self")
-    words = [CIUIC, "run", "--follow", *(f"--set={item}" for item in settings), "--", *command]
+    words = [CIUIC, "run", "--follow", *options, *(f"--set={item}" for item in settings), "--", *command]
     process = subprocess.Popen(
         words, cwd=harness.project, env=harness.environment(), stdout=stdout, stderr=stderr
     )
@@ -117,7 +117,9 @@ def test_output_that_the_file_does_not_take_is_kept_for_the_next_follower(harnes
 
 @pytest.mark.slow
 def test_a_follower_that_takes_over_continues_where_the_last_one_stopped(harness):
-    (harness.project / "two.py").write_text("import gate; print('one'); gate.reach(0); print('two')")
+    (harness.project / "two.py").write_text(
+        "import gate; print('one', flush=True); gate.reach(0); print('two')"
+    )
     gate = harness.gate(0)
     process, run = follow(harness, sys.executable, "two.py")
     assert process.stdout.readline() == b"one\n"
@@ -125,6 +127,56 @@ def test_a_follower_that_takes_over_continues_where_the_last_one_stopped(harness
     assert process.communicate(timeout=200)[0] == b""
     gate.open()
     assert harness.ciuic("wait", "--follow", run.id).stdout == "two\n"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "mode", "code"), [("seq 3", "wb", 1), ("seq 3", "ab", 0), ("true", "wb", 0)]
+)
+def test_a_repeated_command_fails_if_its_file_has_lost_the_output(harness, command, mode, code):
+    results = []
+    for _ in range(2):
+        with (harness.project / "out").open(mode) as file:
+            process, _ = follow(harness, *command.split(), stdout=file, options=["--id=job"])
+        results.append((b"is an empty file" in process.communicate(timeout=200)[1], process.returncode))
+    assert results == [(False, 0), (bool(code), code)]
+
+
+def test_the_log_of_a_command_with_the_users_file_has_its_masked_end(root, tmp_path):
+    path = bare_run(root).attempt(1).log("0")
+    log = NodeLog(path, 0, stderr=NodeLog(tmp_path / "stderr"))
+    log.mask = masker({"HF_TOKEN": "example-value-for-a-test"})
+    with (tmp_path / "out").open("wb", buffering=0) as file:
+        file.write(b"the shell's own line\n")
+        output = WorkerOutput(log, 1, 0, file=file.fileno())
+        for data in (b"first\n", b"", b"many\n" * 400_000 + b"last example-value-for-a-test\n"):
+            os.write(output.writer, data)
+            output.drain()
+        output.close_writer()
+        output.close()
+    log.close()
+    lines = [line.partition("| ")[2] for line in path.read_text().splitlines() if " r0 " in line]
+    assert (lines[0], set(lines[1:-1]), lines[-1]) == ("first", {"many"}, "last ***")
+    assert (tmp_path / "out").stat().st_size > 2_000_000
+
+
+@pytest.mark.slow
+@pytest.mark.train
+def test_a_training_writes_by_line_so_that_a_kill_loses_none(harness):
+    step = "torch.optim.SGD([torch.ones(1, requires_grad=True)]).step()"
+    (harness.project / "train.py").write_text(f"import gate, torch; {step}; print('one'); gate.reach(0)")
+    gate = harness.gate(0)
+    process, _ = follow(harness, sys.executable, "train.py")
+    assert process.stdout.readline() == b"one\n"
+    gate.open()
+    assert process.communicate(timeout=200)[0] == b""
+
+
+def test_without_a_redirected_follower_python_writes_by_line_as_on_a_terminal(harness):
+    gate = harness.gate(0)
+    run = harness.run(sys.executable, "-c", "import gate; print('o' + 'ne'); gate.reach(0)")
+    run.wait(lambda: "| one" in harness.ciuic("logs", run.id, check=False).stdout, "the line")
+    gate.open()
 
 
 class Follower(Delivery):

@@ -17,6 +17,7 @@ from slurm.agent.workers.worker import Logged, Watched
 EXACT = frozenset({Source.PROGRAM, Source.FRAMEWORK})
 _BREAK = re.compile(rb"[\r\n]")
 _LONGEST = 8192
+_BURST, _BURST_AFTER_S = 8, 60.0  # so many steps at once, so long after the last, have waited in a buffer
 
 
 class OutputProgress:
@@ -25,6 +26,7 @@ class OutputProgress:
     def __init__(self, pattern: str, now: float, numerics: NumericsTracker | None = None) -> None:
         self.written_at = self._now = now
         self._numerics = numerics or NumericsTracker()
+        self._burst = (now, 0.0, 0)  # when the newest steps came, after how long, and how many
         self._step = 0  # as the ranks report it
         self._last_text = ""
         self._progress = LogProgress(pattern)
@@ -98,7 +100,15 @@ class OutputProgress:
         non_finite = before.non_finite if mark.loss is None else not math.isfinite(loss)
         moved = step != before.step or str(loss) != str(before.loss)  # NaN differs from itself
         at = self._now if moved else before.at
-        self._logged = Logged(step=step, loss=loss, at=at, finished=mark.finished, non_finite=non_finite)
+        finished = (moved and self._is_buffered()) or mark.finished
+        self._logged = Logged(step=step, loss=loss, at=at, finished=finished, non_finite=non_finite)
+
+    def _is_buffered(self) -> bool:
+        """Count a step's line. If the program's output is buffered, the silence that follows is no hang."""
+        at, gap_s, count = self._burst
+        gap_s, count = (gap_s, count + 1) if at == self._now else (self._now - at, 1)
+        self._burst = (self._now, gap_s, count)
+        return count >= _BURST and gap_s > _BURST_AFTER_S
 
     def _read_numbers(self, text: str, mark: LogMark | None) -> LogMark | None:
         """Pass loss and gradient norm on. Returns the mark, with NaN where Trainer's filter has put 0."""
