@@ -7,6 +7,7 @@ from pathlib import Path
 
 from contract import files
 from contract._executors import executor_of
+from contract.decoding import read_record
 from contract.layout import RunDir
 from slurm._machine import is_here, pid_namespace
 from slurm.processes import boot_id
@@ -84,23 +85,7 @@ def read_job(run: RunDir, attempt: int) -> JobRecord | None:
     Raises:
         ValueError: it is there and cannot be understood.
     """
-    path = run.attempt(attempt).job
-    value = files.read_json(path)
-    if value is None:
-        return None
-    try:
-        return JobRecord(
-            tag=str(value["tag"]),
-            executor=str(value["executor"]),
-            job_id=str(value["job_id"]),
-            host=str(value["host"]),
-            boot=str(value["boot"]),
-            ended=bool(value.get("ended")),
-            allocation=str(value.get("allocation", "")),
-            namespace=int(value.get("namespace", 0)),
-        )
-    except KeyError as error:
-        raise ValueError(f"{path}: {error} is missing") from error
+    return read_record(JobRecord, run.attempt(attempt).job)
 
 
 def _allocation_of(run: RunDir, attempt: int, job_id: str) -> str:

@@ -2,13 +2,13 @@
 
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
 
 from contract import files
 from contract.copies.store import Trouble
 from contract.copies.target import Kind
+from contract.decoding import Text, read_record
 from contract.layout import RunDir, checkpoint_name
-from contract.messages import restore_codes, with_codes
+from contract.messages import with_codes
 
 _VERSION = 1
 Mark = tuple[int, int, int]  # step, attempt, generation
@@ -30,7 +30,7 @@ class Report:
     behind_since: float = 0.0
     was_behind_since: float = 0.0
     trouble: Trouble | None = None
-    text: str = ""
+    text: Text = ""
     tries: int = 0
     tried_at: float = 0.0
     sending: str = ""
@@ -66,31 +66,4 @@ def read_report(run: RunDir, kind: Kind) -> Report | None:
     Raises:
         ValueError: it is there and cannot be understood.
     """
-    path = report_path(run, kind)
-    value = files.read_json(path)
-    if value is None:
-        return None
-    try:
-        return _decoded(restore_codes(value))
-    except (KeyError, TypeError, ValueError) as error:
-        raise ValueError(f"{path}: {type(error).__name__}: {error}") from error
-
-
-def _decoded(value: dict[str, Any]) -> Report:
-    newest = value["newest"]
-    words = {item.value: item for item in Trouble}
-    return Report(
-        where=str(value["where"]),
-        newest=None if newest is None else (int(newest[0]), int(newest[1]), int(newest[2])),
-        copied_at=float(value["copied_at"]),
-        behind_since=float(value["behind_since"]),
-        was_behind_since=float(value["was_behind_since"]),
-        trouble=words.get(value["trouble"], Trouble.UNKNOWN) if value["trouble"] else None,
-        text=str(value["text"]),
-        tries=int(value["tries"]),
-        tried_at=float(value["tried_at"]),
-        sending=str(value["sending"]),
-        sent=int(value["sent"]),
-        total=int(value["total"]),
-        stamp=str(value.get("stamp", "")),
-    )
+    return read_record(Report, report_path(run, kind))

@@ -30,6 +30,10 @@ class Trouble(StrEnum):
     BEHIND = "behind"
     UNKNOWN = "unknown"
 
+    @classmethod
+    def _missing_(cls, _: object) -> "Trouble":
+        return cls.UNKNOWN  # of a later release
+
 
 class StoreError(Exception):
     """The place did not do what was asked. The message is for people and holds no credential."""

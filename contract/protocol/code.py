@@ -3,9 +3,9 @@
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
-from typing import Any
 
 from contract import files
+from contract.decoding import read_record
 from contract.layout import RunDir
 
 VERSION = 1
@@ -62,14 +62,6 @@ def write_code(run: RunDir, attempt: int, generation: int, record: CodeRecord) -
 def read_code(run: RunDir, attempt: int, generation: int) -> CodeRecord | None:
     """None if the record is missing or damaged: no decision depends on it."""
     try:
-        value = files.read_json(run.attempt(attempt).code(generation))
-        if value is None:
-            return None
-        change = CodeChange(**_known(CodeChange(), value.pop("change")))
-        return CodeRecord(**_known(CodeRecord(), value), change=change)
-    except (OSError, ValueError, KeyError, TypeError):
+        return read_record(CodeRecord, run.attempt(attempt).code(generation))
+    except (OSError, ValueError):
         return None
-
-
-def _known(defaults: CodeChange | CodeRecord, value: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: type(default)(value[name]) for name, default in vars(defaults).items() if name in value}

@@ -6,6 +6,7 @@ from enum import StrEnum
 from typing import Any
 
 from contract import files
+from contract.decoding import read_record
 from contract.layout import RunDir
 from contract.states import ControlPhase
 
@@ -84,37 +85,7 @@ def read_control(run: RunDir) -> Control | None:
     Raises:
         ValueError: it is there and cannot be understood.
     """
-    value = files.read_json(run.control)
-    if value is None:
-        return None
-    try:
-        return Control(
-            attempt=int(value["attempt"]),
-            generation=int(value["generation"]),
-            phase=ControlPhase(value["phase"]),
-            members=tuple(str(node) for node in value["members"]),
-            master=str(value["master"]),
-            port=int(value["port"]),
-            min_step=int(value["min_step"]),
-            max_step=int(value["max_step"]),
-            skip_windows=tuple((int(start), int(end)) for start, end in value["skip_windows"]),
-            hot=dict(value["hot"]),
-            orders=tuple(
-                Order(id=str(item["id"]), kind=str(item["kind"]), args=dict(item.get("args", {})))
-                for item in value["orders"]
-            ),
-            disk_only=bool(value.get("disk_only")),
-            micro_batch=int(value.get("micro_batch", 0)),
-            warm=bool(value.get("warm")),
-            failed_step=int(value.get("failed_step", 0)),
-            suspect_step=int(value.get("suspect_step", 0)),
-            skips=tuple(map(tuple, value.get("skips", ()))),
-            after_oom=bool(value.get("after_oom")),
-            nan_after=int(value.get("nan_after", 0)),
-            reached_step=int(value.get("reached_step", 0)),
-        )
-    except (KeyError, TypeError, ValueError) as error:
-        raise ValueError(f"{run.control}: {type(error).__name__}: {error}") from error
+    return read_record(Control, run.control)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -139,20 +110,7 @@ def read_go(run: RunDir, attempt: int, generation: int) -> Go | None:
     Raises:
         ValueError: it is there and cannot be understood.
     """
-    path = run.attempt(attempt).go(generation)
-    value = files.read_json(path)
-    if value is None:
-        return None
-    try:
-        return Go(
-            attempt=int(value["attempt"]),
-            generation=int(value["generation"]),
-            members=tuple(str(node) for node in value["members"]),
-            master=str(value["master"]),
-            port=int(value["port"]),
-        )
-    except (KeyError, TypeError, ValueError) as error:
-        raise ValueError(f"{path}: {type(error).__name__}: {error}") from error
+    return read_record(Go, run.attempt(attempt).go(generation))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -174,11 +132,4 @@ def claim_attempt(run: RunDir, attempt: int, claim: Claim) -> Claim:
 
 def read_claim(run: RunDir, attempt: int) -> Claim | None:
     """The claim of this attempt, None when nobody has claimed it."""
-    path = run.attempt(attempt).claim
-    value = files.read_json(path)
-    if value is None:
-        return None
-    try:
-        return Claim(job_id=str(value["job_id"]), restart=int(value["restart"]))
-    except (KeyError, TypeError, ValueError) as error:
-        raise ValueError(f"{path}: {type(error).__name__}: {error}") from error
+    return read_record(Claim, run.attempt(attempt).claim)

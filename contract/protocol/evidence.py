@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from contract import files
+from contract.decoding import Text, from_json
 from contract.messages import restore_codes, with_codes
 
 VERSION = 1
@@ -77,7 +78,7 @@ class WorkerEvidence:
     problem: str = ""
     threads: tuple[Thread, ...] = ()
     collectives: tuple[Collective, ...] = ()
-    flight: str = ""
+    flight: Text = ""
     waits: bool = (
         False  # by the hook: its main thread stands still in a backward pass or in a wait for a call
     )
@@ -135,37 +136,6 @@ def read_evidence(directory: Path, node: str) -> NodeEvidence | None:
     try:
         for worker, flight in zip(value["workers"], restore_codes(value).get("flights", ()), strict=False):
             worker["flight"] = flight
-        return NodeEvidence(
-            node=str(value["node"]),
-            attempt=int(value["attempt"]),
-            generation=int(value["generation"]),
-            why=str(value["why"]),
-            took_s=float(value["took_s"]),
-            workers=tuple(_worker(item) for item in value["workers"]),
-            gpus=tuple(dict(item) for item in value["gpus"]),
-            problems=tuple(str(item) for item in value["problems"]),
-            files=tuple(str(item) for item in value["files"]),
-            at=float(value.get("at", 0.0)),
-            loaders=tuple(map(_worker, value.get("loaders", ()))),
-            batches=dict(value.get("batches", {})),
-        )
-    except (KeyError, TypeError, ValueError) as error:
+    except (KeyError, TypeError) as error:
         raise ValueError(f"{path}: {type(error).__name__}: {error}") from error
-
-
-def _worker(item: Mapping[str, Any]) -> WorkerEvidence:
-    threads = tuple(
-        Thread(
-            name=str(thread["name"]),
-            active=bool(thread["active"]),
-            frames=tuple(Frame(**frame) for frame in thread["frames"]),
-        )
-        for thread in item["threads"]
-    )
-    collectives = tuple(
-        Collective(**{**entry, "ranks": tuple(int(rank) for rank in entry["ranks"])})
-        for entry in item["collectives"]
-    )
-    rest = {key: value for key, value in item.items() if key not in {"threads", "collectives", "lines"}}
-    lines = tuple(str(line) for line in item["lines"])
-    return WorkerEvidence(**rest, threads=threads, collectives=collectives, lines=lines)
+    return from_json(NodeEvidence, value, path)

@@ -6,9 +6,10 @@ Slurm's own exit codes lie (srun reports the victims' SIGTERM rather than the fi
 import math
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
-from typing import Any
+from typing import Annotated
 
 from contract import _nfs, files
+from contract.decoding import AnyPhase, AnySource, ReadBy, read_record
 from contract.layout import RunDir
 from contract.masking import mask_lines, sanitize
 from contract.states import Phase, Source
@@ -27,14 +28,14 @@ class WorkerExit:
     rank: int
     node: str
     code: int
-    ended_s: float
+    ended_s: Annotated[float, ReadBy(lambda value: value if math.isfinite(value) else 0.0)]
     ordered: bool
     step: int
-    phase: Phase
+    phase: AnyPhase
     exception_type: str = ""
     exception_text: str = ""
     last_lines: tuple[str, ...] = ()
-    source: Source = Source.PROGRAM  # of `step` and `phase`
+    source: AnySource = Source.PROGRAM  # of `step` and `phase`
     stand_in: bool = False  # the command that starts the ranks; `rank` is its node's index
     unrequested: bool = False  # it has exited with 75 although its agent had no signal to save
     batch: str = ""  # a `_batch.Batch` as JSON
@@ -68,6 +69,14 @@ class WorkerExit:
         return replace(self, exception_text=mask(self.exception_text), last_lines=lines)
 
 
+@dataclass(frozen=True, kw_only=True)
+class _Record:
+    """The file of one node and generation."""
+
+    workers: tuple[WorkerExit, ...]
+    sanitized: bool = False
+
+
 def write_exits(run: RunDir, attempt: int, generation: int, node: str, exits: tuple[WorkerExit, ...]) -> None:
     """Write (or extend, rewriting whole) the record of one node and generation."""
     path = run.attempt(attempt).exit_record(generation, node)
@@ -86,34 +95,6 @@ def read_exits(run: RunDir, attempt: int, generation: int) -> tuple[WorkerExit, 
     found: list[WorkerExit] = []
     _nfs.revalidate(run.attempt(attempt).exits)
     for path in sorted(run.attempt(attempt).exits.glob(f"g{generation:04d}-*.json")):
-        value = files.read_json(path)
-        if value is None:
-            continue
-        try:
-            exits = map(_exit, value["workers"])
-            found += exits if value.get("sanitized") else (item.masked(sanitize) for item in exits)
-        except (KeyError, TypeError) as error:
-            raise ValueError(f"{path}: {type(error).__name__}: {error}") from error
+        if record := read_record(_Record, path):
+            found += (item if record.sanitized else item.masked(sanitize) for item in record.workers)
     return tuple(sorted(found, key=lambda item: (item.node, item.ended_s)))
-
-
-def _exit(item: dict[str, Any]) -> WorkerExit:
-    names = {name.word: name for name in Phase}
-    ended = float(item["ended_s"])
-    return WorkerExit(
-        rank=int(item["rank"]),
-        node=str(item["node"]),
-        code=int(item["code"]),
-        ended_s=ended if math.isfinite(ended) else 0.0,
-        ordered=bool(item["ordered"]),
-        step=int(item["step"]),
-        phase=names.get(item["phase"], Phase.UNKNOWN),
-        exception_type=str(item["exception_type"]),
-        exception_text=str(item["exception_text"]),
-        last_lines=tuple(str(line) for line in item["last_lines"]),
-        source=Source.of(item.get("source", Source.PROGRAM.value)),
-        stand_in=bool(item.get("stand_in")),
-        unrequested=bool(item.get("unrequested")),
-        batch=str(item.get("batch", "")),
-        unnoticed_s=float(item.get("unnoticed_s", 0.0)),
-    )

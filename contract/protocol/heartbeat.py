@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 from pydantic_core import from_json
 
 from contract._nfs import make_directory, open_shared
+from contract.decoding import AnyPhase, AnySource, Real
 from contract.messages import restore_codes, with_codes
 from contract.protocol._non_finite import NonFinite
 from contract.protocol._shortening import PACKED, shortened, unpacked
@@ -66,8 +67,8 @@ class WorkerBeat:
     pid: int
     step: int = 0
     micro_step: int = 0
-    phase: Phase = Phase.UNKNOWN
-    loss: float = math.nan
+    phase: AnyPhase = Phase.UNKNOWN
+    loss: Real = math.nan
     tokens: int = 0
     idle_s: float = 0.0
     exit_code: int | None = None
@@ -77,7 +78,7 @@ class WorkerBeat:
     quiet_s: float | None = None
     spent: Mapping[str, float] = field(default_factory=dict)
     save_error: str = ""
-    source: Source = Source.PROGRAM
+    source: AnySource = Source.PROGRAM
     stand_in: bool = False  # the command that starts the ranks; `rank` is its node's index
     stopped_s: float | None = None  # how long it, or `stopped_process`, has been stopped without a break
     stopped_process: str = ""  # a descendant that is stopped, as "python (pid 12)"

@@ -2,9 +2,9 @@
 
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
 
 from contract import files
+from contract.decoding import read_record
 
 VERSION = 1
 TRACE = ".pt.trace.json.gz"  # what TensorBoard's profile plugin looks for; Perfetto opens it as it is
@@ -101,60 +101,7 @@ def read_profile(path: Path) -> RankProfile | None:
     Raises:
         ValueError: it is there and cannot be understood.
     """
-    value = files.read_json(path)
-    if value is None:
-        return None
-    try:
-        return profile_from(value)
-    except (KeyError, TypeError, ValueError) as error:
-        raise ValueError(f"{path}: {type(error).__name__}: {error}") from error
-
-
-def profile_from(value: dict[str, Any]) -> RankProfile:
-    """The inverse of `asdict`; unknown keys are left out."""
-    timing = value["timing"]
-    plain = value["plain_s"]
-    return RankProfile(
-        run=str(value["run"]),
-        attempt=int(value["attempt"]),
-        generation=int(value["generation"]),
-        order=str(value["order"]),
-        first_step=int(value["first_step"]),
-        steps=int(value["steps"]),
-        rank=int(value["rank"]),
-        ranks=tuple(int(rank) for rank in value["ranks"]),
-        plain_s=None if plain is None else float(plain),
-        profiled_s=float(value["profiled_s"]),
-        stopped_s=float(value["stopped_s"]),
-        timing=None if timing is None else _timing(timing),
-        error=str(value.get("error", "")),
-    )
-
-
-def _region(value: dict[str, Any]) -> Region:
-    peak = value["peak_bytes"]
-    return Region(
-        name=str(value["name"]),
-        seconds=float(value["seconds"]),
-        device_s=float(value["device_s"]),
-        peak_bytes=None if peak is None else int(peak),
-    )
-
-
-def _timing(value: dict[str, Any]) -> Timing:
-    return Timing(
-        step_s=float(value["step_s"]),
-        device=str(value["device"]),
-        regions=tuple(_region(item) for item in value["regions"]),
-        covered=float(value["covered"]),
-        comm_s=float(value["comm_s"]),
-        exposed_s=float(value["exposed_s"]),
-        operators=tuple(
-            Operator(name=str(item["name"]), seconds=float(item["seconds"]), calls=float(item["calls"]))
-            for item in value["operators"]
-        ),
-        parts=tuple(_region(item) for item in value.get("parts", ())),
-    )
+    return read_record(RankProfile, path)
 
 
 def read_profiles(directory: Path) -> list[RankProfile]:

@@ -3,10 +3,11 @@
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Self
+from typing import Any
 
 from ciuic_hook._runtime.choice import Candidate, Rules, resolve
 from contract.checkpoints.manifest import Bounds
+from contract.decoding import Text
 from contract.layout import by_number
 from contract.messages import Message, join
 from contract.messages.compose import aside
@@ -25,22 +26,12 @@ class Inventory:
     parts: tuple[Part, ...] = ()
     held: frozenset[tuple[str, str]] = frozenset()
     damaged: frozenset[tuple[str, str]] = frozenset()
-    freed: str = ""
+    freed: Text = ""
     sizes: Mapping[str, int] = field(default_factory=dict, compare=False)
 
     def encode(self) -> dict[str, Any]:
         parts = [part.encode() for part in self.parts]
         return {**vars(self), "parts": parts, "held": list(self.held), "damaged": list(self.damaged)}
-
-    @classmethod
-    def decode(cls, value: Mapping[str, Any]) -> Self:
-        return cls(
-            parts=tuple(map(Part.decode, value["parts"])),
-            held=frozenset(map(tuple, value["held"])),
-            damaged=frozenset(map(tuple, value["damaged"])),
-            freed=value["freed"],
-            sizes=value.get("sizes", {}),
-        )
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,11 +5,12 @@ A snapshot is a checkpoint whose files are in the memory of nodes: it has the sa
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Self
+from typing import Any
 
 from ciuic_hook._runtime.choice import Tier as Tier  # noqa: PLC0414
 from ciuic_hook._runtime.snapshots.client import SOCKET_VARIABLE as SOCKET_VARIABLE  # noqa: PLC0414
 from contract.checkpoints.manifest import Manifest
+from contract.decoding import from_json
 
 DISK_ONLY_VARIABLE = "CIUIC_DISK_ONLY"
 """Set to 1 if this generation must not resume from a snapshot."""
@@ -51,12 +52,6 @@ class Part:
     def encode(self) -> dict[str, Any]:
         return {**vars(self), "manifest": encode_manifest(self.manifest)}
 
-    @classmethod
-    def decode(cls, value: Mapping[str, Any]) -> Self:
-        return cls(
-            **{**value, "files": tuple(value["files"]), "manifest": decode_manifest(value["manifest"])}
-        )
-
 
 def encode_manifest(manifest: Manifest) -> dict[str, Any]:
     """For JSON, without the shards."""
@@ -64,5 +59,4 @@ def encode_manifest(manifest: Manifest) -> dict[str, Any]:
 
 
 def decode_manifest(value: Mapping[str, Any]) -> Manifest:
-    windows = tuple((start, end) for start, end in value["skip_windows"])
-    return Manifest(**{**value, "shards": (), "skip_windows": windows})
+    return from_json(Manifest, {**value, "shards": ()})

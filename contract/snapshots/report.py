@@ -4,6 +4,7 @@ from dataclasses import asdict, dataclass
 from enum import StrEnum
 from typing import Any
 
+from contract.decoding import Text, from_json
 from contract.messages import restore_codes, with_codes
 from contract.protocol.heartbeat import Beat
 
@@ -27,7 +28,7 @@ class SnapshotReport:
     """
 
     mode: Mode = Mode.ON
-    reason: str = ""
+    reason: Text = ""
     step: int = -1
     held_bytes: int = 0
     flushed_bytes: int = 0
@@ -47,16 +48,6 @@ class SnapshotReport:
 def snapshot_report(beat: Beat) -> SnapshotReport | None:
     """None if this agent has no snapshot server, or its report cannot be understood."""
     try:
-        value = restore_codes(beat.health[SNAPSHOTS])
-        return SnapshotReport(
-            mode=Mode(value["mode"]),
-            reason=value["reason"],
-            step=int(value["step"]),
-            held_bytes=int(value["held_bytes"]),
-            flushed_bytes=int(value["flushed_bytes"]),
-            full_folder=str(value.get("full_folder", "")),
-            needed_bytes=int(value.get("needed_bytes", 0)),
-            released_bytes=int(value.get("released_bytes", 0)),
-        )
+        return from_json(SnapshotReport, restore_codes(beat.health[SNAPSHOTS]))
     except (AttributeError, KeyError, TypeError, ValueError):
         return None

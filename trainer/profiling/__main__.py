@@ -8,7 +8,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from contract.protocol.profile import profile_from, trace_of, write_profile
+from contract.protocol.profile import RankProfile, trace_of, write_profile
 from trainer.profiling.summary import summarise
 
 
@@ -16,7 +16,7 @@ def main() -> None:
     """Compress the trace, write what it says, and make room for the next profile."""
     os.nice(10)
     task = json.load(sys.stdin)
-    profile, raw, keep = profile_from(task["profile"]), Path(task["trace"]), int(task["keep"])
+    profile, raw, keep = RankProfile(**task["profile"]), Path(task["trace"]), int(task["keep"])
     trace = json.loads(raw.read_bytes())
     with raw.open("rb") as source, gzip.open(trace_of(raw.parent, profile.rank), "wb", 3) as target:
         shutil.copyfileobj(source, target, 1 << 20)

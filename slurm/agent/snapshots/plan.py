@@ -1,9 +1,7 @@
 """What the agent tells its snapshot server."""
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Self
 
 from contract.layout import AttemptDir, RunDir
 
@@ -54,11 +52,6 @@ class Plan:
     skip_windows: tuple[tuple[int, int], ...] = ()
     running: bool = False  # the generation's workers may still save
     after_oom: bool = False  # see `Control`
-
-    @classmethod
-    def decode(cls, value: Mapping[str, Any]) -> Self:
-        lists: dict[str, Any] = {name: tuple(value[name]) for name in ("members", "spares")}
-        return cls(**{**value, **lists, "skip_windows": tuple(map(tuple, value["skip_windows"]))})
 
     def replica_targets(self, node: str) -> tuple[str, ...]:
         """Where this member's replicas may go: to the next member, or to a spare if it is the only one."""

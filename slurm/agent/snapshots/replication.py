@@ -4,6 +4,7 @@ import threading
 import time
 from collections.abc import Mapping
 
+from contract.decoding import from_json
 from contract.messages import Message, code_of
 from contract.snapshots.records import Part
 from contract.snapshots.wire import Channel, Fields, SnapshotError
@@ -105,7 +106,7 @@ class Replication:
 
     def _receive(self, request: Fields, channel: Channel | None) -> Reply:
         assert channel is not None
-        part, files = Part.decode(request["part"]), request["files"]
+        part, files = from_json(Part, request["part"]), request["files"]
         sizes = {file: files[file][0] for file in part.files}
         if "training" in part.manifest.facts and not request["keep"]:
             self._state.store._count_anew()  # noqa: SLF001

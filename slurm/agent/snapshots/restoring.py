@@ -5,6 +5,7 @@ from collections import defaultdict
 
 from contract import _nfs
 from contract.checkpoints.manifest import Bounds, read_resumes
+from contract.decoding import from_json
 from contract.messages import Message, join
 from contract.snapshots.choice import Criteria, any_complete
 from contract.snapshots.records import Part, Search, encode_manifest
@@ -133,7 +134,7 @@ class Restoring:
             return self._fetch(node, name, file)
 
     def _receive(self, channel: Channel, reply: Fields, node: str, file: str) -> Copy:
-        part, size, buffer = Part.decode(reply["part"]), reply["size"], Buffer(file)
+        part, size, buffer = from_json(Part, reply["part"]), reply["size"], Buffer(file)
         with self._state.room_to_fetch(part.name, size):
             checksums = buffer.receive(channel.socket, size, self._state.progress.moved)
             if checksums != reply["checksums"]:

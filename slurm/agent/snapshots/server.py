@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from ciuic_hook._runtime.snapshots.names import LARGE
+from contract.decoding import from_json
 from contract.messages import Message, with_codes
 from contract.protocol._peers import SERVER
 from contract.snapshots.report import Mode, SnapshotReport
@@ -68,7 +69,7 @@ class Server:
 
     def obey(self, command: Fields) -> None:
         if "plan" in command:
-            plan = Plan.decode(command["plan"])
+            plan = from_json(Plan, command["plan"])
             if plan.generation != self._state.plan.generation:
                 self._writing.abandon()
             self._state.follow(plan)

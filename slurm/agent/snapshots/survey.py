@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import replace
 
+from contract.decoding import from_json
 from contract.snapshots.choice import Criteria, Inventory, choose
 from contract.snapshots.records import Search
 from contract.snapshots.wire import Fields
@@ -26,7 +27,7 @@ class Survey:
             if "error" in reply:
                 self._silent.add(node)
             else:
-                self.inventories[node] = Inventory.decode(reply)
+                self.inventories[node] = from_json(Inventory, reply)
 
     def choose(self, criteria: Criteria, *, taken: bool = False) -> Search:
         return choose(self.inventories, criteria, self._members, silent=self._silent, taken=taken)

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from contract.decoding import Real
 from contract.messages import restore_codes
 from contract.protocol._integrity import ROW_KEY, Report
 
@@ -70,7 +71,7 @@ class Pace:
     recent_s: float
     recent_for_s: float
     since: int
-    tokens: float
+    tokens: Real
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,12 +82,12 @@ class Numbers:
     sampler positions of them all (-1: not told). `loss`, `norm`: medians of the newest steps.
     """
 
-    loss: float
-    loss_usual: float
-    loss_limit: float
-    norm: float
-    norm_usual: float
-    norm_limit: float
+    loss: Real
+    loss_usual: Real
+    loss_limit: Real
+    norm: Real
+    norm_usual: Real
+    norm_limit: Real
     spiking: int = 0
     by_norm: bool = False
     not_finite: int = 0
@@ -111,7 +112,7 @@ class CurveLook:
     pace: Pace | None = None
     numbers: Numbers | None = None
     changes: tuple[Change, ...] = ()
-    tokens_per_s: float = math.nan
+    tokens_per_s: Real = math.nan
     sampled: bool = False  # the agent wrote the rows from what it saw, not the program
     reports: tuple[tuple[int, int, str], ...] = ()  # the newest, each with its attempt and generation
 

@@ -4,12 +4,11 @@ import math
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass, replace
 from enum import Enum
-from types import UnionType
-from typing import Any, Union, get_args, get_origin, get_type_hints
+from typing import Any
 
+from contract.decoding import from_json
 from contract.journaling._events import Judged, Noticed
 from contract.protocol._gpu_recovery import GPUS
-from contract.states import Phase
 from supervisor.core.model.observation import NodeSeen, Observation
 from supervisor.core.model.verdict import Verdict
 
@@ -20,38 +19,7 @@ def observation_from(value: Mapping[str, Any]) -> Observation:
     Raises:
         ValueError: a value is none of those that its field takes.
     """
-    found = _build(Observation, value)
-    assert isinstance(found, Observation)
-    return found
-
-
-def _build(kind: Any, value: Any) -> Any:
-    """A value of this annotated type."""
-    if get_origin(kind) in {Union, UnionType}:
-        return _optional(kind, value)
-    if get_origin(kind) is tuple:
-        return tuple(_build(get_args(kind)[0], item) for item in value)
-    if is_dataclass(kind):
-        hints = get_type_hints(kind)
-        known = {item.name for item in fields(kind)} & set(value)
-        return kind(**{name: _field(hints[name], value[name]) for name in known})  # type: ignore[operator]
-    if kind is Phase:
-        return Phase[value.upper()] if isinstance(value, str) else Phase.of(value)
-    if isinstance(kind, type) and kind not in {str, int, float, bool}:
-        return kind(value)  # a closed word
-    return dict(value) if isinstance(value, Mapping) else value
-
-
-def _field(kind: Any, value: Any) -> Any:
-    if value is None and kind is float:
-        return math.nan  # JSON has no NaN
-    return _build(kind, value)
-
-
-def _optional(kind: Any, value: Any) -> Any:
-    if value is None:
-        return None
-    return _build(next(item for item in get_args(kind) if item is not type(None)), value)
+    return from_json(Observation, value)
 
 
 NODES = 24
