@@ -62,10 +62,12 @@ class Replayed:
 
 
 def _as_then(config: RunConfig, recorded: Judged) -> RunConfig:
-    """A failure is judged with the grace period that it had: earlier releases had none."""
-    if recorded.cause != Cause.HANG or "grace_s" in recorded.limits:
+    """A failure is judged with the grace period that it had: earlier releases had none, or one for every stall."""
+    grace = {"hang_grace_s": recorded.limits.get("grace_s", 0.0)}
+    applied = "grace_s" not in recorded.limits or recorded.limits.get("setting") == "monitor.hang_grace_s"
+    if recorded.cause != Cause.HANG or not applied:
         return config
-    return config.model_copy(update={"monitor": config.monitor.model_copy(update={"hang_grace_s": 0.0})})
+    return config.model_copy(update={"monitor": config.monitor.model_copy(update=grace)})
 
 
 def replay(events: Iterable[Event], config: RunConfig) -> list[Replayed]:

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from contract.messages import Message, catalog, code_of, join, localize
 from contract.messages.compose import without
 from contract.slurm_reasons import never_clears, remedy, setting_of, subject_of
-from contract.states import Cause, JobState, RunState, Source, VerdictKind
+from contract.states import Cause, JobState, RunState, VerdictKind
 from supervisor.core.alerting.alert import _verifiable, advice
 from supervisor.core.detect import _kills
 from supervisor.core.messages._batches import batch_line, way_on
@@ -20,7 +20,6 @@ from supervisor.view.run_view import RunView
 
 _OWN_ERRORS = frozenset({Cause.TRACEBACK, Cause.UNEXPLAINED})
 _ADVISED = frozenset({Cause.IMPORT, Cause.HOST_OOM, Cause.GPU_OOM})
-_TIMEOUTS = frozenset({"monitor.step_s", "monitor.save_s", "monitor.evaluate_s"})
 _RESUME_ADVICE = {
     "resume.behind": "resume.fix_behind",
     "resume.not_loaded": "resume.fix_not_loaded",
@@ -71,9 +70,7 @@ def recommendation(view: RunView, ciuic: str, options: str = "") -> str:
     elif failure and view.save_problem:
         return label("savefix", failure.cause)
     elif stall := view.stall:
-        wait = Message("stall.advice", ciuic=ciuic, run=run, setting=stall["setting"])
-        replaces = stall["setting"] in _TIMEOUTS and Source.PROGRAM not in view.signals
-        return join([wait, Message("stall.replaces_grace")], "space") if replaces else wait
+        return Message("stall.advice", ciuic=ciuic, run=run, setting=stall["setting"])
     elif view.trouble == VerdictKind.SILENT:
         return (
             Message("completion.fix_lingering")

@@ -48,7 +48,7 @@ class Monitor(Section):
     and the time after which a stopped process is a hang."""
     hang_grace_s: Annotated[float, Field(ge=0, le=86_400)] | Literal["auto"] = "auto"
     """Seconds that a stalled run may show no sign of work before it is restarted, within the phase's timeout. 0
-    restarts it as soon as it is stalled. auto: 120, or 0 if hang_floor_s or hang_factor is set."""
+    restarts it as soon as it is stalled. auto: until that timeout, or 0 if hang_floor_s or hang_factor is set."""
     silence_s: Annotated[Seconds, CUSTOM] = 1800.0
     """Alert after a custom script without any progress signal has written neither output nor a checkpoint for this
     long. Nothing is killed."""

@@ -230,7 +230,9 @@ def _learned(
         )
     )
     # A restart that loses the whole training needs more than silence.
-    loses_all = look.history.resume_method == "none" and not training.waiting
+    loses_all = (
+        look.history.resume_method == "none" and not training.waiting and monitor.hang_grace_s != "auto"
+    )
     if (
         stall is None
         or not training.stepping

@@ -98,10 +98,11 @@ def deadline(look: Look, worker: WorkerBeat, limit: Limit, others_s: float | Non
     )
     seconds = max(limit.seconds, worker.idle_s - inactive_s) + monitor.grace_s
     working = inactive_s < min(_RECENT_S, worker.idle_s / 2)
-    again = stalled_before(look.history, worker.step) if knows_step(worker) else _hung_last(look.history)
+    patient = stalled_before(look.history, worker.step) if knows_step(worker) else _hung_last(look.history)
+    patient |= monitor.hang_grace_s == "auto"  # an idle program may be waiting for a server
     if _loader_hang_at(look.history, worker.step):
-        again = not evidence.loading if evidence else worker.idle_s > seconds  # it ends only on evidence
-    if working or seconds >= ceiling.seconds or again:
+        patient = not evidence.loading if evidence else worker.idle_s > seconds  # it ends only on evidence
+    if working or seconds >= ceiling.seconds or patient:
         seconds, setting = ceiling.seconds, ceiling.setting
     else:
         setting = GRACE

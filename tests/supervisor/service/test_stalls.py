@@ -71,7 +71,7 @@ def test_a_stall_is_shown_and_survived_and_a_deadlock_is_restarted(harness) -> N
 
 HEALTHY = (
     "sleep forward 12 8",
-    "sleep forward 100 8",
+    "sleep forward 200 8",
     "sleep forward 15 8 12 16 20",
     "sleep data 40 8 12 16",
     "sleep save 10 8",
@@ -105,4 +105,4 @@ def test_with_default_limits_no_healthy_stall_is_killed_and_every_deadlock_is_re
     for case in (*PROVED, *UNPROVED):
         (hang,) = failures(runs[case])
         assert (hang.verdict, bool(hang.limits.get("mismatch"))) == ("hung", case in PROVED)
-        assert hang.limits.get("setting") == (None if case in PROVED else "monitor.hang_grace_s")
+        assert hang.limits.get("setting") == (None if case in PROVED else "monitor.step_s")

@@ -30,6 +30,8 @@ def test_without_a_grace_period_the_same_stalls_are_killed() -> None:
     assert found["elapsed_s"] == pytest.approx(5 * DAY_S)
 
 
-def test_beyond_the_grace_period_only_visible_work_is_waited_for() -> None:
-    assert summary(stall=200)["false_kills_per_1000_h"] > 0
-    assert summary(stall=200, stall_working=1)["false_kills_per_1000_h"] == 0
+def test_beyond_a_grace_period_that_is_set_only_visible_work_is_waited_for() -> None:
+    policy = {"monitor": {"hang_grace_s": 120.0}}
+    assert summary(stall=200)["false_kills_per_1000_h"] == 0
+    assert summary(stall=200, policy=policy)["false_kills_per_1000_h"] > 0
+    assert summary(stall=200, policy=policy, stall_working=1)["false_kills_per_1000_h"] == 0

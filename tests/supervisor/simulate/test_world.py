@@ -221,11 +221,12 @@ def test_a_single_node_waits_for_slurms_word():
 
 def test_detection_follows_the_limits_of_the_run():
     hang = {"nodes": 4, "days": 1, "trace": [{"at_s": 30_000, "kind": "hang"}]}
-    assert 128 < lived(**hang, step_s=0.5).ledger.lost_s[Loss.DETECTION] < 131  # the floor and the grace
+    grace = {"monitor": {"hang_grace_s": 120.0}}
+    assert 128 < lived(**hang, step_s=0.5, policy=grace).ledger.lost_s[Loss.DETECTION] < 131  # and the floor
     assert (
-        200 < lived(**hang, step_s=10).ledger.lost_s[Loss.DETECTION] < 203
+        200 < lived(**hang, step_s=10, policy=grace).ledger.lost_s[Loss.DETECTION] < 203
     )  # eight times the usual, and the grace
-    assert 300 < lived(**hang, step_s=60).ledger.lost_s[Loss.DETECTION] < 303  # the ceiling
+    assert 300 < lived(**hang, step_s=0.5).ledger.lost_s[Loss.DETECTION] < 303  # the ceiling
     floor = {"monitor": {"hang_floor_s": 60.0}}
     assert 60 < lived(**hang, step_s=0.5, policy=floor).ledger.lost_s[Loss.DETECTION] < 63
     node = lived(**{**hang, "trace": [{"at_s": 30_000, "kind": "node"}]}, spares=1)

@@ -44,8 +44,8 @@ def test_status_dashboard_and_prometheus_show_a_stall(root) -> None:
     assert facts["stall"] == {
         "idle_s": 20,
         "limit_s": 8,
-        "hang_s": 128,
-        "setting": "monitor.hang_grace_s",
+        "hang_s": 300,
+        "setting": "monitor.step_s",
         "working": False,
         "phase": "forward",
         "suspects": [1],
@@ -53,7 +53,7 @@ def test_status_dashboard_and_prometheus_show_a_stall(root) -> None:
     }
     assert build_view(paused(2.0)).stall is None
     page = json.dumps(RunPicture(bare_run(root, "r"), lambda: None).paint(paused(20.0)))
-    assert all(text in page for text in ('"stalled"', "rank 1 in validate", "raise monitor.hang_grace_s"))
+    assert all(text in page for text in ('"stalled"', "rank 1 in validate", "raise monitor.step_s"))
     for idle_s, value in ((2.0, 0), (20.0, 1)):
         metrics = generate_latest(_Runs(lambda idle_s=idle_s: [paused(idle_s)], "1", None)).decode()
         assert samples(metrics)["ciuic_run_stalled", ("run", "r")] == value
@@ -78,7 +78,7 @@ def test_a_stopped_process_has_its_own_duration_and_counts_as_lost_time() -> Non
     assert (view.since, view.time.lost_s) == (NOW - 5, 5)
 
 
-def test_the_advice_for_a_busy_loop_says_that_the_setting_replaces_the_grace_period() -> None:
+def test_the_advice_names_the_ceiling() -> None:
     def advice(source: Source, phase: Phase, inactive_s: float) -> str:
         state = {"source": source, "phase": phase, "idle_s": 60.0, "inactive_s": inactive_s}
         observation = seen(
@@ -92,8 +92,6 @@ def test_the_advice_for_a_busy_loop_says_that_the_setting_replaces_the_grace_per
         shown = replace(run.shown, observation=observation, verdict=verdict)
         return recommendation(build_view(replace(run, shown=shown)), "ciuic")
 
-    assert "monitor.save_s. For this script, that setting replaces" in advice(
-        Source.FRAMEWORK, Phase.UNKNOWN, 0
-    )
-    assert advice(Source.FRAMEWORK, Phase.UNKNOWN, 60).endswith("raise monitor.hang_grace_s.")
+    for inactive_s in (0, 60):
+        assert advice(Source.FRAMEWORK, Phase.UNKNOWN, inactive_s).endswith("raise monitor.save_s.")
     assert advice(Source.PROGRAM, Phase.FORWARD, 0).endswith("raise monitor.step_s.")

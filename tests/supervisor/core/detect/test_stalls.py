@@ -1,4 +1,4 @@
-"""With default limits a pause is a stall first. It becomes a hang on proof, or after the grace period or the ceiling."""
+"""With default limits a pause is a stall first. It becomes a hang on proof, or at the ceiling."""
 
 import tomllib
 from dataclasses import replace
@@ -13,6 +13,7 @@ from contract.journaling import _events as ev
 from contract.journaling.encoding import decode, encode
 from contract.journaling.replay import fold
 from contract.messages import Message, localize
+from contract.protocol._training import Training
 from contract.protocol.control import Order
 from contract.states import Cause, Phase, Source, VerdictKind
 from supervisor.core.alerting.alert import advice
@@ -86,9 +87,9 @@ class Run:
 @pytest.mark.parametrize(
     ("state", "stalled_s", "hung_s", "setting"),
     [
-        ({}, 8, 128, "hang_grace_s"),
-        ({"phase": Phase.DATA}, 32, 152, "hang_grace_s"),
-        ({"phase": Phase.SAVE}, 32, 152, "hang_grace_s"),
+        ({}, 8, 300, "step_s"),
+        ({"phase": Phase.DATA}, 32, 300, "step_s"),
+        ({"phase": Phase.SAVE}, 32, 1800, "save_s"),
         ({"inactive_s": 0.0}, 8, 300, "step_s"),
         ({"os_state": "D"}, 8, 300, "step_s"),
         ({"busy": 0.9}, 8, 300, "step_s"),
@@ -115,8 +116,27 @@ def test_a_pause_is_a_stall_until_its_deadline(
     assert all(item.same for item in replay(run.journal, run.config))
 
 
+@pytest.mark.parametrize("method", ["hook", "none"])
+@pytest.mark.parametrize(("phase", "ceiling_s"), [(Phase.FORWARD, 2400), (Phase.UNKNOWN, 14_400)])
+def test_a_script_that_waits_for_a_server_is_left_alone_until_the_ceiling(method, phase, ceiling_s) -> None:
+    def kind(idle_s: float) -> VerdictKind:
+        state = {"source": Source.FRAMEWORK, "phase": phase, "idle_s": idle_s, "inactive_s": idle_s}
+        training = Training(live=True, ranks=1, stepping=True)
+        nodes = (node(number, worker(number, **state), training=training) for number in (0, 1))
+        history = replace(Run().history, resume_method=method)
+        return judge(seen(*nodes, usual=USUAL, watched_s=9e4), history, config(), NOW).kind
+
+    assert (kind(200.0), kind(ceiling_s - 1), kind(ceiling_s + 1)) == (STALLED, STALLED, HUNG)
+
+
+def test_a_hang_after_the_former_default_grace_period_replays_as_it_was_judged() -> None:
+    run = Run(hang_grace_s=120.0)
+    assert [run.pause(seconds).kind for seconds in (9.0, 129.0)] == [STALLED, HUNG]
+    assert [item.same for item in replay(run.journal, config())] == [True, True]
+
+
 def test_the_grace_period_runs_from_the_last_sign_of_work() -> None:
-    run = Run()
+    run = Run(hang_grace_s=120.0)
     assert run.pause(200.0, inactive_s=100.0).kind is STALLED
     assert run.pause(221.0, inactive_s=121.0).kind is HUNG
 
@@ -124,7 +144,7 @@ def test_the_grace_period_runs_from_the_last_sign_of_work() -> None:
 def test_ranks_that_spin_in_a_collective_do_not_work() -> None:
     spinning = {"inactive_s": 0.0, "busy": 1.0}
     for waiting, kind in (((0, 1), HUNG), ((0,), STALLED), ((), STALLED)):
-        run = Run()
+        run = Run(hang_grace_s=120.0)
         run.pause(9.0, other=spinning, **spinning)
         run.stacks(waiting=waiting)
         assert run.pause(129.0, other=spinning, **spinning).kind is kind
@@ -144,13 +164,13 @@ def test_stacks_are_collected_once_and_only_a_long_stall_is_alerted() -> None:
     assert [action.kind for action in run.taken(do.TakeEvidence)] == ["dump"]
     stalled, over = (action.alert for action in run.taken(do.Tell))
     assert "rank 1 in sleep" in stalled.text["en"]
-    assert "monitor.hang_grace_s" in stalled.text["en"]
+    assert "monitor.step_s" in stalled.text["en"]
     assert over.ends == stalled.key
     assert len(run.history.stalls) == 1
 
 
 def test_a_stall_that_ends_by_itself_is_learned_from_the_journal() -> None:
-    run = Run()
+    run = Run(hang_grace_s=120.0)
     run.survive(40.0)
     run.usual = dict(USUAL)  # new workers and a new supervisor
     assert run.pause(79.0, step=30).kind is HEALTHY
@@ -177,9 +197,9 @@ def test_time_that_no_agent_measured_is_not_learned() -> None:
 def test_a_second_stall_at_the_same_step_gets_the_ceiling() -> None:
     for step, kind in ((10, STALLED), (9, HUNG)):
         before = failure(generation=0, verdict="hung", cause="hang", step=step)
-        run = Run(before)
+        run = Run(before, hang_grace_s=120.0)
         assert run.pause(299.0).kind is kind
-    run = Run()
+    run = Run(hang_grace_s=120.0)
     run.pause(9.0)
     run.pause(0.1, micro_step=1)
     assert run.pause(299.0, micro_step=1).kind is STALLED
@@ -212,10 +232,10 @@ def test_mismatched_collectives_restart_at_once_and_only_they_are_blamed() -> No
     assert "rank 1 处于 barrier #7" in localize(hung.reason, "zh")
     assert "collectives" in advice(run.history.open_failure.verdict)
     plain = Run()
-    plain.pause(129.0)
+    plain.pause(301.0)
     fix = advice(plain.history.open_failure.verdict)
     assert "collective" not in fix
-    assert "monitor.hang_grace_s" in fix
+    assert "monitor.step_s" in fix
     assert "EVALUATE" in fix
 
 

@@ -183,19 +183,22 @@ def test_a_loader_that_waits_for_storage_or_the_network_is_not_to_blame(rank, lo
     assert "a loader worker of rank 1 in read (data.py:3)" in digest(found)["en"]
 
 
-@pytest.mark.parametrize(("loading", "kind"), [((1,), HUNG), ((), STALLED)])
-def test_the_second_hang_in_the_loader_gets_no_longer_than_the_first(loading, kind):
-    run, stuck = Run(), {"phase": Phase.DATA}
+@pytest.mark.parametrize(
+    ("grace", "hung_s", "loading", "kind"),
+    [(120.0, 200, (1,), HUNG), (120.0, 200, (), STALLED), ("auto", 301, (1,), HUNG)],
+)
+def test_the_second_hang_in_the_loader_gets_no_longer_than_the_first(grace, hung_s, loading, kind):
+    run, stuck = Run(hang_grace_s=grace), {"phase": Phase.DATA}
     assert run.pause(40, **stuck).kind is STALLED
     run.stacks(loading=(1,), batch=json.dumps(vars(replace(BATCH, step=11, reading=True))))
-    assert run.pause(200, **stuck).signature == LOADER_HANG
+    assert run.pause(hung_s, **stuck).signature == LOADER_HANG
     first = run.history.failures[-1].verdict
     assert batch_of(first).indices == (4, 5)
-    again = Run()
+    again = Run(hang_grace_s=grace)
     again.journal = [*again.journal, replace(again.journal[-1], body=replace(first, generation=0))]
-    assert again.pause(160, **stuck).kind is STALLED
+    assert again.pause(hung_s - 40, **stuck).kind is STALLED
     again.stacks(loading=loading)
-    assert again.pause(200, **stuck).kind is kind
+    assert again.pause(hung_s, **stuck).kind is kind
 
 
 @pytest.mark.parametrize(("steps", "warns"), [((57, 57, 57), True), ((57, 57), False), ((56, 57, 57), False)])
