@@ -17,6 +17,7 @@ from typing import Any
 from contract import _nfs, files
 from contract.layout import AttemptDir
 from contract.protocol._non_finite import LOSS, NonFinite
+from contract.protocol.gpu_health import FaultKind, GpuFault, uncontained
 from contract.protocol.heartbeat import Beat, WorkerBeat, read_beat
 from contract.snapshots.report import SNAPSHOTS
 from contract.states import AgentPhase
@@ -45,6 +46,7 @@ def facts_of(beat: Beat) -> Facts:
         "workers": [[item.pid, item.exit_code, item.stand_in] for item in beat.workers],
         "stepped": any(item.step for item in beat.workers),
         "doubtful": beat.non_finite is not None and beat.non_finite.doubtful,
+        "uncontained": uncontained(beat.gpu_faults),
     }
 
 
@@ -64,6 +66,7 @@ def beat_of(node: str, attempt: int, sequence: int, facts: Facts) -> Beat:
         workers=workers,
         health=facts["health"],
         non_finite=NonFinite(what=LOSS, doubtful=True) if facts["doubtful"] else None,
+        gpu_faults=(GpuFault(gpu=0, kind=FaultKind.XID, detail="95"),) if facts.get("uncontained") else (),
         **{name: facts[name] for name in _FIELDS},
     )
 

@@ -1,6 +1,6 @@
 """GPU hardware faults, as an agent reports them in its heartbeat."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any
@@ -39,6 +39,11 @@ class GpuFault:
     def message(self) -> str:
         """The GPU and the cause."""
         return Message(f"gpu_health.fault_{self.kind}", gpu=self.gpu, detail=self.detail)
+
+
+def uncontained(faults: Iterable[GpuFault]) -> bool:
+    """Whether the driver says that corrupt data has spread."""
+    return any((fault.kind, fault.detail) == (FaultKind.XID, "95") for fault in faults)
 
 
 def query_errors(figures: Mapping[str, Any]) -> set[str]:

@@ -1,6 +1,7 @@
 """What the agent's situation means for its snapshot server. Pure."""
 
 from contract.layout import by_number
+from contract.protocol.gpu_health import uncontained
 from contract.snapshots._preservation import Ending
 from contract.states import ControlPhase, ExitCode
 from slurm.agent.decide import SETTLE_S, TERMINATED, Action, Leave, Situation, Stage, done_code
@@ -17,12 +18,20 @@ def plan_of(now: Situation, address: str) -> Plan:
         if len(members) == 1 and node not in members and beat.ready_for == now.generation
     ]
     rolls_back = orders is not None and (orders.disk_only or orders.max_step >= 0)
+    # The agents may have to leave before the supervisor has said so.
+    beats = [beat for node in members if (beat := now.peers.get(node)) and beat.generation == now.generation]
+    failed = done_code(tuple(worker.exit_code or 0 for beat in beats for worker in beat.workers)) is None
+    corrupt = any(
+        uncontained(it.gpu_faults) or (failed and it.non_finite and it.non_finite.doubtful) for it in beats
+    )
     return Plan(
         generation=now.generation,
         members=members,
         spares=tuple(sorted(spares, key=by_number)),
         address=address,
-        flush_since=orders.generation if orders is not None and rolls_back else 0,
+        flush_since=orders.generation
+        if orders is not None and rolls_back
+        else (now.generation + 1) * corrupt,
         skip_windows=orders.skip_windows if orders else (),
         running=now.stage is Stage.STARTED and bool(now.alive) and done_code(now.codes) is not None,
         after_oom=orders is not None and orders.after_oom,

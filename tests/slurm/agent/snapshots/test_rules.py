@@ -7,7 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from contract.protocol._non_finite import LOSS, NonFinite
+from contract.protocol._peers import beat_of, facts_of
 from contract.protocol.control import Control, Order, OrderKind
+from contract.protocol.gpu_health import FaultKind, GpuFault
+from contract.protocol.heartbeat import WorkerBeat
 from contract.snapshots._preservation import Fate, fate
 from contract.states import ControlPhase
 from slurm.agent.decide import SETTLE_S, TERMINATED, Leave, Situation, Stage, decide
@@ -105,3 +109,20 @@ def test_a_flush_order_is_not_for_rank_0():
     orders = (Order(id="f", kind=OrderKind.FLUSH), Order(id="c", kind=OrderKind.CHECKPOINT))
     assert CommandForwarder().forward(replace(GO, orders=orders), first, GO.at) == (("c",), "")
     assert [order["id"] for order in pages[0]["orders"]] == ["c"]
+
+
+def xid(number):
+    return {"gpu_faults": (GpuFault(gpu=3, kind=FaultKind.XID, detail=str(number)),)}
+
+
+NAN = {"non_finite": NonFinite(what=LOSS, doubtful=True)}
+DEAD = {"workers": (WorkerBeat(rank=1, local_rank=0, pid=1, exit_code=1),)}
+
+
+@pytest.mark.parametrize(
+    ("facts", "since"),
+    [(xid(95), 3), (NAN | DEAD, 3), (xid(79), 0), (NAN, 0), (DEAD, 0), (xid(95) | {"generation": 1}, 0)],
+)
+def test_a_snapshot_that_may_be_corrupt_is_ruled_out_without_a_supervisor(facts, since):
+    summarized = beat_of("b", 1, 1, facts_of(peer(**facts)["b"]))
+    assert plan_of(replace(TRAINING, peers={"b": summarized}), "").flush_since == since
