@@ -267,6 +267,8 @@ class Observer:
         """`done`: whether what the call has left to the background has succeeded."""
         assert self.last is not None
         call, save = self.last
+        if done is None:
+            self._job.protection.reattach()
         if not call.joint and (store := default_store()):
             store.add(key + "/out", 1)
         if save is not None and save in self._open:

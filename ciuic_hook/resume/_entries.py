@@ -48,7 +48,7 @@ class Kind(str, Enum):
     RESTART = "restart"  # the generation gets `path`, whose entry is `save`; `files` are passed over
     UNPROTECTED = "unprotected"  # no copy of `path` could be kept, for `reason`
     LOST = "lost"  # the newest checkpoint is damaged and cannot be restored
-    ENDED = "ended"  # `files` matched the pattern `path` when the job ended
+    ENDED = "ended"  # `files` matched the pattern `path` when the job ended, and `save` was whole
     FOREIGN = "foreign"  # `path` was written between two jobs of the run
     BEHIND = "behind"  # the program started before the checkpoint `path`, which is kept at `kept`
     DOUBTED = "doubted"  # the checkpoint whose entry is `save` may hold NaN

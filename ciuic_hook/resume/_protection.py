@@ -24,7 +24,7 @@ SMALL = 65_536  # smaller files are always copied: programs rewrite markers such
 MOVED, ORIGIN = "incomplete", ".json"  # see `moved`
 UNFINISHED = "unfinished-"  # before a training's name: the place of copies that outlive the run
 _ROTATED = 3  # so many originals may be deleted between two checks of the room
-# The large files that a library's save writes every time, relative to its folder.
+# The large files that a library's save is expected to write every time, relative to its folder.
 _REWRITTEN = re.compile(
     r"\.|.*_states\.pt|[^/]*\.distcp|(optimizer|(pytorch_|adapter_)?model)[-_\dof]*\.(pt|bin|safetensors)"
 )
@@ -123,6 +123,7 @@ class Protection:
         self.at = at  # the generation that is being started
         self._run = run_directory
         self._last: Entry | None = None
+        self._unlinked: dict[str, str] = {}  # by `detach`: each file, and our link to it
         self._needed = 0  # by the next save: the size of the largest one so far
 
     def find(self, save: Entry) -> str:
@@ -198,12 +199,13 @@ class Protection:
     def detach(self, path: str) -> None:
         """Before a save to `path`: give it room, and keep it from writing through the kept links.
 
-        What the save certainly replaces is unlinked. Other files, and those with a link of the user's, are copied.
+        What the save should replace is unlinked. Other files, and those with a link of the user's, are copied.
         """
         if self._last is not None:
             self.give_way(self._last)
         linked = {os.stat(file).st_ino: file for file in files_under(path) if os.lstat(file).st_nlink > 1}
         ours: dict[str, list[str]] = {}
+        self._unlinked.clear()
         for place in self._kept_at(os.path.dirname(path)) if linked else ():
             for link in files_under(place):
                 if file := linked.get(os.stat(link).st_ino):
@@ -211,10 +213,28 @@ class Protection:
         for file, links in ours.items():
             if _REWRITTEN.fullmatch(os.path.relpath(file, path)) and os.stat(file).st_nlink == len(links) + 1:
                 os.unlink(file)
+                self._unlinked |= {file: links[0]} if file != path else {}
                 continue
             for link in links:
                 with contextlib.suppress(OSError):  # `restore` notices a link that was written through
                     _duplicate(link, link, link=False, reserve=self._needed)
+
+    def reattach(self) -> None:
+        """After that save: put back what it has not written after all."""
+        for file, link in self._unlinked.items():
+            with contextlib.suppress(OSError):  # as expected, it exists
+                os.link(link, file)
+
+    def keep_earlier(self, save: Entry) -> None:
+        """Link the checkpoints beside it to its kept instance, for a script that may clear its folder."""
+        place, name = self.find(save), os.path.basename(save.path)
+        form = "*" + os.path.splitext(name)[1] if os.path.isfile(save.path) else re.sub(r"\d+", "*", name)
+        paths = (
+            glob.glob(os.path.join(glob.escape(save.folder), form.removeprefix("ciuic-"))) if place else ()
+        )
+        with contextlib.suppress(OSError):  # the copy may be on another file system
+            for file in stamps(save.folder, paths).keys() - stamps(place, [place]).keys():
+                _duplicate(os.path.join(save.folder, file), os.path.join(place, file), link=True)
 
     def _kept_at(self, folder: str) -> list[str]:
         """The kept checkpoints of all trainings on its file system, the newest first."""
@@ -235,6 +255,12 @@ class Protection:
         place = self._intact(save) if names else ""
         if not place:
             return not names
+        if not os.path.lexists(save.path):  # the earlier ones may have gone with it
+            names = [
+                name
+                for name in stamps(place, [place])
+                if name in names or not stamp(os.path.join(save.folder, name))
+            ]
         for name in names:
             target = os.path.join(save.folder, name)
             if set_aside and os.path.lexists(target):

@@ -250,6 +250,7 @@ class Training:
 
     def record(self, path: str, step: int, *, whole: bool = False) -> dict[str, Any]:
         """On every rank: write its record of the newest save. Returns the source for `saved`."""
+        self._job.protection.reattach()
         name = record_name(*self._job.at, self._serial(_SAVING))
 
         def write() -> None:

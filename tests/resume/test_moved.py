@@ -198,3 +198,12 @@ def test_a_protected_copy_counts_as_a_model_once_its_original_is_gone(trials):
     assert _removal.models(trials.run) == []
     shutil.rmtree(path)
     assert [name.rsplit("/", 2)[0] for name in _removal.models(trials.run)] == ["protected/kept"]
+
+
+def test_a_users_file_with_the_name_of_a_librarys_survives_a_save_in_place(trials):
+    training, path = trials.begin("a"), trials.out / "a/checkpoint-2"
+    best = write(path / "model.pt", data := os.urandom(70_000))
+    trials.save(training, "a")
+    training.before_save(str(path))
+    training.record(str(path), 2)
+    assert best.read_bytes() == data

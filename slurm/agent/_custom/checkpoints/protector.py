@@ -1,5 +1,6 @@
 """The work of one agent per generation: record and protect new checkpoints, and repair them before a restart."""
 
+import filecmp
 import os
 import time
 from collections.abc import Callable
@@ -9,6 +10,7 @@ from typing import Any
 
 from ciuic_hook._programs import OBSERVED
 from ciuic_hook._runtime.choice import Rules, Tier
+from ciuic_hook._runtime.snapshots.names import RECORD
 from ciuic_hook.resume._access import access_of
 from ciuic_hook.resume._entries import (
     BEFORE_JUMP,
@@ -38,6 +40,7 @@ from ciuic_hook.resume._protection import (
     remove,
     size_of,
     stamp,
+    stamps,
 )
 from ciuic_hook.resume._releasing import Releaser
 from ciuic_hook.resume._space import free_space
@@ -124,11 +127,15 @@ class CheckpointProtector:
         self._scan(ended=True)
         self._at = self._protection.at = at
         self._failing = False
+        return self._accept_edit() and self._choose(known)
+
+    def _choose(self, known: Entry | None) -> bool:
+        """`known`: the start that was already known to have fallen behind."""
         recall = Recall(self._run, self._config, self._protection, self._tell)
         recall.take_over()
         entries = self._ledger.read()
         behind = _fell_behind(entries)
-        if behind is not None and (known is None or behind.attempt == at[0]):  # the user has not been told
+        if behind is not None and (known is None or behind.attempt == self._at[0]):  # the user was not told
             self._add(Kind.BEHIND, path=behind.path, step=behind.step, kept=behind.kept, reason=behind.reason)
             return False
         saves = of_kind(entries, Kind.SAVED)
@@ -156,6 +163,8 @@ class CheckpointProtector:
         if save is not None:
             self._tried = ""
             self._protect(save, link=save.training != PATTERN or _has_own_name(save))
+            if (job := self._config.job).script or job.setup or job.command[0].endswith("sh"):
+                self._protection.keep_earlier(save)
             self._give_way(save)
         given = {"path": save.path, "save": save.name, "step": save.step} if save else {}
         source = {"restored_from": recall.restored_from} if recall.restored_from else {}
@@ -191,10 +200,10 @@ class CheckpointProtector:
     def leave(self) -> None:
         """The job's processes are gone, so whatever matches later is not theirs."""
         self.watch(ended=True)
-        if self._scanner is not None:
-            pattern = self._scanner.pattern
-            paths = [str(item.path) for item in pattern.matches()]
-            self._add(Kind.ENDED, path=pattern.text, files={path: stamp(path) or [] for path in paths})
+        save, pattern = newest(self._ledger.read(), Kind.SAVED), self._scanner and self._scanner.pattern
+        found = {str(it.path): stamp(str(it.path)) or [] for it in pattern.matches()} if pattern else {}
+        whole = save.name if save and not damaged(save) else ""
+        self._add(Kind.ENDED, path=pattern.text if pattern else "", files=found, save=whole)
 
     def clean_up(self) -> None:
         """The run is complete. The last checkpoint before NaN or before a jump of the loss stays."""
@@ -256,7 +265,7 @@ class CheckpointProtector:
     def _written_by_others(self) -> str:
         """A match from the time between two jobs, which we would otherwise hand to the program as its own."""
         entries = self._ledger.read()
-        ended = newest([item for item in entries if item.kind in {Kind.ENDED, Kind.RESTART}][-1:], Kind.ENDED)
+        ended = _last_end(entries)
         chooses = self._settings.resume_args and self._settings.protect and not _hook_resumes(entries)
         if self._scanner is None or ended is None or ended.path != self._scanner.pattern.text or not chooses:
             return ""
@@ -490,6 +499,29 @@ class CheckpointProtector:
         if at[0] == self._at[0]:  # what vanished between two jobs, the program has not removed
             self._release_removed()
 
+    def _accept_edit(self) -> bool:
+        """A change between two jobs may be the user's, so it is not repaired. False until the user has confirmed it."""
+        entries = self._ledger.read()
+        save, ended, told = newest(entries, Kind.SAVED), _last_end(entries), newest(entries, Kind.LOST)
+        if not (save and ended and ended.save == save.name and (names := damaged(save))):
+            return True
+        top = Path(save.folder, Path(max(save.files, key=save.files.__getitem__)).parts[0])
+        place, resized = self._protection.find(save), damaged(save, exact=False)
+        if not (found := stamps(save.folder, [str(top)])) or not (
+            resized or (place and filecmp.cmpfiles(save.folder, place, names)[1])
+        ):
+            return True
+        found |= stamps(save.folder, [str(Path(save.folder, name)) for name in save.files])
+        if self._settings.protect and not (told and told.files == found and told.attempt < self._at[0]):
+            why = Message("resume.edited", path=str(top), run=self._run.run_id)
+            self._add(Kind.LOST, path=save.path, files=found, source=with_codes({"why": why}))
+            return False
+        source = {key: value for key, value in save.source.items() if key != RECORD}  # of the former state
+        self._ledger.add(
+            replace(save, serial=save.serial + 1, files=found, kept="", reason="", source=source)
+        )
+        return True
+
     def _usable(self, save: Entry, tier: Tier) -> bool:
         if tier is Tier.DISK:
             return not damaged(save)
@@ -585,6 +617,11 @@ def _is_passed_over(path: Path, entries: list[Entry]) -> bool:
 def _hook_resumes(entries: list[Entry]) -> bool:
     start = newest(entries, Kind.STARTED)
     return start is not None and is_resumed(start.framework) and not start.reason
+
+
+def _last_end(entries: list[Entry]) -> Entry | None:
+    """None once another start has been prepared."""
+    return newest([item for item in entries if item.kind in {Kind.ENDED, Kind.RESTART}][-1:], Kind.ENDED)
 
 
 def _fell_behind(entries: list[Entry]) -> Entry | None:
