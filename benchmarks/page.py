@@ -148,7 +148,7 @@ def rounds(daemon: Daemon, field: Field, ticks: int) -> list[float]:
         if number:  # the first of a turn finds other things in the caches
             walls.append(time.perf_counter() - began)
         if daemon._page is not None:
-            daemon._page.ticked()
+            daemon._page.painter.ticked()
         time.sleep(max(0.0, due - time.perf_counter()))
     return walls
 
@@ -162,7 +162,7 @@ def measure(runs: int, nodes: int, run: str, ticks: int) -> dict[str, float]:
         daemon = Daemon(field.root, leadership, Options(page=place), lambda _: None)
         daemon._world = replace(daemon._world, queues=Queues(time.monotonic, slurm=Running()))
         one_round(daemon)
-        daemon._page.ticked()
+        daemon._page.painter.ticked()
         walls: dict[int, list[float]] = {0: [], 1: [], CROWD: []}
         told: dict[int, list[dict[str, Any]]] = {1: [], CROWD: []}
         page = daemon._page
@@ -171,7 +171,7 @@ def measure(runs: int, nodes: int, run: str, ticks: int) -> dict[str, float]:
             daemon._page = None  # nobody looks: the painter sleeps
             walls[0] += rounds(daemon, field, ticks)
             daemon._page = page
-            page.ticked()
+            page.painter.ticked()
             for count in (1, CROWD):
                 viewers = Viewers(place.port, run, count)
                 walls[count] += rounds(daemon, field, ticks)

@@ -9,6 +9,8 @@ def outline(value):
         return [outline(item) for item in value]
     if not isinstance(value, Message):
         return round(value, 6) if isinstance(value, float) else value
+    if value.code == "detect.raised":  # it shows only its text
+        return value.args["text"]
     return (
         {value.code: {name: outline(item) for name, item in value.args.items()}} if value.args else value.code
     )

@@ -21,6 +21,11 @@ def bilingual(en: str, zh: str) -> str:
     return Message.stored(en or zh, "phrase.translated", {"text": zh or en})
 
 
+def public(text: str) -> str:
+    """Text that an alert may quote, because it is not the program's."""
+    return bilingual(text, text) if text and not isinstance(text, Message) else text
+
+
 def without(text: str, known: Container[str]) -> str:
     """The message without the reasons that its reader knows already; empty if it is one of them."""
     if text in known:

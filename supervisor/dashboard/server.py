@@ -55,35 +55,36 @@ class _File:
     tag: str
 
 
-class Server:
-    """Raises OSError when the port is taken."""
+class Server(ThreadingHTTPServer):
+    """Serving from now on. It closes the painter with itself.
 
-    def __init__(self, place: Place, door: Door, painter: Painter) -> None:
-        self._http = _Http(place, door, painter)
-        self._thread = threading.Thread(target=self._http.serve_forever, name="page", daemon=True)
+    Raises:
+        OSError: the port is taken, or the address is not this machine's.
+    """
 
-    def start(self) -> None:
-        self._thread.start()
-
-    def close(self) -> None:
-        self._http.ended = True
-        self._http.shutdown()
-        self._http.server_close()
-
-
-class _Http(ThreadingHTTPServer):
     daemon_threads = True
     block_on_close = False
     request_queue_size = 128
 
-    def __init__(self, place: Place, door: Door, painter: Painter) -> None:
+    def __init__(self, place: Place, painter: Painter) -> None:
         self.address_family = socket.AF_INET6 if ":" in place.host else socket.AF_INET
-        self.door, self.painter = door, painter
+        self.door, self.painter = Door(place), painter
         self.files = _files()
         self.ended = False
         self.viewers = threading.BoundedSemaphore(_MOST_VIEWERS)
         self._connections = threading.BoundedSemaphore(_MOST_CONNECTIONS)
         super().__init__((place.host, place.port), _Handler)
+        threading.Thread(target=self.serve_forever, name="page", daemon=True).start()
+
+    def server_close(self) -> None:
+        """Also called if the port cannot be bound."""
+        super().server_close()
+        self.painter.close()
+
+    def close(self) -> None:
+        self.ended = True
+        self.shutdown()
+        self.server_close()
 
     def process_request(self, request: Any, client_address: Any) -> None:
         """One more connection, or, with too many, none: threads are memory of the supervisor."""
@@ -103,7 +104,7 @@ class _Http(ThreadingHTTPServer):
 
 
 class _Handler(BaseHTTPRequestHandler):
-    server: _Http
+    server: Server
     protocol_version = "HTTP/1.1"
     server_version, sys_version = "ciuic", ""
     timeout = _SLOW_S

@@ -3,8 +3,9 @@
 Alerts of runs that fail together go into one message, because they share each receiver's rate limit.
 """
 
-import time
+import threading
 from collections.abc import Callable, Mapping, Sequence
+from concurrent import futures
 from dataclasses import dataclass, field, replace
 
 from contract.config._receivers import in_effect
@@ -19,8 +20,7 @@ from supervisor.adapters.leadership import OvertakenError
 from supervisor.core.alerting.outbox import Deliver, Waiting, next_delivery, waiting
 from supervisor.core.alerting.providers import Fate, classify
 from supervisor.core.model.actions import Wait
-from supervisor.notify._sender import Delivery, DeliveryResult, Sender
-from supervisor.notify.http import Letter
+from supervisor.notify.http import Answer, Letter
 from supervisor.notify.webhooks import Robot, robot_for, scrub_keys
 
 _KEPT_S = 3600.0
@@ -28,10 +28,14 @@ _KEPT_S = 3600.0
 
 @dataclass(kw_only=True)
 class _Channel:
-    """One receiver, shared by all runs. It keeps the times of recent tries, and of those that were accepted."""
+    """One receiver, shared by all runs. It keeps the times of recent tries, and of those that were accepted.
+
+    `parts`: (run, receiver) → the alerts in the one message that is on its way, until its `answer` is recorded.
+    """
 
     receiver: Receiver
-    sender: Sender = field(default_factory=Sender)
+    parts: dict[tuple[str, str], tuple[str, ...]] = field(default_factory=dict)
+    answer: futures.Future[Answer] = field(default_factory=futures.Future)
     sent_at: set[float] = field(default_factory=set)
     delivered_at: set[float] = field(default_factory=set)
     tried_at: float = 0.0
@@ -81,13 +85,11 @@ class AlertDispatcher:
     @property
     def busy(self) -> bool:
         """Whether a message is on its way."""
-        return any(channel.sender.busy for channel in self._channels.values())
+        return any(channel.parts for channel in self._channels.values())
 
     def wait(self, timeout_s: float) -> None:
         """Let what is on its way arrive (before the end of the process), and record it."""
-        deadline = time.monotonic() + timeout_s
-        for channel in self._channels.values():
-            channel.sender.wait(max(0.0, deadline - time.monotonic()))
+        futures.wait([channel.answer for channel in self._channels.values() if channel.parts], timeout_s)
         self.collect()
 
     def held(self, journal: EventLog, receivers: Sequence[Receiver], now: float) -> bool:
@@ -109,9 +111,8 @@ class AlertDispatcher:
     def collect(self) -> None:
         """Record the outcome of every message that has arrived or failed."""
         for channel in self._channels.values():
-            result = channel.sender.collect()
-            if result is not None:
-                self._record(channel, result)
+            if channel.parts and channel.answer.done():
+                self._record(channel)
 
     def deliver(self, journal: EventLog, receivers: Sequence[Receiver], now: float) -> None:
         """Record finished deliveries, then send the next due message to each idle receiver of this run."""
@@ -123,7 +124,7 @@ class AlertDispatcher:
         for receiver in in_effect(receivers, self._environment, self._language):
             bot = robot_for(receiver, self._environment)
             channel = self._channel(receiver)
-            if bot.problem or channel.sender.busy:
+            if bot.problem or channel.parts:
                 continue
             channel.sent_at = {at for at in channel.sent_at if now - at < _KEPT_S}
             channel.delivered_at = {at for at in channel.delivered_at if now - at < _KEPT_S}
@@ -162,11 +163,15 @@ class AlertDispatcher:
             runs=tuple(dict.fromkeys(run for run, _ in planned.parts)),
             maybe_duplicate=planned.maybe_duplicate,
         )
-        channel.sender.start(Delivery(parts=parts, send=lambda: bot.send(message)))
+        channel.parts, channel.answer = parts, futures.Future()
+        threading.Thread(
+            target=_post, args=(bot, message, channel.answer), name="sender", daemon=True
+        ).start()
 
-    def _record(self, channel: _Channel, result: DeliveryResult) -> None:
-        receiver, answer = channel.receiver, result.answer
-        for (run_id, name), ids in result.parts.items():
+    def _record(self, channel: _Channel) -> None:
+        receiver, answer = channel.receiver, channel.answer.result()
+        parts, channel.parts = channel.parts, {}
+        for (run_id, name), ids in parts.items():
             fate = classify(
                 answer.errcode,
                 answer.status,
@@ -238,6 +243,14 @@ class AlertDispatcher:
         if key not in self._logged:
             self._logged.add(key)
             self._log(text)
+
+
+def _post(bot: Robot, message: Letter, answer: futures.Future[Answer]) -> None:
+    """In a thread, so that a slow webhook never delays the supervisor."""
+    try:
+        answer.set_result(bot.send(message))
+    except Exception as error:  # a thread that dies silently would keep the channel busy for ever
+        answer.set_result(Answer(errcode=None, status=0, reason=type(error).__name__))
 
 
 def names_of(receivers: Sequence[Receiver], robot: Receiver) -> frozenset[str]:

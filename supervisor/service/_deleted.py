@@ -40,7 +40,7 @@ class DeletedRuns:
         self._say(still_running(run))
         journal, title = MemoryJournal(run, history, self._clock), Message("removal.alert_title")
         lines = [Message("removal.job_runs", name=run.run_id)]
-        alert = build_alert(history, key="deleted", place="", severity="critical", title=title, lines=lines)
+        alert = build_alert(history, key="deleted", severity="critical", title=title, lines=lines)
         _tell(journal, config, alert)
         self.pending.append((journal, config))
 

@@ -29,8 +29,8 @@ from supervisor.service.thread_pool import Lanes, Turn
 from supervisor.view.snapshot import RunSeen
 
 if TYPE_CHECKING:
-    from supervisor.dashboard.app import Page
     from supervisor.dashboard.auth import Place
+    from supervisor.dashboard.server import Server
     from supervisor.service.exporter import Exporter
 
 _DISCOVER_S = 1.0
@@ -160,7 +160,7 @@ class Daemon:
         if self._exporter is not None:
             self._exporter.round(self._now() - began)
         if self._page is not None:
-            self._page.ticked()
+            self._page.painter.ticked()
 
     def _seen(self) -> list[RunSeen]:
         return [
@@ -323,19 +323,20 @@ def _exporter(root: Root, runs: Callable[[], list[RunSeen]], port: int) -> "Expo
 
 def _page(
     place: "Place", root: Root, runs: Callable[[], list[RunSeen]], say: Callable[[str], None]
-) -> "Page":
+) -> "Server":
     """Serving already.
 
     Raises:
         OSError: the port is taken, or the address is not this machine's.
     """
-    from supervisor.dashboard.app import Page  # noqa: PLC0415
+    from supervisor.dashboard.publisher import Painter  # noqa: PLC0415
+    from supervisor.dashboard.server import Server  # noqa: PLC0415
 
     try:
-        page = Page(place, root, runs, say)
+        page = Server(place, Painter(root, runs, say))
     except OSError as error:
         raise OSError(f"--page-host {place.host} --page-port {place.port}: {error}") from error
-    say(Message("daemon.page", address=page.address))
+    say(Message("daemon.page", url=place.url, source=place.source))
     return page
 
 

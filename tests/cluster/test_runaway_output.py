@@ -16,7 +16,9 @@ exit 1
 @pytest.mark.slow
 def test_the_flood_is_reported_and_the_users_file_stays_whole(field: Field) -> None:
     project, password = Project(field), "sword" + "fish"
-    run = project.submit(SCRIPT, sets=("supervisor.max_failures=1",), MY_PASSWORD=password)
+    run = project.submit(
+        SCRIPT, sets=("supervisor.max_failures=1", "alerts.full_text=true"), MY_PASSWORD=password
+    )
     project.until(lambda: any("own.out" in text for text in field.robot.texts()), "the alert")
     (project.path / "enough").touch()
     project.until(lambda: history(run).state == "failed" and not history(run).outbox, "the end")

@@ -27,7 +27,9 @@ pydantic.create_model("ZeroConfig", stage=(int, 0))(stage="two")
 )
 def test_alert_status_and_explain_name_the_fault(harness, program, words):
     (harness.project / "train.py").write_text(program)
-    run = harness.run(sys.executable, "train.py", settings=["checkpoint.resume=self"])
+    run = harness.run(
+        sys.executable, "train.py", settings=["checkpoint.resume=self", "alerts.full_text=true"]
+    )
     harness.supervise()
     run.wait_for_end("failed")
     wait_for(lambda: run.history().newest.ended, what="the end of the job")

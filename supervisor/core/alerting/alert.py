@@ -33,16 +33,17 @@ _FIXES = {
 }
 
 
-def build_alert(
+def build_alert(  # noqa: PLR0913 - each is a field of the alert
     history: History,
     *,
     key: str,
-    place: str,
-    severity: str,
+    place: str = "",
+    severity: str = "warning",
     title: str,
     lines: Sequence[str],
     answers: str = "",
     ends: str = "",
+    asks: bool = False,
 ) -> AlertQueued:
     """The id is made of what happened, so that a second try after a crash is the same alert."""
     head = Message("alert.title", run=history.run or "run", title=title)
@@ -53,6 +54,7 @@ def build_alert(
         severity=severity,
         answers=answers,
         ends=ends,
+        asks=asks,
         title={language: one_line(localize(discreet(head), language), 160) for language in LANGUAGES},
         text={language: _text(discreet([head, *lines]), language) for language in LANGUAGES},
         full_text={language: _text([head, *lines], language) for language in LANGUAGES},

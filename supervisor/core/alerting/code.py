@@ -41,7 +41,6 @@ def code_alert(history: History, change: CodeChanged) -> AlertQueued:
         history,
         key=f"code:{change.attempt}.{change.generation}",
         place=f"a{change.attempt:04d}-g{change.generation:04d}",
-        severity="warning",
         title=Message("code.title" if change.used else "code.unused_title"),
         lines=[
             Message("code.event", **vars(change)),

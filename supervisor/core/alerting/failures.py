@@ -1,7 +1,7 @@
 """Alerts about failures, recoveries and the end of a run."""
 
 import shlex
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from contract._executors import executor_of
@@ -99,15 +99,15 @@ def failed(
         location(history, config, failure),
     ]
     skipped = failure.limits["first_sample"] if answer_of(failure) == Answer.DATA else ""
-    found = build_alert(
+    return build_alert(
         history,
         key=f"failure:{failure.cause}:{answer_of(failure)}{skipped}".removesuffix(":"),
         place=f"a{failure.attempt:04d}-g{failure.generation:04d}",
         severity="info" if failure.cause in _PLANNED else "warning",
         title=failures.title(failure),
         lines=lines,
+        asks=observed,
     )
-    return replace(found, asks=observed)
 
 
 def _to_do(failure: Judged, way: str) -> str:
@@ -175,7 +175,6 @@ def _allocation_over(history: History, reason: str) -> AlertQueued:
         history,
         key=f"paused:{number}",
         place=f"a{number:04d}",
-        severity="warning",
         title=title,
         lines=[reason],
     )
@@ -253,7 +252,6 @@ def cancelled(history: History, attempt: int, loss: str = "") -> AlertQueued:
         history,
         key=f"cancelled:{attempt}",
         place=f"a{attempt:04d}",
-        severity="warning",
         title=Message("alert.cancelled_title"),
         lines=[Message("alert.cancelled"), loss],
     )
@@ -327,7 +325,8 @@ def location(history: History, config: RunConfig, failure: Judged) -> str:
 
 def _passed_over(history: History, found: Recovered) -> list[str]:
     """That the newest checkpoint was not good enough to go on from: its disk is worth a look."""
-    newest, resumed = history.newest_checkpoint, _resumed_at(history, found)
+    generation = history.generation(found.attempt, found.generation)
+    newest, resumed = history.newest_checkpoint, generation.resume_step if generation else None
     if newest is None or resumed is None or newest.step <= resumed or newest.training:
         return []
     if (newest.attempt, newest.generation) >= (found.attempt, found.generation):
@@ -343,11 +342,6 @@ def _passed_over(history: History, found: Recovered) -> list[str]:
     if newest.stamp:
         return [Message("alert.own_checkpoint_unusable", step=newest.step, resumed=resumed)]
     return [Message("alert.checkpoint_unusable", step=newest.step, resumed=resumed, run=history.run)]
-
-
-def _resumed_at(history: History, found: Recovered) -> int | None:
-    generation = history.generation(found.attempt, found.generation)
-    return generation.resume_step if generation else None
 
 
 def _failure_of(history: History, found: Recovered) -> Judged | None:

@@ -25,7 +25,6 @@ def unwritable(history: History, problem: str, path: str, now: float) -> AlertQu
     return build_alert(
         history,
         key=open_key(history) or f"{_KEY}{int(now)}",
-        place="",
         severity="critical",
         title=problem,
         lines=[Message("disk.consequence", path=path), Message("disk.advice")],
@@ -44,7 +43,6 @@ def ended(
     return build_alert(
         history,
         key=f"storage-down:{failure.attempt}.{failure.generation}",
-        place="",
         severity="critical",
         title=Message("disk.down_title", failure=title(failure)),
         lines=[failure.reason, Message("disk.down", problem=problem), Message("disk.advice")],
@@ -60,7 +58,6 @@ def _no_room(history: History, problem: str, wait_s: float) -> AlertQueued:
     return build_alert(
         history,
         key=_room_key(history),
-        place="",
         severity="critical",
         title=Message("recovery.no_room_title"),
         lines=[problem, Message("recovery.no_room_advice", time=duration(wait_s), run=history.run)],
@@ -74,7 +71,6 @@ def writable(history: History) -> AlertQueued:
         history,
         key=f"writable:{key.removeprefix(_KEY)}",
         ends=key,
-        place="",
         severity="info",
         answers="critical",
         title=Message("disk.writable_title"),

@@ -119,7 +119,9 @@ def _many_runs(entries: Sequence[Entry], language: str, limit: int) -> str:
         if max(len(runs) for runs in causes.values()) >= _SHARED_RUNS:
             head.append(Message("alert.group_shared_cause"))
     head.append(Message("alert.group_states", states=_states(list(last.values()))))
-    ordered = sorted(last.values(), key=lambda entry: (not _needs(entry), not entry.critical))
+    ordered = sorted(
+        last.values(), key=lambda entry: (entry.run_state not in _NEEDS_A_PERSON, not entry.critical)
+    )
     counts = Counter((entry.run, _title(entry, language)) for entry in entries)
     lines = [
         localize(
@@ -139,7 +141,7 @@ def _digest(entries: Sequence[Entry], language: str, limit: int) -> str:
     day = entries[0].state.alert.key.removeprefix(DIGEST)
     last = {entry.run: entry for entry in entries}
     head = Message("alert.digest_title", day=day, count=len(last), states=_states(list(last.values())))
-    ordered = sorted(last.values(), key=lambda entry: not _needs(entry))
+    ordered = sorted(last.values(), key=lambda entry: entry.run_state not in _NEEDS_A_PERSON)
     lines = [
         "- "
         + (
@@ -182,10 +184,6 @@ def _states(entries: Sequence[Entry]) -> str:
             )
         )
     return join(parts)
-
-
-def _needs(entry: Entry) -> bool:
-    return entry.run_state in _NEEDS_A_PERSON
 
 
 def _times(count: int) -> str:

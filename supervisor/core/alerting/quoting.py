@@ -16,7 +16,7 @@ _FREE_TEXT = frozenset(
 # Except under these codes, where it is a name, or the words of ciuic or Slurm.
 _PUBLIC = re.compile(
     r"phrase\.translated|join\.list|alert\.(?:held|slurm_down|submit_failed)|policy\.cannot_submit"
-    r"|(?:limits|scheduler|agent|snapshot_server|snapshot_program)\.|event\.node_excluded|detect\.no_signal"
+    r"|(?:limits|scheduler|agent|preflight|network|snapshot_server|snapshot_program)\.|event\.node_excluded|detect\.no_signal"
 )
 _JOINS = ("join.", "phrase.because", "phrase.aside")  # their parts count as the argument that holds them
 _NOT_LITERAL = re.compile(r"\\.|\[[^]]*\]|\{[\d,]*\}")  # of a pattern

@@ -3,7 +3,6 @@
 import json
 import shlex
 from collections.abc import Sequence
-from dataclasses import replace
 
 from ciuic_hook._programs import Found
 from contract.config import RunConfig
@@ -22,15 +21,14 @@ NO_METHOD = "resume:none"
 
 def no_method(history: History, exact: str = "") -> AlertQueued:
     """Before it matters."""
-    found = build_alert(
+    return build_alert(
         history,
         key=NO_METHOD,
         place=_place(history),
-        severity="warning",
         title=Message("resume.no_method_title"),
         lines=[Message("resume.no_method", why=history.resume_reason), exact or settings_advice(history)],
+        asks=True,
     )
-    return replace(found, asks=True)
 
 
 def method_found(history: History) -> AlertQueued:
@@ -49,30 +47,26 @@ def method_found(history: History) -> AlertQueued:
 
 def unprotected(history: History, note: CheckpointNote) -> AlertQueued:
     """The run goes on, at a risk."""
-    found = build_alert(
+    return build_alert(
         history,
         key=f"resume:unprotected:{_place(history)}",
-        place="",
-        severity="warning",
         title=Message("resume.unprotected_title"),
         lines=[
             Message("resume.unprotected", path=note.path, error=one_line(note.reason, 400)),
             Message("resume.unprotected_advice"),
         ],
+        asks=True,
     )
-    return replace(found, asks=True)
 
 
 def lacks_variables(history: History, attempt: int, reason: str) -> AlertQueued:
-    found = build_alert(
+    return build_alert(
         history,
         key=f"variables:{attempt}",
-        place="",
-        severity="warning",
         title=Message("run_command.variables_title"),
         lines=[reason],
+        asks=True,
     )
-    return replace(found, asks=True)
 
 
 def not_restarted(

@@ -1,14 +1,12 @@
 """Alerts about Slurm, storage, replication, step time and the supervisor itself."""
 
-from dataclasses import replace
-
 from contract.copies.report import Report
 from contract.copies.store import Trouble
 from contract.copies.target import Kind
 from contract.journaling._events import AlertQueued, NodeLeftOut, SaveFailed
 from contract.journaling.history import History, Notice
 from contract.messages import Message
-from contract.messages.compose import aside, bilingual
+from contract.messages.compose import aside, public
 from contract.protocol._non_finite import WEIGHTS
 from contract.slurm_reasons import never_clears, remedy, subject_of
 from contract.states import JobState, VerdictKind
@@ -30,7 +28,6 @@ def noticed(history: History, notice: Notice) -> AlertQueued:
         history,
         key=notice.key,
         place=f"s{seen.step}",
-        severity="warning",
         title=Message("completion.lingering_title")
         if seen.limits.get("lingers")
         else label("cause", seen.cause),
@@ -69,18 +66,17 @@ def unknown_key(history: History) -> str:
 
 def unknown(history: History, reason: str, lasted_s: float) -> AlertQueued:
     """Nothing can be seen, and nothing is done."""
-    found = build_alert(
+    return build_alert(
         history,
         key=unknown_key(history),
         place=str(int(history.state_at)),
-        severity="warning",
         title=Message("alert.unknown_title"),
         lines=[
             Message("alert.unknown", seconds=lasted_s, reason=one_line(reason, 600)),
             Message("alert.unknown_advice"),
         ],
+        asks=True,
     )
-    return replace(found, asks=True)
 
 
 def seen_again(history: History, reason: str) -> AlertQueued:
@@ -141,10 +137,9 @@ def left_out(history: History, found: NodeLeftOut, *, replaced: bool = True) -> 
         history,
         key=f"left-out:{found.attempt}:{found.node}",
         place=f"a{found.attempt:04d}-{found.node}",
-        severity="warning",
         title=Message("alert.unhealthy_title", node=found.node),
         lines=[
-            Message("event.node_excluded", node=found.node, reason=reason) if replaced else reason,
+            Message("event.node_excluded", node=found.node, reason=reason) if replaced else public(reason),
             Message("alert.unhealthy_advice") if replaced else Message("platform.unhealthy", node=found.node),
         ],
     )
@@ -163,7 +158,6 @@ def queue_silent(history: History, reason: str, lasted_s: float) -> AlertQueued:
         history,
         key=key,
         place=key.removeprefix("queue:"),
-        severity="warning",
         title=Message("alert.slurm_down_title"),
         lines=[Message("alert.slurm_down", seconds=lasted_s, reason=one_line(reason, 400))],
     )
@@ -192,15 +186,14 @@ def held_key(attempt: int) -> str:
 def held(history: History, attempt: int, reason: str) -> AlertQueued:
     """A job that will not start by itself."""
     code = "limits.never_starts" if never_clears(reason) else "alert.held"
-    found = build_alert(
+    return build_alert(
         history,
         key=held_key(attempt),
         place=f"a{attempt:04d}-r{len(history.faults)}",
-        severity="warning",
         title=Message("alert.held_title"),
         lines=[Message(code, reason=one_line(reason, 400), advice=remedy(subject_of(reason)))],
+        asks=True,
     )
-    return replace(found, asks=True)
 
 
 def suspended(history: History, attempt: int, reason: str) -> AlertQueued:
@@ -209,7 +202,6 @@ def suspended(history: History, attempt: int, reason: str) -> AlertQueued:
         history,
         key=held_key(attempt),
         place=f"a{attempt:04d}-r{len(history.faults)}-suspended",
-        severity="warning",
         title=Message("interruptions.suspended_title"),
         lines=[reason, Message("alert.no_action_needed")],
     )
@@ -236,7 +228,6 @@ def cannot_submit(history: History, attempt: int, tries: int, reason: str) -> Al
         history,
         key=f"submit:{attempt}",
         place=f"a{attempt:04d}-r{len(history.faults)}",
-        severity="warning",
         title=Message("alert.submit_failed_title"),
         lines=[Message("alert.submit_failed", count=tries, reason=one_line(reason, 600))],
     )
@@ -292,7 +283,7 @@ def copy_back(history: History, kind: Kind, report: Report) -> AlertQueued:
         place=str(int(report.was_behind_since)),
         severity="info",
         title=Message("alert.replica_current_title", replica=label("replica", kind)),
-        lines=[aside(_copied(report), report.where and bilingual(report.where, report.where))],
+        lines=[aside(_copied(report), public(report.where))],
     )
 
 
@@ -307,8 +298,6 @@ def flooded(history: History, attempt: int, description: str) -> AlertQueued:
     return build_alert(
         history,
         key=f"output:{attempt}",
-        place="",
-        severity="warning",
         title=Message("output.title"),
         lines=[description, Message("output.advice", run=history.run)],
     )
@@ -320,8 +309,6 @@ def _unwatched(history: History, description: str) -> AlertQueued:
     return build_alert(
         history,
         key=f"unwatched:{attempt}:{generation}",
-        place="",
-        severity="warning",
         title=Message("detect.unwatched_title"),
         lines=[description, Message("detect.unwatched_advice", run=history.run)],
     )
@@ -333,7 +320,6 @@ def snapshots_off(history: History, found: Degraded) -> AlertQueued:
         history,
         key=SNAPSHOTS_OFF,
         place="a{:04d}-g{:04d}".format(*history.at),
-        severity="warning",
         title=Message("recovery.off_title"),
         lines=[degradation(found.mode, found.nodes, found.reason), Message("recovery.off_advice")],
     )
@@ -344,8 +330,6 @@ def snapshots_local(history: History, found: Degraded) -> AlertQueued:
     return build_alert(
         history,
         key=f"snapshots:local:{history.at[0]}",
-        place="",
-        severity="warning",
         title=Message("recovery.local_title"),
         lines=[degradation(found.mode, found.nodes, found.reason), Message("recovery.local_advice")],
     )

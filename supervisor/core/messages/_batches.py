@@ -4,7 +4,7 @@ from contract.journaling._events import Judged
 from contract.journaling._own_error import is_own_error
 from contract.journaling.history import History
 from contract.messages import Message, join
-from contract.messages.compose import aside, bilingual
+from contract.messages.compose import aside, public
 from contract.protocol._batch import Batch
 from supervisor.core.messages._labels import label
 from supervisor.core.model._batches import batch_of, may_help, obstacle
@@ -50,6 +50,6 @@ def _details(batch: Batch, *, rank: bool = False) -> str:
         listed and Message("skip.samples", indices=listed),
         Message(usual, shapes=batch.shapes, usual=batch.usual)
         if batch.usual and batch.shapes
-        else batch.shapes and bilingual(batch.shapes, batch.shapes),
+        else public(batch.shapes),
     ]
     return join(parts)

@@ -24,7 +24,6 @@ def with_check_alerts(case: Case, plan: tuple[Action, ...]) -> tuple[Action, ...
                 history,
                 key=f"checked:{at[0]}.{at[1]}",
                 place=f"n{len(check.lost + check.changed + check.differs)}-s{check.repeated_step}",
-                severity="warning",
                 title=Message("resume_check.inexact_title" if inexact else "resume_check.changed_title"),
                 lines=[Message("resume_check.at", step=new.step, result=first), *rest],
             )

@@ -100,8 +100,6 @@ def warn_of_non_finite(case: Case) -> tuple[Action, ...]:
         build_alert(
             case.history,
             key=f"{code}:{place}",
-            place="",
-            severity="warning",
             title=label("cause", Cause.NAN),
             lines=[describe(found, case.observation), Message("alert.fix", fix=advice)],
         )

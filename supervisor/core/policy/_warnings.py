@@ -45,7 +45,6 @@ def alerts(history: History) -> tuple[Action, ...]:
                 history,
                 key=KEY + item.topic,
                 place=f"n{number}",
-                severity="warning",
                 title=label("warning", item.topic.partition(":")[0]),
                 lines=[item.reason, item.advice and Message("alert.fix", fix=item.advice)],
             )

@@ -315,7 +315,6 @@ def _queued(case: Case, newest: AttemptHistory) -> tuple[Action, ...]:
         case.history,
         key=f"queued:{newest.number}",
         place=f"a{newest.number:04d}",
-        severity="warning",
         title=Message("waits.queued_title", hours=seconds / 3600),
         lines=[case.verdict.reason],
     )

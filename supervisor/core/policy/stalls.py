@@ -104,7 +104,6 @@ def _alert(case: Case, stall: Notice) -> AlertQueued:
         case.history,
         key=stall.key,
         place=f"s{stall.seen.step}",
-        severity="warning",
         title=Message("stall.title"),
         lines=[
             case.verdict.reason,

@@ -169,7 +169,8 @@ def test_the_same_exception_twice_at_the_same_step_stops_the_run() -> None:
     assert world.run() is RunState.FAILED
     last = list(world.history.outbox.values())[-1].alert
     assert last.severity == "critical"
-    assert "RuntimeError: bug at step 3" in last.text["zh"]
+    assert "RuntimeError: …" in last.text["zh"]
+    assert "RuntimeError: bug at step 3" in last.full_text["zh"]
     assert "建议" in last.text["zh"]
     assert not world.live_jobs, "nodes are not held for a run that is over"
 

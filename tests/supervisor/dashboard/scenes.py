@@ -14,8 +14,9 @@ from contract.protocol.heartbeat import Beat, WorkerBeat
 from contract.states import AgentPhase, ControlPhase, JobState, Phase
 from supervisor.core.detect.judge import judge
 from supervisor.core.model.observation import JobLook, NodeSeen, Observation
-from supervisor.dashboard.app import Page
 from supervisor.dashboard.auth import Door, Place
+from supervisor.dashboard.publisher import Painter
+from supervisor.dashboard.server import Server
 from supervisor.view.snapshot import RunSeen, Shown
 from tests.ports import free_port
 from tests.supervisor.conftest import config_of
@@ -90,10 +91,10 @@ def page_of(root: Root, runs, *, host: str = "127.0.0.1", port: int = 0):
     """A page over what `runs()` gives, and its port; as after a round of the supervisor."""
     said = []
     place = Place(host=host, port=port or free_port(), token=TOKEN)
-    page = Page(place, root, runs, said.append)
-    page.ticked()
+    page = Server(place, Painter(root, runs, said.append))
+    page.painter.ticked()
     try:
-        yield page, place.port
+        yield page.painter, place.port
     finally:
         page.close()
         assert not said, said

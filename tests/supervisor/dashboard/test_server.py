@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from supervisor.dashboard import server
-from supervisor.dashboard.auth import Door, Place
+from supervisor.dashboard.auth import Place
 from supervisor.dashboard.channel import Channel
 from tests.ports import free_port
 from tests.supervisor.dashboard.scenes import TOKEN, ask, cookie
@@ -23,15 +23,16 @@ class One:
     def channel(self, run: str) -> Channel:
         return self.one
 
+    def close(self) -> None:
+        self.one.close()
+
 
 @pytest.fixture
 def served():
     place = Place(host="127.0.0.1", port=free_port(), token=TOKEN)
     painter = One()
-    made = server.Server(place, Door(place), painter)
-    made.start()
+    made = server.Server(place, painter)
     yield painter.one, place.port
-    painter.one.close()
     made.close()
 
 

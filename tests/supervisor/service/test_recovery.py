@@ -108,7 +108,8 @@ def test_a_failure_that_comes_back_stops_the_run(harness) -> None:
     assert run.history().state == "failed"
     wait_for(lambda: not run.alive())
     last = harness.bot.texts()[-1]
-    assert "stand-in was told to fail at step 7" in last
+    assert "RuntimeError: …" in last
+    assert "stand-in was told to fail at step 7" in run.history().reason
 
 
 def test_a_run_with_the_watchdog_off_is_left_alone(harness) -> None:

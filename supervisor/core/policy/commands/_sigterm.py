@@ -75,7 +75,6 @@ def paused_alert(history: History, reason: str) -> AlertQueued:
         history,
         key=f"paused:{history.at[0]}",
         place=f"a{history.at[0]:04d}{BY_PLATFORM}",
-        severity="warning",
         title=label("state", RunState.PAUSED),
         lines=[reason, Message("run_id.how_it_continues")],
     )

@@ -358,7 +358,7 @@ def test_switching_off_raises_one_alert_for_all_nodes_and_generations() -> None:
     found = seen(node(0, health=off), node(1, health=off))
     alert = only(act(history(), found), do.Tell).alert
     assert alert.severity == "warning"
-    assert "off on node n0, n1: they need 9 GB" in alert.text["en"]
+    assert "off on node n0, n1: they need 9 GB" in alert.full_text["en"]
     recovered = ev.Recovered(
         attempt=1, generation=1, step=9, failed_attempt=1, failed_generation=1,
         detect_s=0, restart_s=0, repeated_steps=0,
