@@ -86,7 +86,7 @@ fi
 # Kept when it is there: another Python's library is another corpus, and runs may depend on this one.
 if [ ! -f data/stdlib/index.json ]; then
   echo "setup: preparing the small corpus (Python's standard library) in data/stdlib"
-  quietly "$VENV/bin/ciuic" trainer prepare-data data/stdlib --stdlib --cap-mb 8
+  quietly "$VENV/bin/ciuic" trainer prepare-data data/stdlib --stdlib --cap-mb 8 --validation 0.05
 fi
 wait # as with pip, a file that a package ships for another Python version is no error
 echo "setup: ready after $((SECONDS - started)) s"

@@ -8,6 +8,8 @@ from contract.config.sections._scope import ALL, Program, Scope, declared
 from contract.errors import located
 from contract.messages import Message
 
+_STORED_DEFAULTS = {"long_records": "truncate", "cross_check": "alert"}  # of earlier releases
+
 
 def ineffective_warnings(config: RunConfig, among: Container[str] | None = None) -> list[str]:
     """At most one, for all settings or those `among` these. A section that has no effect at all is named once."""
@@ -19,14 +21,6 @@ def ineffective_warnings(config: RunConfig, among: Container[str] | None = None)
             if dict(scopes(section))[key].values:
                 names[-1] += f' = "{getattr(getattr(config, section), key)}"'
     return [located(", ".join(dict.fromkeys(names)), Message(f"scope.{program}"))] if names else []
-
-
-def majority_warnings(config: RunConfig) -> list[str]:
-    """A cross-check can name a node only with a majority of ranks."""
-    ranks = config.job.world_size
-    if config.job.command or config.numerics.cross_check != "replace" or ranks >= 3:
-        return []
-    return [located("numerics.cross_check", Message("integrity.too_few_ranks", ranks=ranks))]
 
 
 def without_dropped(config: RunConfig) -> RunConfig:
@@ -58,7 +52,8 @@ def _ineffective(config: RunConfig) -> Iterator[tuple[str, str, Scope]]:
     starts_trainer = ("-m", "trainer") in pairwise(" ".join(config.job.command).split())
     for section, table in config.model_dump().items():
         for key, scope in scopes(section):
-            given = table[key] in scope.values if scope.values else table[key] != defaults[section][key]
+            usual = (defaults[section][key], _STORED_DEFAULTS.get(key))
+            given = table[key] in scope.values if scope.values else table[key] not in usual
             read = starts_trainer and Program.TRAINER in scope.programs and not scope.dropped
             if given and program not in scope.programs and not read:
                 yield section, key, scope

@@ -10,7 +10,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from contract.config._ineffective import ineffective_warnings, without_dropped
-from contract.config.deepspeed_json.apply import translate
+from contract.config.deepspeed_json.apply import unusable
 from contract.config.epochs import with_epochs
 from contract.config.launchers import automatic_mode, with_launch_mode
 from contract.config.load import (
@@ -26,7 +26,7 @@ from contract.config.recipe.overrides import expand_override, parse_override
 from contract.config.run_config import RunConfig
 from contract.config.sections.job import Job
 from contract.config.sections.monitor import HANG_LIMITS, Monitor
-from contract.errors import located, split_location
+from contract.errors import located
 from contract.messages import Message
 from contract.secrets import conceal_words, concealed_names, escape, is_secret
 
@@ -115,16 +115,9 @@ def amended(
     found = found.model_copy(update={"monitor": _with_explicit_limits(found.monitor, overrides)})
     found, sentences = with_epochs(found, trained=config if saved is not None else None)
     # Keys of DeepSpeed's that an earlier version took, and this one refuses, go on as they did.
-    same = found.deepspeed.inline == config.deepspeed.inline
-    problems = [
-        problem
-        for problem in contradictions(found, frozenset())
-        if not (same and problem.where.startswith("deepspeed.inline."))
-    ]
-    if not same:  # only checked: the stored settings are not translated again
-        translation, reported = translate(found), {problem.where for problem in problems}
-        sentences += [text for text in translation.problems if split_location(text)[0] not in reported]
-    problems += as_problems(sentences)
+    if found.deepspeed.inline != config.deepspeed.inline:
+        sentences += unusable(found)
+    problems = contradictions(found, frozenset()) + as_problems(sentences)
     if saved is not None and 0 < found.run.steps <= saved and found.run.steps != config.run.steps:
         problems += [Problem(where="run.steps", what=Message("config.target_reached", step=saved))]
     if saved is not None and not found.job.command and found.checkpoint.model_change == "refuse":

@@ -1,4 +1,4 @@
-"""What a recipe needs to know about conversation data: record lengths, their packing, and what cannot be trained."""
+"""What a recipe needs to know about its data: the lengths of conversations, their packing, and what cannot be trained."""
 
 import sys
 from array import array
@@ -12,7 +12,7 @@ import xxhash
 from contract import files
 from contract.config.sections.data import INDEX, Data, data_problem, holds_conversations, in_storage
 from contract.data.packing import Packing
-from contract.errors import located, warning
+from contract.errors import located
 from contract.messages import Message
 
 WORD = 4  # bytes of a token and of a record length
@@ -37,7 +37,7 @@ def record_lengths(split: Mapping[str, Any], read: Callable[[str], bytes]) -> "a
 
 def packing_of(lengths: "array[int]", data: Data, sequence_length: int) -> Packing:
     """How records of these lengths are packed under these settings."""
-    return Packing(Counter(lengths), sequence_length, truncate=data.long_records == "truncate")
+    return Packing(Counter(lengths), sequence_length, truncate=data.long_records != "skip")
 
 
 def family_problem(family: str) -> str:
@@ -47,22 +47,11 @@ def family_problem(family: str) -> str:
     return Message("dataset.v4_conversations")
 
 
-def too_long(packing: Packing, data: Data, sequence_length: int) -> str:
-    """Describes the records that do not fit; "" if all do."""
-    count, total, longest = packing.too_long, packing.records, packing.longest
-    if not count:
-        return ""
-    if data.long_records == "skip":
-        return Message(
-            "dataset.long_skipped", count=count, total=total, length=sequence_length, longest=longest
-        )
-    return Message(
-        "dataset.long_truncated", count=count, total=total, length=sequence_length, longest=longest
-    )
-
-
-def empty_split(split: str, packing: Packing) -> str:
-    """Why this split yields no sequence; "" if it yields some."""
+def packing_problem(split: str, packing: Packing, data: Data, sequence_length: int) -> str:
+    """Why this split cannot be used as it is packed; "" if it can."""
+    if packing.too_long and data.long_records == "refuse":
+        count, total, fit = packing.too_long, packing.records, packing.longest - 1
+        return Message("dataset.long_refuse", count=count, total=total, length=sequence_length, fit=fit)
     if packing.sequences:
         return ""
     if split == "validation":
@@ -71,27 +60,32 @@ def empty_split(split: str, packing: Packing) -> str:
 
 
 def _local(data: Data) -> Iterator[tuple[Path, Mapping[str, Any]]]:
-    """The complete local corpora that hold conversations. Object storage is checked when training starts."""
+    """The complete local corpora with their indexes. Object storage is checked when training starts."""
     for corpus in data.sources:
         path = Path(corpus.path)
         if corpus.path and not in_storage(corpus.path) and not data_problem(path):
-            index = files.read_json(path / INDEX)
-            if index is not None and holds_conversations(index):
-                yield path, index["splits"]
+            yield path, files.read_json(path / INDEX) or {}
 
 
 def has_local_conversations(data: Data) -> bool:
     """Whether samples are known to be packed conversations."""
-    return any(_local(data))
+    return any(holds_conversations(index) for _, index in _local(data))
 
 
-def _packed(path: Path, split: Mapping[str, Any], data: Data, sequence_length: int) -> Packing:
-    return packing_of(record_lengths(split, lambda name: (path / name).read_bytes()), data, sequence_length)
+def holds_out(data: Data, sequence_length: int) -> bool:
+    """Whether every corpus is known to have something to evaluate."""
+    return sum(_has_validation(index, sequence_length) for _, index in _local(data)) == len(data.sources)
 
 
-def _keeps_a_label(path: Path, split: Mapping[str, Any], sequence_length: int) -> bool:
+def _has_validation(index: Mapping[str, Any], sequence_length: int) -> bool:
+    tokens = sum(shard.get("tokens", 0) for shard in index["splits"]["validation"]["shards"])
+    return bool(tokens > (0 if holds_conversations(index) else sequence_length))
+
+
+def _keeps_a_label(
+    path: Path, split: Mapping[str, Any], lengths: Iterator[int], sequence_length: int
+) -> bool:
     """Whether any record has a supervised token after truncation. Usually the first one has."""
-    lengths = iter(record_lengths(split, lambda name: (path / name).read_bytes()))
     for shard in split["shards"]:
         with (path / shard["file"]).open("rb") as file:
             while file.tell() < shard["bytes"]:
@@ -101,26 +95,32 @@ def _keeps_a_label(path: Path, split: Mapping[str, Any], sequence_length: int) -
     return False
 
 
-def conversation_problems(data: Data, *, family: str, sequence_length: int) -> list[str]:
-    """What prevents training on the local conversation data, as `section.key: sentence`."""
+def _conversation_problem(path: Path, name: str, split: Mapping[str, Any], data: Data, length: int) -> str:
+    try:
+        lengths = record_lengths(split, lambda file: (path / file).read_bytes())
+        problem = packing_problem(name, packing_of(lengths, data, length), data, length)
+        if not problem and not _keeps_a_label(path, split, iter(lengths), length):
+            return Message("dataset.answers_cut_off", length=length)
+    except OSError as error:
+        return str(error)
+    return problem
+
+
+def split_problems(data: Data, *, family: str, sequence_length: int) -> list[str]:
+    """What prevents training and evaluating on the local data, as `section.key: sentence`."""
     found = []
-    for path, splits in _local(data):
-        if problem := family_problem(family):
-            return [located("model.family", problem)]
-        for split in ("train", "validation") if data.evaluate_interval_steps else ("train",):
-            try:
-                problem = empty_split(split, _packed(path, splits[split], data, sequence_length))
-                if not problem and not _keeps_a_label(path, splits[split], sequence_length):
-                    problem = Message("dataset.answers_cut_off", length=sequence_length)
-            except OSError as error:
-                problem = str(error)
-            if problem:
-                found.append(located("data.corpora" if data.corpora else "data.path", located(path, problem)))
+    for path, index in _local(data):
+        problems = []
+        if holds_conversations(index):
+            if problem := family_problem(family):
+                return [located("model.family", problem)]
+            names = ("train", "validation") if data.evaluate_interval_steps else ("train",)
+            problems = [
+                _conversation_problem(path, name, index["splits"][name], data, sequence_length)
+                for name in names
+            ]
+        elif data.evaluate_interval_steps and not _has_validation(index, sequence_length):
+            problems.append(Message("dataset.no_validation"))
+        key = "data.corpora" if data.corpora else "data.path"
+        found += [located(key, located(path, problem)) for problem in problems if problem]
     return found
-
-
-def long_record_warnings(data: Data, sequence_length: int) -> Iterator[str]:
-    """A warning for each local corpus with conversations that do not fit. The recipe must have passed its checks."""
-    for path, splits in _local(data):
-        if text := too_long(_packed(path, splits["train"], data, sequence_length), data, sequence_length):
-            yield warning(located(path, text))

@@ -7,9 +7,9 @@ from contextlib import closing
 from fractions import Fraction
 from typing import Any
 
-from contract.config.conversations import packing_of, record_lengths
+from contract.config.conversations import holds_out, packing_of, packing_problem, record_lengths
 from contract.config.run_config import RunConfig
-from contract.config.sections.data import INDEX, holds_conversations
+from contract.config.sections.data import INDEX, holds_conversations, in_storage
 from contract.errors import located, plainly
 from contract.messages import Message
 
@@ -53,6 +53,15 @@ def with_epochs(config: RunConfig, *, trained: RunConfig | None = None) -> tuple
     return config.model_copy(update={"run": resolved}), []
 
 
+def with_evaluation(config: RunConfig) -> RunConfig:
+    """Data that is held out is evaluated at the end, unless the recipe says when."""
+    data, batch = config.data, config.batch
+    if "evaluate_interval_steps" in data.model_fields_set or not holds_out(data, batch.sequence_length):
+        return config
+    steps = config.run.steps or -(-config.run.tokens // batch.tokens_per_step)
+    return config.model_copy(update={"data": data.model_copy(update={"evaluate_interval_steps": steps})})
+
+
 def _samples(config: RunConfig, path: str) -> int:
     """The training samples of one corpus."""
     from contract.data.sources import open_source  # noqa: PLC0415 - it imports this package
@@ -64,5 +73,8 @@ def _samples(config: RunConfig, path: str) -> int:
         index = json.loads(source.whole(INDEX))
         split = index["splits"]["train"]
         if holds_conversations(index):
-            return packing_of(record_lengths(split, source.whole), config.data, length).sequences
+            packing = packing_of(record_lengths(split, source.whole), config.data, length)
+            if in_storage(path) and (problem := packing_problem("train", packing, config.data, length)):
+                raise ValueError(problem)  # local data has a check of its own
+            return packing.sequences
     return max(0, sum(int(shard["tokens"]) for shard in split["shards"]) - 1) // length

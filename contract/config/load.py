@@ -13,9 +13,9 @@ import tomli_w
 from pydantic import BaseModel, ValidationError
 
 from contract.config import hub
-from contract.config._ineffective import ineffective_warnings, majority_warnings, without_dropped
+from contract.config._ineffective import ineffective_warnings, without_dropped
 from contract.config.deepspeed_json.apply import translate
-from contract.config.epochs import replace_length, with_epochs
+from contract.config.epochs import replace_length, with_epochs, with_evaluation
 from contract.config.launchers import with_launch_mode
 from contract.config.pretrained import shaped
 from contract.config.recipe.expansion import expand, script_start
@@ -141,7 +141,7 @@ def parse(
     except LimitError as error:
         raise ConfigError(source, [Problem(where="file", what=str(error))]) from error
     config, problems, broken = _validated(_with_whole_warmup(value, bases, only), bases)
-    unused = [] if only else ineffective_warnings(config) + majority_warnings(config)
+    unused = [] if only else ineffective_warnings(config)
     translation = translate(_anchored(config if "job" in broken else without_dropped(config), bases))
     config, found = translation.config, translation.problems
     if not config.job.command:
@@ -151,7 +151,7 @@ def parse(
             config = config.model_copy(update={"profile": config.profile.for_gpus()})
     if not broken & {"run", "data", "batch", "job"} and (not only or "run" in only):
         config, more = with_epochs(config)
-        found += more
+        config, found = config if config.job.command else with_evaluation(config), found + more
     problems += as_problems(found)
     problems += contradictions(config, broken)
     if not (problems or only or config.job.command):
@@ -273,8 +273,6 @@ def contradictions(config: RunConfig, broken: frozenset[str]) -> list[Problem]:
     for needs, check in BETWEEN:
         if not needs & broken:
             found += as_problems(check(config))
-    if config.job.command:  # a custom script may use any feature of DeepSpeed
-        return [problem for problem in found if not problem.where.startswith("deepspeed.inline.")]
     return found
 
 

@@ -1,8 +1,8 @@
 """The shape of [model] where it comes from elsewhere: a preset, or a config.json in Hugging Face format."""
 
 import os
-import re
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -143,14 +143,8 @@ def shape_in(found: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
         try:
             taken[key] = getattr(Model.model_validate({key: value}), key)
         except ValidationError as error:
-            problems.append(
-                Message(
-                    "models.invalid_value",
-                    key=name,
-                    value=repr(value),
-                    why=required(error.errors(include_url=False)[0]),
-                )
-            )
+            why = required(error.errors(include_url=False)[0])
+            problems.append(Message("models.invalid_value", key=name, value=repr(value), why=why))
     if family:
         taken["family"] = family
     if family in DENSE_FAMILIES and "layers" in taken:
@@ -168,13 +162,9 @@ def _keys_of(family: str) -> Mapping[str, tuple[tuple[str, ...], int | None]]:
 
 def differences(model: Model, taken: Mapping[str, Any]) -> list[str]:
     """Where a key that is set says something else than the weights (`model.key: sentence`)."""
+    conflict = partial(Message, "models.conflict", path=config_file(model))
     return [
-        located(
-            f"model.{key}",
-            Message(
-                "models.conflict", ours=repr(getattr(model, key)), path=config_file(model), theirs=repr(value)
-            ),
-        )
+        located(f"model.{key}", conflict(ours=repr(getattr(model, key)), theirs=repr(value)))
         for key, value in taken.items()
         if key in model.model_fields_set and key not in _CHOSEN and getattr(model, key) != value
     ]
@@ -205,9 +195,8 @@ def _read(path: Path, *, weights: bool) -> tuple[dict[str, Any], list[str]]:
     if not family_of(found):
         kind, known = found.get("model_type"), ", ".join(FAMILIES)
         return {}, [Message("models.unsupported_family", path=path, kind=repr(kind), known=known)]
-    if weights and re.search(
-        r"For(?!CausalLM)[A-Z]", name := class_of(found)
-    ):  # a classifier or a reward model
+    name, family = class_of(found), family_of(found).replace("_", "")
+    if name and name.lower() not in {f"{family}forcausallm", f"{family}model"}:  # a classifier, or other code
         return {}, [Message("models.other_task", path=path, name=name)]
     problems: list[str] = []
     if weights and _quantised(found):

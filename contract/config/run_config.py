@@ -5,7 +5,7 @@ from typing import Annotated
 
 from pydantic import Field, PrivateAttr
 
-from contract.config.conversations import conversation_problems
+from contract.config.conversations import split_problems
 from contract.config.launch_problems import start_problems
 from contract.config.sections._scope import ALL, TRAINER
 from contract.config.sections.alerts import Alerts
@@ -85,11 +85,17 @@ def _data_is_there(config: RunConfig) -> list[str]:
     return [] if config.job.command else [within("data", text) for text in config.data.missing()]
 
 
-def _conversations_fit(config: RunConfig) -> list[str]:
+def _splits_fit(config: RunConfig) -> list[str]:
     if config.job.command:
         return []
     length = config.batch.sequence_length
-    return conversation_problems(config.data, family=config.model.family, sequence_length=length)
+    return split_problems(config.data, family=config.model.family, sequence_length=length)
+
+
+def _rate_is_set(config: RunConfig) -> list[str]:
+    if config.job.command or not config.model.init_from or "lr" in config.optimizer.model_fields_set:
+        return []
+    return [located("optimizer.lr", Message("check.rate_required"))]
 
 
 def _stage_fits(config: RunConfig) -> list[str]:
@@ -150,16 +156,8 @@ def _profiled_ranks_exist(config: RunConfig) -> list[str]:
     if config.job.command:
         return []
     beyond = [str(rank) for rank in config.profile.ranks if rank >= config.job.world_size]
-    return (
-        [
-            located(
-                "profile.ranks",
-                Message("config.no_such_rank", ranks=", ".join(beyond), all=config.job.world_size),
-            )
-        ]
-        if beyond
-        else []
-    )
+    problem = Message("config.no_such_rank", ranks=", ".join(beyond), all=config.job.world_size)
+    return [located("profile.ranks", problem)] if beyond else []
 
 
 def _nan_alerts_have_a_command(config: RunConfig) -> list[str]:
@@ -180,7 +178,8 @@ BETWEEN: tuple[tuple[frozenset[str], Callable[[RunConfig], list[str]]], ...] = (
     (frozenset({"run", "job"}), _length_is_set),
     (frozenset({"batch", "job"}), _batch_divides),
     (frozenset({"data", "job"}), _data_is_there),
-    (frozenset({"data", "job", "model", "batch"}), _conversations_fit),
+    (frozenset({"data", "job", "model", "batch"}), _splits_fit),
+    (frozenset({"model", "optimizer", "deepspeed", "job"}), _rate_is_set),
     (frozenset({"deepspeed", "precision", "job"}), _stage_fits),
     (frozenset({"deepspeed", "job", "model", "optimizer", "batch"}), _experts_divide),
     (frozenset({"batch", "deepspeed"}), _balance_is_measurable),

@@ -52,13 +52,9 @@ class FolderSource:
     """A directory."""
 
     def __init__(self, path: Path) -> None:
-        self.path = path
+        self.path, self.where = path, str(path)
         self._files: OrderedDict[str, int] = OrderedDict()
         self._lock = threading.Lock()
-
-    @property
-    def where(self) -> str:
-        return str(self.path)
 
     def problem(self) -> str:
         return data_problem(self.path)
@@ -101,10 +97,7 @@ class BucketSource:
         self._name, self._base = bucket, f"{prefix}/" if prefix else ""
         self._service, self._environment = service, environment
         self._bucket: Bucket | None = None
-
-    @property
-    def where(self) -> str:
-        return f"s3://{self._name}/{self._base.rstrip('/')}"
+        self.where = f"s3://{bucket}/{prefix.rstrip('/')}"
 
     def problem(self) -> str:
         try:

@@ -83,12 +83,8 @@ def data_problems(model: "Model", data: "Data", sequence_length: int) -> list[st
     ]
     longest = read_object(model.config_file).get("max_position_embeddings")
     if longest and sequence_length > longest:
-        found.append(
-            located(
-                "batch.sequence_length",
-                Message("models.sequence_too_long", length=sequence_length, longest=longest),
-            )
-        )
+        problem = Message("models.sequence_too_long", length=sequence_length, longest=longest)
+        found.append(located("batch.sequence_length", problem))
     return found
 
 

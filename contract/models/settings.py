@@ -1,6 +1,7 @@
 """A published config.json: which architecture it describes, and the settings that the model is built from."""
 
-from collections.abc import Mapping
+import json
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from contract.messages import Message
@@ -25,6 +26,18 @@ ROPE_KEYS: Mapping[str, tuple[str, ...]] = {
     "longrope": ("factor", "attention_factor", "short_factor", "long_factor"),
     "yarn": ("factor", "attention_factor", "beta_fast", "beta_slow", "mscale", "mscale_all_dim", "truncate"),
 }
+# Keys that the publishers' own model code reads and transformers' classes do not → the values these classes implement.
+_MIXTURE = {"moe_layer_freq": (1,), "seq_aux": (True,), "router_jitter_noise": (0,)}
+_V3 = {**_MIXTURE, "scoring_func": ("sigmoid",), "topk_method": ("noaux_tc",)}
+_IMPLEMENTED: Mapping[str, Mapping[str, tuple[object, ...]]] = {
+    "deepseek_v2": {**_MIXTURE, "scoring_func": ("softmax",), "norm_topk_prob": (False,)},
+    "deepseek_v3": _V3,
+    "deepseek_v32": _V3,
+    "deepseek_v4": _MIXTURE,
+    **{family: {"rope_interleaved": (False,), "use_mrope": (False,)} for family in DENSE_FAMILIES},
+}
+_DROPOUTS = dict.fromkeys(("hidden_dropout", "hidden_dropout_prob", "resid_pdrop", "embd_pdrop"), (0,))
+_ANY_ROPE = ("type", "rope_type", "rope_theta", "partial_rotary_factor", "original_max_position_embeddings")
 # How the publisher stored or ran the model. The recipe decides these for a run.
 _RUNTIME_KEYS = frozenset(
     {
@@ -86,9 +99,27 @@ def setting_problems(settings: Mapping[str, Any]) -> list[str]:
     heads, shared = settings["num_attention_heads"], settings.get("num_key_value_heads") or 1
     if not found and family_of(settings) in DENSE_FAMILIES and heads % shared:
         found.append(Message("models.head_counts", heads=heads, shared=shared))
-    if (rope := rope_of(settings)[0]) not in ROPE_KEYS:
-        found.append(Message("models.unsupported_rope", kind=repr(rope), known=", ".join(ROPE_KEYS)))
     padding, rows = settings.get("pad_token_id"), settings["vocab_size"]
     if isinstance(padding, int) and padding >= rows:
         found.append(Message("models.pad_token", number=padding, size=rows))
-    return found
+    return [*found, *_unsupported(settings)]
+
+
+def _unsupported(settings: Mapping[str, Any]) -> Iterator[str]:
+    """What only the publisher's code or an inference engine would follow, so that another model would be trained."""
+    family, (kind, rope) = family_of(settings), rope_of(settings)
+    implemented = {**_IMPLEMENTED[family], **_DROPOUTS}
+    if family in LATENT_FAMILIES:
+        implemented["num_key_value_heads"] = (settings["num_attention_heads"],)
+    if family == "llama":
+        implemented["sliding_window"] = (None,)
+    if kind not in ROPE_KEYS:
+        yield Message("models.unsupported_rope", kind=repr(kind), known=", ".join(ROPE_KEYS))
+        return
+    unread = rope.keys() - {*_ANY_ROPE, *ROPE_KEYS[kind]}
+    implemented |= {key: (None,) for key in sorted(unread) if isinstance(rope[key], int | float | list)}
+    for key, values in implemented.items():
+        if (given := rope.get(key, settings.get(key))) not in (None, *values):
+            yield Message(
+                "models.key_unsupported", key=key, given=json.dumps(given), used=json.dumps(values[0])
+            )

@@ -38,6 +38,7 @@ _REPORT = re.compile(
 
 # Evidence against dropping a step, whatever `numerics.on_nan` says.
 NOT_THE_DATA = frozenset({Kind.FOLLOWS_RANK, Kind.IN_WEIGHTS, Kind.ANY_DATA})
+WRONG = frozenset({Kind.MISMATCH, Kind.NO_MAJORITY})  # some rank is proven to compute wrongly
 
 
 @dataclass(frozen=True)

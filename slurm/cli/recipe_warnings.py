@@ -7,7 +7,6 @@ from itertools import pairwise
 from pathlib import Path
 
 from contract.config import RunConfig
-from contract.config.conversations import long_record_warnings
 from contract.config.launchers import CONTAINERS
 from contract.config.recipe.expansion import script_start
 from contract.config.sections.job import Job
@@ -47,7 +46,6 @@ def doubts(config: RunConfig) -> Iterator[str]:
     if not job.command:
         yield from _learning_rate(config)
         yield from model_warnings(config)
-        yield from long_record_warnings(config.data, config.batch.sequence_length)
 
 
 def missing_in_job(job: Job, *modules: str) -> str:
@@ -57,8 +55,6 @@ def missing_in_job(job: Job, *modules: str) -> str:
 
 
 def _learning_rate(config: RunConfig) -> Iterator[str]:
-    if config.model.init_from and "lr" not in config.optimizer.model_fields_set:
-        yield (warning(located("optimizer.lr", Message("check.default_rate", rate=config.optimizer.lr))))
     if not config.schedule.deepspeed_timing:
         return
     # A scheduler from somebody else's JSON has step counts that were chosen for their run.

@@ -40,7 +40,7 @@ def _script_settings(recipe: Path, command: Sequence[str]) -> str:
 
 def prepare_arguments(corpus: Path) -> list[str]:
     """The arguments of `ciuic` that tokenize Python's standard library, which needs no network."""
-    return ["trainer", "prepare-data", str(corpus), "--stdlib", "--cap-mb", "8"]
+    return ["trainer", "prepare-data", str(corpus), "--stdlib", "--cap-mb", "8", "--validation", "0.05"]
 
 
 def run_ciuic(arguments: Sequence[str], environment: Mapping[str, str] = os.environ) -> str:

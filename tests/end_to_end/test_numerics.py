@@ -110,7 +110,6 @@ def test_a_node_with_wrong_results_is_replaced_and_its_steps_are_redone(
     harness, train, tmp_path: Path, stage, begins
 ) -> None:
     checks = (
-        'numerics.cross_check="replace"',
         "numerics.cross_check_interval_steps=7",
         "checkpoint.keep_last=2",
     )
@@ -128,11 +127,22 @@ def test_a_node_with_wrong_results_is_replaced_and_its_steps_are_redone(
 
 
 @pytest.mark.slow
-def test_by_default_wrong_results_are_alerted_once_and_shown_by_status(
+def test_two_ranks_that_differ_stop_the_run(harness, train, tmp_path: Path) -> None:
+    checks = "numerics.cross_check_interval_steps=7"
+    run = train(*on_nodes(2, 2, 0), checks, fault("wrong", "CIUIC_NODE=1", tmp_path), patch="faults")
+    harness.supervise()
+    run.wait_for_end("failed")
+    assert (answers(run), len(of_kind(run, GenerationWent))) == (["mismatch"], 1)
+    assert [body.max_step for body in of_kind(run, BoundsSet)] == [7]
+    alerted(harness, "no majority shows which is right")
+
+
+@pytest.mark.slow
+def test_on_request_wrong_results_are_alerted_once_and_shown_by_status(
     harness, train, tmp_path: Path
 ) -> None:
-    checks = "numerics.cross_check_interval_steps=2"
-    run = train(*on_nodes(2, 3, 0), checks, fault("wrong", "CIUIC_NODE=2", tmp_path), patch="faults")
+    checks = ("numerics.cross_check=alert", "numerics.cross_check_interval_steps=2")
+    run = train(*on_nodes(2, 3, 0), *checks, fault("wrong", "CIUIC_NODE=2", tmp_path), patch="faults")
     harness.supervise()
     run.wait_for_end()
     assert (answers(run), [body.nodes for body in of_kind(run, Finding)]) == ([], [("2",)])

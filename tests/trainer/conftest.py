@@ -204,6 +204,8 @@ def benches(place: Path, warm: Warm, corpus: Path) -> Callable[..., Bench]:
             value[section] = {**value.get(section, {}), **keys}
         if shape is not None:
             value["model"] = shape
+            if "init_from" in shape and "config" not in value.get("deepspeed", {}):
+                value["optimizer"] = {"lr": 3e-3} | value.get("optimizer", {})
         run = RunDir(path=place / name)
         run.path.mkdir()
         run.config.write_text(configuration.dump(configuration.parse(value, source=name, bases=[place])))

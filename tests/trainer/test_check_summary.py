@@ -31,6 +31,7 @@ def ciuic(tmp_path, model, corpus):
     recipe = tmp_path / "recipe.toml"
     recipe.write_text(
         f'run.steps = 1e3\nmodel.init_from = "{model}"\ndata.path = "{corpus}"\ndeepspeed.config = "ds.json"'
+        "\noptimizer.lr = 2e-5"
     )
     app = typer.Typer()
     mount(app)
@@ -45,11 +46,11 @@ def ciuic(tmp_path, model, corpus):
     return run
 
 
-def test_check_prints_the_resulting_settings(ciuic, model):
+def test_check_prints_the_resulting_settings(ciuic, model, tmp_path):
     from safetensors.torch import load_file
 
     weights = sum(tensor.numel() for tensor in load_file(model / "model.safetensors").values())
-    lines = {line.strip() for line in ciuic("check", "--set", "optimizer.lr=2e-5").stdout.splitlines()}
+    lines = {line.strip() for line in ciuic("check").stdout.splitlines()}
     assert lines >= {
         f"model: llama, {weights:,} parameters",
         "precision: fp32",
@@ -57,13 +58,13 @@ def test_check_prints_the_resulting_settings(ciuic, model):
         "learning rate: 2e-05",
         "schedule: constant, log warm-up over 100 steps, final rate 2e-05",
     }
+    recipe = tmp_path / "recipe.toml"
+    recipe.write_text(recipe.read_text().replace("init_from", "hf_config").replace("optimizer.lr = 2e-5", ""))
     assert "学习率：0.003（默认值）" in ciuic("check", lang="zh").stdout
 
 
 @pytest.mark.parametrize("command", [["check"], ["submit", "--dry-run"]])
 def test_warnings(ciuic, command):
-    assert "optimizer.lr: not set, and the default learning rate of 0.003" in ciuic(*command).stderr
-    assert "optimizer.lr" not in ciuic(*command, "--set", "optimizer.lr=2e-5").stderr
     assert "warm-up of 100 steps does not end" in ciuic(*command, "--set", "run.steps=50").stderr
     assert "警告：deepspeed.comment：不起作用" in ciuic(*command, lang="zh").stderr
 

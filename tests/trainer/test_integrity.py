@@ -123,13 +123,15 @@ def test_skip_drops_no_data_for_a_faulty_rank(bench):
 )
 def test_the_majority_names_a_rank_that_is_slightly_wrong(bench, stage, kind):
     run = bench(world_size=3, **settings(stage, **CHECKED))
-    run.train(**fault(run, kind, ranks="0"))
-    assert reports(run) == [Report(Kind.MISMATCH, 5, (0,), verified=2)]
+    assert fatal(run, **fault(run, kind, ranks="0")) == Report(Kind.MISMATCH, 5, (0,), verified=2)
 
 
 @pytest.mark.slow
 def test_sharded_experts_do_not_spread_the_blame(bench):
-    sections = settings(2, **CHECKED) | {"batch": {}, "deepspeed": {"zero_stage": 2, "expert_parallel": 4}}
+    sections = settings(2, cross_check="alert", **CHECKED) | {
+        "batch": {},
+        "deepspeed": {"zero_stage": 2, "expert_parallel": 4},
+    }
     run = bench(world_size=4, **sections)
     run.train(**fault(run, "wrong"))
     assert reports(run)[0] == Report(Kind.MISMATCH, 5, (1,), verified=2)
@@ -156,7 +158,6 @@ def test_the_verified_checkpoint_outlasts_retention_and_a_restart(bench):
         [
             ("noise", "0,1", (Kind.IRREPRODUCIBLE,)),
             ("noise-backward", "0,1", (Kind.FORWARD_ONLY,)),
-            ("wrong", "1", (Kind.NO_MAJORITY,) * 3),
         ],
         default=[("noise", "0,1", (Kind.IRREPRODUCIBLE,))],
     ),

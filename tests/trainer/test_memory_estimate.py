@@ -120,6 +120,7 @@ def run_of(gpu_bench, folder, sections):
     if sections.pop("conversations", False):
         records = records_of([40 + number * 7 % 90 for number in range(200)])
         data["path"] = str(write_shards(folder / "chat", records, records[:20]))
+        data["long_records"] = "truncate"
     return gpu_bench(**sections)
 
 

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 from contract.config import RunConfig
-from contract.protocol._integrity import CHECK_SHARE, Kind, Report
+from contract.protocol._integrity import CHECK_SHARE, WRONG, Kind, Report
 from contract.states import Phase
 from trainer._integrity.voting import vote
 from trainer.checkpointing.rng import fresh_random_state, random_state, restore_random_state
@@ -71,7 +71,7 @@ class CrossCheck:
         """Between the passes and the update of `step`.
 
         Raises:
-            NumericsError: on all ranks, for a mismatch whose node is to be replaced.
+            NumericsError: on all ranks, for wrong results that training must not continue with.
         """
         if not self._stages or step < self._next or not self._affordable(step, micro_steps):
             return
@@ -93,10 +93,10 @@ class CrossCheck:
 
     def _conclude(self, step: int, kind: Kind | None, odd: tuple[int, ...], stage: int) -> None:
         """A new mismatch is checked again at the next step, since the update repairs a flipped bit in a weight's copy."""
-        suspects, self._suspects = self._suspects, odd if kind is Kind.MISMATCH else ()
+        suspects, self._suspects = self._suspects, odd if kind in WRONG else ()
         if self._unconfirmed and set(suspects).isdisjoint(self._suspects):
             self._report(Report(Kind.MISMATCH_ONCE, step - 1, suspects, self._verified))
-        self._unconfirmed = kind is Kind.MISMATCH and set(suspects).isdisjoint(odd) and step < self._last
+        self._unconfirmed = kind in WRONG and set(suspects).isdisjoint(odd) and step < self._last
         if self._unconfirmed:
             self._next = step + 1
             return
@@ -108,7 +108,7 @@ class CrossCheck:
         if kind is None:
             return
         report = Report(kind, step, odd, self._verified)
-        if kind is Kind.MISMATCH and self._config.numerics.cross_check == "replace":
+        if kind in WRONG and self._config.numerics.cross_check == "replace":
             raise NumericsError(f"the cross-check found wrong results {report}")
         self._report(report)
 

@@ -72,7 +72,7 @@ def prepare_data(  # noqa: PLR0913, PLR0917 — options of a command
     vocab: _Vocab = 1024,
     tokenizer: _Tokenizer = None,
     cap_mb: _CapMb = 0,
-    validation: _Validation = 0.05,
+    validation: _Validation = 0,
     json_output: _JsonOutput = False,
     lang: Lang = "",  # noqa: ARG001 — its callback sets the language
     text_field: _TextField = "",

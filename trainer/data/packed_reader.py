@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from contract.config.conversations import WORD, empty_split, packing_of, record_lengths, too_long
+from contract.config.conversations import WORD, packing_of, packing_problem, record_lengths
 from contract.config.sections.data import SUPERVISED_BIT, Data
 from contract.data.sampling import permuted
 from contract.data.sources import Source
@@ -61,7 +61,7 @@ class ConversationReader(SplitReader):
         except OSError as error:
             raise ConfigError(f"[data] path: {source.where}: {error}") from error
         self._packing = packing = packing_of(lengths, data, length)
-        if problem := empty_split(split, packing):
+        if problem := packing_problem(split, packing, data, length):
             raise ConfigError(f"[data] path: {source.where}: {problem}")
         self.samples, self._length = packing.sequences, length
         counts = np.asarray(lengths)
@@ -79,8 +79,9 @@ class ConversationReader(SplitReader):
             self.samples,
             100 * (1 - packing.density),
         )
-        if warning := too_long(packing, data, length):
-            log.warning("data: %s (%s): %s", source.where, split, warning)
+        if packing.too_long:
+            text = "data: %s (%s): %d of %d conversations exceed the sequence length (data.long_records = %s)"
+            log.warning(text, source.where, split, packing.too_long, packing.records, data.long_records)
 
     def sample(self, number: int) -> npt.NDArray[np.int64]:
         """One packed sample, shape (4, length).

@@ -55,9 +55,6 @@ class ShardReader:
         self.from_source += 1
         return self._from_source(shard, start, count)
 
-    def close(self) -> None:
-        self._source.close()
-
     def _from_copy(self, shard: Shard, start: int, count: int) -> bytes | None:
         if self._staged_at is None:
             return None

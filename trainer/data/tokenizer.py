@@ -13,10 +13,6 @@ class ByteTokenizer:
     vocab_size = 257
     end = BYTES_END
 
-    def encode(self, text: str) -> list[int]:
-        """Bytes of the text."""
-        return list(text.encode(errors="replace"))
-
     def file_content(self) -> str:
         """Nothing to store."""
         return ""

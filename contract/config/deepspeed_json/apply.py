@@ -1,13 +1,21 @@
 """Translate a DeepSpeed JSON into our own settings, once, when a recipe is loaded.
 
-A setting that the recipe leaves out takes the JSON's value; one that it sets must agree, except in [schedule].
+A setting that the recipe leaves out takes the JSON's value; one that it sets must agree.
 """
 
 import json
 from collections.abc import Mapping
 from typing import Any
 
-from contract.config.deepspeed_json.keys import KNOWN, NOT_PASSED, OWNED, REMOVED, TAKEN, unknown_key
+from contract.config.deepspeed_json.keys import (
+    KNOWN,
+    NOT_PASSED,
+    OWNED,
+    REMOVED,
+    TAKEN,
+    unknown_key,
+    why_not_passed,
+)
 from contract.config.deepspeed_json.optimizer import translate_optimizer, translate_rate
 from contract.config.deepspeed_json.precision import translate_precision
 from contract.config.deepspeed_json.scheduler import Parameters, translate_scheduler
@@ -40,14 +48,22 @@ def translate(config: RunConfig) -> Translation:
         remaining = _sections(feed, screen(feed, document))
     if config.job.gpus_per_node and feed.config.precision.dtype == "fp32" != config.precision.dtype:
         feed.warnings.append(located("precision.dtype", Message("deepspeed.defaults_to_fp32")))
-    feed.problems += [
-        located(f"deepspeed.{key}", Message("deepspeed.not_storable"))
-        for key in remaining
-        if not _storable(remaining[key])
-    ]
+    for key in remaining:
+        if not _storable(remaining[key]):
+            feed.fail(f"deepspeed.{key}", Message("deepspeed.not_storable"))
     feed.put("deepspeed.inline", remaining)
     feed.put("deepspeed.config", "")
     return feed
+
+
+def unusable(config: RunConfig) -> list[str]:
+    """Problems of a run's changed `deepspeed.inline`, which goes to DeepSpeed without another translation."""
+    feed, settings = Translation(config=config), config.deepspeed.inline
+    if not config.job.command:
+        screen(feed, settings)
+        for key in sorted(settings.keys() & {"scheduler", "torch_autocast"}):
+            feed.ignore(key, why_not_passed(key))
+    return [*translate(config).problems, *feed.warnings]
 
 
 def _storable(value: Any) -> bool:
@@ -117,46 +133,28 @@ def _batch(feed: Translation, settings: Mapping[str, Any]) -> None:
         _batch_of_one(feed, settings, ranks)
         return
     if type(steps) is not int or steps < 1:
-        feed.problems.append(
-            located(
-                "deepspeed.gradient_accumulation_steps",
-                Message("deepspeed.accumulation_steps", steps=repr(steps)),
-            )
+        feed.fail(
+            "deepspeed.gradient_accumulation_steps",
+            Message("deepspeed.accumulation_steps", steps=repr(steps)),
         )
         return
     batch, said = feed.config.batch, "gradient_accumulation_steps"
     product = batch.micro_batch_size * steps * ranks
     if settings.keys() >= OWNED.keys() - {"gradient_clipping"} and batch.global_batch_size != product:
-        feed.problems.append(
-            located(
-                "deepspeed.train_batch_size",
-                Message(
-                    "deepspeed.batch_mismatch",
-                    total=batch.global_batch_size,
-                    micro=batch.micro_batch_size,
-                    steps=steps,
-                    ranks=ranks,
-                    product=product,
-                ),
-            )
+        sizes = {"total": batch.global_batch_size, "micro": batch.micro_batch_size, "product": product}
+        feed.fail(
+            "deepspeed.train_batch_size",
+            Message("deepspeed.batch_mismatch", **sizes, steps=steps, ranks=ranks),
         )
     elif not feed.is_set("batch.global_batch_size") and (
         feed.is_set("batch.micro_batch_size") or batch.global_batch_size % (steps * ranks)
     ):
         feed.give("batch.global_batch_size", product, said)
     elif batch.global_batch_size % (steps * ranks):
-        feed.problems.append(
-            located(
-                "batch.global_batch_size",
-                Message(
-                    "deepspeed.batch_not_divisible",
-                    size=batch.global_batch_size,
-                    key=said,
-                    steps=steps,
-                    ranks=ranks,
-                ),
-            )
+        why = Message(
+            "deepspeed.batch_not_divisible", size=batch.global_batch_size, key=said, steps=steps, ranks=ranks
         )
+        feed.fail("batch.global_batch_size", why)
     else:
         feed.give("batch.micro_batch_size", batch.global_batch_size // (steps * ranks), said)
 

@@ -7,7 +7,6 @@ import difflib
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from contract.errors import located
 from contract.messages import Message, join
 
 AUTO = "auto"  # the Hugging Face Trainer fills these in from its arguments, we from the recipe
@@ -27,7 +26,6 @@ REPLACED: Mapping[str, str] = {
     "comet": "[trackers]",
     "comms_logger": "[profile]",
     "compile": "[model] compile_layers",
-    "data_efficiency": "[data]",
     "dataloader_drop_last": "[data]",
     "datastates_ckpt": "[checkpoint]",
     "scheduler": "[schedule]",
@@ -40,17 +38,22 @@ REPLACED: Mapping[str, str] = {
 _DROPPED: Mapping[str, str] = {
     "autotuning": "deepspeed.autotuning",
     "csv_monitor": "deepspeed.csv_monitor",
-    "gradient_allreduce_op": "deepspeed.gradient_scaling",
     "gradient_predivide_factor": "deepspeed.gradient_scaling",
     "hybrid_engine": "deepspeed.generation",
     "managed_gradient_accumulation": "deepspeed.gradient_scaling",
     "pipeline": "deepspeed.pipeline",
     "prescale_gradients": "deepspeed.gradient_scaling",
+}
+# Training without these would not be what the file asks for.
+UNSUPPORTED: Mapping[str, str] = {
+    "data_efficiency": "deepspeed.data_efficiency",
+    "gradient_allreduce_op": "deepspeed.gradients_averaged",
     "sequence_parallel_size": "deepspeed.sequence_parallel",
     "tensor_parallel": "deepspeed.tensor_parallel",
     "weight_quantization": "deepspeed.inference",
+    "zero_optimization.zenflow": "deepspeed.delayed_updates",
 }
-NOT_PASSED = frozenset({*REPLACED, *_DROPPED})
+NOT_PASSED = frozenset({*REPLACED, *_DROPPED, *UNSUPPORTED})
 # Keys of older versions, which DeepSpeed refuses today.
 REMOVED: frozenset[str] = frozenset(
     {
@@ -239,46 +242,8 @@ def _switches_on(key: str, value: Any) -> bool:
     return any(_switches_on(*item) for item in value.items())
 
 
-def unusable(settings: Mapping[str, Any]) -> list[str]:
-    """What cannot be passed to DeepSpeed without translation, as `key: sentence`."""
-    found: list[str] = []
-    for key, value in settings.items():
-        if key in NOT_PASSED:
-            found.append(located(key, why_not_passed(key)))
-        elif key in REMOVED:
-            found.append(located(key, Message("deepspeed.removed")))
-        elif key not in KNOWN:
-            found.append(
-                located(key, join([Message("deepspeed.unknown_top_level"), _suggestion(key, KNOWN)]))
-            )
-        elif key in TABLES:
-            found += _in_table(key, value)
-    return found
-
-
-def _in_table(name: str, value: Any) -> list[str]:
-    if not isinstance(value, dict):
-        return [
-            located(
-                name,
-                Message("config.invalid_value", value=repr(value), why=Message("deepspeed.table_expected")),
-            )
-        ]
-    known, found = TABLES[name], []
-    for key, inner in value.items():
-        if key not in known:
-            found.append(located(f"{name}.{key}", unknown_key(key, known)))
-        elif name == "zero_optimization" and key == "zenflow":
-            found.append(located(f"{name}.{key}", Message("deepspeed.delayed_updates")))
-        elif key == "compute_grad_norm" and not inner:
-            found.append(located(f"{name}.{key}", Message("deepspeed.norm_required")))
-        elif f"{name}.{key}" in TABLES and inner is not None:
-            found += _in_table(f"{name}.{key}", inner)
-    return found
-
-
 def why_not_passed(key: str) -> str:
-    """The replacement for a key of `NOT_PASSED`, or why it has none."""
+    """The replacement for a key without effect, or why it has none."""
     return (
         Message("deepspeed.use_instead", place=REPLACED[key]) if key in REPLACED else Message(_DROPPED[key])
     )
@@ -286,9 +251,7 @@ def why_not_passed(key: str) -> str:
 
 def unknown_key(key: str, known: Iterable[str]) -> str:
     """The message for an unknown key, with a similar one if there is any."""
-    return join([Message("validation.extra_forbidden"), _suggestion(key, known)])
-
-
-def _suggestion(key: str, known: Iterable[str]) -> str:
     close = difflib.get_close_matches(key, sorted(known), n=1)
-    return Message("config.did_you_mean", key=close[0]) if close else ""
+    return join(
+        [Message("validation.extra_forbidden"), *(Message("config.did_you_mean", key=name) for name in close)]
+    )

@@ -80,6 +80,8 @@ def translate_optimizer(translation: Translation, table: Mapping[str, Any]) -> N
 
 
 def _default_rate(translation: Translation, rate: float, source: str) -> None:
+    if translation.config.model.init_from:  # no default suits fine-tuning: the recipe is refused
+        return
     translation.put("optimizer.lr", rate)
     translation.warnings.append(located(f"deepspeed.{source}", Message("deepspeed.default_rate", rate=rate)))
 
@@ -87,15 +89,13 @@ def _default_rate(translation: Translation, rate: float, source: str) -> None:
 def _parameter(translation: Translation, kind: str, key: str, value: Any) -> None:
     source = f"optimizer.params.{key}"
     if key == "max_grad_norm":
-        translation.problems.append(
-            located(f"deepspeed.{source}", Message("deepspeed.use_instead", place="gradient_clipping"))
-        )
+        translation.fail(f"deepspeed.{source}", Message("deepspeed.use_instead", place="gradient_clipping"))
     elif key in _FIXED:
         if value != _FIXED[key]:
             why = Message("deepspeed.optimizer_variant", name=kind)
             translation.refuse(source, value, Message("deepspeed.unsupported", why=why))
     elif key not in _DEFAULTS.get(kind.lower(), _ADAM):
-        translation.ignore(source, Message("deepspeed.no_such_parameter", name=kind))
+        translation.refuse(source, value, Message("deepspeed.no_such_parameter", name=kind))
     elif key != "betas":
         translation.give(f"optimizer.{_SETTINGS[key]}", value, source)
     elif isinstance(value, list) and len(value) == 2:

@@ -23,7 +23,7 @@ def translate_precision(translation: Translation, settings: Mapping[str, Any]) -
     if "fp8" in enabled and (layout := tables["fp8"].get("format", AUTO)) not in ("HYBRID", AUTO):
         translation.refuse("fp8.format", layout, Message("deepspeed.fp8_format"))
     if "fp16" in enabled and len(enabled) > 1:
-        translation.problems.append(located("deepspeed.fp16", Message("deepspeed.several_precisions")))
+        translation.fail("deepspeed.fp16", Message("deepspeed.several_precisions"))
     elif enabled:
         translation.give(_DTYPE, enabled[0], f"{enabled[0]}.enabled")
     if settings.get("torch_autocast", {}).get("enabled"):

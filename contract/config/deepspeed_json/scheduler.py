@@ -1,6 +1,6 @@
 """The JSON's `scheduler` as [schedule] settings that give the same learning rate at every step.
 
-As with the Hugging Face Trainer, the JSON's scheduler replaces the recipe's, and "auto" takes the recipe's value.
+As with the Hugging Face Trainer, a value in both must agree, and "auto" takes the recipe's value.
 """
 
 from collections.abc import Callable, Mapping
@@ -10,7 +10,6 @@ from contract.config.deepspeed_json.keys import AUTO
 from contract.config.deepspeed_json.translation import Translation
 from contract.config.recipe.values import coerce
 from contract.config.sections.schedule import OneCycle, RangeTest
-from contract.errors import located
 from contract.messages import Message
 
 # Scheduler → the parameter that replaces the optimizer's rate, and DeepSpeed's default for it.
@@ -38,7 +37,7 @@ class Parameters:
         if value is None and default is not None:
             self.translation.default(where, default)
         elif value not in (None, AUTO):
-            self.translation.replace(where, value, f"scheduler.params.{key}")
+            self.translation.give(where, value, f"scheduler.params.{key}")
 
     def take_steps(self, key: str, where: str, default: int | None = None) -> None:
         """`take` for a number of steps."""
@@ -56,7 +55,8 @@ class Parameters:
         """Move these parameters into a table of [schedule] that has the same names."""
         given = {key: value for key in keys if (value := self.unread.pop(key, AUTO)) != AUTO}
         ours = self.translation.get(where).model_dump(exclude_unset=True)
-        self.translation.replace(where, ours | given, "scheduler.params")
+        agrees = ours | given == given | ours
+        self.translation.give(where, ours | given, "scheduler.params", agrees=agrees)
 
     @property
     def step(self) -> int:
@@ -74,15 +74,17 @@ def translate_scheduler(parameters: Parameters) -> None:
         )
         return
     kind, translate = _SCHEDULERS[name]
-    translation.replace("schedule.kind", kind, "scheduler.type")
+    translation.give("schedule.kind", kind, "scheduler.type")
     translation.default("schedule.deepspeed_timing", value=True)
     translation.default("schedule.layerwise", value=False)
     translate(parameters)
     for key in ("last_batch_iteration", "last_epoch"):
         if (start := parameters.unread.pop(key, -1)) not in (-1, AUTO):
             translation.refuse(f"scheduler.params.{key}", start, Message("deepspeed.scheduler_start"))
-    for key in parameters.unread:
-        translation.ignore(f"scheduler.params.{key}", Message("deepspeed.no_such_parameter", name=name))
+    for key, value in parameters.unread.items():
+        translation.refuse(
+            f"scheduler.params.{key}", value, Message("deepspeed.no_such_parameter", name=name)
+        )
 
 
 def _uniform(value: Any) -> Any:
@@ -92,9 +94,6 @@ def _uniform(value: Any) -> Any:
 
 def _warmup(parameters: Parameters) -> None:
     translation = parameters.translation
-    if parameters.unread.get("warmup_type", "log") not in ("log", "linear"):
-        del parameters.unread["warmup_type"]
-        translation.ignore("scheduler.params.warmup_type", Message("deepspeed.warmup_type"))
     parameters.take("warmup_type", "schedule.warmup_type", "log")
     parameters.take_steps("warmup_num_steps", "schedule.warmup", _DEFAULT_WARMUP)
     translation.put(
@@ -111,7 +110,7 @@ def _warmup_decay(parameters: Parameters) -> None:
     _warmup_constant(parameters)
     parameters.take_steps("total_num_steps", "schedule.length")
     start = parameters.translation.config.schedule.warmup_min_ratio
-    parameters.translation.replace("schedule.floor_ratio", start, "scheduler.params.warmup_min_lr")
+    parameters.translation.give("schedule.floor_ratio", start, "scheduler.params.warmup_min_lr")
 
 
 def _warmup_cosine(parameters: Parameters) -> None:
@@ -122,7 +121,7 @@ def _warmup_cosine(parameters: Parameters) -> None:
 
 
 def _one_cycle(parameters: Parameters) -> None:
-    parameters.translation.replace("schedule.warmup", 0, "scheduler.type")
+    parameters.translation.give("schedule.warmup", 0, "scheduler.type")
     parameters.take_ratio("cycle_min_lr", "schedule.floor_ratio")
     if parameters.translation.config.optimizer.name in {"sgd", "adagrad"}:  # DeepSpeed cycles only `betas`
         parameters.unread["cycle_momentum"] = False
@@ -130,17 +129,19 @@ def _one_cycle(parameters: Parameters) -> None:
 
 
 def _range_test(parameters: Parameters) -> None:
-    parameters.translation.replace("schedule.warmup", 0, "scheduler.type")
+    parameters.translation.give("schedule.warmup", 0, "scheduler.type")
     parameters.take_table(RangeTest.model_fields, "schedule.range_test")
 
 
 def _cosine_annealing(parameters: Parameters) -> None:
-    parameters.translation.replace("schedule.warmup", 0, "scheduler.type")
+    parameters.translation.give("schedule.warmup", 0, "scheduler.type")
     parameters.take_steps("T_max", "schedule.length")
     parameters.take_ratio("eta_min", "schedule.floor_ratio")
-    parameters.translation.warnings.append(
-        located("deepspeed.scheduler.type", Message("deepspeed.after_t_max"))
-    )
+    config, step = parameters.translation.config, parameters.step
+    if (length := config.schedule.length) and not 0 < config.run.steps * step <= length:
+        parameters.translation.refuse(
+            "scheduler.params.T_max", length // step, Message("deepspeed.after_t_max")
+        )
 
 
 _SCHEDULERS: Mapping[str, tuple[str, Callable[[Parameters], None]]] = {

@@ -10,24 +10,15 @@ from contract.config.deepspeed_json.keys import (
     NOT_PASSED,
     REMOVED,
     TABLES,
+    UNSUPPORTED,
     asked_for,
     unknown_key,
     why_not_passed,
 )
 from contract.config.deepspeed_json.translation import Translation
 from contract.config.recipe.values import coerce
-from contract.errors import located
 from contract.messages import Message
 
-# Training without these would not be what the file asks for.
-_UNSUPPORTED: Mapping[str, str] = {
-    "data_efficiency": "deepspeed.data_efficiency",
-    "gradient_allreduce_op": "deepspeed.gradients_averaged",
-    "sequence_parallel_size": "deepspeed.sequence_parallel",
-    "tensor_parallel": "deepspeed.tensor_parallel",
-    "weight_quantization": "deepspeed.inference",
-    "zero_optimization.zenflow": "deepspeed.delayed_updates",
-}
 # Key → (the value that the trainer needs, the reason). None of them changes what is computed.
 _FIXED: Mapping[str, tuple[object, str]] = {
     "zero_optimization.compute_grad_norm": (True, "deepspeed.norm_required"),
@@ -62,8 +53,10 @@ def _table(translation: Translation, parent: str, table: Mapping[str, Any]) -> d
     for key, value in table.items():
         name = f"{parent}.{key}" if parent else key
         if reason := _refusal(name):
-            translation.problems.append(located(f"deepspeed.{origin}.{name}", reason))
-        elif reason := _without_effect(parent, key) or _overruled(translation, name, value):
+            translation.fail(f"deepspeed.{origin}.{name}", reason)
+        elif name in _GPU_ONLY and coerce(value, bool) is True and not translation.config.job.gpus_per_node:
+            translation.refuse(name, value, Message("deepspeed.gpu_only"))
+        elif reason := _without_effect(parent, key) or _overruled(name, value):
             translation.ignore(name, reason)
         elif name not in _KEYS and name not in _OPEN_TABLES:
             kept[key] = _number(translation, name, value) if parent in _NUMERIC else value
@@ -77,20 +70,18 @@ def _table(translation: Translation, parent: str, table: Mapping[str, Any]) -> d
 
 
 def _refusal(name: str) -> str:
-    if name in _UNSUPPORTED:
-        return Message("deepspeed.unsupported", why=Message(_UNSUPPORTED[name]))
+    if name in UNSUPPORTED:
+        return Message("deepspeed.unsupported", why=Message(UNSUPPORTED[name]))
     return Message("deepspeed.removed") if name in REMOVED else ""
 
 
-def _overruled(translation: Translation, name: str, value: Any) -> str:
+def _overruled(name: str, value: Any) -> str:
     """Why this value of a known key is not passed on, "" if it is."""
     if value == AUTO:
         return ""
     if name in _FIXED:
         needed, code = _FIXED[name]
         return "" if coerce(value, type(needed)) == needed else Message(code)
-    if name in _GPU_ONLY and coerce(value, bool) and not translation.config.job.gpus_per_node:
-        return Message("deepspeed.gpu_only")
     if name == "steps_per_print" and not (isinstance(value, int | float) and 0 < value < math.inf):
         return Message("deepspeed.csv_monitor")
     return ""

@@ -48,38 +48,22 @@ class Translation:
         if not self.is_set(where):
             self.put(where, value)
 
-    def give(self, where: str, value: Any, source: str) -> None:
-        """Set the JSON's value; a different one in the recipe is a problem."""
+    def give(self, where: str, value: Any, source: str, *, agrees: bool = False) -> None:
+        """Set the JSON's value; a different one in the recipe is a problem, unless the caller knows that it `agrees`."""
         if (wanted := self._valid(where, value, source)) is None:
             return
-        if self.is_set(where) and (ours := self.get(where)) != wanted:
-            self.problems.append(
-                located(
-                    where, Message("deepspeed.conflict", ours=repr(ours), key=source, theirs=repr(wanted))
-                )
-            )
+        if not agrees and self.is_set(where) and (ours := self.get(where)) != wanted:
+            self.fail(where, Message("deepspeed.conflict", ours=repr(ours), key=source, theirs=repr(wanted)))
         else:
             self.put(where, wanted)
 
-    def replace(self, where: str, value: Any, source: str) -> None:
-        """Set the JSON's value; a different one in the recipe is replaced with a warning."""
-        if (wanted := self._valid(where, value, source)) is None:
-            return
-        if self.is_set(where) and (ours := self.get(where)) != wanted:
-            self.warnings.append(
-                located(
-                    where, Message("deepspeed.replaced", ours=repr(ours), theirs=repr(wanted), key=source)
-                )
-            )
-        self.put(where, wanted)
-
     def refuse(self, source: str, value: Any, reason: str) -> None:
         """Report a value of the JSON that cannot be used."""
-        self.problems.append(
-            located(
-                f"deepspeed.{source}", Message("config.invalid_value", value=f"{value!r:.80}", why=reason)
-            )
-        )
+        self.fail(f"deepspeed.{source}", Message("config.invalid_value", value=f"{value!r:.80}", why=reason))
+
+    def fail(self, where: str, what: str) -> None:
+        """Report a problem."""
+        self.problems.append(located(where, what))
 
     def ignore(self, source: str, reason: str) -> None:
         """Report a key of the JSON that has no effect."""

@@ -57,11 +57,11 @@ class Data(Section):
     corpora: list[Corpus] = Field(default_factory=list)
     """Several directories instead of `path`, mixed by weight. All must have the same tokenizer: prepare the others with
     `--tokenizer` and the first."""
-    long_records: Literal["truncate", "skip"] = "truncate"
-    """What happens to a conversation that does not fit [batch] sequence_length: its end is cut off, or it is left out.
-    `check`, `submit` and the training log report how many are affected."""
+    long_records: Literal["refuse", "truncate", "skip"] = "refuse"
+    """What happens to a conversation that does not fit [batch] sequence_length: the recipe is refused, the
+    conversation's end is cut off, or it is left out. The training log reports how many are affected."""
     evaluate_interval_steps: int = Field(default=0, ge=0)
-    """Steps between evaluations on the validation split; 0 disables evaluation."""
+    """Steps between evaluations on the validation split; 0 disables them. Unset, a local split is evaluated at the end."""
     evaluate_samples: int = Field(default=64, ge=1)
     """Samples per evaluation across all ranks, rounded up to whole micro-batches. Several corpora are mixed as in
     training."""

@@ -5,10 +5,10 @@ from typing import Any
 
 from pydantic import Field
 
-from contract.config.deepspeed_json.keys import AUTO, asked_for, unusable
+from contract.config.deepspeed_json.keys import AUTO, asked_for
 from contract.config.recipe.text import file_problem, parse_json, read_text
 from contract.config.sections.base import Section
-from contract.errors import located, plainly, within
+from contract.errors import located, plainly
 from contract.messages import Message
 
 
@@ -76,10 +76,10 @@ class DeepSpeed(Section):
         if self.config and self.inline:
             return [*found, located("inline", Message("config.config_and_inline"))]
         try:
-            settings = self.settings()
+            self.document()
         except ValueError as error:
             return [*found, str(error)]
-        return [*found, *(within("config" if self.config else "inline", text) for text in unusable(settings))]
+        return found
 
 
 def without_auto(settings: dict[str, Any]) -> dict[str, Any]:

@@ -26,9 +26,9 @@ class Numerics(Section):
     watch_gradients: bool = False
     """Check each weight's gradient before it is reduced, so that a one-time fault in it can be traced to its rank.
     It costs one more read of all gradients per micro-batch."""
-    cross_check: Literal["alert", "replace", "off"] = "alert"
+    cross_check: Literal["alert", "replace", "off"] = "replace"
     """Action when a rank computes other results than the majority for the same small batch. replace: continue without
-    its node, from the last verified checkpoint."""
+    its node, from the last verified checkpoint; stop if no node can replace it or there is no majority."""
     cross_check_interval_steps: int = Field(default=0, ge=0)
     """Steps between cross-checks; 0 spaces them so that they take 0.25 % of the time."""
     skip_limit: int = Field(default=8, ge=1)

@@ -18,7 +18,7 @@ class Optimizer(Section):
     Changing the optimizer during a run resets the state that the two do not share."""
 
     lr: float = Field(default=3e-3, gt=0)
-    """Peak learning rate per optimizer step. The default suits the small model; DeepSeek-V3 used 2.2e-4."""
+    """Peak learning rate per optimizer step. Required with [model] init_from: the default suits only the small model."""
     beta1: float = Field(default=0.9, ge=0, lt=1)
     """Decay of the first moment (DeepSeek-V3: 0.9)."""
     beta2: float = Field(default=0.95, ge=0, lt=1)

@@ -7,7 +7,7 @@ from contract.config import RunConfig
 from contract.journaling._events import Finding, Judged
 from contract.journaling.history import History
 from contract.messages import Message, join
-from contract.protocol._integrity import NOT_THE_DATA, Kind, Report
+from contract.protocol._integrity import NOT_THE_DATA, WRONG, Kind, Report
 from contract.states import Cause, ExitCode
 from supervisor.core.detect.causes import End
 from supervisor.core.detect.worker_output import sample_window
@@ -49,14 +49,14 @@ def with_evidence(look: Look, verdict: Verdict, end: End) -> Verdict:
         return verdict
     report, window = reports[-1], sample_window((end.exception_text,))
     nodes = _nodes(report, look.members, look.config.job.ranks_per_node)
-    if report.kind is Kind.MISMATCH:
+    if report.kind in WRONG:
         return replace(
             verdict,
             reason=report.describe(some(nodes)),
             cause=Cause.GPU_HARDWARE,
             entry="ciuic-wrong-results",
             suspects=report.ranks,
-            nodes=nodes,
+            nodes=nodes if report.kind is Kind.MISMATCH else (),
             signature="",
             limits={**verdict.limits, KEY: Answer.MISMATCH, "verified": report.verified},
         )

@@ -4,7 +4,7 @@ from enum import StrEnum
 
 from contract.journaling._events import Judged
 from contract.journaling.history import History
-from contract.protocol._integrity import Kind
+from contract.protocol._integrity import WRONG, Kind
 
 KEY = "replay"
 
@@ -55,7 +55,4 @@ def faulty_nodes(history: History, attempt: int) -> set[str]:
 
 def unrepaired(history: History) -> str:
     """The newest finding of wrong results that stayed in the weights; empty without one."""
-    found = (
-        body for _, body in reversed(history.findings) if body.result in {Kind.MISMATCH, Kind.NO_MAJORITY}
-    )
-    return next((body.reason for body in found), "")
+    return next((body.reason for _, body in reversed(history.findings) if body.result in WRONG), "")

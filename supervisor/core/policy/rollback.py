@@ -46,7 +46,12 @@ def stop_or_go(history: History, failure: Judged, config: RunConfig) -> Stop | N
         # The same step again, but with other data: it is a proof against the model only after some tries.
         limit = max(policy.same_failure_limit, config.numerics.roll_back_limit)
         policy = policy.model_copy(update={"same_failure_limit": limit})
-    return stop_reason(history, failure, policy)
+    undecided = answer_of(failure) == Answer.MISMATCH and not failure.nodes  # no majority has named a node
+    return (
+        Stop.of(Message("integrity.title_undecided"), failure.reason)
+        if undecided
+        else stop_reason(history, failure, policy)
+    )
 
 
 def roll_back(case: Case, failure: Judged) -> tuple[SetBounds, ...]:

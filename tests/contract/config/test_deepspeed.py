@@ -159,11 +159,6 @@ def test_any_two_of_the_batch_give_the_third(tmp_path: Path) -> None:
             "reshard",
         ),
         (
-            {"zero_optimization": {"zero_quantized_weights": True}},
-            "zero_optimization.zero_quantized_weights",
-            "GPUs",
-        ),
-        (
             {"zero_optimization": {"stage": 3, "offload_optimizer": {"device": "cpu", "ratio": 0.3}}},
             "zero_optimization.offload_optimizer.ratio",
             "whole optimizer",
@@ -208,6 +203,19 @@ def test_keys_that_nobody_would_read(tmp_path, settings, where, told) -> None:
         ({"nebula": {"enabled": True}}, "deepspeed.config.nebula"),
         ({"tensor_parallel": {"autotp_size": 2}}, "deepspeed.config.tensor_parallel"),
         ({"scheduler": {"type": "StepLR"}}, "deepspeed.scheduler.type"),
+        (
+            {"scheduler": {"type": "WarmupLR", "params": {"warmup_steps": 9}}},
+            "deepspeed.scheduler.params.warmup_steps",
+        ),
+        (
+            {"scheduler": {"type": "WarmupLR", "params": {"warmup_type": "cosine"}}},
+            "deepspeed.scheduler.params.warmup_type",
+        ),
+        ({"optimizer": {"type": "AdamW", "params": {"decay": 0.1}}}, "deepspeed.optimizer.params.decay"),
+        (
+            {"zero_optimization": {"zero_quantized_weights": True}},
+            "deepspeed.zero_optimization.zero_quantized_weights",
+        ),
     ],
 )
 def test_values_that_cannot_be_used(tmp_path, settings, where) -> None:
@@ -309,4 +317,4 @@ def test_a_run_of_an_earlier_version_keeps_the_keys_that_it_was_given(tmp_path: 
     for setting, rejected in (("run.steps=9", False), ("deepspeed.inline.wandb.project=x", True)):
         with pytest.raises(ConfigError) as caught:  # there is no data in either case
             amended(older, [setting], source="r", saved=4)
-        assert ("deepspeed.inline.wandb" in {each.where for each in caught.value.problems}) == rejected
+        assert ("deepspeed.wandb" in {each.where for each in caught.value.problems}) == rejected

@@ -76,10 +76,13 @@ def test_accumulation_alone_need_not_divide_the_default_batch(translate):
     assert config.batch.accumulation_steps(1) == 100
 
 
-def test_the_scheduler_replaces_the_schedule_but_not_an_explicit_rate(translate):
-    config, warnings = translate(WARMUP, "schedule.kind=cosine", "schedule.warmup=20")
-    assert (config.schedule.kind, config.schedule.warmup) == ("constant", 5)
-    assert warnings == ["schedule.kind", "schedule.warmup"]
+def test_the_scheduler_must_agree_with_the_recipe(translate):
+    config, warnings = translate(WARMUP, "schedule.warmup=5")
+    assert (config.schedule.kind, config.schedule.warmup, warnings) == ("constant", 5, [])
+    with refused(Coded("deepspeed.conflict", ours="20", theirs="5"), at="schedule.warmup"):
+        translate(WARMUP, "schedule.warmup=20")
+    with refused(Coded("deepspeed.after_t_max")):
+        translate({"scheduler": {"type": "CosineAnnealingLR", "params": {"T_max": 49}}})
     with refused(
         Coded("deepspeed.conflict", ours="0.5", key="scheduler.params.warmup_max_lr", theirs="0.0001"),
         at="optimizer.lr",

@@ -4,10 +4,8 @@ import pytest
 
 from contract.config import ConfigError, dump, load, read_resolved
 from contract.config.amend import amended
-from contract.config.conversations import conversation_problems
-from contract.messages import localize
+from contract.config.conversations import split_problems
 from contract.schedule import course_of
-from slurm.cli.recipe_warnings import doubts
 from tests.contract.coded import Coded, parts, refused
 from tests.conversation_shards import records_of, write_shards
 
@@ -117,15 +115,32 @@ def test_damaged_record_lengths_are_refused(recipe):
 
 
 def test_a_family_that_cannot_separate_records_is_refused(recipe):
-    (problem,) = conversation_problems(load(recipe).data, family="deepseek_v4", sequence_length=16)
+    (problem,) = split_problems(load(recipe).data, family="deepseek_v4", sequence_length=16)
     assert problem == Coded("errors.located", where="model.family", what=Coded("dataset.v4_conversations"))
 
 
-def test_long_records_are_reported(recipe):
-    assert not any("exceed" in text for text in doubts(load(recipe)))
-    (warning,) = (text for text in doubts(load(recipe, ["batch.sequence_length=4"])) if "exceed" in text)
-    assert Coded("dataset.long_truncated", count=20, total=20, length=4) in parts(warning)
-    assert "截断" in localize(warning, "zh")
+def test_long_records_are_cut_only_on_request(recipe):
+    with refused(Coded("dataset.long_refuse", count=20, total=20, length=7, fit=8)):
+        load(recipe, ["batch.sequence_length=7"])
+    assert load(recipe, ["batch.sequence_length=8"]).run.epoch_samples == 20
+    assert load(recipe, ["batch.sequence_length=7", "data.long_records=truncate"]).run.epoch_samples == 20
+
+
+def test_what_is_held_out_is_evaluated_at_the_end_unless_the_recipe_says_otherwise(recipe):
+    assert load(recipe).data.evaluate_interval_steps == 0
+    write_shards(recipe.parent / "held", records_of([9] * 20), records_of([9]))
+    assert load(recipe, ["data.path=held"]).data.evaluate_interval_steps == 8
+    assert (
+        load(recipe, ["data.path=held", "data.evaluate_interval_steps=0"]).data.evaluate_interval_steps == 0
+    )
+
+
+def test_text_without_a_validation_split_is_refused_before_the_start(recipe):
+    (recipe.parent / "index.json").write_text(
+        '{"version": 1, "splits": {"train": {"shards": []}, "validation": {"shards": []}}}'
+    )
+    with refused(Coded("dataset.no_validation")):
+        load(recipe, ["data.path=.", "run.steps=1", "data.evaluate_interval_steps=5"])
 
 
 @pytest.mark.parametrize(

@@ -135,10 +135,3 @@ def test_the_commands_warn_once(tmp_path, words, kind):
     assert done.returncode == 0, done.stderr
     assert done.stderr.count("no effect") == 1
     assert f"warning: checkpoint.interval_steps: no effect on {kind}" in done.stderr
-
-
-@pytest.mark.parametrize(("ranks", "warned"), [(1, True), (2, True), (4, False)])
-def test_replacing_a_node_needs_a_majority(loaded, tmp_path, ranks, warned):
-    text, warnings = TRAINER + f'numerics.cross_check = "replace"\njob.ranks_per_node = {ranks}', []
-    parse(tomllib.loads(text), source="test", bases=[tmp_path], warn=warnings.append)
-    assert any(item.where == "numerics.cross_check" for item in warnings) == warned

@@ -31,6 +31,7 @@ def edit_json(path, change):
 def recipe(place, **sections):
     """The configuration for the folders `model` and `data` below `place`."""
     value = {"run": {"steps": 1}, "model": {"init_from": "model"}, "data": {"path": "data"}}
+    value["optimizer"] = {"lr": 1e-5}
     return parse(value | sections, source="recipe", bases=[place])
 
 

@@ -91,6 +91,7 @@ def test_a_vocabulary_in_the_older_two_files_is_compared(place):
         ({"rope_scaling": {"type": "su"}}, Coded("models.unsupported_rope", kind="'su'")),
         ({"intermediate_size": [64, 96]}, Coded("models.or_custom_script")),
         ({"architectures": ["LlamaForSequenceClassification"]}, Coded("models.other_task")),
+        ({"architectures": ["ScaledLlamaForCausalLM"]}, Coded("models.other_task")),
         ({"quantization_config": "awq"}, Coded("models.quantized")),
     ],
 )
@@ -135,34 +136,52 @@ def test_v2_takes_its_balance_loss_from_config_json_unless_the_recipe_sets_it(pl
     assert differences(stored, shape_in(model_settings("deepseek_v2", aux_loss_alpha=0.003))[0]) == []
 
 
-def test_keys_without_effect_are_reported(place):
-    keys = {
-        "moe_layer_freq": 2,
-        "scoring_func": "softmax",
-        "aux_loss_alpha": 0.1,
-        "num_nextn_predict_layers": 1,
-    }
+def test_keys_that_the_recipe_decides_are_reported(place):
+    keys = {"aux_loss_alpha": 0.1, "num_nextn_predict_layers": 1}
     write_model(place / "model", "deepseek_v3", topk_method="noaux_tc", **keys)
     assert [warning.split()[2] for warning in model_warnings(recipe(place))] == list(keys)
 
 
+@pytest.mark.parametrize("source", ["init_from", "hf_config"])
 @pytest.mark.parametrize(
-    ("family", "settings", "warned"),
+    ("family", "settings", "key"),
     [
-        (
-            "qwen3",
-            {"rope_scaling": {"rope_type": "yarn", "factor": 4.0, "attn_factor": 0.9}},
-            Coded("models.rope_key_ignored", key="attn_factor"),
-        ),
-        ("llama", {"architectures": ["ScaledLlamaForCausalLM"]}, Coded("models.other_class")),
-        ("llama", {"sliding_window": 16}, Coded("models.key_unsupported", key="sliding_window")),
-        ("deepseek_v3", {"num_key_value_heads": 128}, Coded("models.key_unsupported", used="4")),
+        ("qwen3", {"rope_scaling": {"rope_type": "yarn", "factor": 4.0, "attn_factor": 0.9}}, "attn_factor"),
+        ("llama", {"sliding_window": 16}, "sliding_window"),
+        ("llama", {"hidden_dropout": 0.1}, "hidden_dropout"),
+        ("deepseek_v3", {"num_key_value_heads": 128}, "num_key_value_heads"),
+        ("deepseek_v3", {"scoring_func": "softmax"}, "scoring_func"),
+        ("deepseek_v2", {"moe_layer_freq": 2}, "moe_layer_freq"),
     ],
 )
-def test_what_transformers_would_ignore_is_reported(place, family, settings, warned):
+def test_what_would_train_another_model_is_refused(place, family, settings, key, source):
     write_model(place / "model", family, **settings)
-    (warning,) = model_warnings(recipe(place))
-    assert warned in parts(warning)
+    assert Coded("models.key_unsupported", key=key) in parts(refusal(place, model={source: "model"}))
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        {},
+        {"optimizer": {"type": "AdamW"}},
+        {"optimizer": {"type": "AdamW", "params": {"lr": "auto"}}},
+        {
+            "optimizer": {"params": {"lr": 2e-5}},
+            "scheduler": {"type": "WarmupDecayLR"},
+        },  # DeepSpeed takes 0.001
+    ],
+)
+def test_fine_tuning_gets_no_default_rate(place, document):
+    (place / "ds.json").write_text(json.dumps(document))
+    assert Coded("check.rate_required") in parts(
+        refusal(place, optimizer={}, deepspeed={"config": "ds.json"})
+    )
+
+
+def test_the_rate_may_come_from_the_json_and_random_weights_need_none(place):
+    inline = {"optimizer": {"type": "AdamW", "params": {"lr": 2e-5}}}
+    assert recipe(place, optimizer={}, deepspeed={"inline": inline}).optimizer.lr == 2e-5
+    assert recipe(place, optimizer={}, model={"hf_config": "model"}).optimizer.lr == 3e-3
 
 
 def test_something_else_than_a_model_folder_is_named(place):

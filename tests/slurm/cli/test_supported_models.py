@@ -75,6 +75,7 @@ def recipe(corpus, tmp_path):
             "data": {"path": str(corpus)},
             "model": {key: str(tmp_path)},
             "batch": {"global_batch_size": gpus, "micro_batch_size": 1, "sequence_length": 4096},
+            "optimizer": {"lr": 1e-5},
             "memory": {"recompute": "all", "loss_chunk_tokens": 1024},
             "deepspeed": {"zero_stage": 3, "expert_parallel": experts},
         }  # fmt: skip

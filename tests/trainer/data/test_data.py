@@ -124,10 +124,10 @@ def test_what_is_wrong_with_a_directory_is_told(texts, tmp_path):
     assert "not JSON" in data_problem(tmp_path / "a")
 
 
-def test_one_document_cannot_be_divided(tmp_path):
-    (tmp_path / "one.txt").write_text("alone")
+def test_one_record_cannot_be_divided(tmp_path):
+    (tmp_path / "one.jsonl").write_text('{"text": "alone"}')
     with pytest.raises(PrepareError, match="at least two documents"):
-        prepare([tmp_path / "one.txt"], tmp_path / "a", BYTES)
+        prepare([tmp_path / "one.jsonl"], tmp_path / "a", BYTES)
 
 
 def test_the_cap_takes_some_documents_in_their_order(texts, tmp_path):

@@ -21,7 +21,11 @@ STORED = records_of([2 + number * 7 % 33 for number in range(80)])
 
 
 def config_of(**data):
-    sections = {"run": {"epochs": 1}, "data": data, "batch": {"sequence_length": LENGTH}}
+    sections = {
+        "run": {"epochs": 1},
+        "data": {"long_records": "truncate"} | data,
+        "batch": {"sequence_length": LENGTH},
+    }
     return parse(sections, source="test", bases=())
 
 
@@ -82,6 +86,8 @@ def test_conversations_are_read_from_object_storage_and_from_staged_copies(tmp_p
         bucket.client.put(f"{tmp_path.name}/{path.name}", path.read_bytes())
     config = config_of(path=f"s3://bucket/{tmp_path.name}", store=store)
     assert config.run == local.run
+    with pytest.raises(ValueError, match="conversations exceed batch"):
+        config_of(path=config.data.path, store=store, long_records="refuse")
     reader = open_split(config, "train", tmp_path)
     assert unpacked(reader) == expected(STORED[:16])
     assert turn(stagers_of(config, RunDir(path=tmp_path / "run"), tmp_path), lambda _: None).complete

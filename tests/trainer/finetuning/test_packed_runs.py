@@ -20,7 +20,7 @@ def chat_run(bench, tmp_path):
     def make(name="run", **sections):
         usual = {
             "run": {"steps": 0, "epochs": 2.5},
-            "data": {"path": str(data)},
+            "data": {"path": str(data), "long_records": "truncate"},
             "model": {"balance_loss_weight": 0.01, "mtp_loss_weight": 0.3},
             "batch": {"micro_batch_size": 1},
             "precision": {"dtype": "fp32"},
@@ -69,6 +69,7 @@ def test_sharding_does_not_change_the_result(chat_run, sections):
 def test_a_step_without_labels_is_reported(bench, tmp_path):
     answered = [5] + [5 | SUPERVISED_BIT] * 32  # fills a sample of its own
     data = {"path": str(write_shards(tmp_path / "chat", [NO_ANSWER, answered])), "evaluate_interval_steps": 0}
+    data["long_records"] = "truncate"
     run = bench(
         world_size=1, data=data, run={"steps": 2}, batch={"global_batch_size": 1, "micro_batch_size": 1}
     )

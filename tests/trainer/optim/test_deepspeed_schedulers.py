@@ -17,7 +17,7 @@ WARMUPS = [
     {"warmup_num_steps": 9},
     {"warmup_num_steps": 9, "warmup_type": "linear"},
     {"warmup_num_steps": 30, "warmup_type": "linear"},
-    {"warmup_num_steps": 33, "warmup_type": "cosine"},
+    {"warmup_num_steps": 33, "warmup_type": "log"},
 ]
 SCHEDULERS = [
     *(
@@ -116,7 +116,7 @@ def test_the_momentum_of_one_cycle_reaches_the_optimizer(tmp_path, bench, stage)
         file = write_json(
             tmp_path, "OneCycle", CYCLE | {"cycle_min_mom": low}, zero_optimization={"stage": stage}
         )
-        run = bench(str(low), deepspeed=file)
+        run = bench(str(low), deepspeed=file, schedule={"warmup": 0})
         run.train()
         losses.append(run.losses())
     assert losses[0][0] == losses[1][0]
@@ -128,7 +128,7 @@ def test_the_momentum_of_one_cycle_reaches_the_optimizer(tmp_path, bench, stage)
 def test_the_schedule_continues_after_a_resume_with_a_lower_stage(tmp_path, bench):
     params = {"warmup_num_steps": 6}
     file = write_json(tmp_path, "WarmupLR", params, zero_optimization={"stage": 2, "overlap_comm": True})
-    run = bench(deepspeed=file, run={"steps": 4})
+    run = bench(deepspeed=file, run={"steps": 4}, schedule={"warmup": 6})
     run.train()
     overrides = ["run.steps=8", "deepspeed.zero_stage=1"]
     run.run.config.write_text(

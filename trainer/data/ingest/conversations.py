@@ -39,6 +39,13 @@ def exchange(fields: Mapping[str, Any], prompts: Sequence[str], answer: str) -> 
     return _conversation(fields, _exchange(fields, prompts, answer), labelled=answer == "completion")
 
 
+def alternatives(keys: Sequence[str]) -> list[str]:
+    """The keys that are numbered or lettered in a series, such as A to D, or option1 and option2."""
+    names = {key.lower() for key in keys}
+    pairs = ("ab", "12")
+    return [key for key in keys if any({key[:-1].lower() + end for end in pair} <= names for pair in pairs)]
+
+
 def _conversation(fields: Mapping[str, Any], messages: list[ChatMessage], *, labelled: bool) -> Conversation:
     if is_false(fields.get("kto_tag")) or (labelled and is_false(fields.get("label"))):  # KTO's bad answers
         messages = [message | {"weight": 0} for message in messages]
@@ -82,11 +89,17 @@ def _pair(turn: Any) -> list[ChatMessage]:
 
 def _exchange(fields: Mapping[str, Any], prompts: Sequence[str], answer_key: str) -> list[ChatMessage]:
     messages = _turns(as_list(fields.get("history"), "history"))
-    if given := as_messages(fields[prompts[0]]):  # assistant turns inside a prompt are context, not targets
-        context = [message | {"weight": 0} for message in _turns(given)]
-    else:
-        parts = (_text(fields.get(key), key) for key in dict.fromkeys((*prompts, *EXTRA_PROMPTS)))
-        context = [{"role": "user", "content": "\n".join(filter(None, parts))}]
+    listed = next((key for key in prompts if as_messages(fields[key])), "")
+    parts = (
+        _text(fields.get(key), key) for key in dict.fromkeys((*prompts, *EXTRA_PROMPTS)) if key != listed
+    )
+    text, given = "\n".join(filter(None, parts)), listed and as_messages(fields[listed])
+    # Assistant turns inside a prompt are context, not targets.
+    context = (
+        [each | {"weight": 0} for each in _turns(given)] if given else [{"role": "user", "content": text}]
+    )
+    if context and not any(text in message["content"] for message in context):
+        context[-1]["content"] += f"\n{text}"
     # After a prompt in words, messages written as JSON are the answer's text.
     if (given or not isinstance(fields[answer_key], str)) and (given := as_messages(fields[answer_key])):
         answers = _turns(given)

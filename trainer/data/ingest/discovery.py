@@ -13,7 +13,8 @@ from pathlib import Path, PurePath
 from contract.messages import Message
 from trainer.data.ingest.archives import is_archive
 from trainer.data.ingest.errors import PrepareError
-from trainer.data.ingest.formats import RECORD_SUFFIXES, TEXT_SUFFIXES, count_json_values, detect_format
+from trainer.data.ingest.formats import RECORD_SUFFIXES, TEXT_SUFFIXES, detect_format, json_values
+from trainer.data.ingest.layouts import has_layout
 from trainer.data.ingest.messages import Conversation
 from trainer.data.ingest.records import Reader
 from trainer.data.ingest.streams import COMPRESSION_SUFFIXES, Format, SourceFile, members
@@ -23,10 +24,12 @@ _DOCUMENTATION = re.compile(
     r"|(requirements|(md5|sha\d+|check)sums?|manifest|data_?(card|sheet)|dataset_card|说明)\.(txt|md)",
     re.IGNORECASE,
 )
-_TRAINING = re.compile(r"(?<![a-z])train(ing)?(?![a-z])|训练集", re.IGNORECASE)
+_TRAINING = re.compile(r"(?<![a-z])train(?:ing)?(?![a-z])|训练集")
 _EVALUATION = re.compile(
-    r"(?<![a-z])(test|val|valid|validation|dev|eval)(?![a-z])|测试集|验证集", re.IGNORECASE
+    r"(?<![a-z])(?:test(?:ing)?|val|valid|validation|dev|eval(?:uation)?)(?![a-z])|测试集|验证集"
 )
+_SUFFIXES = "|".join(map(re.escape, (*RECORD_SUFFIXES, *COMPRESSION_SUFFIXES, ".txt", ".bin")))
+_NOT_WORDS = re.compile(rf"\d-of-\d+(-[0-9a-f]{{16}})?|({_SUFFIXES})\b|[\W\d_]")
 _CACHE = re.compile(r"(^|/)(site-packages/|\.git/|\.cache/|\._|cache-\w+\.arrow$)")
 _HIDDEN = re.compile(r"(^|/)\.[^./]")
 _CODE_SUFFIXES = frozenset({".py", ".toml", ".c", ".h", ".cpp", ".js"})
@@ -54,20 +57,13 @@ def standard_library() -> Path:
     return Path(sysconfig.get_path("stdlib"))
 
 
-def source_files(sources: Sequence[Path]) -> list[tuple[str, Path]]:
-    """(name, path) of each text file under the sources, in an order that does not depend on the file system."""
-    found: list[tuple[str, Path]] = []
-    for source in sources:
-        if source.is_file():
-            found.append((source.name, source))
-            continue
-        if not source.is_dir():
-            raise PrepareError(Message("prepare.source_missing", source=source))
-        for path in source.rglob("*"):
-            name = path.relative_to(source)
-            if path.suffix in TEXT_SUFFIXES and "site-packages" not in name.parts and path.is_file():
-                found.append((name.as_posix(), path))
-    return sorted(found)
+def _library_files(root: Path) -> list[SourceFile]:
+    paths = {path.relative_to(root): path for path in root.rglob("*") if path.suffix in TEXT_SUFFIXES}
+    return [
+        SourceFile(name=name.as_posix(), path=path, size=path.stat().st_size, format=Format.STDLIB)
+        for name, path in paths.items()
+        if "site-packages" not in name.parts and path.is_file()
+    ]
 
 
 class Inventory:
@@ -89,6 +85,7 @@ class Inventory:
         self.skipped: dict[str, Skip] = {}
         self.conversations = False
         self._held: set[object] = set()
+        self._unclear: set[str] = set()
         self.held_out = self._collect(validation, _EVALUATION)
         self._held = {key for file in self.held_out for key in _identities(file)}
         held_conversations, self.conversations = self.conversations, False
@@ -98,6 +95,8 @@ class Inventory:
         for file in (*self.files, *self.held_out):  # left out of a folder, but also given by name
             if self.skipped.get(str(file)) in {Skip.EVALUATION, Skip.TRAINING, Skip.PACKED_COPY}:
                 del self.skipped[str(file)]
+        if unclear := sorted(self._unclear.intersection(self.skipped)):
+            raise PrepareError(Message("prepare.unclear_split", file=unclear[0]))
 
     def _collect(self, sources: Sequence[Path], wanted: re.Pattern[str]) -> list[SourceFile]:
         unique: dict[tuple[Path, str], SourceFile] = {}
@@ -115,10 +114,7 @@ class Inventory:
 
     def _expand(self, source: Path, wanted: re.Pattern[str]) -> list[SourceFile]:
         if source == standard_library():
-            return [
-                SourceFile(name=name, path=path, size=path.stat().st_size, format=Format.STDLIB)
-                for name, path in source_files([source])
-            ]
+            return _library_files(source)
         matches = [
             path.with_suffix(".bin") if path.suffix == ".idx" and path.with_suffix(".bin").is_file() else path
             for path in _matches(source)
@@ -139,22 +135,40 @@ class Inventory:
         return self._select(self._of_split(files, wanted) if source.exists() else files)
 
     def _of_split(self, files: list[SourceFile], wanted: re.Pattern[str]) -> list[SourceFile]:
-        """Without the other splits and the compressed copies in a published data set."""
+        """Without the other splits and the compressed copies in a published data set.
+
+        Only a whole name marks a split. A word in a name makes the file unclear, if the name ends with it or is
+        otherwise like that of a file which is read.
+        """
         names = {file.name for file in files}
         splits = {file: _split(file.member or file.name) for file in files if not file.is_text}
-        has_wanted = wanted in splits.values()
+        texts = {
+            file: _split(file.member or file.name) for file in files if file.is_text and file.suffix == ".txt"
+        }
+        if any(kind is _TRAINING for kind, _, _ in texts.values()):  # else `test` may be in source code
+            splits |= texts
+        read = {before + after for kind, before, after in splits.values() if kind in (None, wanted)}
+        has_wanted = (wanted, "", "") in splits.values()
         left_out = {}
-        for file, split in splits.items():
+        for file, (kind, before, after) in splits.items():
             stem, suffix = os.path.splitext(file.name)  # noqa: PTH122 - keeps the folder
-            if has_wanted and split not in (None, wanted):
-                left_out[str(file)] = Skip.EVALUATION if split is _EVALUATION else Skip.TRAINING
+            rest = before + after
+            if kind not in (None, wanted) and any(
+                not after or rest.startswith(other) or other.startswith(rest) for other in read
+            ):
+                left_out[str(file)] = Skip.EVALUATION if kind is _EVALUATION else Skip.TRAINING
+                if rest or not has_wanted:
+                    self._unclear.add(str(file))
             elif suffix.lower() in COMPRESSION_SUFFIXES and stem in names:
                 left_out[str(file)] = Skip.PACKED_COPY
         self.skipped |= left_out
         return [file for file in files if str(file) not in left_out]
 
     def _walk(self, path: Path, name: str) -> Iterator[SourceFile]:
-        if path.is_dir() and not (name and path.is_symlink()):
+        above = (parent.resolve() for parent in path.parents[: len(PurePath(name).parts)])
+        if path.is_dir() and not (
+            path.is_symlink() and any(_overlap(path.resolve(), each) for each in above)
+        ):
             if _CACHE.search(f"{name}/"):
                 self.skipped[str(path)] = Skip.HIDDEN
             elif path.resolve() not in self._exclude:
@@ -179,7 +193,7 @@ class Inventory:
             return replace(file, format=found)
         elif (
             not suffix
-            and count_json_values(file, self._reader, 2) == 2
+            and len(json_values(file, self._reader, 2)) == 2
             and detect_format(file, self._reader) is Format.JSON
         ):
             return replace(file, format=Format.JSON)  # such as Spark's part-00000
@@ -224,7 +238,8 @@ class Inventory:
 
     def _is_metadata(self, file: SourceFile) -> bool:
         small_json = file.suffix == ".json" and file.size < _METADATA_BYTES
-        return small_json and count_json_values(file, self._reader, 2) == 1
+        values = json_values(file, self._reader, 2) if small_json else []
+        return len(values) == 1 and not (isinstance(values[0], dict) and has_layout(values[0]))
 
     def _belongs_to_data(self, file: SourceFile, is_code: bool) -> bool:
         is_loading_script = file.suffix in _CODE_SUFFIXES and not is_code
@@ -250,9 +265,17 @@ def _matches(source: Path) -> list[Path]:
     return [source] if source.exists() else sorted(map(Path, glob.glob(str(source), recursive=True)))  # noqa: PTH207
 
 
-def _split(name: str) -> re.Pattern[str] | None:
-    """The kind of split that the innermost telling part of a path names."""
-    kinds = (
-        kind for part in reversed(name.split("/")) for kind in (_TRAINING, _EVALUATION) if kind.search(part)
-    )
-    return next(kinds, None)
+def _overlap(one: Path, other: Path) -> bool:
+    return one.is_relative_to(other) or other.is_relative_to(one)
+
+
+def _split(name: str) -> tuple[re.Pattern[str] | None, str, str]:
+    """(kind of split, the letters before its word, those after it). The innermost whole name in the path counts first."""
+    parts = [_NOT_WORDS.sub(" ", part) for part in reversed(name.lower().split("/"))]
+    found = [
+        (kind, part[: word.start()].replace(" ", ""), part[word.end() :].replace(" ", ""))
+        for part in parts
+        for kind in (_TRAINING, _EVALUATION)
+        if (word := kind.search(part))
+    ]
+    return min(found, key=lambda each: any(each[1:]), default=(None, parts[0].replace(" ", ""), ""))

@@ -4,6 +4,7 @@ import re
 from contextlib import closing
 from dataclasses import replace
 from itertools import islice
+from typing import Any
 
 from contract.messages import Message
 from trainer.data.ingest.charsets import encoding_of
@@ -50,7 +51,7 @@ def _by_content(file: SourceFile, head: bytes, reader: Reader) -> Format:
     if _has_table_header(head, reader):
         return Format.CSV
     may_be_json = _JSON_START.match(head)
-    is_json = may_be_json and (b'\n{"' in head or count_json_values(file, reader, 1))  # line 1 may be damaged
+    is_json = may_be_json and (b'\n{"' in head or json_values(file, reader, 1))  # line 1 may be damaged
     return Format.JSON if is_json else Format.TEXT
 
 
@@ -63,10 +64,10 @@ def _has_table_header(head: bytes, reader: Reader) -> bool:
     )
 
 
-def count_json_values(file: SourceFile, reader: Reader, limit: int) -> int:
-    """How many JSON records the file starts with, up to `limit`; 0 if they are not valid JSON."""
+def json_values(file: SourceFile, reader: Reader, limit: int) -> list[Any]:
+    """The JSON records that the file starts with, up to `limit`; none if they are not valid JSON."""
     try:
         with closing(reader.values(replace(file, format=Format.JSON))) as values:
-            return len(list(islice(values, limit)))
+            return [value for _, value in islice(values, limit)]
     except PrepareError:
-        return 0
+        return []

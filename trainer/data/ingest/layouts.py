@@ -8,9 +8,9 @@ from itertools import product
 from typing import Any
 
 from contract.messages import Message
-from trainer.data.ingest.conversations import EXTRA_PROMPTS, SYSTEM_KEYS, chat, exchange
+from trainer.data.ingest.conversations import EXTRA_PROMPTS, alternatives, chat, exchange
 from trainer.data.ingest.errors import RecordError
-from trainer.data.ingest.messages import REASONING_KEYS, Conversation, as_json_text, as_messages, is_message
+from trainer.data.ingest.messages import Conversation, as_json_text, as_messages, is_message
 
 FIELD_ROLES = ("messages", "prompt", "response", "system", "reasoning")
 CHAT_KEYS = ("messages", "conversations", "conversation")
@@ -32,7 +32,6 @@ _LAYOUTS = (
 )
 _REJECTED = re.compile(r"rejected(_response|_answer|_messages)?|response_rejected|non_preferred_output")
 _MEDIA = frozenset({"image", "images", "video", "videos", "audio", "audios"})
-_CHOICES = frozenset({"choices", "options"})
 _RESULTS = frozenset({*_ANSWERS, "summary", "摘要"})
 
 
@@ -102,9 +101,6 @@ def _detected(record: dict[str, Any], keys: _Keys) -> tuple[str, str | Conversat
         raise RecordError(Message("prepare.multimodal"))
     if len(layout) == 1:
         return _chat(fields, first)
-    for key in _CHOICES.intersection(fields):
-        if _is_set(fields[key]) and first in {"question", "query", "problem", "问题"}:
-            raise RecordError(Message("prepare.choices", prompt=first, choices=key, answer=layout[1]))
     prompts = [first, *_further_prompts(fields, first)]
     return "/".join((*prompts, layout[1])), exchange(fields, prompts, layout[1])
 
@@ -157,30 +153,19 @@ def _further_prompts(fields: Mapping[str, Any], first: str) -> list[str]:
 def _chosen(record: dict[str, Any], chosen: Sequence[tuple[str, str]]) -> Conversation:
     fields: dict[str, Any] = {key: record[key] for key in ("system", "tools", "history") if key in record}
     prompts: list[str] = []
+    series = alternatives([key for role, key in chosen if role == "prompt"])
     for role, key in chosen:
         value = _lookup(record, key)
         name = f"prompt {len(prompts)}" if role == "prompt" else role
         prompts += [name] * (role == "prompt")
         fields[name] = value if role == "messages" or as_messages(value) else as_json_text(value)
+        if key in series and len(key) == 1 and fields[name]:  # the answer refers to a choice by its letter
+            fields[name] = f"{key}. {fields[name]}"
     if "response" not in fields:
         return chat(fields, "messages")
     if "messages" in fields:
         fields["messages"], prompts = chat(fields, "messages").messages, ["messages"]
     return exchange(fields, prompts, "response")
-
-
-def unused_fields(record: Any, layout: str, value: str | Conversation, *, chosen: bool = False) -> list[str]:
-    """Keys of a record that `parse_record`, which returned `layout` and `value`, does not read."""
-    parts = [layout.lower(), *layout.lower().split("/")]
-    used = {*parts, *(part.partition(".")[0] for part in parts)}
-    if chosen:
-        used |= {"system", "tools", "history"}
-    elif isinstance(value, Conversation):
-        used |= {*SYSTEM_KEYS, "tools", "functions"}
-        if "/" in layout:
-            used |= {*EXTRA_PROMPTS, "history", *REASONING_KEYS}
-    keys = record if isinstance(record, dict) else ()
-    return [key for key in keys if key and key.strip().lower() not in used]
 
 
 def _names(record: Mapping[str, Any]) -> str:

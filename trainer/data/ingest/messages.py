@@ -16,9 +16,6 @@ _REASONING_MODES = frozenset(
 )  # not thoughts
 _LOSS_SWITCHES = ("weight", "loss", "train", "training", "loss_mask")
 _CALL_KEYS = frozenset({"role", "tool_calls"})
-_MESSAGE_KEYS = frozenset(
-    {*_CALL_KEYS, *REASONING_KEYS, *_LOSS_SWITCHES, "from", "function_call", "name", "id", "tool_call_id"}
-)
 _TEXT_PARTS = ("text", "input_text", "output_text")
 _THINKING_PARTS = ("thinking", "reasoning")
 _THINK_BLOCK = re.compile(r"\s*<think>(.*?)</think>", re.DOTALL)
@@ -41,6 +38,10 @@ class Conversation:
 
     messages: list[ChatMessage]
     tools: list[Any] = field(default_factory=list)
+
+    @property
+    def has_answer(self) -> bool:
+        return any(message["role"] == "assistant" for message in self.messages)
 
     @property
     def has_empty_message(self) -> bool:
@@ -135,8 +136,10 @@ def parse_message(turn: Any) -> ChatMessage:
     content = turn.get("content")
     if content is None:
         content = turn.get("value", turn.get("text"))
-    if content is None and (role == "user" or _has_other_content(turn)):
-        raise RecordError(Message("prepare.message_fields"))
+    has_calls = turn.get("tool_calls") or turn.get("function_call")
+    if content is None and not has_calls and (role != "system" or sum(map(bool, turn.values())) > 1):
+        is_null = turn.keys() & {"content", "value", "text"}
+        raise RecordError(Message("prepare.null_content" if is_null else "prepare.message_fields", role=role))
     if role in {"assistant", "call"}:
         message = _assistant_message(turn, content, role == "call")
     else:
@@ -148,15 +151,6 @@ def parse_message(turn: Any) -> ChatMessage:
         if turn.get(key) is not None:
             message[key] = turn[key]
     return message
-
-
-def _has_other_content(turn: ChatMessage) -> bool:
-    """Whether a message without content has its text under a key that is not read."""
-    if turn.get("tool_calls") or turn.get("function_call"):
-        return False
-    return any(
-        value and isinstance(value, str | list) for key, value in turn.items() if key not in _MESSAGE_KEYS
-    )
 
 
 def _assistant_message(turn: ChatMessage, content: Any, is_call: bool) -> ChatMessage:

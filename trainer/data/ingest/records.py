@@ -5,14 +5,17 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from contract.errors import located
+from contract.messages import Message
 from trainer.data.ingest.charsets import TextDecoder
 from trainer.data.ingest.errors import PrepareError, RecordError
 from trainer.data.ingest.json_records import JsonRecords
-from trainer.data.ingest.layouts import parse_record, unused_fields
+from trainer.data.ingest.layouts import parse_record
 from trainer.data.ingest.megatron import token_documents
+from trainer.data.ingest.messages import Conversation
 from trainer.data.ingest.streams import Format, SourceFile, Stream, open_stream
 from trainer.data.ingest.tables import arrow_records, csv_records
 from trainer.data.ingest.text import documents
+from trainer.data.ingest.unused import refuse_lost_context, unused_fields
 
 _UNUSED_FIELDS = 100
 
@@ -34,6 +37,7 @@ class Reader:
     encoding: str = ""
     encodings: dict[str, str] = field(default_factory=dict)
     unused: set[str] = field(default_factory=set)
+    _texts: dict[str, Any] = field(default_factory=dict)
     _stream: Stream | None = None
 
     @property
@@ -54,16 +58,26 @@ class Reader:
         """
         name = str(file)
         structured = not file.is_text and file.format is not Format.MEGATRON
-        seen: Any = None
+        complete = set()
         for line, raw in self.values(file):
             try:
-                layout, value = parse_record(raw, self.text_field, self.fields) if structured else ("", raw)
+                layout, value = self._parse(raw) if structured else ("", raw)
             except RecordError as error:
                 raise PrepareError(located(f"{name}:{line}", error)) from error
-            if isinstance(raw, dict) and raw.keys() != seen and len(self.unused) < _UNUSED_FIELDS:
-                seen = raw.keys()
-                self.unused.update(unused_fields(raw, layout, value, chosen=bool(self.fields)))
+            if isinstance(value, Conversation) and True not in complete:
+                complete.add(value.has_answer and not value.has_empty_message)
             yield Record(f"{name}:{line}", layout, value)
+        if complete == {False}:
+            raise PrepareError(Message("prepare.all_empty", file=name))
+
+    def _parse(self, raw: Any) -> tuple[str, str | Conversation]:
+        layout, value = parse_record(raw, self.text_field, self.fields)
+        if isinstance(raw, dict) and len(raw) > 1:
+            unused = unused_fields(raw, layout, value, chosen=bool(self.fields))
+            self.unused.update(unused[: _UNUSED_FIELDS - len(self.unused)])
+            if unused and isinstance(value, Conversation) and not self.fields:
+                refuse_lost_context(raw, unused, layout, value, self._texts)
+        return layout, value
 
     def values(self, file: SourceFile) -> Generator[tuple[int, Any], None, None]:
         """(line, row or document number, uninterpreted value)."""

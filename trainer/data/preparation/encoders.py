@@ -31,7 +31,6 @@ class Note(StrEnum):
     NO_ANSWER = "no_answer"
     ANSWER_CUT_OFF = "answer_cut_off"
     TRUNCATED = "truncated"
-    TOOLS_IGNORED = "tools_ignored"
     EMPTY_MESSAGE = "empty_message"
     UNCLOSED_TURN = "unclosed_turn"
     UNKNOWN_TOKENS = "unknown_tokens"
@@ -151,8 +150,9 @@ class ConversationEncoder(Encoder):
 
     def _encode(self, value: Conversation, notes: list[Note]) -> Any:
         template = self._tool_template if value.tools else self._template
-        answered = any(message["role"] == "assistant" for message in value.messages)
-        text, spans = render_with_spans(template, value) if answered else ("", [])
+        if value.tools and not template.reads_tools:
+            raise RecordError(Message("prepare.template_drops_tools"))
+        text, spans = render_with_spans(template, value) if value.has_answer else ("", [])
         text.encode()  # the library reports a surrogate as a type error
         encoding: Any = self._library.encode(text, add_special_tokens=False)
         positions, supervised = range(len(encoding)), False
@@ -169,8 +169,6 @@ class ConversationEncoder(Encoder):
             notes.append(Note.UNCLOSED_TURN)
         if value.has_empty_message:
             notes.append(Note.EMPTY_MESSAGE)
-        if value.tools and not template.reads_tools:
-            notes.append(Note.TOOLS_IGNORED)
         return tokens
 
     def _truncate(self, tokens: Any, notes: list[Note]) -> Any:

@@ -31,7 +31,6 @@ from trainer.data.preparation.plan import Plan, Progress
 from trainer.data.preparation.published import TEMPLATE, PublishedTokenizer
 from trainer.data.preparation.settings import Options, Recipe, check_settings
 from trainer.data.preparation.shards import SplitWriter
-from trainer.data.preparation.splits import require_enough
 from trainer.data.preparation.summary import Outcome, describe_note
 from trainer.data.preparation.vocabulary import own_tokenizer, resolve_tokenizer
 from trainer.data.preparation.workers import ordered_map
@@ -69,9 +68,7 @@ def run(
     encoder = _published_encoder(inventory, published, options)
     plan = Plan(inventory.files, reader, recipe, inventory.held_out)
     fingerprint = _fingerprint(plan.scan(progress), published, options)
-    outcome = Outcome(
-        index={}, files=len(plan.files), skipped=inventory.skipped, unused_fields=sorted(reader.unused)
-    )
+    outcome = Outcome(index={}, files=len(plan.files), skipped=inventory.skipped)
     if index := _finished_index(target, fingerprint):
         return replace(outcome, index=index)
     with workspace.workspace(target) as folder:
@@ -178,15 +175,19 @@ class _Job:
 
     def _append(self, encoded: Encoded) -> None:
         state, lengths = self._state, np.array(encoded.lengths, np.int64)
-        held = np.fromiter(
-            map(self._plan.holds_out, range(state.records, state.records + len(lengths))), bool
+        parts = np.fromiter(
+            map(self._plan.holds_out, range(state.records, state.records + len(lengths))), float
         )
         if encoded.end.file < self._plan.validation_files:
-            held[:] = True
+            parts[:] = 1
         elif self._plan.validation_files and not state.splits["validation"].records:
             raise self._with_notes(Message("prepare.nothing_to_validate"))
-        for name, chosen in (("train", ~held), ("validation", held)):
-            self._writers[name].append(encoded.tokens[np.repeat(chosen, lengths)], lengths[chosen])
+        cuts = np.ceil(parts * lengths).astype(np.int64)
+        held = np.repeat(np.tile([True, False], len(cuts)), np.column_stack([cuts, lengths - cuts]).ravel())
+        self._writers["train"].append(
+            encoded.tokens[~held], lengths[parts < 1]
+        )  # it counts a document that is cut
+        self._writers["validation"].append(encoded.tokens[held], lengths[parts == 1])
         for note, where in encoded.notes:
             state.notes.setdefault(note.value, {"count": 0, "first": where})["count"] += 1
         for layout, count in encoded.layouts.items():
@@ -205,10 +206,10 @@ class _Job:
 
     def index(self) -> dict[str, Any]:
         state = self._state
-        try:
-            require_enough(state.records if self._share else state.splits["train"].records, self._share)
-        except PrepareError as error:
-            raise self._with_notes(str(error)) from None
+        if not state.splits["train"].shards:
+            raise self._with_notes(Message("prepare.nothing_to_train"))
+        if self._share and not state.splits["validation"].shards:
+            raise self._with_notes(Message("prepare.too_few_documents"))
         conversations = {"version": CONVERSATIONS_VERSION, "kind": CONVERSATIONS}
         report = {
             "layouts": state.layouts,

@@ -65,7 +65,7 @@ class Plan:
         self.files = sorted(files, key=lambda file: by_hash(file.name)) if self._cap else list(files)
         self._plain = all(file.is_text for file in (*files, *validation))
         self._limits: dict[SourceFile, int] = {}
-        self._held: set[int] = set()
+        self._held: dict[int, float] = {}
         if self._cap:
             self._limits = {self.files[end.file]: end.records for _, end in self.records()}
             self.files, self._cap = sorted(self._limits, key=lambda file: f"{file.name}#"), 0
@@ -82,7 +82,7 @@ class Plan:
     def _scan_text(self, progress: Progress) -> Iterator[tuple[str, str]]:
         names, sizes = [], []
         for record, end in self.records():
-            names.append(self.document_name(end))
+            names.append(f"{self.files[end.file].name}#{end.records - 1:06d}")
             sizes.append(len(record.value))
             progress("prepare.stage_scanning", end.done + self.reader.position, self.size)
             yield names[-1], record.value
@@ -99,11 +99,11 @@ class Plan:
             if file.format is Format.MEGATRON:
                 yield file.name, digest_file(file.path.with_suffix(".idx"))
 
-    def document_name(self, end: Position) -> str:
-        return f"{self.files[end.file].name}#{end.records - 1:06d}"
-
-    def holds_out(self, number: int) -> bool:
-        return number in self._held if self._plain else is_held_out(number, self._recipe.validation_share)
+    def holds_out(self, number: int) -> float:
+        """The part of this record that is held out."""
+        return (
+            self._held.get(number, 0) if self._plain else is_held_out(number, self._recipe.validation_share)
+        )
 
     def records(self, start: Position | None = None) -> Generator[tuple[Record, Position], None, None]:
         """Each record after `start`, with the position after it."""

@@ -57,9 +57,6 @@ class PublishedTokenizer(LibraryTokenizer):
         self.prefix: list[int] = probe.ids[: [*probe.special_tokens_mask, 0].index(0)]
         self.library.post_processor = None  # it would trim white space from the offsets
 
-    def file_content(self) -> str:
-        return self.files[TOKENIZER].decode()
-
 
 def load_published(options: Options) -> PublishedTokenizer:
     files = _files(options.tokenizer, options.eos_token)

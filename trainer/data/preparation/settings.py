@@ -13,13 +13,13 @@ from trainer.data.ingest.layouts import FIELD_ROLES
 class Recipe:
     """What decides about the content of a prepared directory.
 
-    `vocab_size` 0 keeps bytes; else a BPE of that size is trained. `validation_share` of the bytes, in whole
-    documents, is held out. `shard_tokens` is the most that one file holds. `cap_bytes` 0 takes everything.
+    `vocab_size` 0 keeps bytes; else a BPE of that size is trained. `validation_share` of the text or of the
+    records is held out. `shard_tokens` is the most that one file holds. `cap_bytes` 0 takes everything.
     `tokenizer` is the content of a tokenizer.json to use instead of training one.
     """
 
     vocab_size: int = 1024
-    validation_share: float = 0.05
+    validation_share: float = 0.0
     shard_tokens: int = 64 << 20
     cap_bytes: int = 0
     tokenizer: str = ""

@@ -4,10 +4,8 @@ from collections.abc import Sequence
 
 import xxhash
 
-from contract.messages import Message
-from trainer.data.ingest.errors import PrepareError
-
 _SCALE = 10**9
+_TOLERANCE = 0.25  # of the smaller split
 
 
 def by_hash(name: str) -> tuple[int, str]:
@@ -15,27 +13,19 @@ def by_hash(name: str) -> tuple[int, str]:
     return xxhash.xxh3_64_intdigest(name.encode(errors="surrogateescape")), name
 
 
-def require_enough(documents: int, share: float) -> None:
-    if not documents:
-        raise PrepareError(Message("prepare.nothing_to_train"))
-    if documents < 2 and share:
-        raise PrepareError(Message("prepare.too_few_documents"))
+def held_out_documents(names: Sequence[str], sizes: Sequence[int], share: float) -> dict[int, float]:
+    """Which part of which documents makes up `share` of the size. They are chosen by a hash of their names.
 
-
-def held_out_documents(names: Sequence[str], sizes: Sequence[int], share: float) -> set[int]:
-    """Indices of whole documents that make up `share` of the size, chosen by a hash of their names."""
-    require_enough(len(names), share)
+    The last one is cut if all of it would be too much.
+    """
     total = sum(sizes)
-    order = sorted(range(len(names)), key=lambda number: by_hash(names[number]))
-    for candidates in (order, sorted(order, key=sizes.__getitem__)):
-        held, size = set(), 0
-        for number in candidates[:-1]:
-            if size >= share * total:
-                break
-            held.add(number)
-            size += sizes[number]
-        if size <= (1 + share) / 2 * total:  # else one large document took most of the corpus
+    held, missing = {}, share * total
+    for number in sorted(range(len(names)), key=lambda number: by_hash(names[number])):
+        if missing <= 0:
             break
+        is_whole = sizes[number] - missing <= _TOLERANCE * min(share, 1 - share) * total
+        held[number] = 1.0 if is_whole else missing / sizes[number]
+        missing -= sizes[number]
     return held
 
 

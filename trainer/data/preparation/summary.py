@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 
 from contract.config.sections.data import SUPERVISED_BIT, TOKENIZER, holds_conversations
-from contract.errors import warning
 from contract.messages import Message, localize
 from trainer.data.ingest.errors import PrepareError
 from trainer.data.preparation.encoders import Note
@@ -31,7 +30,6 @@ class Outcome:
     index: dict[str, Any]
     files: int
     skipped: Mapping[str, str]
-    unused_fields: list[str]
     resumed_records: int = 0
 
 
@@ -50,7 +48,7 @@ def summarize(target: Path, outcome: Outcome) -> Summary:
             {"path": path, "reason": Message(str(code)), "reason_code": str(code), "reason_args": {}}
             for path, code in outcome.skipped.items()
         ],
-        "unused_fields": index.get("unused_fields", outcome.unused_fields),
+        "unused_fields": index.get("unused_fields", []),
         "resumed_records": outcome.resumed_records,
         "sample": _sample(target, index),
     }
@@ -139,8 +137,6 @@ def _counts(target: Path, index: dict[str, Any], summary: Summary) -> Iterator[s
     if summary["resumed_records"]:
         yield Message("prepare.resumed", records=summary["resumed_records"])
     yield from (describe_note(name, note) for name, note in index.get("notes", {}).items())
-    if held > train:
-        yield warning(Message("prepare.mostly_held_out"))
 
 
 def _file_lists(index: dict[str, Any], summary: Summary) -> Iterator[str]:

@@ -6,7 +6,6 @@ from pathlib import Path
 
 from contract import files
 from contract.config.sections.data import INDEX, TOKENIZER, data_problem
-from contract.messages import Message
 from trainer.data.ingest.errors import PrepareError
 from trainer.data.preparation.plan import Plan, Position, Progress
 from trainer.data.preparation.published import SETTINGS, PublishedTokenizer, load_published
@@ -17,22 +16,6 @@ _TRAINING_BYTES = 64 << 20  # BPE training holds every distinct word in memory
 _NON_ASCII_COST = 12
 
 
-def recipe_like(prepared: Path, recipe: Recipe) -> Recipe:
-    """The recipe with the tokenizer of a prepared directory, so that the two can be mixed.
-
-    Raises:
-        PrepareError: nothing is prepared there, or its tokenizer is a published one.
-    """
-    if problem := data_problem(prepared):
-        raise PrepareError(problem)
-    if (prepared / SETTINGS).is_file():
-        raise PrepareError(Message("prepare.published_tokenizer", path=prepared))
-    content = files.read_bytes(prepared / TOKENIZER)
-    if content is None:
-        return replace(recipe, vocab_size=0)
-    return replace(recipe, vocab_size=0, tokenizer=content.decode())
-
-
 def resolve_tokenizer(recipe: Recipe, options: Options) -> tuple[Recipe, PublishedTokenizer | None]:
     """The effective recipe, and the published tokenizer if the options name one."""
     if not options.tokenizer:
@@ -41,7 +24,11 @@ def resolve_tokenizer(recipe: Recipe, options: Options) -> tuple[Recipe, Publish
     folder = path.parent if path.name == TOKENIZER else path
     customized = options.chat_template or options.eos_token
     if (folder / INDEX).is_file() and not (folder / SETTINGS).is_file() and not customized:
-        return recipe_like(folder, recipe), None
+        if problem := data_problem(folder):
+            raise PrepareError(problem)
+        return replace(
+            recipe, vocab_size=0, tokenizer=(files.read_bytes(folder / TOKENIZER) or b"").decode()
+        ), None
     return replace(recipe, vocab_size=0, tokenizer=""), load_published(options)
 
 
@@ -71,10 +58,10 @@ def _training_sample(plan: Plan, progress: Progress) -> Iterator[str]:
         if isinstance(record.value, str) and record.value
     )
     for number, (text, end) in enumerate(texts):
-        if number % stride or plan.holds_out(number):
+        if number % stride or (held := plan.holds_out(number)) == 1:
             continue
         progress("prepare.stage_training", end.done + plan.reader.position, plan.size)
-        sample.append(text[: 1 << 20].encode(errors="replace"))
+        sample.append(text[int(held * len(text)) :][: 1 << 20].encode(errors="replace"))
         size += _cost(sample[-1])
         if size > _TRAINING_BYTES:
             sample, stride = sample[::2], stride * 2

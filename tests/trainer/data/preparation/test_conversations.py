@@ -247,8 +247,11 @@ def test_an_end_of_turn_token_other_than_eos_is_recorded(tmp_path):
 
 def test_gaps_of_a_template_are_reported(tmp_path):
     source = tool_template().replace(END, "{{ eos_token if m.content }}")
-    index = prepared(*arguments(tmp_path, [{"messages": tool_chat({}), "tools": [{"name": "f"}]}], source))
-    assert set(index["notes"]) == {"unclosed_turn", "tools_ignored"}
+    record = {"messages": tool_chat({}), "tools": [{"name": "f"}]}
+    assert ":1: the chat template drops the tool definitions" in refused(
+        *arguments(tmp_path, [record], source)
+    )
+    assert set(prepared(*arguments(tmp_path, [tool_chat({})], source))["notes"]) == {"unclosed_turn"}
 
 
 def test_summary(tmp_path):

@@ -8,7 +8,7 @@ import pytest
 from pyarrow import parquet
 from tokenizers import Tokenizer, models, pre_tokenizers
 
-from contract.config.conversations import conversation_problems
+from contract.config.conversations import split_problems
 from contract.config.sections.data import Data
 from tests.trainer.data.preparation.support import (
     chat,
@@ -92,7 +92,10 @@ def test_an_answer_labelled_as_bad_is_skipped_and_counted(tmp_path):
         ({"messages": chat("<image>", "a"), "images": ["a.png"]}, "images"),
         ({"messages": chat("q", "a"), "rejected_response": "b"}, "preference data"),
         ({"content": "q", "summary": "a"}, "--field prompt=content --field response=summary"),
-        ({"question": "q", "choices": ["x", "y"], "answer": 1}, "multiple-choice"),
+        ({"question": "q", "choices": ["x", "y"], "answer": 1}, "--field prompt=choices"),
+        (chat(None, "a"), "of the user is null"),
+        (chat("q", None, "q", "a"), "of the assistant is null"),
+        ({"prompt": "", "response": "a"}, "every conversation has an empty question"),
         ([*chat("q", "a", "q"), {"role": "assistant", "contents": "a"}], "needs role and content"),
         ([*chat("q"), {"role": "assistant", "content": "a", "weight": 0.5}], "weight is 0.5"),
     ],
@@ -236,7 +239,7 @@ def test_unknown_tokens_are_counted(tmp_path):
 
 def test_a_sequence_length_that_cuts_off_every_answer_is_refused(tmp_path):
     prepared(*arguments(tmp_path, [chat("a long question", "a"), chat("q", "a")], template()))
-    data, prompt = Data(path=str(tmp_path / "out")), len("U:q;A:")
-    assert conversation_problems(data, family="llama", sequence_length=prompt) == []
-    [problem] = conversation_problems(data, family="llama", sequence_length=prompt - 1)
+    data, prompt = Data(path=str(tmp_path / "out"), long_records="truncate"), len("U:q;A:")
+    assert split_problems(data, family="llama", sequence_length=prompt) == []
+    [problem] = split_problems(data, family="llama", sequence_length=prompt - 1)
     assert "cuts off every answer" in problem

@@ -159,9 +159,13 @@ def test_invalid_options(tmp_path, option):
     assert option[0] in refused(tmp_path / "out", write(tmp_path / "a.txt", "x"), *option)
 
 
-@pytest.mark.parametrize(("cap", "digest"), [(0, "422e3fb61bcecb97"), (250_000, "ff250abf5b49a09d")])
-def test_plain_text_gives_the_index_of_version_0_1_0(tmp_path, cap, digest):
+@pytest.mark.parametrize(("share", "digest"), [(0.3, "286a005865520a71"), (0.5, "50734f8215a1fdcf")])
+def test_whole_documents_of_plain_text_give_the_index_of_earlier_releases(tmp_path, share, digest):
     for number in range(6):
         write(tmp_path / f"in/{number}.txt", f"line {number} 行\r\n" * 3000 * number)
-    prepare([tmp_path / "in"], tmp_path / "out", Recipe(vocab_size=0, shard_tokens=100_000, cap_bytes=cap))
+    prepare(
+        [tmp_path / "in"],
+        tmp_path / "out",
+        Recipe(vocab_size=0, shard_tokens=100_000, validation_share=share),
+    )
     assert xxhash.xxh3_64_hexdigest((tmp_path / "out/index.json").read_bytes()) == digest
