@@ -39,6 +39,8 @@ def with_epochs(config: RunConfig, *, trained: RunConfig | None = None) -> tuple
         samples = (trained.run.epoch_samples if trained else 0) or sum(
             _samples(config, corpus.path) for corpus in config.data.sources
         )
+    except OverflowError as error:
+        return config, [located("data.path", error)]
     except (OSError, ValueError, KeyError, TypeError) as error:
         return config, [located("run.epochs", Message("config.epochs_size_unknown", why=plainly(error)))]
     if not samples:
@@ -75,6 +77,6 @@ def _samples(config: RunConfig, path: str) -> int:
         if holds_conversations(index):
             packing = packing_of(record_lengths(split, source.whole), config.data, length)
             if in_storage(path) and (problem := packing_problem("train", packing, config.data, length)):
-                raise ValueError(problem)  # local data has a check of its own
+                raise OverflowError(problem)  # local data has a check of its own
             return packing.sequences
     return max(0, sum(int(shard["tokens"]) for shard in split["shards"]) - 1) // length
