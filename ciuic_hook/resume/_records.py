@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from ciuic_hook._run_name import unique_name
 from ciuic_hook.resume._access import make_private
+from ciuic_hook.resume.ownership import owner_of
 
 PROTECTED, RECORDS, ENTRIES = "protected", "records", "entries"
 _KEPT = 3
@@ -34,7 +35,8 @@ def _stores_of(run_directory: str, folders: Iterable[str]) -> Iterable[str]:
 
 def _is_own(run_directory: str, store: str) -> bool:
     with contextlib.suppress(OSError):
-        return os.lstat(store).st_uid == os.getuid() or store == os.path.join(run_directory, PROTECTED)
+        owner = owner_of(store, follow_symlinks=False)
+        return owner == os.getuid() or store == os.path.join(run_directory, PROTECTED)
     return False
 
 

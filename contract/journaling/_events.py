@@ -52,6 +52,7 @@ class SupervisorStarted(Body):
     host: str
     pid: int
     version: str
+    variables: tuple[str, ...] = ()  # `key_env` of each receiver that it can send to
 
 
 @dataclass(frozen=True, kw_only=True)

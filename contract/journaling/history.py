@@ -194,6 +194,7 @@ class History:
     )  # receiver → its newest day, and when
     sent_at: tuple[tuple[str, float], ...] = ()  # receiver and time of the newest tries, for the rate budget
     delivered_at: tuple[tuple[str, float], ...] = ()  # the same for the tries that were accepted
+    alert_variables: Mapping[str, bool] = field(default_factory=dict)  # → whether this supervisor has it
     alerts_sent: int = 0
     alerts_failed: int = 0
     faults: tuple[ev.Recovered, ...] = ()

@@ -473,7 +473,13 @@ def _queue_answered(history: History, body: ev.QueueAnswered | ev.SupervisorStar
 
 def _supervisor_started(history: History, body: ev.SupervisorStarted, at: float) -> History:
     history = _on_attempt(history, history.at[0], lambda item: _with(item, suspension_watched=False))
-    return _queue_answered(history, body, at)
+    # Older releases have recorded only their deliveries, to `SERVICE:VARIABLE` or `SERVICE:VARIABLE#2`.
+    known = history.alert_variables or {
+        name.partition(":")[2].partition("#")[0]: True for name, _ in history.delivered_at
+    }
+    had = [name for name in known if known[name]] or known
+    variables = {name: name in body.variables for name in (*had, *body.variables)}
+    return _queue_answered(_with(history, alert_variables=variables), body, at)
 
 
 def _bounds_set(history: History, body: ev.BoundsSet, at: float) -> History:

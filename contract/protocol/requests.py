@@ -11,7 +11,10 @@ from contract import _nfs, files
 from contract.layout import RunDir
 
 VERSION = 1
-_EMPTY_CANCEL = "-cancel"
+_EMPTY: dict[str, dict[str, Any]] = {  # by the end of its name
+    "cancel": {"kind": "cancel"},
+    "sigterm": {"kind": "pause", "by": "ciuic", "args": {"sigterm": "unknown"}},
+}
 
 
 class RequestKind(StrEnum):
@@ -61,9 +64,9 @@ def write_request(run: RunDir, request: Request) -> None:
     files.create_json(run.requests / f"{request.id}.json", value)
 
 
-def write_empty_cancel(run: RunDir, request_id: str) -> None:
-    """A request that fits on a full disk: its name says everything."""
-    path = run.requests / f"{request_id}{_EMPTY_CANCEL}.json"
+def write_empty_request(run: RunDir, request_id: str) -> None:
+    """A request that fits on a full disk: the end of its id says everything."""
+    path = run.requests / f"{request_id}.json"
     try:
         path.touch()
     except OSError:  # no inode is left either
@@ -78,7 +81,7 @@ def read_requests(run: RunDir) -> list[Request]:
         try:
             value = files.read_json(path)
         except ValueError:
-            value = {"kind": RequestKind.CANCEL} if path.stem.endswith(_EMPTY_CANCEL) else {}
+            value = _EMPTY.get(path.stem.rpartition("-")[2], {})
         if value is None:
             continue
         kind = value.get("kind")

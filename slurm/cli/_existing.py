@@ -10,6 +10,7 @@ from typing import NoReturn
 
 import typer
 
+from ciuic_hook.resume.ownership import owner_of
 from contract import _nfs, files
 from contract._executors import executor_of
 from contract._run_id import has_id, has_own_supervisor, normalized, supervisor_root
@@ -49,7 +50,7 @@ def run_with_id(
         return None
     if not has_id(run):
         _refuse(Message("run_id.taken", path=run.path))
-    if (owner := run.path.stat().st_uid) != os.getuid():
+    if (owner := owner_of(run.path)) != os.getuid():
         _refuse(Message("daemon.other_owner", owner=owner, uid=os.getuid()))
     try:
         found = differences(run, given_id, config, store, node)
@@ -117,7 +118,7 @@ def _pause_if_abandoned(run: RunDir, history: History) -> bool:
         if (
             local
             and not attended
-            and run.path.stat().st_uid == os.getuid()
+            and owner_of(run.path) == os.getuid()
             and LocalQueue().look([job])[job.key].state.ended
         ):
             write_request(run, Request(id=new_id(time.time()), kind=RequestKind.PAUSE, by="ciuic"))

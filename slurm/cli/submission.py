@@ -14,6 +14,7 @@ from typing import Any
 
 import typer
 
+from ciuic_hook.resume.ownership import record_owner
 from contract import _nfs, files, spool
 from contract._executors import executor_of
 from contract._run_id import SIGTERM_MARKER, has_id, has_own_supervisor, normalized, supervisor_root
@@ -240,6 +241,7 @@ def _create_and_submit(
 
     def prepare(run: RunDir) -> None:
         store(run)
+        record_owner(run.path)
         if run_id:
             record_command(run, run_id, config, node)
         if run_id or (follow and wrappers() == []):

@@ -1,5 +1,6 @@
 """`--follow` and `ciuic wait`: keep one run supervised, show what happens to it, and exit as it ended."""
 
+import contextlib
 import math
 import os
 import signal
@@ -17,6 +18,7 @@ from contract._run_id import has_id, has_own_supervisor, supervisor_root
 from contract.config import RunConfig, read_resolved
 from contract.config._receivers import set_in
 from contract.errors import plainly, warning
+from contract.files import lock_is_held
 from contract.journaling import _events as ev
 from contract.journaling._checks import ResumeChecked
 from contract.journaling._events import Finding
@@ -32,7 +34,7 @@ from contract.states import ExitCode, RunState
 from slurm._machine import reap_orphans, sigterm_is_lost, wrappers
 from slurm.cli._follow import Followed, Interrupts
 from slurm.scheduler.timeouts import Patience
-from supervisor.adapters.adoption import run_arguments
+from supervisor.adapters.adoption import displacement, run_arguments
 from supervisor.adapters.leadership import current_holder
 from supervisor.adapters.readers.rundir import Observer
 from supervisor.cli._common import root_option
@@ -41,6 +43,7 @@ from supervisor.cli.delivery import Delivery
 from supervisor.cli.log_merge import _ProgramOutput
 from supervisor.cli.sparkline import read_trend
 from supervisor.cli.tables import problem_lines, progress_line
+from supervisor.core.alerting.variables import lost_alerts
 from supervisor.core.messages._checks import lasting, resume_lines
 from supervisor.core.messages.events import DESCRIPTIONS
 from supervisor.core.messages.truncate import duration, one_line
@@ -53,6 +56,7 @@ from supervisor.service._continuation import Continuation
 from supervisor.service._deleted import still_running
 from supervisor.service._foreground import ForegroundSupervisor
 from supervisor.service._node.continuation import NodeContinuation
+from supervisor.service._takeover import ran_here
 from supervisor.service.cancel import cancel
 from supervisor.service.client import send
 from supervisor.view.labels import command_name
@@ -85,6 +89,7 @@ _READS_PER_S = 200  # of the nodes' logs
 _NODE_POLL_S = 0.3
 _CANCEL_S, _ALERTS_S = 600.0, 20.0
 _NOTICEABLE_S = 1.5
+_UNSUPERVISED_S = 20.0  # longer than a supervisor's start or an election
 _SIGNAL = 128
 _TRACEBACK = ("Traceback (most recent call last):", '  File "')  # the lines of several ranks may be mixed
 
@@ -95,7 +100,8 @@ def from_now(run: RunDir, interrupts: Interrupts | None) -> Followed:
     seq, attempt = events[-1].seq if events else 0, history.at[0]
     if history.state.final:
         if interrupts:
-            spool.request(run)
+            with contextlib.suppress(OSError):  # no job starts on a full disk
+                spool.request(run)
         return Followed(run=run, interrupts=interrupts, seq=seq, attempt=attempt + 1)
     return Followed(run=run, interrupts=interrupts, seq=seq, attempt=attempt, tail=_TAIL)
 
@@ -200,12 +206,13 @@ class _Follower:
         self._said: set[str] = set()
         self._resumes: dict[tuple[int, int], str] = {}
         self._queue_at = time.monotonic() + _QUEUE_S[0]
+        self._supervised_at = time.monotonic()
         self._by_id = followed.continues and has_id(run)
         self._ends_container = wrappers() is not None
         rank = followed.node_rank
         self.node = None if rank is None else NodeContinuation(followed, rank, supervisor, self._say_once)
         self._continuation = self.node or Continuation(followed, self._say_once)
-        self._supervises = self._continuation.has_supervisor and run.path.stat().st_uid == os.getuid()
+        self._supervises = self._continuation.has_supervisor and self._continuation.ours
         if followed.repeated:
             terminal.say(Message("run_id.exists", path=run.path))
             if (
@@ -272,7 +279,8 @@ class _Follower:
             return ExitCode.FAILED if failed else _SIGNAL + signal.SIGTERM
         if not self._by_id:
             return code
-        self._terminal.say(Message("run_id.stays_stopped"))
+        if not lost_alerts(view.history, self._config):
+            self._terminal.say(Message("run_id.stays_stopped"))
         return ExitCode.REFUSED
 
     def _until_ended(self) -> None:
@@ -370,6 +378,7 @@ class _Follower:
         now, config, slurm = time.time(), self._config, None
         if self.supervises:
             self._say_once(self._supervisor.ensure() or self._supervised_elsewhere())
+        self._say_once(self._unsupervised())
         if os.getpid() == 1:
             reap_orphans(but=(self._supervisor.pid, self.node.member.pid if self.node else 0))
         if self._followed.node_rank and self._supervises:  # only node 0 reads all heartbeats
@@ -396,6 +405,24 @@ class _Follower:
             view.state.final or view.verdict.failed
         )
 
+    def _unsupervised(self) -> str:
+        """A supervisor holds the lock of each run that it manages. That of another node may not reach this one."""
+        run, continuation = self._run, self._continuation
+        holder = current_holder(supervisor_root(run)) if has_own_supervisor(run) else None
+        if lock_is_held(run.lock) or (holder and not ran_here(holder)):
+            self._supervised_at = time.monotonic()
+        elif not self._supervises or time.monotonic() - self._supervised_at > _UNSUPERVISED_S:
+            why = displacement(run) if continuation.has_supervisor else Message("follow.watchdog_off")
+            return warning(
+                join(
+                    [
+                        Message("follow.unsupervised"),
+                        why if continuation.ours else Message("follow.not_yours"),
+                    ]
+                )
+            )
+        return ""
+
     def _supervised_elsewhere(self) -> str:
         holder = None if has_own_supervisor(self._run) else current_holder(supervisor_root(self._run))
         foreign = holder and holder.host != socket.gethostname() and executor_of(self._config.job).one_machine
@@ -418,6 +445,7 @@ class _Follower:
     def _answer_signals(self) -> None:
         interrupts, continuation = self._followed.interrupts, self._continuation
         if continuation.stopped and not continuation.history.state.final:
+            self.code = _SIGNAL + signal.SIGTERM if continuation.signalled else None
             raise typer.Exit(_SIGNAL + signal.SIGTERM)
         if self.node and self.node.exit_code is not None:
             raise typer.Exit(self.node.exit_code)
@@ -435,7 +463,7 @@ class _Follower:
         if interrupts is None or interrupts.count == self._answered:
             return
         self._answered = interrupts.count
-        if self._run.path.stat().st_uid != os.getuid():
+        if not self._continuation.ours:
             raise KeyboardInterrupt
         if self._answered > 1:
             self._terminal.say(Message("follow.cancelling"))

@@ -1,12 +1,15 @@
 """Carries a run from one start of its command to the next: a save on SIGTERM, and the resume when it is repeated."""
 
 import contextlib
+import math
 import os
+import signal
 import socket
 import time
 from collections.abc import Callable, Mapping
 
-from contract import _nfs
+from ciuic_hook.resume.ownership import owner_of
+from contract import _nfs, spool
 from contract._executors import executor_of
 from contract._run_id import SIGTERM_MARKER, has_id, has_own_supervisor, supervisor_root
 from contract.config import read_resolved
@@ -18,15 +21,24 @@ from contract.journaling.history import History
 from contract.journaling.journal import JournalReader
 from contract.journaling.replay import apply
 from contract.messages import Message, join
-from contract.protocol.requests import Request, RequestKind, new_id, read_requests, write_request
+from contract.protocol.requests import (
+    Request,
+    RequestKind,
+    new_id,
+    read_requests,
+    write_empty_request,
+    write_request,
+)
 from contract.states import RunState
+from slurm import processes
 from slurm._machine import pid_namespace
 from slurm.cli._allocation import for_resume
 from slurm.cli._follow import Followed
-from slurm.processes import boot_id
+from slurm.process_tree import catches
 from slurm.scheduler.queue import Job, LocalQueue
 from slurm.submission import withheld
 from slurm.submission._identity import renew_environment
+from supervisor.adapters.disk import disk_problem
 from supervisor.core.policy.commands._sigterm import (
     AUTOMATIC,
     SIGTERM,
@@ -42,25 +54,29 @@ from supervisor.service.waiting_attempt import submit_after_resume, submit_waiti
 from supervisor.view.effective_state import kept_true
 
 _ANSWER_S, _SUBMIT_S = 600.0, 6.0
+_ORDER_S, _LEAVE_S = 5.0, 25.0  # after SIGTERM, for a supervisor to take the request
 _COPY_TRIES, _COPIER_START_S = 3, 15.0
 
 
 class Continuation:
-    """`pending`: the command has yet to get the run going. `stopped`: its SIGTERM has been dealt with."""
+    """`pending`: the command has yet to get the run going. `stopped`: its SIGTERM has been dealt with.
+
+    `signalled`: it has had to tell the agents itself.
+    """
 
     def __init__(self, followed: Followed, say: Callable[[str], None]) -> None:
-        self.history, self.pending, self.stopped = History(), False, False
+        self.history, self.pending, self.stopped, self.signalled = History(), False, False, False
         self._followed, self._run, self._say = followed, followed.run, say
         self._config = read_resolved(self._run.config)
         self._local, self._own = executor_of(self._config.job).one_machine, has_own_supervisor(self._run)
         self.has_supervisor = self._own or kept_true(self._config)
-        self._ours = self._run.path.stat().st_uid == os.getuid()
+        self.ours = owner_of(self._run.path) == os.getuid()
         self._journal, self._takeover = JournalReader(self._run.journal), Takeover(self._run)
-        self._machine = f"{socket.gethostname()} {boot_id()} {pid_namespace()}"
+        self._machine = f"{socket.gethostname()} {processes.boot_id()} {pid_namespace()}"
         self._pauses: Pauses = {}
         self._pause = self._resume = ""  # our requests, until they are answered
         self._refused, self._renews = False, followed.repeated
-        self._submit_at = 0.0
+        self._submit_at, self._asked_at = 0.0, math.inf
         waiting = [request.id for request in read_requests(self._run)]
         self._read()
         self._earlier = {*waiting, *self._pauses}
@@ -82,14 +98,18 @@ class Continuation:
         return not self._refused and (lifted or lost_allocation(self.history, self._pauses))
 
     def poll(self) -> None:
-        waiting = bool(_nfs.names(self._run.requests))  # first: a request is removed after its answer
+        requests = read_requests(self._run)  # first: a request is removed after its answer
         self._read()
+        if self._pause or (self.ours and any(SIGTERM in item.args for item in requests)):
+            self._save_without_supervisor()
+        else:
+            self._asked_at = math.inf
         if self._followed.interrupts and self._followed.interrupts.terminated:
             self._save()
-        elif self._ours:
+        elif self.ours:
             try:
                 if self._followed.continues:
-                    self._continue(waiting=waiting)
+                    self._continue(waiting=bool(requests))
                 if waits_for_variables(self.history) and time.monotonic() >= self._submit_at:
                     self._say(submit_waiting(self._run, self.history))
                     self._submit_at = time.monotonic() + _SUBMIT_S
@@ -134,7 +154,7 @@ class Continuation:
                 and not (self._own and self._takeover.host)
             )
             owned = here if self._local else self._followed.continues and has_id(self._run)
-            self.stopped = not (self._ours and owned) or (ended(self.history) and not self._resume)
+            self.stopped = not (self.ours and owned) or (ended(self.history) and not self._resume)
             if not self.stopped:
                 self._ask_to_save()
         self.pending = not self.stopped
@@ -144,7 +164,30 @@ class Continuation:
         with contextlib.suppress(OSError):
             _nfs.touch(self._run.attempt(self.history.at[0]).submission / SIGTERM_MARKER)
         node = {} if self._followed.node_rank is None else {"node": self._followed.node_rank}
-        self._pause = self._send(RequestKind.PAUSE, {SIGTERM: self._machine, **node})
+        try:
+            self._pause = self._send(RequestKind.PAUSE, {SIGTERM: self._machine, **node})
+        except OSError as error:
+            self._say(plainly(error))
+            self._pause = f"{new_id(time.time())}-{SIGTERM}"
+            with contextlib.suppress(OSError):  # for the other nodes, and for the next start
+                write_empty_request(self._run, self._pause)
+
+    def _save_without_supervisor(self) -> None:
+        """Signal the agents here as the time limit does, if no supervisor can record the pause or none has taken it."""
+        self._asked_at = min(self._asked_at, time.monotonic())
+        waited_s, full = time.monotonic() - self._asked_at, disk_problem(self._run.path)
+        if not full and (self._pauses or waited_s < _ORDER_S):
+            return
+        attempt = self.history.at[0]
+        agents = [item for item in processes.find(self._run, attempt) if item.role is processes.Role.AGENT]
+        for agent in agents:
+            if catches(agent.pid, signal.SIGUSR1):
+                processes.end(self._run, attempt, agent, signal.SIGUSR1)
+                self.signalled = True
+        if self._pause and not agents:
+            self.stopped |= bool(full) or (
+                waited_s > _LEAVE_S and not executor_of(self._config.job).scheduler
+            )
 
     def _continue(self, *, waiting: bool) -> None:
         history, takeover = self.history, self._takeover
@@ -179,6 +222,8 @@ class Continuation:
                 renew_environment(self._run)
 
     def _send(self, kind: RequestKind, args: Mapping[str, object]) -> str:
+        if kind is RequestKind.RESUME and self._followed.interrupts:
+            spool.request(self._run)  # the disk may have been full when this command began
         request = Request(id=new_id(time.time()), kind=kind, by="ciuic", args=args)
         write_request(self._run, request)
         if not self.has_supervisor or (self._followed.detached and not self._own):  # we start no supervisor

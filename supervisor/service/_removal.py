@@ -12,6 +12,7 @@ from pathlib import Path
 from ciuic_hook.resume._entries import EntryReader
 from ciuic_hook.resume._protection import damaged
 from ciuic_hook.resume.moved import Moved
+from ciuic_hook.resume.ownership import owner_of
 from contract.files import FileLock
 from contract.layout import Root, RunDir
 from contract.messages import Message
@@ -36,7 +37,9 @@ def ended_runs(root: Root) -> list[RunDir]:
     """This user's runs that are completed, failed or cancelled."""
     wanted = {RunState.COMPLETED, RunState.FAILED, RunState.CANCELLED}
     return [
-        run for run in runs_under(root) if run.path.lstat().st_uid == os.getuid() and _state(run) in wanted
+        run
+        for run in runs_under(root)
+        if owner_of(run.path, follow_symlinks=False) == os.getuid() and _state(run) in wanted
     ]
 
 
@@ -59,7 +62,7 @@ def remove(run: RunDir, *, dry_run: bool) -> int:
         ValueError: the run is in use, or holds files of its program.
         OSError: it cannot be removed.
     """
-    if (owner := run.path.stat().st_uid) != os.getuid():
+    if (owner := owner_of(run.path)) != os.getuid():
         raise PermissionError(Message("request.not_owner", run=run.run_id, uid=owner, request="rm"))
     if run.path.is_symlink():
         raise ValueError(Message("removal.link", run=run.run_id, target=run.path.resolve()))

@@ -11,7 +11,7 @@ from contract.errors import plainly
 from contract.journaling.history import History
 from contract.layout import Root, RunDir
 from contract.messages import Message, join
-from contract.protocol.requests import RequestKind, new_id, write_empty_cancel
+from contract.protocol.requests import RequestKind, new_id, write_empty_request
 from contract.states import RunState
 from slurm.job import declare_ended
 from slurm.location import Kind, Location, attempt_numbers, locate
@@ -93,7 +93,7 @@ def _cancel_moved(run: RunDir, location: Location, jobs: "_Jobs") -> Outcome:
 def _cancel_without_request(run: RunDir, jobs: "_Jobs", error: OSError) -> Outcome:
     """The request comes first if there is any way: a supervisor would restart a local job that just ends."""
     try:
-        write_empty_cancel(run, new_id(time.time()))
+        write_empty_request(run, f"{new_id(time.time())}-cancel")
     except OSError:
         lost = Message("cancel.request_unwritten", error=plainly(error))
         return (

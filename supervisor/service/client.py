@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from ciuic_hook.resume.ownership import owner_of
 from contract._executors import executor_of
 from contract._run_id import has_own_supervisor, supervisor_root
 from contract.config import ConfigError, read_resolved
@@ -73,8 +74,7 @@ def ask(
 
 def check_owner(run: RunDir, kind: RequestKind) -> None:
     """Raises PermissionError for another user's run."""
-    owner = run.path.stat().st_uid
-    if owner != os.getuid():
+    if (owner := owner_of(run.path)) != os.getuid():
         raise PermissionError(
             Message("request.not_owner", run=run.run_id, uid=owner, request=label("request", kind))
         )
@@ -127,13 +127,12 @@ def _outcome(
     root: Root, run: RunDir, kind: RequestKind, watch: "_Watch", deadline: float, say: Callable[[str], None]
 ) -> Outcome | None:
     """The answer to the request, whoever gives it; None when the time is up."""
-    owner = run.path.stat().st_uid
     while time.monotonic() < deadline:
         if (done := watch.look()) is not None:
             return watch.outcome(done)
         if outcome := watch.meanwhile():
             return outcome
-        if not (lock_is_held(root.supervisor(owner).lock) or current_holder(root)):
+        if not (lock_is_held(root.supervisor(os.getuid()).lock) or current_holder(root)):
             leadership = _lead(root, kind, say)
             if leadership is not None and kind.only_told:
                 _hear_ourselves(run, leadership, say)

@@ -10,10 +10,14 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
+from ciuic_hook.resume.ownership import owner_of
 from contract._run_id import has_own_supervisor
 from contract.config import RunConfig, read_resolved
+from contract.config._receivers import in_effect
+from contract.errors import warning
 from contract.files import FileLock
 from contract.journaling import _events as ev
+from contract.journaling._warnings import Warned
 from contract.journaling.history import History
 from contract.journaling.journal import JournalReader
 from contract.journaling.replay import fold
@@ -39,6 +43,7 @@ from supervisor.adapters.watcher import Watcher
 from supervisor.core.alerting import warnings
 from supervisor.core.alerting.code import code_alert
 from supervisor.core.alerting.digest import digests
+from supervisor.core.alerting.variables import lost_alerts
 from supervisor.core.detect.judge import judge
 from supervisor.core.messages._labels import verdict_label
 from supervisor.core.model import actions as do
@@ -65,6 +70,7 @@ from supervisor.core.policy.guards import allowed, complete, ended, judged, over
 from supervisor.core.policy.slurm_polling import waits_for_queue
 from supervisor.core.policy.tick_interval import SHORTEST_S, tick_interval, training_at
 from supervisor.notify._dispatcher import AlertDispatcher
+from supervisor.notify.webhooks import robot_for
 from supervisor.service.full_disk import DiskWatch
 from supervisor.view.effective_state import kept_true, state_seen
 from supervisor.view.snapshot import Shown
@@ -320,9 +326,7 @@ class Supervision:
             world.regain()
             self._disk.resume(journal)
             world.alerts.join(journal, config.alerts.receivers)
-            journal.append(
-                ev.SupervisorStarted(host=os.uname().nodename, pid=os.getpid(), version=world.version)
-            )
+            self._announce(journal, config)
             self._lost_job.adopt(journal, self._log)
         except BaseException:
             world.alerts.leave(self.run.run_id)
@@ -338,10 +342,19 @@ class Supervision:
             copiers=copiers,
         )
 
+    def _announce(self, journal: JournalWriter, config: RunConfig) -> None:
+        receivers, host = in_effect(config.alerts.receivers), os.uname().nodename
+        names = tuple(item.key_env for item in receivers if not robot_for(item, os.environ).problem)
+        journal.append(
+            ev.SupervisorStarted(host=host, pid=os.getpid(), version=self._world.version, variables=names)
+        )
+        if (lost := lost_alerts(journal.history, config)) or "alerts" in journal.history.warnings:
+            journal.append(Warned(topic="alerts", reason=lost))
+            self._log_once(lost and warning(lost))
+
     def _why_unmanaged(self) -> str:
         """Why this supervisor must not manage the run, or ""."""
-        owner = self.run.path.stat().st_uid
-        if owner != os.getuid():
+        if (owner := owner_of(self.run.path)) != os.getuid():
             return Message("daemon.other_owner", owner=owner, uid=os.getuid())
         self._history = fold(self._reader.new(), self._history)
         if not self._world.dedicated and has_own_supervisor(self.run):

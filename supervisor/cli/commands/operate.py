@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from ciuic_hook.resume.ownership import owner_of
 from contract._executors import executor_of
 from contract._run_id import has_id, has_own_supervisor
 from contract.errors import plainly
@@ -53,10 +54,14 @@ def resume(
     ] = False,
 ) -> None:
     """Resume a paused, failed or cancelled run."""
+    from supervisor.service._foreground import ForegroundSupervisor
+
     if not follow:
         found = _ask(run, "resume", root, wait, language(lang), overrides or (), skip_batch=skip_batch)
-        if has_own_supervisor(found):
-            _start_if_here(found)
+        if _starts_elsewhere(found):
+            typer.echo(text("view.next", text=Message("run_id.repeat")), err=True)
+        elif has_own_supervisor(found):
+            ForegroundSupervisor(found).detach()
         return
     from contract.config import read_resolved
     from supervisor.adapters._runs import NoSuchRunError, root_of
@@ -229,6 +234,7 @@ def _ask(  # noqa: PLR0913 - the options of seven commands
             **({} if until is None else {"until": until}),
             **({"set": list(settings)} if settings else {}),
             **({"skip_batch": True} if skip_batch else {}),
+            **({"elsewhere": True} if kind == "resume" and not follow and _starts_elsewhere(found) else {}),
         }
         senders: dict[str, Callable[..., Outcome]] = {
             "cancel": partial(cancel_run, job_ended=job_ended),
@@ -256,21 +262,18 @@ def _release_lost_machine(run: "RunDir") -> None:
     from supervisor.view.load import read_journal
 
     with suppress(OSError, ValueError):  # the request reports what is wrong with the directory
-        if has_own_supervisor(run) and run.path.stat().st_uid == os.getuid():
+        if has_own_supervisor(run) and owner_of(run.path) == os.getuid():
             Takeover(run).settle(read_journal(run)[1])
 
 
-def _start_if_here(run: "RunDir") -> None:
+def _starts_elsewhere(run: "RunDir") -> bool:
     """A resume from a login node or a short-lived container must not train there."""
-    from supervisor.service._foreground import ForegroundSupervisor
     from supervisor.service._takeover import last_job, ran_here
     from supervisor.view.load import read_journal
 
     job = last_job(run, read_journal(run)[1])
-    if not has_id(run) or (os.getpid() != 1 and job and executor_of(job).one_machine and ran_here(job)):
-        ForegroundSupervisor(run).detach()
-    else:
-        typer.echo(text("view.next", text=Message("run_id.repeat")), err=True)
+    here = os.getpid() != 1 and job and executor_of(job).one_machine and ran_here(job)
+    return has_own_supervisor(run) and has_id(run) and not here
 
 
 def _target(root: "Root", name: str) -> tuple["Root", "RunDir"]:

@@ -97,7 +97,8 @@ class Look:
 
     @property
     def pausing(self) -> bool:
-        return saving(self.observation)
+        """A command that has got SIGTERM signals the agents itself while the pause cannot be ordered."""
+        return saving(self.observation) or any("sigterm" in item.args for item in self.observation.requests)
 
     @property
     def ending(self) -> bool:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from ciuic_hook.resume._entries import Entry, Kind, of_kind
 from ciuic_hook.resume._records import PROTECTED
+from ciuic_hook.resume.ownership import owner_of
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.masking import masker
@@ -163,13 +164,13 @@ def _listings(roots: list[tuple[Path, int]], seconds: float) -> Iterator[tuple[P
             ]
             yield folder, [item.name for item in items]
             below = (item for item in items if depth < _DEPTH and item.name[0] != "." and item.is_dir())
-            waiting += ((Path(item), depth + 1) for item in below if item.stat().st_uid == os.getuid())
+            waiting += ((Path(item), depth + 1) for item in below if owner_of(item) == os.getuid())
 
 
 def _is_kept(path: Path) -> bool:
     """A link to a log would have the new job overwrite it."""
     saved = path.is_dir() or (_SAVED_FILE.search(path.name) and not _LOG.search(path.name))
-    return bool(saved) and path.stat().st_uid == os.getuid()
+    return bool(saved) and owner_of(path) == os.getuid()
 
 
 def _stands_alone(path: Path, names: list[str], parts: tuple[str, str], since: float) -> bool:

@@ -2,13 +2,14 @@
 
 from collections.abc import Iterable
 
+from contract._executors import executor_of
 from contract.journaling._events import RequestTaken
 from contract.journaling.history import History
 from contract.messages import Message, join
 from contract.protocol.requests import Request, RequestKind
 from contract.snapshots._preservation import Ending
 from contract.states import ControlPhase, JobState, Phase, RunState, VerdictKind
-from supervisor.core.alerting import failures
+from supervisor.core.alerting import failures, variables
 from supervisor.core.detect.exits import DEAF
 from supervisor.core.messages._labels import label
 from supervisor.core.messages.events import user
@@ -130,19 +131,27 @@ def _resume(case: Case, request: Request) -> tuple[Action, ...]:
         )
         told = case.tell(refused_alert(case.history, refusal)) if AUTOMATIC in request.args else ()
         return (*told, Answer(request=request, outcome=refusal, ok=False))
-    if skipping := skip_as_asked(case, request):
-        return skipping
+    if instead := _choose_alerts(case, request) or skip_as_asked(case, request):
+        return instead
     automatic = AUTOMATIC in request.args
     reason = Message("run_id.continued") if automatic else Message("request.resumed_by", by=user(request.by))
     anew = case.history.resume_method in {"", "none"} and _lacks_method(
         case.observation, case.history, case.config
     )
     outcome = join([Message("request.resumed"), Message("resume.from_the_beginning") if anew else ""])
+    outcome = join([outcome, variables.lost_alerts(case.history, case.config)])
     return (
         SetState(state=RunState.PENDING, reason=reason),
         *(case.tell(continued_alert(case.history, anew=anew)) if automatic else ()),
         Answer(request=request, outcome=outcome, ok=True),
     )
+
+
+def _choose_alerts(case: Case, request: Request) -> tuple[Action, ...]:
+    """Not if the run's command will bring a supervisor of its own, on another machine."""
+    elsewhere = "elsewhere" in request.args or executor_of(case.config.job).nodes_join
+    refusal = "" if elsewhere else variables.refusal(case.history, case.config)
+    return (Answer(request=request, outcome=refusal, ok=False),) if refusal else ()
 
 
 def _stop(case: Case, state: RunState, reason: str, request: Request | None) -> tuple[Action, ...]:
@@ -152,8 +161,10 @@ def _stop(case: Case, state: RunState, reason: str, request: Request | None) -> 
         return _stopped(case, state, reason, request)
     if case.unborn:
         return _stop_unborn(case, state, reason, request)
-    if case.job_over:
-        return _stopped(case, state, reason, request, closing=close(case, reason))
+    if case.job_over:  # after SIGTERM its end was asked for, which control.json must show from now on
+        unordered = request and SIGTERM in request.args and case.seen and not (case.pausing or case.failure)
+        order = (SaveAndLeave(attempt=newest.number, reason=reason),) if unordered else ()
+        return (*order, *_stopped(case, state, reason, request, closing=close(case, reason)))
     # Agents that are told to save would write their snapshots in place of the dead workers.
     unsafe = case.failure is not None and bool(case.observation.snapshots) and bool(corruption(case.history))
     if state is RunState.CANCELLED or unsafe:

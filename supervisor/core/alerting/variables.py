@@ -1,0 +1,36 @@
+"""A supervisor that lacks the variables with which an earlier one could send the run's alerts."""
+
+import shlex
+from pathlib import Path
+
+from contract.config import RunConfig
+from contract.config._receivers import in_effect
+from contract.journaling.history import History
+from contract.messages import Message
+
+
+def _lacking(history: History, config: RunConfig) -> list[str]:
+    known = history.alert_variables
+    receivers = in_effect(config.alerts.receivers, dict.fromkeys(known, "set"), "en")
+    return [name for item in receivers if known.get(item.key_env) is False for name in item.secrets]
+
+
+def lost_alerts(history: History, config: RunConfig) -> str:
+    """Empty if no receiver is lost."""
+    names = _lacking(history, config)
+    return Message("notify.lost_receivers", names=", ".join(names)) if names else ""
+
+
+def refusal(history: History, config: RunConfig) -> str:
+    """Why the run is not resumed, and both ways to go on. Empty if it had no receiver, or still has one."""
+    if any(history.alert_variables.values()) or not (names := _lacking(history, config)):
+        return ""
+    root = Path(history.moved_to).parent if history.moved_to else config.run.root
+    off = sorted({f"--set=alerts.{item.service}=[]" for item in config.alerts.receivers})
+    without = shlex.join(["ciuic", "resume", history.run, "--root", str(root), *off])
+    return Message(
+        "notify.choose",
+        names=", ".join(names),
+        values=" ".join(f"{name}=…" for name in names),
+        without=without,
+    )
