@@ -61,7 +61,7 @@ def follower_lock(run: RunDir, node_rank: int | None) -> Path:
 
 def used_marker(run: RunDir) -> Path:
     """It exists once a follower's output has held bytes of the program."""
-    return run.path / f"{_MARKER}.used"
+    return run.path / f"{_MARKER}-used"
 
 
 def stream_of(log: Path) -> Path:

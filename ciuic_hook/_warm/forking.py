@@ -160,6 +160,10 @@ def _obstacles(known: Collection[str]) -> Iterator[tuple[dict[str, object], Iter
             yield coded_reason("warm.shared", what=target), [target]
         if target not in known and _is_locked(descriptor):  # a copy would hold the lock for good
             yield coded_reason("warm.locked", path=target), [target]
+    if any(
+        signal.getitimer(kind)[0] for kind in (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
+    ):
+        yield coded_reason("warm.timer"), []
     if has_child():
         yield coded_reason("warm.children"), [CHILD]
     # Some calls start no driver, and still make torch refuse CUDA in every fork.

@@ -26,11 +26,12 @@ def load_recipe(
         ConfigError: with every problem found.
     """
     config = load(path, overrides, warn=warn)
-    if not executor_of(config.job).scheduler:
-        return config
     table = config.job.model_dump(exclude_unset=True)
-    for problem in apply_variables(table, os.environ):
-        warn(problem)
+    if executor_of(config.job).scheduler:
+        for problem in apply_variables(table, os.environ):
+            warn(problem)
+    else:
+        table.setdefault("time_limit_min", "unlimited")
     if "time_limit_min" not in config.job.model_fields_set:
         table = with_time_limit(coerce({"job": table}, RunConfig)["job"], Patience(SLURM_S))
     try:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
+from itertools import filterfalse
 from pathlib import Path
 
 from contract import _nfs, files, privacy
@@ -26,6 +27,7 @@ from contract.messages import Message
 from contract.protocol._non_finite import first_nan_after
 from contract.protocol.control import Control, write_control
 from contract.states import ControlPhase, RunState
+from contract.variables import node_specific
 from slurm import search_paths, standard_input
 from slurm.scheduler.find import Finding, find_attempt
 from slurm.scheduler.timeouts import Patience
@@ -115,6 +117,8 @@ def new_run_id(name: str, now: datetime, token: str) -> str:
 def submission_problems(config: RunConfig, root: Path) -> list[Problem]:
     """What is wrong with a configuration only because it is to be submitted, here."""
     found = [*gpu_problems(config.job, os.environ), *cluster_problems(config.job)]
+    for name in filterfalse(node_specific, config.job.undefined_on(os.environ)):
+        found.append(Problem(where="job.environment", what=Message("check.variable_unset", name=name)))
     odd = [path for path in inside(config, root) if any(sign in path for sign in ",: \t")]
     if config.job.image and odd:
         what = Message("config.mount_path", path=repr(odd[0]))
@@ -175,7 +179,10 @@ def _fill(place: RunDir, run_id: str, config: RunConfig) -> None:
 def _submit_first(run: RunDir, config: RunConfig, journal: Journal) -> Outcome:
     reason = Message("policy.first_attempt")
     journal.append(AttemptIntended(attempt=1, tag=attempt_tag(run.run_id, 1), reason=reason))
-    with standard_input.for_agent(config.job, first=True) as stdin:
+    with (
+        standard_input.for_agent(config.job, first=True) as own,
+        standard_input.with_own_file(run, config.job, own) as stdin,
+    ):
         answer = submit.submit_attempt(run, config, 1, stdin=stdin)
     # Only here: for a later attempt, the same error means that the supervisor's environment lacks SLURM_CONF.
     if isinstance(answer, submit.SubmitFailed) and (why := submit._unconfigured(answer.reason)):  # noqa: SLF001

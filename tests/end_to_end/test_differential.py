@@ -57,6 +57,9 @@ OTHERS = {
     "own-file-late": "mkfifo go done; run sh -c '{ cat go; echo > done; } &' > out; echo late > go; cat done",
     "one-file-for-two": "{ run seq 30000 & run seq 30000; wait; } > out; wc -c out; rm out",
     "seekable": "run python ordinary.py archive > out.zip",
+    "quoted-nan": r"run printf 'batch 1 loss: 2.0\nbatch 2 loss: nan\nbatch 3 loss: nan\n'",
+    "cancelled-alarm": "run python ordinary.py cancelled_alarm",
+    "suspended-child": "run python ordinary.py suspended_child",
     "pool": "run python ordinary.py pool",
     "daemon": "mkfifo ask answer; run python ordinary.py daemon; echo hello > ask; cat answer",
     "background": "mkfifo go; { run sh -c '{ cat go; seq 100000; } & echo first'; echo later > go; } | cksum",
@@ -125,6 +128,7 @@ def outcome(harness, name, line, program, wrapper=()):
 
 def assert_equal(harness, *case):
     options = [f"--set={item}" for item in (*SETTINGS, f"alerts.wecom.base_url={harness.bot.url}")]
+    options += ["--set=monitor.hang_floor_s=1"] * ("suspended_child" in case[1])
     alone, _ = outcome(harness, *case)
     ours, errors = outcome(harness, *case, (str(CIUIC), "run", "--follow", *options, "--"))
     assert alone["code"] in {0, 127}  # the case has worked as written

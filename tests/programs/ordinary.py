@@ -3,8 +3,10 @@
 import json
 import multiprocessing
 import os
+import signal
 import subprocess
 import sys
+import time
 import traceback
 import zipfile
 from pathlib import Path
@@ -76,6 +78,21 @@ def with_torch():
 
     print(torch.nn.Linear(2, 2)(torch.ones(2)).shape)
     with_child()
+
+
+def cancelled_alarm():
+    signal.alarm(500)
+    import torch
+
+    print(torch.ones(1), signal.alarm(0) > 0)
+
+
+def suspended_child():
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        child.send_signal(signal.SIGSTOP)
+        time.sleep(8)  # what the program does meanwhile: longer than the limit for a stopped process
+        child.send_signal(signal.SIGCONT)
+        child.communicate(b"continued\n")
 
 
 def archive():

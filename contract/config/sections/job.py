@@ -66,7 +66,7 @@ class Job(Section):
     """CPU cores requested per node; 0 uses the partition's default."""
     time_limit_min: Annotated[int, Field(ge=1)] = 7 * 24 * 60
     """Time limit of one job, in minutes or as for `sbatch --time` ("2-00:00:00"). Longer runs continue in a new job
-    automatically. The default is cut to the limit of the partition and the QOS."""
+    automatically. The default is cut to the limit of the partition and the QOS; without Slurm it is a year."""
     signal_before_limit_s: Annotated[int, Field(ge=10, le=65_000)] = 300
     """Seconds before the time limit at which workers are signalled to save. Slurm may signal up to 60 s early."""
     partition: Word = ""

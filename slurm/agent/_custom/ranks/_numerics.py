@@ -12,6 +12,7 @@ from contract.protocol._non_finite import AT_THE_END, LOSS, NORM, WEIGHTS, NonFi
 from slurm.agent._custom.checkpoints._trust import Finiteness
 
 _LASTING_STEPS = 100  # no series of masked batches or overflows is this long
+_AT_ONCE_S = 2.0
 
 
 def can_go_back(entries: list[Entry], config: RunConfig) -> bool:
@@ -45,6 +46,7 @@ class NumericsTracker:
         self._gap = 0  # the most steps for which one loss has been shown
         self._bad_from = 0
         self._abandoned_at: float | None = None
+        self._first_at, self._last_at = math.inf, 0.0  # of the reports
 
     def take_records(self, records: Sequence[RankRecord], *, ended: bool = False) -> None:
         """`ended`: the program has, whatever its records say."""
@@ -107,6 +109,7 @@ class NumericsTracker:
             loss = None
         self._guessed = self._guessed if loss is None else source == "guess"
         self._reports += 1
+        self._first_at, self._last_at = min(self._first_at, now), now
         place, seen = step or self._reports, self._seen
         finite = loss is not None and math.isfinite(loss)
         if finite and seen is not None and seen.doubtful and 0 < step < seen.step:  # the count starts over
@@ -153,11 +156,17 @@ class NumericsTracker:
         doubtful = any(item and item.doubtful for item in (self._hooked, self._seen, *peers))
         return replace(self._checks if self.watched else known, doubtful=doubtful)
 
-    def failure(self, *, finished: bool) -> str:
-        """Why the weights are taken for lost, or "". Where they cannot be checked, a single report never suffices."""
+    def failure(self, *, finished: bool, trains: bool = True) -> str:
+        """Why the weights are taken for lost, or "". Where they cannot be checked, a single report never suffices.
+
+        `trains`: more than its text shows that the program trains. Else losses that come all at once may be quoted.
+        """
         if finished:
             self.take_records(self._records, ended=True)
-        hooked, seen = self._hooked, self._seen
+        hooked, seen = (
+            self._hooked,
+            self._seen if trains or self._last_at - self._first_at > _AT_ONCE_S else None,
+        )
         waits = any(item.numerics.get("waits") and item.exit_code is None for item in self._records)
         limit = max(1, self._gap) if finished and not self._guessed else max(_LASTING_STEPS, 2 * self._gap)
         if hooked and hooked.doubtful and (finished or waits):

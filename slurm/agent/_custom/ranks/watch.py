@@ -436,7 +436,10 @@ class ScriptWatch:
         """While the program works, only for a restart or under `stop`. The supervisor ends the processes."""
         if alerts_only(self._config) or self.state.failed or (self._despite_nan and not finished):
             return False
-        if not (text := self.numerics.failure(finished=finished)):
+        saves = self._config.checkpoint
+        declared = self._config.monitor.log_pattern or saves.foreign_glob or saves.resume == "self"
+        trains = bool(declared or self.training.ranks or not self.launched)
+        if not (text := self.numerics.failure(finished=finished, trains=trains)):
             return False
         wanted = finished or self._config.numerics.on_nan == "stop" or self._restarts_after_nan()
         if not (wanted and self.state.judges_numerics):
