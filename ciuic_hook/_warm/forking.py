@@ -140,6 +140,9 @@ def ask_child(query: Callable[[], Any]) -> tuple[Any, ...]:
 
 def obstacle(known: Collection[str], origins: Origins) -> dict[str, object]:
     """Why a copy of this process would not work; empty if it would. `known`: open files that are no obstacle."""
+    timers = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
+    if any(signal.getitimer(timer)[0] for timer in timers):  # a fork could not cancel it
+        return coded_reason("warm.timer")
     for reason, items in _obstacles(known):
         return {**reason, "where": where} if (where := origins.of(items)) else reason
     return {}
@@ -160,10 +163,6 @@ def _obstacles(known: Collection[str]) -> Iterator[tuple[dict[str, object], Iter
             yield coded_reason("warm.shared", what=target), [target]
         if target not in known and _is_locked(descriptor):  # a copy would hold the lock for good
             yield coded_reason("warm.locked", path=target), [target]
-    if any(
-        signal.getitimer(kind)[0] for kind in (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
-    ):
-        yield coded_reason("warm.timer"), []
     if has_child():
         yield coded_reason("warm.children"), [CHILD]
     # Some calls start no driver, and still make torch refuse CUDA in every fork.

@@ -117,8 +117,8 @@ def new_run_id(name: str, now: datetime, token: str) -> str:
 def submission_problems(config: RunConfig, root: Path) -> list[Problem]:
     """What is wrong with a configuration only because it is to be submitted, here."""
     found = [*gpu_problems(config.job, os.environ), *cluster_problems(config.job)]
-    for name in filterfalse(node_specific, config.job.undefined_on(os.environ)):
-        found.append(Problem(where="job.environment", what=Message("check.variable_unset", name=name)))
+    unset = filterfalse(node_specific, config.job.undefined_on(os.environ))
+    found += [Problem(where="job.environment", what=Message("check.variable_unset", name=it)) for it in unset]
     odd = [path for path in inside(config, root) if any(sign in path for sign in ",: \t")]
     if config.job.image and odd:
         what = Message("config.mount_path", path=repr(odd[0]))
