@@ -7,6 +7,7 @@ from typing import Any
 
 from ciuic_hook._runtime.verification.result import Check
 from contract import files
+from contract.decoding import from_json
 from contract.layout import RunDir
 from contract.messages import with_codes
 
@@ -31,10 +32,7 @@ def record_check(run: RunDir, attempt: int, generation: int, check: Check) -> No
 
 def check_from(record: dict[str, Any]) -> Check | None:
     """None if it is malformed. Keys of a later version are ignored."""
-    known: dict[str, Any] = {}
-    for name, default in asdict(Check(step=0)).items():
-        value = record.get(name, default)
-        known[name] = tuple(map(str, value)) if isinstance(value, list) else value
-        if type(known[name]) is not type(default):
-            return None
-    return Check(**known)
+    try:
+        return from_json(Check, {"step": 0, **record})
+    except ValueError:
+        return None

@@ -1,7 +1,7 @@
 """Verifies replicas and restores them into the run directory."""
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -32,7 +32,7 @@ class Fetched:
     kept: int
 
 
-def examine(store: Store, name: str, *, deep: bool, moved: Moved = lambda _: None) -> Checkpoint:
+def examine(store: Store, name: str, *, deep: bool) -> Checkpoint:
     """Look at one copy as `manifest.examine` looks at a checkpoint; `path` is for people only.
 
     Raises:
@@ -44,7 +44,7 @@ def examine(store: Store, name: str, *, deep: bool, moved: Moved = lambda _: Non
         found = _manifest(store, name)[0]
         reason = store.held(name).flaws(found.shards)
         if deep and not reason:
-            reason = _wrong(store, name, found.shards, moved)
+            reason = _wrong(store, name, found.shards)
     except ManifestError as error:
         reason = str(error)
     return Checkpoint(
@@ -123,22 +123,26 @@ def _aside(directory: Path, shard: Shard) -> Path:
     return path.with_name(f".{path.name}.{shard.xxh3}")
 
 
-def _right(path: Path, shard: Shard, moved: Moved = lambda _: None) -> bool:
+def _digest(chunks: Iterable[bytes], moved: Moved = lambda _: None) -> str:
+    state = xxhash.xxh3_64()
+    for data in chunks:
+        state.update(data)
+        moved(len(data))
+    return state.hexdigest()
+
+
+def _right(path: Path, shard: Shard, moved: Moved) -> bool:
     try:
         if path.stat().st_size != shard.size:
             return False
-        state = xxhash.xxh3_64()
         with path.open("rb") as file:
-            while data := file.read(PIECE):
-                state.update(data)
-                moved(len(data))
+            return _digest(iter(lambda: file.read(PIECE), b""), moved) == shard.xxh3
     except OSError:  # not there, or the disk cannot read it any more: it is replaced
         return False
-    return state.hexdigest() == shard.xxh3
 
 
 def _download(store: Store, name: str, shard: Shard, path: Path, *, moved: Moved, pace: Pace) -> None:
-    for last in (*(False for _ in range(_TRIES - 1)), True):
+    for _ in range(_TRIES):
         state = xxhash.xxh3_64()
         with path.open("wb") as file:
             for data in _contents(store, name, shard, pace):
@@ -150,23 +154,14 @@ def _download(store: Store, name: str, shard: Shard, path: Path, *, moved: Moved
         if state.hexdigest() == shard.xxh3:
             return
         path.unlink()
-        if last:
-            raise StoreError(
-                Trouble.CORRUPT,
-                Message(
-                    "storage.download_corrupt", where=store.where, name=name, path=shard.path, tries=_TRIES
-                ),
-            )
+    why = Message("storage.download_corrupt", where=store.where, name=name, path=shard.path, tries=_TRIES)
+    raise StoreError(Trouble.CORRUPT, why)
 
 
-def _wrong(store: Store, name: str, shards: tuple[Shard, ...], moved: Moved) -> str:
+def _wrong(store: Store, name: str, shards: tuple[Shard, ...]) -> str:
     pace = Pace(0.0, clock=float, wait=float)
     for shard in shards:
-        state = xxhash.xxh3_64()
-        for data in _contents(store, name, shard, pace):
-            state.update(data)
-            moved(len(data))
-        if state.hexdigest() != shard.xxh3:
+        if _digest(_contents(store, name, shard, pace)) != shard.xxh3:
             return Message("manifest.checksum", path=shard.path)
     return ""
 

@@ -96,12 +96,11 @@ def report_deleted(root: Path | None) -> None:
         echo(still_running(run), err=True)
 
 
-def unwatched_s(root: Path | None, reading: Any, now: float) -> float | None:
+def unwatched_s(reading: Any, now: float) -> float | None:
     """The age of the last journal entry if no supervisor is running; None if one is, or the run has finished."""
     from contract._run_id import supervisor_root
     from supervisor.adapters.leadership import current_holder
 
-    del root  # a run that was named by its directory may be under another one
     if reading.history.state.final or current_holder(supervisor_root(reading.run)) is not None:
         return None
     since: float = reading.events[-1].time if reading.events else now
@@ -111,7 +110,6 @@ def unwatched_s(root: Path | None, reading: Any, now: float) -> float | None:
 def own_supervisor_advice(run: "RunDir", lang: str) -> str:
     """Advice for a run that `ciuic supervise` would not manage; empty for any other."""
     from contract._run_id import has_id, has_own_supervisor
-    from contract.messages import text
     from supervisor.adapters.adoption import run_arguments
     from supervisor.view.labels import command_name
 
@@ -124,13 +122,12 @@ def own_supervisor_advice(run: "RunDir", lang: str) -> str:
     )
 
 
-def view_for(root: Path | None, reading: "Reading", now: float) -> "RunView":
-    """The view of a run under `--root`."""
+def view_for(reading: "Reading", now: float) -> "RunView":
+    """The view of a run, by whether a supervisor runs for it."""
     from contract._run_id import supervisor_root
     from supervisor.adapters.leadership import current_holder
     from supervisor.view.run_view import view_of
 
-    del root
     holder = None if reading.history.state.final else current_holder(supervisor_root(reading.run))
     return view_of(reading, now, supervised=bool(holder), supervised_since=holder.since if holder else 0.0)
 

@@ -57,11 +57,6 @@ def run_view(
     return _group(_run(facts, trend, lang, unwatched_s, advice))
 
 
-def console_for_live() -> Console:
-    """Where such a display is drawn."""
-    return Console(highlight=False)
-
-
 def watcher(root: Path, holder: Holder | None, lang: str) -> str:
     if holder:
         return text("view.watching", lang, pid=holder.pid, host=holder.host, since=_moment(holder.since))
@@ -89,8 +84,8 @@ def _run(facts: Facts, trend: Trend | None, lang: str, unwatched_s: float | None
         parts.append(Text(text("view.observed", lang), style="yellow"))
     for problem in facts["journal_problems"]:
         parts.append(Text(text("view.damaged", lang, what=problem), style="yellow"))
-    if facts["unknown_settings"]:
-        parts.append(Text(passed_over(facts["unknown_settings"], lang), style="yellow"))
+    if unknown := ", ".join(facts["unknown_settings"]):
+        parts.append(Text(text("view.unknown_settings", lang, keys=unknown), style="yellow"))
     for copy in facts["copies"]:
         parts.append(Text(_copy_line(copy, lang), style="yellow" if copy["trouble"] else ""))
     alerts = facts["alerts"]
@@ -182,11 +177,6 @@ def problem_lines(facts: Facts, lang: str) -> list[str]:
     if skipped := _skipped_samples(facts.get("skipped_samples", ())):
         saves.append(one_line(localize(skipped, lang)))
     return disk + saves + [localize(line, lang) for line in flood] + size + queue_lines(facts, lang)
-
-
-def passed_over(keys: Sequence[str], lang: str) -> str:
-    """What became of settings that only the version that started this run knows."""
-    return text("view.unknown_settings", lang, keys=", ".join(keys))
 
 
 def queue_lines(facts: Facts, lang: str) -> list[str]:
@@ -374,13 +364,9 @@ def checkpoint_of(facts: Facts) -> str:
     return str(newest["step"]) if newest.get("step_known", True) else Path(newest["path"]).name
 
 
-def _console() -> Console:
-    return Console(highlight=False, soft_wrap=not sys.stdout.isatty())
-
-
 def show(parts: Sequence[Part]) -> None:
     """On stdout: tables on a terminal, plain columns elsewhere."""
-    console = _console()
+    console = Console(highlight=False, soft_wrap=not sys.stdout.isatty())
     for part in parts:
         if isinstance(part, Text):
             console.print(_flat(part))

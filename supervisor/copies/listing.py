@@ -1,16 +1,18 @@
-"""The copies of a run's checkpoints as `ciuic checkpoints` shows them: asked at the places, not remembered."""
+"""A run's checkpoints and their copies as `ciuic checkpoints` shows them: asked at the places, not remembered."""
 
 import os
+from pathlib import Path
 from typing import Literal
 
 from typing_extensions import TypedDict
 
 from ciuic_hook._run_name import unique_name
-from contract.checkpoints.manifest import Checkpoint, in_lineage, read_resumes
+from contract.checkpoints import manifest
+from contract.checkpoints.manifest import Checkpoint, directories, in_lineage, read_resumes
 from contract.config import read_resolved
 from contract.copies.fetch import examine
 from contract.copies.store import StoreError
-from contract.copies.target import Kind, open_store, wanted
+from contract.copies.target import open_store, wanted
 from contract.layout import RunDir, parse_checkpoint_name
 from contract.messages import Message
 from contract.messages.coded import Coded
@@ -46,6 +48,18 @@ class CheckpointsOutput(TypedDict):
     unreadable: list[UnreadableStore]
 
 
+def local_rows(run: RunDir, *, deep: bool, now: float) -> list[CheckpointRow]:
+    """One row a directory. Size and age of one that is not complete are those of what is there of it."""
+    resumes, rows = read_resumes(run), []
+    for item in (manifest.examine(directory, deep=deep) for directory in directories(run)):
+        row = _row("local", item, str(item.path.parent), resumes, now)
+        if row["age_s"] is None:
+            row["bytes"], changed = _on_disk(item.path)
+            row["age_s"] = _age_s(changed, now)
+        rows.append(row)
+    return rows
+
+
 def copy_rows(run: RunDir, *, deep: bool, now: float) -> tuple[list[CheckpointRow], list[UnreadableStore]]:
     """(a row for each copy, newest first; a row for each place that does not answer). Ages are those of the original."""
     config = read_resolved(run.config)
@@ -58,7 +72,7 @@ def copy_rows(run: RunDir, *, deep: bool, now: float) -> tuple[list[CheckpointRo
                 store.names(), key=lambda name: parse_checkpoint_name(name) or (0, 0, 0), reverse=True
             )
             found = [examine(store, name, deep=deep) for name in names]
-            rows += [_row(kind, item, store.where, resumes, now) for item in found]
+            rows += [_row(kind.value, item, store.where, resumes, now) for item in found]
         except StoreError as error:
             unreadable.append(
                 UnreadableStore(where=kind.value, trouble=error.trouble.value, reason=str(error))
@@ -67,13 +81,13 @@ def copy_rows(run: RunDir, *, deep: bool, now: float) -> tuple[list[CheckpointRo
 
 
 def _row(
-    kind: Kind, item: Checkpoint, where: str, resumes: dict[tuple[int, int], int], now: float
+    kind: str, item: Checkpoint, where: str, resumes: dict[tuple[int, int], int], now: float
 ) -> CheckpointRow:
     what = item.manifest
     custom = "-s" in item.path.name  # its steps need not be in order
     current = custom or in_lineage(item.step, (item.attempt, item.generation), resumes)
     return {
-        "where": kind.value,
+        "where": kind,
         "step": item.step,
         "attempt": item.attempt,
         "generation": item.generation,
@@ -82,8 +96,25 @@ def _row(
         "valid": item.valid and current,
         "reason": item.reason or ("" if current else Message("daemon.replica_rolled_back")),
         "bytes": what.size if what else None,
-        "age_s": round(max(0.0, now - what.saved_at), 1) if what and what.saved_at else None,
+        "age_s": _age_s(what.saved_at, now) if what else None,
         "world_size": what.world_size if what else None,
         "val_loss": what.val_loss if what else None,
         "from_snapshot": bool(what and what.facts.get(FLUSHED)),
     }
+
+
+def _age_s(at: float, now: float) -> float | None:
+    return round(max(0.0, now - at), 1) if at else None
+
+
+def _on_disk(directory: Path) -> tuple[int, float]:
+    """(bytes in files, when something last changed there, UTC seconds)."""
+    size, changed = 0, 0.0
+    for path in (directory, *directory.rglob("*")):
+        try:
+            status = path.stat()
+        except OSError:  # removed meanwhile
+            continue
+        size += status.st_size if path.is_file() else 0
+        changed = max(changed, status.st_mtime)
+    return size, changed

@@ -3,9 +3,7 @@
 Pure: the catalogue is data of this package, read once in a process, like code.
 """
 
-from collections.abc import Mapping
 from functools import cache, lru_cache
-from types import MappingProxyType
 
 from supervisor.diagnose.catalogue import Entry, load
 from supervisor.diagnose.prefilter import Gate
@@ -21,14 +19,10 @@ def diagnose_lines(lines: tuple[str, ...]) -> Diagnosis:
     return judge([scan([data], "", 0, load(), the_gate())], load())
 
 
+@lru_cache(maxsize=1024)
 def known_entry(name: str) -> Entry | None:
     """The entry that a journal names; None where it names none, or one that the catalogue no longer has."""
-    return _by_name().get(name)
-
-
-@cache
-def _by_name() -> Mapping[str, Entry]:
-    return MappingProxyType({entry.name: entry for entry in load().entries})
+    return next((entry for entry in load().entries if entry.name == name), None)
 
 
 @cache

@@ -40,10 +40,6 @@ class Gate:
         """A cursor over these bytes. They must begin with a line break: a word needs something before it."""
         return Places(lower, self._words, _STEMS)
 
-    def opens(self, line: bytes) -> bool:
-        """Whether this one line would be looked at."""
-        return self.places(b"\n" + line.lower()).next(0) >= 0
-
     def keys_in(self, lower: bytes) -> Iterator[str]:
         """The keys that this line may hold: a little too many, never too few."""
         for found in self._each.finditer(b"\n" + lower):

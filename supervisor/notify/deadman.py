@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 
 from contract.messages import Message
-from supervisor.notify.http import Answer, Call, send
+from supervisor.notify.http import Call, by_status, send
 
 VARIABLE = "CIUIC_PING_URL"
 
@@ -44,16 +44,8 @@ class Ping:
             self._thread.join(timeout_s)
 
     def _send(self, url: str) -> None:
-        answer = send(Call(url=url, secrets=(url,)), _understood)
+        answer = send(Call(url=url, secrets=(url,)), by_status)
         problem = "" if answer.delivered else Message("notify.deadman_failed", reason=answer.reason)
         if problem and problem != self._said:
             self._say(problem)
         self._said = problem
-
-
-def _understood(status: int, data: bytes) -> Answer:
-    del data
-    good = 200 <= status < 300
-    return Answer(
-        errcode=0 if good else None, status=status, reason=Message("notify.http_status", status=status)
-    )

@@ -10,6 +10,7 @@ from urllib.parse import quote, urlsplit
 
 import requests
 
+from contract.messages import Message
 from contract.messages.compose import edited
 
 TIMEOUT_S = 5.0
@@ -76,6 +77,16 @@ def send(call: Call, understand: Callable[[int, bytes], Answer]) -> Answer:
         return Answer(errcode=None, status=0, reason=scrub(_innermost(error), call.secrets))
     answer = understand(status, data)
     return Answer(errcode=answer.errcode, status=status, reason=scrub(answer.reason, call.secrets))
+
+
+def by_status(status: int, data: bytes) -> Answer:
+    del data  # a server of somebody else may echo what it likes
+    good = 200 <= status < 300
+    return Answer(
+        errcode=0 if good else 429 if status == 429 else None,
+        status=status,
+        reason=Message("notify.http_status", status=status),
+    )
 
 
 def _exchange(call: Call) -> tuple[int, bytes]:

@@ -13,14 +13,14 @@ from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
 from contract.config._receivers import AppriseUrl, urls
-from contract.config.sections.alerts import _VARIABLES, DingTalk, Feishu, Receiver, Webhook, WeCom, _Apprise
+from contract.config.sections.alerts import _VARIABLES, Receiver, WeCom
 from contract.installation import missing_extra
 from contract.messages import Message, join
 from supervisor.core.alerting._command import cut_before_command
 from supervisor.core.alerting.providers import _DINGTALK_QUOTA, SERVICES
 from supervisor.core.messages.truncate import truncation_note
 from supervisor.notify._apprise import notify
-from supervisor.notify.http import HIDDEN, TIMEOUT_S, Answer, Call, Letter, scrub, send
+from supervisor.notify.http import HIDDEN, TIMEOUT_S, Answer, Call, Letter, by_status, scrub, send
 
 # `<at …>` is Feishu's, `<@id>` WeCom's and Slack's, `<!channel>` Slack's; many chats also act on a plain `@name`.
 _MENTION = re.compile(
@@ -181,7 +181,7 @@ class WebhookRobot(Robot):
             "maybe_duplicate": letter.maybe_duplicate,
         }
         headers = {"Authorization": f"Bearer {self._secret}"} if self._secret else {}
-        return send(self._call(self._key, body, timeout_s, headers=headers), _by_status)
+        return send(self._call(self._key, body, timeout_s, headers=headers), by_status)
 
 
 class _AppriseRobot(Robot):
@@ -201,21 +201,18 @@ class _AppriseRobot(Robot):
         return notify(self._key, self._cut(letter.text), letter.severity)
 
 
+_ROBOTS: Mapping[str, type[Robot]] = {
+    "wecom": WeComRobot,
+    "feishu": FeishuRobot,
+    "dingtalk": DingTalkRobot,
+    "webhook": WebhookRobot,
+    "apprise": _AppriseRobot,
+}
+
+
 def robot_for(receiver: Receiver, environment: Mapping[str, str]) -> Robot:
     """The receiver's robot with its key from the environment, which is read now and kept by the robot only."""
-    match receiver:
-        case WeCom():
-            return WeComRobot(receiver, environment)
-        case Feishu():
-            return FeishuRobot(receiver, environment)
-        case DingTalk():
-            return DingTalkRobot(receiver, environment)
-        case Webhook():
-            return WebhookRobot(receiver, environment)
-        case _Apprise():
-            return _AppriseRobot(receiver, environment)
-        case _:
-            raise AssertionError(receiver.service)
+    return _ROBOTS[receiver.service](receiver, environment)
 
 
 def scrub_keys(text: str, receivers: Mapping[str, Receiver], environment: Mapping[str, str]) -> str:
@@ -257,13 +254,3 @@ def _errcode(code: str, message: str) -> Callable[[int, bytes], Answer]:
         return Answer(errcode=found, status=status, reason=f"{code} {found}: {said}")
 
     return understand
-
-
-def _by_status(status: int, data: bytes) -> Answer:
-    del data  # a server of somebody else may echo what it likes
-    good = 200 <= status < 300
-    return Answer(
-        errcode=0 if good else 429 if status == 429 else None,
-        status=status,
-        reason=Message("notify.http_status", status=status),
-    )

@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from random import Random
+from statistics import NormalDist
 from types import MappingProxyType
 from typing import Any
 
@@ -95,13 +96,7 @@ def parse(value: Any) -> Law:
 
 
 def _lognormal(median: float, sigma: float, share: float) -> float:
-    return median * math.exp(sigma * _normal_quantile(share))
-
-
-def _normal_quantile(share: float) -> float:
-    from statistics import NormalDist  # noqa: PLC0415 - 10 ms, and most scenarios do without
-
-    return NormalDist().inv_cdf(share)
+    return median * math.exp(sigma * NormalDist().inv_cdf(share))
 
 
 _QUANTILES: Mapping[str, Callable[[float, float, float], float]] = MappingProxyType(

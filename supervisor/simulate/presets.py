@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from importlib.resources import files
 from typing import Any, Literal
 
+from contract.decoding import from_json
+
 
 @dataclass(frozen=True, kw_only=True)
 class Preset:
@@ -29,22 +31,13 @@ class PresetsJson:
 def presets() -> dict[str, Preset]:
     """All presets by name."""
     folder = files("supervisor.simulate") / "presets"
-    found = (item for item in folder.iterdir() if item.name.endswith(".toml"))
-    return dict(
-        sorted(
-            (item.name.removesuffix(".toml"), _preset(item.name, item.read_text("utf-8"))) for item in found
-        )
-    )
-
-
-def _preset(file: str, text: str) -> Preset:
-    value = tomllib.loads(text)
-    return Preset(
-        name=file.removesuffix(".toml"),
-        about=value["about"],
-        sources=tuple(value["sources"]),
-        assumed=tuple(value.get("assumed", ())),
-        published=value.get("published", ""),
-        scenario=value["scenario"],
-        memory_sources=value.get("memory_sources", {}),
-    )
+    texts = {
+        item.name.removesuffix(".toml"): item.read_text("utf-8")
+        for item in folder.iterdir()
+        if item.name.endswith(".toml")
+    }
+    defaults = {"assumed": (), "published": ""}
+    return {
+        name: from_json(Preset, {"name": name, **defaults, **tomllib.loads(texts[name])})
+        for name in sorted(texts)
+    }

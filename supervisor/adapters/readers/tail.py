@@ -73,11 +73,6 @@ class Tail:
             os.close(descriptor)
         return self._lines(data)
 
-    def finish(self) -> bytes:
-        """What has no line break yet, for the end of a file."""
-        rest, self._rest = self._rest, b""
-        return rest
-
     # -- which file it is
 
     def _move_to(self, descriptor: int, most: int) -> bytes:

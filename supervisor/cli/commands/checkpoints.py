@@ -1,17 +1,13 @@
 """`ciuic checkpoints`: list and verify a run's checkpoints and their replicas."""
 
 import time
-from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
-from contract.messages import Message, text
+from contract.messages import text
 from contract.options import Lang
 from supervisor.cli._common import Json, NameOrNewest, Where, find, out
-
-if TYPE_CHECKING:
-    from supervisor.copies.listing import CheckpointRow
 
 
 def checkpoints(
@@ -30,11 +26,11 @@ def checkpoints(
     """
     from contract.language import language
     from supervisor.cli.tables import show_checkpoints, show_unreadable
-    from supervisor.copies.listing import CheckpointsOutput, copy_rows
+    from supervisor.copies.listing import CheckpointsOutput, copy_rows, local_rows
 
     found = find(root, run)
     now = time.time()
-    rows = _checkpoint_rows(found, deep=verify, now=now)
+    rows = local_rows(found, deep=verify, now=now)
     copies, unreadable = copy_rows(found, deep=verify, now=now)
     own = "" if rows or as_json else _of_its_own_program(found, language(lang))
     rows += copies
@@ -80,48 +76,3 @@ def _of_its_own_program(run: Any, lang: str) -> str:
     if kept := saves.kept_path():
         lines.append(text("resume.protected_copy", lang, path=kept))
     return "\n".join(lines)
-
-
-def _checkpoint_rows(run: Any, *, deep: bool, now: float) -> list["CheckpointRow"]:
-    """One row a directory. Size and age of one that is not complete are those of what is there of it."""
-    from contract.checkpoints.manifest import directories, examine, in_lineage, read_resumes
-    from contract.snapshots.records import FLUSHED
-
-    resumes = read_resumes(run)
-    rows: list[CheckpointRow] = []
-    for item in (examine(directory, deep=deep) for directory in directories(run)):
-        current = in_lineage(item.step, (item.attempt, item.generation), resumes)
-        reason = item.reason or ("" if current else Message("daemon.replica_rolled_back"))
-        found = item.manifest
-        size, changed = (found.size, found.saved_at) if found and found.saved_at else _on_disk(item.path)
-        rows.append(
-            {
-                "where": "local",
-                "step": item.step,
-                "attempt": item.attempt,
-                "generation": item.generation,
-                "path": str(item.path),
-                "complete": found is not None,
-                "valid": item.valid and current,
-                "reason": reason,
-                "bytes": size,
-                "age_s": round(max(0.0, now - changed), 1) if changed else None,
-                "world_size": found.world_size if found else None,
-                "val_loss": found.val_loss if found else None,
-                "from_snapshot": bool(found and found.facts.get(FLUSHED)),
-            }
-        )
-    return rows
-
-
-def _on_disk(directory: Path) -> tuple[int, float]:
-    """(bytes in files, when something last changed there, UTC seconds)."""
-    size, changed = 0, 0.0
-    for path in (directory, *directory.rglob("*")):
-        try:
-            status = path.stat()
-        except OSError:  # removed meanwhile
-            continue
-        size += status.st_size if path.is_file() else 0
-        changed = max(changed, status.st_mtime)
-    return size, changed

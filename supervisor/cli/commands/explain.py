@@ -43,7 +43,7 @@ def explain(run: NameOrNewest = "", root: Where = None, as_json: Json = False, l
     reading = read(root, run, now, slurm)
     tell_silence(slurm, lang)
     root = reading.run.path.parent  # the run may have been named by its directory
-    view, actions = view_for(root, reading, now), coming(reading, now)
+    view, actions = view_for(reading, now), coming(reading, now)
     events = with_code_changes(reading.run, (*reading.events, *view.unrecorded), reading.history)
     if as_json:
         out(explain_output(view, story(events, "en"), actions))
@@ -51,7 +51,7 @@ def explain(run: NameOrNewest = "", root: Where = None, as_json: Json = False, l
     facts = rendered(run_row(view), lambda message: view.translate(message, lang))
     what = one_line(next_line(view, actions, lang), _SENTENCE_BYTES)
     what = what or recommendation(view, command_name(), root_option(root)) or text("view.nothing", lang)
-    if any(not isinstance(item, Wait) for item in actions) and unwatched_s(root, reading, now) is not None:
+    if any(not isinstance(item, Wait) for item in actions) and unwatched_s(reading, now) is not None:
         place = shlex.quote(str(root_of(root).path))
         own = own_supervisor_advice(reading.run, lang)
         what = own or text("view.once_supervised", lang, what=what, ciuic=command_name(), root=place)

@@ -11,8 +11,8 @@ from typing import Annotated
 import typer
 
 from contract.installation import TRAINER_MODULES, module_command
-from contract.messages import localize, text
-from contract.options import Lang, require_modules
+from contract.messages import text
+from contract.options import Lang, exit_on, require_modules
 from supervisor.cli._common import Json, NameOrNewest, Where
 
 
@@ -47,11 +47,8 @@ def export(
     from supervisor.core.model._replay import unrepaired
     from supervisor.view.outputs import ExportOutput
 
-    try:
+    with exit_on(NoSuchRunError, command="export"):
         found = find_newest(root_of(root), run)
-    except NoSuchRunError as error:
-        typer.echo(f"export: {localize(str(error))}", err=True)
-        raise typer.Exit(1) from None
     command = module_command("trainer.export", str(found.path), "--step", str(step))
     command += ["--dtype", dtype.value, *(["--out", str(out.expanduser().resolve())] if out else [])]
     # No device: what the checkpoint's files import must not claim one beside a run that trains here.

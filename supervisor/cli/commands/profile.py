@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from contract.language import language, spoken
+from contract.layout import Root, RunDir
 from contract.messages import text
 from contract.options import Lang
 from supervisor.cli._common import Name, Where
@@ -35,7 +36,6 @@ def profile(
 
     Prints a time breakdown and writes traces for Perfetto.
     """
-    from contract.layout import Root
     from supervisor.adapters._runs import NoSuchRunError, find_active, root_of
     from supervisor.cli.profile_table import facts, places, table
 
@@ -59,19 +59,16 @@ def profile(
         typer.echo(text("profile_table.none", words, run=found.run_id))
 
 
-def _ask(root: object, run: object, steps: int, ranks: list[int], wait_s: float) -> Path:
+def _ask(root: Root, run: RunDir, steps: int, ranks: list[int], wait_s: float) -> Path:
     """The directory of the profile that was made for us.
 
     Raises:
         ValueError: there is none, and why.
     """
-    from contract.layout import Root, RunDir
     from contract.protocol.requests import RequestKind
     from supervisor.core.messages.translation import translate
     from supervisor.service.client import ask
 
-    assert isinstance(root, Root)
-    assert isinstance(run, RunDir)
     args = {"steps": steps, "ranks": ranks}
 
     def say(message: str) -> None:

@@ -60,7 +60,7 @@ def status(
     slurm = patience()
     if run and as_json:
         now = time.time()
-        out(status_output(view_for(root, read(root, run, now, slurm), now)))
+        out(status_output(view_for(read(root, run, now, slurm), now)))
     elif run:
         show_run(*_details(root, run, language(lang), slurm))
     elif as_json:
@@ -73,10 +73,11 @@ def status(
 
 def _watch(root: Path | None, name: str, lang: str) -> None:
     """The same picture again and again, in place."""
+    from rich.console import Console
     from rich.live import Live
 
     from supervisor.cli.run_list import runs_view
-    from supervisor.cli.tables import console_for_live, run_view
+    from supervisor.cli.tables import run_view
 
     seen: dict[str, Any] = {}  # run → its observer: whether a beat moves shows only over time
 
@@ -87,7 +88,7 @@ def _watch(root: Path | None, name: str, lang: str) -> None:
             return run_view(*_details(root, name, lang, None, seen))
         return runs_view(*_all_facts(root, None, seen, lang), lang, console.width)
 
-    console = console_for_live()
+    console = Console(highlight=False)
     try:
         with Live(look(), console=console, auto_refresh=False, screen=False) as live:
             while wait(_WATCH_S):
@@ -109,9 +110,9 @@ def _details(
     now = time.time()
     reading = read(root, name, now, slurm, watched)
     root = reading.run.path.parent  # the run may have been named by its directory
-    view = view_for(root, reading, now)
+    view = view_for(reading, now)
     facts = rendered(status_output(view), partial(view.translate, lang=lang))
-    age = unwatched_s(root, reading, now) if reading.events else None
+    age = unwatched_s(reading, now) if reading.events else None
     advice = recommendation(view, command_name(), root_option(root))
     if not advice and age is not None and not view.state.final:
         advice = own_supervisor_advice(reading.run, lang)

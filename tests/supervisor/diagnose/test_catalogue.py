@@ -41,7 +41,7 @@ def test_samples(entry):
 def test_the_gate_opens(entry):
     gate = the_gate()
     for text in SAMPLES[entry.name]["yes"]:
-        assert gate.opens(text.split("\n")[0].encode()), text
+        assert gate.places(b"\n" + text.split("\n")[0].encode().lower()).next(0) >= 0, text
         assert set(gate.keys_in(text.lower().encode())) & set(entry.keys), text
 
 

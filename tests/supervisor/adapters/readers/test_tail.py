@@ -44,7 +44,8 @@ def test_lines_come_once_and_whole(log) -> None:
     add(log, b"x")
     assert tail.changed()
     tail.read(MEGA)
-    assert tail.finish() == b"x"
+    add(log, b"\n")
+    assert tail.read(MEGA) == b"x\n"
 
 
 def test_a_renamed_log_is_read_to_its_end_first(log) -> None:
