@@ -12,8 +12,9 @@ from contract.messages import restore_codes
 from contract.protocol._peers import SERVER
 from contract.snapshots.records import SOCKET_VARIABLE
 from contract.snapshots.report import Mode, SnapshotReport
+from slurm.agent.child import Child
+from slurm.agent.snapshots._service import start_server
 from slurm.agent.snapshots.plan import Plan, Settings
-from slurm.agent.snapshots.process import ServerProcess
 from tests.waiting import wait_for
 
 
@@ -30,7 +31,7 @@ class Servers:
         self.plan = Plan()
         self._settings = Settings(run_dir=str(run.path), attempt=attempt, node="", nodes=nodes, **settings)
         self._addresses = {node: f"ciuic-test-{secrets.token_hex(8)}" for node in self.nodes}
-        self._servers: dict[str, ServerProcess] = {}
+        self._servers: dict[str, Child] = {}
         self._last: dict[str, dict] = {}
         self._lock, self._closed = threading.RLock(), threading.Event()
         for node in self.nodes:
@@ -64,7 +65,7 @@ class Servers:
         (self._settings.place.snapshot_servers / node).unlink(missing_ok=True)
         with self._lock:
             chosen = replace(self._settings, node=node, **settings)
-            self._servers[node] = ServerProcess(chosen, self._addresses[node])
+            self._servers[node] = start_server(chosen, self._addresses[node])
         self._send(node, {"plan": asdict(self.plan)})
 
     def kill(self, node: str) -> None:
@@ -72,12 +73,12 @@ class Servers:
         with self._lock:
             server = self._servers.pop(node)
             self._last.pop(node, None)
-        os.kill(server.child.pid, signal.SIGKILL)
-        os.waitid(os.P_PID, server.child.pid, os.WEXITED | os.WNOWAIT)
+        os.kill(server.pid, signal.SIGKILL)
+        os.waitid(os.P_PID, server.pid, os.WEXITED | os.WNOWAIT)
         server.end()
 
     def pid(self, node: str) -> int:
-        return self._servers[node].child.pid
+        return self._servers[node].pid
 
     def report(self, node: str) -> SnapshotReport:
         """The last one, up to a quarter of a second old."""
@@ -122,7 +123,7 @@ class Servers:
         while not self._closed.wait(0.02):
             with self._lock:
                 for node, server in self._servers.items():
-                    for line in server.lines():
+                    for line in server.reports():
                         self.notes[node] += filter(None, [line["note"]])
                         self._last[node] = line
 

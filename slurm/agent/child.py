@@ -1,12 +1,26 @@
-"""A process that works beside the agent and prints lines. Nothing here waits for it."""
+"""A process that works beside the agent: it reads commands, and prints reports as JSON lines. Nothing here waits."""
 
 import contextlib
+import json
 import os
 import subprocess
+import sys
+import threading
 from collections.abc import Mapping, Sequence
+from typing import IO, Any
+
+from contract.messages import Message, restore_codes, with_codes
 
 _MOST = 65_536
 _LAST_S = 0.1
+_PRINTING = threading.Lock()
+
+
+def report(**fields: object) -> None:
+    """In the child, from any thread: print a line for `Child.reports`."""
+    with _PRINTING:
+        sys.stdout.write(json.dumps(with_codes(fields)) + "\n")
+        sys.stdout.flush()
 
 
 class Child:
@@ -25,56 +39,58 @@ class Child:
             command,
             env=environment,
             pass_fds=keep,
-            stdin=subprocess.DEVNULL,
+            bufsize=0,
+            stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE if errors else None,
         )
-        assert self._process.stdout is not None
-        self._out = self._process.stdout.fileno()
-        self._err = self._process.stderr.fileno() if self._process.stderr is not None else -1
-        for descriptor in (self._out, self._err):
-            if descriptor >= 0:
-                os.set_blocking(descriptor, False)
-        self._rest = b""
-        self._errors = b""
+        self._pipes = self._process.stdin, self._process.stdout, self._process.stderr
+        for pipe in filter(None, self._pipes):
+            os.set_blocking(pipe.fileno(), False)
+        self._unsent = self._rest = self._errors = b""
         self.ended = False
         self.pid = self._process.pid
 
-    def lines(self) -> list[bytes]:
-        """Whole lines that are new, the last one also without its end once the process is done."""
-        found: list[bytes] = []
-        while not self.ended and (data := self._read(self._out)) is not None:
-            if self._err >= 0:
-                self._errors = (self._errors + (self._read(self._err) or b""))[-_MOST:]
-            if data:
-                *whole, self._rest = (self._rest + data).split(b"\n")
-                found += whole
-            else:
-                self.ended = True
-                found += [self._rest] if self._rest else []
-        if self._err >= 0:  # a full pipe would stop it
-            self._errors = (self._errors + (self._read(self._err) or b""))[-_MOST:]
+    def send(self, command: Mapping[str, object] | None = None) -> None:
+        """Write a line to its input: JSON, or an empty one. What does not fit now goes with the next `reports`."""
+        self._unsent += (json.dumps(command).encode() if command else b"") + b"\n"
+        self._push()
+
+    def reports(self) -> list[Any]:
+        """The new JSON objects and arrays. Other lines are a library's, or were cut off by a crash."""
+        self._push()
+        _, out, errors = self._pipes
+        found = []
+        while not self.ended and (data := _read(out)) is not None:
+            self.ended = not data
+            *lines, self._rest = (self._rest + data).split(b"\n")
+            for line in lines:
+                with contextlib.suppress(ValueError):
+                    if isinstance(value := json.loads(line), dict | list):
+                        found.append(restore_codes(value) if isinstance(value, dict) else value)
+        self._errors = (self._errors + (_read(errors) or b""))[-_MOST:]  # a full pipe would stop it
         return found
 
     @property
     def last_words(self) -> str:
-        """The last line of its errors, "" when it wrote none."""
+        """The last line of its errors, or that it wrote none."""
         said = self._errors.decode(errors="replace").strip()
-        return said.rsplit("\n", 1)[-1][:300]
+        return said.rsplit("\n", 1)[-1][:300] or Message("agent.no_output")
 
     def end(self) -> None:
         """Kill it. In an uninterruptible call it does not even die: it is left to itself."""
         self._process.kill()
-        for stream in (self._process.stdout, self._process.stderr):
-            if stream is not None:
-                stream.close()
+        for pipe in filter(None, self._pipes):
+            pipe.close()
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(_LAST_S)
 
-    @staticmethod
-    def _read(descriptor: int) -> bytes | None:
-        """What is there, b"" at the end, None when nothing is there yet."""
-        try:
-            return os.read(descriptor, _MOST)
-        except BlockingIOError:
-            return None
+    def _push(self) -> None:
+        if self._unsent and (pipe := self._process.stdin):
+            with contextlib.suppress(OSError):  # it is busy, or its end will be seen
+                self._unsent = self._unsent[os.write(pipe.fileno(), self._unsent) :]
+
+
+def _read(pipe: IO[bytes] | None) -> bytes | None:
+    """What is there, b"" at the end, None when nothing is there yet."""
+    return pipe.read(_MOST) if pipe else None

@@ -90,14 +90,17 @@ def test_a_driver_that_hangs_holds_up_no_scrape_and_no_agent(tmp_path, gpus):
             sys.executable,
             "-P",
             "-m",
-            "slurm.agent.diagnostics.exporter",
+            "slurm.agent.diagnostics.gpu_monitor",
             str(os.getpid()),
+            "0",
+            "0",
             str(tmp_path / "run"),
             "1",
             "0",
             "127.0.0.1",
             str(port),
-        ]
+        ],
+        stdin=subprocess.PIPE,
     )
 
     def scrape():
@@ -131,4 +134,4 @@ def test_a_driver_that_hangs_holds_up_no_scrape_and_no_agent(tmp_path, gpus):
         assert exporter.poll() is None
     finally:
         exporter.kill()
-        exporter.wait()
+        exporter.communicate()

@@ -8,7 +8,6 @@ from contract.messages import Message
 from contract.protocol._gpu_recovery import GPUS
 from slurm.agent._runtime.reporting import NodeReporter
 from slurm.agent.diagnostics._collector_client import EvidenceCollector, Place
-from slurm.agent.diagnostics.exporter_client import Measuring
 from slurm.agent.diagnostics.gpu_monitor_client import GpuMonitor
 from slurm.agent.identity import Identity
 from slurm.agent.snapshots._service import SnapshotService, settings_of
@@ -34,13 +33,15 @@ class NodeServices:
         )
         base = base_environment(os.environ, config, me.index, local=me.local, stage=self._staging.stage)
         self.environment = environment = base | self.snapshots.variables
-        self._exporter = Measuring(run, attempt, config, me, notify)
         self.preflight = Preflight(place.path, config, me, environment, notify)
         gpus = job.gpus_per_node > 0
+        # Local "nodes" are agents on one machine: each takes a port of its own.
+        port = config.node.metrics_port and config.node.metrics_port + (me.index if me.local else 0)
         self.gpus = GpuMonitor(
             environment["CUDA_VISIBLE_DEVICES"] if gpus else "",
             notify,
             pending_remap_fails=config.node.preflight and not (me.local or me.joined),
+            exporter=(run.path, attempt, me.node, config.node.metrics_address, port) if port or gpus else (),
         )
         self.evidence = EvidenceCollector(
             Place(attempt=place, number=attempt, node=me.node, gpus=gpus, environment=environment)
@@ -60,7 +61,6 @@ class NodeServices:
 
     def advance(self, now: float) -> None:
         """Start the helpers that are due, and collect their results."""
-        self._exporter.look(now)
         self.preflight.look(now)
         self._staging.look(now)
 
@@ -75,5 +75,5 @@ class NodeServices:
         heartbeat.gpu_faults(self.gpus.faults(now))
 
     def close(self) -> None:
-        for service in (self._exporter, self._staging, self.snapshots, self.preflight, self.gpus):
+        for service in (self._staging, self.snapshots, self.preflight, self.gpus):
             service.end()

@@ -29,8 +29,6 @@ _ACTIONS = {
 # Reasons of a lower clock that point to a fault rather than to an idle or a capped GPU.
 _SLOWDOWNS = {0x8: "hw-slowdown", 0x20: "sw-thermal", 0x40: "hw-thermal", 0x80: "hw-power-brake"}
 
-NOTHING = "there is nothing to measure"
-"""The last words of a process that need not be started again."""
 _LAST_S = 0.1
 
 

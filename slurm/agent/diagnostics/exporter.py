@@ -1,33 +1,33 @@
-"""Exports node metrics to Prometheus and to the workers' progress records, in a process of its own.
+"""Exports node metrics to Prometheus and to the workers' progress records, in threads of the GPU monitor's process.
 
-    python -P -m slurm.agent.diagnostics.exporter AGENT_PID RUN_DIR ATTEMPT NODE ADDRESS PORT      # port 0: pages only
-
-A call of the driver that hangs holds up the thread that made it and nobody else: training goes on, the agent goes on,
-the time of the last sample, which is exported, stands still, and a line says so. Each line on stdout is for people.
+A call of the driver that hangs holds up the thread that made it and nobody else: training and the health checks go on,
+the time of the last sample, which is exported, stands still, and a note says so.
 """
 
 import os
-import sys
 import threading
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import pynvml
 from prometheus_client import CollectorRegistry, start_http_server
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from ciuic_progress import PageReading, WorkerPage
+from ciuic_progress import WorkerPage
 from contract.layout import RunDir
+from contract.messages import Message
+from slurm.agent.child import report
 from slurm.agent.diagnostics import devices
-from slurm.agent.workers.fork_server import die_with_parent
 from slurm.agent.workers.progress_records import pages_of
 from slurm.node.gpu_health import visible
 
 _PERIOD_S = 1.0
 _SILENT_S = 10.0  # a call takes milliseconds; of a driver that is being reset, some seconds
+_AGAIN_S = 60.0  # after a port that was taken
 _MIB = 1 << 20
 # (metric, help, figure of the device, factor to the base unit)
 _GPU = (
@@ -60,7 +60,6 @@ class Samples:
     at: float = 0.0
     asked_at: float | None = None
     devices: list[dict[str, Any]] = field(default_factory=list)
-    problem: str = ""
 
 
 class NodeCollector(Collector):
@@ -94,52 +93,46 @@ class NodeCollector(Collector):
         marks = CounterMetricFamily(
             "ciuic_worker_progress", "Signs of progress of the worker.", labels=labels
         )
-        for local_rank, page in readings(self._run, self._attempt, self._node):
-            key = [self._node, str(local_rank)]
-            step.add_metric(key, page.step)
-            tokens.add_metric(key, page.tokens)
-            marks.add_metric(key, page.counter)
+        for local_rank, page in _pages(self._run, self._attempt, self._node):
+            key, reading = [self._node, str(local_rank)], page.read()
+            step.add_metric(key, reading.step)
+            tokens.add_metric(key, reading.tokens)
+            marks.add_metric(key, reading.counter)
         yield from (step, tokens, marks)
 
 
-def readings(run: RunDir, attempt: int, node: str) -> list[tuple[int, PageReading]]:
-    """(local rank, what its page says) of the workers that are there now."""
-    found = []
+def _pages(run: RunDir, attempt: int, node: str) -> Iterable[tuple[int, WorkerPage]]:
+    """(local rank, page) of the workers that are there now. Each page is open until the next."""
     for local_rank, path in pages_of(run, attempt, node):
         try:
             page = WorkerPage(path)
         except (OSError, ValueError):  # going or coming
             continue
-        found.append((local_rank, page.read()))
+        yield local_rank, page
         page.close()
-    return found
 
 
-def sample_on(samples: Samples, run: RunDir, attempt: int, node: str) -> None:
-    """Look at the devices every second, for ever. Without a driver: say so once and stop."""
-    try:
-        import pynvml  # noqa: PLC0415 - only this thread needs it
-    except ImportError as error:
-        samples.problem = str(error)
-        return
+def sample_on(samples: Samples, run: RunDir, attempt: int, node: str, say: Callable[[str], None]) -> None:
+    """Look at the devices every second, for ever. A problem is said once."""
+    problem = ""
     while True:
         started = samples.asked_at = time.monotonic()
         try:
             samples.devices = devices.figures(pynvml)
         except pynvml.NVMLError as error:
             samples.devices = []
-            if str(error) != samples.problem:
-                samples.problem = str(error)
+            if str(error) != problem:
+                problem = str(error)
                 say(f"no GPU metrics: {error}")
         else:
-            samples.problem = ""
+            problem = ""
             samples.number, samples.at = samples.number + 1, time.time()
             hand_out(samples, run, attempt, node)
         samples.asked_at = None
         time.sleep(max(0.0, _PERIOD_S - (time.monotonic() - started)))
 
 
-def watch(samples: Samples, sampling: threading.Thread) -> None:
+def watch(samples: Samples, sampling: threading.Thread, say: Callable[[str], None]) -> None:
     """Say when the driver does not answer, and when it does again. Returns when nobody asks it any more."""
     silent = False
     while sampling.is_alive():
@@ -155,16 +148,10 @@ def watch(samples: Samples, sampling: threading.Thread) -> None:
         sampling.join(_PERIOD_S)
 
 
-def say(text: str) -> None:
-    """Tell the agent."""
-    sys.stdout.write(f"{text}\n")
-    sys.stdout.flush()
-
-
 def hand_out(samples: Samples, run: RunDir, attempt: int, node: str) -> None:
     """Each worker finds its own device's utilisation and share of memory in its page."""
     ours = visible_devices(os.environ.get("CUDA_VISIBLE_DEVICES", ""), samples.devices)
-    for local_rank, path in pages_of(run, attempt, node):
+    for local_rank, page in _pages(run, attempt, node):
         if local_rank >= len(ours):
             continue
         device = ours[local_rank]
@@ -173,12 +160,7 @@ def hand_out(samples: Samples, run: RunDir, attempt: int, node: str) -> None:
             figures["utilization"] = device["busy_percent"] / 100
         if device.get("memory_total_mib"):
             figures["memory"] = device.get("memory_used_mib", 0) / device["memory_total_mib"]
-        try:
-            page = WorkerPage(path)
-        except (OSError, ValueError):
-            continue
         page.give_device(figures)
-        page.close()
 
 
 def visible_devices(variable: str, found: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -186,30 +168,32 @@ def visible_devices(variable: str, found: Sequence[dict[str, Any]]) -> list[dict
     return visible(found, variable) if variable else list(found)
 
 
-def main(arguments: Sequence[str]) -> int:
-    """Serve until the agent ends."""
-    agent, run, attempt, node = (
-        int(arguments[0]),
-        RunDir(path=Path(arguments[1])),
-        int(arguments[2]),
-        arguments[3],
-    )
-    address, port = arguments[4], int(arguments[5])
-    die_with_parent(agent)
-    samples = Samples()
-    if port:
-        registry = CollectorRegistry()
-        registry.register(NodeCollector(samples, run, attempt, node))
-        start_http_server(port, addr=address, registry=registry)
-    thread = threading.Thread(target=sample_on, args=(samples, run, attempt, node), daemon=True)
-    thread.start()
-    watch(samples, thread)
-    say(f"no GPU metrics: {samples.problem}")
-    if port:  # the workers' figures are worth serving without a driver
-        threading.Event().wait()
-    say(devices.NOTHING)
-    return 0
+def _serve(collector: NodeCollector, address: str, port: int) -> None:
+    registry = CollectorRegistry()
+    registry.register(collector)
+    while True:
+        try:
+            start_http_server(port, addr=address, registry=registry)
+        except OSError as error:
+            report(note=Message("agent.exporter_exited", reason=f"{type(error).__name__}: {error}"))
+            time.sleep(_AGAIN_S)
+        else:
+            return
 
 
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+def export(arguments: Sequence[str], *, gpus: bool) -> None:
+    """`arguments`: RUN_DIR ATTEMPT NODE ADDRESS PORT; port 0 serves nothing. `gpus`: the job has some."""
+
+    def say(text: str) -> None:
+        if gpus:  # without, nobody misses their figures
+            report(note=f"metrics: {text}")
+
+    directory, attempt, node, address, port = arguments
+    source = (Samples(), RunDir(path=Path(directory)), int(attempt), node)
+    if int(port):
+        threading.Thread(
+            target=_serve, args=(NodeCollector(*source), address, int(port)), daemon=True
+        ).start()
+    sampling = threading.Thread(target=sample_on, args=(*source, say), daemon=True)
+    sampling.start()
+    watch(source[0], sampling, say)

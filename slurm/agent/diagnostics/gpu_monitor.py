@@ -1,6 +1,6 @@
 """Reports the Xid events and health figures of the job's GPUs, in a process of its own: NVML can hang or crash.
 
-    python -P -m slurm.agent.diagnostics.gpu_monitor AGENT_PID REQUEST_FD DEVICES
+    python -P -m slurm.agent.diagnostics.gpu_monitor AGENT_PID REQUEST_FD DEVICES [ARGUMENTS_OF_THE_EXPORTER]
 
 DEVICES has the form of CUDA_VISIBLE_DEVICES. Each byte on REQUEST_FD asks for a sample at once. Each line on stdout
 is a JSON object:
@@ -8,10 +8,11 @@ is a JSON object:
     {"gpus": [...], "requests": N}      a sample, begun after the Nth request
     {"gpu": I, "xid": N}                an event
     {"gpu": I, "no_events": ERROR}      this GPU is only sampled
-    {"absent": ERROR}                   there is no driver; the process exits
+    {"absent": ERROR}                   there is no driver; no GPU is watched
+    {"failed": ERROR}                   the driver refuses for now; it is asked again
+    {"note": TEXT}                      from the metrics exporter, for the node's log
 """
 
-import json
 import os
 import select
 import sys
@@ -20,19 +21,13 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
+from slurm.agent.child import report
 from slurm.agent.diagnostics import devices
 from slurm.agent.workers.fork_server import die_with_parent
 from slurm.node.gpu_health import visible
 
 _PERIOD_S = 1.0
 _FIGURES = ("uuid", "ecc_uncorrected", "remapped", "recovery_action")
-_PRINTING = threading.Lock()
-
-
-def _print(**line: object) -> None:
-    with _PRINTING:
-        sys.stdout.write(json.dumps(line) + "\n")
-        sys.stdout.flush()
 
 
 def _subscribe(nvml: Any, indexes: Sequence[int]) -> None:
@@ -45,7 +40,7 @@ def _subscribe(nvml: Any, indexes: Sequence[int]) -> None:
             nvml.nvmlDeviceRegisterEvents(handle, nvml.nvmlEventTypeXidCriticalError, events)
             handles[_address(handle)] = index
         except nvml.NVMLError as error:
-            _print(gpu=index, no_events=str(error))
+            report(gpu=index, no_events=str(error))
     if handles:
         threading.Thread(target=_relay, args=(nvml, events, handles), daemon=True).start()
 
@@ -65,11 +60,26 @@ def _relay(nvml: Any, events: Any, handles: dict[bytes, int]) -> None:
             continue
         index = handles.get(_address(event.device))
         if index is not None and event.eventType == nvml.nvmlEventTypeXidCriticalError:
-            _print(gpu=index, xid=event.eventData)
+            report(gpu=index, xid=event.eventData)
 
 
 def _sample(nvml: Any, index: int) -> dict[str, Any]:
     return devices.device(nvml, index, _FIGURES) | devices.nvlinks(nvml, index)
+
+
+def _begin(nvml: Any, names: str) -> list[int]:
+    """Subscribe to the events of these GPUs, and return their indexes."""
+    nvml.nvmlInit()
+    listed = [devices.device(nvml, index, ("uuid",)) for index in range(nvml.nvmlDeviceGetCount())]
+    indexes = [gpu["index"] for gpu in visible(listed, names)]
+    _subscribe(nvml, indexes)
+    return indexes
+
+
+def _export(arguments: Sequence[str], names: str) -> None:
+    from slurm.agent.diagnostics.exporter import export  # noqa: PLC0415 - the first check must not wait for it
+
+    export(arguments, gpus=bool(names))
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -78,22 +88,26 @@ def main(arguments: Sequence[str]) -> int:
     die_with_parent(agent)
     import pynvml  # noqa: PLC0415 - only this process needs it
 
-    try:
-        pynvml.nvmlInit()
-    except (pynvml.NVMLError_LibraryNotFound, pynvml.NVMLError_DriverNotLoaded) as error:
-        _print(absent=str(error))
-        return 0
-    listed = [devices.device(pynvml, index, ("uuid",)) for index in range(pynvml.nvmlDeviceGetCount())]
-    indexes = [gpu["index"] for gpu in visible(listed, names)]
-    _subscribe(pynvml, indexes)
-    served, wait_s = 0, 0.0
+    if arguments[3:]:
+        threading.Thread(target=_export, args=(arguments[3:], names), daemon=True).start()
+    served, wait_s, indexes = 0, 0.0, None
     while True:
         if select.select([requests], [], [], wait_s)[0]:
             if not (asked := os.read(requests, 4096)):
                 return 0
             served += len(asked)
-        _print(gpus=[_sample(pynvml, index) for index in indexes], requests=served)
         wait_s = _PERIOD_S
+        if not names:  # only the exporter has work
+            continue
+        try:
+            indexes = _begin(pynvml, names) if indexes is None else indexes
+        except (pynvml.NVMLError_LibraryNotFound, pynvml.NVMLError_DriverNotLoaded) as error:
+            report(absent=str(error))
+            names = ""
+        except pynvml.NVMLError as error:
+            report(failed=str(error))
+        else:
+            report(gpus=[_sample(pynvml, index) for index in indexes], requests=served)
 
 
 if __name__ == "__main__":

@@ -1,9 +1,8 @@
 """The agent's side of the GPU health monitor: starts it, collects faults, and never blocks on it."""
 
-import contextlib
-import json
+import math
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -25,18 +24,25 @@ _KEPT_FAULTS = 4  # the heartbeat has a fixed size
 
 
 class GpuMonitor:
-    """Watches the GPUs in `devices` (CUDA_VISIBLE_DEVICES); with none, it starts no process and delays nothing.
+    """Watches the GPUs in `devices` (CUDA_VISIBLE_DEVICES); with none, it delays nothing.
 
-    A fault is kept until the agent exits.
+    A fault is kept until the agent exits. `exporter`: the arguments with which the process also exports metrics.
     """
 
-    def __init__(self, devices: str, tell: Callable[[str], None], *, pending_remap_fails: bool) -> None:
+    def __init__(
+        self,
+        devices: str,
+        tell: Callable[[str], None],
+        *,
+        pending_remap_fails: bool,
+        exporter: Sequence[object] = (),
+    ) -> None:
+        self._exporter = exporter
         self._devices, self._tell = devices, tell
         self._history = GpuHistory(pending_remap_fails=pending_remap_fails)
         self._faults: dict[tuple[int, FaultKind], tuple[GpuFault, float]] = {}
         self._told: set[str] = set()
         self._child: Child | None = None
-        self._pipe = -1
         self._requests = 0  # sent to this child
         self._deadline: float | None = None  # of the check that is under way
         self._limit_s = _FIRST_CHECK_S  # 0 while the monitor does not answer: it delays only one check
@@ -71,14 +77,14 @@ class GpuMonitor:
         if self._child is None:
             self._start(now)
         else:
-            self._request()
+            self._request(self._child)
 
     def poll(self, now: float) -> None:
         """Read what the monitor reports and keep it running."""
         with contained(_PART):  # the deadline below holds in any case
             if self._child is not None:
                 self._read(self._child, now)
-            elif self._devices and now >= self._start_at:
+            elif (self._devices or self._exporter) and now >= self._start_at:
                 self._start(now)
         if self._deadline is not None and (now > self._deadline or self._child is None):
             self._deadline, self._limit_s = None, 0.0
@@ -92,59 +98,43 @@ class GpuMonitor:
         """Stop the monitor's process."""
         child, self._child = self._child, None
         if child is not None:
-            os.close(self._pipe)
             child.end()
 
     def _start(self, now: float) -> None:
-        reader, self._pipe = os.pipe()
-        os.set_blocking(self._pipe, False)
+        arguments = (os.getpid(), 0, self._devices, *self._exporter)
+        try:
+            self._child = Child(
+                module_command("slurm.agent.diagnostics.gpu_monitor", *arguments), errors=True
+            )
+        except Exception as error:  # whatever it is, the next start waits
+            self._retry(str(error), now)
+            return
         self._requests = 0
         if self.checking:
-            self._request()
-        arguments = (str(os.getpid()), str(reader), self._devices)
-        command = module_command("slurm.agent.diagnostics.gpu_monitor", *arguments)
-        try:
-            self._child = Child(command, keep=[reader], errors=True)
-        except Exception as error:  # whatever it is, the next start waits
-            os.close(self._pipe)
-            self._retry(str(error), now)
-        finally:
-            os.close(reader)
+            self._request(self._child)
 
-    def _request(self) -> None:
-        with contextlib.suppress(OSError):  # it has crashed or hangs: the deadline ends the check
-            self._requests += os.write(self._pipe, b".")
+    def _request(self, child: Child) -> None:
+        self._requests += 1
+        child.send()  # if it has crashed or hangs, the deadline ends the check
 
     def _read(self, child: Child, now: float) -> None:
-        for line in child.lines():
-            try:
-                report = json.loads(line)
-            except ValueError:  # cut off by a crash, or printed by the driver
-                continue
+        for report in child.reports():
             with contained(_PART):
                 self._handle(report, now)
         if child.ended:
             self.end()
-            if self._devices:
-                self._retry(child.last_words or Message("agent.no_output"), now)
+            self._retry(child.last_words, now)
 
     def _retry(self, reason: str, now: float) -> None:
-        self._tell_once(Message("gpu_health.monitor_exited", reason=reason))
+        code = "gpu_health.monitor_exited" if self._devices else "agent.exporter_exited"
+        self._tell_once(Message(code, reason=reason))
         self._start_at = now + self._delay_s
         self._delay_s = min(2 * self._delay_s, _RESTART_S[1])
 
     def _handle(self, report: Any, now: float) -> None:
         match report:
             case {"gpus": gpus, "requests": served}:
-                self._limit_s = CHECK_S
-                checked = self.checking and served == self._requests
-                self._sample(gpus, now, stopped=checked)
-                if checked and self._idle and self._draining:
-                    if now < (self._deadline or 0.0) - CHECK_S / 2:
-                        return  # the driver may need a moment
-                    self._add(self._draining.values(), now)
-                if checked:
-                    self._deadline = None
+                self._answered(gpus, now, checked=self.checking and served == self._requests)
             case {"gpu": gpu, "xid": xid} if xid == _CONTAINED_XID:
                 self._note_contained(gpu, now)
             case {"gpu": gpu, "xid": xid} if xid in HARDWARE_XIDS:
@@ -156,6 +146,21 @@ class GpuMonitor:
             case {"absent": reason}:
                 self._devices, self._deadline = "", None
                 self._tell(Message("gpu_health.not_monitored", reason=reason))
+            case {"failed": reason}:
+                self._deadline = -math.inf if self.checking else None
+                self._tell_once(Message("gpu_health.not_monitored", reason=reason))
+            case {"note": note}:
+                self._tell(note)
+
+    def _answered(self, gpus: list[dict[str, Any]], now: float, *, checked: bool) -> None:
+        self._limit_s = CHECK_S
+        self._sample(gpus, now, stopped=checked)
+        if checked and self._idle and self._draining:
+            if now < (self._deadline or 0.0) - CHECK_S / 2:
+                return  # the driver may need a moment
+            self._add(self._draining.values(), now)
+        if checked:
+            self._deadline = None
 
     def _sample(self, gpus: list[dict[str, Any]], now: float, *, stopped: bool) -> None:
         ecc, self._new_ecc = self._new_ecc, []

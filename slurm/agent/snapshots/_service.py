@@ -1,12 +1,15 @@
 """The agent's end of the snapshot server: keeps it running and informed, and asks for flushes."""
 
+import json
 import os
 import secrets
 import select
+import socket
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
 
 from contract.config import RunConfig
+from contract.installation import module_command
 from contract.layout import RunDir
 from contract.memory._request import bytes_per_node
 from contract.messages import Message, restore_codes, with_codes
@@ -17,12 +20,12 @@ from contract.snapshots.records import SOCKET_VARIABLE
 from contract.snapshots.report import SNAPSHOTS, Mode, SnapshotReport
 from contract.snapshots.wire import Fields
 from slurm.agent._network import Link
+from slurm.agent.child import Child
 from slurm.agent.containment import contained
 from slurm.agent.decide import Action, Leave, Situation, Wait
 from slurm.agent.heartbeat import Reporter
 from slurm.agent.identity import Identity
 from slurm.agent.snapshots.plan import Plan, Settings
-from slurm.agent.snapshots.process import ServerProcess, _listen
 from slurm.agent.snapshots.rules import _ending_of, plan_of
 from slurm.agent.startup.common_network import towards
 
@@ -73,6 +76,21 @@ def requested_bytes(environment: Mapping[str, str]) -> int:
     return bytes_per_node(options, cpus=number("SLURM_CPUS_ON_NODE"), gpus=number("SLURM_GPUS_ON_NODE"))
 
 
+def start_server(settings: Settings, address: str, waiting: socket.socket | None = None) -> Child:
+    """Workers can connect to `address`, an abstract Unix socket, at once. `waiting`: it listens there already."""
+    with waiting or _listen(address) as listener:
+        arguments = (os.getpid(), listener.fileno(), 0, json.dumps(asdict(settings)))
+        command = module_command("slurm.agent.snapshots.server", *arguments)
+        return Child(command, keep=[listener.fileno()], errors=True)
+
+
+def _listen(address: str) -> socket.socket:
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind("\0" + address)
+        listener.listen(1024)
+        return listener.dup()
+
+
 class SnapshotService:
     """`variables` tell the trainer where the server is; a script's hook gets `script_socket` through its node's mailbox.
 
@@ -91,7 +109,7 @@ class SnapshotService:
         self.variables = {SOCKET_VARIABLE: self._address} if settings and not settings.on_demand else {}
         self.script_socket = self._address if settings and settings.on_demand else ""
         self._reporter, self._tell, self._mask = reporter, tell, mask
-        self._server: ServerProcess | None = None
+        self._server: Child | None = None
         self._plan: Plan | None = None
         self._start_at = self._restart_s = 0.0
         self._turned_at = self._silent_s = self._stalled_s = 0.0
@@ -147,10 +165,10 @@ class SnapshotService:
             return
         self._silent_s += turn_s
         self._stalled_s = self._stalled_s + turn_s if self._pending or self._flushing else 0.0
-        for line in self._server.lines():
+        for line in self._server.reports():
             self._hear(line)
-        if self._server.child.ended:
-            self._lost(self._server.child.last_words or Message("agent.no_output"), now)
+        if self._server.ended:
+            self._lost(self._server.last_words, now)
         elif self._silent_s > _SILENCE_S:
             self._lost(Message("snapshot_server.silent", seconds=_SILENCE_S), now)
         elif self._pending and self._stalled_s > _STALL_S:
@@ -160,7 +178,7 @@ class SnapshotService:
     def _start(self, settings: Settings, now: float) -> None:
         waiting, self._waiting, self._silent_s = self._waiting, None, 0.0
         try:
-            self._server = ServerProcess(settings, self._address, waiting)
+            self._server = start_server(settings, self._address, waiting)
         except OSError as error:
             self._lost(str(error), now)
 

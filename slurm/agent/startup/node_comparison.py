@@ -4,8 +4,6 @@ The call and its outcome are files that are created exclusively: whoever calls s
 be found out holds nothing up: it is told, and the training starts.
 """
 
-import contextlib
-import json
 import socket
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -70,7 +68,7 @@ class Comparison:
         self._began_at = self._looked_at = float("-inf")
         self._socket: socket.socket | None = None
         self._child: Child | None = None
-        self._said = b""
+        self._said: Any = None  # what our part has printed
 
     @property
     def unfit(self) -> str:
@@ -79,7 +77,7 @@ class Comparison:
     @property
     def began(self) -> bool:
         """Whether our part runs, or has run: for the beat, so that the caller knows who heard the call."""
-        return self._child is not None or self._said != b""
+        return self._child is not None or self._said is not None
 
     def call(self, nodes: Sequence[str], held: socket.socket, link: Link) -> None:
         """Call these nodes together, here, once. `held`: a bound port, which is ours from now on."""
@@ -109,10 +107,7 @@ class Comparison:
             why = (
                 Message("agent.comparison_timeout", seconds=self._limit_s) if late else self._child.last_words
             )
-            self._publish(
-                outcome
-                or Outcome(said=(Message("agent.no_result", reason=why or Message("agent.no_output")),))
-            )
+            self._publish(outcome or Outcome(said=(Message("agent.no_result", reason=why),)))
         elif now - self._began_at > self._limit_s + _MARGIN_S:
             self._end(Message("agent.coordinator_timeout"))
 
@@ -182,13 +177,10 @@ class Comparison:
             self._socket = None
 
     def _hear(self) -> None:
-        if self._child is None:
-            return
-        new = b"".join(self._child.lines())
-        self._said += new
-        if new and not self.called_here:
-            with contextlib.suppress(ValueError, KeyError, TypeError):
-                self._tell(Message("agent.comparison_output", output=json.loads(self._said)["said"]))
+        for said in self._child.reports() if self._child else ():
+            self._said = said
+            if not self.called_here and "said" in said:
+                self._tell(Message("agent.comparison_output", output=said["said"]))
 
     def _publish(self, outcome: Outcome) -> None:
         self._write(
@@ -214,11 +206,9 @@ class Comparison:
         self.end()
 
 
-def _outcome(nodes: Sequence[str], said: bytes, heard: Collection[str]) -> Outcome | None:
+def _outcome(nodes: Sequence[str], found: Any, heard: Collection[str]) -> Outcome | None:
     """What the caller's part printed, judged; None when it says nothing."""
-    try:
-        found: Any = json.loads(said)
-    except ValueError:
+    if found is None:
         return None
     if isinstance(found, list):
         findings = judge_report(found)

@@ -1,13 +1,12 @@
 """The agent's end of the preflight: starts the checks, takes in the result, and does not wait for ever."""
 
-import json
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 from contract.config import RunConfig
 from contract.installation import module_command
-from contract.messages import Message, join, restore_codes
+from contract.messages import Message, join
 from slurm.agent.child import Child
 from slurm.agent.identity import Identity
 
@@ -35,7 +34,7 @@ class Preflight:
         self._tell = tell
         self._begun_at = 0.0
         self._child: Child | None = None
-        self._said = b""
+        self._reports: list[Any] = []
         # Local "nodes" share this machine's GPUs with each other: what runs there is no stranger's.
         gpus = 0 if me.local else config.job.gpus_per_node
         allowed = environment.get("CUDA_VISIBLE_DEVICES", "-") if gpus else "-"
@@ -53,7 +52,7 @@ class Preflight:
             self._begun_at = now
             self._child = Child(self._command, self._environment)
             return
-        self._said = b"".join([self._said, *self._child.lines()])
+        self._reports += self._child.reports()
         if self._child.ended:
             self._ended()
         elif now - self._begun_at > LIMIT_S:
@@ -61,12 +60,11 @@ class Preflight:
             self._result(problems=[late])
 
     def _ended(self) -> None:
-        try:
-            said = restore_codes(json.loads(self._said))
-        except ValueError:  # our own fault must keep no node out
+        if not self._reports:  # our own fault must keep no node out
             self._tell(Message("agent.preflight_no_result"))
             self._result(problems=[])
             return
+        said = self._reports[-1]
         self.health = {"notes": said["notes"], "problems": said["problems"], **said["facts"]}
         self.misconfigured = said.get("misconfigured", False)
         for note in said["notes"]:

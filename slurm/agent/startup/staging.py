@@ -1,6 +1,5 @@
 """Starts the process that stages data and reports its progress, without waiting for it."""
 
-import json
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -10,7 +9,7 @@ from contract.config import RunConfig
 from contract.data import staged
 from contract.installation import module_command
 from contract.layout import RunDir
-from contract.messages import Message, restore_codes
+from contract.messages import Message
 from slurm.agent.child import Child
 
 _AGAIN_S = 30.0
@@ -45,10 +44,11 @@ class Staging:
                 self._started_at = now
                 self._child = Child(self._command)
             return
-        for line in self._child.lines():
-            self._hear(restore_codes(json.loads(line)))
+        for said in self._child.reports():
+            self._hear(said)
         if self._child.ended:
-            self._lost()
+            self.end()
+            self._tell(Message("agent.staging_restarted"))
 
     def _hear(self, said: dict[str, Any]) -> None:
         self.health = said
@@ -67,10 +67,6 @@ class Staging:
         if text != self._said:
             self._said = text
             self._tell(text)
-
-    def _lost(self) -> None:
-        self.end()
-        self._tell(Message("agent.staging_restarted"))
 
     def end(self) -> None:
         """Nobody reads from here any more. What is there stays for the next attempt."""

@@ -7,7 +7,6 @@ been found damaged and removed.
 """
 
 import contextlib
-import json
 import os
 import sys
 import time
@@ -22,7 +21,8 @@ from contract.data.sampling import part_seed, shares
 from contract.data.sources import open_source
 from contract.data.staged import Shard
 from contract.layout import RunDir
-from contract.messages import join, with_codes
+from contract.messages import join
+from slurm.agent.child import report
 from slurm.agent.workers.fork_server import die_with_parent
 from slurm.node.stage import Progress, Stager, in_order_of_use
 
@@ -102,8 +102,7 @@ class _Teller:
         if progress == self._said or (not at_once and now - self._said_at < _TELL_S):
             return
         self._said, self._said_at = progress, now
-        sys.stdout.write(json.dumps(with_codes(asdict(progress))) + "\n")
-        sys.stdout.flush()
+        report(**asdict(progress))
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -30,7 +30,6 @@ if "slurm.agent" in sys.orig_argv:
 FAULTS = {
     "diagnostics._collector_client:_spawn": "evidence",
     "diagnostics.gpu_monitor_client:GpuMonitor._read": "GPU monitor",
-    "diagnostics.exporter_client:Child": "metrics exporter",
     "workers.activity:Effort.look": "activity",
     "workers.worker:Watched.spent": "phase times",
     "workers.oom:MemoryWatch._kills": "out-of-memory counter",

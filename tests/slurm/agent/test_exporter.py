@@ -11,12 +11,11 @@ from tests.waiting import wait_for
 
 def test_a_driver_that_does_not_answer_is_said_once_and_its_answer_too(monkeypatch):
     said = []
-    monkeypatch.setattr(exporter, "say", said.append)
     monkeypatch.setattr(exporter, "_PERIOD_S", 0.01)
     samples, over = Samples(), threading.Event()
     sampling = threading.Thread(target=over.wait)
     sampling.start()
-    watching = threading.Thread(target=watch, args=(samples, sampling))
+    watching = threading.Thread(target=watch, args=(samples, sampling, said.append))
     watching.start()
     samples.asked_at = time.monotonic() - 11
     wait_for(lambda: said, what="a word on the silence")
@@ -28,8 +27,7 @@ def test_a_driver_that_does_not_answer_is_said_once_and_its_answer_too(monkeypat
     assert said[1:] == ["the GPU driver answers again"]
 
 
-def test_an_exporter_that_ends_is_told_with_its_last_words(held):
-    """The agent reaps every child of its own: that must not pass for an end that was meant."""
+def test_a_port_that_is_taken_is_told(held):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         trial, _ = held(1, node={"metrics_port": port})

@@ -1,6 +1,8 @@
 """The GPU health monitor as an agent runs it: its own process, the real pynvml, a scripted driver."""
 
+import contextlib
 import time
+import urllib.request
 from pathlib import Path
 
 import pytest
@@ -8,16 +10,17 @@ import pytest
 from contract.messages import code_of
 from contract.protocol.gpu_health import FaultKind
 from slurm.agent.diagnostics.gpu_monitor_client import CHECK_S, GpuMonitor
+from tests.ports import free_port
 from tests.waiting import wait_for
 
 
 class Watched:
     """A monitor whose clock stands still unless the test moves it, so that no check times out by chance."""
 
-    def __init__(self, devices: str) -> None:
+    def __init__(self, devices: str, exporter=()) -> None:
         self.told: list[str] = []
         self.now = time.monotonic()
-        self.monitor = GpuMonitor(devices, self.told.append, pending_remap_fails=True)
+        self.monitor = GpuMonitor(devices, self.told.append, pending_remap_fails=True, exporter=exporter)
 
     def until(self, condition) -> None:
         wait_for(lambda: self.monitor.poll(self.now) or condition(), what=lambda: f"the monitor: {self.told}")
@@ -39,8 +42,8 @@ class Watched:
 def watch():
     made = []
 
-    def begin(devices: str) -> Watched:
-        made.append(Watched(devices))
+    def begin(devices: str, exporter=()) -> Watched:
+        made.append(Watched(devices, exporter))
         made[-1].check()
         return made[-1]
 
@@ -115,6 +118,33 @@ def test_a_driver_that_hangs_delays_one_check_and_events_still_arrive(gpus, watc
         assert not one.monitor.checking
     assert (one.faults, set(one.codes)) == ([], {"gpu_health.check_skipped"})
     gpus.xid(0, 119)
+    one.until(lambda: one.faults)
+
+
+def scrape(port: int) -> str:
+    with contextlib.suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as answer:
+        return answer.read().decode()
+    return ""
+
+
+def test_a_metrics_query_that_hangs_delays_no_check(gpus, watch, tmp_path):
+    """The exporter also asks for the GPUs of other jobs."""
+    gpus.say({}, {})
+    one = watch("0", (tmp_path, 1, "n1", "127.0.0.1", port := free_port()))
+    wait_for(lambda: 'gpu="1"' in scrape(port), what="a sample")
+    gpus.say({}, {"hangs": 1})
+    one.until(lambda: any("has not answered" in text for text in one.told))
+    gpus.say({"ecc": 1}, {"hangs": 1})
+    one.check()
+    assert one.faults == [(0, FaultKind.ECC, "1")]
+
+
+def test_a_driver_that_refuses_delays_no_check_stops_no_scrape_and_is_asked_again(gpus, watch, tmp_path):
+    gpus.say({"init": -18})
+    one = watch("0", (tmp_path, 1, "n1", "127.0.0.1", port := free_port()))
+    assert [code for code in one.codes if code] == ["gpu_health.not_monitored", "gpu_health.check_skipped"]
+    wait_for(lambda: scrape(port), what="the exporter")
+    gpus.say({"handle": -15})
     one.until(lambda: one.faults)
 
 

@@ -68,7 +68,7 @@ def test_only_a_new_mode_hurries_the_heartbeat_and_its_reason_is_masked(node):
 
 
 def test_a_frozen_server_is_replaced_and_does_not_hold_the_agent(node):
-    freeze(node.keeper._server.child.pid)
+    freeze(node.keeper._server.pid)
     ordered = replace(TRAINING, control=replace(GO, orders=(Order(id="f", kind=OrderKind.FLUSH),)))
     clock = itertools.count(time.monotonic())
     assert node.keeper.holds(ordered, Leave(code=1, why=""), LINK, next(clock))
@@ -88,7 +88,7 @@ def test_only_a_server_that_keeps_ending_is_reported_as_lasting(node, monkeypatc
         node.keeper.holds(TRAINING, Wait(), LINK, now)
         return code_of(snapshot_report(node.reporter.beat).reason).removeprefix("snapshot_server.")
 
-    monkeypatch.setattr("slurm.agent.snapshots._service.ServerProcess", cannot_start)
+    monkeypatch.setattr("slurm.agent.snapshots._service.start_server", cannot_start)
     node.keeper.end()
     start = time.monotonic()
     assert [reason_at(start + 10 * turn) for turn in range(5)] == [*["exited"] * 4, "keeps_exiting"]
