@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from slurm.agent.workers.fork_client import Exited, Ready, WarmProcess
+from slurm.agent.workers.fork_client import WarmProcess
 from tests.gpu.device import ENVIRONMENT
 from tests.nvml import Gpus
 from tests.trainer.conftest import Warm, gpu_benches
@@ -58,7 +58,7 @@ def test_the_driver_stays_closed_and_forks_get_their_threads(tmp_path, gpus, vis
     }
     server, events = WarmProcess(environment, "cuda_build"), []
     try:
-        assert wait_for(server.events, 240) == [Ready(why_not_warm="")]
+        assert wait_for(server.events, 240) == [{"event": "ready", "why_not_warm": ""}]
         own = [line for line in calls.read_text().splitlines() if line.startswith(f"{server.pid} ")]
         assert not [line for line in own if any(word in line for word in ("nvml", " cuda", "cc'", "++"))]
         with output.open("w") as file:
@@ -70,12 +70,12 @@ def test_the_driver_stays_closed_and_forks_get_their_threads(tmp_path, gpus, vis
                 output=file.fileno(),
                 master=None,
             )
-        wait_for(lambda: events.extend(server.events()) or any(isinstance(one, Exited) for one in events))
+        wait_for(lambda: events.extend(server.events()) or any(one["event"] == "exited" for one in events))
     finally:
         server.kill()
         server.close()
         os.waitpid(server.pid, 0)
-    assert events[-1].code == 0, output.read_text()
+    assert events[-1]["code"] == 0, output.read_text()
     expected = {"accelerator": "cuda", "free": 1234, "devices": 2, "threads": [3, 3], "sum": 2 << 20}
     assert json.loads(output.read_text().splitlines()[-1]) == expected
 

@@ -11,7 +11,7 @@ from contract.installation import module_command
 from contract.messages import Message
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import WorkerBeat
-from slurm.agent.workers.fork_client import Ended, Exited, Lost, Pong, Ready, Started, WarmProcess
+from slurm.agent.workers.fork_client import WarmProcess
 from slurm.agent.workers.oom import MemoryWatch
 from slurm.agent.workers.worker import Worker
 
@@ -205,19 +205,19 @@ class WorkerGroup:
         found: list[WorkerExit] = []
         for event in self._warm.events() if self._warm is not None else []:
             match event:
-                case Ready(why_not_warm=reason):
+                case {"event": "ready", "why_not_warm": reason}:
                     self._cold = reason
                     if reason:
                         self.tell(Message("agent.cold_start", reason=reason))
-                case Started(worker=number, pid=pid):
+                case {"event": "started", "worker": number, "pid": pid}:
                     self.workers[number].pid = pid
-                case Exited(worker=number, code=code, ordered=ordered):
+                case {"event": "exited", "worker": number, "code": code, "ordered": ordered}:
                     found.append(self._ended(self.workers[number], code=code, ordered=ordered))
-                case Pong():
+                case {"event": "pong"}:
                     self._answered = True
-                case Ended():
+                case {"event": "ended"}:
                     self._answered, self._descendants = True, False
-                case Lost():
+                case {"event": "lost"}:
                     found += self._server_lost()
         return found + self._reap()
 

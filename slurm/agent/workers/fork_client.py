@@ -7,50 +7,10 @@ import signal
 import socket
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from typing import Any
 
 from contract.installation import module_command
 from slurm.agent.workers.fork_server import PACKET
-
-
-@dataclass(frozen=True, kw_only=True)
-class Ready:
-    """It takes orders. `why_not_warm`: why workers are better started from scratch, "" when there is no reason."""
-
-    why_not_warm: str
-
-
-@dataclass(frozen=True, kw_only=True)
-class Started:
-    worker: int
-    pid: int
-
-
-@dataclass(frozen=True, kw_only=True)
-class Exited:
-    """`ordered`: our own kill ended it."""
-
-    worker: int
-    code: int
-    ordered: bool
-
-
-@dataclass(frozen=True, kw_only=True)
-class Ended:
-    """All workers and their descendants are gone, as ordered."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Pong:
-    """The answer to `ping`."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Lost:
-    """The warm process is dead, and its workers are dying with it."""
-
-
-Event = Ready | Started | Exited | Ended | Pong | Lost
 
 
 class WarmProcess:
@@ -95,18 +55,18 @@ class WarmProcess:
             "stdin": stdin is not None,
             "directory": directory,
         }
-        with contextlib.suppress(BrokenPipeError, ConnectionResetError):  # `Lost` will be heard
+        with contextlib.suppress(BrokenPipeError, ConnectionResetError):  # `lost` will be heard
             socket.send_fds(self.socket, [json.dumps(order).encode()], descriptors)
 
     def signal(self, worker: int, number: signal.Signals) -> None:
         self._send({"order": "signal", "worker": worker, "signal": int(number)})
 
     def end(self) -> None:
-        """Kill all workers; `Ended` follows."""
+        """Kill all workers; `ended` follows."""
         self._send({"order": "end"})
 
     def ping(self) -> None:
-        """Ask whether it still takes orders; `Pong` follows."""
+        """Ask whether it still takes orders; `pong` follows."""
         self._send({"order": "ping"})
 
     def kill(self) -> None:
@@ -118,9 +78,17 @@ class WarmProcess:
         """Let go; it ends by itself when it sees that."""
         self.socket.close()
 
-    def events(self) -> list[Event]:
-        """What has been reported since the last call."""
-        found: list[Event] = []
+    def events(self) -> list[dict[str, Any]]:
+        """What has been reported since the last call, each named by its key `event`.
+
+        `ready`: it takes orders. `why_not_warm`: why workers are better started from scratch, or "".
+        `started`: `worker` has this `pid`.
+        `exited`: `worker` has ended with `code`. `ordered`: our own kill ended it.
+        `ended`: all workers and their descendants are gone, as ordered.
+        `pong`: the answer to `ping`.
+        `lost`: it is dead, and its workers are dying with it.
+        """
+        found: list[dict[str, Any]] = []
         while not self.lost:
             try:
                 data = self.socket.recv(PACKET)
@@ -128,31 +96,11 @@ class WarmProcess:
                 break
             except ConnectionResetError:
                 data = b""
-            event = _event(data)
-            self.ready = self.ready or isinstance(event, Ready)
-            self.lost = isinstance(event, Lost)
-            found.append(event)
+            self.lost = not data
+            found.append(json.loads(data) if data else {"event": "lost"})
+            self.ready |= found[-1]["event"] == "ready"
         return found
 
     def _send(self, order: Mapping[str, object]) -> None:
         with contextlib.suppress(BrokenPipeError, ConnectionResetError):
             self.socket.send(json.dumps(order).encode())
-
-
-def _event(data: bytes) -> Event:
-    if not data:
-        return Lost()
-    value = json.loads(data)
-    match value["event"]:
-        case "ready":
-            return Ready(why_not_warm=value["why_not_warm"])
-        case "started":
-            return Started(worker=value["worker"], pid=value["pid"])
-        case "exited":
-            return Exited(worker=value["worker"], code=value["code"], ordered=value["ordered"])
-        case "ended":
-            return Ended()
-        case "pong":
-            return Pong()
-        case other:
-            raise ValueError(f"the fork server reported {other!r}")

@@ -69,7 +69,7 @@ def test_nothing_is_bound_without_gpus_or_when_told_not_to():
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="one CPU leaves no choice")
 def test_a_worker_starts_there(tmp_path):
     """The child of the starter, as an agent orders it."""
-    from slurm.agent.workers.fork_client import Exited, Ready, WarmProcess
+    from slurm.agent.workers.fork_client import WarmProcess
     from tests.waiting import wait_for
 
     cpu, seen = max(os.sched_getaffinity(0)), tmp_path / "seen"
@@ -79,16 +79,16 @@ def test_a_worker_starts_there(tmp_path):
 
     def heard(kind):
         events.extend(warm.events())
-        return any(isinstance(event, kind) for event in events)
+        return any(event["event"] == kind for event in events)
 
     try:
-        wait_for(lambda: heard(Ready), what="the starter")
+        wait_for(lambda: heard("ready"), what="the starter")
         with open(os.devnull, "wb") as nothing:
             warm.spawn(
                 0, command=[sys.executable, "-c", code], entry="", output=nothing.fileno(), master=None,
                 environment={**os.environ, VARIABLE: str(cpu)},
             )  # fmt: skip
-        wait_for(lambda: heard(Exited), what="its end")
+        wait_for(lambda: heard("exited"), what="its end")
     finally:
         warm.close()
         os.waitpid(warm.pid, 0)
