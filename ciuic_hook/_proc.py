@@ -1,4 +1,4 @@
-"""Reads the files of a process in /proc."""
+"""Reads the files in /proc."""
 
 from __future__ import annotations
 
@@ -17,3 +17,13 @@ def read_stat(task: int | str) -> tuple[str, list[str]]:
     """The name in /proc/TASK/stat, which may hold any character, and the fields from the third on. Empty if gone."""
     head, _, tail = read_file(task, "stat").rpartition(")")
     return head.partition("(")[2], tail.split()
+
+
+def read_sizes(path: str | os.PathLike[str] = "/proc/meminfo") -> dict[str, int]:
+    """The `NAME: N kB` lines of such a file, in bytes. Empty if it cannot be read."""
+    try:
+        with open(path, encoding="utf-8", errors="replace") as file:
+            rows = [line.split() for line in file]
+    except OSError:
+        return {}
+    return {row[0].rstrip(":"): int(row[1]) << 10 for row in rows if row[2:] == ["kB"] and row[1].isdecimal()}

@@ -3,8 +3,9 @@
 import contextlib
 import os
 import signal
+import stat
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -77,7 +78,7 @@ def current(process: Process) -> Process | None:
 
 def read_table() -> dict[int, Process]:
     """All processes, by pid."""
-    return {pid: process for pid in _pids() if (process := read_process(pid)) is not None}
+    return {pid: process for pid in all_pids() if (process := read_process(pid)) is not None}
 
 
 def descendants(table: Table, roots: Iterable[int]) -> list[Process]:
@@ -102,18 +103,33 @@ def ancestors(table: Table, pid: int) -> list[Process]:
 
 def environment_of(pid: int) -> dict[str, str]:
     """The variables that it was started with; empty for another user's process."""
-    pairs = (entry.partition("=") for entry in _read(pid, "environ").split("\0") if entry)
+    pairs = (entry.partition("=") for entry in read_text(pid, "environ").split("\0") if entry)
     return {name: value for name, _, value in pairs}
 
 
 def arguments_of(pid: int) -> list[str]:
-    return _read(pid, "cmdline").split("\0")[:-1]
+    return read_text(pid, "cmdline").split("\0")[:-1]
 
 
 def status_of(pid: int, name: str) -> list[str]:
     """The words of one line of /proc/PID/status."""
-    lines = _read(pid, "status").splitlines()
+    lines = read_text(pid, "status").splitlines()
     return next((line.split()[1:] for line in lines if line.startswith(f"{name}:")), [])
+
+
+def io_of(pid: int) -> tuple[int, int] | None:
+    """The bytes that went through its reads and its writes; None where we may not look."""
+    counts = dict(line.split(": ") for line in read_text(pid, "io").splitlines())
+    return (int(counts["rchar"]), int(counts["wchar"])) if counts else None
+
+
+def written_by(pid: int, wanted: Callable[[str], bool]) -> Iterator[tuple[Path, str]]:
+    """The link in /proc and the target of each descriptor that it has open for writing, if that is `wanted`."""
+    with contextlib.suppress(OSError):
+        for link in Path(f"/proc/{pid}/fd").iterdir():
+            with contextlib.suppress(OSError):
+                if wanted(target := str(link.readlink())) and link.lstat().st_mode & stat.S_IWUSR:
+                    yield link, target
 
 
 def catches(pid: int, number: int) -> bool:
@@ -151,7 +167,7 @@ def kill_with_groups(processes: Iterable[Process]) -> list[Process]:
 def kill_descendants() -> bool:
     """One pass of a subreaper over everything below it. False if all that is left belongs to another user."""
     # At once: a daemon may move on before the table is read.
-    for pid in newest_first(_pids(), _last_pid())[:16]:
+    for pid in newest_first(all_pids(), _last_pid())[:16]:
         if (process := read_process(pid)) is not None and process.parent == os.getpid():
             kill_with_groups([process])
     below = descendants(read_table(), [os.getpid()])
@@ -170,11 +186,12 @@ def _last_pid() -> int:
         return 0
 
 
-def _pids() -> list[int]:
+def all_pids() -> list[int]:
     return [int(name) for name in os.listdir("/proc") if name.isdigit()]  # noqa: PTH208 - thousands of entries
 
 
-def _read(pid: int, name: str) -> str:
+def read_text(pid: int, name: str) -> str:
+    """A file in /proc/PID; empty if the process is gone or may not be inspected."""
     try:
         return Path(f"/proc/{pid}/{name}").read_bytes().decode(errors="replace")
     except OSError:

@@ -10,7 +10,15 @@ from pathlib import Path
 
 from ciuic_hook._run_name import unique_name
 from contract.layout import RunDir
-from slurm.process_tree import descendants, environment_of, read_process, read_table, send
+from slurm.process_tree import (
+    all_pids,
+    arguments_of,
+    descendants,
+    environment_of,
+    read_process,
+    read_table,
+    send,
+)
 
 # Called by number: conda's Python is built without os.pidfd_open and signal.pidfd_send_signal.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
@@ -40,8 +48,7 @@ def boot_id() -> str:
 
 def find(run: RunDir, attempt: int) -> list[Found]:
     """All live processes of this attempt that belong to our user. Zombies have no command line and are not found."""
-    pids = [int(place.name) for place in Path("/proc").iterdir() if place.name.isdigit()]
-    found = [Found(pid=pid, role=role) for pid in pids if (role := _role(pid, run, attempt))]
+    found = [Found(pid=pid, role=role) for pid in all_pids() if (role := _role(pid, run, attempt))]
     if any(item.role is Role.AGENT for item in found):
         return found
     return found + [Found(pid=pid, role=Role.WORKER) for pid in _workers(run, attempt)]
@@ -92,14 +99,12 @@ def _syscall(*arguments: int) -> int:
 
 def _role(pid: int, run: RunDir, attempt: int) -> Role | None:
     try:
-        place = Path(f"/proc/{pid}")
-        if place.stat().st_uid != os.getuid():
+        if Path(f"/proc/{pid}").stat().st_uid != os.getuid():
             return None
-        arguments = (place / "cmdline").read_bytes().decode(errors="replace").split("\0")[:-1]
     except OSError:
         return None
     folder = str(run.attempt(attempt).submission)
-    match arguments[1:]:
+    match arguments_of(pid)[1:]:
         case ["-P", *_, "-m", "slurm.agent", path, number] if (path, number) == (str(run.path), str(attempt)):
             return Role.AGENT
         case [*_, "-m", "submitit.local._local", path] if path == folder:

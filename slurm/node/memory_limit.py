@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
+from slurm.node.tree import read
+
 
 def memory_limit(root: Path = Path("/")) -> int | None:
     """The lowest limit in bytes of this process's cgroup (v1 or v2) and its ancestors; None if there is none."""
@@ -14,8 +16,8 @@ def memory_headroom(root: Path = Path("/")) -> list[tuple[int, int]]:
     found = []
     for file, limit in _limits(root):
         v2 = file.name == "memory.max"
-        used = _read(file.with_name("memory.current" if v2 else "memory.usage_in_bytes")).strip()
-        stat = dict(line.split()[:2] for line in _read(file.with_name("memory.stat")).splitlines())
+        used = read(file.with_name("memory.current" if v2 else "memory.usage_in_bytes"))
+        stat = dict(line.split()[:2] for line in (read(file.with_name("memory.stat")) or "").splitlines())
         caches = ("active_file", "inactive_file", "slab_reclaimable")
         reclaimable = sum(int(stat.get(name if v2 else f"total_{name}", 0)) for name in caches)
         found.append((limit, limit - max(0, int(used or 0) - reclaimable)))
@@ -23,7 +25,7 @@ def memory_headroom(root: Path = Path("/")) -> list[tuple[int, int]]:
 
 
 def _limits(root: Path) -> Iterator[tuple[Path, int]]:
-    for line in _read(root / "proc/self/cgroup").splitlines():
+    for line in (read(root / "proc/self/cgroup") or "").splitlines():
         _, controllers, path = line.split(":", 2)
         if controllers and "memory" not in controllers.split(","):
             continue
@@ -31,12 +33,5 @@ def _limits(root: Path) -> Iterator[tuple[Path, int]]:
         group = PurePosixPath(path.lstrip("/"))
         for level in (group, *group.parents):
             file = root / "sys/fs/cgroup" / mount / level / name
-            if (value := _read(file).strip()).isdecimal():
+            if (value := read(file) or "").isdecimal():
                 yield file, int(value)
-
-
-def _read(path: Path) -> str:
-    try:
-        return path.read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return ""

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import xxhash
 
+from ciuic_hook._proc import read_sizes
 from contract import config as configuration
 from contract import files
 from contract.config import RunConfig
@@ -161,10 +162,7 @@ def free_memory(config: RunConfig) -> int:
     """Bytes that one rank may take on a CPU: its share of what the machine has free. 0 with GPUs: they say it."""
     if config.job.gpus_per_node:
         return 0
-    for line in Path("/proc/meminfo").read_text(encoding="ascii").splitlines():
-        if line.startswith("MemAvailable:"):
-            return int(line.split()[1]) * 1024 // config.job.ranks_per_node
-    return 0
+    return read_sizes().get("MemAvailable", 0) // config.job.ranks_per_node
 
 
 def global_share(config: RunConfig) -> int:

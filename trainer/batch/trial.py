@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from ciuic_hook._proc import read_sizes
 from contract import config as configuration
 from contract.config import RunConfig
 from trainer.runtime.config import wanted_accelerator
@@ -73,12 +74,7 @@ def _limit_memory(limit: int) -> None:
 
     The kernel's limit also counts address space that is reserved and never touched, so it must not count here.
     """
-    with Path("/proc/self/status").open(encoding="ascii", errors="replace") as file:
-        sizes = {
-            key: int(value.split()[0]) * 1024
-            for key, _, value in (line.partition(":") for line in file)
-            if key in {"VmData", "VmRSS"}
-        }
+    sizes = read_sizes("/proc/self/status")
     allowed = sizes["VmData"] + max(0, limit - sizes["VmRSS"])
     resource.setrlimit(resource.RLIMIT_DATA, (allowed, allowed))
 

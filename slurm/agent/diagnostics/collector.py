@@ -147,7 +147,7 @@ def _known(subject: Subject) -> WorkerEvidence:
         pid=subject.pid,
         phase=subject.phase,
         step=subject.step,
-        os_state=os_state(subject.pid),
+        os_state=_thread_state(subject.pid),
         lines=tuple(line[:500] for line in subject.lines[-_INDEX_LINES:]),
     )
 
@@ -224,11 +224,6 @@ def _allowed(seconds: float, deadline: float) -> float:
 
 def _left(deadline: float) -> float:
     return max(_LEAST_S, deadline - time.monotonic())
-
-
-def os_state(pid: int) -> str:
-    """The kernel's letter for the process, "" when it is gone."""
-    return _thread_state(pid)
 
 
 def _text(found: WorkerEvidence, more: str, lines: Sequence[str]) -> str:

@@ -11,11 +11,11 @@ from pathlib import Path
 
 from contract.messages import Message
 from contract.protocol.evidence import STACK_SIGNAL, Frame, Thread
+from slurm.process_tree import catches
 
 KEPT_THREADS = 24
 KEPT_FRAMES = 48
 UNPAUSABLE = frozenset("TtD")
-_SIGNAL_BIT = 1 << (STACK_SIGNAL - 1)
 _THREAD = re.compile(r"^(?:Current thread|Thread) 0x([0-9a-f]++).*\(most recent call first\):")
 _FRAME = re.compile(r'^  File "(.*)", line (\d{1,9}|\?\?\?) in (.*)$')
 
@@ -59,7 +59,9 @@ def by_faulthandler(pid: int, path: Path, *, seconds: float) -> tuple[Thread, ..
     Raises:
         StacksError: it is not prepared, or did not answer in so many seconds.
     """
-    if not _catches(pid) or not path.exists():  # without the file, the handler is the program's own
+    if (
+        not catches(pid, STACK_SIGNAL) or not path.exists()
+    ):  # without the file, the handler is the program's own
         raise StacksError(Message("agent.no_signal_handler"))
     before = path.stat().st_size
     os.kill(pid, STACK_SIGNAL)
@@ -130,12 +132,3 @@ def _run(command: list[str], seconds: float) -> str:
         hint = "; ptrace is not allowed here" if "ermission" in said or "EPERM" in said else ""
         raise StacksError(f"py-spy: {'; '.join(causes[:3])[:200] or f'exit code {done.returncode}'}{hint}")
     return done.stdout.decode(errors="replace")
-
-
-def _catches(pid: int) -> bool:
-    try:
-        status = Path(f"/proc/{pid}/status").read_text(encoding="ascii", errors="replace")
-    except OSError:
-        return False
-    caught = next((line.split()[1] for line in status.splitlines() if line.startswith("SigCgt:")), "0")
-    return bool(int(caught, 16) & _SIGNAL_BIT)

@@ -9,6 +9,7 @@ from enum import StrEnum
 from functools import lru_cache
 from pathlib import Path
 
+from ciuic_hook._proc import read_sizes
 from contract import _nfs
 from contract.checkpoints import manifest
 from contract.layout import parse_checkpoint_name
@@ -164,7 +165,7 @@ def read_limits(settings: Settings, held: int, root: Path = Path("/")) -> list[L
 def _enforced_limits(root: Path = Path("/")) -> list[Limit]:
     """Those at which the kernel kills: of the control groups, and of the machine."""
     limits = [Limit(source=Source.JOB, total=total, left=left) for total, left in memory_headroom(root)]
-    machine = _kilobyte_fields(root / "proc/meminfo")
+    machine = read_sizes(root / "proc/meminfo")
     if "MemAvailable" in machine:
         limits = [limit for limit in limits if limit.total < machine["MemTotal"]]
         limits.append(Limit(source=Source.MACHINE, total=machine["MemTotal"], left=machine["MemAvailable"]))
@@ -179,21 +180,12 @@ def _job_bytes() -> int:
 
 def anonymous_bytes(pids: frozenset[int]) -> int:
     """Pages that these processes share since a fork count once."""
-    resident = sum(_kilobyte_fields(Path(f"/proc/{pid}/status")).get("RssAnon", 0) for pid in pids)
+    resident = sum(read_sizes(f"/proc/{pid}/status").get("RssAnon", 0) for pid in pids)
     return max(0, resident - _counted_again(pids, time.monotonic() // _SHARED_S))
 
 
 @lru_cache(maxsize=1)
 def _counted_again(pids: frozenset[int], _period: float) -> int:
     """By how much the sum of RssAnon is too large; 0 before Linux 5.3, which added Pss_Anon."""
-    rollups = (_kilobyte_fields(Path(f"/proc/{pid}/smaps_rollup")) for pid in pids)
+    rollups = (read_sizes(f"/proc/{pid}/smaps_rollup") for pid in pids)
     return sum(fields["Anonymous"] - fields["Pss_Anon"] for fields in rollups if "Pss_Anon" in fields)
-
-
-def _kilobyte_fields(path: Path) -> dict[str, int]:
-    with contextlib.suppress(OSError):
-        rows = [line.split() for line in path.read_text(encoding="utf-8", errors="replace").splitlines()]
-        return {
-            row[0].rstrip(":"): int(row[1]) << 10 for row in rows if row[2:] == ["kB"] and row[1].isdecimal()
-        }
-    return {}

@@ -6,7 +6,6 @@ Prints one line of JSON. DEVICES "-": all, "" none. With `cuda`, torch's CUDA ve
 """
 
 import errno
-import json
 import os
 import shutil
 import statistics
@@ -18,15 +17,18 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from ciuic_hook._proc import read_sizes
 from contract.cuda_version import judge_cuda, measure_cuda
-from contract.messages import Message, with_codes
+from contract.messages import Message
 from contract.shapes.capacities import GPU_MIB, HOST_MIB
 from contract.states import ExitCode
+from slurm.agent.child import report
 from slurm.agent.diagnostics import devices
 from slurm.node._logind import read_logind, shm_is_private
 from slurm.node.gpu_health import visible
 from slurm.node.memory_limit import memory_limit
 from slurm.node.preflight import _SHM, Figures, Foreign, Shared, judge
+from slurm.process_tree import read_text
 
 _GPUS_S = 30.0
 _WRITES = 3
@@ -63,11 +65,6 @@ def probe_directory(directory: Path, node: str, clock: Callable[[], float] = tim
     return Shared(write_s=statistics.median(taken), offset_s=offset, free=shutil.disk_usage(directory).free)
 
 
-def _memory() -> Mapping[str, int]:
-    lines = Path("/proc/meminfo").read_text(encoding="ascii").splitlines()
-    return {line.split(":")[0]: int(line.split()[1]) * 1024 for line in lines if line.endswith(" kB")}
-
-
 def _space() -> dict[str, int]:
     found = {}
     for place in dict.fromkeys((_SHM, tempfile.gettempdir())):
@@ -93,13 +90,15 @@ def look(directory: Path, node: str, gpus: int, allowed: str, *, cuda: bool = Fa
             found = _ours(devices.ask(seconds=_GPUS_S), allowed)
         except devices.DevicesError as error:
             problem = str(error)
-    memory, logind = _memory(), read_logind()
+    memory, logind = read_sizes(), read_logind()
     return Figures(
         gpus_wanted=gpus,
         gpus=found,
         gpus_problem=problem,
         foreign=[
-            Foreign(gpu=gpu["index"], pid=one["pid"], mib=one["mib"], name=_name(one["pid"]))
+            Foreign(
+                gpu=gpu["index"], pid=one["pid"], mib=one["mib"], name=read_text(one["pid"], "comm").strip()
+            )
             for gpu in found
             for one in gpu.get("processes", ())
         ],
@@ -112,13 +111,6 @@ def look(directory: Path, node: str, gpus: int, allowed: str, *, cuda: bool = Fa
         removes_ipc=logind is not None and logind.removes_ipc and not shm_is_private(),
         shared=probe_directory(directory, node),
     )
-
-
-def _name(pid: int) -> str:
-    try:
-        return Path(f"/proc/{pid}/comm").read_text(encoding="utf-8", errors="replace").strip()
-    except OSError:
-        return ""
 
 
 def capacities(seen: Figures) -> dict[str, int]:
@@ -134,7 +126,7 @@ def main(arguments: Sequence[str]) -> int:
     seen = look(Path(directory), node, int(gpus), allowed, cuda="cuda" in options)
     facts = {"write_ms": round(seen.shared.write_s * 1e3, 1), "offset_s": seen.shared.offset_s}
     facts |= capacities(seen)
-    sys.stdout.write(json.dumps({**with_codes(asdict(judge(seen))), "facts": facts}) + "\n")
+    report(**asdict(judge(seen)), facts=facts)
     return ExitCode.FINISHED
 
 

@@ -1,10 +1,9 @@
 """What a worker's process does while its counter stands still: CPU time and bytes, from /proc."""
 
 from dataclasses import dataclass
-from pathlib import Path
 
 from slurm.agent.workers.work_signs import WorkSigns
-from slurm.process_tree import read_process
+from slurm.process_tree import io_of, read_process
 
 _SOME_BYTES = 64 * 1024  # between two looks; less is chatter
 _TELLING_S = 0.5  # a shorter time says nothing about CPU use: the kernel counts in hundredths
@@ -40,11 +39,10 @@ class Effort:
 
     def look(self, pid: int, counter: int, now: float) -> Doing:
         """What it does now. `now`: the agent's monotonic clock."""
-        process = read_process(pid)
-        state, cpu_s = (process.state, process.cpu_s) if process else ("", 0.0)
-        if not state:
+        if (process := read_process(pid)) is None:
             return Doing()
-        moved = _bytes_moved(pid)
+        state, cpu_s = process.state, process.cpu_s
+        moved = sum(io) if (io := io_of(pid)) else None
         if counter != self._counter:
             self._counter, self._since, self._cpu_s, self._moved_at = counter, now, cpu_s, now
             self._signs = WorkSigns(now) if self.descendants else None
@@ -73,13 +71,3 @@ class Effort:
         if self._stopped is None or self._stopped[1] != cpu_s:
             self._stopped = (now, cpu_s)
         return round(now - self._stopped[0], 3)
-
-
-def _bytes_moved(pid: int) -> int | None:
-    """Bytes that went through its reads and writes, None where we may not look."""
-    try:
-        lines = Path(f"/proc/{pid}/io").read_text(encoding="ascii").splitlines()
-    except OSError:
-        return None
-    counts = dict(line.split(": ") for line in lines)
-    return int(counts["rchar"]) + int(counts["wchar"])

@@ -4,12 +4,11 @@ Compilers and data loaders work in child processes, and a wait for storage uses 
 """
 
 import contextlib
+import os
 import re
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from pathlib import Path
 
-from slurm.process_tree import _thread_state, read_process
+from slurm.process_tree import _thread_state, io_of, read_process, read_text
 
 _FIRST_S = 2.0  # reading every thread's state is too dear for the gaps of normal training
 _LEAST_S, _MOST_S = 1.0, 5.0  # between two samples; it grows with the standstill
@@ -66,36 +65,22 @@ def _worked(before: _Sample, after: _Sample) -> bool:
 
 
 def _sample(pid: int, now: float) -> _Sample:
-    cpu_s, read, written = 0.0, 0, 0
-    blocked = False
-    for process, threads in _tree(pid):
-        if found := read_process(int(process.name)):
+    cpu_s, read, written, blocked = 0.0, 0, 0, False
+    pids = [pid]  # the nearest descendants first
+    for each in pids:
+        if found := read_process(each):
             cpu_s += found.cpu_s + found.reaped_cpu_s
-        counts = dict(line.split(": ") for line in _text(process / "io").splitlines())
-        read, written = read + int(counts.get("rchar", 0)), written + int(counts.get("wchar", 0))
-        blocked = blocked or any(map(_waits_for_storage, threads))
+        reads, writes = io_of(each) or (0, 0)
+        read, written = read + reads, written + writes
+        with contextlib.suppress(OSError):
+            for thread in os.listdir(f"/proc/{each}/task"):  # noqa: PTH208 - only the names are needed
+                children = read_text(each, f"task/{thread}/children").split()
+                pids.extend(map(int, children[: _MOST_PROCESSES - len(pids)]))
+                blocked = blocked or _waits_for_storage(each, int(thread))
     return _Sample(at=now, cpu_s=cpu_s, read=read, written=written, blocked=blocked)
 
 
-def _tree(pid: int) -> Iterator[tuple[Path, list[Path]]]:
-    """The directories of each process and of its threads, the nearest descendants first."""
-    pids = [str(pid)]
-    for number in pids:
-        process, threads = Path("/proc", number), []
-        with contextlib.suppress(OSError):
-            threads = list((process / "task").iterdir())
-        children = [child for thread in threads for child in _text(thread / "children").split()]
-        pids.extend(children[: _MOST_PROCESSES - len(pids)])
-        yield process, threads
-
-
-def _waits_for_storage(thread: Path) -> bool:
-    return _thread_state(int(thread.name)) in {"D", "I"} or bool(_STORAGE_WAIT.match(_text(thread / "wchan")))
-
-
-def _text(path: Path) -> str:
-    """Empty if the process is gone or may not be inspected."""
-    try:
-        return path.read_bytes().decode(errors="replace")
-    except OSError:
-        return ""
+def _waits_for_storage(pid: int, thread: int) -> bool:
+    return _thread_state(thread) in {"D", "I"} or bool(
+        _STORAGE_WAIT.match(read_text(pid, f"task/{thread}/wchan"))
+    )

@@ -22,6 +22,7 @@ from contract.states import ControlPhase, Phase
 from slurm.agent.diagnostics import _collector_client as collector_client
 from slurm.agent.diagnostics import collector as collect
 from slurm.agent.diagnostics import devices, flight_recorder, stacks
+from slurm.process_tree import read_process
 from tests.slurm.conftest import alive, config_of
 from tests.waiting import freeze, wait_for
 
@@ -103,7 +104,7 @@ def test_a_deadlock_in_a_lock_shows_its_frame(stuck, tmp_path):
 def test_a_stopped_process_shows_its_frame(stuck, tmp_path):
     process = stuck(WAITING)
     freeze(process.pid)
-    wait_for(lambda: collect.os_state(process.pid) == "T", what="the stop")
+    wait_for(lambda: read_process(process.pid).state == "T", what="the stop")
     index = look(process, tmp_path)
     assert frames(index)[0].startswith("next_batch program.py:")
     assert (index.workers[0].os_state, index.workers[0].flight) == ("T", "the process is stopped")

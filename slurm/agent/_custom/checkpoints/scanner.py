@@ -1,6 +1,5 @@
 """Decides which matches of `checkpoint.foreign_glob` are complete checkpoints of this run."""
 
-import contextlib
 import hashlib
 import itertools
 import os
@@ -15,7 +14,7 @@ from ciuic_hook.resume.formats import is_whole
 from contract._nfs import open_shared
 from contract.checkpoints._marker import MarkedPattern
 from contract.checkpoints.pattern import CheckpointPattern, Match
-from slurm.process_tree import read_process
+from slurm.process_tree import all_pids, read_process, written_by
 
 _LOGS = (".log", ".out", ".err", ".jsonl", ".csv", ".wandb")
 _QUIET_S = 0.5
@@ -193,14 +192,8 @@ def _files(match: Match) -> dict[str, list[int]]:
 
 def _writers(paths: list[str]) -> set[int]:
     """The processes on this node that have one of the files open for writing."""
-    wanted, found = {os.path.realpath(path) for path in paths}, set()
-    for process in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):
-            for link in (process / "fd").iterdir():
-                with contextlib.suppress(OSError):
-                    if str(link.readlink()) in wanted and link.lstat().st_mode & 0o200:
-                        found.add(int(process.name))
-    return found
+    wanted = {os.path.realpath(path) for path in paths}
+    return {pid for pid in all_pids() if any(written_by(pid, wanted.__contains__))}
 
 
 def _lives(pid: int) -> bool:

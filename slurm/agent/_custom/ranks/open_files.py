@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
-from slurm.process_tree import Process
+from slurm.process_tree import Process, written_by
 
 WRITING_S = 120.0  # the longest wait for a checkpoint that the program writes on its own
 _RECENT_S = 30.0
@@ -43,21 +43,15 @@ class WriteWatch:
 
 def _writes(pid: int) -> bool:
     """Whether it has a file open for writing that has changed lately and is no log."""
-    try:
-        links = [link for link in Path(f"/proc/{pid}/fd").iterdir() if int(link.name) > 2]
-    except OSError:
-        return False
-    return any(map(_is_checkpoint, links))
+    files = written_by(pid, lambda target: target.startswith("/") and not _NO_CHECKPOINT.search(target))
+    return any(_is_checkpoint(link, target) for link, target in files if int(link.name) > 2)
 
 
-def _is_checkpoint(link: Path) -> bool:
+def _is_checkpoint(link: Path, target: str) -> bool:
     try:
-        target = str(link.readlink())
-        if not target.startswith("/") or _NO_CHECKPOINT.search(target):
-            return False
         info = (link.parents[1] / "fdinfo" / link.name).read_text(encoding="ascii", errors="replace")
         flags = int(info.partition("flags:")[2].split()[0], 8)
-        if flags & os.O_ACCMODE == os.O_RDONLY or flags & os.O_APPEND:
+        if flags & os.O_APPEND:
             return False
         file = link.stat()
         recent = stat.S_ISREG(file.st_mode) and time.time() - file.st_mtime < _RECENT_S
