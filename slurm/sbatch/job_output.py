@@ -19,25 +19,20 @@ def last_lines(place: AttemptDir) -> list[str]:
     """The end of that part; [] for other jobs, and if the user has removed the file."""
     try:
         pointer = files.read_json(_pointer(place)) or {}
-        with Path(pointer["path"]).open("rb") as file:
-            file.seek(max(pointer["offset"], os.fstat(file.fileno()).st_size - _TAIL))
-            return file.read(_TAIL).decode(errors="replace").splitlines()
+        return _tail(Path(pointer["path"]), pointer["offset"])
     except (OSError, KeyError, ValueError):
         return []
 
 
-def launch_lines(place: AttemptDir) -> list[str]:
-    """The end of the output of the job's shell, which is also srun's and the first task's."""
-    return _task_lines(place, 0)
+def launch_lines(place: AttemptDir, task: int = 0) -> list[str]:
+    """The end of a task's output. The first task's is also srun's and that of the job's shell."""
+    return [line for path in sorted(place.submission.glob(f"*_{task}_log.out")) for line in _tail(path)]
 
 
-def _task_lines(place: AttemptDir, task: int) -> list[str]:
-    found: list[str] = []
-    for path in sorted(place.submission.glob(f"*_{task}_log.out")):
-        with path.open("rb") as file:
-            file.seek(max(0, os.fstat(file.fileno()).st_size - _TAIL))
-            found += file.read(_TAIL).decode(errors="replace").splitlines()
-    return found
+def _tail(path: Path, offset: int = 0) -> list[str]:
+    with path.open("rb") as file:
+        file.seek(max(offset, os.fstat(file.fileno()).st_size - _TAIL))
+        return file.read(_TAIL).decode(errors="replace").splitlines()
 
 
 def _pointer(place: AttemptDir) -> Path:

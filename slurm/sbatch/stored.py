@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from contract import files
+from contract.decoding import read_record
 from contract.layout import RunDir
 from slurm.sbatch import header
 from slurm.sbatch.options import Option, values
@@ -48,19 +49,7 @@ def read_submission(run: RunDir) -> Submission | None:
     Raises:
         ValueError: the file is damaged (the message names it).
     """
-    value = files.read_json(_record(run))
-    if value is None:
-        return None
-    try:
-        return Submission(
-            options=tuple(Option(item["name"], item["value"]) for item in value["options"]),
-            other_directives=tuple(value["other_directives"]),
-            derived=dict(value["derived"]),
-            directory=str(value["directory"]),
-            umask=int(value["umask"]),
-        )
-    except (KeyError, TypeError) as error:
-        raise ValueError(f"{_record(run)}: not a stored submission") from error
+    return read_record(Submission, _record(run))
 
 
 def read_script(run: RunDir) -> str:

@@ -28,7 +28,7 @@ from contract.protocol.exits import WorkerExit, read_exits
 from contract.protocol.heartbeat import Beat, read_beat
 from contract.protocol.requests import read_requests
 from contract.states import AgentPhase, ControlPhase, JobState, Phase
-from slurm.sbatch.job_output import _task_lines, last_lines, launch_lines
+from slurm.sbatch.job_output import last_lines, launch_lines
 from slurm.scheduler._platform import current
 from supervisor.adapters.lag import BeatLag
 from supervisor.adapters.readers.checkpoints import CheckpointReader, ResumeReader
@@ -305,7 +305,7 @@ class Observer:
         with contextlib.suppress(OSError):
             lines = launch_lines(place) + last_lines(place)
             for node, beat in silent.items():
-                own = _task_lines(place, beat.task) if beat and beat.task is not None else ()
+                own = launch_lines(place, beat.task) if beat and beat.task is not None else ()
                 said[node] = masker(os.environ)(_out_of_memory(node, lines, own))
         return tuple(
             replace(seen, out_of_memory=said[seen.node]) if seen.node in said else seen for seen in nodes

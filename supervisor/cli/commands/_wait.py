@@ -2,9 +2,9 @@
 
 import typer
 
-from contract.options import Lang
+from contract.options import Lang, exit_on
 from slurm.cli._follow import Follow, Interrupts
-from supervisor.cli._common import NameOrNewest, Where, fail, find
+from supervisor.cli._common import NameOrNewest, Where, find
 
 
 def wait(run: NameOrNewest = "", root: Where = None, follow: Follow = False, lang: Lang = "") -> None:
@@ -16,8 +16,6 @@ def wait(run: NameOrNewest = "", root: Where = None, follow: Follow = False, lan
     from supervisor.cli import _follow
 
     found = find(root, run)
-    try:
+    with exit_on(OSError, command="wait"):
         followed = _follow.from_now(found, Interrupts() if follow else None)
-    except OSError as error:
-        fail("wait", error)
     raise typer.Exit(_follow.follow(followed))

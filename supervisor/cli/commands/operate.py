@@ -19,10 +19,10 @@ from contract._run_id import has_id, has_own_supervisor
 from contract.errors import plainly
 from contract.language import language
 from contract.messages import Message, join, localize, text
-from contract.options import Lang
+from contract.options import Lang, exit_on
 from contract.states import ExitCode
 from slurm.cli._follow import Follow, Interrupts
-from supervisor.cli._common import Name, Where, fail
+from supervisor.cli._common import Name, Where
 
 if TYPE_CHECKING:
     from contract.journaling.history import History
@@ -69,11 +69,9 @@ def resume(
     from supervisor.core.policy.guards import waits_for_variables
     from supervisor.view.load import read_journal
 
-    try:
+    with exit_on(NoSuchRunError, OSError, command="resume"):
         found = _target(root_of(root), run)[1]
         followed = replace(_follow.from_now(found, Interrupts(saves=has_id(found))), continues=True)
-    except (NoSuchRunError, OSError) as error:
-        fail("resume", error)
     if followed.tail and not (overrides or skip_batch or waits_for_variables(read_journal(found)[1])):
         typer.echo(text("follow.already_active", run=found.run_id), err=True)
     else:

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from contract.options import Lang
+from contract.options import Lang, exit_on
 from supervisor.cli._common import Json, NameOrNewest, Where, out, patience, tell_silence
 
 
@@ -24,14 +24,13 @@ def report(
 
     It shows the timeline, faults, metrics and lost time.
     """
-    from contract.errors import plainly
     from contract.language import language
     from contract.privacy import mode_under
     from supervisor.adapters._runs import NoSuchRunError, find_newest, root_of
     from supervisor.report.build import report_facts
     from supervisor.report.page import page
 
-    try:
+    with exit_on(NoSuchRunError, OSError, ValueError, command="report"):
         found = find_newest(root_of(root), run)
         words = "en" if as_json else language(lang)
         slurm = patience()
@@ -48,7 +47,4 @@ def report(
         if not place.exists():
             place.touch(mode_under(found.path.parent) & 0o666)
         place.write_text(text, encoding="utf-8")
-    except (NoSuchRunError, OSError, ValueError) as error:
-        typer.echo(f"report: {plainly(error, language(lang))}", err=True)
-        raise typer.Exit(1) from None
     typer.echo(str(place))
