@@ -227,11 +227,11 @@ class Protection:
 
     def keep_earlier(self, save: Entry) -> None:
         """Link the checkpoints beside it to its kept instance, for a script that may clear its folder."""
-        place, name = self.find(save), os.path.basename(save.path)
-        form = "*" + os.path.splitext(name)[1] if os.path.isfile(save.path) else re.sub(r"\d+", "*", name)
-        paths = (
-            glob.glob(os.path.join(glob.escape(save.folder), form.removeprefix("ciuic-"))) if place else ()
-        )
+        if not (place := self.find(save)):
+            return
+        folder, name = os.path.split(path := main_path(save))
+        form = "*" + os.path.splitext(name)[1] if os.path.isfile(path) else re.sub(r"^ciuic-|\d+", "*", name)
+        paths = glob.glob(os.path.join(glob.escape(folder), form))
         with contextlib.suppress(OSError):  # the copy may be on another file system
             for file in stamps(save.folder, paths).keys() - stamps(place, [place]).keys():
                 _duplicate(os.path.join(save.folder, file), os.path.join(place, file), link=True)
@@ -255,12 +255,9 @@ class Protection:
         place = self._intact(save) if names else ""
         if not place:
             return not names
-        if not os.path.lexists(save.path):  # the earlier ones may have gone with it
-            names = [
-                name
-                for name in stamps(place, [place])
-                if name in names or not stamp(os.path.join(save.folder, name))
-            ]
+        if not os.path.lexists(main_path(save)):  # the earlier ones may have gone with it
+            earlier = stamps(place, [place]).keys() - save.files.keys()
+            names += [name for name in earlier if not os.path.lexists(os.path.join(save.folder, name))]
         for name in names:
             target = os.path.join(save.folder, name)
             if set_aside and os.path.lexists(target):
@@ -353,6 +350,11 @@ def remove(path: str) -> None:
     with contextlib.suppress(OSError):
         os.unlink(path)
     shutil.rmtree(path, ignore_errors=True)
+
+
+def main_path(save: Entry) -> str:
+    """The file or folder with its largest file. DeepSpeed's `path` is the folder above."""
+    return os.path.join(save.folder, max(save.files, key=save.files.__getitem__).partition("/")[0])
 
 
 def size_of(save: Entry) -> int:

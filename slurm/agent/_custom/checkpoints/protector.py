@@ -37,6 +37,7 @@ from ciuic_hook.resume._protection import (
     damaged,
     is_stand_in,
     last_change,
+    main_path,
     remove,
     size_of,
     stamp,
@@ -505,15 +506,13 @@ class CheckpointProtector:
         save, ended, told = newest(entries, Kind.SAVED), _last_end(entries), newest(entries, Kind.LOST)
         if not (save and ended and ended.save == save.name and (names := damaged(save))):
             return True
-        top = Path(save.folder, Path(max(save.files, key=save.files.__getitem__)).parts[0])
-        place, resized = self._protection.find(save), damaged(save, exact=False)
-        if not (found := stamps(save.folder, [str(top)])) or not (
-            resized or (place and filecmp.cmpfiles(save.folder, place, names)[1])
-        ):
+        top, place = main_path(save), self._protection.find(save)
+        differs = damaged(save, exact=False) or (place and filecmp.cmpfiles(save.folder, place, names)[1])
+        if not (differs and (found := stamps(save.folder, [top]))):
             return True
         found |= stamps(save.folder, [str(Path(save.folder, name)) for name in save.files])
         if self._settings.protect and not (told and told.files == found and told.attempt < self._at[0]):
-            why = Message("resume.edited", path=str(top), run=self._run.run_id)
+            why = Message("resume.edited", path=top, run=self._run.run_id)
             self._add(Kind.LOST, path=save.path, files=found, source=with_codes({"why": why}))
             return False
         source = {key: value for key, value in save.source.items() if key != RECORD}  # of the former state
