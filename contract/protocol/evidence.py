@@ -5,7 +5,8 @@ what they mean. A worker helps by two files beside its page (see `trainer.runtim
 """
 
 import signal
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -139,3 +140,12 @@ def read_evidence(directory: Path, node: str) -> NodeEvidence | None:
     except (KeyError, TypeError) as error:
         raise ValueError(f"{path}: {type(error).__name__}: {error}") from error
     return from_json(NodeEvidence, value, path)
+
+
+def readable_evidence(directory: Path, nodes: Iterable[str]) -> list[NodeEvidence]:
+    """Of these nodes. An index that cannot be read stays in the directory for people."""
+    found = []
+    for node in nodes:
+        with suppress(OSError, ValueError):
+            found.append(read_evidence(directory, node))
+    return list(filter(None, found))

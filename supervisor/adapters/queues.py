@@ -144,16 +144,7 @@ class Queues:
 
 
 def look_of(seen: JobSeen, age_s: float) -> JobLook:
-    return JobLook(
-        state=seen.state,
-        reason=seen.reason,
-        job_id=seen.job_id,
-        age_s=age_s,
-        nodes=seen.nodes,
-        dead=seen.dead,
-        failed=seen.failed,
-        exit=seen.exit,
-    )
+    return JobLook(**vars(seen), age_s=age_s)
 
 
 def recorded_end(history: History, attempt: int) -> JobLook | None:

@@ -30,39 +30,30 @@ class Channel:
         self._news = threading.Condition()
         self._picture: Mapping[str, Any] = {}
         self._version = 0  # 0: nothing is painted yet
-        self._of = 0.0
+        self.of = 0.0  # when (UTC seconds) the picture's content was last seen, changed or not
         self._at = 0.0
         self._changes: deque[bytes] = deque(maxlen=_KEPT)
         self._whole: Whole | None = None
         self._closed = False
-        self._viewers = 0
+        self.viewers = 0
         self.wanted_at = 0.0  # when somebody last asked (monotonic)
-
-    @property
-    def of(self) -> float:
-        """When (UTC seconds) that was seen which the picture shows, also where nothing of it has changed."""
-        return self._of
-
-    @property
-    def viewers(self) -> int:
-        return self._viewers
 
     @contextmanager
     def viewed(self) -> Iterator[None]:
         """Somebody looks for so long."""
         with self._news:
-            self._viewers += 1
+            self.viewers += 1
         try:
             yield
         finally:
             with self._news:
-                self._viewers -= 1
+                self.viewers -= 1
 
     def show(self, picture: Mapping[str, Any], of: float, now: float) -> None:
         """A newer picture, as seen at `of`. Whoever waits is told what has changed, if anything has."""
         patch = changes(self._picture, picture)
         with self._news:
-            self._of, self._at = of, now
+            self.of, self._at = of, now
             if not patch and self._version:
                 return
             version = self._name(ahead=1)
@@ -82,7 +73,7 @@ class Channel:
             if self._whole is None or self._whole.version != name:
                 value = {
                     "version": name,
-                    "of": round(self._of, 3),
+                    "of": round(self.of, 3),
                     "now": round(self._at, 3),
                     "picture": self._picture,
                 }

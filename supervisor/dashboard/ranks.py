@@ -15,8 +15,7 @@ from contract.states import Phase, Source
 from supervisor.core.detect.timeouts import Limit, limit_for, patient_limit
 from supervisor.core.model._context import launched, silent_limit_s
 from supervisor.core.model.observation import NodeSeen, Observation
-from supervisor.core.model.signals import has_stepped, knows_step
-from supervisor.core.model.status import has_reported
+from supervisor.core.model.signals import has_signal, has_stepped, knows_step
 from supervisor.core.model.verdict import Verdict
 
 # Letters of what a rank does, the worst first: a table shows the ranks in this order.
@@ -137,7 +136,7 @@ def _letters(
             letters.append(STOPPED)
         elif seen.silent_s > silent_s:
             letters.append(UNHEARD)
-        elif not has_reported(worker):
+        elif not has_signal(worker):
             letters.append(MUTE)
         elif worker.idle_s > limit(worker) / 2:
             letters.append(STILL)
@@ -165,7 +164,7 @@ def _limits(observation: Observation, config: RunConfig) -> Callable[[WorkerBeat
 
 def _still(item: Worker | None, limit: Callable[[WorkerBeat], float]) -> str:
     """Quarters of the limit for which it has stood still, 4 beyond it."""
-    if item is None or item[1].exit_code is not None or not has_reported(item[1]):
+    if item is None or item[1].exit_code is not None or not has_signal(item[1]):
         return "?"
     return str(min(_SHARES, int(_SHARES * item[1].idle_s / max(1e-9, limit(item[1])))))
 
@@ -198,7 +197,7 @@ def _rows(
             continue
         seen, worker = item
         still = round(worker.idle_s + seen.silent_s, 1) if letters[rank] != GOING else None
-        progress = [worker.step if knows_step(worker) else None, still if has_reported(worker) else None]
+        progress = [worker.step if knows_step(worker) else None, still if has_signal(worker) else None]
         number = _number(item, rank, letters[rank])
         rows.append([number, node, worker.pid, letters[rank], worker.phase.word, *progress])
     return rows

@@ -2,10 +2,11 @@
 
 from typing import Any
 
-from contract.journaling.history import AttemptHistory, GenerationHistory, History
+from contract.journaling.history import History
 from contract.layout import RunDir, by_number
-from contract.protocol.evidence import evidence_nodes, read_evidence
+from contract.protocol.evidence import evidence_nodes, readable_evidence
 from supervisor.core.detect.stacks import Group, groups
+from supervisor.core.model._snapshots import newest_first
 from supervisor.view.labels import number_ranges
 
 _NODES, _GROUPS = 256, 24
@@ -21,25 +22,17 @@ class Stacks:
 
     def look(self, history: History) -> dict[str, Any] | None:
         """The groups, the odd ones first; None while no evidence was kept."""
-        newest = _newest(history)
-        if newest is None:
+        kept = ((*at, len(item.evidence.nodes)) for at, item in newest_first(history) if item.evidence)
+        if (of := next(kept, None)) is None:
             return None
-        attempt, generation = newest
-        kept = generation.evidence
-        of = (attempt.number, generation.number, len(kept.nodes) if kept else 0)
         if of != self._of:
             self._found, self._of = self._read(*of[:2]), of
         return self._found
 
     def _read(self, attempt: int, generation: int) -> dict[str, Any]:
         place = self._run.attempt(attempt).evidence(generation)
-        workers = []
-        for node in sorted(evidence_nodes(place), key=by_number)[:_NODES]:
-            try:
-                found = read_evidence(place, node)
-            except (OSError, ValueError):  # it stays in the directory for people
-                continue
-            workers += [worker for worker in found.workers if worker.os_state] if found else []
+        nodes = readable_evidence(place, sorted(evidence_nodes(place), key=by_number)[:_NODES])
+        workers = [worker for node in nodes for worker in node.workers if worker.os_state]
         return {
             "of": f"{attempt}.{generation}",
             "groups": [_row(group) for group in reversed(groups(workers))][:_GROUPS],
@@ -56,11 +49,3 @@ def _row(group: Group) -> list[Any]:
         group.phase,
         group.stopped,
     ]
-
-
-def _newest(history: History) -> tuple[AttemptHistory, GenerationHistory] | None:
-    for attempt in reversed(history.attempts):
-        for generation in reversed(attempt.generations):
-            if generation.evidence is not None:
-                return attempt, generation
-    return None

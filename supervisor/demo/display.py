@@ -14,10 +14,9 @@ from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedCo
 from rich.table import Table
 
 from contract import messages
-from contract.journaling._events import Judged, Recovered
+from contract.journaling._events import Recovered
 from contract.layout import RunDir
 from supervisor.core.messages._labels import label
-from supervisor.core.messages.failures import sentence
 from supervisor.view.labels import command_name
 from supervisor.view.load import read
 from supervisor.view.run_view import view_of
@@ -46,13 +45,6 @@ class Display:
         self._console.print(
             f"[dim]{time.strftime('%H:%M:%S')}[/dim] {escape(text)}", style=style, soft_wrap=True
         )
-
-    def verdict(self, failure: Judged) -> None:
-        """What the supervisor found, in the words of its alerts."""
-        self.say("verdict", reason=sentence(failure, self.language))
-
-    def submitted(self, run_id: str) -> None:
-        self.say("submitted", run=run_id)
 
     def alert(self, text: str) -> None:
         """An alert as the webhook server received it."""

@@ -16,11 +16,13 @@ from contract.config.sections.alerts import _VARIABLES
 from contract.installation import module_command
 from contract.journaling._events import Body, GenerationResumed, Judged, Recovered, StateChanged
 from contract.journaling.journal import JournalReader
+from contract.journaling.replay import fold
 from contract.layout import Root, RunDir
 from contract.messages import Message
 from contract.protocol.control import read_control
 from contract.protocol.heartbeat import WorkerBeat, read_beat
 from contract.protocol.metrics import merged
+from supervisor.core.messages.failures import sentence
 from supervisor.core.messages.snapshots import source
 from supervisor.demo.display import Display
 from supervisor.demo.receiver import receiver
@@ -73,10 +75,10 @@ def tell_the_story(recipe: Path, root: Path, display: Display) -> bool:
         environment[_KEY_VARIABLE] = key
         started = time.monotonic()
         run = _submit(recipe, root, url, environment, display.language)
-        display.submitted(run.run_id)
+        display.say("submitted", run=run.run_id)
         with _cancelled_on_the_way(run, environment), _supervisor(root, run, environment) as supervisor:
             state = _follow(run, alerts, display, supervisor)
-            _wait(lambda: not _undelivered(run), 10.0)
+            _wait(lambda: not fold(JournalReader(run.journal).new()).outbox, 10.0)
         display.summary(
             run,
             _recoveries(run),
@@ -100,20 +102,15 @@ def _prepare_data(recipe: Path, display: Display) -> None:
 
 def _submit(recipe: Path, root: Path, url: str, environment: dict[str, str], language: str) -> RunDir:
     settings = [
-        "--set",
         "run.name=demo",
-        "--set",
         f"run.steps={STEPS}",
-        "--set",
         "monitor.beat_s=0.2",
-        "--set",
         "monitor.hang_floor_s=3",
-        "--set",
         f'alerts.wecom.base_url="{url}"',
-        "--set",
         f"alerts.wecom.language={language}",
     ]
-    output = run_ciuic(["submit", str(recipe), "--root", str(root), *settings], environment)
+    options = [f"--set={setting}" for setting in settings]
+    output = run_ciuic(["submit", str(recipe), "--root", str(root), *options], environment)
     return Root(path=root).run(output.split()[-1])
 
 
@@ -161,7 +158,7 @@ def _follow(run: RunDir, alerts: list[str], display: Display, supervisor: subpro
     told = 0
     deadline = time.monotonic() + _GIVE_UP_S
     state = ""
-    with display.progress(_target(run)):
+    with display.progress(STEPS):
         while state not in {"completed", "failed", "cancelled"}:
             if time.monotonic() > deadline:
                 raise DemoError(
@@ -186,7 +183,7 @@ def _follow(run: RunDir, alerts: list[str], display: Display, supervisor: subpro
 def _tell(body: Body, display: Display) -> None:
     match body:
         case Judged():
-            display.verdict(body)
+            display.say("verdict", reason=sentence(body, display.language))
         case GenerationResumed() if body.generation > 1 or body.attempt > 1:
             said = source(body.tier, body.fallback, body.restored_from)
             code = "resumed_from" if said else "resumed"
@@ -222,20 +219,8 @@ def _worker(run: RunDir, rank: int) -> WorkerBeat | None:
     return None
 
 
-def _target(run: RunDir) -> int:
-    from contract.config import read_resolved  # noqa: PLC0415 - pydantic, only here
-
-    return read_resolved(run.config).run.steps
-
-
 def _recoveries(run: RunDir) -> list[Recovered]:
     return [event.body for event in JournalReader(run.journal).new() if isinstance(event.body, Recovered)]
-
-
-def _undelivered(run: RunDir) -> bool:
-    from contract.journaling.replay import fold  # noqa: PLC0415 - only at the end
-
-    return bool(fold(JournalReader(run.journal).new()).outbox)
 
 
 def _wait(condition: Callable[[], bool], seconds: float) -> None:

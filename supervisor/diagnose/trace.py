@@ -1,6 +1,7 @@
 """Python tracebacks put together again from interleaved output: the exception, its message, where it came from. Pure."""
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import NamedTuple
@@ -131,6 +132,10 @@ class _Open:
         )
 
 
+def _raised(traces: Iterable[_Open | None]) -> list[Raised]:
+    return [raised for trace in traces if trace and (raised := trace.raised())]
+
+
 class Tracebacks:
     """Takes the lines that follow a traceback's header and gives back what was raised."""
 
@@ -186,19 +191,17 @@ class Tracebacks:
         for trace in self._open.values():
             if trace.cut_off():
                 trace.line = trace.header
-        found = [raised for trace in self._open.values() if (raised := trace.raised()) is not None]
+        found = _raised(self._open.values())
         self._open.clear()
         return found
 
     def settle(self) -> list[Raised]:
         """Close the tracebacks that have their exception and wait only for more lines of its message."""
-        done = [self._open.pop(group) for group, trace in list(self._open.items()) if trace.line is not None]
-        return [raised for trace in done if (raised := trace.raised()) is not None]
+        return _raised(self._open.pop(group) for group, trace in list(self._open.items()) if trace.line)
 
     def _make_room(self) -> list[Raised]:
         """Close the oldest traceback when too many are open."""
-        oldest = self._open.pop(next(iter(self._open))) if len(self._open) >= _MOST_OPEN else _Open()
-        return [raised] if (raised := oldest.raised()) is not None else []
+        return _raised([self._open.pop(next(iter(self._open)))]) if len(self._open) >= _MOST_OPEN else []
 
     def _begin(self, line: Line, at: At, ended: Ended) -> list[Raised]:
         before = self._open.get(line.group)
@@ -227,13 +230,10 @@ class Tracebacks:
         """Where a process has ended, its traceback has too."""
         if (ended := _ENDED.match(line.message)) is None:
             return []
-        traces = [self._open.pop(group) for group in list(self._open) if group[0] == int(ended[1])]
-        return [raised for trace in traces if (raised := trace.raised()) is not None]
+        return _raised(self._open.pop(group) for group in list(self._open) if group[0] == int(ended[1]))
 
     def _close(self, line: Line) -> list[Raised]:
-        trace = self._open.pop(line.group, None)
-        found = trace.raised() if trace is not None else None
-        return [] if found is None else [found]
+        return _raised([self._open.pop(line.group, None)])
 
     def _inside(self, trace: _Open, line: Line, at: At) -> tuple[list[Raised], bool]:
         message = line.message

@@ -2,14 +2,14 @@
 
 import os
 import re
-import subprocess
 from collections.abc import Mapping
 
 from contract.config import RunConfig
 from contract.config.sections.job import Job
-from contract.messages import Message
+from contract.messages import Message, code_of
 from slurm.submission.container import SIGNALS_EVERY_PROCESS, explicit_mounts, mounts_image
 from slurm.submission.container_checks import container_doubts
+from supervisor.doctor.clients import ask
 from supervisor.doctor.finding import Finding, State, ok, skipped, warning
 
 _START_S = 30.0
@@ -51,20 +51,11 @@ def _start(job: Job) -> Finding:
     binds = [word for mount in explicit_mounts(job) for word in ("--bind", mount)]
     python = [job.image_python, "-P", "-c", "import ciuic"]
     command = ["apptainer", "--silent", "exec", "--no-home", *binds, "--pwd", "/", job.image, *python]
-    try:
-        done = subprocess.run(
-            command, capture_output=True, text=True, errors="replace", timeout=_START_S, check=False
-        )
-    except subprocess.TimeoutExpired:
-        return skipped(_START, Message("doctor.client_timeout", command="apptainer", seconds=_START_S))
-    except OSError as error:
-        problem = str(error)
-    else:
-        if not done.returncode:
-            return ok(_START, Message("container.starts", image=job.image, python=job.image_python))
-        problem = (
-            done.stderr.strip().splitlines() or [Message("doctor.client_exited", code=done.returncode)]
-        )[-1]
+    _, problem = ask(_START_S, *command)
+    if not problem:
+        return ok(_START, Message("container.starts", image=job.image, python=job.image_python))
+    if code_of(problem) == "doctor.client_timeout":
+        return skipped(_START, problem)
     return Finding(
         id=_START,
         state=State.FAIL,

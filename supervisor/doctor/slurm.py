@@ -2,7 +2,6 @@
 
 import re
 import shutil
-import subprocess
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
@@ -11,6 +10,7 @@ from contract.config import RunConfig
 from contract.messages import Message
 from slurm.limits.site import parse_config, read_site
 from slurm.scheduler.timeouts import Patience
+from supervisor.doctor.clients import ask
 from supervisor.doctor.container import judge_unpacking
 from supervisor.doctor.finding import Finding, State, failure, ok, skipped, warning
 from supervisor.doctor.slurm_limits import judge_limits
@@ -39,14 +39,14 @@ def measure_slurm(which: Callable[[str], str | None] = shutil.which) -> SlurmSee
     missing = tuple(name for name in _CLIENTS if which(name) is None)
     if "scontrol" in missing:
         return SlurmSeen(missing=missing)
-    version, _ = _ask("scontrol", "--version")
-    text, problem = _ask("scontrol", "show", "config")
+    version, _ = ask(_ASK_S, "scontrol", "--version")
+    text, problem = ask(_ASK_S, "scontrol", "show", "config")
     return SlurmSeen(
         missing=missing,
         version=version.strip(),
         config=None if problem else parse_config(text),
         problem=problem,
-        partitions="" if problem else _ask("scontrol", "--all", "--oneliner", "show", "partition")[0],
+        partitions="" if problem else ask(_ASK_S, "scontrol", "--all", "--oneliner", "show", "partition")[0],
     )
 
 
@@ -94,20 +94,3 @@ def _version(text: str) -> Finding:
     if numbers is None or (int(numbers[1]), int(numbers[2])) >= _OLDEST:
         return ok("slurm.version", text)
     return warning("slurm.version", text, "doctor.slurm_old")
-
-
-def _ask(*command: str) -> tuple[str, str]:
-    """(what it printed, "") or ("", the problem)."""
-    try:
-        done = subprocess.run(
-            command, capture_output=True, text=True, errors="replace", timeout=_ASK_S, check=False
-        )
-    except subprocess.TimeoutExpired:
-        return "", Message("doctor.client_timeout", command=command[0], seconds=_ASK_S)
-    except OSError as error:
-        return "", str(error)
-    if done.returncode:
-        return "", (
-            done.stderr.strip().splitlines() or [Message("doctor.client_exited", code=done.returncode)]
-        )[-1]
-    return done.stdout, ""

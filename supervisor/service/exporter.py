@@ -83,7 +83,7 @@ class _Runs(Collector):
                     families[metric.name].samples += metric.samples
         counts = Counter(states.values())
         yield InfoMetricFamily("ciuic_build", "The supervisor's version.", value={"version": self._version})
-        yield _gauge(
+        yield GaugeMetricFamily(
             "ciuic_supervisor_last_tick_timestamp_seconds", "End of the last iteration.", self.ticked_at
         )
         yield _by("ciuic_runs", "Runs by state.", "state", {state.value: counts[state] for state in RunState})
@@ -109,13 +109,12 @@ def _alerts(runs: Sequence[RunSeen]) -> Iterable[Metric]:
     sent.add_metric(["delivered"], sum(item.history.alerts_sent for item in runs))
     sent.add_metric(["failed"], sum(item.history.alerts_failed for item in runs))
     yield sent
-    yield _gauge("ciuic_alerts_pending", "Alerts in the outbox.", len(waiting))
-    oldest = GaugeMetricFamily(
-        "ciuic_alerts_oldest_pending_timestamp_seconds", "When the oldest pending alert was queued."
+    yield GaugeMetricFamily("ciuic_alerts_pending", "Alerts in the outbox.", len(waiting))
+    yield GaugeMetricFamily(
+        "ciuic_alerts_oldest_pending_timestamp_seconds",
+        "When the oldest pending alert was queued.",
+        min(waiting, default=None),
     )
-    if waiting:
-        oldest.add_metric([], min(waiting))
-    yield oldest
 
 
 def _isolated(seen: RunSeen) -> tuple[RunState, list[Metric]]:
@@ -206,10 +205,6 @@ def _labelled(
     for key, value in values.items():
         family.add_metric([view.run, key.encode(errors="replace").decode()], float(value))
     return family
-
-
-def _gauge(name: str, text: str, value: float | None) -> GaugeMetricFamily:
-    return GaugeMetricFamily(name, text, value=value)
 
 
 def _by(name: str, text: str, label: str, values: Mapping[str, float]) -> GaugeMetricFamily:

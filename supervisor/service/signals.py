@@ -7,7 +7,6 @@ import contextlib
 import os
 import select
 import signal
-from types import FrameType
 from typing import Self
 
 
@@ -50,14 +49,12 @@ class StopSignal:
         os.close(self._reader)
         os.close(self._writer)
 
-    def _ask(self, number: int, frame: FrameType | None) -> None:
-        del number, frame
+    def _ask(self, *_: object) -> None:
         if not self.asked:
             self.asked = True
             self._wake()
 
-    def _ask_reload(self, number: int, frame: FrameType | None) -> None:
-        del number, frame
+    def _ask_reload(self, *_: object) -> None:
         self._reload_asked = True
         self._wake()
 

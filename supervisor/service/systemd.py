@@ -4,6 +4,7 @@ import os
 import re
 import socket
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
 _CREDENTIAL = re.compile(r"ciuic_([A-Z][A-Z0-9_]*)\Z")  # LoadCredential=ciuic:DIRECTORY names each file so
@@ -25,10 +26,8 @@ class Notifier:
         address = "\0" + self._address[1:] if self._address.startswith("@") else self._address
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as out:
             out.setblocking(False)  # a systemd that does not read must not stop the supervision
-            try:
+            with suppress(OSError):
                 out.sendto("\n".join(lines).encode(), address)
-            except OSError:
-                return
 
 
 def credentials(environment: Mapping[str, str]) -> dict[str, str]:

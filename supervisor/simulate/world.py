@@ -4,6 +4,7 @@ import math
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import assert_never
 
 from contract.journaling._events import FlushOrdered
@@ -454,12 +455,7 @@ class World:
 
     def _window(self, hit: tuple[str, ...]) -> Observation:
         """The nodes concerned and two others, all well, after a step of this generation."""
-        others: list[str] = []
-        for node in self.members:
-            if node not in hit:
-                others.append(node)
-            if len(others) == 2:
-                break
+        others = islice((node for node in self.members if node not in hit), 2)
         step = self._current_step()
         return observations.training(self._at, (*hit, *others), step, self._resume_step, self.stalls.usual_s)
 

@@ -4,6 +4,7 @@ import contextlib
 import time
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from contract.checkpoints._resume import check_from
 from contract.checkpoints.manifest import NAME, Checkpoint, directories, examine, in_lineage
@@ -28,8 +29,7 @@ class ResumeReader:
     def __init__(self, run: RunDir) -> None:
         self._run = run
         self._found: dict[tuple[int, int], int] = {}
-        self._restored: dict[tuple[int, int], str] = {}
-        self._sources: dict[tuple[int, int], tuple[str, str]] = {}
+        self._records: dict[tuple[int, int], dict[str, Any]] = {}
         self._first = True
         self._checks: dict[tuple[int, int], ResumeChecked] = {}
         self._read: set[Path] = set()
@@ -43,11 +43,7 @@ class ResumeReader:
                 continue
             record = read_json(path)
             if record is not None and isinstance(record.get("step"), int):
-                self._found[key] = record["step"]
-                self._restored[key] = str(record.get("restored_from", ""))
-                fallback = restore_codes(record).get("fallback")
-                tier = str(record.get("tier") or "")
-                self._sources[key] = (tier, fallback if isinstance(fallback, str) else "")
+                self._found[key], self._records[key] = record["step"], restore_codes(record)
         self._first = False
         return self._found
 
@@ -65,11 +61,12 @@ class ResumeReader:
 
     def restored_from(self, at: tuple[int, int]) -> str:
         """The place whose copy this generation brought back, "" when it did not."""
-        return self._restored.get(at, "")
+        return str(self._records.get(at, {}).get("restored_from", ""))
 
     def source(self, at: tuple[int, int]) -> tuple[str, str]:
         """The tier that this generation resumed from and why it fell back; "" for what its record does not say."""
-        return self._sources.get(at, ("", ""))
+        record = self._records.get(at, {})
+        return str(record.get("tier") or ""), str(record.get("fallback") or "")
 
 
 class CheckpointReader:

@@ -7,7 +7,7 @@ from contract.journaling._events import EvidenceKept
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from contract.layout import RunDir, by_number
 from contract.protocol.control import OrderKind
-from contract.protocol.evidence import NodeEvidence, evidence_nodes, read_evidence
+from contract.protocol.evidence import NodeEvidence, evidence_nodes, readable_evidence
 from contract.states import VerdictKind
 from supervisor.core.detect.deadlock import mismatch, waiting_ranks
 from supervisor.core.detect.evidence import _loading_ranks, accused, digest
@@ -82,14 +82,7 @@ def _kept(
     if order:
         directory /= order
     nodes = sorted(evidence_nodes(directory), key=lambda node: (node not in first, by_number(node)))
-    read: list[NodeEvidence] = []
-    for node in nodes[:_READ]:
-        try:
-            found = read_evidence(directory, node)
-        except (OSError, ValueError):  # it stays in the directory for people
-            continue
-        if found is not None:
-            read.append(found)
+    read = readable_evidence(directory, nodes[:_READ])
     kept = EvidenceKept(
         attempt=attempt,
         generation=generation,

@@ -1,7 +1,6 @@
 """`ciuic simulate`: estimate the training time lost to faults."""
 
 import json
-from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -9,6 +8,7 @@ import typer
 
 from contract.messages import Message, localize
 from contract.options import Lang
+from supervisor.cli._common import Json
 
 _LAW = "seconds, or a distribution such as lognormal:60,0.5 (median, sigma)"
 
@@ -82,7 +82,6 @@ Seed = Annotated[int, typer.Option(help="The same seed gives the same result.")]
 Sensitivity = Annotated[
     bool, typer.Option("--sensitivity", help="Show the effect of changing one input at a time.")
 ]
-Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
 def simulate(  # noqa: PLR0913, PLR0917 - an option each
@@ -132,6 +131,8 @@ def simulate(  # noqa: PLR0913, PLR0917 - an option each
     if show:
         _list(as_json=as_json)
         return
+    from supervisor.simulate.options import ScenarioError, find_preset, scenario_of
+
     told = {
         "days": days,
         "nodes": nodes,
@@ -163,9 +164,13 @@ def simulate(  # noqa: PLR0913, PLR0917 - an option each
     options = _given(told) | {"memory": _given(sizes)}
     if memory is not None:
         options["policy"] = {"checkpoint": {"memory": memory}}
-    found, scenario = _scenario(
-        preset, config, lambda: options | _more(detect, hang_detect, repair, trace, options), assign or []
-    )
+    try:
+        found = find_preset(preset)
+        options |= _more(detect, hang_detect, repair, trace, options)
+        scenario = scenario_of(found.scenario, config, options, assign or [])
+    except ScenarioError as error:
+        typer.echo(f"simulate: {localize(str(error))}", err=True)
+        raise typer.Exit(error.exit_code) from None
     _run(found, scenario, replicas, seed, {"sensitivity": sensitivity, "json": as_json}, lang)
 
 
@@ -202,20 +207,6 @@ def _more(detect: str, hang: str, repair: str, trace: Path | None, options: dict
         if "days" not in options:
             found["days"] = max(max(item.at_s for item in arrivals) / DAY_S, 1 / 24)
     return found
-
-
-def _scenario(
-    name: str, config: Path | None, options: Callable[[], dict[str, Any]], assign: list[str]
-) -> tuple[Any, Any]:
-    """Preset and scenario; exit 2 with the reason when there is none."""
-    from supervisor.simulate.options import ScenarioError, find_preset, scenario_of
-
-    try:
-        preset = find_preset(name)
-        return preset, scenario_of(preset.scenario, config, options(), assign)
-    except ScenarioError as error:
-        typer.echo(f"simulate: {localize(str(error))}", err=True)
-        raise typer.Exit(error.exit_code) from None
 
 
 def _run(

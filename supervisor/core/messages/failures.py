@@ -1,25 +1,23 @@
 """The title and the description of a recorded failure."""
 
 from contract.journaling._events import Judged
-from contract.messages import Message, join, localize
+from contract.messages import Message, join
 from contract.states import Cause, VerdictKind
 from supervisor.core.messages._labels import cause_label
 from supervisor.core.messages.translation import failures_in_chinese, translate
 from supervisor.core.model._context import some
 
 
-def title(failure: Judged, language: str = "en") -> str:
+def title(failure: Judged) -> str:
     """Who failed and why, in a few words."""
     unsaved = failure.limits.get("unsaved")
     if failure.verdict != VerdictKind.SAVED or (unsaved and failure.cause == Cause.EARLY_EXIT):
-        return localize(join([_who(failure), cause_label(failure.cause, failure.entry)], "colon"), language)
+        return join([_who(failure), cause_label(failure.cause, failure.entry)], "colon")
     if failure.cause == Cause.EARLY_EXIT:
-        return localize(Message("completion.saved_title"), language)
+        return Message("completion.saved_title")
     if failure.cause == Cause.PREEMPTED:
-        return localize(
-            Message("interruptions.unsaved_title" if unsaved else "interruptions.saved_title"), language
-        )
-    return localize(Message("failure.unsaved") if unsaved else Message("failure.saved"), language)
+        return Message("interruptions.unsaved_title" if unsaved else "interruptions.saved_title")
+    return Message("failure.unsaved") if unsaved else Message("failure.saved")
 
 
 def sentence(failure: Judged, language: str) -> str:

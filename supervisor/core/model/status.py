@@ -2,19 +2,13 @@
 
 from contract.journaling._events import Judged
 from contract.journaling.history import History
-from contract.protocol.heartbeat import WorkerBeat
 from contract.states import RunState
 from supervisor.core.model._context import runs_mute
 from supervisor.core.model._goodput import failed_starts, reached_step, seconds_per_step
-from supervisor.core.model._snapshots import restart_step
+from supervisor.core.model._snapshots import newest_first, restart_step
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.signals import has_signal
 from supervisor.core.model.verdict import Verdict
-
-
-def has_reported(worker: WorkerBeat) -> bool:
-    """Whether the worker's idle time means anything. A custom script may give no progress signal."""
-    return has_signal(worker)
 
 
 def failed_step(history: History, failure: Judged | None) -> int | None:
@@ -32,7 +26,7 @@ def idle_s(observation: Observation) -> tuple[float, float] | None:
 
     A worker whose node is silent has not moved since its last beat, as far as anybody knows.
     """
-    found = [worker.idle_s + seen.silent_s for seen, worker in observation.workers if has_reported(worker)]
+    found = [worker.idle_s + seen.silent_s for seen, worker in observation.workers if has_signal(worker)]
     return (min(found), max(found)) if found else None
 
 
@@ -81,17 +75,9 @@ def step_of(history: History, observation: Observation) -> int | None:
 def _last_known(history: History) -> int:
     """Where the newest generation that has trained was when it was last heard of; 0 if none has."""
     saved = history.newest_checkpoint
-    for attempt in reversed(history.attempts):
-        for item in reversed(attempt.generations):
-            known = [
-                item.resume_step,
-                item.recovered.step if item.recovered else None,
-                item.failure.step if item.failure else None,
-                saved.step
-                if saved and (saved.attempt, saved.generation) == (attempt.number, item.number)
-                else None,
-            ]
-            step = max((found for found in known if found is not None), default=0)
-            if step > 0:
-                return step
+    for at, item in newest_first(history):
+        steps = [event.step for event in (item.recovered, item.failure) if event]
+        steps += [saved.step] if saved and (saved.attempt, saved.generation) == at else []
+        if (step := max([item.resume_step or 0, *steps])) > 0:
+            return step
     return saved.step if saved else 0

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from contract.journaling import _events as ev
-from contract.messages import Message
+from contract.messages import Message, localize
 from contract.states import AgentPhase, Cause, ControlPhase, JobState, Phase, VerdictKind
 from supervisor.core.detect.judge import judge
 from supervisor.core.messages.failures import sentence, title
@@ -225,7 +225,7 @@ def test_who_dies_of_the_signal_that_asks_to_save_is_not_said_to_have_saved() ->
     limit = look(seen(exits=(exit_of(0, 75), exit_of(1, -10))))
     assert has(limit.reason, "detect.not_saved", unsaved=1, count=2, why=Message("detect.for_time_limit"))
     recorded = failure(verdict="saved", cause="time-limit", reason=limit.reason, limits=limit.limits)
-    assert title(recorded, "zh") == "作业到时限，未保存"
+    assert localize(title(recorded), "zh") == "作业到时限，未保存"
     assert "未保存就退出" in sentence(recorded, "zh")
 
 
