@@ -73,20 +73,19 @@ def _verifiable(config: RunConfig, failure: Judged) -> bool:
     return failure.cause == Cause.CHECKPOINT and not intact and Capability.RESUME_RECORD in presumed(config)
 
 
-def advice(failure: Judged, language: str = "en") -> str:
+def advice(failure: Judged) -> str:
     """The catalogue's likely fix for what was recognised, else the one for its class."""
     for key, code in _FIXES.items():
         if failure.limits.get(key) or key == answer_of(failure):
-            return localize(Message(code), language)
+            return Message(code)
     if KEY in failure.limits:
-        return localize(Message(failure.limits.get("advice", "numerics.fix_failure")), language)
+        return Message(failure.limits.get("advice", "numerics.fix_failure"))
     if failure.cause == Cause.HANG and (setting := failure.limits.get("setting")):
-        return localize(Message("stall.fix_limit", setting=setting), language)
+        return Message("stall.fix_limit", setting=setting)
     if failure.cause == Cause.GPU_OOM and failure.limits.get("phase") == Phase.EVALUATE.word:
-        return localize(Message("alert.fix_evaluation_memory"), language)
+        return Message("alert.fix_evaluation_memory")
     entry = None if failure.entry == "exception-alone" else known_entry(failure.entry)  # it is about a paste
-    if entry and (
-        failure.cause != Cause.NAN or answer_of(failure) == Answer.NODE
-    ):  # for NaN, our settings say more
-        return localize(bilingual(entry.en, entry.zh), language)
-    return localize(label("fix", failure.cause), language)
+    # For NaN, our settings say more.
+    if entry and (failure.cause != Cause.NAN or answer_of(failure) == Answer.NODE):
+        return bilingual(entry.en, entry.zh)
+    return label("fix", failure.cause)
