@@ -15,10 +15,10 @@ _OCTAL = re.compile(r"\\([0-7]{3})")
 class MountEntry:
     """One mounted file system. `device` is the `st_dev` of its files."""
 
-    device: int
-    point: str
-    kind: str
-    options: tuple[str, ...]
+    device: int = 0
+    point: str = ""
+    kind: str = ""
+    options: tuple[str, ...] = ()
 
 
 def read_mountinfo(path: Path = _OWN) -> str:
@@ -48,7 +48,11 @@ def mount_holding(path: str | Path, mountinfo: str) -> MountEntry | None:
     return max(reversed(above), key=lambda item: len(item.point), default=None)
 
 
+def mount_of(path: Path) -> MountEntry:
+    """Empty if it cannot be told."""
+    return mount_holding(path, read_mountinfo()) or MountEntry()
+
+
 def on_local_disk(path: Path) -> bool:
     """Whether only this machine reaches the path, unless it exports it."""
-    mount = mount_holding(path, read_mountinfo())
-    return mount is not None and mount.kind in _LOCAL_DISKS
+    return mount_of(path).kind in _LOCAL_DISKS

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from contract._mounts import mount_holding, read_mountinfo
+from contract._mounts import mount_of
 from contract.config import Problem
 from contract.messages import Message
 
@@ -30,11 +30,10 @@ def storage_problems(root: Path) -> list[Problem]:
                 operation()
     except OSError as error:
         if lacking and error.errno not in _REPORTED_ELSEWHERE:
-            mount = mount_holding(root, read_mountinfo())
             why = Message(
                 "platform.unfit_storage",
                 path=root,
-                kind=mount.kind if mount else "?",
+                kind=mount_of(root).kind or "?",
                 what=lacking,
                 error=error.strerror,
             )

@@ -5,6 +5,7 @@ import secrets
 import shutil
 import time
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
@@ -99,12 +100,9 @@ def first_attempt(run: RunDir, config: RunConfig, lock: FileLock | None = None) 
     if not lock.acquire(f"submit pid {os.getpid()}\n"):
         return Outcome(run=run, left_to_supervisor=True)  # it was faster than we are
     try:
-        journal = Journal(run.journal, clock=time.time, epoch=0)
-        journal.replay()
-        try:
+        with closing(Journal(run.journal, clock=time.time, epoch=0)) as journal:
+            journal.replay()
             return _submit_first(run, config, journal)
-        finally:
-            journal.close()
     finally:
         lock.release()
 
@@ -161,8 +159,7 @@ def _fill(place: RunDir, run_id: str, config: RunConfig) -> None:
     _nfs.touch(place.lock)
     first = Control(attempt=1, generation=1, phase=ControlPhase.PREPARE, nan_after=first_nan_after(config))
     write_control(place, first)
-    journal = Journal(place.journal, clock=time.time, epoch=0)
-    try:
+    with closing(Journal(place.journal, clock=time.time, epoch=0)) as journal:
         journal.append(
             RunCreated(
                 run=run_id,
@@ -172,8 +169,6 @@ def _fill(place: RunDir, run_id: str, config: RunConfig) -> None:
                 target_tokens=config.run.tokens,
             )
         )
-    finally:
-        journal.close()
 
 
 def _submit_first(run: RunDir, config: RunConfig, journal: Journal) -> Outcome:

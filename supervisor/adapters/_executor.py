@@ -3,7 +3,6 @@
 Each action is idempotent, because the supervisor may be killed between these steps and repeat it.
 """
 
-import contextlib
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -16,13 +15,12 @@ from contract.config._receivers import in_effect
 from contract.journaling import _events as ev
 from contract.journaling._events import ColdRestart
 from contract.journaling.history import History
-from contract.layout import RunDir
 from contract.messages import Message
 from contract.messages.compose import because
 from contract.protocol.control import Control, Order, OrderKind, read_control, write_control
 from contract.states import ControlPhase, JobState, RunState, VerdictKind
-from slurm.job import read_job
 from slurm.scheduler.find import Finding, find_attempt
+from slurm.scheduler.live_jobs import recorded_job_id
 from slurm.scheduler.nodes import keep_facts, list_nodes, release_nodes
 from slurm.scheduler.queue import Job, QueueClient
 from slurm.scheduler.timeouts import Patience, unheard
@@ -139,7 +137,7 @@ class ActionExecutor:
                 self.say(because(Message("event.state", state=label("state", action.state)), action.reason))
                 self.journal.append(ev.StateChanged(state=action.state, reason=action.reason))
                 if action.state is RunState.COMPLETED:  # agents that cannot tell wait for this
-                    with contextlib.suppress(OSError):
+                    with suppress(OSError):
                         self.journal.run.attempt(self.history.at[0]).completed.touch()
             case do.Answer():
                 answer(self.journal, action, self.say)
@@ -213,7 +211,7 @@ class ActionExecutor:
         if (used := highest_used(run)) >= number:
             raise RuntimeError(Message("daemon.directory_in_use", attempt=number, used=used))
         forgotten = [item for item in range(1, used + 1) if self.history.attempt(item) is None]
-        jobs = [Job(run=run, attempt=item, job_id=_recorded_id(run, item)) for item in forgotten]
+        jobs = [Job(run=run, attempt=item, job_id=recorded_job_id(run, item)) for item in forgotten]
         for job, seen in ((job, self.queue.look([job])[job.key]) for job in jobs):
             if seen.state.alive or seen.state is JobState.UNKNOWN:
                 raise RuntimeError(
@@ -485,8 +483,3 @@ class ActionExecutor:
 def _merge_commands(orders: tuple[Order, ...], more: tuple[Order, ...]) -> tuple[Order, ...]:
     """The newest commands, each once."""
     return tuple({order.id: order for order in (*orders, *more)}.values())[-_KEPT_COMMANDS:]
-
-
-def _recorded_id(run: RunDir, attempt: int) -> str:
-    record = read_job(run, attempt)
-    return record.job_id if record else ""

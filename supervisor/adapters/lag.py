@@ -8,7 +8,7 @@ import math
 from dataclasses import dataclass
 from pathlib import Path
 
-from contract._mounts import mount_holding, read_mountinfo
+from contract._mounts import mount_of
 
 _NETWORK = frozenset(
     {
@@ -82,20 +82,6 @@ class BeatLag:
             and 2 * sum(known.moves >= _MOVES for known in self._nodes.values()) < len(self._nodes)
         )
         return max(measured, _CACHE_S if self._network and unmeasured else 0.0)
-
-
-@dataclass(frozen=True, kw_only=True)
-class Mount:
-    """Where a path is mounted from: kind of file system and options; empty when it cannot be told."""
-
-    kind: str = ""
-    options: tuple[str, ...] = ()
-
-
-def mount_of(place: Path) -> Mount:
-    """The mount that this path lies in."""
-    mount = mount_holding(place, read_mountinfo())
-    return Mount(kind=mount.kind, options=mount.options) if mount else Mount()
 
 
 def is_network_kind(kind: str) -> bool:

@@ -13,16 +13,15 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
 from contract import _nfs, files, privacy
-from contract._mounts import on_local_disk
+from contract._mounts import mount_of, on_local_disk
+from contract.decoding import read_record
 from contract.layout import Root, RunDir, SupervisorDir
 from contract.messages import Message, join
 from slurm._machine import is_here, pid_namespace
 from slurm.processes import boot_id
 from supervisor.adapters.disk import describe, is_disk_error, probe
-from supervisor.adapters.lag import mount_of
 
 STILL_S = 60.0
 _POLL_S = 0.5
@@ -62,13 +61,9 @@ class Holder:
 
 def read_holder(path: Path) -> Holder | None:
     """The content of the lock file; None when there is none that can be understood."""
-    try:
-        value: Any = files.read_json(path)
-        if value is None:
-            return None
-        return Holder(**{name: value[name] for name in Holder.__annotations__ if name in value})
-    except (ValueError, KeyError, TypeError):
-        return None
+    with contextlib.suppress(ValueError):
+        return read_record(Holder, path)
+    return None
 
 
 class Leadership:

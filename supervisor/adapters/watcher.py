@@ -13,8 +13,7 @@ from watchdog.events import (
 from watchdog.observers import Observer as Events
 from watchdog.observers.api import BaseObserver, ObservedWatch
 
-from contract._mounts import read_mountinfo
-from supervisor.adapters.mounts import file_system_of, is_shared
+from contract._mounts import on_local_disk
 
 _MOST = 32  # each costs two threads and one of the 128 inotify instances of a user; the others are polled
 
@@ -45,7 +44,7 @@ class Watcher:
 
     def watch(self, directory: Path) -> Watched | None:
         """None: poll it, for other hosts may write there, or the kernel has no more watches to give."""
-        if len(self._watches) >= _MOST or is_shared(file_system_of(directory, read_mountinfo())):
+        if len(self._watches) >= _MOST or not on_local_disk(directory):
             return None
         watched = Watched()
         kinds: list[type[FileSystemEvent]] = [FileCreatedEvent, FileModifiedEvent, FileMovedEvent]

@@ -416,7 +416,7 @@ class _Follower:
         if lock_is_held(run.lock) or (holder and not ran_here(holder)):
             self._supervised_at = time.monotonic()
         elif not self._supervises or time.monotonic() - self._supervised_at > _UNSUPERVISED_S:
-            why = displacement(run) if continuation.has_supervisor else Message("follow.watchdog_off")
+            why = displacement(run) if continuation.has_supervisor else Message("daemon.disabled")
             return warning(
                 join(
                     [

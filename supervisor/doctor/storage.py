@@ -9,9 +9,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from contract._mounts import MountEntry, mount_of
 from contract.files import FileLock, create_file, lock_is_held, replace_file
 from contract.messages import Message
-from supervisor.adapters.lag import Mount, is_network_kind, mount_of
+from supervisor.adapters.lag import is_network_kind
 from supervisor.doctor.finding import Finding, State, checked, failure, ok, warning
 
 _TRIES = 5
@@ -27,7 +28,7 @@ class StorageSeen:
 
     root: str
     exists: bool
-    mount: Mount
+    mount: MountEntry
     problem: str = ""
     locks: bool = True
     links: bool = True

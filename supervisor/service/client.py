@@ -13,7 +13,7 @@ from contract._executors import executor_of
 from contract._run_id import has_own_supervisor, supervisor_root
 from contract.config import ConfigError, read_resolved
 from contract.files import FileLock, lock_is_held
-from contract.journaling._events import Event, EvidenceKept, ProfileKept, RequestDone
+from contract.journaling._events import EvidenceKept, ProfileKept, RequestDone
 from contract.journaling.history import History
 from contract.journaling.journal import JournalReader
 from contract.journaling.replay import fold
@@ -128,26 +128,19 @@ def _outcome(
 ) -> Outcome | None:
     """The answer to the request, whoever gives it; None when the time is up."""
     while time.monotonic() < deadline:
-        if (done := watch.look()) is not None:
-            return watch.outcome(done)
-        if outcome := watch.meanwhile():
+        if outcome := watch.look() or watch.meanwhile(watch.history):
             return outcome
         if not (lock_is_held(root.supervisor(os.getuid()).lock) or current_holder(root)):
-            leadership = _lead(root, kind, say)
-            if leadership is not None and kind.only_told:
+            try:
+                leadership = take(root, command=kind.value)
+            except RefusedError as error:
+                say(str(error))  # somebody was quicker: then it answers
+            else:
+                if not kind.only_told:
+                    return _ourselves(run, leadership, watch, deadline, say)
                 _hear_ourselves(run, leadership, say)
-            elif leadership is not None:
-                return _ourselves(run, leadership, watch, deadline, say)
         time.sleep(_POLL_S)
     return None
-
-
-def _lead(root: Root, kind: RequestKind, say: Callable[[str], None]) -> Leadership | None:
-    try:
-        return take(root, command=kind.value)
-    except RefusedError as error:
-        say(str(error))  # somebody was quicker: then it answers
-        return None
 
 
 def _hear_ourselves(run: RunDir, leadership: Leadership, say: Callable[[str], None]) -> None:
@@ -157,11 +150,9 @@ def _hear_ourselves(run: RunDir, leadership: Leadership, say: Callable[[str], No
         if not lock.acquire(f"ciuic, pid {os.getpid()}, epoch {leadership.epoch}\n"):
             return  # whoever holds it answers, or the next try does
         journal = JournalWriter(run, clock=time.time, epoch=leadership.epoch, guard=leadership.check)
-        try:
+        with contextlib.closing(journal):
             for action in heard(journal.history, read_requests(run), time.time()):
                 answer(journal, action, say)
-        finally:
-            journal.close()
     finally:
         lock.release()
         leadership.release()
@@ -191,8 +182,8 @@ def _ourselves(
             while logged:
                 say(logged.pop(0))
             if done is not None and (not done.ok or ((own or watch.at_rest) and watch.passed_on)):
-                return watch.outcome(done)
-            if done is None and (outcome := watch.meanwhile()):
+                return done
+            if done is None and (outcome := watch.meanwhile(watch.history)):
                 return outcome
             time.sleep(max(_POLL_S, min(1.0, supervision.due_at - time.monotonic())))
         pending = aside(Message("request.timed_out"), _unheard(supervision))
@@ -216,42 +207,28 @@ class _Watch:
     """Follows the journal for the answer to one request."""
 
     def __init__(self, run: RunDir, request_id: str, meanwhile: Callable[[History], Outcome | None]) -> None:
-        self._run, self._meanwhile = run, meanwhile
+        self._run, self.meanwhile, self.history = run, meanwhile, History()
         self._reader = JournalReader(run.journal)
         self._id = request_id
         self._done: RequestDone | None = None
-        self._history = History()
         self._digests: Mapping[str, str] = {}
 
-    def look(self) -> RequestDone | None:
-        events: list[Event] = self._reader.new()
-        self._history = fold(events, self._history)
-        for event in events:
-            match event.body:
-                case RequestDone() if event.body.id == self._id:
-                    self._done = event.body
-                case EvidenceKept() | ProfileKept() if event.body.order == self._id:
-                    self._digests = event.body.digest
-                case _:
-                    pass
-        return self._done
-
-    @property
-    def history(self) -> History:
-        return self._history
-
-    def meanwhile(self) -> Outcome | None:
-        return self._meanwhile(self._history)
-
-    def outcome(self, done: RequestDone) -> Outcome:
+    def look(self) -> Outcome | None:
         """The answer, with the digest that was made for it."""
-        return Outcome(ok=done.ok, text=done.outcome, digests=self._digests)
+        events = self._reader.new()
+        self.history = fold(events, self.history)
+        for body in (event.body for event in events):
+            if isinstance(body, RequestDone) and body.id == self._id:
+                self._done = body
+            elif isinstance(body, EvidenceKept | ProfileKept) and body.order == self._id:
+                self._digests = body.digest
+        return self._done and Outcome(ok=self._done.ok, text=self._done.outcome, digests=self._digests)
 
     @property
     def at_rest(self) -> bool:
         """Whether nothing of the wish is left to do: the job is over, or the one that was wanted is submitted."""
-        newest = self._history.newest
-        if self._history.state.final:
+        newest = self.history.newest
+        if self.history.state.final:
             return newest is None or newest.ended is not None or newest.submitted_at is None
         return newest is not None and newest.submitted_at is not None and newest.ended is None
 
@@ -262,13 +239,13 @@ class _Watch:
             control = read_control(self._run)
         except ValueError:  # damaged: the next round writes it anew
             return False
-        newest = self._history.newest
-        if control is None or newest is None or self._history.state.final or control.attempt != newest.number:
+        newest = self.history.newest
+        if control is None or newest is None or self.history.state.final or control.attempt != newest.number:
             return True
-        return dict(control.hot) == dict(self._history.hot)
+        return dict(control.hot) == dict(self.history.hot)
 
     @property
     def where(self) -> str:
-        history = self._history
+        history = self.history
         reason = history.queue_silent[1] if history.queue_silent else history.reason
         return because(Message("request.current_state", state=label("state", history.state)), reason)

@@ -7,13 +7,13 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
-from importlib.metadata import PackageNotFoundError, version
 from typing import TYPE_CHECKING
 
 from contract import _nfs
 from contract.journaling.history import History
 from contract.layout import Root, RunDir
 from contract.messages import Message, join
+from slurm.submission.create import package_version
 from supervisor.adapters._runs import runs_under
 from supervisor.adapters.leadership import AnyLeadership, OvertakenError
 from supervisor.adapters.queues import Queues
@@ -313,7 +313,7 @@ def _exporter(root: Root, runs: Callable[[], list[RunSeen]], port: int) -> "Expo
     """
     from supervisor.service.exporter import Exporter  # noqa: PLC0415
 
-    exporter = Exporter(runs, our_version(), root)
+    exporter = Exporter(runs, package_version(), root)
     try:
         exporter.serve(port)
     except OSError as error:
@@ -357,13 +357,6 @@ def make_world(
         clock=clocks.wall,
         monotonic=clocks.monotonic,
         regain=turn.regain if turn is not None else lambda: None,
-        version=our_version(),
+        version=package_version(),
         histories=histories,
     )
-
-
-def our_version() -> str:
-    try:
-        return version("ciuic")
-    except PackageNotFoundError:
-        return "unknown"

@@ -3,6 +3,7 @@
 import os
 import time
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from typing import Any
 
 from contract._executors import executor_of
@@ -160,14 +161,12 @@ def take_over(run: RunDir, location: Location, state: RunState, reason: str) -> 
         journal = JournalWriter(
             run, clock=time.time, epoch=0, guard=lambda: None, beginning=beginning(run, config)
         )
-        try:
+        with closing(journal):
             adopt(journal, lambda _: None)
             journal.append(ev.RunMoved(run=run.run_id, path=str(run.path), origin=str(location.origin.path)))
             if journal.history.state not in {RunState.COMPLETED, state}:
                 journal.append(ev.StateChanged(state=state, reason=reason))
             close_attempts(journal, reason)
-        finally:
-            journal.close()
         for request in read_requests(run):  # they were made for the original
             remove_request(run, request.id)
         record_location(run)  # last: from here on a supervisor acts on the directory

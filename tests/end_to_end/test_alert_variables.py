@@ -52,7 +52,7 @@ def test_a_repeated_command_refuses_and_goes_on_with_the_variable(harness):
     assert "does not continue the run" not in bare.output()
     again = harness.container(*words)
     assert again.exit_code() == 0
-    assert "WARNING" not in again.output()
+    assert "no longer sent" not in again.output()
     assert any("its command was started again" in text for text in harness.bot.texts())
 
 
@@ -88,4 +88,4 @@ def test_a_job_that_was_not_stopped_is_supervised_with_a_warning(harness, how):
     gate.open()
     bare = harness.container(*BARE, *(words if how == "repeated" else [CIUIC, "resume", "--follow", "job"]))
     assert bare.exit_code() == 0
-    assert f"WARNING: alerts are lost: alerts that need {KEY}" in bare.output()
+    assert f"Warning: alerts that need {KEY}" in bare.output()

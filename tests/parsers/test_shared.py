@@ -7,13 +7,12 @@ from pathlib import Path
 import pytest
 
 from ciuic_hook import lineage
+from contract import _mounts
 from slurm.agent._custom.checkpoints.scanner import _lives
 from slurm.agent._custom.progress._numbers import numbers_in
 from slurm.agent._custom.progress.bars import read_bar
 from slurm.agent._custom.script.failures import reported_failure
 from slurm.process_tree import read_process
-from supervisor.adapters import lag
-from supervisor.adapters.mounts import file_system_of
 from supervisor.diagnose.live import diagnose_lines
 from supervisor.diagnose.progress import Progress
 
@@ -46,11 +45,11 @@ def test_a_mount_point_may_hold_spaces(monkeypatch, name, source):
         f"30 22 0:40 / {point} rw - autofs systemd-1 rw\n"
         f"31 30 0:41 / {point} rw shared:7 - nfs4 {source} vers=4.2,noac\n"
     )
-    monkeypatch.setattr(lag, "read_mountinfo", lambda: mountinfo)
+    monkeypatch.setattr(_mounts, "read_mountinfo", lambda: mountinfo)
     runs = Path("/mnt", name, "runs")
-    assert lag.mount_of(runs) == lag.Mount(kind="nfs4", options=("rw", "vers=4.2", "noac"))
-    assert file_system_of(runs, mountinfo) == "nfs4"
-    assert file_system_of(Path(f"/mnt/{name}2"), mountinfo) == "ext4"
+    assert _mounts.mount_of(runs).options == ("rw", "vers=4.2", "noac")
+    assert _mounts.mount_of(runs).kind == "nfs4"
+    assert _mounts.mount_of(Path(f"/mnt/{name}2")).kind == "ext4"
 
 
 @pytest.mark.parametrize("elapsed", ["59:59", "1:00:00", "13:38:02", "240:00:00"])

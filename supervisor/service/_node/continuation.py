@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 
 from contract import _nfs
-from contract._mounts import on_local_disk
+from contract._mounts import mount_of, on_local_disk
 from contract.errors import plainly
 from contract.journaling._events import RequestDone
 from contract.messages import Message, code_of
@@ -16,7 +16,6 @@ from contract.states import ExitCode
 from slurm.agent.decide import TERMINATED
 from slurm.cli._follow import Followed
 from slurm.scheduler._platform import current, missing
-from supervisor.adapters.lag import mount_of
 from supervisor.core.model._training import training_of
 from supervisor.core.model.observation import Observation
 from supervisor.core.policy.commands._sigterm import AUTOMATIC, lost_allocation

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from contract._mounts import MountEntry
 from contract.config import RunConfig
 from contract.messages import Message
-from supervisor.adapters.lag import Mount
 from supervisor.doctor.finding import Finding, State, exit_code, report
 from supervisor.doctor.machine import MachineSeen, drivers, judge_machine
 from supervisor.doctor.packages import PackagesSeen, judge_packages
@@ -108,7 +108,7 @@ def test_scontrol_is_read() -> None:
 GOOD = StorageSeen(
     root="/shared/runs",
     exists=True,
-    mount=Mount(kind="nfs4", options=("rw", "relatime")),
+    mount=MountEntry(kind="nfs4", options=("rw", "relatime")),
     fsync_s=0.004,
     rename_s=0.001,
     free=200 << 30,
@@ -128,7 +128,7 @@ def test_a_good_file_system_is_in_order_and_nfs_s_lag_is_said() -> None:
     [
         ({"problem": "[Errno 30] Read-only file system"}, "storage.write", State.FAIL),
         ({"locks": False}, "storage.lock", State.FAIL),
-        ({"mount": Mount(kind="lustre", options=("rw", "localflock"))}, "storage.lock", State.WARN),
+        ({"mount": MountEntry(kind="lustre", options=("rw", "localflock"))}, "storage.lock", State.WARN),
         ({"links": False}, "storage.create", State.FAIL),
         ({"fsync_s": 0.6}, "storage.fsync", State.WARN),
         ({"rename_s": 0.6}, "storage.rename", State.WARN),

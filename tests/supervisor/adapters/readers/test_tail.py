@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
+from contract import _mounts
 from contract.layout import AttemptDir
 from contract.protocol.heartbeat import encode, read_beat
 from contract.states import JobState
-from supervisor.adapters.mounts import file_system_of, is_shared
 from supervisor.adapters.readers.log_reader import BYTES_AT_ONCE, LINES_AT_ONCE, LogReader
 from supervisor.adapters.readers.rundir import Observer
 from supervisor.adapters.readers.tail import LONGEST_LINE, Tail
@@ -130,17 +130,18 @@ MOUNTS = """\
         ("/over/runs", "fuse.sshfs", True),
     ],
 )
-def test_the_file_system_says_whether_events_are_enough(path, kind, shared) -> None:
-    assert file_system_of(path, MOUNTS) == kind
-    assert is_shared(kind) is shared
+def test_the_file_system_says_whether_events_are_enough(monkeypatch, path, kind, shared) -> None:
+    monkeypatch.setattr(_mounts, "read_mountinfo", lambda: MOUNTS)
+    assert _mounts.mount_of(path).kind == kind
+    assert _mounts.on_local_disk(path) is not shared
 
 
 @pytest.mark.parametrize(
     "kind", ["nfs", "gpfs", "beegfs", "ceph", "fuse", "fuse.juicefs", "wekafs", "9p", ""]
 )
-def test_shared_kinds(kind) -> None:
-    assert is_shared(kind)
-    assert not any(is_shared(local) for local in ("ext4", "xfs", "btrfs", "tmpfs", "overlay", "zfs"))
+def test_shared_kinds(monkeypatch, watcher, tmp_path, kind) -> None:
+    monkeypatch.setattr(_mounts, "read_mountinfo", lambda: f"22 1 8:1 / / rw - {kind} x rw" * bool(kind))
+    assert watcher.watch(tmp_path) is None
 
 
 @pytest.fixture
