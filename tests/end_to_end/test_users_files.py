@@ -3,9 +3,11 @@
 import sys
 
 import pytest
+import torch
 
 from contract.journaling._events import CheckpointSeen
 from contract.journaling._warnings import Warned
+from contract.messages import code_of
 from tests.disks import small_disk
 
 slow = pytest.mark.slow
@@ -66,3 +68,38 @@ def test_a_librarys_rotation_fits_and_leaves_only_its_own_files(harness, kind, m
         alone = tree(harness.control(sys.executable, "train.py", kind, "1") / "out")
         run.wait(lambda: not list(out.glob(".ciuic-*")), "the removal of the links")
         assert tree(out).keys() == alone.keys()
+
+
+def test_a_script_that_clears_its_folder_continues_and_keeps_its_earlier_checkpoints(harness):
+    harness.add("snapshot_loop.py")
+    command, gate = ("bash", "-c", f"rm -rf out; {sys.executable} train.py"), harness.gate(22)
+    run = harness.run(*command, settings=["checkpoint.memory=false"])
+    harness.supervise()
+    run.wait_at(gate)
+    before, restarted = tree(harness.project / "out"), harness.gate(21, generation=2)
+    gate.kill()
+    run.wait_at(restarted)
+    assert tree(harness.project / "out") == before
+    restarted.open()
+    run.wait_for_end()
+    run.wait(lambda: harness.ciuic("rm", "--ended", check=False) and not run.directory.path.exists(), "rm")
+
+
+@slow
+def test_a_checkpoint_that_is_edited_during_a_pause_is_used_once_the_user_has_confirmed_it(harness):
+    harness.add("snapshot_loop.py")
+    gate, run = harness.gate(12), harness.run(sys.executable, "train.py")
+    harness.supervise()
+    run.wait_at(gate)
+    run.pause_at(gate)
+    run.wait_for_state("paused")
+    folder = max((harness.project / "out").iterdir(), key=lambda it: it.stat().st_mtime)
+    states = torch.load(path := folder / "rank-0.pt", weights_only=False)
+    states["totals"]["loss"] = 1000.0
+    torch.save(states, path.with_name("edited"))
+    path.with_name("edited").replace(path)
+    harness.ciuic("resume", run.id)
+    assert code_of(run.wait_for_end("failed").reason) == "resume.edited"
+    harness.ciuic("resume", run.id)
+    run.wait_for_end()
+    assert float((harness.project / "events").read_text().split()[-1]) > 1000
