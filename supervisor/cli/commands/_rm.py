@@ -15,7 +15,7 @@ def rm(
     ] = None,
     root: Where = None,
     ended: Annotated[
-        bool, typer.Option("--ended", help="All completed, failed and cancelled runs; not the paused ones.")
+        bool, typer.Option("--ended", help="All completed, failed and cancelled runs that hold no model.")
     ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the space and remove nothing.")] = False,
     lang: Lang = "",
