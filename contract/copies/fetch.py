@@ -131,7 +131,7 @@ def _digest(chunks: Iterable[bytes], moved: Moved = lambda _: None) -> str:
     return state.hexdigest()
 
 
-def _right(path: Path, shard: Shard, moved: Moved) -> bool:
+def _right(path: Path, shard: Shard, moved: Moved = lambda _: None) -> bool:
     try:
         if path.stat().st_size != shard.size:
             return False
