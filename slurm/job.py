@@ -88,11 +88,15 @@ def read_job(run: RunDir, attempt: int) -> JobRecord | None:
     return read_record(JobRecord, run.attempt(attempt).job)
 
 
+def readable_job(run: RunDir, attempt: int) -> JobRecord | None:
+    """None also for a damaged record, which the supervisor reports."""
+    with contextlib.suppress(OSError, ValueError):
+        return read_job(run, attempt)
+    return None
+
+
 def _allocation_of(run: RunDir, attempt: int, job_id: str) -> str:
     """The user's allocation of which this attempt is a step; empty for a job of its own."""
     if "." in job_id:
         return job_id.partition(".")[0]
-    with contextlib.suppress(OSError, ValueError):
-        if record := read_job(run, attempt):
-            return record.allocation
-    return ""
+    return record.allocation if (record := readable_job(run, attempt)) else ""

@@ -7,6 +7,7 @@ the original's job or start a second one. None of this depends on an intact jour
 import contextlib
 import json
 import os
+import shlex
 import socket
 import tomllib
 from dataclasses import dataclass
@@ -69,6 +70,11 @@ def locate(run: RunDir) -> Location:
     # The original may be on a file system that this host does not have.
     out_of_sight = record.host != socket.gethostname() and not _inode(record.path.parent)
     return Location(kind=Kind.COPY if out_of_sight else Kind.MOVED, origin=origin)
+
+
+def run_arguments(run: RunDir) -> str:
+    """What names this run on a command line."""
+    return shlex.join([run.run_id, "--root", str(run.path.parent)])
 
 
 def submitted_as(run: RunDir) -> RunDir:

@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import shlex
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -24,7 +23,7 @@ from contract.messages import Message
 from contract.options import echo
 from contract.protocol.requests import Request, RequestKind, new_id, write_request
 from contract.states import ExitCode, RunState
-from slurm.location import Kind, locate
+from slurm.location import Kind, locate, run_arguments
 from slurm.scheduler.live_jobs import jobs_named
 from slurm.scheduler.queue import Job, LocalQueue, read_beats
 from slurm.submission._identity import differences, settings_of
@@ -60,7 +59,7 @@ def run_with_id(
         echo(Message("run_id.other_command", path=run.path), err=True)
         for item in found:
             echo(Message("config.problem", where=item.where, what=item.what), err=True)
-        echo(Message("run_id.change", run=_arguments(run)), err=True)
+        echo(Message("run_id.change", run=run_arguments(run)), err=True)
         raise typer.Exit(ExitCode.CONFIG)
     if node and (location := locate(run)).kind is not Kind.ORIGINAL:
         _refuse(Message("platform.other_path", path=run.path, origin=location.origin.path))
@@ -78,10 +77,10 @@ def warn_of_same_command(new: RunDir, config: RunConfig) -> None:
     stopped = []
     for run, history in _unfinished_like(new, config):
         if history.state.final:
-            stopped.append((history.state_at, run.run_id, _arguments(run)))
+            stopped.append((history.state_at, run.run_id, run_arguments(run)))
         else:
             code = "run_id.same_paused" if _pause_if_abandoned(run, history) else "run_id.same_active"
-            echo(warning(Message(code, other=run.run_id, run=_arguments(run))), err=True)
+            echo(warning(Message(code, other=run.run_id, run=run_arguments(run))), err=True)
     if stopped:
         _, other, arguments = max(stopped)
         echo(warning(Message("run_id.same_stopped", other=other, run=arguments)), err=True)
@@ -124,7 +123,3 @@ def _pause_if_abandoned(run: RunDir, history: History) -> bool:
             write_request(run, Request(id=new_id(time.time()), kind=RequestKind.PAUSE, by="ciuic"))
             return True
     return False
-
-
-def _arguments(run: RunDir) -> str:
-    return shlex.join([run.run_id, "--root", str(run.path.parent)])

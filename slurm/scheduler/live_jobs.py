@@ -14,7 +14,7 @@ from contract.messages import Message
 from contract.protocol.control import read_claim
 from contract.states import JobState
 from slurm import processes
-from slurm.job import JobRecord, _allocation_of, read_job, submission_lock
+from slurm.job import JobRecord, _allocation_of, readable_job, submission_lock
 from slurm.location import attempt_numbers, submitted_as
 from slurm.sbatch.stored import job_name
 from slurm.scheduler import _steps, squeue
@@ -65,7 +65,7 @@ def live_jobs(
     journalled = journalled or {}
     numbers, found = sorted({*attempt_numbers(run), *journalled}), []
     for number in numbers:
-        record = _record(run, number)
+        record = readable_job(run, number)
         job = Job(
             run=known, attempt=number, job_id=recorded_job_id(run, number) or journalled.get(number, "")
         )
@@ -103,19 +103,12 @@ def jobs_named(run_id: str, *, slurm: bool) -> list[str]:
 
 def recorded_job_id(run: RunDir, attempt: int) -> str:
     """From job.json or the agents' claim; empty if neither has it."""
-    if (record := _record(run, attempt)) and record.job_id:
+    if (record := readable_job(run, attempt)) and record.job_id:
         return record.job_id
     with contextlib.suppress(OSError, ValueError):
         if claim := read_claim(run, attempt):
             return claim.job_id
     return ""
-
-
-def _record(run: RunDir, attempt: int) -> JobRecord | None:
-    try:
-        return read_job(run, attempt)
-    except (OSError, ValueError):
-        return None
 
 
 def _in_slurm(run: RunDir, job: Job, rows: list[Row] | str, *, settled: bool) -> list[LiveJob]:

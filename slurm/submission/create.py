@@ -150,8 +150,7 @@ def _fetch_model(config: RunConfig) -> list[Problem]:
 
 
 def _fill(place: RunDir, run_id: str, config: RunConfig) -> None:
-    text = dump(config)
-    files.replace_file(place.config, text.encode())
+    files.replace_file(place.config, dump(config).encode())
     search_paths.keep(place, config.job, os.environ)
     environment.store(place, config, os.environ)
     for directory in (place.requests, place.attempts, place.checkpoints, place.metrics):
@@ -160,15 +159,18 @@ def _fill(place: RunDir, run_id: str, config: RunConfig) -> None:
     first = Control(attempt=1, generation=1, phase=ControlPhase.PREPARE, nan_after=first_nan_after(config))
     write_control(place, first)
     with closing(Journal(place.journal, clock=time.time, epoch=0)) as journal:
-        journal.append(
-            RunCreated(
-                run=run_id,
-                config_digest=digest(text),
-                version=package_version(),
-                target_steps=config.run.steps,
-                target_tokens=config.run.tokens,
-            )
-        )
+        journal.append(beginning(run_id, config))
+
+
+def beginning(run_id: str, config: RunConfig) -> RunCreated:
+    """A journal's first event, also to replace a lost one."""
+    return RunCreated(
+        run=run_id,
+        config_digest=digest(dump(config)),
+        version=package_version(),
+        target_steps=config.run.steps,
+        target_tokens=config.run.tokens,
+    )
 
 
 def _submit_first(run: RunDir, config: RunConfig, journal: Journal) -> Outcome:

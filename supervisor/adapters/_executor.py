@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from threading import Thread
-from typing import Any, assert_never
+from typing import Any, assert_type
 
 from contract._executors import executor_of
 from contract.config import RunConfig
@@ -19,6 +19,7 @@ from contract.messages import Message
 from contract.messages.compose import because
 from contract.protocol.control import Control, Order, OrderKind, read_control, write_control
 from contract.states import ControlPhase, JobState, RunState, VerdictKind
+from slurm.location import run_arguments
 from slurm.scheduler.find import Finding, find_attempt
 from slurm.scheduler.live_jobs import recorded_job_id
 from slurm.scheduler.nodes import keep_facts, list_nodes, release_nodes
@@ -27,7 +28,6 @@ from slurm.scheduler.timeouts import Patience, unheard
 from slurm.submission.request import attempt_tag
 from slurm.submission.submit import SubmitFailed, Submitted, submit_attempt
 from slurm.submission.withheld import lacking
-from supervisor.adapters.adoption import run_arguments
 from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.queues import job_id_of
 from supervisor.adapters.readers.rundir import highest_used
@@ -75,44 +75,49 @@ class ActionExecutor:
         match action:
             case _StartCold():
                 self._start_cold(action)
-            case do.Submit() | do.Prepare() | do.Go() | do.SaveAndLeave() | do.Cancel() | do.TakeEvidence():
-                self._act_on_job(action)
-            case do.CloseAttempt() | do.SetBounds() | do.SetState() | do.Answer() | do.Tell():
-                self._record(action)
-            case do.Reconfigure():
-                self.config = reconfigure(self.journal, action.request, self.say) or self.config
-            case do.PassOn():
-                self._forward(action)
-            case do.Flush():
-                self._flush(action)
-            case do.DropSpares():
-                self._drop_spares(action)
-            case do.Wait():
-                pass
-            case _:
-                assert_never(action)
-
-    def retry_cancel(self) -> None:
-        """Repeat a cancellation that the scheduler has not confirmed."""
-        if self._unheard is not None:
-            self._cancel(self._unheard)
-
-    def _act_on_job(
-        self, action: do.Submit | do.Prepare | do.Go | do.SaveAndLeave | do.Cancel | do.TakeEvidence
-    ) -> None:
-        match action:
             case do.Submit():
                 self._submit(action)
             case do.Prepare():
                 self._prepare(action)
             case do.Go():
                 self._go(action)
-            case do.SaveAndLeave():
-                self._save_and_leave(action)
             case do.Cancel():
                 self._cancel(action)
+            case do.SaveAndLeave() | do.TakeEvidence() | do.Flush() | do.PassOn():
+                self._command_agents(action)
+            case do.CloseAttempt() | do.SetBounds() | do.SetState() | do.Answer() | do.Tell():
+                self._record(action)
+            case do.Reconfigure():
+                self.config = reconfigure(self.journal, action.request, self.say) or self.config
+            case do.DropSpares():
+                self._drop_spares(action)
+            case _:
+                assert_type(action, do.Wait)
+
+    def retry_cancel(self) -> None:
+        """Repeat a cancellation that the scheduler has not confirmed."""
+        if self._unheard is not None:
+            self._cancel(self._unheard)
+
+    def _command_agents(self, action: do.SaveAndLeave | do.TakeEvidence | do.Flush | do.PassOn) -> None:
+        current = read_control(self.journal.run)
+        if current is None or current.attempt != action.attempt:
+            return
+        match action:
+            case do.SaveAndLeave() if current.phase is not ControlPhase.SAVE:
+                self.say(Message("daemon.pausing", attempt=action.attempt, reason=action.reason))
+                self._write_control(replace(current, phase=ControlPhase.SAVE))
             case do.TakeEvidence():
-                self._take_evidence(action)
+                self.say(Message("daemon.dumping", reason=action.reason))
+                self._write_control(current, Order(id=action.order, kind=action.kind))
+                if action.kind is OrderKind.EVIDENCE:
+                    self._handle_failed_nodes(action.attempt, current.generation)
+            case do.Flush():
+                self.say(Message("recovery.flush"))
+                self.journal.append(ev.FlushOrdered(attempt=action.attempt))
+                self._write_control(current, Order(id=action.order, kind=OrderKind.FLUSH))
+            case do.PassOn():
+                self._forward(action, current)
 
     def _record(self, action: do.CloseAttempt | do.SetBounds | do.SetState | do.Answer | do.Tell) -> None:
         match action:
@@ -347,27 +352,7 @@ class ActionExecutor:
             )
         )
 
-    def _take_evidence(self, action: do.TakeEvidence) -> None:
-        current = read_control(self.journal.run)
-        if current is None or current.attempt != action.attempt:
-            return
-        self.say(Message("daemon.dumping", reason=action.reason))
-        self._write_control(current, Order(id=action.order, kind=action.kind))
-        if action.kind is OrderKind.EVIDENCE:
-            self._handle_failed_nodes(action.attempt, current.generation)
-
-    def _flush(self, action: do.Flush) -> None:
-        current = read_control(self.journal.run)
-        if current is None or current.attempt != action.attempt:
-            return
-        self.say(Message("recovery.flush"))
-        self.journal.append(ev.FlushOrdered(attempt=action.attempt))
-        self._write_control(current, Order(id=action.order, kind=OrderKind.FLUSH))
-
-    def _forward(self, action: do.PassOn) -> None:
-        current = read_control(self.journal.run)
-        if current is None or current.attempt != action.attempt:
-            return
+    def _forward(self, action: do.PassOn, current: Control) -> None:
         self.say(Message("daemon.forwarding", command=action.kind or "settings", reason=action.reason))
         args: dict[str, Any] = {}
         if action.kind == OrderKind.PROFILE:
@@ -401,13 +386,6 @@ class ActionExecutor:
                 self.journal.run.attempt(attempt).submission,
             )
             Thread(target=release_nodes, args=lost, daemon=True).start()
-
-    def _save_and_leave(self, action: do.SaveAndLeave) -> None:
-        current = read_control(self.journal.run)
-        if current is None or current.attempt != action.attempt or current.phase is ControlPhase.SAVE:
-            return
-        self.say(Message("daemon.pausing", attempt=action.attempt, reason=action.reason))
-        self._write_control(replace(current, phase=ControlPhase.SAVE))
 
     def _cancel(self, action: do.Cancel) -> None:
         attempt = self.history.attempt(action.attempt)

@@ -1,19 +1,17 @@
 """Brings a journal in line with its run directory: after damage, a restore from a backup, or a move."""
 
 import contextlib
-import shlex
 from collections.abc import Callable
 
-from contract.config import RunConfig, digest, dump, read_resolved
+from contract.config import read_resolved
 from contract.journaling import _events as ev
 from contract.journaling.history import History
 from contract.layout import RunDir
 from contract.messages import Message, code_of
 from contract.protocol.control import read_control
 from contract.states import JobState, RunState
-from slurm.location import Kind, locate
+from slurm.location import Kind, locate, run_arguments
 from slurm.scheduler.live_jobs import recorded_job_id
-from slurm.submission.create import package_version
 from slurm.submission.request import attempt_tag
 from supervisor.adapters.journal import JournalWriter, journal_trouble
 from supervisor.adapters.queues import Queues
@@ -26,22 +24,6 @@ def displacement(run: RunDir) -> str:
     if location.kind is Kind.ORIGINAL:
         return ""
     return Message(f"location.{location.kind}", origin=location.origin.path, run=run_arguments(run))
-
-
-def run_arguments(run: RunDir) -> str:
-    """What names this run on a command line."""
-    return shlex.join([run.run_id, "--root", str(run.path.parent)])
-
-
-def beginning(run: RunDir, config: RunConfig) -> ev.RunCreated:
-    """The replacement for a journal's lost first event."""
-    return ev.RunCreated(
-        run=run.run_id,
-        config_digest=digest(dump(config)),
-        version=package_version(),
-        target_steps=config.run.steps,
-        target_tokens=config.run.tokens,
-    )
 
 
 def adopt(journal: JournalWriter, say: Callable[[str], None]) -> None:

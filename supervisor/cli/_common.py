@@ -110,7 +110,7 @@ def unwatched_s(reading: Any, now: float) -> float | None:
 def own_supervisor_advice(run: "RunDir", lang: str) -> str:
     """Advice for a run that `ciuic supervise` would not manage; empty for any other."""
     from contract._run_id import has_id, has_own_supervisor
-    from supervisor.adapters.adoption import run_arguments
+    from slurm.location import run_arguments
     from supervisor.view.labels import command_name
 
     if not has_own_supervisor(run):

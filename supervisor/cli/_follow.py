@@ -33,8 +33,9 @@ from contract.protocol.requests import RequestKind
 from contract.states import ExitCode, RunState
 from slurm._machine import reap_orphans, sigterm_is_lost, wrappers
 from slurm.cli._follow import Followed, Interrupts
+from slurm.location import run_arguments
 from slurm.scheduler.timeouts import Patience
-from supervisor.adapters.adoption import displacement, run_arguments
+from supervisor.adapters.adoption import displacement
 from supervisor.adapters.leadership import current_holder
 from supervisor.adapters.readers.rundir import Observer
 from supervisor.cli._common import root_option

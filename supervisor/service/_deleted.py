@@ -7,9 +7,9 @@ from contract.config import RunConfig
 from contract.journaling.history import History
 from contract.layout import Root, RunDir
 from contract.messages import Message, join
+from slurm.location import run_arguments
 from slurm.scheduler._orphans import Orphan, find_orphans
 from supervisor.adapters._runs import match_ids
-from supervisor.adapters.adoption import run_arguments
 from supervisor.adapters.journal import MemoryJournal
 from supervisor.core.alerting.alert import build_alert
 from supervisor.core.policy.terminate import FORCE_S

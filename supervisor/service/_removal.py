@@ -17,9 +17,8 @@ from contract.files import FileLock
 from contract.layout import Root, RunDir
 from contract.messages import Message
 from contract.states import RunState
-from slurm.location import Kind, locate
+from slurm.location import Kind, locate, run_arguments
 from supervisor.adapters._runs import runs_under
-from supervisor.adapters.adoption import run_arguments
 from supervisor.core.messages._labels import label
 from supervisor.service.relocation import describe, running_jobs
 from supervisor.view.effective_state import snapshot

@@ -12,7 +12,7 @@ from contract.config._receivers import in_effect
 from contract.journaling._events import AlertQueued
 from contract.journaling.history import History
 from contract.layout import RunDir
-from contract.protocol.requests import RequestKind, read_requests
+from contract.protocol.requests import RequestKind
 from supervisor.adapters.disk import describe, probe
 from supervisor.adapters.journal import EventLog, JournalWriter, MemoryJournal
 from supervisor.adapters.readers.rundir import Observer
@@ -99,18 +99,13 @@ class DiskWatch:
         )
         now = self._clock()
         verdict = judge(observation, history, config, now)
-        if not history.state.final and not self._cancelling():
+        # `ciuic cancel` may have ended the job itself.
+        cancelling = any(request.kind is RequestKind.CANCEL for request in observation.requests)
+        if not history.state.final and not cancelling:
             _tell(journal, config, full_disk.ended(journal.history, observation, verdict, problem, now))
         return Shown(
             at=now, observation=observation, verdict=verdict, actions=(), config=config, disk_problem=problem
         )
-
-    def _cancelling(self) -> bool:
-        """Whether `ciuic cancel` has asked, and so may have ended the job itself."""
-        try:
-            return any(request.kind is RequestKind.CANCEL for request in read_requests(self._run))
-        except OSError:
-            return False
 
     def deliver(self) -> None:
         """Send what `watch` has queued, and what was waiting before."""

@@ -27,8 +27,9 @@ from contract.messages.compose import because
 from contract.protocol.requests import remove_request
 from contract.states import JobState, RunState, VerdictKind
 from slurm.agent._custom.checkpoints.ledger import Ledger
+from slurm.submission.create import beginning
 from supervisor.adapters._executor import ActionExecutor
-from supervisor.adapters.adoption import LostJob, beginning, displacement
+from supervisor.adapters.adoption import LostJob, displacement
 from supervisor.adapters.copiers import Copiers, LastCopies, made
 from supervisor.adapters.disk import is_disk_error
 from supervisor.adapters.journal import JournalWriter
@@ -308,7 +309,7 @@ class Supervision:
             guard=world.leadership.check,
             beginning=None
             if self._history.run and self.run.journal.exists()
-            else beginning(self.run, config),
+            else beginning(self.run.run_id, config),
         )
         if config.passed_over:
             known = ", ".join(config.passed_over)

@@ -18,10 +18,11 @@ from contract.layout import Root, RunDir
 from contract.messages import Message, join
 from contract.protocol.requests import RequestKind, read_requests, remove_request
 from contract.states import RunState
-from slurm.location import Kind, Location, locate, record_location, relatives
+from slurm.location import Kind, Location, locate, record_location, relatives, run_arguments
 from slurm.scheduler.live_jobs import LiveJob, jobs_named, live_jobs
 from slurm.submission import withheld
-from supervisor.adapters.adoption import adopt, beginning, close_attempts, run_arguments
+from slurm.submission.create import beginning
+from supervisor.adapters.adoption import adopt, close_attempts
 from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.leadership import current_holder
 from supervisor.core.messages._labels import label
@@ -159,7 +160,7 @@ def take_over(run: RunDir, location: Location, state: RunState, reason: str) -> 
         raise BlockingIOError(Message("daemon.locked"))
     try:
         journal = JournalWriter(
-            run, clock=time.time, epoch=0, guard=lambda: None, beginning=beginning(run, config)
+            run, clock=time.time, epoch=0, guard=lambda: None, beginning=beginning(run.run_id, config)
         )
         with closing(journal):
             adopt(journal, lambda _: None)

@@ -11,6 +11,7 @@ from contract.protocol._times import TIMES
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import WorkerBeat
 from contract.states import Phase, Source
+from supervisor.adapters.readers.checkpoints import _stamp
 from supervisor.core.model.observation import CheckpointLook, NodeSeen
 from supervisor.core.model.signals import knows_step, witnesses
 
@@ -99,11 +100,3 @@ def _has_begun(worker: WorkerBeat) -> bool:
     """Logs and DeepSpeed's engine give a step without a phase."""
     without_phase = worker.phase is Phase.UNKNOWN and worker.source is not Source.PROGRAM
     return without_phase or worker.phase not in _BEFORE
-
-
-def _stamp(path: Path) -> tuple[int, int] | None:
-    try:
-        status = path.stat()
-    except FileNotFoundError:  # rotated away in this moment
-        return None
-    return (status.st_mtime_ns, status.st_size)

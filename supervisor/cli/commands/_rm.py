@@ -27,8 +27,8 @@ def rm(
     del lang
     from contract.errors import plainly
     from contract.language import spoken
+    from slurm.location import run_arguments
     from supervisor.adapters._runs import NoSuchRunError, find_run, root_of
-    from supervisor.adapters.adoption import run_arguments
     from supervisor.cli.tables import byte_count
     from supervisor.service._removal import ended_runs, models, remove
 

@@ -235,7 +235,7 @@ def _unsettled(look: Look, failed: list[End]) -> bool:
     told = (explain_roughly(item) for item in failed if item.node not in ended)
     if not all(why.victim or why.missed_master for why in told):
         return False
-    if any(not look.is_fresh(seen) and not _left(seen) for seen in look.member_nodes):
+    if any(not look.is_fresh(seen) and not seen.left for seen in look.member_nodes):
         return True  # a silent node is the likelier cause; the rule for nodes decides
     all_failed = len(failed) + look.observation.unlisted_ends >= max(look.expected, len(look.members))
     return (bool(ended) or not all_failed) and not _outlived(look, failed)
@@ -247,7 +247,7 @@ def _heartbeat_due(look: Look, failed: list[End]) -> bool:
     if seen_s is None or seen_s >= _RECORD_S or look.job_over or look.beating:
         return False
     return any(
-        seen.node in nodes and seen.moved and seen.alive is not False and not _left(seen)
+        seen.node in nodes and seen.moved and seen.alive is not False and not seen.left
         for seen in look.member_nodes
     )
 
@@ -269,12 +269,8 @@ def _outlived(look: Look, failed: list[End]) -> bool:
     known_s = min(max(item.age_s or 0.0 for item in failed), observation.watched_s)
     if observation.exits_seen_s is not None:
         known_s = min(known_s, observation.exits_seen_s)
-    silent_s = max((seen.silent_s for seen in look.member_nodes if not _left(seen)), default=0.0)
+    silent_s = max((seen.silent_s for seen in look.member_nodes if not seen.left), default=0.0)
     return known_s - silent_s >= look.fresh_s
-
-
-def _left(seen: NodeSeen) -> bool:
-    return seen.beat is not None and seen.beat.done_code is not None
 
 
 def _crashed(look: Look, failed: list[End]) -> Verdict:

@@ -319,12 +319,7 @@ def _reported(look: Look, live: tuple[Placed, ...]) -> Standstill:
 
 
 def _present(look: Look) -> list[NodeSeen]:
-    return [seen for seen in look.member_nodes if not _left(seen)]
-
-
-def _left(seen: NodeSeen) -> bool:
-    """Whether the agent has said that it leaves: it hides no rank."""
-    return seen.beat is not None and seen.beat.done_code is not None
+    return [seen for seen in look.member_nodes if not seen.left]
 
 
 def _may_explain(seen: NodeSeen, worker: WorkerBeat, beat_s: float) -> bool:

@@ -40,6 +40,11 @@ class NodeSeen:
     moved: bool = True
     out_of_memory: str = ""  # Slurm's line that says so of a silent node
 
+    @property
+    def left(self) -> bool:
+        """Whether the agent has said that it leaves."""
+        return self.beat is not None and self.beat.done_code is not None
+
 
 @dataclass(frozen=True, kw_only=True)
 class JobLook:

@@ -20,7 +20,8 @@ from contract.states import JobState, RunState
 from slurm.job import write_job
 from slurm.scheduler import live_jobs
 from slurm.scheduler.queue import JobSeen
-from supervisor.adapters.adoption import LostJob, beginning
+from slurm.submission.create import beginning
+from supervisor.adapters.adoption import LostJob
 from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.queues import Queues
 from supervisor.service.cancel import cancel
@@ -90,7 +91,7 @@ def test_a_running_job_is_adopted_after_any_damage(root, monkeypatch):
         store(run, data)
         lost = LostJob(run, Queues(time.monotonic))
         assert lost.obstacle(history(run)) == ""
-        first = beginning(run, read_resolved(run.config))
+        first = beginning(run.run_id, read_resolved(run.config))
         journal = JournalWriter(run, clock=time.time, epoch=1, guard=lambda: None, beginning=first)
         lost.adopt(journal, lambda _: None)
         journal.close()
