@@ -242,3 +242,11 @@ def test_the_silence_after_lines_that_have_waited_in_a_buffer_is_no_hang(lines, 
     progress.assign([], after_s)
     progress.feed(0, b"".join(b"step %d\n" % (step + 1) for step in range(lines)))
     assert (progress._logged.step, not progress._logged.finished) == (lines, watched)
+
+
+@pytest.mark.parametrize(("description", "watched"), [("", False), ("Training", True)])
+def test_a_bar_that_may_count_anything_ends_no_program_at_the_default_limit(description, watched):
+    progress = OutputProgress("", 0.0)
+    progress.feed(0, f"\r{bar(3, 10, description)}".encode())
+    progress.assign([], Monitor().save_s - 1)
+    assert (progress._logged.step, not progress._logged.finished) == (3, watched)

@@ -104,6 +104,11 @@ class TrainingBar:
     def full(self) -> bool:
         return self._bar is not None and self._bar.full
 
+    @property
+    def is_anonymous(self) -> bool:
+        """Neither its description nor a loss shows that it counts training steps."""
+        return self._bar is not None and not self._confirmed
+
     def take(self, bar: Bar) -> bool:
         """Whether this drawing belongs to the training bar."""
         if bar.epoch == 0:

@@ -17,6 +17,7 @@ from slurm.agent.workers.worker import Logged, Watched
 EXACT = frozenset({Source.PROGRAM, Source.FRAMEWORK})
 _BREAK = re.compile(rb"[\r\n]")
 _LONGEST = 8192
+_ANONYMOUS_BAR_S = 1200.0  # less than the default limit for a hang: such a bar may count files, or be left
 _BURST, _BURST_AFTER_S = 8, 60.0  # so many steps at once, so long after the last, have waited in a buffer
 
 
@@ -52,7 +53,7 @@ class OutputProgress:
             self.read(piece[:_LONGEST].decode(errors="replace"))
 
     def finish(self) -> None:
-        """The ranks have exited, so the silence that follows is no hang."""
+        """The silence up to the next step's line is no hang."""
         self._logged = self._logged and replace(self._logged, finished=True)
 
     @property
@@ -78,6 +79,8 @@ class OutputProgress:
             if exact.source is Source.PROGRAM and (page.has_loss or math.isfinite(page.loss)):
                 self._numerics.take(page.step, page.loss, None, self._now, source="program")
         self._now, self._logged = now, None if self._final else self._logged
+        if self._logged and self._bar.is_anonymous and now - self._logged.at > _ANONYMOUS_BAR_S:
+            self.finish()
         for index, worker in enumerate(ordered):
             worker.logged = self._logged if index == 0 and worker.source not in EXACT else None
 
