@@ -105,10 +105,15 @@ def config_of(data: Path, case: Case, *, tiny: bool) -> Any:
 
 
 def flops_per_token(model: Any, vocabulary: int, length: int) -> float:
-    """Of forward and backward pass together, for the [model] section."""
-    from contract.models import size
+    """Model FLOPs of the forward and backward pass: 6 per active parameter, plus causal attention."""
+    from contract.models.size import _settings, count, head_size
 
-    return size.flops_per_token(model, vocabulary, length)
+    settings = _settings(model)
+    looked_up = 0 if settings.get("tie_word_embeddings") else vocabulary * model.hidden_size
+    latent = model.qk_nope_head_dim + model.qk_rope_head_dim + model.v_head_dim
+    query_and_value = 2 * head_size(model, settings) if model.dense else latent
+    attention = model.layers * model.attention_heads * query_and_value * length / 2
+    return 6 * (count(model, vocabulary).active - looked_up + attention)
 
 
 def reachable_flops(device: Any, size: int) -> float:

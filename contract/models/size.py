@@ -59,16 +59,6 @@ def count(model: Model, vocab_size: int) -> Parameters:
     return Parameters(total=total, active=total - idle)
 
 
-def flops_per_token(model: Model, vocabulary: int, length: int) -> float:
-    """Model FLOPs of the forward and backward pass: 6 per active parameter, plus causal attention."""
-    settings = _settings(model)
-    looked_up = 0 if settings.get("tie_word_embeddings") else vocabulary * model.hidden_size
-    latent = model.qk_nope_head_dim + model.qk_rope_head_dim + model.v_head_dim
-    query_and_value = 2 * head_size(model, settings) if model.dense else latent
-    attention = model.layers * model.attention_heads * query_and_value * length / 2
-    return 6 * (count(model, vocabulary).active - looked_up + attention)
-
-
 def _settings(model: Model) -> Mapping[str, Any]:
     return read_object(model.config_file) if model.config_file else {}
 

@@ -382,7 +382,7 @@ class _Follower:
         """Keep the run supervised, and note its progress and problems. True if it has ended without a record."""
         now, config, slurm = time.time(), self._config, None
         if self.supervises:
-            self._say_once(self._supervisor.ensure() or self._supervised_elsewhere())
+            self._say_once(self._supervisor.ensure())
         self._say_once(self._unsupervised())
         if os.getpid() == 1:
             reap_orphans(but=(self._supervisor.pid, self.node.member.pid if self.node else 0))
@@ -412,26 +412,19 @@ class _Follower:
 
     def _unsupervised(self) -> str:
         """A supervisor holds the lock of each run that it manages. That of another node may not reach this one."""
-        run, continuation = self._run, self._continuation
-        holder = current_holder(supervisor_root(run)) if has_own_supervisor(run) else None
-        if lock_is_held(run.lock) or (holder and not ran_here(holder)):
+        run, own = self._run, has_own_supervisor(self._run)
+        holder = current_holder(supervisor_root(run))
+        foreign = holder and holder.host != socket.gethostname() and executor_of(self._config.job).one_machine
+        if foreign and self.supervises and not own:
+            return Message("follow.other_host", holder=holder)
+        if lock_is_held(run.lock) or (own and holder and not ran_here(holder)):
             self._supervised_at = time.monotonic()
         elif not self._supervises or time.monotonic() - self._supervised_at > _UNSUPERVISED_S:
-            why = displacement(run) if continuation.has_supervisor else Message("daemon.disabled")
-            return warning(
-                join(
-                    [
-                        Message("follow.unsupervised"),
-                        why if continuation.ours else Message("follow.not_yours"),
-                    ]
-                )
-            )
+            why = displacement(run) if self._continuation.has_supervisor else Message("daemon.disabled")
+            if not self._continuation.ours:
+                why = Message("follow.not_yours")
+            return warning(join([Message("follow.unsupervised"), why]))
         return ""
-
-    def _supervised_elsewhere(self) -> str:
-        holder = None if has_own_supervisor(self._run) else current_holder(supervisor_root(self._run))
-        foreign = holder and holder.host != socket.gethostname() and executor_of(self._config.job).one_machine
-        return Message("follow.other_host", holder=holder) if foreign else ""
 
     def _trained(self, view: RunView) -> str:
         """Step, loss, speed and time left of the built-in trainer."""

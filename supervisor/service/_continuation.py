@@ -38,7 +38,7 @@ from slurm.process_tree import catches
 from slurm.scheduler.queue import Job, LocalQueue
 from slurm.submission import withheld
 from slurm.submission._identity import renew_environment
-from supervisor.adapters.disk import disk_problem
+from supervisor.adapters.disk import disk_problem, is_disk_error
 from supervisor.core.policy.commands._sigterm import (
     AUTOMATIC,
     SIGTERM,
@@ -114,8 +114,9 @@ class Continuation:
                     self._say(submit_waiting(self._run, self.history))
                     self._submit_at = time.monotonic() + _SUBMIT_S
             except OSError as error:  # such as a full disk; a container's exit would kill its job
-                if self._followed.detached or self.history.state.final:
+                if self._followed.detached or (self.history.state.final and not is_disk_error(error)):
                     raise
+                self.pending |= self.history.state.final
                 self._say(plainly(error))
 
     def awaits_copies(self, waited_s: float) -> bool:
@@ -185,9 +186,7 @@ class Continuation:
                 processes.end(self._run, attempt, agent, signal.SIGUSR1)
                 self.signalled = True
         if self._pause and not agents:
-            self.stopped |= bool(full) or (
-                waited_s > _LEAVE_S and not executor_of(self._config.job).scheduler
-            )
+            self.stopped |= bool(full) or (waited_s > _LEAVE_S and (self._own or self._local))
 
     def _continue(self, *, waiting: bool) -> None:
         history, takeover = self.history, self._takeover
@@ -208,18 +207,20 @@ class Continuation:
             self._renews = False
             withheld.accept(self._run, read_resolved(self._run.config))
         if lifts and ended(history) and not (waiting or self._resume):
-            job, self._reallocates = read_resolved(self._run.config).job, False
+            job = read_resolved(self._run.config).job
             settings = for_resume(job, (), follow=not self._followed.detached)
             self._resume = self._send(RequestKind.RESUME, {AUTOMATIC: True, "set": settings})
+            self._reallocates = False
         unfinished = waiting and (history.state.final or self._followed.detached) and self.has_supervisor
         self.pending = lifts or unfinished or bool(self._resume)
 
     def _renew(self) -> None:
         """Not while a job runs here: a second terminal only follows it."""
         if self._renews:
-            job, self._renews = Job(run=self._run, attempt=self.history.at[0]), False
+            job = Job(run=self._run, attempt=self.history.at[0])
             if self._pauses or not LocalQueue().look([job])[job.key].state.alive:
                 renew_environment(self._run)
+            self._renews = False
 
     def _send(self, kind: RequestKind, args: Mapping[str, object]) -> str:
         if kind is RequestKind.RESUME and self._followed.interrupts:

@@ -75,7 +75,7 @@ from supervisor.notify.webhooks import robot_for
 from supervisor.service.full_disk import DiskWatch
 from supervisor.view.effective_state import kept_true, state_seen
 from supervisor.view.snapshot import Shown
-from supervisor.view.unmanaged import Onlooker
+from supervisor.view.unmanaged import shown_by_files
 
 _BACKOFF_MAX_S = 60.0
 _ALERT_AFTER = 3  # consecutive failed iterations
@@ -142,7 +142,7 @@ class Supervision:
         self._last_logged = ""
         self.shown: Shown | None = None  # the last iteration, for the dashboard and the metrics
         self._config: RunConfig | None = None  # of a run that is over: read once
-        self._onlooker: Onlooker | None = None
+        self._onlooker: Observer | None = None
         self._last_known: tuple[RunConfig, History] | None = None  # outlasts a deletion of the directory
 
     @property
@@ -390,13 +390,13 @@ class Supervision:
     def _observe_unmanaged(self) -> None:
         """Keep `shown` current for an unmanaged run that has not ended."""
         over = self.shown is not None and self.shown.state is not None and self.shown.state.final
-        if has_own_supervisor(
-            self.run
-        ):  # its state changes without us; readers refresh a run that has no snapshot
-            self.shown = None
+        if has_own_supervisor(self.run):
+            self.shown = None  # its state changes without us; readers refresh a run that has no snapshot
         elif not self._history.state.final and not over:
-            self._onlooker = self._onlooker or Onlooker(self.run)
-            self.shown = self._onlooker.look(self._world.clock(), self._world.monotonic())
+            self._onlooker = self._onlooker or Observer(self.run)
+            self.shown = shown_by_files(
+                self.run, self._world.clock(), self._world.monotonic(), self._onlooker
+            )
 
     def _settled(self, active: _Managed) -> bool:
         history = active.journal.history

@@ -27,20 +27,15 @@ _BUDGET_S = 0.5  # a call starts no further read after this time
 _HUNG_S = 3.0  # a slower read continues in the background
 
 
-class Onlooker:
-    """Reads files only; keeps what one look cannot show."""
-
-    def __init__(self, run: RunDir) -> None:
-        self._run = run
-        self._observer = Observer(run)
-
-    def look(self, now: float, monotonic: float) -> Shown | None:
-        """What the run is at; None where its files cannot be read: nothing rests on it."""
-        try:
-            seen = read(self._run, now, monotonic, slurm=None, observer=self._observer)
-        except (OSError, ValueError):
-            return None
-        return snapshot(seen, now)
+def shown_by_files(
+    run: RunDir, now: float, monotonic: float, observer: Observer | None = None
+) -> Shown | None:
+    """None if they cannot be read. `observer` keeps what one look cannot show."""
+    try:
+        seen = read(run, now, monotonic, slurm=None, observer=observer)
+    except (OSError, ValueError):
+        return None
+    return snapshot(seen, now)
 
 
 @dataclass(kw_only=True)

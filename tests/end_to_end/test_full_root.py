@@ -1,10 +1,12 @@
 """SIGTERM while no supervisor can order the save: the root's disk is full, and the program's own is not."""
 
 import signal
+import sys
 
 import pytest
 
 from contract.journaling import _events as ev
+from contract.protocol._peers import SAVE_DUE
 from slurm.process_tree import arguments_of, send
 from tests.disks import fill, small_disk
 from tests.end_to_end import test_several_nodes as several
@@ -67,6 +69,7 @@ def test_sigterm_saves_although_the_supervisor_is_frozen(harness, ballast):
 
 @slow
 def test_sigterm_to_one_node_saves_on_all(harness, ballast):
+    harness.variables["PYTHONUNBUFFERED"] = "1"  # output that is lost on the full disk fails the command
     job = several.Job(harness)
     gate = job.hold(7)
     fill(ballast)
@@ -78,3 +81,31 @@ def test_sigterm_to_one_node_saves_on_all(harness, ballast):
     job.start(1)
     assert job.exit_codes() == [0, 0]
     assert (job.steps(), job.causes()) == (list(range(20)), [])
+
+
+@slow
+@pytest.mark.train
+@pytest.mark.timeout(600)
+@pytest.mark.usefixtures("ballast")
+@pytest.mark.parametrize(
+    ("program", "nodes"), [("snapshot_loop.py", 2), ("snapshot_trainer.py", 1), ("snapshot_trainer.py", 2)]
+)
+def test_keep_and_trainer_continue_from_that_save(harness, program, nodes):
+    harness.add(program)
+    job = several.Job(harness, *(several.TRAIN if nodes > 1 else (sys.executable, "train.py")), count=nodes)
+    gate, last = job.hold(7), job.nodes[nodes - 1]
+    fill(ballast := harness.root.path / ".ballast")
+    last.signal(signal.SIGTERM)
+    job.wait(lambda: all(SAVE_DUE in beat.health for beat in job.run.heartbeats()), "the agents' signals")
+    sequence = max(beat.sequence for beat in job.run.heartbeats())
+    job.wait(lambda: min(beat.sequence for beat in job.run.heartbeats()) > sequence + 10, "their next polls")
+    gate.open()
+    assert last.exit_code() == 143
+    for node in job.nodes.values():
+        node.kill()
+    ballast.unlink()
+    job.start()
+    assert job.exit_codes() == [0] * nodes
+    lines = (harness.project / "events").read_text().splitlines()
+    assert (len(lines), job.causes()) == (len(set(lines)), [])
+    assert job.run.history().newest.newest.resume_step in {7, 8, 9}

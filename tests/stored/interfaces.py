@@ -23,7 +23,7 @@ from contract.layout import Root
 from supervisor.service.exporter import Exporter
 from supervisor.view.load import read
 from supervisor.view.snapshot import RunSeen
-from supervisor.view.unmanaged import Onlooker
+from supervisor.view.unmanaged import shown_by_files
 from tests.ports import free_port
 from tests.supervisor.view.stored import stored_run
 
@@ -63,7 +63,7 @@ def settings(model, prefix=""):
 
 def metrics(folder):
     now, run = time.time(), stored_run(Root(path=folder), "74934fb4")
-    history, shown = read(run, now, now, slurm=None).history, Onlooker(run).look(now, now)
+    history, shown = read(run, now, now, slurm=None).history, shown_by_files(run, now, now)
     exporter = Exporter(lambda: [RunSeen(run=run.run_id, history=history, shown=shown)], "0")
     exporter.round(0.1)
     exporter.serve(port := free_port())

@@ -20,7 +20,7 @@ from contract.errors import plainly
 from contract.language import language
 from contract.messages import Message, join, localize, text
 from contract.options import Lang, exit_on
-from contract.states import ExitCode
+from contract.states import ExitCode, RunState
 from slurm.cli._follow import Follow, Interrupts
 from supervisor.cli._common import Name, Where
 
@@ -308,7 +308,6 @@ def _not_completed(run: "RunDir") -> "History":
     """What its journal says. Raises ValueError for a run in which nothing changes any more."""
     from contract.journaling.journal import JournalReader
     from contract.journaling.replay import fold
-    from contract.states import RunState
 
     history = fold(JournalReader(run.journal).new())
     if history.state is RunState.COMPLETED:

@@ -1,12 +1,12 @@
 """A supervisor that lacks the variables with which an earlier one could send the run's alerts."""
 
 import shlex
-from pathlib import Path
 
 from contract.config import RunConfig
 from contract.config._receivers import in_effect
 from contract.journaling.history import History
 from contract.messages import Message
+from supervisor.core.alerting.failures import _run_arguments
 
 
 def _lacking(history: History, config: RunConfig) -> list[str]:
@@ -25,12 +25,7 @@ def refusal(history: History, config: RunConfig) -> str:
     """Why the run is not resumed, and both ways to go on. Empty if it had no receiver, or still has one."""
     if any(history.alert_variables.values()) or not (names := _lacking(history, config)):
         return ""
-    root = Path(history.moved_to).parent if history.moved_to else config.run.root
     off = sorted({f"--set=alerts.{item.service}=[]" for item in config.alerts.receivers})
-    without = shlex.join(["ciuic", "resume", history.run, "--root", str(root), *off])
-    return Message(
-        "notify.choose",
-        names=", ".join(names),
-        values=" ".join(f"{name}=…" for name in names),
-        without=without,
-    )
+    without = f"ciuic resume {_run_arguments(history, config)} {shlex.join(off)}"
+    values = " ".join(f"{name}=…" for name in names)
+    return Message("notify.choose", names=", ".join(names), values=values, without=without)

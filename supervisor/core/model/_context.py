@@ -43,13 +43,25 @@ FIRST_STEP_S = 1800.0  # the wait for the first signal of a program that is expe
 
 
 @dataclass(frozen=True, kw_only=True)
-class Look:
-    """Everything that a verdict may rest on."""
+class Facts:
+    """What verdicts and decisions both rest on."""
 
     observation: Observation
     history: History
     config: RunConfig
     now: float
+
+    @property
+    def fresh_s(self) -> float:
+        return fresh_s(self.config, self.observation.lag_s)
+
+    def is_fresh(self, seen: NodeSeen) -> bool:
+        return is_fresh(seen, self.observation, self.config)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Look(Facts):
+    """Everything that a verdict may rest on."""
 
     @property
     def attempt(self) -> AttemptHistory | None:
@@ -103,10 +115,7 @@ class Look:
     @property
     def ending(self) -> bool:
         """Whether we have asked for the end of this attempt: then its workers' ends explain nothing."""
-        control = self.observation.control
-        attempt = self.attempt
-        leaving = control is not None and control.phase is ControlPhase.LEAVE
-        return leaving or (attempt is not None and attempt.cancel is not None)
+        return self.attempt is not None and self.attempt.cancel is not None
 
     @property
     def present_s(self) -> float:
@@ -118,10 +127,6 @@ class Look:
     @property
     def job_over(self) -> bool:
         return job_over(self.observation, self.config)
-
-    @property
-    def fresh_s(self) -> float:
-        return fresh_s(self.config, self.observation.lag_s)
 
     @cached_property
     def silent_limit_s(self) -> float:
@@ -159,9 +164,6 @@ class Look:
     def reached(self) -> str:
         """How far training had come, for a verdict's reason."""
         return progress(self.observation.step) if self.step_known else Message("phrase.step_unknown")
-
-    def is_fresh(self, seen: NodeSeen) -> bool:
-        return is_fresh(seen, self.observation, self.config)
 
     @cached_property
     def live_workers(self) -> tuple[tuple[NodeSeen, WorkerBeat], ...]:

@@ -5,13 +5,11 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from contract._executors import executor_of
-from contract.config import RunConfig
 from contract.journaling._events import AlertQueued, Judged
-from contract.journaling.history import AttemptHistory, GenerationHistory, History
+from contract.journaling.history import AttemptHistory, GenerationHistory
 from contract.states import ControlPhase, JobState, RunState
-from supervisor.core.model._context import fresh_s, is_fresh, job_over, saving
+from supervisor.core.model._context import Facts, job_over, saving
 from supervisor.core.model.actions import Action, SetState, Tell
-from supervisor.core.model.observation import NodeSeen, Observation
 from supervisor.core.model.verdict import Suspect, Verdict
 from supervisor.core.policy.nodes.node_exclusion import suspects
 
@@ -21,14 +19,10 @@ SHOWN_S = 30.0  # sooner than this a job that was handed in shows in the queue
 
 
 @dataclass(frozen=True, kw_only=True)
-class Case:
+class Case(Facts):
     """History is the truth to act on; observation and verdict say what the world is like now."""
 
-    history: History
-    observation: Observation
     verdict: Verdict
-    config: RunConfig
-    now: float
 
     @property
     def newest(self) -> AttemptHistory | None:
@@ -132,13 +126,6 @@ class Case:
     def local(self) -> bool:
         """Whether the run must do with the machines that it has."""
         return not executor_of(self.config.job).chooses_nodes
-
-    @property
-    def fresh_s(self) -> float:
-        return fresh_s(self.config, self.observation.lag_s)
-
-    def is_fresh(self, seen: NodeSeen) -> bool:
-        return is_fresh(seen, self.observation, self.config)
 
     def state(self, state: RunState, reason: str) -> tuple[Action, ...]:
         """The action that records a state, unless it is recorded already."""

@@ -21,7 +21,7 @@ from supervisor.view.effective_state import coming
 from supervisor.view.load import Reading, read
 from supervisor.view.run_view import view_of
 from supervisor.view.snapshot import RunSeen
-from supervisor.view.unmanaged import Onlooker
+from supervisor.view.unmanaged import shown_by_files
 from tests.codes import has
 from tests.supervisor.conftest import bare_run, config_of
 from tests.supervisor.view.outputs import header_of
@@ -169,7 +169,7 @@ def test_a_run_that_nobody_acts_on_is_shown_as_it_is(run, settings, advice) -> N
     journal.close()
 
     def shown() -> dict:
-        look = Onlooker(run).look(time.time(), time.monotonic())
+        look = shown_by_files(run, time.time(), time.monotonic())
         return header_of(RunSeen(run=run.run_id, history=_reading(run).history, shown=look))
 
     assert (shown()["state"], shown()["group"]) == ("running", "ok")

@@ -73,7 +73,7 @@ def printed(root, capsys):
 def snapshot(run):
     """As the daemon publishes a run that it does not manage."""
     history = fold(JournalReader(run.journal).new())
-    shown = None if history.state.final else unmanaged.Onlooker(run).look(time.time(), time.monotonic())
+    shown = None if history.state.final else unmanaged.shown_by_files(run, time.time(), time.monotonic())
     return RunSeen(run=run.run_id, history=history, shown=shown)
 
 

@@ -8,12 +8,13 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
+from benchmarks.gpu.numerics import flops_per_token
 from contract import config as configuration
 from contract.config import hub
 from contract.config.pretrained import shaped
 from contract.config.sections.model import Model
 from contract.models.settings import ROPE_KEYS
-from contract.models.size import count, flops_per_token
+from contract.models.size import count
 from tests.trainer.reshape.test_hub import loss_of
 from tests.trainer.tiny_published import model_folder, model_settings
 from trainer.data.batches import stack
