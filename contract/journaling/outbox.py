@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from typing import Any
 
 from contract.journaling import _events as ev
 
@@ -53,7 +54,7 @@ def queued(outbox: Outbox, body: ev.AlertQueued, at: float) -> tuple[Outbox, int
     for receiver in body.receivers:
         found[box_key(receiver, body.id)] = AlertState(alert=body, queued_at=at, receiver=receiver)
     overflow = _overflow(found, body.receivers)
-    return _without(found, overflow), len(overflow)
+    return _without(found, *overflow), len(overflow)
 
 
 def tried(outbox: Outbox, body: ev.AlertTried, at: float) -> Outbox:
@@ -73,7 +74,7 @@ def failed(outbox: Outbox, body: ev.AlertFailed, at: float) -> Outbox:
 def done(outbox: Outbox, body: Outcome) -> tuple[Outbox, int]:
     """Without what the event is about, arrived or given up; and how many that were."""
     keys = _boxes(outbox, body)
-    return _without(outbox, keys), len(keys)
+    return _without(outbox, *keys), len(keys)
 
 
 def _overflow(outbox: Outbox, receivers: tuple[str, ...]) -> list[str]:
@@ -97,5 +98,5 @@ def _on(outbox: Outbox, body: Outcome, change: Callable[[AlertState], AlertState
     return {**outbox, **{key: change(outbox[key]) for key in _boxes(outbox, body)}}
 
 
-def _without(outbox: Outbox, keys: list[str]) -> Outbox:
-    return {name: state for name, state in outbox.items() if name not in keys}
+def _without(mapping: Mapping[str, Any], *keys: str) -> dict[str, Any]:
+    return {name: value for name, value in mapping.items() if name not in keys}

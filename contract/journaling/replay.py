@@ -12,7 +12,7 @@ from contract.journaling._events import ColdRestart, Finding
 from contract.journaling._own_error import is_own_error
 from contract.journaling._warnings import KEY, Warned
 from contract.journaling.history import AttemptHistory, Failure, GenerationHistory, History, Notice
-from contract.journaling.outbox import DIGEST, LASTING
+from contract.journaling.outbox import DIGEST, LASTING, _without
 from contract.protocol.profile import SLOW
 from contract.states import Cause, RunState, VerdictKind
 
@@ -585,10 +585,6 @@ def _acknowledged(history: History, body: ev.AlertsAcknowledged, at: float) -> H
 def _silenced(history: History, body: ev.AlertsSilenced, at: float) -> History:
     del at
     return _with(history, silenced_until=body.until, silenced_by=body.by)
-
-
-def _without(mapping: Mapping[str, Any], *keys: str) -> dict[str, Any]:
-    return {name: value for name, value in mapping.items() if name not in keys}
 
 
 _RULES: Mapping[type[ev.Body], Callable[[History, Any, float], History]] = MappingProxyType(

@@ -34,6 +34,7 @@ from slurm import processes
 from slurm._machine import pid_namespace
 from slurm.cli._allocation import for_resume
 from slurm.cli._follow import Followed
+from slurm.job import readable_job
 from slurm.process_tree import catches
 from slurm.scheduler.queue import Job, LocalQueue
 from slurm.submission import withheld
@@ -48,7 +49,7 @@ from supervisor.core.policy.commands._sigterm import (
     pauses_after,
 )
 from supervisor.core.policy.guards import ended, waits_for_variables
-from supervisor.service._takeover import Takeover, job_elsewhere, last_job, ran_here
+from supervisor.service._takeover import Takeover, job_elsewhere, ran_here
 from supervisor.service.client import await_answer
 from supervisor.service.waiting_attempt import submit_after_resume, submit_waiting
 from supervisor.view.effective_state import kept_true
@@ -89,7 +90,7 @@ class Continuation:
             return False
         if self._followed.continues:
             return not self._takeover.host or (self._takeover.alive and not self._own) or bool(self._pause)
-        return not self._own or ran_here(last_job(self._run, self.history))
+        return not self._own or ran_here(readable_job(self._run, self.history.at[0]))
 
     @property
     def by_sigterm(self) -> bool:

@@ -1,6 +1,5 @@
 """Finds out whether a local run's job and supervisor on another machine are gone, so that it can continue here."""
 
-import contextlib
 import os
 import time
 from collections.abc import Sequence
@@ -14,7 +13,7 @@ from contract.config import read_resolved
 from contract.journaling.history import History
 from contract.layout import RunDir
 from slurm._machine import is_here
-from slurm.job import JobRecord, declare_ended, read_job, submission_lock
+from slurm.job import JobRecord, declare_ended, readable_job, submission_lock
 from slurm.processes import boot_id
 from slurm.scheduler._platform import Silence
 from supervisor.adapters.leadership import STILL_S, Holder, read_holder
@@ -35,18 +34,12 @@ def silence_needed_s(
 
 def job_elsewhere(run: RunDir, history: History) -> JobRecord | None:
     """The local job that may still run on another machine, or in another container."""
-    record = last_job(run, history) if history.newest and history.newest.ended is None else None
+    record = readable_job(run, history.at[0]) if history.newest and history.newest.ended is None else None
     return (
         record
         if record and executor_of(record).one_machine and not (record.ended or ran_here(record))
         else None
     )
-
-
-def last_job(run: RunDir, history: History) -> JobRecord | None:
-    with contextlib.suppress(ValueError):  # the supervisor reports a damaged record
-        return read_job(run, history.at[0])
-    return None
 
 
 def ran_here(process: JobRecord | Holder | None) -> bool:

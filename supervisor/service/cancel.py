@@ -1,6 +1,5 @@
 """`ciuic cancel`: succeeds only when the run's jobs are gone, whatever its journal or its supervisor say."""
 
-import getpass
 import math
 import time
 from collections.abc import Callable
@@ -20,7 +19,7 @@ from supervisor.adapters.leadership import OvertakenError, current_holder
 from supervisor.core.messages._labels import label
 from supervisor.core.messages.events import user
 from supervisor.core.policy.terminate import FORCE_S
-from supervisor.service.client import Outcome, await_answer, check_owner, send
+from supervisor.service.client import Outcome, _user_name, await_answer, check_owner, send
 from supervisor.service.relocation import describe, original_in_use, running_jobs, take_over
 
 _GRACE_S = 10.0  # after this time the command no longer relies on the supervisor to end the job
@@ -81,7 +80,7 @@ def _unrecorded() -> Outcome:
 def _cancel_moved(run: RunDir, location: Location, jobs: "_Jobs") -> Outcome:
     if not jobs.end():
         return jobs.failure()
-    reason = Message("request.cancelled_by", by=user(getpass.getuser()))
+    reason = Message("request.cancelled_by", by=user(_user_name()))
     try:
         take_over(run, location, RunState.CANCELLED, reason)
     except (OSError, ConfigError) as error:  # no supervisor restarts a moved run

@@ -266,10 +266,11 @@ def _release_lost_machine(run: "RunDir") -> None:
 
 def _starts_elsewhere(run: "RunDir") -> bool:
     """A resume from a login node or a short-lived container must not train there."""
-    from supervisor.service._takeover import last_job, ran_here
+    from slurm.job import readable_job
+    from supervisor.service._takeover import ran_here
     from supervisor.view.load import read_journal
 
-    job = last_job(run, read_journal(run)[1])
+    job = readable_job(run, read_journal(run)[1].at[0])
     here = os.getpid() != 1 and job and executor_of(job).one_machine and ran_here(job)
     return has_own_supervisor(run) and has_id(run) and not here
 
