@@ -60,6 +60,7 @@ def supervise(  # noqa: PLR0913, PLR0917 - each is an option of the command
     """Monitor runs, restart failed ones and send alerts. Jobs keep running when it exits."""
     import os
 
+    from slurm._machine import wrappers
     from supervisor.adapters._runs import root_of
     from supervisor.adapters.leadership import RefusedError, take, take_or_defer
     from supervisor.dashboard.auth import TOKEN, page_place
@@ -86,6 +87,8 @@ def supervise(  # noqa: PLR0913, PLR0917 - each is an option of the command
     except OSError as error:
         leadership.release()
         fail("supervise", error)
-    if page and page.source != TOKEN and (os.isatty(1) or os.isatty(2)):  # anything else may be a log
-        typer.echo(f"{page.url}?token={page.token}", err=not os.isatty(1))
+    # A file, the stream of the log, and a container's output are kept where others may read them.
+    to_program = Path("/dev/stdout").is_fifo() and not os.path.sameopenfile(1, 2) and wrappers() is None
+    if page and page.source != TOKEN and ((to_stdout := to_program or os.isatty(1)) or os.isatty(2)):
+        typer.echo(f"{page.url}?token={page.token}", err=not to_stdout)
     raise typer.Exit(daemon.run())

@@ -12,7 +12,6 @@ import pytest
 
 from contract.layout import Root
 from supervisor.dashboard.auth import Door, Place, page_place
-from tests.cli import run_ciuic
 from tests.ports import free_port
 from tests.supervisor.conftest import bare_run
 from tests.supervisor.dashboard.scenes import TOKEN, ask, look_at, page_of
@@ -53,17 +52,18 @@ def test_concurrent_and_later_starts_share_one_private_token(root) -> None:
     assert "set CIUIC_PAGE_TOKEN" in exposed.source
 
 
-def test_the_link_goes_to_a_terminal_and_never_to_a_log(root, tmp_path) -> None:
+def test_the_link_goes_to_a_terminal_or_a_program_and_never_to_a_log(root, tmp_path) -> None:
     port, log = free_port(), tmp_path / "log"
     arguments = ("supervise", "--once", "--root", root.path, "--page-port", port)
-    piped = run_ciuic(*arguments)
+    command = [sys.executable, "-P", "-m", "ciuic", *map(str, arguments)]
+    piped = subprocess.run(command, capture_output=True, text=True, check=True)
     (path,) = root.path.rglob("page-token")
     token = path.read_text().strip()
     assert str(path) in piped.stderr
-    assert token not in piped.stdout + piped.stderr
+    assert (piped.stdout, token in piped.stderr) == (f"http://127.0.0.1:{port}/?token={token}\n", False)
+    assert token not in subprocess.check_output(command, stderr=subprocess.STDOUT, text=True)
     screen, terminal = os.openpty()
-    command = [sys.executable, "-P", "-m", "ciuic", *map(str, arguments), "--log", log]
-    subprocess.run(command, stdout=terminal, stderr=terminal, check=True)
+    subprocess.run([*command, "--log", log], stdout=terminal, stderr=terminal, check=True)
     assert os.read(screen, 1000).decode().strip() == f"http://127.0.0.1:{port}/?token={token}"
     os.close(screen)
     os.close(terminal)
