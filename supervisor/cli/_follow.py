@@ -90,7 +90,7 @@ _READS_PER_S = 200  # of the nodes' logs
 _NODE_POLL_S = 0.3
 _CANCEL_S, _ALERTS_S = 600.0, 20.0
 _NOTICEABLE_S = 1.5
-_UNSUPERVISED_S = 20.0  # longer than a supervisor's start or an election
+_ALONE_S = (30.0, 90.0)  # longer than a supervisor's start, and than several nodes' election of one
 _SIGNAL = 128
 _TRACEBACK = ("Traceback (most recent call last):", '  File "')  # the lines of several ranks may be mixed
 
@@ -419,7 +419,7 @@ class _Follower:
             return Message("follow.other_host", holder=holder)
         if lock_is_held(run.lock) or (own and holder and not ran_here(holder)):
             self._supervised_at = time.monotonic()
-        elif not self._supervises or time.monotonic() - self._supervised_at > _UNSUPERVISED_S:
+        elif not self._supervises or time.monotonic() - self._supervised_at > _ALONE_S[bool(self.node)]:
             why = displacement(run) if self._continuation.has_supervisor else Message("daemon.disabled")
             if not self._continuation.ours:
                 why = Message("follow.not_yours")

@@ -27,7 +27,7 @@ class Job:
 
     def __init__(self, project: Project, mount: str) -> None:
         self.project, self.hosts, self.mount = project, project.hosts, mount
-        self.run, self.nodes = Run(project, "job"), 2
+        self.run, self.nodes, self.user = Run(project, "job"), 2, USER
         self.guests: dict[int, str] = {}
         self._units: dict[int, str] = {}
         project.runs.append(self.run)
@@ -53,7 +53,7 @@ class Job:
         options = " ".join(f"--set='{item}'" for item in SETTINGS)
         options += " --executor local" * (self.nodes == 1)  # the guests have sbatch
         command = f"ciuic run --follow --id JOB {options} -- {PYTHON} {SOURCE}/tests/hosts/guest/gated.py"
-        service = f"systemd-run --remain-after-exit --unit {unit} --uid {USER} {variables}"
+        service = f"systemd-run --remain-after-exit --unit {unit} --uid {self.user} {variables}"
         self.hosts.run(self.guests[node], f'{service} sh -c "cd {path} && exec {command}"')
 
     def _close(self) -> None:
@@ -187,6 +187,33 @@ def test_one_machine_is_continued_on_another_after_sigterm_and_after_a_power_los
     job.trains(15, 27)
     job.finish((0, 8), (8, 17), (15, 50))
     assert job.causes() == [Cause.NODE_FAILURE]
+
+
+@pytest.mark.parametrize(("job", "nodes"), [("nfs3", 1), ("nfs4", 2)], indirect=["job"])
+def test_root_is_supervised_although_the_server_maps_it_to_nobody(job: Job, nodes: int) -> None:
+    def as_root(command: str) -> str:
+        return job.hosts.run("n1", f"cd {job.project.path} && ciuic {command} job 2>&1")
+
+    job.nodes, job.user = nodes, "root"
+    job.project.shell("chmod 777 . out trace runs", guest="server")
+    job.start(dict(enumerate(NODES[:nodes])))
+    job.trains(0, 7)
+    assert job.hosts.run("server", f"stat -c %U {job.run.path}") == "nobody"
+
+    job.hosts.run(NODES[nodes - 1], f"kill -KILL {job.processes()[-1]['pid']}")
+    job.trains(5, 17)
+    job.terminate(0, 18)
+    job.start({0: "n1"})
+    job.trains(18, 27)
+    job.terminate(0, 28)
+    as_root("pause")
+    job.start({0: "n3"})
+    assert {job.exit_code(node) for node in job.guests} == {77}
+    job.hosts.run("login", f"cd {job.project.path} && ciuic resume job")
+    job.start(job.guests)
+    job.finish((0, 7), (5, 18), (18, 28), (28, 50))
+    assert job.causes() == [Cause.SIGNAL]
+    as_root("rm")
 
 
 def test_a_new_name_is_seen_below_a_delegated_directory(project: Project) -> None:
