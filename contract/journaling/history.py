@@ -232,6 +232,11 @@ class History:
         """The step of the newest checkpoint, None before the first."""
         return self.newest_checkpoint.step if self.newest_checkpoint else None
 
+    @property
+    def generations(self) -> list[GenerationHistory]:
+        """Those of all attempts, the oldest first."""
+        return [item for attempt in self.attempts for item in attempt.generations]
+
     def generation(self, attempt: int, number: int) -> GenerationHistory | None:
         known = self.attempt(attempt)
         return known.generation(number) if known else None

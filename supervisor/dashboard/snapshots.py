@@ -90,12 +90,7 @@ class RunPicture:
 
 
 def _curves(curves: Curves, behind: int, history: History) -> dict[str, Any]:
-    resumes = {
-        str(item.resume_step)
-        for attempt in history.attempts
-        for item in attempt.generations
-        if item.resume_step
-    }
+    resumes = {str(item.resume_step) for item in history.generations if item.resume_step}
     return {
         "width": curves.width,
         "rows": curves.rows,

@@ -78,9 +78,7 @@ def report_output(view: RunView, events: Sequence[ev.Event], curves: Curves) -> 
 def _effective(view: RunView) -> EffectiveTime:
     lost, total = view.time, _cost("", view.time.all_faults, view)
     known = lost.elapsed_s is not None
-    started = any(
-        item.went_at is not None for attempt in view.history.attempts for item in attempt.generations
-    )
+    started = any(item.went_at is not None for item in view.history.generations)
     return {
         "ratio": view.ettr,
         "elapsed_s": _rounded(lost.elapsed_s),

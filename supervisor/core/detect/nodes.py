@@ -27,9 +27,6 @@ def judge_lost(look: Look) -> Verdict | None:
         return None
     lost = _with_silent(look, lost)
     names = tuple(seen.node for seen in lost)
-    ranks = tuple(
-        worker.rank for seen in lost if seen.beat for worker in seen.beat.workers if not worker.stand_in
-    )
     silent_s = max(seen.silent_s for seen in lost)
     limit = look.silent_limit_s
     dead = all(seen.alive is False for seen in lost)
@@ -41,7 +38,7 @@ def judge_lost(look: Look) -> Verdict | None:
             code, nodes=some(names), count=len(names), silent_s=silent_s, limit_s=limit, progress=after
         ),
         cause=Cause.NODE_FAILURE,
-        suspects=ranks,
+        suspects=_ranks_on(lost),
         nodes=names,
         step=step,
         detected_s=silent_s,
@@ -54,6 +51,10 @@ def judge_lost(look: Look) -> Verdict | None:
         "detect.agent_out_of_memory", nodes=some(names), count=len(names), progress=after, line=line
     )
     return replace(verdict, cause=Cause.HOST_OOM, entry="slurm-step-oom", reason=reason, lines=(line,))
+
+
+def _ranks_on(nodes: list[NodeSeen]) -> tuple[int, ...]:
+    return tuple(item.rank for seen in nodes if seen.beat for item in seen.beat.workers if not item.stand_in)
 
 
 def _with_silent(look: Look, lost: list[NodeSeen]) -> list[NodeSeen]:
@@ -144,9 +145,7 @@ def judge_taken(look: Look) -> Verdict | None:
             progress=after,
         ),
         cause=Cause.NODE_FAILURE,
-        suspects=tuple(
-            worker.rank for seen in taken if seen.beat for worker in seen.beat.workers if not worker.stand_in
-        ),
+        suspects=_ranks_on(taken),
         nodes=names,
         step=step,
         detected_s=max(job.age_s, silent_s),  # it may have fallen silent long before Slurm said so

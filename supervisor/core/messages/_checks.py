@@ -73,7 +73,7 @@ def lasting(history: History) -> str:
 
 def inexact(history: History) -> str:
     """What all resumes of the run have lost, and the first repeated step that differed."""
-    checks = (item.check for attempt in history.attempts for item in attempt.generations)
+    checks = (item.check for item in history.generations)
     if not (found := [check for check in checks if check and check.result == "inexact"]):
         return ""
     code, total = (

@@ -45,8 +45,7 @@ def failures_in_chinese(bodies: Iterable[Body]) -> Mapping[str, str]:
 
 def failures_of(history: History) -> Mapping[str, str]:
     """`failures_in_chinese` for a replayed journal."""
-    generations = (generation for attempt in history.attempts for generation in attempt.generations)
-    return failures_in_chinese(item.failure for item in generations if item.failure is not None)
+    return failures_in_chinese(item.failure for item in history.generations if item.failure is not None)
 
 
 def _argument(value: Any, failures: Mapping[str, str], *, old: bool) -> Any:

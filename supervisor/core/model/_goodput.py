@@ -129,7 +129,7 @@ def _with_open_suspension(history: History, observation: Observation, now: float
 def journal_complete(history: History, observation: Observation) -> bool:
     """Whether the journal is readable and covers every generation that the run directory shows."""
     if history.damaged:
-        generations = [item for attempt in history.attempts for item in attempt.generations]
+        generations = history.generations
         ended = generations if history.state in {RunState.FAILED, RunState.RECOVERING} else generations[:-1]
         if any(item.failure is None for item in ended):  # its failure may be among the unreadable lines
             return False
@@ -139,7 +139,7 @@ def journal_complete(history: History, observation: Observation) -> bool:
 
 def steps_recorded(history: History) -> bool:
     """Whether any generation has reported its first step. Without that, repeated steps cannot be counted."""
-    return any(item.resume_step is not None for attempt in history.attempts for item in attempt.generations)
+    return any(item.resume_step is not None for item in history.generations)
 
 
 def reached_step(observation: Observation) -> int:

@@ -47,7 +47,7 @@ def _always(config: RunConfig) -> bool:
 
 
 def _earlier(history: History, at: tuple[int, int]) -> list[Judged]:
-    failures = (item.failure for attempt in history.attempts for item in attempt.generations)
+    failures = (item.failure for item in history.generations)
     return [item for item in failures if item and KEY in item.limits and (item.attempt, item.generation) < at]
 
 

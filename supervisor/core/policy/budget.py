@@ -174,7 +174,7 @@ def _same_in_a_row(history: History, failure: Judged) -> int:
 def _excused(history: History, failure: Judged, times: int) -> int:
     """Failed warm starts among the last `times` failures of this kind: reported like them, but against no limit."""
     count = 0
-    for item in reversed([item for attempt in history.attempts for item in attempt.generations]):
+    for item in reversed(history.generations):
         if times and item.failure and item.failure.signature == failure.signature:
             count += item.failed_warm_start
             times -= not item.failed_warm_start

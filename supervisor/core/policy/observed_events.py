@@ -197,36 +197,9 @@ def _flush_failed(history: History, observation: Observation) -> tuple[Body, ...
 
 
 def _checkpoint(history: History, observation: Observation) -> tuple[Body, ...]:
-    """A new one lies further, or was written by a later generation after a step back. The same step is no progress."""
     found, known = observation.checkpoint, history.newest_checkpoint
-    if found is None:
+    if found is None or (known is not None and not _is_new(found, known)):
         return ()
-    if found.training:
-        return _custom_checkpoint(history, observation, found)
-    if known is not None:
-        later = (found.attempt, found.generation) > (known.attempt, known.generation)
-        if found.step == known.step or (found.step < known.step and not later):
-            return ()
-    return tuple(
-        CheckpointSeen(
-            step=step,
-            attempt=found.attempt,
-            generation=found.generation,
-            flushed=found.flushed and step == found.step,
-        )
-        for step in (*_saved_between(history, observation), found.step)
-    )
-
-
-def _custom_checkpoint(history: History, observation: Observation, found: CheckpointLook) -> tuple[Body, ...]:
-    """The newest by time, whatever its step: a script may start over, or begin another training."""
-    known = history.newest_checkpoint
-    if known is not None:
-        if found.resaved:
-            return ()
-        same_step = found.step == known.step and known.training in {found.training, ""}
-        if same_step if found.step_known and known.step_known else found.stamp == known.stamp:
-            return ()
     return tuple(
         CheckpointSeen(
             step=step,
@@ -239,6 +212,19 @@ def _custom_checkpoint(history: History, observation: Observation, found: Checkp
         )
         for step in (*_saved_between(history, observation), found.step)
     )
+
+
+def _is_new(found: CheckpointLook, known: CheckpointSeen) -> bool:
+    """A new one lies further, or was written by a later generation after a step back. The same step is no progress.
+
+    A custom script's is the newest by time, whatever its step: a script may start over, or begin another training.
+    """
+    if not found.training:
+        later = (found.attempt, found.generation) > (known.attempt, known.generation)
+        return found.step > known.step or (found.step < known.step and later)
+    same_step = found.step == known.step and known.training in {found.training, ""}
+    same = same_step if found.step_known and known.step_known else found.stamp == known.stamp
+    return not (found.resaved or same)
 
 
 def _saved_between(history: History, observation: Observation) -> tuple[int, ...]:
@@ -325,5 +311,5 @@ def _failures_since(history: History) -> list[Judged]:
     if first is None:
         return []
     start = (first.verdict.attempt, first.verdict.generation)
-    found = [generation.failure for attempt in history.attempts for generation in attempt.generations]
+    found = [generation.failure for generation in history.generations]
     return [item for item in found if item is not None and (item.attempt, item.generation) >= start]

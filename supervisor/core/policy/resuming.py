@@ -52,8 +52,7 @@ def would_start_over(observation: Observation, history: History, config: RunConf
         return history.trained_without_resume
     # A program can save without being seen to train. One that has imported a known framework is seen when it does.
     expected = observation.resume is not None and observation.resume.expected
-    generations = (item for attempt in history.attempts for item in attempt.generations)
-    return not expected and any(_may_have_saved(history, item) for item in generations)
+    return not expected and any(_may_have_saved(history, item) for item in history.generations)
 
 
 def _lacks_method(observation: Observation, history: History, config: RunConfig) -> bool:

@@ -41,15 +41,14 @@ class Hold:
 
 def neighbour(history: History, now: float) -> Neighbour | None:
     """What this run is to others: its newest failure, and whether its restart is under way. None: it has not failed."""
-    for attempt in reversed(history.attempts):
-        for generation in reversed(attempt.generations):
-            if generation.failure is not None and generation.failed_at is not None:
-                return Neighbour(
-                    run=history.run,
-                    cause=generation.failure.cause,
-                    failed_at=generation.failed_at,
-                    restarting_s=_restarting(history, now),
-                )
+    for generation in reversed(history.generations):
+        if generation.failure is not None and generation.failed_at is not None:
+            return Neighbour(
+                run=history.run,
+                cause=generation.failure.cause,
+                failed_at=generation.failed_at,
+                restarting_s=_restarting(history, now),
+            )
     return None
 
 

@@ -72,10 +72,9 @@ def suspects(history: History, config: RunConfig, now: float) -> dict[str, Suspe
 
 
 def _failures(history: History, since: float) -> Iterator[tuple[float, Judged]]:
-    for attempt in history.attempts:
-        for generation in attempt.generations:
-            if generation.failure is not None and (generation.failed_at or 0.0) >= since:
-                yield generation.failed_at or 0.0, generation.failure
+    for generation in history.generations:
+        if generation.failure is not None and (generation.failed_at or 0.0) >= since:
+            yield generation.failed_at or 0.0, generation.failure
 
 
 def _findings(history: History, since: float) -> Iterator[tuple[float, Judged]]:
