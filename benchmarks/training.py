@@ -26,6 +26,8 @@ from typing import Any, NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
 
+from contextlib import closing
+
 from benchmarks.document import put
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -155,7 +157,7 @@ def ours(config: Any, case: str, marks: Marks) -> None:
         ranks = Ranks(worker, accelerator="cpu", timeout_s=60, patience_s=60)
         page = WorkerPage.create(run.path / "page", rank=0)
         training, progress = assembly.assemble(given, worker, ranks, page, install())
-        with training.metrics:
+        with closing(training.metrics):
             training.train(progress)
 
 

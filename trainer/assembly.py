@@ -20,7 +20,7 @@ from contract.states import Phase
 from trainer._integrity.cross_check import CrossCheck
 from trainer._integrity.replay import Replay
 from trainer.batch.control import BatchControl, remember_oom, too_large_before
-from trainer.batch.measure import Nothing, gauge_of
+from trainer.batch.measure import Gauge, gauge_of
 from trainer.batch.reduced import reduced_size
 from trainer.checkpointing._check import ResumeCheck
 from trainer.checkpointing.interval import Cadence, failures_so_far
@@ -235,6 +235,6 @@ def _network(
 def batch_control(config: RunConfig, worker: Worker, ranks: Ranks, page: WorkerPage) -> BatchControl:
     """Who cuts the steps of this run."""
     batch = config.batch
-    gauge = gauge_of(batch, page, ranks.device, leads=worker.leads) if batch.adaptive != "off" else Nothing()
+    gauge = gauge_of(batch, page, ranks.device, leads=worker.leads) if batch.adaptive != "off" else Gauge()
     remember = partial(remember_oom, worker, length=batch.sequence_length)
     return BatchControl(batch, ranks, gauge, remember, reduced_size(config, ranks.size))

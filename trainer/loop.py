@@ -74,9 +74,9 @@ class Training:
     orders: Orders
     hot: HotSettings
     profiler: Profiler
-    snapshots: Snapshots | None = None
-    replay: Replay | None = None
-    cross_check: CrossCheck | None = None
+    snapshots: Snapshots
+    replay: Replay | None
+    cross_check: CrossCheck
 
     @cached_property
     def _session(self) -> Session:
@@ -122,8 +122,7 @@ class Training:
             seconds = time.perf_counter() - started
             forward_s, worked_s = clock.take()
             self.control.observe(forward_s=forward_s, worked_s=worked_s, seconds=seconds)
-            if self.cross_check:
-                self.cross_check.observe(seconds)
+            self.cross_check.observe(seconds)
             val_loss = self.evaluate(progress)
             self.cadence.evaluated(val_loss)
             if compiler:
@@ -193,8 +192,6 @@ class Training:
 
     def _demand_snapshot(self, before: Progress, *, saves: bool) -> None:
         """Of the coming step, if a save follows it, or an evaluation or the end follows the step after it."""
-        if self.snapshots is None:
-            return
         tokens = 2 * self.control.plan.global_batch * self.config.batch.sequence_length
         later = replace(before, step=before.step + 2, tokens=before.tokens + tokens)
         evaluates = self.evaluation is not None and not later.step % self.config.data.evaluate_interval_steps
@@ -206,7 +203,6 @@ class Training:
         return self.batches.window(position, self.control.plan, rank)
 
     def _take(self, step: int, clock: Clock, wishes: Wishes, window: Window) -> Outcome:
-        check = self.cross_check
         instruments = Instruments(
             page=self.page,
             watch=self.watch,
@@ -215,13 +211,12 @@ class Training:
             indexers=self.indexers,
             ahead_weight=self.config.model.mtp_loss_weight,
             before_update=self._session.before_update,
-            verify=partial(check.run_if_due, step + 1, self.control.plan.micro_steps) if check else None,
+            verify=partial(self.cross_check.run_if_due, step + 1, self.control.plan.micro_steps),
         )
         return take_step(self.engine, window, self.ranks, instruments, step=step, wishes=wishes)
 
     def snapshot(self, progress: Progress, *, loss: float, saving: bool) -> None:
         """Copy this step's state into the agent's memory. `saving`: a checkpoint of it is about to be written."""
-        assert self.snapshots is not None
         self.metrics.flush()
         manifest = self.checkpoints.manifest(progress, loss=loss, val_loss=self.cadence.val_loss)
         facts = {**manifest.facts, **self.cadence.facts(progress.step, saving=saving)}

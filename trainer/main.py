@@ -7,8 +7,7 @@ import argparse
 import os
 import sys
 import traceback
-from collections.abc import Sequence
-from dataclasses import dataclass
+from contextlib import closing
 from pathlib import Path
 
 from ciuic_progress import StopFlag, WorkerPage, page_from_environment
@@ -22,15 +21,7 @@ from trainer.runtime.stop import install
 from trainer.runtime.worker import Worker, worker_from_environment
 
 
-@dataclass(frozen=True, kw_only=True)
-class Arguments:
-    """The command line of a start without an agent; both empty under an agent."""
-
-    config: Path | None
-    run_dir: Path | None
-
-
-def main(arguments: Sequence[str] | None = None) -> int:
+def main() -> int:
     """Train; returns the exit code. Never raises: an exception goes to stderr and, short, into the page.
 
     The caller must leave the process with `os._exit` (see `trainer/__main__.py`).
@@ -39,10 +30,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     page = page_from_environment()
     offer_evidence()
     try:
-        given = _parse(arguments)
+        given = _parse()
         worker = worker_from_environment(os.environ, given.run_dir)
         configure(worker.rank, supervised=worker.supervised)
-        return int(_run(worker, given, page, stop))
+        return int(_run(worker, given.config, page, stop))
     except TrainerError as error:
         print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)  # noqa: T201
         page.exception(type(error).__name__, str(error))
@@ -53,19 +44,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return int(ExitCode.FAILED)
 
 
-def _parse(arguments: Sequence[str] | None) -> Arguments:
+def _parse() -> argparse.Namespace:
+    """The command line of a start without an agent; both options are None under an agent."""
     parser = argparse.ArgumentParser(prog="python -P -m trainer", description="Train one run.")
     parser.add_argument("--config", type=Path, help="recipe to train when no node agent started us")
     parser.add_argument("--run-dir", type=Path, help="directory for checkpoints and metrics, made if missing")
     # A forked worker has its parent's command line, which is not for us.
-    given = parser.parse_args([] if arguments is None and "CIUIC_RUN_DIR" in os.environ else arguments)
-    return Arguments(config=given.config, run_dir=given.run_dir)
+    return parser.parse_args([] if "CIUIC_RUN_DIR" in os.environ else None)
 
 
-def _run(worker: Worker, line: Arguments, page: WorkerPage, stop: StopFlag) -> ExitCode:
+def _run(worker: Worker, recipe: Path | None, page: WorkerPage, stop: StopFlag) -> ExitCode:
     """Build everything, train, and close the communicators in an agreed end."""
     page.mark(step=0, phase=Phase.START)
-    config = read_config(worker, line.config)
+    config = read_config(worker, recipe)
     if problem := missing_extra(*TRAINER_MODULES):
         raise ConfigError(problem)
     # Read when DeepSpeed is imported; in a forked worker that has happened, with the agent's choice.
@@ -86,7 +77,7 @@ def _run(worker: Worker, line: Arguments, page: WorkerPage, stop: StopFlag) -> E
     )
     try:
         training, progress = assemble(given, worker, ranks, page, stop)
-        with training.metrics, preferred_kernels(ranks.device):
+        with closing(training.metrics), preferred_kernels(ranks.device):
             code = training.train(progress)
     except TrainerError:
         ranks.leave()  # from here on every rank comes to the same end at the same place

@@ -5,8 +5,7 @@ import logging
 import math
 import os
 from collections.abc import Callable, Mapping
-from types import TracebackType
-from typing import Any, Self
+from typing import Any
 
 from contract.data.sampling import Taken
 from contract.layout import RunDir
@@ -57,12 +56,7 @@ class Metrics:
             path.parent.mkdir(exist_ok=True)
             self._file = path.open("ab", buffering=0)
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, _type: type[BaseException] | None, _error: BaseException | None, _tb: TracebackType | None
-    ) -> None:
+    def close(self) -> None:
         if self._file is not None:
             self.sync()
             self._file.close()

@@ -8,39 +8,26 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import Generic, TypeVar
+from concurrent.futures import Future, wait
+from typing import TypeVar
 
 T = TypeVar("T")
 
 
-class Background(Generic[T]):
-    """Work that has begun; `result` when it is `done`. An exception in it is raised by `result`."""
+class Background(Future[T]):
+    """Work that has begun. Unlike an executor's thread, it does not keep the process from exiting."""
 
     def __init__(self, work: Callable[[], T], name: str = "checkpoint") -> None:
-        self._work = work
-        self._done = threading.Event()
-        self._found: list[T] = []
-        self._error: BaseException | None = None
+        super().__init__()
         # A daemon: a rank that ends by an error must not wait for a file system that does not answer.
-        threading.Thread(target=self._run, name=name, daemon=True).start()
-
-    @property
-    def done(self) -> bool:
-        return self._done.is_set()
+        threading.Thread(target=self._run, args=(work,), name=name, daemon=True).start()
 
     def wait(self, seconds: float | None = None) -> bool:
         """Whether it is done within so many seconds; None waits for as long as it takes."""
-        return self._done.wait(seconds)
+        return bool(wait([self], seconds).done)
 
-    def result(self) -> T:
-        if self._error is not None:
-            raise self._error
-        return self._found[0]
-
-    def _run(self) -> None:
+    def _run(self, work: Callable[[], T]) -> None:
         try:
-            self._found.append(self._work())
+            self.set_result(work())
         except BaseException as error:
-            self._error = error
-        finally:
-            self._done.set()
+            self.set_exception(error)

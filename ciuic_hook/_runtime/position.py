@@ -32,7 +32,7 @@ def set_random_state(state: dict[str, Any]) -> None:
     torch.set_rng_state(state["torch"])
     if "numpy" in state:
         sys.modules["numpy"].random.set_state(state["numpy"])
-    if "cuda" in state:
+    if state.get("cuda") is not None:  # None: in earlier checkpoints of the built-in trainer
         torch.cuda.set_rng_state(state["cuda"])
 
 

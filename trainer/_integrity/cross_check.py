@@ -18,11 +18,12 @@ from typing import Any
 
 import torch
 
+from ciuic_hook._runtime.position import random_state, set_random_state
 from contract.config import RunConfig
 from contract.protocol._integrity import CHECK_SHARE, WRONG, Kind, Report
 from contract.states import Phase
 from trainer._integrity.voting import vote
-from trainer.checkpointing.rng import fresh_random_state, random_state, restore_random_state
+from trainer.checkpointing.rng import fresh_random_state
 from trainer.modeling.mtp import take_ahead_loss
 from trainer.runtime.distributed import Ranks
 from trainer.runtime.errors import NumericsError
@@ -195,7 +196,7 @@ def _reproducibly(device: torch.device, step: int, *, compiled: bool) -> Iterato
     """The same random numbers on all ranks, deterministic kernels where torch has them, and no new compilation."""
     settings: Any = torch.utils.deterministic
     with ExitStack() as undo:
-        undo.callback(restore_random_state, random_state(device), device)
+        undo.callback(set_random_state, random_state())
         undo.callback(torch.set_deterministic_debug_mode, torch.get_deterministic_debug_mode())
         undo.callback(setattr, settings, "fill_uninitialized_memory", settings.fill_uninitialized_memory)
         undo.enter_context(warnings.catch_warnings(action="ignore"))

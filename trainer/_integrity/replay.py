@@ -14,10 +14,10 @@ from typing import Any
 
 import torch
 
+from ciuic_hook._runtime.position import random_state, set_random_state
 from contract.config import RunConfig
 from contract.protocol._integrity import MAX_RANKS, NOT_THE_DATA, Kind, Report
 from trainer._integrity.voting import trace
-from trainer.checkpointing.rng import random_state, restore_random_state
 from trainer.data.batches import Window
 from trainer.optim.grad_clip import _HUGE, _master_weights
 from trainer.optim.step_guard import FaultKind, where
@@ -64,7 +64,7 @@ class Replay:
         Raises:
             NumericsError: on all ranks, if the failure must not be handled by dropping the step.
         """
-        ranks, random = self._ranks, random_state(self._ranks.device)
+        ranks, random = self._ranks, random_state()
         scaler = getattr(getattr(self._engine.optimizer, "loss_scaler", None), "__dict__", {})
         scaling, self._evidence, self._step = dict(scaler), None, step + 1
         self._spike = False
@@ -75,7 +75,7 @@ class Replay:
             return self._passed(outcome, window)
 
         def repeat(samples: Window, state: dict[str, Any], *, discard: bool) -> Outcome:
-            restore_random_state(state, ranks.device)
+            set_random_state(state)
             scaler.update(scaling)
             with self._watching(discard=discard):
                 return take(samples)
@@ -91,11 +91,11 @@ class Replay:
         damaged = self._damaged()
         kind, origin = (Kind.IN_WEIGHTS, damaged) if damaged else (Kind.UNTRACED, self._origin(outcome))
         if not damaged and 0 < len(_few(origin)) < ranks.size:
-            after, source = random_state(ranks.device), (ranks.rank + self._shift) % ranks.size
+            after, source = random_state(), (ranks.rank + self._shift) % ranks.size
             theirs = ranks.gather(random if ranks.rank in origin else None)[source]
             failed = self._origin(repeat(read(window.taken.start, source), theirs or random, discard=True))
             kind = trace(origin, [(rank - self._shift) % ranks.size for rank in origin], failed)
-            restore_random_state(after, ranks.device)
+            set_random_state(after)
         vague = kind is Kind.UNTRACED or (kind is Kind.FOLLOWS_RANK and len(origin) > 1)
         if vague and (self._rolls_back or self._config.deepspeed.expert_parallel > 1):
             # Before any samples have passed, distant ones serve: bad samples often have bad neighbours.

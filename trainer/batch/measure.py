@@ -3,11 +3,12 @@
 import logging
 import threading
 import time
-from typing import Any, Protocol
+from typing import Any
 
 import requests
 import torch
 
+from ciuic_hook._proc import read_sizes
 from ciuic_progress import WorkerPage
 from contract.config.sections.batch import Batch
 from trainer.batch.controller import Figures
@@ -18,11 +19,12 @@ _QUERY_S = 5.0
 _STALE_S = 60.0  # Prometheus hands out samples for five minutes after the exporter has gone
 
 
-class Gauge(Protocol):
-    """A place that utilisation and memory come from. Reading it never blocks."""
+class Gauge:
+    """A place that utilisation and memory come from. Reading it never blocks. This base measures nothing."""
 
-    def read(self, *, worked_s: float, seconds: float) -> Figures:
+    def read(self, *, worked_s: float, seconds: float) -> Figures:  # noqa: ARG002 - for the subclasses
         """(busy, memory) of the step that took `seconds`, of which this rank computed `worked_s`."""
+        return Figures()
 
     def close(self) -> None:
         """Nothing is read any more."""
@@ -34,23 +36,12 @@ def gauge_of(wanted: Batch, page: WorkerPage, device: torch.device, *, leads: bo
         case "nvml":
             return Nvml(page)
         case "prometheus":
-            return Prometheus(wanted) if leads else Nothing()
+            return Prometheus(wanted) if leads else Gauge()
         case "phases":
             return Phases(device)
 
 
-class Nothing:
-    """Not measured here."""
-
-    def read(self, *, worked_s: float, seconds: float) -> Figures:  # noqa: ARG002 - the protocol
-        """Nothing."""
-        return Figures()
-
-    def close(self) -> None:
-        """Nothing to end."""
-
-
-class Phases(Nothing):
+class Phases(Gauge):
     """The step's own times, and the memory of the device or, on CPU, of the machine."""
 
     def __init__(self, device: torch.device) -> None:
@@ -70,16 +61,11 @@ class Phases(Nothing):
 
 def _host_memory() -> float | None:
     """Share of the machine's memory that is in use; None where the kernel does not say."""
-    try:
-        with open("/proc/meminfo", encoding="ascii") as file:
-            found = dict(line.split(":", 1) for line in file)
-        total, free = (int(found[key].split()[0]) for key in ("MemTotal", "MemAvailable"))
-    except (OSError, KeyError, ValueError):
-        return None
-    return 1 - free / total
+    sizes = read_sizes()
+    return 1 - sizes["MemAvailable"] / sizes["MemTotal"] if "MemAvailable" in sizes else None
 
 
-class Nvml(Nothing):
+class Nvml(Gauge):
     """The figures that the node agent writes into the worker's page."""
 
     def __init__(self, page: WorkerPage) -> None:
@@ -96,7 +82,7 @@ class Nvml(Nothing):
         return Figures(busy=found.get("utilization"), memory=found.get("memory"))
 
 
-class Prometheus(Nothing):
+class Prometheus(Gauge):
     """Mean utilisation and highest memory over all series that the two queries give. A thread asks, every 5 s."""
 
     def __init__(self, wanted: Batch) -> None:

@@ -71,7 +71,7 @@ class ResumeCheck:
             "loss scale": getattr(engine.optimizer, "dynamic_loss_scale", False) and loss_scale(engine),
             "spike guard": kept["guard"],
             "batch plan": self._config.batch.adaptive != "off" and kept["batch"],
-            "random state": zlib.crc32(random["torch" if random["cuda"] is None else "cuda"].numpy()),
+            "random state": zlib.crc32(random["torch" if random.get("cuda") is None else "cuda"].numpy()),
         }
         return {part: repr(value) for part, value in values.items()}
 

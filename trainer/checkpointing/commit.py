@@ -3,7 +3,6 @@
 Order: shards, each synced; then, once all ranks have theirs, the manifest; then the removal of what retention gives up.
 """
 
-from dataclasses import dataclass
 from pathlib import Path
 
 from contract import files
@@ -71,17 +70,8 @@ def refuse_if_fenced(run: RunDir, at: tuple[int, int]) -> None:
         raise FencedError(f"generation {later[1]} of attempt {later[0]} has started since: fenced")
 
 
-@dataclass(frozen=True, kw_only=True)
-class Pruned:
-    """What a removal did: names removed, and what went wrong or ""."""
-
-    removed: tuple[str, ...]
-    problem: str = ""
-
-
-def prune(run: RunDir, keep: Keep, *, at: tuple[int, int]) -> Pruned:
-    """Remove what retention gives up, manifest first. Never raises OSError: a failed removal costs room, not training."""
-    removed: list[str] = []
+def prune(run: RunDir, keep: Keep, *, at: tuple[int, int]) -> str:
+    """Remove what retention gives up, manifest first. Returns the error, or "": it costs room, not training."""
     try:
         refuse_if_fenced(run, at)
         resumes = manifest.read_resumes(run)
@@ -100,7 +90,6 @@ def prune(run: RunDir, keep: Keep, *, at: tuple[int, int]) -> Pruned:
             )
         for name in doomed(found, keep, newest_writer=at):
             manifest.remove(run.checkpoints / name)
-            removed.append(name)
     except (OSError, ValueError, FencedError) as error:
-        return Pruned(removed=tuple(removed), problem=str(error))
-    return Pruned(removed=tuple(removed))
+        return str(error)
+    return ""

@@ -17,6 +17,8 @@ from typing import Any, Protocol
 import torch
 
 from ciuic_hook._runtime.background import Background
+from ciuic_hook._runtime.position import random_state, set_random_state
+from ciuic_hook._runtime.snapshots.capture import replaced
 from ciuic_progress import WorkerPage
 from contract import config as configuration
 from contract import files
@@ -31,7 +33,7 @@ from trainer.checkpointing.commit import FencedError, Place, prune, publish
 from trainer.checkpointing.memory.reader import SnapshotFiles, detach_optimizer, opened
 from trainer.checkpointing.provenance import CONFIG_NAME, code_version, config_digest
 from trainer.checkpointing.resume import ResumePoint
-from trainer.checkpointing.rng import fresh_random_state, random_state, restore_random_state
+from trainer.checkpointing.rng import fresh_random_state
 from trainer.checkpointing.writer import ShardWriter
 from trainer.engine import restore_clipping
 from trainer.modeling.build import fingerprint
@@ -127,7 +129,7 @@ class Checkpoints:
     def wishes(self) -> Wishes:
         """What this rank has to tell of its save at the coming step."""
         return Wishes(
-            saving=self._job is not None and not self._job.done,
+            saving=self._job is not None and not self._job.done(),
             stuck=self._writer.standstill_s > self._patience_s(),
         )
 
@@ -226,7 +228,7 @@ class Checkpoints:
         }
         state = {
             "progress": asdict(progress),
-            "random": random_state(self._ranks.device),
+            "random": random_state(),
             **self._constant,
             "groups": self._layout.value,
             "kept": {name: part.state() for name, part in self._kept.items()},
@@ -285,9 +287,8 @@ class Checkpoints:
             verified=self._verified,
             before_jump=self.jumps.last_good if self.jumps else None,
         )
-        pruned = prune(run, keep, at=(self._worker.attempt, self._worker.generation))
-        if pruned.problem:
-            log.warning("old checkpoints could not be removed: %s", pruned.problem)
+        if problem := prune(run, keep, at=(self._worker.attempt, self._worker.generation)):
+            log.warning("old checkpoints could not be removed: %s", problem)
         seconds = time.perf_counter() - started
         return Saved(name=name, told=f"{whole.size / 1e6:.1f} MB in {seconds:.2f} s")
 
@@ -382,7 +383,7 @@ class Checkpoints:
             share = range(rank, point.ranks, size) if point.ranks != size else ()
             saves = [own, *(self._writer.load(str(directory / own_file(other))) for other in share)]
         if point.ranks == self._ranks.size:
-            restore_random_state(own["random"], self._ranks.device)
+            set_random_state(own["random"])
         else:
             fresh_random_state(
                 self._ranks.device,
@@ -405,12 +406,11 @@ class Checkpoints:
         if point.snapshot is None:
             yield self._worker.run.checkpoints / point.checkpoint, None
             return
-        with opened(point.snapshot, self._ranks.rank, self._moved) as in_memory:
-            self._writer.reader = in_memory.load
-            try:
-                yield in_memory.directory, in_memory
-            finally:
-                self._writer.reader = None
+        with (
+            opened(point.snapshot, self._ranks.rank, self._moved) as in_memory,
+            replaced(self._writer, reader=in_memory.load),
+        ):
+            yield in_memory.directory, in_memory
 
     def _load_same(self, engine: Any, before: Before, groups: Sequence[Group]) -> None:
         """By DeepSpeed itself: the checkpoint has the engine's own shape."""
@@ -432,7 +432,7 @@ class Checkpoints:
         if self._worker.leads and not change.none:
             log.warning("%s is of another model: %s", before.directory.name, change.sentence())
             attempt = self._worker.run.attempt(self._worker.attempt)
-            files.create_json(attempt.model_change(self._worker.generation), change.facts())
+            files.create_json(attempt.model_change(self._worker.generation), asdict(change))
         log.info(
             "%s resharded from %d ranks, %s, to %d, %s, in %.2f s",
             before.directory.name,

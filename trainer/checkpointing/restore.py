@@ -2,7 +2,6 @@
 
 import logging
 import os
-import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -21,7 +20,7 @@ from contract.copies.target import Kind, open_store, settings_of, wanted
 from contract.layout import parse_checkpoint_name
 from contract.snapshots.records import Located
 from trainer.checkpointing.verification import damaged_shards, first_flaw, share_of
-from trainer.runtime.team import Member, Solo
+from trainer.runtime.team import Member, Team
 from trainer.runtime.worker import Worker
 
 log = logging.getLogger(__name__)
@@ -35,22 +34,12 @@ class Recall:
     for a refusal's text.
     """
 
-    def __init__(self, config: RunConfig, worker: Worker, team: Solo | None = None) -> None:
+    def __init__(self, config: RunConfig, worker: Worker, team: Team) -> None:
         self._config, self._run = config, worker.run
-        self.team = team or Solo()
+        self.team = team
         self.restored_from = self.why_not = ""
         self._stores: dict[Kind, Store] = {}
         self._damaged_step = -1  # of the newest checkpoint here that was complete and is damaged
-
-    def moved(self) -> int:
-        """KiB that are through on this rank: compared here, or fetched."""
-        return self.team.moved() >> 10
-
-    def newer_than(self, here: Checkpoint | None, worker: Worker, *, damaged: bool) -> Checkpoint | None:
-        """A newer valid checkpoint than `here`, brought back; None when there is none."""
-        self._damaged_step = sys.maxsize if damaged else -1
-        found = self._resolve(worker, _listed([here.path.name] if here else [], Tier.DISK), lambda _: here)
-        return found if isinstance(found, Checkpoint) and found is not here else None
 
     def _resolve(
         self, worker: Worker, local: Iterable[Candidate], load: Callable[[Candidate], _Found]

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from trainer.reshape.expert_parallel import Shape
 
@@ -51,16 +50,6 @@ class Change:
             if names
         ]
         return "; ".join([f"{len(self.loaded)} loaded", *parts])
-
-    def facts(self) -> dict[str, Any]:
-        """Every name, as JSON."""
-        return {
-            "loaded": list(self.loaded),
-            "new": list(self.new),
-            "dropped": list(self.dropped),
-            "resized": {name: list(map(list, shapes)) for name, shapes in self.resized.items()},
-            "mismatched": {name: list(map(list, shapes)) for name, shapes in self.mismatched.items()},
-        }
 
 
 def compare(stored: Mapping[str, Shape], model: Mapping[str, Shape]) -> Change:

@@ -28,39 +28,17 @@ class Member:
     moved: Callable[[int], None]
 
 
-class Solo:
-    """A team of one process, which marks nothing."""
-
-    def __init__(self, rank: int = 0, size: int = 1) -> None:
-        self._bytes = 0
-        self.member = Member(rank=rank, size=size, moved=self._count)
-
-    def moved(self) -> int:
-        """Bytes that this rank has got through."""
-        return self._bytes
-
-    def on_all(self, task: Callable[[Member], T]) -> list[T]:
-        """The results of `task` on every rank, in the order of ranks. It is pickled; an exception ends its rank."""
-        return [task(self.member)]
-
-    def on_leader(self, task: Callable[[Member], T]) -> T:
-        """The result of `task` on rank 0 alone. Its exceptions may be caught."""
-        return task(self.member)
-
-    def _count(self, size: int) -> None:
-        self._bytes += size
-
-
 @dataclass(frozen=True)
 class _Finished:
     result: Any
 
 
-class Team(Solo):
+class Team:
     """All ranks. Each calls `lead`; only the work that it runs on rank 0 calls `on_all` and `on_leader`."""
 
     def __init__(self, ranks: Channel, page: WorkerPage) -> None:
-        super().__init__(ranks.rank, ranks.size)
+        self.member = Member(rank=ranks.rank, size=ranks.size, moved=self._count)
+        self._bytes = 0  # that this rank has got through
         self._ranks = ranks
         self._page = page
 
@@ -76,32 +54,32 @@ class Team(Solo):
         return found
 
     def on_all(self, task: Callable[[Member], T]) -> list[T]:
+        """The results of `task` on every rank, in the order of ranks. It is pickled; an exception ends its rank."""
         self._ranks.from_leader(task)
         return self._ranks.to_leader(self._run(task))
 
     def on_leader(self, task: Callable[[Member], T]) -> T:
+        """The result of `task` on rank 0 alone. Its exceptions may be caught."""
         self._ranks.from_leader(None)
         return self._run(task)
 
     def _run(self, task: Callable[[Member], T]) -> T:
-        return run_with_progress(self._ranks, self._page, partial(task, self.member), self.moved)
+        """This rank's result of `task`, once every rank has finished its own."""
+        seen, marks = self._bytes, 0
+        job = Background(partial(task, self.member), "resume")
+        while True:
+            running = not job.wait(_ROUND_S)
+            before, seen = seen, self._bytes
+            busy, advanced = self._ranks.sums(running, seen != before)
+            if advanced:
+                marks += 1
+                self._page.mark(step=0, phase=Phase.LOAD, micro_step=marks)
+            if not busy:
+                return job.result()
+
+    def _count(self, size: int) -> None:
+        self._bytes += size
 
 
 def _nothing(_member: Member) -> None:
     return None
-
-
-def run_with_progress(ranks: Channel, page: WorkerPage, work: Callable[[], T], moved: Callable[[], int]) -> T:
-    """This rank's result of `work`, once every rank has finished its own. `moved` grows while the work advances."""
-    seen = moved()
-    job = Background(work, "resume")
-    marks = 0
-    while True:
-        running = not job.wait(_ROUND_S)
-        before, seen = seen, moved()
-        busy, advanced = ranks.sums(running, seen != before)
-        if advanced:
-            marks += 1
-            page.mark(step=0, phase=Phase.LOAD, micro_step=marks)
-        if not busy:
-            return job.result()

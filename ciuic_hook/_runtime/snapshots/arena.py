@@ -86,9 +86,7 @@ class Arena:
             torch.cuda.set_device(self._device)  # else the thread would open a context on GPU 0
             return call(torch.cuda.cudart())
 
-        job = Background(on_device, "pinning")
-        job.wait()
-        return job.result()
+        return Background(on_device, "pinning").result()
 
     def _address(self) -> int:
         return ctypes.addressof(ctypes.c_char.from_buffer(self._memory))

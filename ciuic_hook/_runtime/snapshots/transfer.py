@@ -86,7 +86,6 @@ class Transfer:
         """Until the copies and `then` are through; raises what they raised."""
         job, self._job = self._job, None
         if job is not None:
-            job.wait()
             job.result()
 
     def _begin(self, device: Device, first: list[Copy], late: list[Copy]) -> _Part:

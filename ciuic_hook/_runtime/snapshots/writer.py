@@ -251,7 +251,7 @@ class SnapshotWriter:
 
     def _ready(self, *, hurried: bool) -> bool:
         self._connect()
-        starting = self._first_answer is not None and not self._first_answer.done
+        starting = self._first_answer is not None and not self._first_answer.done()
         if self._client is None or hurried or (starting and not (self._fixed or self.pace.demanded)):
             return False
         self._client.waiting = self._moved

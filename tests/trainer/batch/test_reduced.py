@@ -7,7 +7,7 @@ from contract.shapes.split import MICRO_BATCH_VARIABLE
 from tests.trainer.batch.test_real import FORWARD, SHORT
 from trainer.batch.control import BatchControl
 from trainer.batch.controller import State, after_oom
-from trainer.batch.measure import Nothing
+from trainer.batch.measure import Gauge
 from trainer.batch.plan import Plan, divided
 from trainer.batch.reduced import Reduced
 from trainer.runtime.errors import NoMemoryError
@@ -23,7 +23,7 @@ class Sized:
 
 def control(ranks, remembered, adaptive="grow"):
     reduced = Reduced(full_ranks=4, micro_batch=4) if ranks < 4 else None
-    return BatchControl(Batch(adaptive=adaptive), Sized(ranks), Nothing(), remembered.append, reduced)
+    return BatchControl(Batch(adaptive=adaptive), Sized(ranks), Gauge(), remembered.append, reduced)
 
 
 def test_a_grown_batch_survives_fewer_nodes_and_the_return():

@@ -45,6 +45,7 @@ if __name__ == "__main__":
     if sys.argv[1] == "save":
         save(place, 3)
     else:
-        done = prune(place, KEPT, at=(1, 1))
-        assert done.removed, done.problem
+        before = len(list(place.checkpoints.iterdir()))
+        assert not (problem := prune(place, KEPT, at=(1, 1))), problem
+        assert len(list(place.checkpoints.iterdir())) < before
     crash.end()

@@ -45,7 +45,7 @@ OTHERS = {
     "updates": ("optimizer", '[state["step"].zero_() for state in states.values()]'),
     "schedule": ("schedule", 'self._kept["rates"].restore = lambda _: None'),
     "guard": ("spike guard", 'self._kept["guard"].restore = lambda _: None'),
-    "random": ("random state", "manager.restore_random_state = lambda *_: torch.manual_seed(99)"),
+    "random": ("random state", "manager.set_random_state = lambda *_: torch.manual_seed(99)"),
 }
 
 

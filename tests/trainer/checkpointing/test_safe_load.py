@@ -11,13 +11,11 @@ import torch
 import xxhash
 from deepspeed.runtime.zero.config import ZeroStageEnum
 
+from ciuic_hook._runtime.position import random_state, set_random_state
 from contract.checkpoints import manifest
-from trainer.checkpointing.rng import random_state, restore_random_state
 from trainer.export import export
 from trainer.runtime.errors import ReadError
 from trainer.runtime.safe_load import TRUSTED_CLASSES, UnsafeFileError, safe_load
-
-CPU = torch.device("cpu")
 
 
 class Call:
@@ -55,9 +53,9 @@ def test_numbers_of_numpy_keep_their_values(tmp_path):
 
 
 def test_the_generator_of_numpy_continues(tmp_path):
-    torch.save(random_state(CPU), tmp_path / "state.pt")
+    torch.save({**random_state(), "cuda": None}, tmp_path / "state.pt")
     expected = np.random.rand(700).tolist()  # noqa: NPY002
-    restore_random_state(safe_load(tmp_path / "state.pt"), CPU)
+    set_random_state(safe_load(tmp_path / "state.pt"))
     assert np.random.rand(700).tolist() == expected  # noqa: NPY002
 
 

@@ -15,7 +15,7 @@ from contract.states import Phase
 from tests.trainer.runtime import programs
 from tests.waiting import wait_for
 from trainer.checkpointing.verification import first_flaw, share_of
-from trainer.runtime.team import Member, Solo
+from trainer.runtime.team import Member
 
 pytestmark = pytest.mark.train
 
@@ -59,12 +59,17 @@ def resuming(bench, size, name="run", **sections):
     return run
 
 
-class InTurn(Solo):
+class InTurn:
     """Ranks that do their shares one after the other in this process."""
 
+    def __init__(self, size: int) -> None:
+        self._members = [Member(rank=rank, size=size, moved=lambda _: None) for rank in range(size)]
+
     def on_all(self, task):
-        size = self.member.size
-        return [task(Member(rank=rank, size=size, moved=self.member.moved)) for rank in range(size)]
+        return list(map(task, self._members))
+
+    def on_leader(self, task):
+        return task(self._members[0])
 
 
 @pytest.mark.parametrize(
@@ -112,7 +117,7 @@ def test_any_number_of_ranks_gives_the_reason_of_one_reader(bench, damage, versi
     expected = manifest.examine(directory, deep=True)
     assert expected.valid == (damage == "none")
     for size in (1, 2, 3, 4, 16):
-        assert manifest.examine(directory, deep=True, verify=partial(first_flaw, InTurn(0, size))) == expected
+        assert manifest.examine(directory, deep=True, verify=partial(first_flaw, InTurn(size))) == expected
 
 
 def test_the_blocks_of_a_replaced_file_are_ignored(bench):
@@ -120,8 +125,8 @@ def test_the_blocks_of_a_replaced_file_are_ignored(bench):
     (shard,) = manifest.examine(directory, deep=False).manifest.shards
     flip(directory / "model.pt", 0)
     replaced = replace(shard, xxh3=manifest.digest_file(directory / "model.pt"))
-    assert first_flaw(InTurn(0, 2), directory, [shard])
-    assert not first_flaw(InTurn(0, 2), directory, [replaced])
+    assert first_flaw(InTurn(2), directory, [shard])
+    assert not first_flaw(InTurn(2), directory, [replaced])
 
 
 def test_all_ranks_fall_back_or_refuse_alike(bench):

@@ -18,11 +18,11 @@ from contract.snapshots.wire import SnapshotError
 from trainer.checkpointing.snapshot import HostCopies
 from trainer.reshape.partitions import inner_optimizer
 from trainer.runtime.safe_load import safe_load
-from trainer.runtime.team import Solo
+from trainer.runtime.team import Team
 from trainer.runtime.worker import Worker
 
 
-def find_snapshot(worker: Worker, team: Solo) -> Search:
+def find_snapshot(worker: Worker, team: Team) -> Search:
     """On rank 0: the newest snapshot that this generation may use. A rollback uses checkpoints only."""
     if worker.generation == 1 or worker.bounds.max_step >= 0 or os.environ.get(DISK_ONLY_VARIABLE):
         return Search()

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from ciuic_hook._runtime.snapshots import client, reading
+from ciuic_progress import NullPage
 from contract.checkpoints.manifest import Bounds, Manifest
 from contract.config.sections.checkpoint import Checkpoint
 from contract.layout import RunDir
@@ -14,7 +15,8 @@ from tests.snapshots import Servers
 from tests.waiting import freeze
 from trainer.checkpointing.memory import reader
 from trainer.checkpointing.memory.snapshots import Snapshots
-from trainer.runtime.team import Solo
+from trainer.runtime.channel import Channel
+from trainer.runtime.team import Team
 from trainer.step import Wishes
 
 MANIFEST = Manifest(run="run", step=1, attempt=1, generation=1, world_size=1, tokens=0, position=0, shards=())
@@ -64,7 +66,7 @@ def test_a_server_that_dies_during_the_restore_is_asked_again(taken, monkeypatch
     servers.generation(2)
     monkeypatch.setenv("CIUIC_GENERATION", "2")
     worker = SimpleNamespace(generation=2, rank=0, bounds=Bounds(), skip_windows=())
-    found = reader.find_snapshot(worker, Solo()).found
+    found = reader.find_snapshot(worker, Team(Channel(0, 1), NullPage())).found
     assert set(found.holders["file.pt"]) == {"0", "1"}
     servers.kill("0")
     restarts = [lambda: servers.start("0")]
