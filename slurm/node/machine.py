@@ -130,7 +130,6 @@ class Hca:
 class Machine:
     """A node at one moment. `gpus` are places only: what matters is what is near them."""
 
-    host: str
     interfaces: tuple[Interface, ...] = ()
     hcas: tuple[Hca, ...] = ()
     gpus: tuple[Place, ...] = ()
@@ -174,19 +173,6 @@ class Machine:
 
 def natural(name: str) -> tuple[tuple[int, int, str], ...]:
     """Sort key that puts mlx5_2 before mlx5_10."""
-    parts: list[tuple[int, int, str]] = []
-    digits = text = ""
-    for letter in [*name, ""]:
-        if letter.isdecimal():
-            if text:
-                parts.append((1, 0, text))
-                text = ""
-            digits += letter
-            continue
-        if digits:
-            parts.append((0, int(digits), ""))
-            digits = ""
-        text += letter
-    if text:
-        parts.append((1, 0, text))
-    return tuple(parts)
+    return tuple(
+        (0, int(digits), "") if digits else (1, 0, text) for digits, text in re.findall(r"(\d+)|(\D+)", name)
+    )

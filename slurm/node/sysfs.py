@@ -54,7 +54,6 @@ def read_machine(root: Path, addresses: Addresses) -> Machine:
     tree = Tree.at(root)
     links = [_interface(tree, name, addresses) for name in tree.entries("class/net")]
     return Machine(
-        host=addresses.host,
         interfaces=tuple(_completed(links)),
         hcas=tuple(_hca(tree, name) for name in tree.entries("class/infiniband")),
         gpus=tuple(tree.gpus()),

@@ -2,8 +2,10 @@
 
 import socket
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
+from ciuic_hook._runtime.background import Background
 from contract.config import RunConfig
 from contract.layout import AttemptDir
 from contract.messages import Message
@@ -21,10 +23,11 @@ from slurm.agent.startup.common_network import (
     rivals,
     towards,
 )
-from slurm.agent.startup.network_probe import Probing
+from slurm.agent.startup.network_probe import probe
 from slurm.agent.startup.node_comparison import Comparison
+from slurm.node.machine import Network
 from slurm.node.network.agree import Agreement
-from slurm.node.network.probe import Sink, fastest
+from slurm.node.network.probe import Measured, Sink, fastest
 
 
 class Rendezvous:
@@ -47,7 +50,7 @@ class Rendezvous:
         self._me, self._notify, self._log = me, tell, note
         self._listener: socket.socket | None = None
         self._sink: Sink | None = None
-        self._probing: Probing | None = None
+        self._probes: dict[tuple[Network, ...], Background[dict[Network, Measured]]] = {}
         self._last_message = ""
         if where := addresses(link):
             self._sink = Sink(where)
@@ -99,10 +102,10 @@ class Rendezvous:
         if found is None or not self.link.usable:
             return True
         between = rivals(found, self.link)
-        if between and (self._probing is None or self._probing.networks != between):
+        if between and between not in self._probes:
             others = {node: its for node, its in published.items() if node != self._me.node}
-            self._probing = Probing(self.link, between, others)
-        if between and self._probing is not None and self._probing.results is None:
+            self._probes = {between: Background(partial(probe, self.link, between, others), "network probe")}
+        if between and not self._probes[between].done():
             return False
         link = self._choose_link(found, between)
         if link.address != self.link.address:
@@ -129,13 +132,11 @@ class Rendezvous:
             self._sink.close()
             self._sink = None
 
-    def _choose_link(self, found: Agreement, between: Sequence[Any]) -> Link:
+    def _choose_link(self, found: Agreement, between: tuple[Network, ...]) -> Link:
         if found.network is None or not between:
             self._log_once(found.reason)
             return self.link if found.network is None else over(self.link, found.network)
-        assert self._probing is not None
-        assert self._probing.results is not None
-        measured = {str(network): what for network, what in self._probing.results.items()}
+        measured = {str(network): what for network, what in self._probes[between].result().items()}
         standing = network_of(self.link, between) if self.link.fixed else found.network
         best, why = fastest(measured, str(standing))
         if self.link.fixed and best != str(standing):

@@ -28,7 +28,6 @@ _V6_METRIC = 1024
 class Addresses:
     """What others may reach, IPv4 first. `unread`: what was recorded and makes no sense."""
 
-    host: str = ""
     interfaces: Mapping[str, tuple[Ip, ...]] = field(default_factory=dict)
     default_route: str = ""
     unread: tuple[str, ...] = ()
@@ -90,7 +89,6 @@ def parse_recorded(value: Any) -> Addresses:
         except (ValueError, TypeError, AttributeError):
             unread.append(Message("network.invalid_route", file=RECORDED, entry=json.dumps(entry)[:80]))
     return Addresses(
-        host=str(whole.get("hostname") or ""),
         interfaces={name: _ordered(ips) for name, ips in found.items()},
         default_route=min(routes)[2] if routes else "",
         unread=tuple(unread),
@@ -165,7 +163,6 @@ def kernel_addresses() -> Addresses:
             found.setdefault(names[index], []).append(ip)
     routes = [(six, metric, names[index]) for six, metric, index in _kernel_routes() if index in names]
     return Addresses(
-        host=socket.gethostname(),
         interfaces={name: _ordered(ips) for name, ips in found.items()},
         default_route=min(routes)[2] if routes else "",
     )

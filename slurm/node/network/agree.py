@@ -1,8 +1,8 @@
 """Select one network for all nodes of a run, whatever each names its interface. Pure."""
 
 import ipaddress
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from dataclasses import dataclass
 
 from contract.messages import Message, join
 from slurm.node.machine import Network
@@ -11,25 +11,14 @@ from slurm.node.network.links import ASSUMED, Candidate
 
 
 @dataclass(frozen=True, kw_only=True)
-class Way:
-    """How one node reaches the common network."""
-
-    interface: str
-    address: str
-
-
-@dataclass(frozen=True, kw_only=True)
 class Agreement:
     """`network` is None where the nodes have none in common: then each goes its own way and routers must connect them.
 
-    `missing` names the nodes without an address in a network that most of the others have; `rivals` are networks that
-    the advertised rates cannot tell from the one agreed on: a probe between two nodes decides.
+    `rivals` are networks that the advertised rates cannot tell from the one agreed on: a probe between two nodes decides.
     """
 
     network: Network | None
-    ways: Mapping[str, Way] = field(default_factory=dict)
     reason: str = ""
-    missing: tuple[str, ...] = ()
     rivals: tuple[Network, ...] = ()
 
 
@@ -42,11 +31,11 @@ def agree(nodes: Mapping[str, Choice]) -> Agreement:
             if lost
             else Message("network.no_nodes")
         )
-        return Agreement(network=None, reason=why, missing=tuple(lost))
+        return Agreement(network=None, reason=why)
     on = {network: _members(network, nodes) for network in _networks(nodes)}
     common = [network for network, members in on.items() if len(members) == len(nodes)]
     if not common:
-        return _apart(nodes, on)
+        return Agreement(network=None, reason=_apart(nodes, on))
     ranked = sorted(common, key=lambda network: _order(network, on[network]))
     best = ranked[0]
     # Two networks over the same interfaces are no rivals: a probe would compare a cable with itself.
@@ -59,7 +48,7 @@ def agree(nodes: Mapping[str, Choice]) -> Agreement:
     text = Message("network.common", network=best, count=len(nodes), gbps=_slowest(on[best]) / 1000)
     if rivals:
         text = Message("network.common_tied", choice=text, rivals=join(rivals, "list"))
-    return Agreement(network=best, ways=_ways(best, on[best]), reason=text, rivals=rivals)
+    return Agreement(network=best, reason=text, rivals=rivals)
 
 
 def _networks(nodes: Mapping[str, Choice]) -> list[Network]:
@@ -117,31 +106,16 @@ def _order(network: Network, members: Mapping[str, Candidate]) -> tuple[object, 
     return (*_weight(members), network.is_global, -routed, network.version, int(network.network_address))
 
 
-def _ways(network: Network, members: Mapping[str, Candidate]) -> dict[str, Way]:
-    return {
-        name: Way(interface=item.name, address=next(str(ip.ip) for ip in item.addresses if ip.ip in network))
-        for name, item in members.items()
-    }
-
-
-def _apart(nodes: Mapping[str, Choice], on: Mapping[Network, Mapping[str, Candidate]]) -> Agreement:
-    """No common network. One that more than half have accuses the rest; else routers connect them, or nothing does."""
-    ways = {
-        name: Way(interface=c.usable[0].name, address=str(c.usable[0].address.ip))
-        for name, c in nodes.items()
-    }
+def _apart(nodes: Mapping[str, Choice], on: Mapping[Network, Mapping[str, Candidate]]) -> str:
+    """Why there is no common network. One that more than half have accuses the rest; else routers connect them, or nothing does."""
     most = max(on, key=lambda network: len(on[network]), default=None)
-    missing: Sequence[str] = ()
-    if most is not None and len(on[most]) * 2 > len(nodes):
-        missing = sorted(nodes.keys() - on[most].keys())
-    if most is not None and missing:
-        text = Message(
-            "network.nodes_outside",
-            nodes=join(missing, "list"),
-            count=len(missing),
-            network=most,
-            others=len(on[most]),
-        )
-    else:
-        text = Message("network.routed")
-    return Agreement(network=None, ways=ways, reason=text, missing=tuple(missing))
+    if most is None or len(on[most]) * 2 <= len(nodes):
+        return Message("network.routed")
+    missing = sorted(nodes.keys() - on[most].keys())
+    return Message(
+        "network.nodes_outside",
+        nodes=join(missing, "list"),
+        count=len(missing),
+        network=most,
+        others=len(on[most]),
+    )

@@ -10,9 +10,9 @@ import threading
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from types import TracebackType
-from typing import Self
+from functools import partial
 
+from ciuic_hook._runtime.background import Background
 from contract.messages import Message, join
 
 STREAMS = 2
@@ -48,14 +48,6 @@ class Sink:
         self._wake, self._waker = socket.socketpair()
         self._thread = threading.Thread(target=self._serve, name="network probe", daemon=True)
         self._thread.start()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
 
     def close(self) -> None:
         """Take no more."""
@@ -107,22 +99,13 @@ def _take(
 
 
 def throughput(
-    local: str, remote: str, port: int, *, streams: int = STREAMS, size: int = BYTES, limit_s: float = LIMIT_S
+    local: str, remote: str, port: int, *, size: int = BYTES, limit_s: float = LIMIT_S
 ) -> Measured:
     """Send from the local address to a sink; no longer than the limit and a little for what is under way."""
-    results: list[int | str] = []
     start = time.monotonic()
-    threads = [
-        threading.Thread(
-            target=lambda: results.append(_send(local, remote, port, size // streams, start + limit_s)),
-            daemon=True,
-        )
-        for _ in range(streams)
-    ]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    send = partial(_send, local, remote, port, size // STREAMS, start + limit_s)
+    streams = [Background(send, "network probe") for _ in range(STREAMS)]
+    results = [stream.result() for stream in streams]
     elapsed = time.monotonic() - start
     arrived = sum(item for item in results if isinstance(item, int))
     problems = [item for item in results if isinstance(item, str)]

@@ -1,7 +1,7 @@
 """What somebody has set, what the nodes agree on, and the small parts of the choice."""
 
 import ipaddress
-import socket
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
@@ -12,7 +12,7 @@ from slurm.agent.startup.common_network import gone, idle_hcas
 from slurm.cli.tune import _choice
 from slurm.node.machine import Place, natural
 from slurm.node.network.addresses import kernel_addresses, parse_recorded
-from slurm.node.network.agree import Way, agree
+from slurm.node.network.agree import agree
 from slurm.node.network.choose import Choice
 from slurm.node.network.links import Candidate, Tier
 from slurm.node.network.overrides import matching
@@ -179,10 +179,6 @@ def test_nodes_agree_on_the_fastest_common_network_whatever_its_name():
         }
     )
     assert str(found.network) == "10.8.0.0/24"
-    assert found.ways == {
-        "n1": Way(interface="ib0", address="10.8.0.1"),
-        "n2": Way(interface="ibp1", address="10.8.0.2"),
-    }
     assert not found.rivals
 
 
@@ -212,27 +208,23 @@ def test_the_node_without_the_common_network_is_named():
         {"n1": node("a 10.1.0.1/24 10"), "n2": node("a 10.1.0.2/24 10"), "n3": node("a 192.168.7.3/24 10")}
     )
     assert found.network is None
-    assert found.missing == ("n3",)
     assert "n3 has no address in 10.1.0.0/24" in found.reason
 
 
 def test_a_node_without_network_is_named():
     found = agree({"n1": node("a 10.1.0.1/24 10"), "n2": node()})
-    assert (found.missing, found.ways) == (("n2",), {})
+    assert (found.network, found.reason.args) == (None, {"nodes": "n2"})
 
 
 def test_routed_nodes_go_their_own_ways():
     found = agree({"n1": node("eth0 10.0.0.1/32 100"), "n2": node("eth0 10.0.9.2/32 100")})
     assert found.network is None
-    assert not found.missing
-    assert found.ways["n2"] == Way(interface="eth0", address="10.0.9.2")
     assert found.reason.code == "network.routed"
 
 
 def test_a_wrong_prefix_length_does_not_divide():
     found = agree({"n1": node("a 10.1.0.1/16 10"), "n2": node("a 10.1.7.2/24 10")})
     assert str(found.network) == "10.1.0.0/16"
-    assert found.ways["n2"].address == "10.1.7.2"
 
 
 def test_equal_networks_are_rivals_and_the_default_route_stands():
@@ -322,12 +314,11 @@ def test_one_broken_entry_does_not_hide_the_others():
 
 def test_the_kernel_answers():
     found = kernel_addresses()
-    assert found.host == socket.gethostname()
     assert "lo" not in found.interfaces
 
 
 def test_a_probe_over_the_loopback_counts_what_arrived():
-    with Sink(["127.0.0.1"]) as sink:
+    with closing(Sink(["127.0.0.1"])) as sink:
         found = throughput("127.0.0.1", "127.0.0.1", sink.ports["127.0.0.1"], size=4 << 20)
     assert not found.problem
     assert found.bits_per_s > 0

@@ -86,9 +86,9 @@ def test_a_tie_that_the_probe_decides(nodes):
         sink = f"""
             import sys
             from slurm.node.network.probe import Sink
-            with Sink(["{NODES["b"][kind][1]}"]) as sink:
-                print(*sink.ports.values(), flush=True)
-                sys.stdin.read()
+            sink = Sink(["{NODES["b"][kind][1]}"])
+            print(*sink.ports.values(), flush=True)
+            sys.stdin.read()
         """
         send = f"""
             import sys
