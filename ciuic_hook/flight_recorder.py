@@ -15,6 +15,7 @@ from typing import Any
 
 from ciuic_hook import _point_to_point, lineage
 from ciuic_hook._log import attempt
+from ciuic_hook.atomic import replace_file
 from ciuic_hook.record import read_record, record_path
 
 _WAKE, _FLIGHT = ".wake", ".flight"
@@ -39,9 +40,7 @@ def offer(page: str) -> None:
 
 def _serve(wake: int, path: str) -> None:
     while os.read(wake, 1):
-        with open(f"{path}.new", "wb") as file:
-            file.write(recorded())
-        os.replace(f"{path}.new", path)
+        replace_file(path, recorded())
 
 
 def recorded() -> bytes:

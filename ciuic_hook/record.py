@@ -9,6 +9,8 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from enum import Enum
 from typing import Any
 
+from ciuic_hook.atomic import replace_file
+
 DIRECTORY_VARIABLE = "CIUIC_RANKS"
 
 
@@ -69,11 +71,7 @@ def exit_path(record: str) -> str:
 
 def write_record(directory: str, node: str, record: RankRecord) -> None:
     """Create or replace the record atomically."""
-    path = record_path(directory, node, record.pid)
-    partial = f"{path}.{os.getpid()}"
-    with open(partial, "w", encoding="utf-8") as file:
-        json.dump(asdict(record), file)
-    os.replace(partial, path)
+    replace_file(record_path(directory, node, record.pid), json.dumps(asdict(record)).encode())
 
 
 def read_record(path: str) -> RankRecord | None:

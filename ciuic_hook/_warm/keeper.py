@@ -18,6 +18,7 @@ from ciuic_hook import exits, lineage
 from ciuic_hook._log import attempt
 from ciuic_hook._warm import forking, protocol, template
 from ciuic_hook._warm.protocol import coded_reason
+from ciuic_hook.atomic import replace_file
 from ciuic_hook.record import Source, read_record, record_path
 from ciuic_progress import ExitCode
 
@@ -125,13 +126,8 @@ class RankKeeper:
         if self._code is None:
             os.kill(self._rank, signal.SIGKILL)
         answer = {} if self._released else self._ask(template.CHECK)
-        path = protocol.reply_path(lineage.FOLDER, os.getpid())
-        with open(f"{path}.new", "w", encoding="utf-8") as file:
-            json.dump(
-                {"generation": generation, "cold": answer.get("cold", coded_reason("warm.template_gone"))},
-                file,
-            )
-        os.replace(f"{path}.new", path)
+        reply = {"generation": generation, "cold": answer.get("cold", coded_reason("warm.template_gone"))}
+        replace_file(protocol.reply_path(lineage.FOLDER, os.getpid()), json.dumps(reply).encode())
 
     def _restart(self) -> bool:
         pid = self._ask(template.FORK).get("pid")

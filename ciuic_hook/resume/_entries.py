@@ -18,6 +18,7 @@ from typing import Any
 
 from ciuic_hook._programs import OBSERVED, Found
 from ciuic_hook._runtime.choice import Candidate, Rules, Tier, choose, resolve
+from ciuic_hook.atomic import replace_file
 
 PATTERN = "pattern"  # the training and framework of checkpoints that `foreign_glob` finds
 ENGINE = "deepspeed"  # the same for a script that drives the DeepSpeed engine itself
@@ -119,19 +120,12 @@ def mailbox(directory: str, node: str) -> str:
     return os.path.join(directory, f"resume-{node}")
 
 
-def write_json(path: str, value: dict[str, Any]) -> None:
-    partial = f"{path}.{os.getpid()}"
-    with open(partial, "w", encoding="utf-8") as file:
-        file.write(json.dumps(value))
-    os.replace(partial, path)
-
-
 def entry_path(directory: str, name: str) -> str:
     return os.path.join(directory, name + _SUFFIX)
 
 
 def write_entry(directory: str, entry: Entry) -> None:
-    write_json(entry_path(directory, entry.name), asdict(entry))
+    replace_file(entry_path(directory, entry.name), json.dumps(asdict(entry)).encode())
 
 
 def entry_from(value: dict[str, Any]) -> Entry:
@@ -197,14 +191,12 @@ class EntryReader:
         self._version: tuple[int, ...] = ()
         self._changed_at = self._listed_at = 0.0
 
-    def read(self, *, shared: bool = False) -> list[Entry]:
-        """All entries, the oldest first. Those of a later version, and released saves, are skipped.
+    def read(self) -> list[Entry]:
+        """All entries, the oldest first. Those of a later version, and released saves, are skipped."""
+        return list(self.shared())
 
-        `shared`: the list is indexed, and the same object until the entries change. The caller must not change it.
-        """
-        return self._current() if shared else list(self._current())
-
-    def _current(self) -> list[Entry]:
+    def shared(self) -> list[Entry]:
+        """As `read`, but indexed, and the same object until the entries change. The caller must not change it."""
         names, (known, entries) = entry_names(self._directory), self._state
         if names != known.keys():
             ordered = sorted([*filter(names.__contains__, known), *names.difference(known)])
@@ -214,15 +206,15 @@ class EntryReader:
         return entries
 
     def _poll(self) -> list[Entry]:
-        """As `_current`, without listing a large directory whose times show no change."""
+        """As `shared`, without listing a large directory whose times show no change."""
         known, entries = self._state
         if len(known) <= _FEW:
-            return self._current()
+            return self.shared()
         version, now = _version(self._directory), time.monotonic()
         if version != self._version:
             self._version, self._changed_at = version, now
         if self._listed_at < self._changed_at + _SETTLED_S or now >= self._listed_at + _RELIST_S:
-            entries, self._listed_at = self._current(), now
+            entries, self._listed_at = self.shared(), now
         return entries
 
     def _read(self, name: str) -> Entry | None:

@@ -13,6 +13,7 @@ from dataclasses import asdict
 from functools import partial
 
 from ciuic_hook._run_name import unique_name
+from ciuic_hook.atomic import replace_file
 from ciuic_hook.resume._entries import (
     Entry,
     Kind,
@@ -36,17 +37,7 @@ def store_entries(run_directory: str, entries: list[Entry]) -> bool:
 
 def _write(run_directory: str, entries: list[Entry], parent: str) -> None:
     content = json.dumps({"run": unique_name(run_directory), "entries": [*map(asdict, entries)]})
-    path = entry_path(parent, entries[-1].name)
-    aside = f"{path}.{os.getpid()}"
-    try:
-        with open(aside, "w", encoding="utf-8") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(aside, path)
-    finally:
-        with contextlib.suppress(OSError):
-            os.unlink(aside)
+    replace_file(entry_path(parent, entries[-1].name), content.encode(), durable=True)
     names = entry_names(parent)
     saves = sorted(name.removesuffix(Kind.SAVED.value) for name in names if name.endswith(Kind.SAVED.value))
     for name in names:

@@ -58,7 +58,7 @@ class Job:
         self.on_report: Callable[[Entry], object] = bool
 
     def entries(self) -> list[Entry]:
-        return self._reader.read(shared=True)
+        return self._reader.shared()
 
     def entry(self, kind: Kind, **facts: Any) -> Entry:
         return Entry(kind=kind, attempt=self.at[0], generation=self.at[1], **facts)

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from pathlib import Path
 
+from ciuic_hook import atomic
 from ciuic_hook._runtime.agreement import SECRET
 from ciuic_hook._runtime.trials import MAY_DIVERGE
 from ciuic_hook.resume import _entries as entries
@@ -49,7 +50,7 @@ class Ledger:
     def read(self) -> list[Entry]:
         if self._listed is not None:
             return self._listed
-        return self._reader.read(shared=True) if self._exists() else []
+        return self._reader.shared() if self._exists() else []
 
     def _poll(self) -> list[Entry]:
         return self._reader._poll() if self._exists() else []  # noqa: SLF001
@@ -154,7 +155,7 @@ class Mailbox:
                 checkpoint.memory_interval_steps,
                 self._config.monitor.on_loss_spike != "ignore",
             )
-            entries.write_json(str(path), asdict(settings))
+            atomic.replace_file(str(path), json.dumps(asdict(settings)).encode())
         found = self._ledger._poll() if periodic else self._ledger.read()  # noqa: SLF001
         if periodic and found is self._filled:
             return
