@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from contract.hostlist import expand
 from contract.installation import module_command
+from slurm.scheduler import squeue
 
 _PORT = 29_400
 _ASK_S = 10.0
@@ -85,12 +86,8 @@ def reachable(node: str) -> str:
 
 
 def _address_in_slurm(node: str) -> str:
-    try:
-        command = ["scontrol", "--all", "show", "node", node, "-o"]
-        said = subprocess.run(command, capture_output=True, text=True, check=False, timeout=_ASK_S).stdout
-    except (OSError, subprocess.TimeoutExpired):
-        return ""
-    found = _ADDRESS.search(said)
+    answer = squeue.ask(["scontrol", "--all", "show", "node", node, "-o"], _ASK_S)
+    found = _ADDRESS.search(answer.out if answer else "")
     return found[1] if found and found[1] != node else ""
 
 

@@ -8,7 +8,7 @@ clock, and begins with the step after the resume: steps that are done again repl
 import importlib.util
 import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -53,24 +53,19 @@ class Curves:
 
     def flush(self) -> None:
         """Hand what was written to the file system: no checkpoint may be newer than the curve that led to it."""
-        if self._records is not None:
-            try:
-                self._records.flush()
-            except OSError as error:
-                self._give_up(error)
+        self._try(lambda records: records.flush())
 
     def close(self) -> None:
-        records, self._records = self._records, None
-        if records is not None:
-            try:
-                records.close()
-            except OSError as error:
-                self._give_up(error)
+        self._try(lambda records: records.close())
+        self._records = None
 
     def _write(self, event: Any) -> None:
+        self._try(lambda records: records.write(event.SerializeToString()))
+
+    def _try(self, call: Callable[[Any], object]) -> None:
         if self._records is not None:
             try:
-                self._records.write(event.SerializeToString())
+                call(self._records)
             except OSError as error:
                 self._give_up(error)
 

@@ -18,7 +18,7 @@ from contract.snapshots.report import SNAPSHOTS
 from contract.snapshots.wire import Channel, Fields, SnapshotError
 from slurm.agent.snapshots.authentication import authenticate
 from slurm.agent.snapshots.plan import Settings
-from slurm.agent.snapshots.serving import Progress, Reply, serve, spawn
+from slurm.agent.snapshots.serving import Progress, Reply, is_ready, serve, spawn
 
 SILENCE_S = 4.0  # a working server shows a sign of life several times a second
 STALL_S = 120.0  # it lives, but moves no byte: its file system hangs
@@ -122,9 +122,7 @@ class Peers:
         with self._lock:
             while self._idle[node]:
                 channel = self._idle[node].pop()
-                closed = select.poll()
-                closed.register(channel.socket, select.POLLIN)
-                if not closed.poll(0):
+                if not is_ready(channel.socket, select.POLLIN, 0):  # else it is closed
                     return channel
                 channel.close()
         return None

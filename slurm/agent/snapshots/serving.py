@@ -68,7 +68,7 @@ class Progress:
                 for channel, (total, told) in self._waiting.items():
                     count = self.total if total else self.own
                     with contextlib.suppress(OSError):
-                        if _ready(channel.socket, select.POLLOUT, 0):
+                        if is_ready(channel.socket, select.POLLOUT, 0):
                             channel.send({"moved": count - told})
                             self._waiting[channel] = (total, count)
 
@@ -81,7 +81,7 @@ def serve(
 ) -> None:
     """Until the connection ends or fails. A fault in one request ends only its connection."""
     with contextlib.closing(channel), contextlib.suppress(OSError, TypeError, ValueError):
-        while _ready(channel.socket, select.POLLIN, None):
+        while is_ready(channel.socket, select.POLLIN, None):
             request = channel.receive()
             try:
                 with progress.shown_to(channel, total=sees_total(request)):
@@ -97,7 +97,7 @@ def serve(
             del reply  # an idle connection must not keep memory alive
 
 
-def _ready(connection: socket.socket, event: int, timeout_ms: int | None) -> bool:
+def is_ready(connection: socket.socket, event: int, timeout_ms: int | None) -> bool:
     poll = select.poll()
     poll.register(connection, event)
     return bool(poll.poll(timeout_ms))
