@@ -1,8 +1,10 @@
 """A process that works beside the agent: it reads commands, and prints reports as JSON lines. Nothing here waits."""
 
 import contextlib
+import fcntl
 import json
 import os
+import signal
 import subprocess
 import sys
 import threading
@@ -33,12 +35,18 @@ class Child:
         *,
         keep: Sequence[int] = (),
         errors: bool = False,
+        group: bool = False,
     ) -> None:
-        """Start it. `keep`: descriptors that it inherits. `errors`: what it writes there is kept, too."""
+        """Start it. `keep`: descriptors that it inherits. `errors`: what it writes there is kept, too.
+
+        `group`: it leads a process group, which ends with it.
+        """
+        self._group = group
         self._process = subprocess.Popen(
             command,
             env=environment,
             pass_fds=keep,
+            process_group=0 if group else None,
             bufsize=0,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -54,6 +62,9 @@ class Child:
     def send(self, command: Mapping[str, object] | None = None) -> None:
         """Write a line to its input: JSON, or an empty one. What does not fit now goes with the next `reports`."""
         self._unsent += (json.dumps(command).encode() if command else b"") + b"\n"
+        if len(self._unsent) > _MOST and (pipe := self._process.stdin):
+            with contextlib.suppress(OSError):  # beyond the limit, the rest waits
+                fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, len(self._unsent))
         self._push()
 
     def reports(self) -> list[Any]:
@@ -79,6 +90,9 @@ class Child:
 
     def end(self) -> None:
         """Kill it. In an uninterruptible call it does not even die: it is left to itself."""
+        if self._group:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self.pid, signal.SIGKILL)
         self._process.kill()
         for pipe in filter(None, self._pipes):
             pipe.close()

@@ -1,18 +1,13 @@
 """Starts the process that collects stack traces and device state, and limits how long a restart waits for it."""
 
-import contextlib
 import os
-import signal
-import sys
-import tempfile
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
-from pathlib import Path
-from typing import IO
+from dataclasses import asdict, dataclass
 
 from contract.installation import module_command
 from contract.layout import AttemptDir
-from contract.protocol.control import Control, OrderKind
+from contract.protocol.control import Control, Order, OrderKind
+from slurm.agent.child import Child
 from slurm.agent.containment import contained
 from slurm.agent.diagnostics.collector import Subject, Task
 from slurm.agent.workers.worker import Watched
@@ -28,10 +23,9 @@ _PART = "evidence"
 
 @dataclass(kw_only=True)
 class _Running:
-    pid: int
+    child: Child
     deadline: float
-    deep: bool
-    orders: tuple[str, ...] = ()
+    orders: tuple[str, ...]  # none: only a glance
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,20 +71,9 @@ class EvidenceCollector:
         if not due or self._running is not None:
             return []
         order = due[0]
-        directory = self._place.attempt.evidence(generation)
-        asked = order.kind == OrderKind.DUMP
         with contained(_PART):
             if subjects := _subjects(workers):
-                self._start(
-                    directory / order.id if asked else directory,
-                    subjects,
-                    generation,
-                    now,
-                    why="asked for" if asked else "before the workers are ended",
-                    deep=True,
-                    orders=(order.id,),
-                    seconds=max(DUMP_S, DEEP_S) if asked else DEEP_S,
-                )
+                self._start(subjects, generation, now, order)
                 return []
         self._done.add(order.id)
         return [order.id]
@@ -114,16 +97,18 @@ class EvidenceCollector:
         if not due or not (subjects or self._place.gpus):
             return
         self._collected = generation
-        directory = self._place.attempt.evidence(generation)
-        self._start(directory, subjects, generation, now, why="a worker failed", deep=False, orders=())
+        self._start(subjects, generation, now, None)
 
     def poll(self, now: float) -> tuple[str, ...]:
         """The ids of the commands that have completed or timed out since the last call."""
         running = self._running
-        if running is None or (_lives(running.pid) and now < running.deadline):
+        if running is None:
             return ()
-        with contained(_PART), contextlib.suppress(ProcessLookupError):
-            os.killpg(running.pid, signal.SIGKILL)
+        running.child.reports()
+        if not running.child.ended and now < running.deadline:
+            return ()
+        with contained(_PART):
+            running.child.end()
         self._running = self._hold_until = None
         self._done.update(running.orders)
         return running.orders
@@ -132,26 +117,22 @@ class EvidenceCollector:
         """Whether the end of the workers should wait for the collector. Bounded, from the first time of asking."""
         if self._running is None:
             return self._crashed is not None and now < self._kept_until
-        if self._running.deep:
+        if self._running.orders:
             self._running.deadline = min(self._running.deadline, now + DEEP_S)
             return True  # `poll` ends it
         if self._hold_until is None:
             self._hold_until = max(now + _HOLD_AFTER_CRASH_S, self._kept_until)
         return now < self._hold_until
 
-    def _start(
-        self,
-        directory: Path,
-        subjects: tuple[Subject, ...],
-        generation: int,
-        now: float,
-        *,
-        why: str,
-        deep: bool,
-        orders: tuple[str, ...],
-        seconds: float | None = None,
-    ) -> None:
-        seconds = seconds or (DEEP_S if deep else GLANCE_S)
+    def _start(self, subjects: tuple[Subject, ...], generation: int, now: float, order: Order | None) -> None:
+        """A deep look on an order, and a glance without one, after a crash."""
+        directory = self._place.attempt.evidence(generation)
+        if order is None:
+            why, seconds = "a worker failed", GLANCE_S
+        elif order.kind == OrderKind.DUMP:
+            directory, why, seconds = directory / order.id, "asked for", max(DUMP_S, DEEP_S)
+        else:
+            why, seconds = "before the workers are ended", DEEP_S
         task = Task(
             directory=str(directory),
             node=self._place.node,
@@ -161,12 +142,15 @@ class EvidenceCollector:
             agent=os.getpid(),
             began=now,
             seconds=seconds,
-            deep=deep,
+            deep=order is not None,
             gpus=self._place.gpus,
             workers=subjects,
         )
-        pid = _spawn(task.encoded(), self._place.environment)
-        self._running = _Running(pid=pid, deadline=now + seconds, deep=deep, orders=orders)
+        child = Child(
+            module_command("slurm.agent.diagnostics.collector"), self._place.environment, group=True
+        )
+        child.send(asdict(task))
+        self._running = _Running(child=child, deadline=now + seconds, orders=(order.id,) if order else ())
         self._hold_until = None
 
 
@@ -179,34 +163,7 @@ def _subjects(workers: Iterable[Watched]) -> tuple[Subject, ...]:
             phase=worker.reading.phase.word,
             step=worker.position.step,
             lines=worker.output.last_lines,
-            recorder=str(worker.recorder or ""),
         )
         for worker in workers
         if worker.alive and worker.pid
     )
-
-
-def _spawn(task: bytes, environment: Mapping[str, str]) -> int:
-    """The collector with this task as its input, in a process group of its own."""
-    with _memory_file() as file:
-        file.write(task)
-        file.seek(0)
-        command = module_command("slurm.agent.diagnostics.collector")
-        actions = [(os.POSIX_SPAWN_DUP2, file.fileno(), 0)]
-        return os.posix_spawn(sys.executable, command, dict(environment), file_actions=actions, setpgroup=0)
-
-
-def _memory_file() -> IO[bytes]:
-    """A file without a name. conda's Python is built without memfd_create, and a disk may be what hangs."""
-    with contextlib.suppress(AttributeError, OSError):
-        return open(os.memfd_create("ciuic-task"), "w+b")
-    return tempfile.TemporaryFile(dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None)  # noqa: S108
-
-
-def _lives(pid: int) -> bool:
-    """The agent's loop reaps every child, so that a pid that is gone has ended."""
-    try:
-        os.kill(pid, 0)
-    except OSError:  # gone, or the pid is another user's by now
-        return False
-    return True

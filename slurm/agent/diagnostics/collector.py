@@ -13,7 +13,7 @@ import time
 import traceback
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -55,7 +55,6 @@ class Subject:
     phase: str
     step: int
     lines: tuple[str, ...] = ()
-    recorder: str = ""  # the page after which the flight recorder's files are named, if not its own
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,14 +76,12 @@ class Task:
     gpus: bool
     workers: tuple[Subject, ...]
 
-    def encoded(self) -> bytes:
-        return json.dumps(asdict(self), ensure_ascii=False).encode(errors="replace")
-
 
 def decoded(data: bytes) -> Task:
-    """The task that an agent wrote."""
+    """The task that an agent wrote, which may run an earlier release with more fields."""
     value = json.loads(data)
-    workers = tuple(Subject(**{**item, "lines": tuple(item["lines"])}) for item in value["workers"])
+    known = ({key.name: item[key.name] for key in fields(Subject)} for item in value["workers"])
+    workers = tuple(Subject(**{**item, "lines": tuple(item["lines"])}) for item in known)
     return Task(**{**value, "workers": workers})
 
 
@@ -172,7 +169,7 @@ def _look(
     state = found.os_state
     if not state:
         return replace(found, problem=Message("agent.process_exited")), ""
-    page = Path(subject.recorder or subject.page)
+    page = Path(subject.page)
     nccl = deep and flight_recorder.ask_nccl(page, subject.rank)  # first, because its answer takes longest
     found = _with_stacks(found, subject, deadline)
     if loaders is not None and _reads_batch(found):
@@ -183,9 +180,7 @@ def _look(
         return replace(found, flight=Message("agent.process_stopped")), ""
     try:
         seconds = _allowed(flight_recorder.NCCL_S if nccl else flight_recorder.PROGRAM_S, deadline)
-        dump = flight_recorder.ask(
-            page, subject.rank, seconds=seconds, nccl_asked=nccl, own_page=Path(subject.page)
-        )
+        dump = flight_recorder.ask(page, subject.rank, seconds=seconds, nccl_asked=nccl)
         entries = flight_recorder.last_collectives(dump)
         found = replace(
             found,
@@ -256,7 +251,7 @@ def _frame(frame: Frame) -> str:
 
 def main() -> int:
     """Do the task on stdin."""
-    task = decoded(sys.stdin.buffer.read())
+    task = decoded(sys.stdin.buffer.readline())
     die_with_parent(task.agent)
     directory = Path(task.directory)
     _nfs.make_directory(directory, parents=True)

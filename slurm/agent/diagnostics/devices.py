@@ -1,17 +1,16 @@
 """Health of this node's GPUs by NVML, in a process of its own: a driver that hangs must hang nobody else.
 
-python -P -m slurm.agent.diagnostics.devices      # one line of JSON: a list of figures
+python -P -m slurm.agent.diagnostics.devices      # one line of JSON: {"gpus": [...]}
 """
 
-import contextlib
-import json
-import subprocess
 import sys
+import time
 from collections.abc import Callable, Collection
 from typing import Any
 
 from contract.installation import module_command
 from contract.messages import Message
+from slurm.agent.child import Child, report
 
 # Values of nvml.h that nvidia-ml-py before 12.570 has no names for.
 _RECOVERY_ACTION, _LINK_RECOVERY_FAILED, _LINK_INACTIVE = 230, 214, 0
@@ -29,7 +28,7 @@ _ACTIONS = {
 # Reasons of a lower clock that point to a fault rather than to an idle or a capped GPU.
 _SLOWDOWNS = {0x8: "hw-slowdown", 0x20: "sw-thermal", 0x40: "hw-thermal", 0x80: "hw-power-brake"}
 
-_LAST_S = 0.1
+_POLL_S = 0.005
 
 
 class DevicesError(Exception):
@@ -42,26 +41,18 @@ def ask(*, seconds: float) -> tuple[dict[str, Any], ...]:
     Raises:
         DevicesError: no driver, or no answer in so many seconds.
     """
-    child = subprocess.Popen(
-        module_command("slurm.agent.diagnostics.devices"),
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-    )
+    child = Child(module_command("slurm.agent.diagnostics.devices"), errors=True)
+    deadline = time.monotonic() + seconds
     try:
-        out, said = child.communicate(timeout=seconds)
-    except subprocess.TimeoutExpired:
-        child.kill()
-        for pipe in (child.stdout, child.stderr):
-            if pipe is not None:
-                pipe.close()
-        with contextlib.suppress(subprocess.TimeoutExpired):  # in an uninterruptible call it does not die
-            child.wait(_LAST_S)
-        raise DevicesError(Message("agent.nvml_timeout", seconds=seconds)) from None
-    if child.returncode:
-        last = said.decode(errors="replace").strip().rsplit("\n", 1)[-1]
-        raise DevicesError(f"NVML: {last[:200] or f'exit code {child.returncode}'}")
-    found: list[dict[str, Any]] = json.loads(out)
-    return tuple(found)
+        while not (reports := child.reports()):
+            if child.ended:
+                raise DevicesError(f"NVML: {child.last_words}")
+            if time.monotonic() > deadline:
+                raise DevicesError(Message("agent.nvml_timeout", seconds=seconds))
+            time.sleep(_POLL_S)
+    finally:
+        child.end()
+    return tuple(reports[0]["gpus"])
 
 
 def figures(nvml: Any) -> list[dict[str, Any]]:
@@ -152,7 +143,7 @@ def main() -> int:
     import pynvml  # noqa: PLC0415 - only this process needs it
 
     try:
-        sys.stdout.write(json.dumps(figures(pynvml)) + "\n")
+        report(gpus=figures(pynvml))
     except pynvml.NVMLError as error:
         sys.stderr.write(f"{error}\n")
         return 1

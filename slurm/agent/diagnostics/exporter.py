@@ -150,7 +150,8 @@ def watch(samples: Samples, sampling: threading.Thread, say: Callable[[str], Non
 
 def hand_out(samples: Samples, run: RunDir, attempt: int, node: str) -> None:
     """Each worker finds its own device's utilisation and share of memory in its page."""
-    ours = visible_devices(os.environ.get("CUDA_VISIBLE_DEVICES", ""), samples.devices)
+    names = os.environ.get("CUDA_VISIBLE_DEVICES")
+    ours = visible(samples.devices, names) if names else samples.devices
     for local_rank, page in _pages(run, attempt, node):
         if local_rank >= len(ours):
             continue
@@ -161,11 +162,6 @@ def hand_out(samples: Samples, run: RunDir, attempt: int, node: str) -> None:
         if device.get("memory_total_mib"):
             figures["memory"] = device.get("memory_used_mib", 0) / device["memory_total_mib"]
         page.give_device(figures)
-
-
-def visible_devices(variable: str, found: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The devices in the order in which the workers number them: CUDA_VISIBLE_DEVICES by index or UUID."""
-    return visible(found, variable) if variable else list(found)
 
 
 def _serve(collector: NodeCollector, address: str, port: int) -> None:

@@ -36,23 +36,16 @@ def ask_nccl(page: Path, rank: int) -> bool:
     return True
 
 
-def ask(
-    page: Path, rank: int, *, seconds: float, nccl_asked: bool = False, own_page: Path | None = None
-) -> dict[str, Any]:
+def ask(page: Path, rank: int, *, seconds: float, nccl_asked: bool = False) -> dict[str, Any]:
     """The recorder of the worker with this page. `nccl_asked`: `ask_nccl` has succeeded already.
 
-    `own_page`: the worker's page, where NCCL names its files after another one.
     The program's own answer is preferred, because it includes Gloo. NCCL's thread also answers while the interpreter
     is stuck.
 
     Raises:
         RecorderError: the program has none, or did not answer in so many seconds.
     """
-    wake, own, nccl = (
-        Path(f"{own_page or page}{WAKE}"),
-        Path(f"{own_page or page}{FLIGHT}"),
-        Path(f"{page}{NCCL}{rank}"),
-    )
+    wake, own, nccl = Path(f"{page}{WAKE}"), Path(f"{page}{FLIGHT}"), Path(f"{page}{NCCL}{rank}")
     nccl_asked = nccl_asked or ask_nccl(page, rank)
     listens = wake.exists()
     if not listens and not nccl_asked:

@@ -4,7 +4,6 @@ LISTENER and COMMANDS are descriptors. It reads the agent's commands and prints 
 """
 
 import contextlib
-import ctypes
 import json
 import os
 import queue
@@ -17,10 +16,11 @@ from collections.abc import Callable, Sequence
 
 from ciuic_hook._runtime.snapshots.names import LARGE
 from contract.decoding import from_json
-from contract.messages import Message, with_codes
+from contract.messages import Message
 from contract.protocol._peers import SERVER
 from contract.snapshots.report import Mode, SnapshotReport
 from contract.snapshots.wire import Channel, Fields, same_user
+from slurm.agent.child import report
 from slurm.agent.snapshots.flush import Flush
 from slurm.agent.snapshots.peers import Peers
 from slurm.agent.snapshots.plan import Plan, Settings
@@ -29,8 +29,8 @@ from slurm.agent.snapshots.restoring import Restoring
 from slurm.agent.snapshots.serving import Reply, serve, spawn
 from slurm.agent.snapshots.state import State
 from slurm.agent.snapshots.writing import Writing
+from slurm.agent.workers.fork_server import die_with_parent
 
-_PR_SET_PDEATHSIG = 1
 _REPORT_S = 0.25
 _MIN_PRESSURE_S, _PRESSURE_S = 0.01, 1.0
 _RECENT_S = 10.0  # a kill is judged sooner than this
@@ -145,7 +145,7 @@ class Server:
             off = state.off or state.store.freed  # until a later generation has found room
             reason = off or self._replication.problem
             full_folder, needed_bytes = self._flush.export.awaited_room
-            report = SnapshotReport(
+            current = SnapshotReport(
                 mode=Mode.OFF if off else Mode.LOCAL if reason else Mode.ON,
                 reason=reason,
                 step=state.store.step,
@@ -155,14 +155,13 @@ class Server:
                 needed_bytes=needed_bytes,
                 released_bytes=self._held[1] if off and time.monotonic() - self._held[0] < _RECENT_S else 0,
             )
-            line = {
-                "report": report.encode() | {SERVER: self._peers.published},
-                "note": note,
-                "moved": state.progress.total,
-            }
-            line |= {"flushing": self._flush.running > 0, "flushed": ended if state.notes.empty() else []}
-            sys.stdout.write(json.dumps(with_codes(line)) + "\n")
-            sys.stdout.flush()
+            report(
+                report=current.encode() | {SERVER: self._peers.published},
+                note=note,
+                moved=state.progress.total,
+                flushing=self._flush.running > 0,
+                flushed=ended if state.notes.empty() else [],
+            )
             try:
                 note = state.notes.get(timeout=_REPORT_S)
             except queue.Empty:
@@ -173,13 +172,12 @@ def main(arguments: Sequence[str]) -> None:
     """Until the agent is gone. Slurm's signals to the job are for the agent to act on."""
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     agent, listener, commands = map(int, arguments[:3])
-    if os.getppid() == agent:
-        server = Server(Settings(**json.loads(arguments[3])))
-        server.start(socket.socket(fileno=listener))
-        for line in os.fdopen(commands, "rb"):
-            server.obey(json.loads(line))
+    die_with_parent(agent)
+    server = Server(Settings(**json.loads(arguments[3])))
+    server.start(socket.socket(fileno=listener))
+    for line in os.fdopen(commands, "rb"):
+        server.obey(json.loads(line))
     os._exit(0)  # without waiting for threads
 
 

@@ -132,11 +132,6 @@ class NodeLog:
         self.own_files: tuple[str, ...] = ()  # the user's, of which this log is a copy
         self.mask: Callable[[str], str] = str  # removes secrets
 
-    @property
-    def dropped(self) -> int:
-        """Lines that the disk has not taken."""
-        return self._lost + self._unwritten.count(b"\n")
-
     def add(self, generation: int, rank: int | None, text: str) -> None:
         """One line; `rank` None is the agent itself."""
         self.add_masked(generation, rank, self.mask(text))

@@ -92,7 +92,6 @@ class Watched:
     stand_in: bool = False
     inner: int = 0  # the program's pid, where `pid` is a wrapper around it
     last_inner: int = 0  # the same, kept after it has gone
-    recorder: Path | None = None  # the page after which NCCL names its files, if not its own
     read_at: float = math.inf  # when its page was last read
     unnoticed_s: float = 0.0  # as in `WorkerExit`
 
@@ -207,15 +206,11 @@ class Watched:
             idle_s=round(now - moved_at, 3),
             exit_code=None if self.exit is None else self.exit.code,
             exit_age_s=0.0 if self.exit is None else round(now - self.ended_at, 3),
-            os_state=doing.os_state,
-            busy=doing.busy,
-            quiet_s=doing.quiet_s,
-            inactive_s=doing.inactive_s,
-            stopped_s=doing.stopped_s,
             spent=spent,
             save_error=self.reading.save_error,
             source=position.source,
             stand_in=self.stand_in,
+            **vars(doing),
         )
 
     def close(self) -> None:

@@ -28,7 +28,7 @@ if "slurm.agent" in sys.orig_argv:
 """
 # Each of these raises in the agent, and the part that reports it.
 FAULTS = {
-    "diagnostics._collector_client:_spawn": "evidence",
+    "diagnostics._collector_client:Child": "evidence",
     "diagnostics.gpu_monitor_client:GpuMonitor._read": "GPU monitor",
     "workers.activity:Effort.look": "activity",
     "workers.worker:Watched.spent": "phase times",

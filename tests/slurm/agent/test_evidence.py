@@ -19,6 +19,7 @@ from contract.messages import Message
 from contract.protocol.control import Control, Order, OrderKind
 from contract.protocol.evidence import NCCL, read_evidence
 from contract.states import ControlPhase, Phase
+from slurm.agent.child import Child
 from slurm.agent.diagnostics import _collector_client as collector_client
 from slurm.agent.diagnostics import collector as collect
 from slurm.agent.diagnostics import devices, flight_recorder, stacks
@@ -342,22 +343,35 @@ def test_a_collector_that_is_stuck_delays_nothing_for_long(held, monkeypatch):
     assert trial.losses()
 
 
-def test_a_collector_that_never_ends_holds_the_restart_for_three_seconds(processes, monkeypatch, tmp_path):
-    stuck = processes.start(["sleep", "infinity"], start_new_session=True)
-    monkeypatch.setattr(collector_client, "_spawn", lambda *_: stuck.pid)
+@pytest.fixture
+def never_ending(monkeypatch):
+    """The collectors that are started from now on, none of which ends by itself."""
+    started = []
+
+    def start(_command, _environment, **options):
+        started.append(Child(["sleep", "infinity"], **options))
+        return started[-1]
+
+    monkeypatch.setattr(collector_client, "Child", start)
+    yield started
+    for child in started:
+        child._process.kill()
+        child._process.wait()
+        child.end()
+
+
+def test_a_collector_that_never_ends_holds_the_restart_for_three_seconds(never_ending, tmp_path):
     attempt = RunDir(path=tmp_path).attempt(1)
     collector = collector_client.EvidenceCollector(
         collector_client.Place(attempt=attempt, number=1, node="0", gpus=False, environment={})
     )
-    collector._start(tmp_path, (), 1, 100.0, why="a hang", deep=True, orders=("o-1",))
+    collector._start((), 1, 100.0, Order(id="o-1", kind=OrderKind.EVIDENCE))
     assert (collector.poll(102.9), collector.delays_kill(102.9)) == ((), True)
     assert (collector.poll(103.0), collector.delays_kill(103.0)) == (("o-1",), False)
-    assert stuck.wait(60) == -signal.SIGKILL
+    assert never_ending[0]._process.wait(60) == -signal.SIGKILL
 
 
-def test_a_dump_has_longer_but_holds_a_restart_no_longer(processes, monkeypatch, tmp_path):
-    stuck = processes.start(["sleep", "infinity"], start_new_session=True)
-    monkeypatch.setattr(collector_client, "_spawn", lambda *_: stuck.pid)
+def test_a_dump_has_longer_but_holds_a_restart_no_longer(never_ending, monkeypatch, tmp_path):
     monkeypatch.setattr(
         collector_client,
         "_subjects",
@@ -376,10 +390,7 @@ def test_a_dump_has_longer_but_holds_a_restart_no_longer(processes, monkeypatch,
 
 
 @pytest.mark.parametrize("gpus", [False, True])
-def test_a_prompt_restart_waits_for_the_look_at_survivors(processes, monkeypatch, tmp_path, gpus):
-    slow = processes.start(["sleep", "infinity"], start_new_session=True)
-    spawned = []
-    monkeypatch.setattr(collector_client, "_spawn", lambda task, _: spawned.append(task) or slow.pid)
+def test_a_prompt_restart_waits_for_the_look_at_survivors(never_ending, monkeypatch, tmp_path, gpus):
     survivor = collector_client.Subject(rank=0, pid=1, page="", phase="", step=0)
     monkeypatch.setattr(collector_client, "_subjects", lambda _: (survivor,))
     attempt = RunDir(path=tmp_path).attempt(1)
@@ -390,10 +401,10 @@ def test_a_prompt_restart_waits_for_the_look_at_survivors(processes, monkeypatch
     for now in (100.1, 100.4, 100.9):
         collector.collect_after_crash((), 1, now)
         assert collector.delays_kill(now)
-    assert len(spawned) == 1
+    assert len(never_ending) == 1
     assert not collector.delays_kill(101.0), "a collector that is stuck"
-    slow.kill()
-    slow.wait()
+    never_ending[0]._process.kill()
+    never_ending[0]._process.wait()
     collector.poll(100.95)
     assert not collector.delays_kill(100.95), "a collector that is done"
 

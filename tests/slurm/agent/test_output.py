@@ -100,5 +100,5 @@ def test_a_full_disk_costs_lines_and_nothing_else(tmp_path):
     log = NodeLog(tmp_path / "log")
     log.add(1, 0, "lost")
     log.flush()
-    assert log.dropped == 1
+    assert log._lost + log._unwritten.count(b"\n") == 1
     log.close()

@@ -65,12 +65,10 @@ def source_of(record: RankRecord | None, worker: Watched) -> Source:
 class RankTracker:
     """The ranks of one generation. `ranks` holds them by pid until their exit is settled, `past` from then on."""
 
-    def __init__(self, transcript: Transcript, directory: Path, node: str, recorder: Path | None) -> None:
-        """`recorder`: the page after which NCCL names its files for all ranks."""
+    def __init__(self, transcript: Transcript, directory: Path, node: str) -> None:
         self.ranks: dict[int, Rank] = {}
         self.past: dict[int, Rank] = {}
-        self._transcript, self._directory, self._recorder = transcript, directory, recorder
-        self._node = node
+        self._transcript, self._directory, self._node = transcript, directory, node
         self._finished_at = float("-inf")  # when a training last ended well
 
     @property
@@ -204,7 +202,6 @@ class RankTracker:
             reading=page.read(),
             moved_at=now,
             pid=pid,
-            recorder=self._recorder,
         )
         worker.source = source_of(record, worker)
         parent = read_process(process.parent) if (process := current(found.process)) else None

@@ -82,7 +82,7 @@ class ScriptWatch:
         self.commands: list[Worker] = []
         self.exits: list[WorkerExit] = []
         self.peers: Mapping[str, Beat] = {}
-        self._state, self.signals = ScriptState(), SaveSignals()
+        self.state, self.signals = ScriptState(), SaveSignals()
         self._refused = False
         self.awaited = 0
         self.input_is_spent: Callable[[], bool] = bool
@@ -91,7 +91,7 @@ class ScriptWatch:
         self.saving_marker = launch.pages / f"{launch.node}-saving"
         self.survey = Survey(lambda: processes.table(group.server, steps=batch is not None))
         self._transcript = Transcript()
-        self.tracker = RankTracker(self._transcript, launch.pages, launch.node, None)
+        self.tracker = RankTracker(self._transcript, launch.pages, launch.node)
         self._command_exit = CommandExit(self._transcript, self.tracker, batch, launch, config)
         self.numerics, self._config, self._despite_nan = NumericsTracker(), config, False
         self._output = OutputProgress(config.monitor.log_pattern, now, self.numerics)
@@ -122,13 +122,9 @@ class ScriptWatch:
         self.remote.in_script = True
 
     def apply(self, event: AnyEvent) -> None:
-        self._state = transition(self._state, event)
+        self.state = transition(self.state, event)
 
     # -- what the agent reads ----------------------------------------------------------------------------------
-
-    @property
-    def state(self) -> ScriptState:
-        return self._state
 
     @property
     def workers(self) -> list[Watched]:
