@@ -18,6 +18,8 @@ from contract.messages import Message, join, localize
 if __name__ == "__main__":
     from trainer import preload  # noqa: F401 - first: quiet imports, and no device claimed
 
+from dataclasses import asdict
+
 import torch
 
 from contract import config as configuration
@@ -188,13 +190,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except (TrainerError, OSError, configuration.ConfigError) as error:
         print(localize(located("export", plainly(error))), file=sys.stderr)  # noqa: T201
         return 1
-    facts = {
-        "version": 1,
-        "step": done.step,
-        "path": str(done.path),
-        "bytes": done.bytes,
-        "tokenizer": list(done.tokenizer),
-    }
+    facts = {"version": 1, **asdict(done), "path": str(done.path)}
     print(json.dumps(facts, ensure_ascii=False))  # noqa: T201
     return 0
 

@@ -47,18 +47,15 @@ def adamw(*, offloaded: bool) -> tuple[type, dict[str, Any]]:
     return torch.optim.AdamW, {"fused": True}
 
 
-def muon(wanted: Optimizer) -> tuple[type, dict[str, Any]]:
-    """The same for Muon, whose AdamW part is torch's, on the host too."""
-    return Muon, {"momentum": wanted.muon_momentum, "fused": True}
-
-
 def optimizer_for(wanted: Optimizer, *, offloaded: bool) -> tuple[type, dict[str, Any]]:
     """The same for whichever optimizer the recipe names."""
     if wanted.name in ELEMENTWISE:
         return ELEMENTWISE[wanted.name], {}
     if wanted.name == "adam":
         return torch.optim.Adam, {"fused": True}
-    return muon(wanted) if wanted.name == "muon" else adamw(offloaded=offloaded)
+    if wanted.name == "muon":  # its AdamW part is torch's, on the host too
+        return Muon, {"momentum": wanted.muon_momentum, "fused": True}
+    return adamw(offloaded=offloaded)
 
 
 def take_built(name: str) -> str:
@@ -67,7 +64,8 @@ def take_built(name: str) -> str:
     Left to itself, DeepSpeed has ninja look at each start whether something is to be compiled, under a lock in the
     directory of the operator: an image is read-only, and a rank that is killed leaves the lock behind for ever.
     """
-    path = _built(name)
+    root = os.environ.get("TORCH_EXTENSIONS_DIR", "")
+    path = next(Path(root).rglob(f"{name}.so"), None) if root else None
     if path is None:
         return f"DeepSpeed's {name} is not built"
     spec = importlib.util.spec_from_file_location(name, path)
@@ -83,17 +81,6 @@ def take_built(name: str) -> str:
     return ""
 
 
-def _built(name: str) -> Path | None:
-    """The operator's file in the extensions directory, None when it is not there."""
-    root = os.environ.get("TORCH_EXTENSIONS_DIR", "")
-    return next(Path(root).rglob(f"{name}.so"), None) if root else None
-
-
-def _find_ninja() -> None:
-    """Torch looks for ninja in PATH; it lies beside this interpreter."""
-    os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"
-
-
 def build() -> int:
     """Build what training can use; returns an exit code. Needs a C++ compiler."""
     if not os.environ.get("TORCH_EXTENSIONS_DIR"):
@@ -101,7 +88,8 @@ def build() -> int:
         return 2
     if not take_built(_OFFLOAD):
         return 0
-    _find_ninja()
+    # Torch looks for ninja in PATH; it lies beside this interpreter.
+    os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"
     builder = deepspeed.ops.op_builder.CPUAdamBuilder()
     flags = builder.cxx_args
     builder.cxx_args = lambda: [flag for flag in flags() if flag != "-g"]  # debug symbols slow the build down

@@ -52,7 +52,7 @@ class ShardWriter(TorchCheckpointEngine):  # type: ignore[misc]
         self._contents: list[Content] = []
         self._error = ""
         self._moved_at = 0.0
-        self._longest_s = 0.0
+        self.longest_s = 0.0  # the longest standstill that has passed by itself so far
         self.writing = False
 
     def start(self, root: Path) -> None:
@@ -103,14 +103,9 @@ class ShardWriter(TorchCheckpointEngine):  # type: ignore[misc]
         """Seconds since the last sign of life of the writing; 0 when nothing is being written."""
         return time.monotonic() - self._moved_at if self.writing else 0.0
 
-    @property
-    def longest_s(self) -> float:
-        """The longest standstill that has passed by itself so far."""
-        return self._longest_s
-
     def _wrote(self) -> None:
         now = time.monotonic()
-        self._longest_s = max(self._longest_s, now - self._moved_at)
+        self.longest_s = max(self.longest_s, now - self._moved_at)
         self._moved_at = now
 
     def load(self, path: str, map_location: Any = None) -> Any:

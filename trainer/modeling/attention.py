@@ -4,13 +4,14 @@ Torch falls back in silence: its flash kernel refuses such heads, and without cu
 fast ones are asked for first, and what runs is found out at the start, and said.
 """
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from transformers import masking_utils
+
+from ciuic_hook._runtime.snapshots.capture import replaced
 
 # Fastest first on devices of the Hopper kind; MATH keeps a matrix of length by length for each head.
 _PREFERRED = (
@@ -22,29 +23,18 @@ _PREFERRED = (
 _LENGTH = 128  # of the trial; the kernels decide by head sizes, type and device
 
 
-@contextmanager
-def preferred_kernels(device: torch.device) -> Iterator[None]:
+def preferred_kernels(device: torch.device) -> AbstractContextManager[Any]:
     """Around a training: the fast kernels first. On a CPU torch's own choice stands."""
-    if device.type != "cuda":
-        yield
-        return
-    with sdpa_kernel(list(_PREFERRED), set_priority=True):
-        yield
+    return sdpa_kernel(list(_PREFERRED), set_priority=True) if device.type == "cuda" else nullcontext()
 
 
-@contextmanager
-def separate_records() -> Iterator[None]:
+def separate_records() -> AbstractContextManager[Any]:
     """Around a forward pass: attention does not cross a place where the position ids restart at 0.
 
     transformers builds the mask, unless the model uses the kernel in `_varlen`. Its own search for the boundaries is
     replaced because it waits for the device.
     """
-    before = masking_utils.find_packed_sequence_indices
-    masking_utils.find_packed_sequence_indices = lambda positions: (positions == 0).cumsum(-1)
-    try:
-        yield
-    finally:
-        masking_utils.find_packed_sequence_indices = before
+    return replaced(masking_utils, find_packed_sequence_indices=lambda positions: (positions == 0).cumsum(-1))
 
 
 def kernel_for(shape: Any, device: torch.device, dtype: torch.dtype, *, packed: bool = False) -> SDPBackend:

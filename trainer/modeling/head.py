@@ -1,10 +1,12 @@
 """The output head: logits, or the loss in portions so that the logits of a micro-batch never exist at once."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 import torch
 from torch.utils.checkpoint import checkpoint
+
+from ciuic_hook._runtime.snapshots.capture import replaced
 
 
 class ChunkedHead(torch.nn.Linear):  # type: ignore[misc]
@@ -17,14 +19,9 @@ class ChunkedHead(torch.nn.Linear):  # type: ignore[misc]
     portion: int
     _targets: torch.Tensor | None = None
 
-    @contextmanager
-    def towards(self, targets: torch.Tensor) -> Iterator[None]:
+    def towards(self, targets: torch.Tensor) -> AbstractContextManager[None]:
         """The next pass gives the loss of predicting these."""
-        self._targets = targets
-        try:
-            yield
-        finally:
-            self._targets = None
+        return replaced(self, _targets=targets)
 
     def forward(self, hidden: torch.Tensor) -> torch.Tensor:
         """Logits, or the loss summed over all targets in float32."""

@@ -15,6 +15,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from ciuic_hook._runtime.snapshots.capture import replaced
+
 _A, _B, _C = 3.4445, -4.7750, 2.0315  # of the quintic, and its number of steps: github.com/KellerJordan/Muon
 _STEPS = 5
 _EPS = 1e-7
@@ -151,14 +153,10 @@ class Muon(torch.optim.AdamW):  # type: ignore[misc]
     def step(self, closure: Any = None) -> None:
         """One update by the gradients as they are. All ranks step the same groups in the same order."""
         assert closure is None
-        groups = self.param_groups
-        self.param_groups = [group for group in groups if not group["muon"]]
-        try:
+        with replaced(self, param_groups=[group for group in self.param_groups if not group["muon"]]):
             super().step()
-        finally:
-            self.param_groups = groups
         with torch.no_grad():
-            for group in groups:
+            for group in self.param_groups:
                 for flat in group["params"] if group["muon"] else ():
                     if flat.grad is not None:
                         self._update(flat, group)

@@ -1,6 +1,6 @@
 """Named profiler ranges inside the model: attention, experts, dense layers, embedding, head."""
 
-from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from torch.profiler import record_function
@@ -22,8 +22,8 @@ class Parts:
             hook
             for place, module, name in _parts(network)
             for hook in (
-                module.register_forward_pre_hook(self._enter(place, PART + name)),
-                module.register_forward_hook(self._leave(place), always_call=True),
+                module.register_forward_pre_hook(partial(self._enter, place, PART + name)),
+                module.register_forward_hook(partial(self._leave, place), always_call=True),
             )
         ]
 
@@ -31,20 +31,13 @@ class Parts:
         for hook in self._hooks:
             hook.remove()
 
-    def _enter(self, place: str, name: str) -> Callable[..., None]:
-        def enter(*_: Any) -> None:
-            self._open[place] = record_function(name)
-            self._open[place].__enter__()
+    def _enter(self, place: str, name: str, *_: Any) -> None:
+        self._open[place] = record_function(name)
+        self._open[place].__enter__()
 
-        return enter
-
-    def _leave(self, place: str) -> Callable[..., None]:
-        def leave(*_: Any) -> None:
-            found = self._open.pop(place, None)
-            if found is not None:
-                found.__exit__(None, None, None)
-
-        return leave
+    def _leave(self, place: str, *_: Any) -> None:
+        if (found := self._open.pop(place, None)) is not None:
+            found.__exit__(None, None, None)
 
 
 def _parts(network: Any) -> list[tuple[str, Any, str]]:

@@ -73,7 +73,7 @@ def summarise(trace: Mapping[str, Any]) -> Timing:
         regions=(*found, rest),
         covered=named / total if total else 0.0,
         comm_s=_length(talking) * each,
-        exposed_s=(_length(talking) - _overlap(talking, working)) * each,
+        exposed_s=max(0.0, _length(_union([*talking, *working])) - _length(working)) * each,
         operators=_operators(by["cpu_op"], device, window, each),
         parts=tuple(_regions(_parts(notes, by["cpu_op"], window), device, launches, (), each)),
     )
@@ -212,16 +212,3 @@ def _within(spans: Iterable[Span], window: Span) -> list[Span]:
 
 def _length(spans: Iterable[Span]) -> float:
     return sum(end - start for start, end in spans)
-
-
-def _overlap(first: Sequence[Span], second: Sequence[Span]) -> float:
-    """The length of what both cover; each is sorted and free of overlaps."""
-    total, at = 0.0, 0
-    for start, end in first:
-        while at < len(second) and second[at][1] <= start:
-            at += 1
-        look = at
-        while look < len(second) and second[look][0] < end:
-            total += min(end, second[look][1]) - max(start, second[look][0])
-            look += 1
-    return total

@@ -55,7 +55,7 @@ def intercept(function: str, target: object, args: tuple[Any, ...], kwargs: Mapp
 
 @contextlib.contextmanager
 def replaced(owner: Any, **members: Any) -> Iterator[None]:
-    """Attributes of one object, for the time of a save."""
+    """Attributes of one object, for the time of the block."""
     own = vars(owner)
     before = {name: own[name] for name in members if name in own}
     own.update(members)

@@ -9,6 +9,7 @@ from typing import Any
 
 from deepspeed.runtime.checkpoint_engine.torch_checkpoint_engine import TorchCheckpointEngine
 
+from ciuic_hook._runtime.snapshots.capture import replaced
 from ciuic_hook._runtime.snapshots.writer import SnapshotWriter, State
 from ciuic_progress import WorkerPage
 from contract.checkpoints.manifest import Manifest
@@ -85,10 +86,7 @@ class Snapshots(SnapshotWriter):
 
     def _engine_files(self, name: str) -> dict[str, Any]:
         engine, collector = self._engine, _Collector()
-        writer, engine.checkpoint_engine = engine.checkpoint_engine, collector
-        try:
-            with self._partitioned.installed() if self._partitioned else nullcontext():
-                engine.save_checkpoint("memory", tag=name, save_latest=False)
-        finally:
-            engine.checkpoint_engine = writer
+        partitioned = self._partitioned.installed() if self._partitioned else nullcontext()
+        with replaced(engine, checkpoint_engine=collector), partitioned:
+            engine.save_checkpoint("memory", tag=name, save_latest=False)
         return collector.files
