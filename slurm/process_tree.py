@@ -111,12 +111,6 @@ def arguments_of(pid: int) -> list[str]:
     return read_text(pid, "cmdline").split("\0")[:-1]
 
 
-def status_of(pid: int, name: str) -> list[str]:
-    """The words of one line of /proc/PID/status."""
-    lines = read_text(pid, "status").splitlines()
-    return next((line.split()[1:] for line in lines if line.startswith(f"{name}:")), [])
-
-
 def io_of(pid: int) -> tuple[int, int] | None:
     """The bytes that went through its reads and its writes; None where we may not look."""
     counts = dict(line.split(": ") for line in read_text(pid, "io").splitlines())
@@ -134,7 +128,8 @@ def written_by(pid: int, wanted: Callable[[str], bool]) -> Iterator[tuple[Path, 
 
 def catches(pid: int, number: int) -> bool:
     """Whether it has a handler for this signal."""
-    return any(int(mask, 16) >> (number - 1) & 1 for mask in status_of(pid, "SigCgt"))
+    masks = (line.split()[1] for line in read_text(pid, "status").splitlines() if line.startswith("SigCgt:"))
+    return any(int(mask, 16) >> (number - 1) & 1 for mask in masks)
 
 
 def send(process: Process, number: int) -> bool:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from contract.config import RunConfig
+from contract.config.sections.job import Job
 from contract.copies.bucket import CREDENTIALS
 from contract.layout import RunDir
 from slurm.sbatch.shell import DETECT_GRACE, exit_trap
@@ -57,17 +58,9 @@ class Request:
     folder: str
     chdir: str
     agents: int
-    gpus_per_node: int
-    gpus_in_all: int
-    cpus_per_node: int
-    time_limit_min: int
-    signal_before_limit_s: int
-    partition: str
-    account: str
-    qos: str
+    job: Job
     exclude: tuple[str, ...]
     export: tuple[str, ...]
-    sbatch: Mapping[str, str]
     container: tuple[str, ...]
     python: str
     setup: tuple[str, ...] = ()
@@ -84,18 +77,18 @@ class Request:
         wanted: dict[str, Any] = {
             "job_name": self.name,
             "comment": self.tag,
-            "time": self.time_limit_min,
+            "time": self.job.time_limit_min,
             "nodes": self.agents,
             # With a number of tasks per node, sbatch 22.05 would never ask for more than the least of a range.
             "ntasks_per_node": None if self.spares else 1,
-            "cpus_per_task": self.cpus_per_node or None,
-            "gpus_per_node": self.gpus_per_node or None,
-            "partition": self.partition or None,
-            "account": self.account or None,
-            "qos": self.qos or None,
+            "cpus_per_task": self.job.cpus_per_node or None,
+            "gpus_per_node": self.job.gpus_per_node or None,
+            "partition": self.job.partition or None,
+            "account": self.job.account or None,
+            "qos": self.job.qos or None,
             "exclude": ",".join(self.exclude) or None,
             "dependency": "singleton",
-            "signal_delay_s": self.signal_before_limit_s,
+            "signal_delay_s": self.job.signal_before_limit_s,
             "wckey": "",
             "stderr_to_stdout": True,
             "setup": self._setup(),
@@ -109,9 +102,9 @@ class Request:
         return {
             "nodes": 1,
             "tasks_per_node": self.agents,
-            "gpus_per_node": self.gpus_in_all,
-            "timeout_min": self.time_limit_min,
-            "signal_delay_s": self.signal_before_limit_s,
+            "gpus_per_node": self.job.gpus_per_node * self.job.nodes,
+            "timeout_min": self.job.time_limit_min,
+            "signal_delay_s": self.job.signal_before_limit_s,
             "stderr_to_stdout": True,
         }
 
@@ -126,12 +119,12 @@ class Request:
 
     def _tasks(self) -> list[str]:
         # srun of 22.05 and 23.02 does not take the job's value over; submitit does not pass it either.
-        cpus = [f"--cpus-per-task={self.cpus_per_node}"] if self.cpus_per_node else []
+        cpus = [f"--cpus-per-task={self.job.cpus_per_node}"] if self.job.cpus_per_node else []
         return [*cpus, *(["--ntasks-per-node=1"] if self.spares else [])]
 
     def _additional(self) -> dict[str, Any]:
         # True becomes a bare flag. The config refuses the keys that stand here.
-        extra = {key.replace("_", "-"): value or True for key, value in self.sbatch.items()}
+        extra = {key.replace("_", "-"): value or True for key, value in self.job.sbatch.items()}
         if self.spares:  # a range of nodes has no fixed number of tasks
             names = {"gpus-per-task": "gpus-per-node"}
             fixed = {"ntasks", "tasks-per-node"}
@@ -168,18 +161,10 @@ def build_request(run: RunDir, config: RunConfig, attempt: int, exclude: Sequenc
         chdir=str(run.path),
         agents=job.nodes + job.spare_nodes,
         spares=job.spare_nodes,
-        gpus_per_node=job.gpus_per_node,
-        gpus_in_all=job.gpus_per_node * job.nodes,
-        cpus_per_node=job.cpus_per_node,
-        time_limit_min=job.time_limit_min,
-        signal_before_limit_s=job.signal_before_limit_s,
-        partition=job.partition,
-        account=job.account,
-        qos=job.qos,
+        job=job,
         exclude=tuple(dict.fromkeys([*job.exclude, *exclude])),
         # The submitter has only what the run inherits.
         export=("ALL",) if job.inherit_environment else exported,
-        sbatch=dict(job.sbatch),
         container=tuple(srun_options(config, run)),
         python=python(config, run, sys.executable),
         setup=tuple(setup_lines(config)),
