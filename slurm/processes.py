@@ -3,11 +3,12 @@
 import ctypes
 import os
 import signal
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
+from ciuic_hook._proc import read_file
 from ciuic_hook._run_name import unique_name
 from contract.layout import RunDir
 from slurm.process_tree import (
@@ -52,6 +53,14 @@ def find(run: RunDir, attempt: int) -> list[Found]:
     if any(item.role is Role.AGENT for item in found):
         return found
     return found + [Found(pid=pid, role=Role.WORKER) for pid in _workers(run, attempt)]
+
+
+def agents() -> Iterator[tuple[int, RunDir, int]]:
+    """The pid, run and attempt of every node agent on this machine."""
+    for pid in all_pids():
+        match read_file(pid, "cmdline").split("\0"):
+            case [*_, "slurm.agent", path, number, ""] if number.isdecimal():
+                yield pid, RunDir(path=Path(path)), int(number)
 
 
 def started_for(run: RunDir, environment: Mapping[str, str]) -> int | None:

@@ -1,6 +1,6 @@
 """Combining and editing messages without losing their codes."""
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
 from typing import Any
 
 from contract.messages.message import Message
@@ -14,6 +14,17 @@ def because(what: str, reason: str) -> str:
 def aside(what: str, reason: str) -> str:
     """`what (reason)`, or only `what` if there is no reason."""
     return Message("phrase.aside", what=what, reason=reason) if reason else what
+
+
+def ranges(numbers: Iterable[int]) -> list[str]:
+    """`0-3`, `7`, `9-12`."""
+    runs: list[list[int]] = []
+    for number in sorted(numbers):
+        if runs and number == runs[-1][1] + 1:
+            runs[-1][1] = number
+        else:
+            runs.append([number, number])
+    return [str(low) if low == high else f"{low}-{high}" for low, high in runs]
 
 
 def bilingual(en: str, zh: str) -> str:

@@ -4,6 +4,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
+from contract.messages.compose import ranges
 from slurm.node.tree import Tree, read
 
 VARIABLE = "CIUIC_CPUS"
@@ -25,13 +26,7 @@ def parsed(text: str) -> frozenset[int]:
 
 def written(cpus: Collection[int]) -> str:
     """The same, shortest."""
-    runs: list[list[int]] = []
-    for cpu in sorted(cpus):
-        if runs and cpu == runs[-1][1] + 1:
-            runs[-1][1] = cpu
-        else:
-            runs.append([cpu, cpu])
-    return ",".join(str(first) if first == last else f"{first}-{last}" for first, last in runs)
+    return ",".join(ranges(cpus))
 
 
 def beside_gpus(root: Path) -> list[frozenset[int]]:

@@ -6,12 +6,11 @@ The state directory (on a tmpfs: what it remembers ends with the boot, like the 
 """
 
 import contextlib
-import fcntl
-import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from contract import files
 from contract.errors import strerror
 from contract.messages import Message, join
 from slurm.node.settings import Setting, State, selected
@@ -46,7 +45,8 @@ def apply(settings: Sequence[Setting], state: Path, holder: str) -> list[Change]
     Raises:
         OSError: the state directory cannot be written; nothing was changed.
     """
-    with _held(state):
+    state.mkdir(parents=True, exist_ok=True)
+    with files.exclusively(state / "lock"):
         (state / "holders").mkdir(exist_ok=True)
         (state / "holders" / holder).touch()
         saved = {item.path: item for item in _read_saved(state)}
@@ -68,7 +68,7 @@ def restore(state: Path, holder: str) -> tuple[list[Change], list[str]]:
     """
     if not state.is_dir():
         return [], []
-    with _held(state):
+    with files.exclusively(state / "lock"):
         (state / "holders" / holder).unlink(missing_ok=True)
         others = sorted(item.name for item in (state / "holders").glob("*"))
         if others:
@@ -135,14 +135,3 @@ def _write_saved(state: Path, saved: Sequence[_Saved]) -> None:
     aside = state / "saved.new"
     aside.write_text("".join(f"{item}\n" for item in saved), encoding="utf-8")
     aside.rename(state / "saved")
-
-
-@contextlib.contextmanager
-def _held(state: Path) -> Iterator[None]:
-    state.mkdir(parents=True, exist_ok=True)
-    descriptor = os.open(state / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(descriptor)

@@ -167,15 +167,9 @@ class Stager:
                 fcntl.flock(self._held[place], fcntl.LOCK_SH)
         return place
 
-    @contextlib.contextmanager
-    def _alone(self) -> Iterator[None]:
+    def _alone(self) -> contextlib.AbstractContextManager[None]:
         """Nobody else of this user changes anything on this disk. Waits: others hold it for one shard."""
-        descriptor = os.open(staged.home(self.stage) / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
-            yield
-        finally:
-            os.close(descriptor)
+        return files.exclusively(staged.home(self.stage) / "lock")
 
     def _bring(self, place: Path, shard: Shard) -> None:
         if _is_here(place / shard.file, shard):
@@ -221,14 +215,10 @@ class Stager:
     def _throw_out_unused(self, mine: Path) -> bool:
         """The oldest copy of a data set that no job uses. Readers that have it open keep what they read."""
         for _, _, path in sorted(_copies(staged.home(self.stage))):
-            if path.parent != mine and not _in_use(path.parent):
+            if path.parent != mine and not files.lock_is_shared(path.parent / _USERS):
                 path.unlink(missing_ok=True)
                 return True
         return False
-
-
-def _in_use(place: Path) -> bool:
-    return files.lock_is_shared(place / _USERS)
 
 
 def _is_here(path: Path, shard: Shard) -> bool:

@@ -1,22 +1,20 @@
 """Jobs whose run directory was deleted. Nothing records them, so they are found in /proc and in Slurm's queue."""
 
-import contextlib
 import os
 import re
 import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 from contract.layout import Root, RunDir
 from slurm.process_tree import environment_of
+from slurm.processes import agents
 from slurm.scheduler import _steps, squeue
 from slurm.scheduler.live_jobs import ASK_S
 from slurm.scheduler.queue import Job, LocalQueue, SlurmQueue
 from slurm.scheduler.timeouts import Patience
 
 _TAG = re.compile(r"ciuic:([a-z0-9-]+):a(\d+)\Z")
-_AGENT = re.compile(rb"\0slurm\.agent\0([^\0]+)\0(\d+)\0\Z")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,13 +48,10 @@ def _deleted(run: RunDir) -> bool:
 
 
 def _local(root: Root) -> Iterator[Orphan]:
-    for path in Path("/proc").glob("[0-9]*/cmdline"):
-        with contextlib.suppress(OSError):
-            if agent := _AGENT.search(path.read_bytes()):
-                run, attempt = RunDir(path=Path(os.fsdecode(agent[1]))), int(agent[2])
-                local = environment_of(int(path.parent.name)).get("SUBMITIT_EXECUTOR") == "local"
-                if local and run.path.parent == root.path and _deleted(run):
-                    yield Orphan(run=run, attempt=attempt)
+    for pid, run, attempt in agents():
+        local = environment_of(pid).get("SUBMITIT_EXECUTOR") == "local"
+        if local and run.path.parent == root.path and _deleted(run):
+            yield Orphan(run=run, attempt=attempt)
 
 
 def _in_slurm(root: Root, ask: Patience) -> Iterator[Orphan]:

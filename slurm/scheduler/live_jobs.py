@@ -5,7 +5,6 @@ import re
 import time
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 from contract._executors import executor_of
 from contract.files import lock_is_held
@@ -93,12 +92,7 @@ def jobs_named(run_id: str, *, slurm: bool) -> list[str]:
         tag = re.compile(rf"ciuic:{re.escape(run_id)}:a\d+\Z")
         rows = squeue.list_jobs(Patience(ASK_S)) or []
         return [row.job_id for row in rows if row.state.alive and tag.search(row.comment)]
-    agent = re.compile(rb"\0slurm\.agent\0[^\0]*/%s\0\d+\0\Z" % re.escape(run_id).encode())
-    found = []
-    for path in Path("/proc").glob("[0-9]*/cmdline"):
-        with contextlib.suppress(OSError):
-            found += [path.parent.name] if agent.search(path.read_bytes()) else []
-    return found
+    return [str(pid) for pid, run, _ in processes.agents() if run.path.name == run_id]
 
 
 def recorded_job_id(run: RunDir, attempt: int) -> str:

@@ -8,9 +8,9 @@ from types import MappingProxyType
 from typing import Any
 
 from contract.messages import Message, join, localize, text
+from contract.messages.compose import ranges
 from contract.states import Source, VerdictKind
 from supervisor.core.messages._labels import label
-from supervisor.core.messages.ranks import ranges
 from supervisor.core.model.verdict import HALTED, NOTICES
 
 # Run state → (glyph, style). The style says what the reader should do, not which state it is.

@@ -1,24 +1,14 @@
 """Sets of ranks as messages."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from contract.journaling._events import EvidenceKept
 from contract.messages import Message, join
+from contract.messages.compose import ranges
 from contract.states import Phase
 from supervisor.core.messages._labels import label
 
 _RANGES = 6
-
-
-def ranges(numbers: Iterable[int]) -> list[str]:
-    """`0-3`, `7`, `9-12`."""
-    runs: list[list[int]] = []
-    for number in sorted(numbers):
-        if runs and number == runs[-1][1] + 1:
-            runs[-1][1] = number
-        else:
-            runs.append([number, number])
-    return [str(low) if low == high else f"{low}-{high}" for low, high in runs]
 
 
 def some_ranks(ranks: Sequence[int]) -> str:
