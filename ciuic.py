@@ -60,7 +60,7 @@ def _follow(result: object, **_options: object) -> None:
 
 def _tell_version(wanted: bool) -> None:
     if wanted:
-        from slurm.submission.create import package_version
+        from contract.installation import package_version
 
         print(f"ciuic {package_version()}")
         sys.exit(0)

@@ -139,16 +139,11 @@ def _load(module: str) -> Any:
 
 def _await_frameworks(adapters: dict[str, str] = _FRAMEWORKS) -> None:
     for name, path in adapters.items():
-        module, _, function = path.rpartition(".")
-        after_import(name, _Adapter(module, function))
+        after_import(name, _adapter(*path.rsplit(".", 1)))
 
 
-class _Adapter:
-    def __init__(self, module: str, function: str) -> None:
-        self._module, self._function = module, function
-
-    def __call__(self, target: ModuleType) -> None:
-        getattr(_load(self._module), self._function)(target)
+def _adapter(module: str, function: str) -> Callable[[ModuleType], object]:
+    return lambda target: getattr(_load(module), function)(target)  # noqa: PLW0108 - imports it only then
 
 
 def is_child() -> bool:

@@ -27,6 +27,16 @@ EXTRAS = {
 _MINIMUM = {"deepspeed": "0.19.8", "transformers": "5.24"}
 
 
+def package_version() -> str:
+    """The installed version."""
+    from importlib import metadata  # noqa: PLC0415 - slow, and most processes never ask
+
+    try:
+        return metadata.version("ciuic")
+    except metadata.PackageNotFoundError:
+        return "unknown"
+
+
 def module_command(module: str, *arguments: object) -> list[str]:
     """`python -m MODULE` for one of ciuic's modules, whatever PYTHONPATH and the working directory hold."""
     return [sys.executable, "-P", str(HOME / "ciuic_bootstrap.py"), "-m", module, *map(str, arguments)]

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 
 from ciuic_hook import lineage
-from ciuic_hook._proc import read_stat
+from ciuic_hook._proc import read_file, read_stat
 from ciuic_hook._warm.origins import CHILD, MAPPING, Origins, descriptors, has_child
 from ciuic_hook._warm.protocol import coded_reason
 
@@ -172,9 +172,7 @@ def _obstacles(known: Collection[str]) -> Iterator[tuple[dict[str, object], Iter
 
 
 def _is_locked(descriptor: int) -> bool:
-    with contextlib.suppress(OSError), open(f"/proc/self/fdinfo/{descriptor}", "rb") as file:
-        return b"\nlock:" in file.read()
-    return False
+    return "\nlock:" in read_file("self", f"fdinfo/{descriptor}")
 
 
 def _cuda_started() -> bool:

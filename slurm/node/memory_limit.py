@@ -1,7 +1,7 @@
 """The memory limit that control groups put on this process, and so on its job."""
 
 from collections.abc import Iterator
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 
 from slurm.node.tree import read
 
@@ -25,13 +25,17 @@ def memory_headroom(root: Path = Path("/")) -> list[tuple[int, int]]:
 
 
 def _limits(root: Path) -> Iterator[tuple[Path, int]]:
+    for folder, v2 in control_groups(root, "memory"):
+        file = folder / ("memory.max" if v2 else "memory.limit_in_bytes")
+        if (value := read(file) or "").isdecimal():
+            yield file, int(value)
+
+
+def control_groups(root: Path, controller: str) -> Iterator[tuple[Path, bool]]:
+    """The folders of this process's cgroup and its ancestors, and whether each is of version 2."""
     for line in (read(root / "proc/self/cgroup") or "").splitlines():
         _, controllers, path = line.split(":", 2)
-        if controllers and "memory" not in controllers.split(","):
-            continue
-        mount, name = ("memory", "memory.limit_in_bytes") if controllers else ("", "memory.max")
-        group = PurePosixPath(path.lstrip("/"))
-        for level in (group, *group.parents):
-            file = root / "sys/fs/cgroup" / mount / level / name
-            if (value := read(file) or "").isdecimal():
-                yield file, int(value)
+        if not controllers or controller in controllers.split(","):
+            group = Path(path.lstrip("/"))
+            for level in (group, *group.parents):
+                yield root / "sys/fs/cgroup" / controllers / level, not controllers

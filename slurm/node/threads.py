@@ -2,10 +2,11 @@
 
 import math
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from fractions import Fraction
 from pathlib import Path
 
+from slurm.node.memory_limit import control_groups
 from slurm.node.tree import read
 
 
@@ -23,18 +24,10 @@ def thread_counts(
 
 def cpu_quota(root: Path = Path("/")) -> float:
     """The number of CPUs that this process's control groups allow, as in `docker run --cpus`; inf without a quota."""
-    return min(_quotas(root), default=math.inf)
-
-
-def _quotas(root: Path) -> Iterator[float]:
-    for line in (read(root / "proc/self/cgroup") or "").splitlines():
-        _, controllers, path = line.split(":", 2)
-        if controllers and "cpu" not in controllers.split(","):
-            continue
-        names = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if controllers else ("cpu.max",)  # version 1 or 2
-        group = Path(path.lstrip("/"))
-        for level in (group, *group.parents):
-            folder = root / "sys/fs/cgroup" / controllers / level
-            match " ".join(read(folder / name) or "" for name in names).split():
-                case [quota, period] if quota.isdecimal() and period.isdecimal():
-                    yield int(quota) / int(period)
+    lowest = math.inf
+    for folder, v2 in control_groups(root, "cpu"):
+        names = ("cpu.max",) if v2 else ("cpu.cfs_quota_us", "cpu.cfs_period_us")
+        match " ".join(read(folder / name) or "" for name in names).split():
+            case [quota, period] if quota.isdecimal() and period.isdecimal():
+                lowest = min(lowest, int(quota) / int(period))
+    return lowest

@@ -8,13 +8,13 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from importlib.metadata import PackageNotFoundError, version
 from itertools import filterfalse
 from pathlib import Path
 
 from contract import _nfs, files, privacy
 from contract.config import ConfigError, Problem, RunConfig, digest, dump, hub
 from contract.files import FileLock
+from contract.installation import package_version
 from contract.journaling._events import (
     AttemptIntended,
     AttemptSubmitted,
@@ -129,14 +129,6 @@ def submission_problems(config: RunConfig, root: Path) -> list[Problem]:
             )
         )
     return found
-
-
-def package_version() -> str:
-    """The installed version, for the journal."""
-    try:
-        return version("ciuic")
-    except PackageNotFoundError:
-        return "unknown"
 
 
 def _fetch_model(config: RunConfig) -> list[Problem]:

@@ -10,10 +10,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from contract import _nfs
+from contract.installation import package_version
 from contract.journaling.history import History
 from contract.layout import Root, RunDir
 from contract.messages import Message, join
-from slurm.submission.create import package_version
 from supervisor.adapters._runs import runs_under
 from supervisor.adapters.leadership import AnyLeadership, OvertakenError
 from supervisor.adapters.queues import Queues

@@ -3,14 +3,13 @@
 import tomllib
 from collections.abc import Iterator, Mapping
 from functools import cache
-from importlib.metadata import PackageNotFoundError, version
-from pathlib import Path
 from typing import Any
 
 import xxhash
 
 from contract import config as configuration
 from contract.config import RunConfig
+from contract.installation import HOME, package_version
 
 CONFIG_NAME = "run.toml"  # the resolved configuration, as a file of each checkpoint
 _MISSING = "not set"
@@ -24,15 +23,10 @@ def config_digest(config: RunConfig) -> str:
 @cache
 def code_version() -> str:
     """`0.1.0 xxh3:…`: version of ciuic and a hash of the sources that decide how a run trains."""
-    try:
-        number = version("ciuic")
-    except PackageNotFoundError:
-        number = "unknown"
-    root = Path(__file__).resolve().parents[2]
     state = xxhash.xxh3_64()
-    for path in sorted(path for part in ("contract", "trainer") for path in (root / part).rglob("*.py")):
-        state.update(path.relative_to(root).as_posix().encode() + b"\0" + path.read_bytes())
-    return f"{number} xxh3:{state.hexdigest()}"
+    for path in sorted(path for part in ("contract", "trainer") for path in (HOME / part).rglob("*.py")):
+        state.update(path.relative_to(HOME).as_posix().encode() + b"\0" + path.read_bytes())
+    return f"{package_version()} xxh3:{state.hexdigest()}"
 
 
 def changes(before: str, now: RunConfig) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 
+from ciuic_hook._proc import read_file
 from ciuic_hook._runtime.snapshots.arena import Device
 
 
@@ -17,9 +18,5 @@ def has_free_core(device: Device) -> bool:
 
 def delay_s() -> float | None:
     """For how long this thread has waited for a core so far; None if the kernel does not tell."""
-    try:
-        with open("/proc/thread-self/schedstat", "rb") as file:
-            ran, waited = map(int, file.read().split()[:2])
-    except (OSError, ValueError):
-        return None
+    ran, waited = map(int, read_file("thread-self", "schedstat").split()[:2] or (0, 0))
     return waited / 1e9 if ran else None

@@ -12,6 +12,7 @@ from typing import Any
 
 from contract import files
 from contract.config import RunConfig
+from contract.decoding import read_record
 from contract.installation import module_command
 from contract.layout import AttemptDir
 from contract.messages import Message, join, restore_codes, with_codes
@@ -133,12 +134,9 @@ class Comparison:
 
     def _read(self, now: float, link: Link) -> None:
         try:
-            if self._call is None and (found := files.read_json(self._place.comparison)) is not None:
-                self._call = Call(
-                    nodes=tuple(found["nodes"]), master=str(found["master"]), port=int(found["port"])
-                )
-                self._began_at = now
-                self._begin(self._call, link)
+            if self._call is None and (call := read_record(Call, self._place.comparison)) is not None:
+                self._call, self._began_at = call, now
+                self._begin(call, link)
             if self._call is not None and (told := files.read_json(self._place.compared)) is not None:
                 self._obey(
                     Outcome(

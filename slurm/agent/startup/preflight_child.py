@@ -43,12 +43,9 @@ def probe_directory(directory: Path, node: str, clock: Callable[[], float] = tim
     try:
         for _ in range(_WRITES):
             begun, begun_at = time.monotonic(), clock()
-            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
-            try:
-                os.write(descriptor, content)
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+            with path.open("wb", buffering=0) as file:
+                file.write(content)
+                os.fsync(file.fileno())
             taken.append(time.monotonic() - begun)
             offset = path.stat().st_mtime - (begun_at + clock()) / 2
         if path.read_bytes() != content:

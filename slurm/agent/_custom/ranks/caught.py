@@ -1,6 +1,5 @@
 """Holds back a rank's failure while a parent may catch it."""
 
-import contextlib
 import signal
 import time
 from collections.abc import Mapping, Sequence
@@ -14,7 +13,7 @@ from contract.protocol.exits import WorkerExit
 from slurm.agent._custom.ranks.parents import Parent
 from slurm.agent._custom.ranks.tracker import Rank
 from slurm.agent.workers.activity import Effort
-from slurm.process_tree import Table, descendants
+from slurm.process_tree import Table, descendants, read_text
 
 _TOGETHER_S = 45.0  # torch gives the other ranks 30 s to end
 _LATE_S = 1.0
@@ -85,8 +84,10 @@ class CaughtFailure:
         process = next((parent.process for parent in self._parents if parent.alive), None)
         if process is None or first.code == -signal.SIGTERM:
             return []
-        sleeps = any("nanosleep" in _waits_in(item.pid) for item in descendants(table, [process.pid]))
-        if sleeps or self._retried or not any(name in _waits_in(process.pid) for name in _BLOCKED):
+        sleeps = any(
+            "nanosleep" in read_text(item.pid, "wchan") for item in descendants(table, [process.pid])
+        )
+        if sleeps or self._retried or not any(name in read_text(process.pid, "wchan") for name in _BLOCKED):
             self._free_at = now
         idle_s = min(self._effort.look(process.pid, 0, now).inactive_s or 0.0, now - written_at)
         blocked = min(idle_s, now - self._free_at) > self._monitor.hang_floor_s + self._monitor.grace_s
@@ -107,9 +108,3 @@ class CaughtFailure:
 
 def _has_trained(rank: Rank) -> bool:
     return rank.record is None or has_trained(rank.record) or rank.worker.position.step > 0
-
-
-def _waits_in(pid: int) -> str:
-    with contextlib.suppress(OSError):
-        return Path(f"/proc/{pid}/wchan").read_text(encoding="ascii")
-    return ""
