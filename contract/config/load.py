@@ -339,15 +339,9 @@ def _did_you_mean(location: Sequence[str | int]) -> str:
 
 
 def _keys_at(parents: Sequence[str]) -> list[str]:
-    model: type[BaseModel] = RunConfig
-    for name in parents:
-        field = model.model_fields.get(name)
-        kind = field.annotation if field else None
-        kind = get_args(kind)[0] if get_origin(kind) is list else kind
-        if not (isinstance(kind, type) and issubclass(kind, BaseModel)):
-            return []
-        model = kind
-    return sorted(model.model_fields)
+    kind = type_at(RunConfig, parents)
+    kind = get_args(kind)[0] if get_origin(kind) is list else kind
+    return sorted(kind.model_fields) if isinstance(kind, type) and issubclass(kind, BaseModel) else []
 
 
 def dump(config: RunConfig) -> str:

@@ -25,7 +25,6 @@ from contract.config.deepspeed_json.zero import OFFLOADS, translate_zero
 from contract.config.recipe.values import coerce
 from contract.config.run_config import RunConfig
 from contract.config.sections.deepspeed import without_auto
-from contract.errors import located
 from contract.messages import Message
 
 _TRANSLATED = frozenset({*OWNED, "optimizer", "scheduler", "fp8", "torch_autocast"})
@@ -47,7 +46,7 @@ def translate(config: RunConfig) -> Translation:
     else:
         remaining = _sections(feed, screen(feed, document))
     if config.job.gpus_per_node and feed.config.precision.dtype == "fp32" != config.precision.dtype:
-        feed.warnings.append(located("precision.dtype", Message("deepspeed.defaults_to_fp32")))
+        feed.warn("precision.dtype", Message("deepspeed.defaults_to_fp32"))
     for key in remaining:
         if not _storable(remaining[key]):
             feed.fail(f"deepspeed.{key}", Message("deepspeed.not_storable"))

@@ -6,7 +6,6 @@ from typing import Any
 from contract.config.deepspeed_json.keys import AUTO
 from contract.config.deepspeed_json.scheduler import RATE_PARAMETERS, Parameters
 from contract.config.deepspeed_json.translation import Translation
-from contract.errors import located
 from contract.messages import Message
 
 _DEFAULT_RATE, _DEFAULT_ADAGRAD_RATE = 1e-3, 1e-2
@@ -83,7 +82,7 @@ def _default_rate(translation: Translation, rate: float, source: str) -> None:
     if translation.config.model.init_from:  # no default suits fine-tuning: the recipe is refused
         return
     translation.put("optimizer.lr", rate)
-    translation.warnings.append(located(f"deepspeed.{source}", Message("deepspeed.default_rate", rate=rate)))
+    translation.warn(f"deepspeed.{source}", Message("deepspeed.default_rate", rate=rate))
 
 
 def _parameter(translation: Translation, kind: str, key: str, value: Any) -> None:

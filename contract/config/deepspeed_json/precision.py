@@ -5,7 +5,6 @@ from typing import Any
 
 from contract.config.deepspeed_json.keys import AUTO
 from contract.config.deepspeed_json.translation import Translation
-from contract.errors import located
 from contract.messages import Message
 
 _DTYPE = "precision.dtype"
@@ -38,9 +37,7 @@ def _autocast(translation: Translation, table: Mapping[str, Any], *, decided: bo
         translation.give(_DTYPE, _AUTOCAST.get(name, name), "torch_autocast.dtype")
     dtype = translation.get(_DTYPE)
     translation.put(_DTYPE, dtype)
-    translation.warnings.append(
-        located("deepspeed.torch_autocast", Message("deepspeed.autocast", dtype=dtype))
-    )
+    translation.warn("deepspeed.torch_autocast", Message("deepspeed.autocast", dtype=dtype))
 
 
 def _none_enabled(translation: Translation, switches: Mapping[str, Any]) -> None:

@@ -65,9 +65,13 @@ class Translation:
         """Report a problem."""
         self.problems.append(located(where, what))
 
+    def warn(self, where: str, what: str) -> None:
+        """Report something that does not stop the run."""
+        self.warnings.append(located(where, what))
+
     def ignore(self, source: str, reason: str) -> None:
         """Report a key of the JSON that has no effect."""
-        self.warnings.append(located(f"deepspeed.{source}", Message("deepspeed.no_effect", why=reason)))
+        self.warn(f"deepspeed.{source}", Message("deepspeed.no_effect", why=reason))
 
     def _valid(self, where: str, value: Any, source: str) -> Any:
         name, key = where.split(".")

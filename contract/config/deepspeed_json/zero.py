@@ -5,7 +5,6 @@ from typing import Any
 
 from contract.config.deepspeed_json.keys import AUTO
 from contract.config.deepspeed_json.translation import Translation
-from contract.errors import located
 from contract.messages import Message
 
 # Offload table → the switch that older versions of DeepSpeed had for it.
@@ -32,7 +31,7 @@ def translate_zero(translation: Translation, zero: Mapping[str, Any]) -> dict[st
     _offload(translation, kept)
     if stage == 0 and not in_recipe and (dtype := translation.config.precision.dtype) != "fp32":
         translation.put(_STAGE, 1)
-        translation.warnings.append(located(_STAGE, Message("deepspeed.stage_raised", dtype=dtype)))
+        translation.warn(_STAGE, Message("deepspeed.stage_raised", dtype=dtype))
     return kept
 
 
@@ -58,9 +57,7 @@ def _offload(translation: Translation, zero: Mapping[str, Any]) -> None:
         if device in ("cpu", "nvme", "none"):
             translation.give(f"deepspeed.{key}", device != "none", source)
             if device == "nvme":  # DeepSpeed's swap files would be outside the checkpoint's manifest
-                translation.warnings.append(
-                    located(f"deepspeed.{source}", Message("deepspeed.nvme_in_memory"))
-                )
+                translation.warn(f"deepspeed.{source}", Message("deepspeed.nvme_in_memory"))
         elif device != AUTO:
             translation.refuse(source, device, Message("deepspeed.offload_device"))
         elif zero.get(old, AUTO) != AUTO:

@@ -315,17 +315,12 @@ def seconds_per_step(history: History, observation: Observation, now: float) -> 
     """The run's pace over all generations that have done a step."""
     history = as_happened(_with_open_suspension(history, observation, now))
     seconds = steps = 0.0
-    for attempt in history.attempts:
-        for generation in attempt.generations:
-            last, at = _reached(generation, history, observation, now)
-            if (
-                generation.resume_step is None
-                or generation.resumed_at is None
-                or last <= generation.resume_step
-            ):
-                continue
-            seconds += max(0.0, at - generation.resumed_at - generation.suspended_s)
-            steps += last - generation.resume_step
+    for generation in history.generations:
+        last, at = _reached(generation, history, observation, now)
+        if generation.resume_step is None or generation.resumed_at is None or last <= generation.resume_step:
+            continue
+        seconds += max(0.0, at - generation.resumed_at - generation.suspended_s)
+        steps += last - generation.resume_step
     return seconds / steps if steps else None
 
 
