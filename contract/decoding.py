@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, TypeVar, cast
 
 from contract import files
 from contract.messages import restore_codes
@@ -45,7 +45,7 @@ def from_json(kind: type[_T], value: object, where: object = "") -> _T:
     from pydantic import ValidationError  # noqa: PLC0415
 
     try:
-        found: _T = _validator(kind)(value)
+        found: _T = _validator(cast("type", kind))(value)
     except ValidationError as error:
         first = error.errors()[0]
         field = ".".join(map(str, first["loc"]))

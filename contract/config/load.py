@@ -145,10 +145,8 @@ def parse(
     translation = translate(_anchored(config if "job" in broken else without_dropped(config), bases))
     config, found = translation.config, translation.problems
     if not config.job.command:
-        model, more = shaped(config.model)
-        config, found = config.model_copy(update={"model": model}), [*found, *more]
-        if config.job.gpus_per_node:
-            config = config.model_copy(update={"profile": config.profile.for_gpus()})
+        config, more = _for_trainer(config)
+        found = [*found, *more]
     if not broken & {"run", "data", "batch", "job"} and (not only or "run" in only):
         config, more = with_epochs(config)
         config, found = config if config.job.command else with_evaluation(config), found + more
@@ -262,6 +260,17 @@ def _anchor(path: str, bases: Sequence[Path]) -> str:
         return path
     tried = [(base / path).resolve() for base in bases]
     return str(next(filter(os.path.exists, tried), tried[0] if tried else path))
+
+
+def _for_trainer(config: RunConfig) -> tuple[RunConfig, list[str]]:
+    """With the model's shape and the defaults that depend on other sections, and what is wrong with the model."""
+    model, problems = shaped(config.model)
+    derived: dict[str, Any] = {"model": model}
+    if model.init_from and "layerwise" not in config.schedule.model_fields_set:
+        derived["schedule"] = config.schedule.model_copy(update={"layerwise": False})
+    if config.job.gpus_per_node:
+        derived["profile"] = config.profile.for_gpus()
+    return config.model_copy(update=derived), problems
 
 
 def contradictions(config: RunConfig, broken: frozenset[str]) -> list[Problem]:

@@ -222,7 +222,8 @@ class _Watch:
                 self._done = body
             elif isinstance(body, EvidenceKept | ProfileKept) and body.order == self._id:
                 self._digests = body.digest
-        return self._done and Outcome(ok=self._done.ok, text=self._done.outcome, digests=self._digests)
+        done = self._done
+        return Outcome(ok=done.ok, text=done.outcome, digests=self._digests) if done else None
 
     @property
     def at_rest(self) -> bool:

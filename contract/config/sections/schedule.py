@@ -72,7 +72,7 @@ class Schedule(Section):
     """Count steps as DeepSpeed's schedulers do, which lag by one or two steps. Set by a `scheduler` in the JSON."""
     layerwise: bool = True
     """Layer i warms up for warmup * i / layers: the embedding and layer 0 start at once, the last layer comes last.
-    false gives every layer the whole warm-up."""
+    false, the default with [model] init_from, gives every layer the whole warm-up."""
     length: int = Field(default=0, ge=0)
     """End of the decay, in `unit`; 0 uses the length of the run. The rate is constant afterwards."""
     floor_ratio: float = Field(default=0.1, ge=0, le=1)

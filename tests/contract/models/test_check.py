@@ -184,6 +184,11 @@ def test_the_rate_may_come_from_the_json_and_random_weights_need_none(place):
     assert recipe(place, optimizer={}, model={"hf_config": "model"}).optimizer.lr == 3e-3
 
 
+def test_pretrained_layers_all_get_the_whole_warm_up_unless_the_recipe_says_otherwise(place):
+    given = ({}, {"schedule": {"layerwise": True}}, {"model": {"hf_config": "model"}})
+    assert [recipe(place, **tables).schedule.layerwise for tables in given] == [False, True, True]
+
+
 def test_something_else_than_a_model_folder_is_named(place):
     assert recipe(place, model={"init_from": "model/config.json"}).model.init_from == str(place / "model")
     file = {"init_from": "model/model.safetensors"}

@@ -10,6 +10,8 @@ from dataclasses import replace
 from enum import StrEnum
 from pathlib import Path, PurePath
 
+import xxhash
+
 from contract.messages import Message
 from trainer.data.ingest.archives import is_archive
 from trainer.data.ingest.errors import PrepareError
@@ -17,7 +19,7 @@ from trainer.data.ingest.formats import RECORD_SUFFIXES, TEXT_SUFFIXES, detect_f
 from trainer.data.ingest.layouts import has_layout
 from trainer.data.ingest.messages import Conversation
 from trainer.data.ingest.records import Reader
-from trainer.data.ingest.streams import COMPRESSION_SUFFIXES, Format, SourceFile, members
+from trainer.data.ingest.streams import COMPRESSION_SUFFIXES, Format, SourceFile, members, open_stream
 
 _DOCUMENTATION = re.compile(
     r"(readme|licen[cs]e|notice|changelog|citation)([-_.].*)?"
@@ -140,7 +142,7 @@ class Inventory:
         Only a whole name marks a split. A word in a name makes the file unclear, if the name ends with it or is
         otherwise like that of a file which is read.
         """
-        names = {file.name for file in files}
+        names = {file.name: file for file in files}
         splits = {file: _split(file.member or file.name) for file in files if not file.is_text}
         texts = {
             file: _split(file.member or file.name) for file in files if file.is_text and file.suffix == ".txt"
@@ -160,6 +162,8 @@ class Inventory:
                 if rest or not has_wanted:
                     self._unclear.add(str(file))
             elif suffix.lower() in COMPRESSION_SUFFIXES and stem in names:
+                if _content_digest(file) != _content_digest(names[stem]):
+                    raise PrepareError(Message("prepare.differing_copy", file=file))
                 left_out[str(file)] = Skip.PACKED_COPY
         self.skipped |= left_out
         return [file for file in files if str(file) not in left_out]
@@ -263,6 +267,14 @@ def _identities(file: SourceFile) -> tuple[object, object]:
 
 def _matches(source: Path) -> list[Path]:
     return [source] if source.exists() else sorted(map(Path, glob.glob(str(source), recursive=True)))  # noqa: PTH207
+
+
+def _content_digest(file: SourceFile) -> bytes:
+    state = xxhash.xxh3_64()
+    with open_stream(file) as stream:
+        while data := stream.content.read(1 << 20):
+            state.update(data)
+    return state.digest()
 
 
 def _overlap(one: Path, other: Path) -> bool:

@@ -183,10 +183,9 @@ class _Job:
         elif self._plan.validation_files and not state.splits["validation"].records:
             raise self._with_notes(Message("prepare.nothing_to_validate"))
         cuts = np.ceil(parts * lengths).astype(np.int64)
-        held = np.repeat(np.tile([True, False], len(cuts)), np.column_stack([cuts, lengths - cuts]).ravel())
-        self._writers["train"].append(
-            encoded.tokens[~held], lengths[parts < 1]
-        )  # it counts a document that is cut
+        sizes = np.column_stack([cuts, lengths - cuts]).ravel()
+        held: Any = np.repeat(np.tile([True, False], len(cuts)), sizes)
+        self._writers["train"].append(encoded.tokens[~held], lengths[parts < 1])  # with a cut document
         self._writers["validation"].append(encoded.tokens[held], lengths[parts == 1])
         for note, where in encoded.notes:
             state.notes.setdefault(note.value, {"count": 0, "first": where})["count"] += 1

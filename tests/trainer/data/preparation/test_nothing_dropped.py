@@ -1,5 +1,6 @@
 """Under default options, no file, field or share of the data is left out of training on a guess."""
 
+import gzip
 import json
 import re
 import shlex
@@ -144,3 +145,13 @@ def test_a_few_documents_give_the_share_that_was_asked_for(tmp_path, files, shar
     train, held = (len(tokens(tmp_path / "out", split)) for split in ("train", "validation"))
     assert train + held == 1001 * files
     assert held / (train + held) == pytest.approx(share, abs=0.025)
+
+
+def test_a_sample_does_not_replace_the_compressed_file_of_the_same_name(tmp_path):
+    whole = jsonl([{"text": "a"}, {"text": "b"}])
+    write(tmp_path / "in/a.jsonl.gz", gzip.compress(whole.encode()))
+    write(tmp_path / "in/a.jsonl", jsonl([{"text": "a"}]))
+    assert "a.jsonl.gz differs" in refused(tmp_path / "out", tmp_path / "in")
+    write(tmp_path / "in/a.jsonl", whole)
+    prepared(tmp_path / "out", tmp_path / "in")
+    assert texts(tmp_path / "out") == ["a", "b"]
