@@ -12,6 +12,7 @@ from ciuic_hook.resume._entries import Entry, Kind
 from contract.journaling._events import Noticed
 from contract.messages import code_of
 from contract.protocol._non_finite import NonFinite
+from contract.states import Source
 from slurm.agent._custom.checkpoints._trust import Finiteness, Trust
 from slurm.agent._custom.progress._numbers import numbers_in
 from slurm.agent._custom.progress.log_lines import LogProgress
@@ -54,6 +55,14 @@ def test_numbers_in_unknown_formats(line, expected):
     assert (tracker.finding is not None) == bool(expected and ("nan" in expected or "inf" in expected))
     found = numbers_in(line)
     assert (found and f"{found.step} {found.loss} {found.norm}") == expected
+
+
+def test_a_logged_nan_does_not_stay_once_the_lines_are_no_longer_read():
+    progress = OutputProgress("", 0.0, tracker := NumericsTracker())
+    progress.feed(0, b"step 1 loss nan\n")
+    tracker.watched = True
+    progress.assign([Mock(rank=0, source=Source.FRAMEWORK, reading=Mock(step=2))], 1.0)
+    assert not tracker.finding.ongoing
 
 
 @pytest.mark.parametrize("word", ["nan", "NaN", "-inf", "Infinity"])

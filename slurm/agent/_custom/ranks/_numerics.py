@@ -119,9 +119,13 @@ class NumericsTracker:
         elif norm is not None and not math.isfinite(norm):
             self._take_bad(NORM, step, place, believed=loss is not None)
         elif loss is not None or (self._seen is not None and self._seen.what == NORM):
-            self._seen = self._seen and replace(self._seen, ongoing=False, doubtful=False)
+            self.end_finding()
             if loss is not None:
                 self._take_finite(loss, step, place, now, updated=norm is not None)
+
+    def end_finding(self) -> None:
+        """The losses are finite again, or no longer read."""
+        self._seen = self._seen and replace(self._seen, ongoing=False, doubtful=False)
 
     def _take_bad(self, what: str, step: int, place: int, *, believed: bool) -> None:
         seen = self._seen

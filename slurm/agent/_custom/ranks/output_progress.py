@@ -78,6 +78,8 @@ class OutputProgress:
             self._logged, self._step, page = None, exact.reading.step, exact.reading
             if exact.source is Source.PROGRAM and (page.has_loss or math.isfinite(page.loss)):
                 self._numerics.take(page.step, page.loss, None, self._now, source="program")
+            elif self._numerics.watched:
+                self._numerics.end_finding()
         self._now, self._logged = now, None if self._final else self._logged
         if self._logged and self._bar.is_anonymous and now - self._logged.at > _ANONYMOUS_BAR_S:
             self.finish()
