@@ -1,6 +1,6 @@
 """The reader's clock: quiet hours, and the days of the digest. Times are UTC seconds."""
 
-from datetime import UTC, datetime, time, timedelta
+from datetime import datetime, time, timedelta
 from zoneinfo import ZoneInfo
 
 from contract.config.sections.alerts import Receiver
@@ -11,7 +11,7 @@ def quiet_until(receiver: Receiver, now: float) -> float:
     if not receiver.quiet:
         return 0.0
     begin, end = map(time.fromisoformat, receiver.quiet.split("-"))
-    here = _local(receiver, now)
+    here = datetime.fromtimestamp(now, ZoneInfo(receiver.time_zone))
     inside = begin <= here.time() < end if begin < end else here.time() >= begin or here.time() < end
     if not inside or begin == end:
         return 0.0
@@ -25,11 +25,7 @@ def digest_day(receiver: Receiver, now: float) -> tuple[str, float] | None:
     """(day, when it was due) of the newest digest that is due by now on the reader's calendar; None without digests."""
     if not receiver.digest:
         return None
-    at, here = time.fromisoformat(receiver.digest), _local(receiver, now)
+    at, here = time.fromisoformat(receiver.digest), datetime.fromtimestamp(now, ZoneInfo(receiver.time_zone))
     due = here.replace(hour=at.hour, minute=at.minute, second=0, microsecond=0)
     due = due if due <= here else due - timedelta(days=1)
     return due.date().isoformat(), due.timestamp()
-
-
-def _local(receiver: Receiver, now: float) -> datetime:
-    return datetime.fromtimestamp(now, UTC).astimezone(ZoneInfo(receiver.time_zone))
