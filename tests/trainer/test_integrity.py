@@ -51,10 +51,7 @@ def outcome(run):
     keys = ("loss", "grad_norm", "val_loss", "positions", "router_violation", "loss_scale")
     return (
         [[row.get(key) for key in keys] for row in run.merged().values()],
-        [
-            [None if state[name] is None else state[name].tolist() for name in ("torch", "cuda")]
-            for state in states
-        ],
+        [[state[name].tolist() for name in ("torch", "cuda") if name in state] for state in states],
     )
 
 
