@@ -5,8 +5,10 @@ import shlex
 import pytest
 
 from contract.journaling import _events as ev
+from supervisor.adapters.leadership import current_holder
 from tests.end_to_end.test_run_id import COUNTER, PROGRAM, ask_to_stop, command, held_at, steps, the_run
 from tests.terminal import CIUIC
+from tests.waiting import wait_for
 
 slow = pytest.mark.slow
 KEY = "CIUIC_WECOM_KEY"
@@ -74,8 +76,8 @@ def test_the_variable_of_a_running_supervisor_counts_and_that_of_the_shell_does_
     harness.ciuic("cancel", run.id)
     first.kill()
     first.wait()
-    harness.supervise(**{KEY: ""})
-    run.wait(lambda: harness.iterations(run.id) and harness.log.read_text().count("epoch") > 1, "its start")
+    second = harness.supervise(**{KEY: ""})
+    wait_for(lambda: (holder := current_holder(harness.root)) and holder.pid == second.pid, what="its start")
     assert f"export {KEY}=" in harness.ciuic("resume", run.id, check=False).stdout
 
 
