@@ -78,7 +78,7 @@ def _moved(history: History, body: ev.RunMoved, at: float) -> History:
 
 def _code_changed(history: History, body: ev.CodeChanged, at: float) -> History:
     del at
-    return _on_generation(history, body.attempt, body.generation, lambda item: _with(item, code_change=body))
+    return _on_generation(history, (body.attempt, body.generation), code_change=body)
 
 
 def _on_attempt(history: History, number: int, change: Callable[[AttemptHistory], AttemptHistory]) -> History:
@@ -168,14 +168,13 @@ def _attempt_ended(history: History, body: ev.AttemptEnded, at: float) -> Histor
     return _on_attempt(history, body.attempt, lambda item: _with(item, ended=body, ended_at=at))
 
 
-def _on_generation(
-    history: History, attempt: int, number: int, change: Callable[[GenerationHistory], GenerationHistory]
-) -> History:
-    """Change one generation, which comes into being when it is first heard of."""
+def _on_generation(history: History, where: tuple[int, int], **fields: object) -> History:
+    """Set fields of one generation, which comes into being when it is first heard of."""
+    attempt, number = where
 
     def in_attempt(item: AttemptHistory) -> AttemptHistory:
         known = {generation.number: generation for generation in item.generations}
-        known[number] = change(known.get(number, GenerationHistory(number=number)))
+        known[number] = _with(known.get(number, GenerationHistory(number=number)), **fields)
         return _with(item, generations=tuple(known[key] for key in sorted(known)))
 
     return _on_attempt(history, attempt, in_attempt)
@@ -184,54 +183,42 @@ def _on_generation(
 def _generation_intended(history: History, body: ev.GenerationIntended, at: float) -> History:
     return _on_generation(
         history,
-        body.attempt,
-        body.generation,
-        lambda item: _with(
-            item,
-            members=body.members,
-            reason=body.reason,
-            reduced=body.reduced,
-            micro_batch=body.micro_batch,
-            intended_at=at,
-        ),
+        (body.attempt, body.generation),
+        members=body.members,
+        reason=body.reason,
+        reduced=body.reduced,
+        micro_batch=body.micro_batch,
+        intended_at=at,
     )
 
 
 def _generation_went(history: History, body: ev.GenerationWent, at: float) -> History:
     return _on_generation(
         history,
-        body.attempt,
-        body.generation,
-        lambda item: _with(
-            item,
-            members=body.members,
-            went_at=at,
-            went_happened_at=body.happened_at,
-            after_fault=history.open_failure is not None,
-            warm=body.warm,
-        ),
+        (body.attempt, body.generation),
+        members=body.members,
+        went_at=at,
+        went_happened_at=body.happened_at,
+        after_fault=history.open_failure is not None,
+        warm=body.warm,
     )
 
 
 def _cold_restart(history: History, body: ColdRestart, at: float) -> History:
     del at
-    return _on_generation(history, body.attempt, body.generation, lambda item: _with(item, cold=body.reason))
+    return _on_generation(history, (body.attempt, body.generation), cold=body.reason)
 
 
 def _generation_resumed(history: History, body: ev.GenerationResumed, at: float) -> History:
     history = _on_generation(
         history,
-        body.attempt,
-        body.generation,
-        lambda item: _with(
-            item,
-            resume_step=body.step,
-            resumed_at=at,
-            resumed_happened_at=body.happened_at,
-            restored_from=body.restored_from,
-            tier=body.tier,
-            fallback=body.fallback,
-        ),
+        (body.attempt, body.generation),
+        resume_step=body.step,
+        resumed_at=at,
+        resumed_happened_at=body.happened_at,
+        restored_from=body.restored_from,
+        tier=body.tier,
+        fallback=body.fallback,
     )
     # An ordered roll-back stays until a generation started under it has recorded its resume point (rule 12).
     return _with(history, max_step=-1) if 0 <= body.step <= history.max_step else history
@@ -239,7 +226,7 @@ def _generation_resumed(history: History, body: ev.GenerationResumed, at: float)
 
 def _resume_checked(history: History, body: ResumeChecked, at: float) -> History:
     del at
-    return _on_generation(history, *body.at, lambda item: _with(item, check=body))
+    return _on_generation(history, body.at, check=body)
 
 
 def _flush_ordered(history: History, body: ev.FlushOrdered, at: float) -> History:
@@ -282,14 +269,9 @@ def _judged(history: History, body: ev.Judged, at: float) -> History:
     body = _without_what_was_seen(body)
     rejected = "rejected" in body.limits
     failure, excused = Failure(at=at, verdict=body), not rejected and _failed_warm_start(history, body)
-    history = _on_generation(
-        history,
-        body.attempt,
-        body.generation,
-        lambda item: (
-            item if item.failure else _with(item, failure=body, failed_at=at, failed_warm_start=excused)
-        ),
-    )
+    where = (body.attempt, body.generation)
+    if not ((known := history.generation(*where)) and known.failure):
+        history = _on_generation(history, where, failure=body, failed_at=at, failed_warm_start=excused)
     excused = excused or bool(body.limits.get("recurred"))  # a failed replay is part of the failure before it
     return _with(
         history,
@@ -304,7 +286,7 @@ def _evidence_kept(history: History, body: ev.EvidenceKept, at: float) -> Histor
     if body.order:
         kept = [*_without(history.dumps, body.order).items(), (body.order, body)][-_KEPT_DUMPS:]
         return _with(history, dumps=dict(kept))
-    return _on_generation(history, body.attempt, body.generation, lambda item: _with(item, evidence=body))
+    return _on_generation(history, (body.attempt, body.generation), evidence=body)
 
 
 def _stalled(history: History, body: ev.Noticed, at: float) -> History:
@@ -351,10 +333,7 @@ def _recovered(history: History, body: ev.Recovered, at: float) -> History:
     told = {key for notice in history.notices.values() for key in (notice.key, notice.over_key)}
     told |= {key for key in history.open_keys if key.startswith(LASTING)}
     history = _on_generation(
-        history,
-        body.attempt,
-        body.generation,
-        lambda item: _with(item, recovered=body, recovered_at=body.happened_at or at),
+        history, (body.attempt, body.generation), recovered=body, recovered_at=body.happened_at or at
     )
     return _with(
         history,
@@ -372,7 +351,7 @@ def _checkpoint_seen(history: History, body: ev.CheckpointSeen, at: float) -> Hi
     if body.flushed:
         history = _on_attempt(history, body.attempt, lambda item: _with(item, flushed=True))
     elif (generation := history.generation(body.attempt, body.generation)) and not generation.saved:
-        history = _on_generation(history, body.attempt, body.generation, lambda item: _with(item, saved=True))
+        history = _on_generation(history, (body.attempt, body.generation), saved=True)
     if body.training and body.step_known and progress:
         highest = {**highest, body.training: body.step}
     kept = tuple(item for item in history.failures if not (progress and _is_past(body, item.verdict)))
@@ -549,7 +528,9 @@ def _alert_queued(history: History, body: ev.AlertQueued, at: float) -> History:
         rest = tuple(item for item in history.unalerted if KEY + item.topic != body.key)
         return _with(history, unalerted=rest, warnings_alerted=history.warnings_alerted + 1)
     if told := re.fullmatch(r"(?:recovered|checked):(\d+)\.(\d+)", body.key):
-        return _on_generation(history, int(told[1]), int(told[2]), lambda it: _with(it, check_told=it.check))
+        where = (int(told[1]), int(told[2]))
+        known = history.generation(*where)
+        return _on_generation(history, where, check_told=known and known.check)
     return _digest_queued(history, body, at) if body.key.startswith(DIGEST) else history
 
 
