@@ -16,8 +16,10 @@ def syntax_error(text: str) -> tuple[str, bool]:
     """The shell's complaint, "" without one, and whether the job would certainly fail of it."""
     words = " ".join(header.interpreter(text)).split()
     shell = next((word for word in words if PurePath(word).name != "env" and word != "-S"), "")
-    if (name := PurePath(shell).name) not in {"bash", "dash", "sh"} or not (error := _ask([shell], text)):
+    if (name := PurePath(shell).name) not in {"bash", "dash", "sh"}:
         return "", False
+    if not (error := _ask([shell], text)):  # an open here-document takes the rest, with a mere warning
+        return _ask([shell], text, warning="here-document"), False
     command = (
         [shell, "-O", "extglob"] if name == "bash" or not _ask([shell, "-O", "extglob"], "") else [shell]
     )
@@ -29,10 +31,11 @@ def syntax_error(text: str) -> tuple[str, bool]:
     return remaining, all(_ask(command, "\n".join([*lines[:end], ""])) for end in ends)
 
 
-def _ask(command: list[str], text: str) -> str:
+def _ask(command: list[str], text: str, *, warning: str = "") -> str:
     """Only the first line: the next one quotes the script, which may hold a secret."""
     try:
         done = subprocess.run([*command, "-n"], input=header.encode(text), capture_output=True, check=False)
     except OSError:  # it may exist on the nodes only
         return ""
-    return done.stderr.decode(errors="replace").partition("\n")[0] if done.returncode else ""
+    lines = done.stderr.decode(errors="replace").splitlines()
+    return next((line for line in lines if done.returncode or (warning and warning in line)), "")

@@ -260,10 +260,7 @@ class _Follower:
             return self._finish(ExitCode.FAILED)
         if self._delivery:
             self._delivery.finish(self._history.at[0])
-            if spool.own_redirection() is spool.Redirection.SEPARATE:
-                self._delivery.check_not_empty(repeated=self._followed.repeated)
-            if spool.own_redirection() is spool.Redirection.SEPARATE:
-                self._delivery.check_not_empty(repeated=self._followed.repeated)
+            self._delivery.check_not_empty(repeated=self._followed.repeated)
             self._show([])
         view = self._summarize()
         if view.verdict.failed and not self._continuation.has_supervisor:

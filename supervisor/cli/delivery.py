@@ -71,7 +71,8 @@ class Delivery:
 
     def check_not_empty(self, *, repeated: bool) -> None:
         """After `finish`. A repeated command's `>` empties the file, and a completed run does not write it again."""
-        size, marker = spool.own_file_size(), spool.used_marker(self._run)
+        separate = spool.own_redirection() is spool.Redirection.SEPARATE  # else it has our own lines too
+        size, marker = spool.own_file_size() if separate else None, spool.used_marker(self._run)
         if size or any(self._positions.values()):
             with contextlib.suppress(OSError):
                 _nfs.touch(marker)

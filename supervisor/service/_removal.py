@@ -30,6 +30,7 @@ _OWN_FOLDERS = re.compile(
     r"|tensorboard|trackers"
 )
 _OWN_SUFFIXES = {"", ".html", ".json", ".jsonl", ".key", ".lock", ".toml"}
+_WEIGHTS = re.compile(r"(?i)\.(?:bin|ckpt|distcp|gguf|h5|msgpack|np[yz]|onnx|pth?|safetensors)")
 
 
 def ended_runs(root: Root) -> list[RunDir]:
@@ -51,6 +52,8 @@ def models(run: RunDir) -> list[str]:
     for path in (path for path in run.path.iterdir() if not path.is_symlink()):
         if not (_OWN_FOLDERS.fullmatch(path.name) if path.is_dir() else path.suffix in _OWN_SUFFIXES):
             found.append(path)
+        elif path.is_dir() and path.name not in {"checkpoints", "exports", "protected"}:
+            found += (item for item in path.rglob("*") if _WEIGHTS.fullmatch(item.suffix))
     return sorted(str(path.relative_to(run.path)) for path in found)
 
 

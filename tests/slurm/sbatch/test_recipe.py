@@ -235,6 +235,7 @@ def test_a_script_that_its_shell_cannot_parse_is_refused_and_never_run(text: str
         ("#!/bin/bash\nsrun train\nexit\n__DATA__\nit's (not shell\n", True),
         ("#!/bin/bash\nif srun train; then\n  exit 0\nelse\n  exit 1\nfi\nnotes (a\n", True),
         ("#!/bin/sh\nexec srun python -x \\\n  $0\nprint(1)\n", True),
+        ("#!/bin/bash\ncat > c.yaml <<EOF\na: 1\n  EOF\nsrun train\n", True),
         ("#!/bin/sh\nalias end=fi\nif true; then true; end\n", True),
         ("#!/usr/bin/env python3\nopen('ran', 'w')\n", False),
         ("#!/only/on/nodes/bash\nif\n", False),

@@ -138,8 +138,8 @@ def test_a_repeated_command_fails_if_its_file_has_lost_the_output(harness, comma
     for _ in range(2):
         with (harness.project / "out").open(mode) as file:
             process, _ = follow(harness, *command.split(), stdout=file, options=["--id=job"])
-        results.append((b"is an empty file" in process.communicate(timeout=200)[1], process.returncode))
-    assert results == [(False, 0), (bool(code), code)]
+        results.append((process.communicate(timeout=200)[1].count(b"is an empty file"), process.returncode))
+    assert results == [(0, 0), (code, code)]
 
 
 def test_the_log_of_a_command_with_the_users_file_has_its_masked_end(root, tmp_path):

@@ -162,6 +162,8 @@ def test_rm_ended_skips_each_run_that_holds_a_model(root, three):
         "protected/kept/training-before-jump/a0001-g0001-1-saved",
         "restored",
         "my-output",
+        "saves/model.safetensors",
+        "attempts/0001/model.pt",
     ]
     runs = [stopped(bare_run(root, f"model-{number}"), "failed") for number in range(len(models))]
     for run, model in zip(runs, models, strict=True):

@@ -15,7 +15,7 @@ from trainer.data.ingest.messages import Conversation
 from trainer.data.ingest.streams import Format, SourceFile, Stream, open_stream
 from trainer.data.ingest.tables import arrow_records, csv_records
 from trainer.data.ingest.text import documents
-from trainer.data.ingest.unused import refuse_lost_context, unused_fields
+from trainer.data.ingest.unused import refuse_context_in_turns, refuse_lost_context, unused_fields
 
 _UNUSED_FIELDS = 100
 
@@ -72,6 +72,8 @@ class Reader:
 
     def _parse(self, raw: Any) -> tuple[str, str | Conversation]:
         layout, value = parse_record(raw, self.text_field, self.fields)
+        if isinstance(raw, dict) and isinstance(value, Conversation) and not self.fields:
+            refuse_context_in_turns(raw.get(layout), layout, value)
         if isinstance(raw, dict) and len(raw) > 1:
             unused = unused_fields(raw, layout, value, chosen=bool(self.fields))
             self.unused.update(unused[: _UNUSED_FIELDS - len(self.unused)])

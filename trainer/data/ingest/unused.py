@@ -63,6 +63,16 @@ def refuse_lost_context(
         raise RecordError(_advice(record, unused, layout.split("/"), lost))
 
 
+def refuse_context_in_turns(turns: Any, layout: str, value: Conversation) -> None:
+    """Raise RecordError for free text beside the content of a question."""
+    larger = (it for it in (turns if isinstance(turns, list) else ()) if isinstance(it, dict) and len(it) > 2)
+    for turn in (it for it in larger if it.get("role", it.get("from")) in ("user", "human")):
+        for key, text in turn.items():
+            is_free = isinstance(text, str) and len(_WORD.findall(text)) >= 5
+            if is_free and not any(text.strip() in message["content"] for message in value.messages):
+                raise RecordError(Message("prepare.context_in_turn", name=key, layout=layout))
+
+
 def _is_rendering(text: str, question: str, answer: str) -> bool:
     """Such as Alpaca's `text`, in which at most an end token follows the answer."""
     return all(part and part in text for part in (question, answer)) and " " not in text.rpartition(answer)[2]

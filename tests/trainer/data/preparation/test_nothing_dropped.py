@@ -155,3 +155,12 @@ def test_a_sample_does_not_replace_the_compressed_file_of_the_same_name(tmp_path
     write(tmp_path / "in/a.jsonl", whole)
     prepared(tmp_path / "out", tmp_path / "in")
     assert texts(tmp_path / "out") == ["a", "b"]
+
+
+def test_a_passage_inside_a_message_is_not_dropped_unasked(tmp_path):
+    question = {"role": "user", "content": "Who?", "context": "Bob went to the market for apples."}
+    line = arguments(
+        tmp_path, [{"messages": [question, {"role": "assistant", "content": "Bob"}]}], template()
+    )
+    assert "text under context" in refused(*line)
+    prepared(*line, "--field=messages=messages")
