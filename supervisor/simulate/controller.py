@@ -11,6 +11,7 @@ from contract.states import RunState
 from supervisor.core.detect.judge import judge
 from supervisor.core.model.actions import Action, Cancel, CloseAttempt, Prepare, SetState, Submit, Tell
 from supervisor.core.model.observation import Observation
+from supervisor.core.model.serialization import verdict_event
 from supervisor.core.model.verdict import Verdict
 from supervisor.core.policy import observed_events
 from supervisor.core.policy.decide import decide
@@ -96,22 +97,7 @@ class Pilot:
         return judge(look, self.history, self.config, now)
 
     def fail(self, at: tuple[int, int], verdict: Verdict, detected_s: float, now: float) -> None:
-        self.append(
-            ev.Judged(
-                attempt=at[0],
-                generation=at[1],
-                verdict=verdict.kind,
-                cause=verdict.cause,
-                reason=verdict.reason,
-                step=verdict.step,
-                signature=verdict.signature,
-                entry=verdict.entry,
-                suspects=verdict.suspects,
-                nodes=verdict.nodes,
-                detected_s=detected_s,
-            ),
-            now,
-        )
+        self.append(replace(verdict_event(at, verdict), detected_s=detected_s), now)
 
     def decide(self, look: Observation, verdict: Verdict, now: float) -> tuple[Action, ...]:
         return decide(self.history, look, verdict, self.config, now)

@@ -30,10 +30,14 @@ WORKERS = 16
 
 def judgement(observation: Observation, verdict: Verdict) -> Judged:
     """The journal's event for this verdict, with what it rests on: `Noticed` when training goes on."""
-    limits: Mapping[str, object] = plain(verdict.limits)
+    event = verdict_event((observation.attempt, observation.generation), verdict)
+    return replace(event, observation=bounded(observation, verdict), limits=plain(verdict.limits))
+
+
+def verdict_event(at: tuple[int, int], verdict: Verdict) -> Judged:
     return (Noticed if verdict.told else Judged)(
-        attempt=observation.attempt,
-        generation=observation.generation,
+        attempt=at[0],
+        generation=at[1],
         verdict=verdict.kind,
         cause=verdict.cause,
         reason=verdict.reason,
@@ -44,8 +48,6 @@ def judgement(observation: Observation, verdict: Verdict) -> Judged:
         nodes=verdict.nodes,
         detected_s=verdict.detected_s,
         lines=verdict.lines,
-        observation=bounded(observation, verdict),
-        limits=limits,
     )
 
 
