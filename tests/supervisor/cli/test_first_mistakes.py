@@ -64,8 +64,8 @@ def test_an_import_error_comes_first_and_the_advised_command_starts_from_the_beg
     assert "a failure stops the run" in said
     title, first, *_ = finish(run)
     assert title.endswith("stopped: import failed")
-    assert "ModuleNotFoundError" in first
-    assert history(run).reason.startswith(f"{first}; stopped: no known way to resume")
+    assert "ModuleNotFoundError: … at train.py:1" in first
+    assert "'no_such_package' (cause: import failed); stopped: no known way to resume" in history(run).reason
     assert advice(bodies(run, ev.Judged)[0]) in ask("explain", run).stdout.splitlines()[-1]
     Path("train.py").write_text("")
     advised = ask("explain", run).stdout.splitlines()[-1].partition("ciuic resume")[2]
