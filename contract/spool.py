@@ -74,6 +74,11 @@ def delivered(stream: Path) -> Path:
     return stream.with_name(f"{stream.name}.delivered")
 
 
+def closed(stream: Path) -> Path:
+    """It exists once the reader of the follower's pipe has left, and the program is to find its own pipe closed."""
+    return stream.with_name("closed")
+
+
 def errors(stream: Path) -> Path:
     """The node's separate stderr, in the format of its log."""
     return stream.with_name(f"{stream.name}.stderr")

@@ -362,7 +362,9 @@ class _Follower:
             written = self._output.new()
             self._terminal.output([line for line in written.merged if not self._is_trainer_frame(line)])
             if self._delivery:
-                self._delivery.poll(self._history.at[0])
+                # A training outlasts its `| tee`, and a later follower only watches.
+                owns = not (self._followed.tail or steps_recorded(self._history))
+                self._delivery.poll(self._history.at[0], closed=self._terminal.closed and owns)
             self._terminal.write(sys.stderr, "".join(written.stderr))
             news = [*written.notes, *news]
         for line in news:

@@ -25,7 +25,7 @@ class Terminal:
     def __init__(self) -> None:
         self.bars: TextIO = sys.stdout
         self._drawn = self._offered = ""
-        self._written_at = -math.inf
+        self._written_at, self.closed = -math.inf, False
         self._merged, self._in_line = own_redirection() is Redirection.MERGED, False
 
     def output(self, lines: Sequence[str]) -> None:
@@ -86,4 +86,5 @@ class Terminal:
         with open(os.devnull, "wb") as nowhere:
             os.dup2(nowhere.fileno(), stream.fileno())
         if stream is sys.stdout:
+            self.closed = True
             self.say(Message("follow.output_closed"))

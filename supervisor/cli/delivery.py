@@ -41,10 +41,12 @@ class Delivery:
         except OSError as error:  # or the file system has no locks
             return not isinstance(error, PermissionError)
 
-    def poll(self, newest: int) -> None:
-        """`newest`: the run's newest attempt."""
+    def poll(self, newest: int, *, closed: bool = False) -> None:
+        """`newest`: the run's newest attempt. `closed`: pass on to its program that the pipe's reader has left."""
         for attempt in range(self._oldest, newest + 1):
             for stream, offsets in self._streams(attempt):
+                if closed:
+                    _record(spool.closed(stream), 0)
                 self._copy(stream, offsets, last=attempt < newest - 1)
         self._oldest = max(self._oldest, newest - 1)
 

@@ -47,6 +47,9 @@ OTHERS = {
     "probe": "run sh -c 'python -c \"import missing\"; echo $?'",
     "tested-status": "run sh -c 'python ordinary.py missing; status=$?; echo $status'",
     "closed-inner-pipe": "run sh -c 'python ordinary.py embeddings | head -1'",
+    "closed-pipe": "run yes | head -3",
+    "closed-pipe-handled": "run sh -c 'yes; echo $? > status' | head -3",
+    "closed-merged-pipe": "run yes 2>&1 | grep -m 3 '^y$'",
     "late-error": "mkfifo go; { run sh -c '{ cat go; echo late >&2; } &' 2>&1 >/dev/null; echo > go; } | grep late",
     "closed-streams": "run touch result <&- >&- 2>&-",
     "buffered": "run python ordinary.py with_child | cat",
@@ -131,7 +134,7 @@ def assert_equal(harness, *case):
     options += ["--set=monitor.hang_floor_s=1"] * ("suspended_child" in case[1])
     alone, _ = outcome(harness, *case)
     ours, errors = outcome(harness, *case, (str(CIUIC), "run", "--follow", *options, "--"))
-    assert alone["code"] in {0, 127}  # the case has worked as written
+    assert alone["code"] in {0, 127, 141}  # the case has worked as written
     assert alone["stdout"] or len(alone["files"]) > 3
     assert ours == alone, errors[-3000:]
 

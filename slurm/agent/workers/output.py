@@ -313,7 +313,7 @@ class WorkerOutput:
             if len(data) > _LOUD:
                 self.loud_at = time.monotonic()
             self._feed(data)
-            if not data:
+            if not data or (self._spool and self._spool.refused):
                 self._close()
         if self.errors:
             self.errors.drain()

@@ -32,7 +32,7 @@ class Spool:
         self._gap = False  # bytes were dropped after the open segment
         self._waiting = bytearray()
         self._unfinished: dict[int, bytes] = {}  # by rank
-        self._synced_at = float("-inf")
+        self._synced_at, self.refused = float("-inf"), False
         _nfs.touch(spool.delivered(stream))
 
     @property
@@ -56,6 +56,7 @@ class Spool:
 
     def flush(self) -> None:
         self._write()
+        self.refused = os.access(spool.closed(self._stream), os.F_OK)
         if self.full and not self._followed():
             self._drop()
         if time.monotonic() - self._synced_at >= _SYNC_S:
