@@ -109,8 +109,6 @@ def _unsupported(settings: Mapping[str, Any]) -> Iterator[str]:
     """What only the publisher's code or an inference engine would follow, so that another model would be trained."""
     family, (kind, rope) = family_of(settings), rope_of(settings)
     implemented = {**_IMPLEMENTED[family], **_DROPOUTS}
-    if family in LATENT_FAMILIES:
-        implemented["num_key_value_heads"] = (settings["num_attention_heads"],)
     if family == "llama":
         implemented["sliding_window"] = (None,)
     if kind not in ROPE_KEYS:
