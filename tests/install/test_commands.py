@@ -62,7 +62,7 @@ def test_the_demo_alerts_in_its_language_and_ignores_the_real_supervisors_settin
     tmp_path, monkeypatch, lang
 ):
     def submit(arguments, environment):
-        assert f"alerts.wecom.language={lang}" in arguments
+        assert f"--set=alerts.wecom.language={lang}" in arguments
         assert not environment.keys() & variables
         raise DemoError
 

@@ -85,8 +85,10 @@ def standing(idle_s, inactive_s=None, *, training=STEPPING, past=UNCOUNTED, usua
     ("found", "kind"),
     [
         (lambda: standing(7), "healthy"),
-        (lambda: standing(127), "stalled"),
-        (lambda: standing(129), "hung"),
+        (lambda: standing(1900), "stalled"),
+        (lambda: standing(15_000), "hung"),
+        (lambda: standing(127, hang_grace_s=120), "stalled"),
+        (lambda: standing(129, hang_grace_s=120), "hung"),
         (lambda: standing(1900, 1), "stalled"),
         (lambda: standing(1900, training=replace(STEPPING, others_idle_s=2.0)), "stalled"),
         (lambda: standing(1900, usual=1800), "healthy"),

@@ -204,7 +204,7 @@ def test_only_the_training_split_of_a_data_set_is_read(tmp_path):
     names = ("train/a.jsonl", "test/a.jsonl", "train/validation-0.jsonl", "contest.jsonl", "md5sum.txt")
     for name in names:
         write(tmp_path / "in" / name, jsonl([{"text": name}]) if name.endswith("l") else "0123 a.jsonl")
-    write(tmp_path / "in/contest.jsonl.gz", gzip.compress(LINES))
+    write(tmp_path / "in/contest.jsonl.gz", gzip.compress((tmp_path / "in/contest.jsonl").read_bytes()))
     assert len(prepared(tmp_path / "a", tmp_path / "in")["summary"]["skipped_files"]) == 4
     assert texts(tmp_path / "a") == ["contest.jsonl", "train/a.jsonl"]
     index = prepared(tmp_path / "b", tmp_path / "in", "--source", tmp_path / "in/test")

@@ -61,7 +61,7 @@ def test_no_other_name_of_the_file_is_trained_on(tmp_path, name):
     held = records(tmp_path / "in/b.jsonl", "held")
     (tmp_path / "soft.jsonl").symlink_to(held)
     (tmp_path / "hard.jsonl").hardlink_to(held)
-    WRITERS["jsonl.gz"](tmp_path / "in/b.jsonl.gz")
+    write(tmp_path / "in/b.jsonl.gz", gzip.compress(held.read_bytes()))
     prepared(tmp_path / "out", tmp_path / "in", HELD, tmp_path / name)
     assert splits(tmp_path / "out") == (["a"], ["held"])
 
