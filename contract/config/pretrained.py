@@ -94,7 +94,7 @@ def shaped(model: Model) -> tuple[Model, list[str]]:
         taken = {key: its for key, its in taken.items() if key not in _CHOSEN & model.model_fields_set}
     family = taken.get("family", model.family)
     problems += _foreign(model, family)
-    if family == "deepseek_v2":
+    if family == "deepseek_v2" or (model.init_from and "router_bias_speed" not in model.model_fields_set):
         taken["router_bias_speed"] = 0.0
     return model.model_copy(update=taken), problems
 

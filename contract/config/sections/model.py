@@ -145,7 +145,7 @@ class Model(Section):
     """Factor on the routed experts' output (DeepSeek-V3: 2.5); keeps it in proportion to the shared expert."""
     router_bias_speed: float = Field(default=0.001, ge=0)
     """Update rate of the router bias for auxiliary-loss-free load balancing (DeepSeek-V3: 0.001, and 0 for the last
-    3 % of its tokens); 0 freezes the bias. V2 has no such bias."""
+    3 % of its tokens); 0 freezes the bias, and is the default with init_from. V2 has no such bias."""
     balance_loss_weight: float = Field(default=0.0, ge=0)
     """Weight of the sequence-wise balance loss (DeepSeek-V3: 0.0001); 0 disables it. For V2 it is the only load
     balancing, and defaults to aux_loss_alpha in config.json."""

@@ -149,7 +149,6 @@ def test_keys_that_the_recipe_decides_are_reported(place):
         ("qwen3", {"rope_scaling": {"rope_type": "yarn", "factor": 4.0, "attn_factor": 0.9}}, "attn_factor"),
         ("llama", {"sliding_window": 16}, "sliding_window"),
         ("llama", {"hidden_dropout": 0.1}, "hidden_dropout"),
-        ("deepseek_v3", {"num_key_value_heads": 128}, "num_key_value_heads"),
         ("deepseek_v3", {"scoring_func": "softmax"}, "scoring_func"),
         ("deepseek_v2", {"moe_layer_freq": 2}, "moe_layer_freq"),
     ],
@@ -182,6 +181,16 @@ def test_the_rate_may_come_from_the_json_and_random_weights_need_none(place):
     inline = {"optimizer": {"type": "AdamW", "params": {"lr": 2e-5}}}
     assert recipe(place, optimizer={}, deepspeed={"inline": inline}).optimizer.lr == 2e-5
     assert recipe(place, optimizer={}, model={"hf_config": "model"}).optimizer.lr == 3e-3
+
+
+def test_a_pretrained_router_bias_is_frozen_unless_the_recipe_says_otherwise(place):
+    write_model(place / "model", "deepseek_v3")
+    given = (
+        {"init_from": "model"},
+        {"init_from": "model", "router_bias_speed": 0.001},
+        {"hf_config": "model"},
+    )
+    assert [recipe(place, model=model).model.router_bias_speed for model in given] == [0, 0.001, 0.001]
 
 
 def test_pretrained_layers_all_get_the_whole_warm_up_unless_the_recipe_says_otherwise(place):

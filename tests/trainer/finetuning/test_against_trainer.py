@@ -97,7 +97,7 @@ def test_masks_and_losses_agree(bench, tmp_path, family, stage):
     prepared = CliRunner().invoke(app, ["prepare-data", data, *options])
     assert prepared.exit_code == 0, prepared.output
     run = bench(
-        shape={"init_from": str(model), "router_bias_speed": 0.0},
+        shape={"init_from": str(model)},
         run={"steps": STEPS},
         data={"path": data, "evaluate_interval_steps": STEPS},
         batch={"global_batch_size": BATCH, "micro_batch_size": 1, "sequence_length": 160},
