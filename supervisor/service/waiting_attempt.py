@@ -53,7 +53,7 @@ def submit_waiting(run: RunDir, history: History) -> str:
 def submit_after_resume(run: RunDir, before: History, wait_s: float) -> str:
     """The same, once the supervisor has tried the attempt that follows a resume."""
     journal, history, deadline = JournalReader(run.journal), History(), time.monotonic() + wait_s
-    done = {item.number for item in before.attempts if item.ended}
+    done = {item.number for item in before.attempts if item.ended or before.state.final}
     while read(run).secrets:
         history = fold(journal.new(), history)
         tried = any(
