@@ -42,7 +42,7 @@ def exchange(fields: Mapping[str, Any], prompts: Sequence[str], answer: str) -> 
 def alternatives(keys: Sequence[str]) -> list[str]:
     """The keys that are numbered or lettered in a series, such as A to D, or option1 and option2."""
     names = {key.lower() for key in keys}
-    pairs = ("ab", "12")
+    pairs = ("ab", "01", "12", "甲乙")
     return [key for key in keys if any({key[:-1].lower() + end for end in pair} <= names for pair in pairs)]
 
 

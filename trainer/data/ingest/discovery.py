@@ -26,9 +26,10 @@ _DOCUMENTATION = re.compile(
     r"|(requirements|(md5|sha\d+|check)sums?|manifest|data_?(card|sheet)|dataset_card|说明)\.(txt|md)",
     re.IGNORECASE,
 )
-_TRAINING = re.compile(r"(?<![a-z])train(?:ing)?(?![a-z])|训练集")
+_TRAINING = re.compile(r"(?<![a-z])train(?:ing)?(?:set|data)?(?![a-z])|训练集")
 _EVALUATION = re.compile(
-    r"(?<![a-z])(?:test(?:ing)?|val|valid|validation|dev|eval(?:uation)?)(?![a-z])|测试集|验证集"
+    r"(?<![a-z])(?:test(?:ing)?|val|valid|validation|dev|eval(?:uation)?|h[eo]ld ?out)(?:set|data)?(?![a-z])"
+    "|测试集|验证集"
 )
 _SUFFIXES = "|".join(map(re.escape, (*RECORD_SUFFIXES, *COMPRESSION_SUFFIXES, ".txt", ".bin")))
 _NOT_WORDS = re.compile(rf"\d-of-\d+(-[0-9a-f]{{16}})?|({_SUFFIXES})\b|[\W\d_]")

@@ -46,13 +46,14 @@ def refuse_lost_context(
         text, is_list = " ".join(texts), isinstance(record[key], list | dict) and len(texts) > 1
         words = max(len(_WORD.findall(each)) for each in texts)
         varies = first.setdefault(key, text) != text
+        is_table = is_list and len(texts) > len(record[key])
         is_free = words >= 5 or (words >= 2 and _SENTENCE.search(text))
         has_answer = 0 < len(answer) < len(text) and re.search(rf"(?a)(?<!\w){re.escape(answer)}(?!\w)", text)
         matters = bool(
             key.strip().lower() in {"choices", "options"}
-            or (is_choice and key in columns)
+            or ((is_choice or words) and key in columns)
             or (is_list and answer.strip("0123456789.") and (answer in texts or answer in record[key]))
-            or (is_list and is_choice and varies and isinstance(record[key], list))
+            or (is_list and varies and isinstance(record[key], list) and (is_choice or is_table))
             or (is_free and (varies or len(text) > _LONGEST_LABEL))
             or (words >= 3 and has_answer)
         )

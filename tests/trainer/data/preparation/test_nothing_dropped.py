@@ -31,6 +31,9 @@ def records(extra, answer="Yes."):
     [
         (lambda n: {"id": n, "A": str(4 * n), "B": "7", "C": "9"}, "B", "A. 0\nB. 7\nC. 9\nWhich one?"),
         (lambda n: {"option1": "cat", "option2": f"dog{n}"}, "cat", "cat\ndog0"),
+        (lambda n: {"opa": "cat", "opb": f"dog{n}"}, "The first.", "cat\ndog0"),
+        (lambda n: {"甲": "猫", "乙": f"狗{n}"}, "甲", "狗0"),
+        (lambda n: {"table": [["year", "sales"], [2000, n]]}, "Yes.", "sales"),
         (lambda n: {"选项": f"A.猫 B.狗 C.{n}"}, "B", "A.猫"),
         (lambda n: {"full": f"Which one? A. cat B. dog C. {n}"}, "B", "A. cat"),
         (lambda n: {"pick": {"A": "cat", "B": f"dog{n}"}}, "B", "dog0"),
@@ -88,6 +91,7 @@ def folder(tmp_path, names):
         ("train-00000-of-00002.jsonl", "test-00000-of-00001-a09b74b3ef9c3b56.jsonl dev.jsonl"),
         ("train/dev_ops.jsonl", "test/train_tickets.jsonl"),
         ("train.txt", "test.txt"),
+        ("trainset.jsonl", "testset.jsonl holdout.jsonl held_out.jsonl"),
         ("a.txt test/b.txt", ""),
         ("test.jsonl", ""),
     ],
