@@ -38,7 +38,7 @@ def test_resume_refuses_until_the_user_has_chosen(harness, variable):
     for _ in range(2):
         refused = harness.ciuic("resume", "job", "--follow", check=False)
         assert refused.returncode == 1
-        assert f"export {variable}=…\n" in refused.stderr
+        assert f"export {variable}, " in refused.stderr
     assert the_run(harness).history().state == "paused"
     harness.ciuic(*shlex.split(refused.stderr.splitlines()[-1])[1:], "--follow")
     assert steps(harness) == list(range(20))

@@ -27,5 +27,4 @@ def refusal(history: History, config: RunConfig) -> str:
         return ""
     off = sorted({f"--set=alerts.{item.service}=[]" for item in config.alerts.receivers})
     without = f"ciuic resume {_run_arguments(history, config)} {shlex.join(off)}"
-    values = " ".join(f"{name}=…" for name in names)
-    return Message("notify.choose", names=", ".join(names), values=values, without=without)
+    return Message("notify.choose", names=", ".join(names), without=without)
