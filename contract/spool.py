@@ -17,7 +17,7 @@ from pathlib import Path
 from contract import files
 from contract.layout import RunDir
 
-_MARKER = "redirected"
+MARKER = "redirected"  # exists, perhaps empty, in a run that a command follows
 LATE_ERRORS = "-errors"  # ends the name of a stream with the stderr of processes that outlive the run
 
 
@@ -45,23 +45,23 @@ def own_file_size() -> int | None:
 
 def request(run: RunDir) -> None:
     """The run's jobs that start from now on serve a follower that is redirected like this process."""
-    files.replace_file(run.path / _MARKER, own_redirection().value)
+    files.replace_file(run.path / MARKER, own_redirection().value)
 
 
 def requested(run: RunDir) -> Redirection:
     with contextlib.suppress(OSError, ValueError):
-        return Redirection(files.read_bytes(run.path / _MARKER))
+        return Redirection(files.read_bytes(run.path / MARKER))
     return Redirection.NONE
 
 
 def follower_lock(run: RunDir, node_rank: int | None) -> Path:
     """`node_rank`: with `--id` on several nodes, each node's command delivers its own stream."""
-    return run.path / f"{_MARKER}{'' if node_rank is None else f'-{node_rank}'}.lock"
+    return run.path / f"{MARKER}{'' if node_rank is None else f'-{node_rank}'}.lock"
 
 
 def used_marker(run: RunDir) -> Path:
     """It exists once a follower's output has held bytes of the program."""
-    return run.path / f"{_MARKER}-used"
+    return run.path / f"{MARKER}-used"
 
 
 def stream_of(log: Path) -> Path:

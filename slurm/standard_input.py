@@ -1,8 +1,8 @@
 """Gives a command the standard input of `ciuic run`, without reading any of it.
 
-A pipe goes to the first start of a local job. A file is opened again for every start that can reach it. In any other
-case, such as a terminal, the command gets a silent pipe or terminal that never ends: a program that does not read is unaffected,
-and one that does waits there until the node agent reports it.
+A pipe goes to the first start of a local job, as does the caller's position in a file if the caller waits. Otherwise a
+file is opened again for every start that can reach it. In any other case the command gets a silent pipe or terminal
+that never ends: a program that does not read is unaffected, and one that does waits until the node agent reports it.
 
 If `--follow` is redirected to a file, a local command writes to that file itself, so it can seek in it and read it back.
 """
@@ -70,6 +70,10 @@ def _takes_input(job: Job) -> bool:
     return bool(job.command) and not job.script  # sbatch gives a script none
 
 
+def _has_one_reader(job: Job) -> bool:
+    return _takes_input(job) and job.launch_mode == "once" and job.nodes + job.spare_nodes == 1
+
+
 def record(run: RunDir, job: Job) -> None:
     """Note this process's input in a new run, unless it is empty."""
     with contextlib.suppress(OSError):
@@ -81,12 +85,12 @@ def record(run: RunDir, job: Job) -> None:
 
 
 @contextlib.contextmanager
-def for_agent(job: Job, *, first: bool) -> Iterator[int]:
+def for_agent(job: Job, *, first: bool, waits: bool = False) -> Iterator[int]:
     """The `stdin` of a subprocess that leads to the job's agents. `first`: no job has had this process's input."""
     descriptor = subprocess.DEVNULL
     with contextlib.suppress(OSError):
         inherits = _takes_input(job) and not executor_of(job).scheduler
-        if inherits and (offset := _offset(0)) is not None:
+        if inherits and not (waits and _has_one_reader(job)) and (offset := _offset(0)) is not None:
             descriptor = _opened("/proc/self/fd/0", offset)
         elif inherits and first and not os.isatty(0):
             descriptor = os.dup(0)
@@ -129,16 +133,17 @@ def receive_streams() -> int | None:
 
 
 class CommandInput:
-    """The node agent's side. `inherits`: the agent's own input is from `for_agent`.
+    """The node agent's side. If `local` or `joined`, the agent's own input is from `for_agent`.
 
-    `recorded`: the run's record describes this node's input; not so if each node has a command of its own.
+    `joined`: each node has a command of its own, so the run's record does not describe this node's input.
     """
 
-    def __init__(self, run: RunDir, *, inherits: bool, recorded: bool) -> None:
+    def __init__(self, run: RunDir, job: Job, *, local: bool, joined: bool) -> None:
         self._record = files.read_json(run.path / _RECORD)
-        self._file = (self._record["file"], self._record["offset"]) if self._record and recorded else ("", 0)
-        self._pipe: int | None = None
-        self._given = 0  # its bytes at first
+        own_record = self._record if self._record and not joined else {"file": "", "offset": 0}
+        self._file = own_record["file"], own_record["offset"]
+        self._pipe: int | None = None  # or a file whose position the caller shares
+        self._given = -1  # a pipe's bytes at first
         self._first = 0  # the generation that has got the pipe
         self._endless, self._writer = os.pipe2(os.O_CLOEXEC)
         if self._record and self._record.get("terminal"):  # many programs read only what is no terminal
@@ -146,7 +151,7 @@ class CommandInput:
                 self._writer, self._endless = os.openpty()
         self.endless = input_of(os.getpid(), self._endless)
         self._searched: Table = {}
-        if inherits and not Path("/proc/self/fd/0").samefile(os.devnull):
+        if (local or joined) and not Path("/proc/self/fd/0").samefile(os.devnull):
             own = fcntl.fcntl(0, fcntl.F_DUPFD_CLOEXEC, 3)
             with open(os.devnull, "rb") as nothing:  # for what the agent starts for itself
                 os.dup2(nothing.fileno(), 0)
@@ -155,6 +160,7 @@ class CommandInput:
                 self._pipe, self._given = own, _unread(own)
             else:
                 self._file = f"/proc/self/fd/{own}", offset
+                self._pipe = own if _has_one_reader(job) else None
 
     def open(self, generation: int) -> int:
         """A descriptor for one command of this generation. The caller closes it."""

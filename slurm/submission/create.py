@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from itertools import filterfalse
 from pathlib import Path
 
-from contract import _nfs, files, privacy
+from contract import _nfs, files, privacy, spool
 from contract.config import ConfigError, Problem, RunConfig, digest, dump, hub
 from contract.files import FileLock
 from contract.installation import package_version
@@ -169,7 +169,7 @@ def _submit_first(run: RunDir, config: RunConfig, journal: Journal) -> Outcome:
     reason = Message("policy.first_attempt")
     journal.append(AttemptIntended(attempt=1, tag=attempt_tag(run.run_id, 1), reason=reason))
     with (
-        standard_input.for_agent(config.job, first=True) as own,
+        standard_input.for_agent(config.job, first=True, waits=(run.path / spool.MARKER).exists()) as own,
         standard_input.with_own_file(run, config.job, own) as stdin,
     ):
         answer = submit.submit_attempt(run, config, 1, stdin=stdin)

@@ -72,7 +72,7 @@ class CustomScript(Workload):
         self._links = JobIdLinks(run, attempt, config, me, group.tell)
         self._known = KnownProgram(self._relay._describe)  # noqa: SLF001
         self._own_file = standard_input.receive_streams() if me.local else None
-        self._input = standard_input.CommandInput(run, inherits=me.local or me.joined, recorded=not me.joined)
+        self._input = standard_input.CommandInput(run, config.job, local=me.local, joined=me.joined)
         self._hook: Path | None = None
         self._prepared = 0
         self._watch: ScriptWatch | None = None

@@ -90,9 +90,7 @@ class Survey:
             return replace(beat, os_state="S") if beat.pid in held else beat
         process, seconds = found
         parent = self.programs.get(process.parent) if beat.stand_in and process.pid != beat.pid else None
-        if (
-            parent and parent.python and not (parent.launcher or beat.step)
-        ):  # it may suspend its child on purpose
-            return beat
+        if parent and not (parent.launcher or beat.step or self.programs.get(process.pid, parent).launcher):
+            return beat  # it may suspend its child on purpose
         other = "" if process.pid == beat.pid else f"{process.name} (pid {process.pid})"
         return replace(beat, os_state=process.state, stopped_s=round(seconds, 3), stopped_process=other)
