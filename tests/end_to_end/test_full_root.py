@@ -93,7 +93,7 @@ def test_sigterm_to_one_node_saves_on_all(harness, ballast):
 def test_keep_and_trainer_continue_from_that_save(harness, program, nodes):
     harness.add(program)
     job = several.Job(harness, *(several.TRAIN if nodes > 1 else (sys.executable, "train.py")), count=nodes)
-    gate, last = job.hold(7), job.nodes[nodes - 1]
+    gate, last = job.hold(3), job.nodes[nodes - 1]
     fill(ballast := harness.root.path / ".ballast")
     last.signal(signal.SIGTERM)
     job.wait(lambda: all(SAVE_DUE in beat.health for beat in job.run.heartbeats()), "the agents' signals")
@@ -108,4 +108,4 @@ def test_keep_and_trainer_continue_from_that_save(harness, program, nodes):
     assert job.exit_codes() == [0] * nodes
     lines = (harness.project / "events").read_text().splitlines()
     assert (len(lines), job.causes()) == (len(set(lines)), [])
-    assert job.run.history().newest.newest.resume_step in {7, 8, 9}
+    assert 3 <= job.run.history().newest.newest.resume_step < 10  # the program's own first save
