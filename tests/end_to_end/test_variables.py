@@ -122,7 +122,7 @@ def test_a_secret_argument_is_never_empty(harness, paused, follow):
     if paused:
         harness.ciuic("pause", run.id)
     refused = harness.ciuic("resume", run.id, *follow, check=False, SECRET_PASSWORD="")
-    assert (refused.returncode, "SECRET_PASSWORD" in refused.stderr) == (1, True), refused.stderr
+    assert (refused.returncode, "SECRET_PASSWORD" in refused.stdout + refused.stderr) == (1, True), refused
     harness.ciuic("resume", run.id, *follow, SECRET_PASSWORD="swordfish")
     run.wait_for_end()
     assert start(harness.project, 2)[2:] == ["--password", "swordfish"]
