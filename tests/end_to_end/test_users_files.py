@@ -9,6 +9,7 @@ from contract.journaling._events import CheckpointSeen
 from contract.journaling._warnings import Warned
 from contract.messages import code_of
 from tests.disks import small_disk
+from tests.waiting import wait_for
 
 slow = pytest.mark.slow
 
@@ -30,7 +31,7 @@ def test_results_beside_the_checkpoints_survive_a_restart_and_rm(harness, marker
     run.wait(gate.arrivals, "step 37")
     gate.kill()
     run.wait_for_end()
-    run.wait(lambda: harness.ciuic("rm", run.id, check=False).returncode == 0, "the removal")
+    wait_for(lambda: harness.ciuic("rm", run.id, check=False).returncode == 0, what="the removal")
     assert tree(harness.project / "out") == tree(harness.control(sys.executable, "train.py") / "out")
 
 
