@@ -140,8 +140,7 @@ class CommandInput:
 
     def __init__(self, run: RunDir, job: Job, *, local: bool, joined: bool) -> None:
         self._record = files.read_json(run.path / _RECORD)
-        own_record = self._record if self._record and not joined else {"file": "", "offset": 0}
-        self._file = own_record["file"], own_record["offset"]
+        self._file = ("", 0) if joined or not self._record else (self._record["file"], self._record["offset"])
         self._pipe: int | None = None  # or a file whose position the caller shares
         self._given = -1  # a pipe's bytes at first
         self._first = 0  # the generation that has got the pipe
