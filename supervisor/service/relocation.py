@@ -26,6 +26,7 @@ from supervisor.adapters.adoption import adopt, close_attempts
 from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.leadership import current_holder
 from supervisor.core.messages._labels import label
+from supervisor.core.policy.commands.requests import FOR_VARIABLES
 from supervisor.core.policy.guards import waits_for_variables
 from supervisor.service.client import Outcome, ask, check_owner
 from supervisor.service.waiting_attempt import may_submit, submit_after_resume
@@ -85,7 +86,9 @@ def resume(
     if reason := _prepare_resume(run):
         return Outcome(ok=False, text=reason)
     history, settings = fold(JournalReader(run.journal).new()), args.get("set", ())
-    if (history.state.final or (waits_for_variables(history) and not settings)) and may_submit(run, history):
+    if waits_for_variables(history) and not settings:
+        args = {**args, FOR_VARIABLES: True}
+    if (history.state.final or FOR_VARIABLES in args) and may_submit(run, history):
         config = read_resolved(run.config)
         config = (
             amended(config, settings, source=run.run_id, saved=history.saved_step)[0] if settings else config

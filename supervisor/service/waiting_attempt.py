@@ -12,7 +12,7 @@ from contract.journaling.history import History
 from contract.journaling.journal import JournalReader
 from contract.journaling.replay import fold
 from contract.layout import RunDir
-from contract.messages import Message
+from contract.messages import Message, code_of
 from contract.protocol.requests import RequestKind, read_requests
 from slurm.job import read_job
 from slurm.scheduler.find import Finding, find_attempt
@@ -45,7 +45,7 @@ def submit_waiting(run: RunDir, history: History) -> str:
     if lacking(run, config.job) or not may_submit(run, history):
         return attempt.submit_failure
     answer = submit_attempt(run, config, attempt.number, attempt.exclude)
-    if isinstance(answer, Submitted):
+    if isinstance(answer, Submitted) or code_of(answer.reason) == "submit.in_progress":
         return ""
     return Message("event.rejected", attempt=attempt.number, reason=answer.reason)
 

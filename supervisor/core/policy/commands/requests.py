@@ -33,6 +33,8 @@ from supervisor.core.policy.guards import waits_for_variables
 from supervisor.core.policy.resuming import _advice, _declare, _lacks_method, would_start_over
 from supervisor.core.policy.terminate import LEAVE_S, close, end_job
 
+# An argument of a resume: the run was waiting for variables. It may go on before the request is read.
+FOR_VARIABLES = "for_variables"
 _LASTING = frozenset({RequestKind.PAUSE, RequestKind.CANCEL, RequestKind.RESUME})
 
 
@@ -288,8 +290,10 @@ def _not_possible(case: Case, request: Request) -> Answer:
         ):
             code = "request.pause_first"
         # A resume that was interrupted halfway, or that of another node.
-        case RequestKind.RESUME if state is RunState.PENDING or (
-            (AUTOMATIC in request.args or waits_for_variables(case.history)) and not state.final
+        case RequestKind.RESUME if (
+            state is RunState.PENDING
+            or FOR_VARIABLES in request.args
+            or ((AUTOMATIC in request.args or waits_for_variables(case.history)) and not state.final)
         ):
             return Answer(request=request, outcome=Message("request.resumed"), ok=True)
         case RequestKind.RESUME:

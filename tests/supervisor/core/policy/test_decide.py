@@ -20,6 +20,7 @@ from supervisor.core.model import actions as do
 from supervisor.core.model.observation import JobLook, Observation
 from supervisor.core.policy.budget import backoff, jittered
 from supervisor.core.policy.case import Case
+from supervisor.core.policy.commands.requests import FOR_VARIABLES
 from supervisor.core.policy.decide import decide
 from supervisor.core.policy.nodes.node_exclusion import suspects
 from supervisor.core.policy.slurm_polling import waits_for_queue
@@ -652,6 +653,12 @@ def test_resume_waits_until_the_old_job_is_gone() -> None:
     past = history(failure(cause="config"), ev.StateChanged(state="failed", reason="x"))
     asked = seen(requests=(Request(id="1", kind=RequestKind.RESUME, by="li"),))
     assert names(act(past, asked)) == ["Cancel"]
+
+
+def test_a_resume_for_variables_succeeds_if_the_run_has_gone_on_meanwhile() -> None:
+    for args, ok in (({FOR_VARIABLES: True}, True), ({}, False)):
+        asked = seen(requests=(Request(id="1", kind=RequestKind.RESUME, by="li", args=args),))
+        assert only(act(history(), asked), do.Answer).ok is ok
 
 
 def test_unknown_is_shown_then_told_and_never_acted_on() -> None:
