@@ -13,6 +13,7 @@ from itertools import islice
 from typing import Any
 
 from ciuic_hook._runtime.batches import rereading
+from ciuic_hook._runtime.read_ahead import ReadAhead
 from ciuic_hook._runtime.snapshots.capture import replaced
 
 
@@ -60,35 +61,47 @@ class Position:
         )  # of the last pass: as the program set it, and as it was used
         self._shifts = False  # the program counts its epochs from 0 again
         self.fetched: Callable[[Any], object] | None = None  # sees each batch
+        self.ahead: ReadAhead | None = None  # for a loop that may read ahead by itself
+        self._passes = self._stepped = 0  # the numbers of the newest pass, and of the last step's
         self.discard = 0  # the batches of a skipped step that are yet to be taken
         _positions.append(self)
 
     def state(self, unused: int = 0) -> dict[str, Any]:
         """`unused`: batches that were fetched ahead. A pass that only looked at a batch has been dropped by now."""
-        running = (
-            batches.this for batches in (item() for item in self._open) if batches and not batches.ended
-        )
-        found = self._restored or next(running, self._pass)
-        return {**found, "count": found["count"] - unused, "discard": self.discard} if found else {}
+        running = self.running
+        found = self._restored or (running.this if running else self._pass)
+        state = {**found, "count": found["count"] - unused, "discard": self.discard} if found else {}
+        return {**state, "ahead": self.ahead.state()} if state and self.ahead else state
+
+    @property
+    def running(self) -> _Batches | None:
+        return next((it for it in (item() for item in self._open) if it and not it.ended), None)
 
     def restore(self, state: dict[str, Any]) -> None:
-        self._restored, self.discard = state, state.get("discard", 0)
+        self._restored, self.discard = dict(state), state.get("discard", 0)
+        if (ahead := self._restored.pop("ahead", None)) and self.ahead:
+            self.ahead.restore(ahead)
+
+    def end_step(self) -> bool:
+        """See `ReadAhead.end_step`."""
+        running, before = self.running, self._stepped
+        self._stepped = running.number if running else 0
+        return self.ahead is None or self.ahead.end_step(before, self._stepped)
 
     def close(self) -> None:
         if self in _positions:
             _positions.remove(self)
 
     def _iterate(self, original: Callable[[], Iterator[Any]], loader: Any) -> Iterator[Any]:
-        return (
-            self._deferred(original, loader)
-            if self.waits and self._restored
-            else self._begin(original, loader)
-        )
+        self._passes += 1
+        if self.waits and self._restored and not (self.ahead and self.ahead.lead == self._passes):
+            return self._deferred(original, loader, self._passes)
+        return self._begin(original, loader, self._passes)
 
-    def _deferred(self, original: Callable[[], Iterator[Any]], loader: Any) -> Iterator[Any]:
-        yield from original() if self.waits else self._begin(original, loader)
+    def _deferred(self, original: Callable[[], Iterator[Any]], loader: Any, number: int) -> Iterator[Any]:
+        yield from original() if self.waits else self._begin(original, loader, number)
 
-    def _begin(self, original: Callable[[], Iterator[Any]], loader: Any) -> Iterator[Any]:
+    def _begin(self, original: Callable[[], Iterator[Any]], loader: Any, number: int) -> Iterator[Any]:
         given, restored = getattr(_sampler(loader), "epoch", None), self._restored
         if restored:
             self._pass, self._shifts = dict(restored), given != restored["epoch"]
@@ -118,6 +131,7 @@ class Position:
         batches = _Batches(
             self, inner, self._pass, functools.partial(self._first, inner, loader, self._pass, skipping)
         )
+        batches.number = number
         self._open = [*(item for item in self._open if item() is not None), weakref.ref(batches)]
         return batches
 
@@ -172,11 +186,14 @@ class _Batches:
     ) -> None:
         self._position, self._inner, self.this, self.ended = position, inner, this, False
         self._next: Callable[[], Any] = first
+        self.number = 0  # among the loader's passes in this process
 
     def __iter__(self) -> _Batches:
         return self
 
     def __next__(self) -> Any:
+        if (ahead := self._position.ahead) is not None and ahead.replay:
+            return ahead.delivered(ahead.replay.popleft(), self.number)
         while self._position.discard:
             with rereading():
                 self._take()
@@ -184,7 +201,7 @@ class _Batches:
         batch = self._take()
         if self._position.fetched is not None:
             self._position.fetched(batch)
-        return batch
+        return batch if ahead is None else ahead.delivered(batch, self.number)
 
     def _take(self) -> Any:
         take, self._next = self._next, self._inner.__next__

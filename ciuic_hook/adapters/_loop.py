@@ -19,17 +19,18 @@ from ciuic_hook._runtime.batches import FEATURE as _BATCHES
 from ciuic_hook._runtime.batches import Batches
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.position import set_random_state
+from ciuic_hook._runtime.verification.result import BATCH
 from ciuic_hook.adapters import _loss
 from ciuic_hook.adapters._state.identity import of_loop
 from ciuic_hook.adapters._state.loop import LoopProgram
 from ciuic_hook.resume._checking import FEATURE as _CHECKING
 from ciuic_hook.resume._checking import STEPS
-from ciuic_hook.resume._entries import Kind, of_kind
+from ciuic_hook.resume._entries import FLUSHED, Kind, of_kind
 from ciuic_hook.resume._job import Job, current_job, in_framework
-from ciuic_hook.resume._snapshots import Snapshots
 from ciuic_hook.resume._space import PLAN
-from ciuic_hook.resume._training import FLUSHED
 from ciuic_hook.resume._training import Training as Resumable
+from ciuic_hook.resume.selection import choose
+from ciuic_hook.resume.snapshots.schedule import Boundary
 from ciuic_hook.training import Training
 from ciuic_progress import Phase
 
@@ -48,26 +49,21 @@ class Loop:
         folder = os.path.abspath(folder or os.path.join("ciuic-checkpoints", name))
         self._job, self._first, self._save_steps = job, rank == 0, save_steps
         self._program = LoopProgram(objects, folder, rank)
-        self._training = training = Resumable(job, rank, size)
-        signature = json.dumps([os.path.basename(sys.argv[0]), *sorted(objects)])
-        training.choose(
-            job.entry(Kind.STARTED, framework="loop", folder=folder, signature=signature),
-            lambda: None,
-            lambda: of_loop(objects, folder, size),
+        signature, ranks = (
+            json.dumps([os.path.basename(sys.argv[0]), *sorted(objects)]),
+            job.next_ranks(rank, size),
         )
-        self._snapshots: Snapshots | None = training.open(self._program)
-        self._checker = training.checker
+        start = job.entry(Kind.STARTED, framework="loop", folder=folder, signature=signature)
+        decision = choose(job, ranks, start, lambda: None, lambda: of_loop(objects, folder, size))
+        self._training = training = Resumable(job, ranks, decision, self._program)
+        self._snapshots, self._checker = training.snapshots, training.checker
         self._progress: Training | None = None
         self.step, self._random = 0, {}
-        path = ""
-        if self._snapshots is not None and self._snapshots.path:
-            path, self.step = self._snapshots.path, self._snapshots.step
-        elif training.save is not None:
-            path, self.step = training.save.path, training.save.step or 0
         attempt(_CHECKING, self._checker.before_load)
-        if path:
+        if (source := training.source) is not None:
+            self.step = source.step or 0
             with in_framework(job):
-                self._random = self._program.load(path)
+                self._random = self._program.load(source.path, strict=not self._checker.adds_parts)
         training.loaded(self.step)
         attempt(_CHECKING, self._checker.begin, self.step)
         training.began(self.step)
@@ -98,7 +94,8 @@ class Loop:
                 )
                 if self._snapshots is not None and not (leaves or outlives_run()):
                     self._mark(Phase.UNKNOWN)
-                    self._snapshots.between_steps(self.step, pending=self._saves(total))
+                    boundary = Boundary.PENDING if self._saves(total) else Boundary.PLAIN
+                    self._snapshots.between_steps(self.step, boundary)
                 if (leaves or self._saves(total)) and not outlives_run():
                     self._save(whole=bool(leaves))
                 if leaves and request is not None:
@@ -113,7 +110,7 @@ class Loop:
             for item in filter(None, (progress, request, batches)):
                 attempt("closing a training", item.close)
         watch.run(watch.finish)
-        self._training.left()
+        self._training.saves.left()
 
     def report(self, loss: Any) -> None:
         attempt(STEPS, self._checker.note_loss, self.step + 1, loss)
@@ -132,6 +129,8 @@ class Loop:
             attempt(_BATCHES, batches.begin_step)
             yield self.step
             attempt(STEPS, self._checker.note_loss, self.step + 1, None)  # unless it was reported
+            if attempt(STEPS, self._program.end_step) is False:
+                self._checker.step_differs(self.step + 1, (BATCH,), [])
         self.step += 1
 
     def _fetched(self, batches: Batches, trains: bool, batch: Any) -> None:
@@ -152,7 +151,7 @@ class Loop:
 
     def _repeat_save(self, total: int) -> None:
         """The snapshot of a step precedes its save."""
-        save = self._training.save
+        save = self._training.decision.save
         done = save is not None and save.step == self.step and save.reason != FLUSHED
         if self._training.from_snapshot and self._saves(total) and not done:
             self._save(whole=False)
@@ -160,15 +159,15 @@ class Loop:
     def _save(self, *, whole: bool) -> None:
         self._mark(Phase.SAVE)
         path, training = self._program.path(self.step), self._training
-        training.before_save(path, str(self.step))
+        training.saves.before_save(path, str(self.step))
         with in_framework(self._job):
             self._program.save(path)
-            source = training.record(path, self.step, whole=whole)
+            source = training.saves.record(path, self.step, whole=whole)
         self._barrier()
         if self._first:
-            more = _KEPT - 1 if not training.save and self.step <= self._save_steps else 0
+            more = _KEPT - 1 if not training.decision.save and self.step <= self._save_steps else 0
             plan = [self._save_steps or sys.maxsize, None, more]
-            training.saved(path, self.step, source={**source, PLAN: plan})
+            training.saves.saved(path, self.step, source={**source, PLAN: plan})
             saves = of_kind(self._job.entries(), Kind.SAVED)
             own = [
                 item.path

@@ -23,6 +23,8 @@ from ciuic_hook.resume._checking import STEPS
 from ciuic_hook.resume._entries import Kind, of_kind
 from ciuic_hook.resume._job import Job, current_job, in_framework
 from ciuic_hook.resume._training import Training as Resumable
+from ciuic_hook.resume.selection import choose
+from ciuic_hook.resume.snapshots.schedule import Boundary
 from ciuic_hook.training import Training
 from ciuic_progress import Phase
 
@@ -59,14 +61,16 @@ class _Call:
         self._job, self._trainer, self._engine = job, trainer, trainer.engine
         self._manager, self._program = trainer.engine.checkpointer, TorchtitanProgram(trainer)
         folder, (rank, size) = self._program.folder, _observed.place()
-        self._first, self._training = rank == 0, Resumable(job, rank, size)
-        self._training.choose(
+        self._first, ranks = rank == 0, job.next_ranks(rank, size)
+        decision = choose(
+            job,
+            ranks,
             job.entry(Kind.STARTED, framework=_NAME, folder=folder, signature=_NAME),
             lambda: self._program.path(step) if (step := self._own_choice()) > 0 else None,
             lambda: of_torchtitan(trainer, folder, size),
         )
-        self._snapshots = self._training.open(self._program)
-        self._checker = self._training.checker
+        self._training = Resumable(job, ranks, decision, self._program)
+        self._snapshots, self._checker = self._training.snapshots, self._training.checker
         self._progress: Training | None = None
         self._start, self._recorded = 0, threading.Event()
         self._recorded.set()
@@ -104,7 +108,7 @@ class _Call:
                 yield
                 watch.run(watch.finish)
                 attempt(_RESUMING, self._checker.forget_steps)
-                attempt(_RESUMING, self._training.finished, self._step)
+                attempt(_RESUMING, self._training.saves.finished, self._step)
             finally:
                 for item in (self._snapshots, self._progress):
                     if item is not None:
@@ -112,9 +116,9 @@ class _Call:
 
     def _choice(self) -> tuple[str, int] | None:
         """None leaves it to torchtitan, also if somebody has put a newer checkpoint into its folder."""
-        snapshots, save = self._snapshots, self._training.save
-        if snapshots and snapshots.path:
-            return snapshots.path, snapshots.step
+        snapshot, save = self._training.snapshot, self._training.decision.save
+        if snapshot:
+            return snapshot.path, snapshot.step
         if save is None or save.step is None or not self._job.settings.automatic:
             return None
         own, known = self._own_choice(), {item.path for item in of_kind(self._job.entries(), Kind.SAVED)}
@@ -142,10 +146,9 @@ class _Call:
     def _train_step(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """A snapshot follows the save and the validation of the step before, and precedes a step that has them."""
         if self._snapshots is not None and self._step > self._start:
-            wanted = bool(attempt(_RESUMING, self._leads_to_more, self._step + 1))
-            self._snapshots.between_steps(
-                self._step, saved=not self._step % self._manager.interval, wanted=wanted
-            )
+            wanted = attempt(_RESUMING, self._leads_to_more, self._step + 1)
+            saved = Boundary.PLAIN if self._step % self._manager.interval else Boundary.SAVED
+            self._snapshots.between_steps(self._step, saved | Boundary.WANTED if wanted else saved)
         self._mark(Phase.FORWARD)
         result = original(*args, **kwargs)
         self._mark(Phase.UNKNOWN)
@@ -183,9 +186,9 @@ class _Call:
         self._mark(Phase.SAVE)
         self._recorded.wait()  # the manager has waited for the save itself
         if resumable:
-            attempt(_SAVES, training.before_save, path, str(step))
+            attempt(_SAVES, training.saves.before_save, path, str(step))
         result = original(*args, **kwargs)
-        source = attempt(_SAVES, training.record, path, step) if resumable else None
+        source = attempt(_SAVES, training.saves.record, path, step) if resumable else None
         self._mark(Phase.UNKNOWN)
         if resumable and self._first:
             attempt(_SAVES, self._report, getattr(result, "upload_completion", result), path, step, source)
@@ -196,7 +199,7 @@ class _Call:
 
         def done(future: Future[Any] | None) -> None:
             if future is None or not (future.cancelled() or future.exception()):
-                attempt(_SAVES, lambda: self._training.saved(path, step, source=source))
+                attempt(_SAVES, lambda: self._training.saves.saved(path, step, source=source))
             self._recorded.set()
 
         if isinstance(result, Future):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import json
 import os
 import sys
 import warnings
@@ -19,6 +20,7 @@ from ciuic_hook.resume._training import Training
 
 SHARD_LOADS = ("deepspeed_load_checkpoint", "load_fsdp_model", "load_fsdp_optimizer")
 _MODEL, _OPTIMIZER = "_load_from_checkpoint", "_load_optimizer_and_scheduler"
+_PLACE = "_init_training_state"
 
 
 def has_optimizer(checkpoint: str) -> bool:
@@ -44,6 +46,8 @@ class Loads:
         trainer, checker, fsdp = self._trainer, self._training.checker, self._program.fsdp
         if (warn := getattr(trainer, "_issue_warnings_after_load", None)) is not None:
             self._patch("_issue_warnings_after_load", functools.partial(self._load_renamed, warn))
+        if self._program.repeats_stream and not trainer.args.ignore_data_skip:
+            self._patch(_PLACE, functools.partial(self._place_in_stream, getattr(trainer, _PLACE)))
         if self._training.from_snapshot and checker.has_record:
             for name, method in self._program.snapshot_loads(self.path).items():
                 self._patch(name, method)
@@ -59,6 +63,15 @@ class Loads:
             self._patch("_inner_training_loop", self._loading_first(loop, getattr(trainer, _MODEL)))
         if deepspeed and not _has_any(self.path, "scheduler"):
             self._patch(_OPTIMIZER, functools.partial(self._load_schedule, getattr(trainer, _OPTIMIZER)))
+
+    def _place_in_stream(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """The pass, and the batches done in it. Trainer takes the whole training for one pass, but counts them."""
+        place, state = original(*args, **kwargs), self._trainer.state
+        if place[0] or not state.global_step or (state.epoch or 0) <= 1:
+            return place
+        with open(os.path.join(self.path, "trainer_state.json"), "rb") as file:
+            batches = json.load(file)["max_steps"] * self._trainer.args.gradient_accumulation_steps
+        return int(state.epoch), round(state.epoch % 1 * batches)
 
     def _try_load(self, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         """A callback may have replaced the files that Trainer looks for."""

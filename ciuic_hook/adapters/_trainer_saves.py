@@ -20,7 +20,7 @@ from ciuic_hook.adapters._trainer_loads import has_optimizer
 from ciuic_hook.resume._access import make_private
 from ciuic_hook.resume._protection import files_under
 from ciuic_hook.resume._space import PLAN
-from ciuic_hook.resume._training import Training
+from ciuic_hook.resume.saves import SaveRecorder
 
 FEATURE = "recording Trainer's saves"
 _STATE = "trainer_state.json"
@@ -68,8 +68,10 @@ class _Save:
 class Saves:
     """Every rank makes the same calls. Without `usable`, Trainer could not resume from them."""
 
-    def __init__(self, trainer: Any, training: Training, program: TrainerProgram, *, usable: bool) -> None:
-        self._trainer, self._training, self._program, self._usable = trainer, training, program, usable
+    def __init__(
+        self, trainer: Any, recorder: SaveRecorder, program: TrainerProgram, *, usable: bool
+    ) -> None:
+        self._trainer, self._recorder, self._program, self._usable = trainer, recorder, program, usable
         self._shared = not trainer.args.save_on_each_node
         self._counts: Counter[int] = Counter()
         self._open: _Save | None = None
@@ -82,7 +84,7 @@ class Saves:
         step = self._trainer.state.global_step
         self._counts[step] += 1
         self._open = _Save(step, f"{step}/{self._counts[step]}", requested)
-        self._training.before_save(self._program.path(step), self._open.key)
+        self._recorder.before_save(self._program.path(step), self._open.key)
         if requested and self._program.first and self._usable:
             self._open.requested = attempt(
                 _REQUESTED, _RequestedSave, self._program, self._program.path(step)
@@ -97,26 +99,26 @@ class Saves:
             attempt(_REQUESTED, save.requested.before_callbacks)
         if self._program.first and os.path.isdir(path):
             save.folder, save.beside = os.open(path, os.O_RDONLY), _beside(path)
-        save.source = self._training.record(path, save.step, whole=save.whole)
+        save.source = self._recorder.record(path, save.step, whole=save.whole)
         if self._shared:
-            self._training.written(path, save.step, save.key, save.source, needs=_STATE)
+            self._recorder.written(path, save.step, save.key, save.source, needs=_STATE)
 
     def before_event(self, event: str) -> None:
         if event in {"on_step_begin", "on_train_end"}:  # a program's own call of the save has no `on_save`
             self.complete()
         if event in _EACH_STEP or event in _RARE:
-            self._training.before_callbacks(None if event in _RARE else self._trainer.state.global_step)
+            self._recorder.before_callbacks(None if event in _RARE else self._trainer.state.global_step)
 
     def after_event(self, event: str) -> None:
         state = self._trainer.state
         if event == "on_epoch_end" and self._step == state.global_step and not state.epoch % 1:
-            self._training.record(self._program.checkpoint, self._step)  # a resume skips these callbacks
+            self._recorder.record(self._program.checkpoint, self._step)  # a resume skips these callbacks
         if event == "on_step_end" and self._unconfirmed and state.global_step > self._step:
             self._confirm(*self._unconfirmed)
         if event == "on_save":
             self.complete()
         elif event in _EACH_STEP or event in _RARE:
-            self._training.after_callbacks(None if event in _RARE else self._trainer.state.global_step)
+            self._recorder.after_callbacks(None if event in _RARE else self._trainer.state.global_step)
 
     def complete(self) -> None:
         if (save := self._open) is None or not save.written:
@@ -127,10 +129,10 @@ class Saves:
         self._program.checkpoint, self._step = path, save.step
         self._program.writes_beside = save.source[BESIDE] = bool(save.beside and _beside(path) - save.beside)
         if not save.whole and (self._program.saves_more() or path != self._program.path(save.step)):
-            self._training.record(path, save.step)
-        if (found := self._training.callbacks_done(path, save.key, save.source)) is not None:
+            self._recorder.record(path, save.step)
+        if (found := self._recorder.callbacks_done(path, save.key, save.source)) is not None:
             self._report(found[0], save.step, found[1])
-        elif self._training.reports_alone:
+        elif self._recorder.reports_alone:
             self._unconfirmed = path, save.step, save.source
 
     def _confirm(self, path: str, step: int, source: dict[str, Any]) -> None:
@@ -144,9 +146,9 @@ class Saves:
         if os.path.exists(os.path.join(path, _STATE)):
             source.update({} if has_optimizer(path) else {WEIGHTS_ONLY: True})
             source.update(attempt(_PLANNING, _plan, self._trainer, os.path.dirname(path)) or {})
-            self._training.saved(path, step, shared=self._shared, source=source)
+            self._recorder.saved(path, step, shared=self._shared, source=source)
         elif len(self._counts) == 1:
-            self._training.cannot_resume("no_trainer_state")
+            self._recorder.cannot_resume("no_trainer_state")
 
 
 def _plan(trainer: Any, folder: str) -> dict[str, Any]:

@@ -14,7 +14,9 @@ from typing import Any
 from ciuic_hook._log import attempt
 from ciuic_hook._runtime.position import random_state, set_random_state
 from ciuic_hook.adapters._state.trainer import TrainerProgram
-from ciuic_hook.resume._snapshots import FEATURE, Snapshots
+from ciuic_hook.resume.snapshots.interface import Snapshots
+from ciuic_hook.resume.snapshots.schedule import Boundary
+from ciuic_hook.resume.snapshots.taker import FEATURE
 
 METHOD = "_maybe_log_save_evaluate"
 _FLAGS = ("should_log", "should_evaluate", "should_save")
@@ -43,19 +45,19 @@ class Boundaries:
             return original(*args, **kwargs)
         self._saved = step if attempt(FEATURE, self._saves, after_epoch) else self._saved
         if not leaving and (call := attempt(FEATURE, self._pending_call, args, kwargs, after_epoch)):
-            self._take(snapshots, call, pending=True)
+            self._take(snapshots, call, Boundary.PENDING)
         result = original(*args, **kwargs)
         if self._trainer.control.should_training_stop:
             if after_epoch and self._can_stop:
-                self._take(snapshots, {"stops": self._stops_early(), "done": True}, wanted=True)
+                self._take(snapshots, {"stops": self._stops_early(), "done": True}, Boundary.WANTED)
         elif attempt(FEATURE, self._can_resume_here, after_epoch):
-            snapshots.between_steps(step, saved=self._saved == step)
+            snapshots.between_steps(step, Boundary.SAVED if self._saved == step else Boundary.PLAIN)
         return result
 
-    def _take(self, snapshots: Snapshots, record: dict[str, Any], **why: bool) -> None:
+    def _take(self, snapshots: Snapshots, record: dict[str, Any], boundary: Boundary) -> None:
         self._program.pending = record
         try:
-            snapshots.between_steps(self._step, **why)
+            snapshots.between_steps(self._step, boundary)
         finally:
             self._program.pending = {}
 
@@ -95,6 +97,8 @@ class Boundaries:
         """A resume from an epoch's last step would skip what follows the epoch, so that snapshot waits for it."""
         whole = (self._trainer.state.epoch or 0) % 1 == 0
         if after_epoch and not whole:
+            if self._program.repeats_stream and not self._trainer.control.should_epoch_stop:
+                return False  # a resume from the step's own snapshot ends the pass
             self._program.uneven_epochs = True
         return after_epoch or not (whole or self._trainer.control.should_epoch_stop)
 

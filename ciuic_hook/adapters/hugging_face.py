@@ -32,8 +32,8 @@ from ciuic_hook.resume._checking import FEATURE as _CHECKING
 from ciuic_hook.resume._checking import STEPS
 from ciuic_hook.resume._entries import Kind
 from ciuic_hook.resume._job import Job, current_job, in_framework
-from ciuic_hook.resume._snapshots import Snapshots
 from ciuic_hook.resume._training import Training as Resumable
+from ciuic_hook.resume.selection import choose
 from ciuic_hook.training import Training
 from ciuic_progress import Phase
 
@@ -222,7 +222,7 @@ class _Call:
         listing.restore(self._folder)
         self._patched: dict[str, object] = {}
         self._obstacle = _obstacle(trainer)
-        self._training = training = Resumable(job, *_place(trainer))
+        ranks = job.next_ranks(*_place(trainer))
         start = job.entry(
             Kind.STARTED,
             framework="trainer",
@@ -230,23 +230,22 @@ class _Call:
             signature=_signature(trainer),
             reason=self._obstacle,
         )
-        training.choose(
-            start, lambda: _requested(argument, self._folder), lambda: of_trainer(trainer, self._folder)
+        requested = functools.partial(_requested, argument, self._folder)
+        self._decision = decision = choose(
+            job, ranks, start, requested, lambda: of_trainer(trainer, self._folder)
         )
         self.entered = False
-        self._program = TrainerProgram(trainer, training.own_save, _place(trainer)[0])
-        self._snapshots: Snapshots | None = training.open(self._program)
-        self.checker = training.checker
-        in_memory = self._snapshots.path if self._snapshots else ""
+        self._program = TrainerProgram(trainer, decision.own_save, ranks.rank)
+        self._training = training = Resumable(job, ranks, decision, self._program)
+        self._snapshots, self.checker = training.snapshots, training.checker
         self._began = False
         self._resumed_at, self._skips = -1, True  # the step, if any are left to do
-        self._boundaries = Boundaries(trainer, self._program, self._snapshots, _place(trainer)[1])
+        self._boundaries = Boundaries(trainer, self._program, self._snapshots, ranks.size)
         self._pending: dict[str, Any] = {}
-        self._own = bool(in_memory or training.save) and job.settings.automatic
-        self.checkpoint = in_memory or (
-            training.save.path if training.save and self._own else training.requested
-        )
-        self.saves = Saves(trainer, training, self._program, usable=not self._obstacle)
+        self._own = training.source is not None and job.settings.automatic
+        source = training.source if self._own else training.snapshot
+        self.checkpoint = source.path if source else decision.start.path or None
+        self.saves = Saves(trainer, training.saves, self._program, usable=not self._obstacle)
         self.loads = Loads(trainer, training, self._program, str(self.checkpoint), self._patch)
         self._unchecked = False  # until the epoch's callbacks have run again
         self._result: dict[str, Any] = {}
@@ -276,7 +275,7 @@ class _Call:
         attempt(_CHECKING, self._prepare_check)
         if self._own and trainer.args.auto_find_batch_size:
             self._patch("_inner_training_loop", self._retrying(trainer._inner_training_loop))  # noqa: SLF001
-        if self._own and self._training.result:
+        if self._own and self._decision.result:
             self._patch("log", functools.partial(self._log_result, trainer.log))
         try:
             with in_framework(self._job), _own_globals() if self._own else contextlib.nullcontext():
@@ -285,6 +284,7 @@ class _Call:
             attempt(_RESUMING, self._finished)
         except SystemExit:  # a callback may end the program once it has a checkpoint
             attempt(_SAVES, self.saves.complete)
+            attempt(_CHECKING, self.checker.exited)
             raise
         finally:
             self._batches.close()
@@ -340,7 +340,7 @@ class _Call:
     def _finished(self) -> None:
         self.checker.forget_steps()
         if (step := self._trainer.state.global_step) != self._resumed_at:
-            self._training.finished(step, self._result)
+            self._training.saves.finished(step, self._result)
 
     def owns(self, handler: Any) -> bool:
         return handler is self._trainer.callback_handler
@@ -352,25 +352,25 @@ class _Call:
         def wrapper(*args: Any, **kwargs: Any) -> Any:
             if self._began and (self._started_over or self._trainer.state.global_step > self._resumed_at):
                 self._started_over, self._resumed_at = True, -1
-                kwargs[_ARGUMENT] = self._training.requested
+                kwargs[_ARGUMENT] = self._decision.start.path or None
             return loop(*args, **kwargs)
 
         return wrapper
 
     def _repeats_result(self) -> bool:
         """Trainer would report the mean loss of the repeated steps alone, or 0."""
-        return self._own and self._trainer.state.global_step == self._training.last_step
+        return self._own and self._trainer.state.global_step == self._decision.start.step
 
     def _log_result(self, original: Callable[..., Any], /, logs: Any, *args: Any, **kwargs: Any) -> Any:
         if "train_runtime" in logs and self._repeats_result():
-            logs.update(self._training.result)
+            logs.update(self._decision.result)
         return original(logs, *args, **kwargs)
 
     def returned(self, output: Any) -> Any:
         """What `train` returns."""
         if not hasattr(output, "training_loss"):
             return output
-        if self._repeats_result() and "train_loss" in (result := self._training.result):
+        if self._repeats_result() and "train_loss" in (result := self._decision.result):
             output = output._replace(training_loss=result["train_loss"], metrics={**output.metrics, **result})
         self._result = {name: item for name, item in output.metrics.items() if isinstance(item, (int, float))}
         return output
@@ -439,7 +439,7 @@ class _Call:
         self._training.loaded(step)
 
     def began(self, state: Any, control: Any) -> None:
-        step, last = state.global_step, self._training.last_step
+        step, last = state.global_step, self._decision.start.step
         self._boundaries.start = step if self.entered else None
         if self._started_over:
             attempt(_CHECKING, self.checker.begin, step)

@@ -31,9 +31,11 @@ from ciuic_hook.resume._checking import STEPS
 from ciuic_hook.resume._claiming import SEARCH
 from ciuic_hook.resume._entries import Kind
 from ciuic_hook.resume._job import Job, current_job, in_framework
-from ciuic_hook.resume._snapshots import FEATURE as _SNAPSHOTS
 from ciuic_hook.resume._space import PLAN
 from ciuic_hook.resume._training import Training as Resumable
+from ciuic_hook.resume.selection import choose
+from ciuic_hook.resume.snapshots.schedule import Boundary
+from ciuic_hook.resume.snapshots.taker import FEATURE as _SNAPSHOTS
 from ciuic_hook.training import Training
 from ciuic_progress import Phase
 
@@ -151,29 +153,29 @@ def _total(trainer: Any) -> int:
 class _Fit:
     """The resume and the snapshots of one call of `fit`. `checkpoint`: the one that we give it."""
 
-    def __init__(self, trainer: Any, training: Resumable, *, automatic: bool) -> None:
-        self.training, self.program = training, LightningProgram(trainer)
-        self.snapshots = snapshots = training.open(self.program)
-        own = (snapshots and snapshots.path) or (training.save and training.save.path)
-        self.checkpoint = own if own and automatic else ""
+    def __init__(
+        self, trainer: Any, training: Resumable, program: LightningProgram, *, automatic: bool
+    ) -> None:
+        self.training, self.program, self.snapshots = training, program, training.snapshots
+        self.checkpoint = training.source.path if training.source and automatic else ""
         self.validated = False  # after the current batch
         self.loaded: dict[str, Any] = {}  # the weights, until the epoch is announced
         self.batch_step, self.saved = 0, ""  # of the current batch: its step, and a checkpoint
-        self._trainer, self._step = trainer, snapshots.step if snapshots else -1
-        self._begun = self._checked = self._has_metrics = False
+        self._trainer, self._step = trainer, training.snapshot.step if training.snapshot else -1
+        self.begun = self._checked = self._has_metrics = False
         self.batches = training.follow_batches(self.program.loader, lambda: trainer.global_step)
         self.skipping = False  # the current batch
         attempt(_SEARCHES, self.keep_rates)
 
     def keep_rates(self) -> None:
-        if not self._begun:
+        if not self.begun:
             self.program.rates = keep_rates(self._trainer.lightning_module, self.training.checker)
 
     def begin(self, *, trains: bool) -> None:
         """After the callbacks that begin the training, or in their place."""
-        if self._begun:
+        if self.begun:
             return
-        self._begun, self.program.trains, checker = True, trains, self.training.checker
+        self.begun, self.program.trains, checker = True, trains, self.training.checker
         self._has_metrics = "metrics" in checker.private
         attempt("restoring the data position", self.program.restore, checker.private)
         attempt(_CHECKING, checker.begin, self._trainer.global_step)
@@ -201,7 +203,7 @@ class _Fit:
     def record_again(self) -> None:
         """Hooks and schedulers have run since the save, and a resume skips them."""
         if self.saved:
-            self.training.record(self.saved, self._trainer.global_step)
+            self.training.saves.record(self.saved, self._trainer.global_step)
 
     def note(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "on_train_batch_start":
@@ -251,6 +253,22 @@ def _run_loop(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: 
         attempt(_RESUMING, partial(fit.begin, trains=False))
         attempt(_RESUMING, fit.check)
     return result
+
+
+def _set_up_data(original: Callable[..., None], loop: Any, /) -> None:
+    """A resume asks for the loader as in the epoch of its last reload, which Lightning does not save."""
+    fit, progress = _fits.get(id(loop.trainer)), loop.epoch_progress.current
+    epoch = fit.training.checker.private.get("reloaded") if fit and not fit.begun else None
+    if (
+        isinstance(epoch, int)
+        and epoch < progress.processed
+        and loop.trainer.reload_dataloaders_every_n_epochs
+    ):
+        with replaced(progress, processed=epoch):
+            loop._last_train_dl_reload_epoch = -math.inf  # noqa: SLF001
+            original(loop)
+    else:
+        original(loop)
 
 
 def _begin_training(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -316,9 +334,8 @@ def _end_batch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs:
         fit.record_again()
     result = original(loop, *args, **kwargs)
     if fit is not None and fit.snapshots is not None and attempt(_SNAPSHOTS, fit.can_resume_here, loop):
-        fit.snapshots.between_steps(
-            loop.trainer.global_step, wanted=bool(attempt(_SNAPSHOTS, fit.leads_to_more, loop))
-        )
+        wanted = attempt(_SNAPSHOTS, fit.leads_to_more, loop)
+        fit.snapshots.between_steps(loop.trainer.global_step, Boundary.WANTED if wanted else Boundary.PLAIN)
     return result
 
 
@@ -383,6 +400,8 @@ def instrument(module: Any) -> None:
     )
     fit_loop = vars(module).get("_FitLoop") or module.FitLoop
     _wrap_all(fit_loop, {"run": _run_loop, "on_run_start": _begin_training, "on_advance_end": _end_epoch})
+    if hasattr(fit_loop, "setup_data"):
+        _wrap_all(fit_loop, {"setup_data": _set_up_data})
     if hasattr(evaluation := vars(module).get("_EvaluationLoop"), "increment_progress_to_evaluation_end"):
         _wrap_all(evaluation, {"increment_progress_to_evaluation_end": _skip_validation})
     callbacks = sys.modules[module.__package__.replace(".trainer", ".callbacks")]
@@ -405,6 +424,10 @@ def _run(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: An
     try:
         with in_framework(job) if job else contextlib.nullcontext():
             result = original(trainer, *args, **kwargs)
+    except SystemExit:
+        if (fit := _fits.get(id(trainer))) is not None:
+            attempt(_CHECKING, fit.training.checker.exited)
+        raise
     finally:
         if (fit := _fits.pop(id(trainer), None)) is not None:
             attempt("closing snapshots", fit.close)
@@ -420,14 +443,14 @@ def _finished(training: Resumable, trainer: Any) -> None:
     torch, result = sys.modules["torch"], {}
     for kind in ("callback_metrics", "logged_metrics"):
         metrics = getattr(trainer, kind)
-        if trainer.global_step == training.last_step:
-            for name, value in training.result.get(kind, {}).items():
+        if trainer.global_step == training.decision.start.step:
+            for name, value in training.decision.result.get(kind, {}).items():
                 metrics.setdefault(name, torch.tensor(value))
         result[kind] = {
             name: item.item() for name, item in metrics.items() if torch.is_tensor(item) and item.numel() == 1
         }
     training.checker.forget_steps()
-    training.finished(trainer.global_step, result)
+    training.saves.finished(trainer.global_step, result)
 
 
 def _call_hooks(original: Callable[..., Any], trainer: Any, event: str, /, *args: Any, **kwargs: Any) -> Any:
@@ -441,11 +464,11 @@ def _call_hooks(original: Callable[..., Any], trainer: Any, event: str, /, *args
     training = fit.training if fit and (event in _EACH_STEP or event in _RARE) else None
     step = trainer.global_step if event in _EACH_STEP else None
     if training is not None:
-        attempt(_SAVES, training.before_callbacks, step)
+        attempt(_SAVES, training.saves.before_callbacks, step)
     skipping = fit is not None and fit.skipping and event in _EACH_STEP
     result = (_call_savers if skipping else original)(trainer, event, *args, **kwargs)
     if training is not None:
-        attempt(_SAVES, training.after_callbacks, step)
+        attempt(_SAVES, training.saves.after_callbacks, step)
     if event == "on_train_batch_end" and (path := attempt(saving.FEATURE, listener.checkpoint_due)):
         if hook := sys.modules[original.__module__].__dict__.get("_call_lightning_module_hook"):
             hook(trainer, event, *args, **kwargs)  # it is part of the step, and a resume would skip it
@@ -518,16 +541,21 @@ def _choose(job: Job, trainer: Any, bound: inspect.BoundArguments) -> Resumable:
         else json.dumps([os.path.basename(sys.argv[0]), model, trainer.max_steps, trainer.max_epochs]),
         reason="save_weights_only" if weights_only else "",
     )
-    training = Resumable(job, trainer.global_rank, trainer.world_size)
-    training.choose(start, lambda: str(named) if named else None, lambda: of_lightning(trainer, start.folder))
-    fit = _fits[id(trainer)] = _Fit(trainer, training, automatic=job.settings.automatic)
+    ranks = job.next_ranks(trainer.global_rank, trainer.world_size)
+    decision = choose(
+        job, ranks, start, lambda: str(named or ""), lambda: of_lightning(trainer, start.folder)
+    )
+    training = Resumable(job, ranks, decision, program := LightningProgram(trainer))
+    fit = _fits[id(trainer)] = _Fit(trainer, training, program, automatic=job.settings.automatic)
     if fit.checkpoint:
+        if training.checker.adds_parts:  # the check then compares all weights
+            trainer.lightning_module.strict_loading = False
         bound.arguments["checkpoint_path"] = fit.checkpoint
         # The run's own file may hold any hyperparameters. A program that asks for safe loading keeps it.
         if "weights_only" in bound.signature.parameters and bound.arguments.get("weights_only") is None:
             bound.arguments["weights_only"] = False
-    elif named and training.requested != str(named):
-        bound.arguments["checkpoint_path"] = training.requested
+    elif named and decision.start.path != str(named):
+        bound.arguments["checkpoint_path"] = decision.start.path or None
     return training
 
 
@@ -541,16 +569,16 @@ def _save_checkpoint(
     if listener is not None:
         attempt(_FEATURE, listener.progress.enter, Phase.SAVE)
     if training is not None:
-        attempt("preparing Lightning's saves", training.before_save, path, _key(trainer, path))
+        attempt("preparing Lightning's saves", training.saves.before_save, path, _key(trainer, path))
     elif trainer.is_global_zero and (job := attempt("resuming", current_job)):
         attempt("preparing Lightning's saves", job.protection.detach, path)
     result = original(trainer, filepath, *args, **kwargs)  # ends with a barrier
     if fit is not None and training is not None:
         fit.saved = "" if trainer.validating else path  # a resume then completes the epoch
-        source = training.record(path, trainer.global_step, whole=bool(listener and listener.leaving))
+        source = training.saves.record(path, trainer.global_step, whole=bool(listener and listener.leaving))
     if training is not None and trainer.is_global_zero:
         source.update(attempt("reading the settings of saves", _plan, trainer) or {})
-        attempt(_SAVES, _saved, partial(training.saved, source=source), trainer, path)
+        attempt(_SAVES, _saved, partial(training.saves.saved, source=source), trainer, path)
     if listener is not None:
         attempt(_FEATURE, listener.progress.enter, Phase.UNKNOWN)
     return result

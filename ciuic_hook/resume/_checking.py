@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import sys
-from collections.abc import Callable, Collection, Iterator, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 from ciuic_hook._runtime.snapshots.names import PRIVATE
@@ -18,23 +17,35 @@ from ciuic_hook._runtime.verification.result import Check
 from ciuic_hook._runtime.verification.state import State, names
 from ciuic_hook._runtime.verification.steps import Steps
 from ciuic_hook._runtime.verification.tensors import local, sample
+from ciuic_hook.resume import record_files
 from ciuic_hook.resume._program import Program
+from ciuic_hook.resume._recognition import Match
 
 FEATURE = "checking resumes"
 STEPS = "comparing repeated steps"
 _RECORD = "record 1"  # the key, and the version of its content
 _FIXED = "-tensors"  # a snapshot's file is mapped anew whenever one of its tensors has another shape
 _SMALL = 1 << 16  # bytes
-_WITH_A_SAVE = 64 << 20  # at most so many bytes of tensors accompany a regular save
 _KEPT = 3
-_NAMED = 8
+_RATES = {"learning_rate", "lr", "optimizer.lr", "base_lrs"}
+_EXITED = b'[0, "exit", []]\n'  # the only line in the log of a save at which the program has ended itself
+
+
+@dataclass(frozen=True)
+class Findings:
+    check: Check
+    weights: Sequence[str] = ()  # those that differ
+    in_checkpoint: Sequence[str] = (result.WEIGHTS,)  # of the check's names: the program's own may have them
 
 
 class Checker:
     """One rank's, for one training. In order: `before_load`, `loaded`, `begin`, and for a resume `conclude`."""
 
-    def __init__(self, program: Program, rank: int, size: int, report: Callable[[Check], None]) -> None:
-        self._program, self._size, self._report = program, size, report
+    def __init__(
+        self, program: Program, rank: int, size: int, match: Match, report: Callable[..., None]
+    ) -> None:
+        """`report` gets the check of a repeated step that differs."""
+        self._program, self._size, self._match, self._report = program, size, match, report
         self._file = f"{PRIVATE}{rank}"
         self.saved: dict[str, Any] = {}  # what was recorded with the state that is loaded
         self.earlier: dict[str, Any] = {}  # with the program's own newest checkpoint, if that is another
@@ -47,7 +58,8 @@ class Checker:
         self._check, self._restored, self._repeats = Check(0), list[Path](), False
         self._written: Any = None  # the optimizers as the newest checkpoint has them
         self._logs: list[str] = []
-        self.steps = Steps(self._step_differs, precise=_is_precise(program))
+        self._log, self._precise, self._exact = "", _is_precise(program), True
+        self.steps = Steps(self.step_differs, precise=self._precise)
 
     # -- recording
 
@@ -57,29 +69,24 @@ class Checker:
         self._written = None
 
     def write(self, folder: str, step: int, *, whole: bool) -> None:
-        """For a checkpoint. `whole`: however large, since the program has not chosen this step."""
+        """For a checkpoint. `whole`: whatever room it leaves, since the program has not chosen this step."""
         if self._state is None:
             return
         log, path = os.path.join(folder, f"{self._file}.steps"), os.path.join(folder, self._file)
         content, tensors = self._record(self._state, log, set(map(id, self._program.unsaved().values())))
         now = content[_RECORD]["optimizers"]  # it is written again after the hooks that follow the save
         self._written = self._written or now
-        content[_RECORD].update(
-            before=self._before, chosen=not whole, optimizers=self._written, later=now["numbers"]
-        )
-        room, content["tensors"] = _WITH_A_SAVE, {}
-        for group in _by_size(_without(tensors, self._saved_parameters)):
-            room -= sum(item.nbytes for item in group.values())
-            if whole or room >= 0:
-                content["tensors"].update({key: _compact(item) for key, item in group.items()})
-        os.makedirs(folder, exist_ok=True)
-        try:
-            with open(f"{path}.partial", "wb") as file:
-                sys.modules["torch"].serialization.save(content, file)  # a program may replace torch.save
-            os.replace(file.name, path)
-        except (OSError, RuntimeError):  # the disk is full, and the program's next save needs the room
-            shutil.rmtree(folder, ignore_errors=True)
+        content[_RECORD].update(before=self._before, optimizers=self._written, later=now["numbers"])
+        spare = 0 if whole else 2 * self._size  # checkpoints of one rank's size, for the program's next saves
+        tensors = _without(tensors, lambda: [self._saved_tensors(), self._program.saved_state()], self._state)
+        record_files.write(path, content, tensors, lambda: spare * self._program.host_bytes())
         self.steps.record(log, step)
+        self._log = log
+
+    def exited(self) -> None:
+        """The program ends itself."""
+        with contextlib.suppress(OSError), open(self._log, "r+b") as file:
+            file.write(b"" if file.read(1) else _EXITED)
 
     def files(self, others: Mapping[str, Any], log: str, step: int) -> dict[str, Any]:
         """This rank's files in a snapshot that has these `others`."""
@@ -89,7 +96,7 @@ class Checker:
         self.forget_steps(_KEPT)
         self.steps.record(log, step)
         content, tensors = self._record(self._state, log, ())
-        tensors = _without(tensors, lambda: [others, self._saved_parameters()])
+        tensors = _without(tensors, lambda: [others, self._saved_tensors()], self._state)
         fixed = {
             path: tensors.pop(path) for path in list(tensors) if self._state.is_fixed(path, tensors[path])
         }
@@ -103,11 +110,13 @@ class Checker:
     def _record(self, state: State, log: str, unsaved: Collection[int]) -> tuple[Any, dict[Path, Any]]:
         program = self._program
         record, tensors = state.record()
+        self.steps.settle()
         models, parameter = program.models(), sys.modules["torch"].nn.Parameter
         record["weights"] = {
             at
             for at, it in tensors.items()
             if isinstance(it, parameter) and it.requires_grad and at[0] in models and not at[2:]
+            if not state.is_made(at)
         }
         record.update(optimizers=program.optimizers().record(), settings=self._settings or [])
         record.update(size=self._size, position=program.position_in_data(), log=log)
@@ -116,7 +125,7 @@ class Checker:
         }
         return {**program.private(), _RECORD: record}, own
 
-    def _saved_parameters(self) -> list[Any]:
+    def _saved_tensors(self) -> list[Any]:
         models = self._program.models().values() if self._program.saves_frozen() else ()
         return [item for model in models for item in model.parameters() if not item.requires_grad]
 
@@ -124,15 +133,12 @@ class Checker:
 
     def read(self, folder: str) -> dict[str, Any]:
         """What `write` or a flush has left there, if it is whole. All ranks must restore the same kinds of state."""
-        found: dict[str, Any] = {}
-        for name in (self._file, self._file + _FIXED) if folder else ():
-            with contextlib.suppress(Exception), open(os.path.join(folder, name), "rb") as file:
-                found.update(sys.modules["torch"].serialization.load(file, "cpu", weights_only=False))
+        found = record_files.read(folder, self._file, self._file + _FIXED) if folder else {}
         with contextlib.suppress(KeyError, OSError):
             record, ranks = found[_RECORD], {f"{PRIVATE}{rank}" for rank in range(self._size)}
             record["partial"] = record["size"] != self._size or not ranks <= set(os.listdir(folder))
-            log = os.path.join(folder, f"{PRIVATE}0.steps")
-            record["last"] = record.get("chosen") and not (os.path.exists(log) and os.path.getsize(log))
+            with contextlib.suppress(OSError), open(os.path.join(folder, f"{PRIVATE}0.steps"), "rb") as log:
+                record["last"] = log.read() == _EXITED
             return found
         return {}
 
@@ -149,6 +155,11 @@ class Checker:
         """Whether the record holds all trained weights."""
         weights = self.saved.get(_RECORD, {}).get("weights")
         return bool(weights) and weights <= self.saved["tensors"].keys()
+
+    @property
+    def adds_parts(self) -> bool:
+        """Whether the checkpoint may hold layers that the model will get only after its load."""
+        return self.restores and bool(self.saved.get(_RECORD, {}).get("made", {}).get("parts"))
 
     @property
     def private(self) -> dict[str, Any]:
@@ -186,13 +197,16 @@ class Checker:
         if not (record := self.saved.get(_RECORD)):
             return
         optimizers, lost = self._program.optimizers(), check.lost
-        changed = [*check.changed, *names(self._state.continue_from(record, self._earlier, step))]
+        kept = self._state.continue_from(
+            record, self._earlier, step, by_user=self._match.by_user or not self.restores
+        )
+        changed = [*check.changed, *names(kept)]
         if lost or optimizers.numbers() != self._numbers:  # a callback may load them, or set a new rate
             now = optimizers.compare(record["optimizers"])
             changed += [name for name in now if name not in lost]
             lost = tuple(name for name in now if name in lost)
         self._check = replace(check, lost=lost, changed=(*changed,))
-        self._numbers, self._repeats = optimizers.numbers(), self.steps.expect(record["log"])
+        self._numbers, self._repeats = optimizers.numbers(), self.steps.expect(record["log"], step)
         self._restore()
 
     def restore(self) -> None:
@@ -208,16 +222,24 @@ class Checker:
             tensors = {**self.saved["tensors"], **self.saved.get(_FIXED, {})}
             self._restored += self._state.restore(record, tensors, self._program.device, plain=plain)
 
-    def conclude(self, changed: Collection[str], lost: Collection[str]) -> tuple[Check, list[str], bool]:
-        """The findings with the given ones, the weights that differ, and whether the earlier checkpoint may be exact."""
+    def conclude(self) -> Findings:
         record, check, program = self.saved.get(_RECORD), self._check, self._program
+        changed, lost = [*self._match.changed], [*self._match.lost]
         earlier, self.saved, self.earlier = self._earlier, {}, {}
         if record is None or self._state is None:
-            return Check(check.step, (), (*changed,), (*lost,), (result.EVERYTHING,)), [], False
-        paths, resharded = self._state.compare(record)
+            return Findings(Check(check.step, (), (*changed,), (*lost,), (result.EVERYTHING,)), (), ())
+        resized = record["size"] != self._size
+        paths, passed = self._state.compare(record, resized=resized)
         weights = [path for path in paths if path in record["weights"] and path not in self._state.absent]
-        lost, unchecked = [*lost, *check.lost, *names(paths)], names([*record["iterators"], *resharded])
-        if record["size"] != self._size and result.OPTIMIZER in lost:
+        paths = [path for path in paths if path not in weights]
+        if record.get("last"):  # it has chosen to begin again with these, as it does without ciuic
+            passed += [path for path in paths if path not in record["samples"]]
+            paths = [path for path in paths if path in record["samples"]]
+        lost, unchecked = (
+            [*[result.WEIGHTS] * bool(weights), *lost, *check.lost, *names(paths)],
+            names(passed),
+        )
+        if resized and result.OPTIMIZER in lost:
             unchecked.append(lost.pop(lost.index(result.OPTIMIZER)))
         if record["position"] != (position := program.position_in_data()):
             lost.append(result.POSITION)
@@ -225,20 +247,27 @@ class Checker:
             unchecked.append(result.POSITION)
         if {*changed} - {result.DATA} or result.RATE in check.changed:  # the schedule may follow them
             lost = [name for name in lost if name not in {result.RATE, result.SCHEDULE}]
-        changed = [*changed, *(name for name in check.changed if not name.startswith("arguments."))]
-        if changed or record["size"] != self._size:
-            self.steps = Steps(self._step_differs, precise=False)
-        changed = [
-            result.RATE if name in {"learning_rate", "lr", "optimizer.lr", "base_lrs"} else name
-            for name in changed
+        changed += [name for name in check.changed if not name.startswith("arguments.")]
+        self._exact = not lost
+        if (changed and self._match.by_user) or resized:
+            self.steps.forget()
+        changed = [result.RATE if name in _RATES else name for name in changed]
+        restored = [
+            name for name in names(self._restored) if name not in {*lost, *unchecked, "model.training"}
         ]
-        restored = [name for name in names(self._restored) if name not in {*lost, "model.training"}]
-        found = (tuple(dict.fromkeys(item))[:_NAMED] for item in (restored, changed, lost, unchecked))
-        missing = set(names(path for path in paths if path in record["changed"]))
-        newly = bool(earlier) and not missing <= set(names(earlier["changed"]))
-        newly |= lost == [result.POSITION] and not changed and record["size"] == self._size
-        better = newly or (bool(missing or record["iterators"]) and program.saves_more())
-        return Check(check.step, *found), [str(path[-1]) for path in weights], better  # type: ignore[arg-type]
+        found: Any = (tuple(dict.fromkeys(item)) for item in (restored, changed, lost, unchecked))
+        elsewhere = self._elsewhere(record, earlier, paths)
+        if result.POSITION in lost and not (changed or resized or earlier.get("position") == result.POSITION):
+            elsewhere.append(result.POSITION)
+        return Findings(Check(check.step, *found), [str(path[-1]) for path in weights], elsewhere)
+
+    def _elsewhere(self, record: dict[str, Any], earlier: dict[str, Any], paths: list[Path]) -> list[str]:
+        """What had not changed by the program's newest checkpoint, or may be among what its own code adds to that."""
+        missing = names(path for path in paths if path in record["changed"] or path in record.get("lost", ()))
+        if self._program.adds_state():
+            return missing + names(record["iterators"])
+        known = names([*earlier["changed"], *earlier.get("lost", ())]) if earlier else missing
+        return [name for name in missing if name not in known]
 
     @property
     def _earlier(self) -> dict[str, Any]:
@@ -251,8 +280,13 @@ class Checker:
         self.steps.note(step, result.RATE, self._program.optimizers().rates())
         self.steps.note(step, result.LOSS, loss)
 
-    def _step_differs(self, step: int, what: tuple[str, ...]) -> None:
-        self._report(Check(self._check.step, repeated_step=step, differs=what))
+    def step_differs(self, step: int, what: tuple[str, ...], first_pass: list[Any]) -> None:
+        """On a GPU, the same batch may give another loss without any loss of state."""
+        noise = (
+            what == (result.LOSS,) and not self._precise and any(it[1] == result.BATCH for it in first_pass)
+        )
+        check = Check(self._check.step, repeated_step=step, differs=what)
+        self._report(check, conclusive=self._exact and not noise, first_pass=first_pass)
 
 
 def _is_precise(program: Program) -> bool:
@@ -260,9 +294,9 @@ def _is_precise(program: Program) -> bool:
     return program.device.type == "cpu" and "16" not in next(types, "") and not program.is_mixed_precision()
 
 
-def _without(tensors: dict[Path, Any], saved: Callable[[], Any]) -> dict[Path, Any]:
-    """Leaves out the large ones that are saved anyway."""
-    large = {path for path, item in tensors.items() if item.nbytes > _SMALL}
+def _without(tensors: dict[Path, Any], saved: Callable[[], Any], state: State) -> dict[Path, Any]:
+    """Leaves out the large ones that are saved anyway, and that a new process has a place for."""
+    large = {path for path, item in tensors.items() if item.nbytes > _SMALL and not state.is_made(path)}
     held = {item.data_ptr() for item in _tensors_in(saved())} if large else set()
     return {path: item for path, item in tensors.items() if path not in large or item.data_ptr() not in held}
 
@@ -273,20 +307,3 @@ def _tensors_in(value: Any) -> Iterator[Any]:
     elif isinstance(value, (Mapping, list, tuple)):
         for item in value.values() if isinstance(value, Mapping) else value:
             yield from _tensors_in(item)
-
-
-def _by_size(tensors: dict[Path, Any]) -> list[dict[Path, Any]]:
-    """By attribute, so that none is saved in part."""
-    groups: dict[Path, dict[Path, Any]] = {}
-    for path, item in tensors.items():
-        groups.setdefault(path[:2], {})[path] = item
-    return sorted(groups.values(), key=lambda group: sum(item.nbytes for item in group.values()))
-
-
-def _compact(tensor: Any) -> Any:
-    """`torch.save` writes the whole storage of a view."""
-    return (
-        tensor.detach().to("cpu", copy=True)
-        if tensor.untyped_storage().size() > tensor.nbytes
-        else tensor.data
-    )

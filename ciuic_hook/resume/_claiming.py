@@ -25,7 +25,15 @@ def claim(job: Job, entries: list[Entry], start: Entry, *, first: bool) -> Match
     if len(claimed) == len(starts):
         return Match()
     over = {item.training for item in ended(entries)} | {name for name in starts if _is_done(entries, name)}
-    known = {name: _identity(item) for name, item in starts.items() if item.identity and start.identity}
+    # A start that has stopped before its first step has not changed the training.
+    trained = {
+        it.training: it for it in of_kind(entries, Kind.STARTED) if it.step is not None and it.identity
+    }
+    known = {
+        name: _identity(trained.get(name, item))
+        for name, item in starts.items()
+        if item.identity and start.identity
+    }
     found = Earlier(known, claimed & known.keys(), over).match(_identity(start))
     if not found.training:
         old = {name for name, item in starts.items() if not item.identity}

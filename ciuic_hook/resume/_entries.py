@@ -10,7 +10,7 @@ import json
 import os
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import asdict, dataclass, field, fields, replace
 from enum import Enum
 from functools import cached_property
@@ -24,6 +24,7 @@ PATTERN = "pattern"  # the training and framework of checkpoints that `foreign_g
 ENGINE = "deepspeed"  # the same for a script that drives the DeepSpeed engine itself
 ACCELERATE, DCP = "accelerate", "dcp"  # and for a loop that saves through these
 SETTINGS = "settings"
+FLUSHED = "flushed"  # the reason of a save that the agent has made of a snapshot
 DIVERGED = "diverged"  # the reason of a FINISHED whose weights were not finite
 BEFORE_JUMP = "-before-jump"  # after a training's name: the place of the checkpoint that is kept for JUMPED
 JUMPS = "jumps"  # in the run directory: the built-in trainer's JUMPED entries
@@ -113,6 +114,7 @@ class Settings:
     snapshot_socket: str = ""  # of this node's snapshot server, if it has one
     snapshot_interval: int = 0  # in steps; 0 adapts it
     jumps: bool = True  # whether to watch for a jump of the loss
+    accepted: Collection[str] = ()  # what a resume may lose
 
 
 def mailbox(directory: str, node: str) -> str:

@@ -12,8 +12,9 @@ from typing import Any, NoReturn
 
 from ciuic_hook._log import attempt, exit_with_note, note, outlives_run
 from ciuic_hook._progress import default_store
-from ciuic_hook._runtime.agreement import load_secret
+from ciuic_hook._runtime.agreement import Ranks, load_secret
 from ciuic_hook._runtime.numerics import watch
+from ciuic_hook._runtime.snapshots.client import SOCKET_VARIABLE, TRAINING_VARIABLE
 from ciuic_hook.record import DIRECTORY_VARIABLE
 from ciuic_hook.resume import _entries as entries
 from ciuic_hook.resume._access import access_of
@@ -56,6 +57,16 @@ class Job:
         self.searched: set[str] = set()  # folders, for unrecorded entries
         self.releaser = ProcessReleaser(self.protection, self.report)
         self.on_report: Callable[[Entry], object] = bool
+
+    def next_ranks(self, rank: int, size: int) -> Ranks:
+        """For the next training of this process."""
+        self.trainings += 1
+        return Ranks(rank, size, f"{self.at}/{self.launch}/{self.trainings}")
+
+    def snapshot_variables(self, training: str) -> dict[str, str]:
+        """What a client of the node's snapshot server needs."""
+        place = {SOCKET_VARIABLE: self.settings.snapshot_socket, TRAINING_VARIABLE: training}
+        return {**place, "CIUIC_GENERATION": str(self.at[1])}
 
     def entries(self) -> list[Entry]:
         return self._reader.shared()

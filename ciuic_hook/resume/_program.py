@@ -64,12 +64,16 @@ class Program:
         """Whether that checkpoint has all parameters of the models."""
         return True
 
-    def saves_more(self) -> bool:
-        """Whether the program's own checkpoints may have state that the framework's lack."""
+    def saved_state(self) -> Any:
+        """Besides the parameters: collections with the tensors that the framework's checkpoint has."""
+        return ()
+
+    def adds_state(self) -> bool:
+        """After the load of a snapshot: whether the program's own checkpoint has files that it lacks."""
         return False
 
     def position_in_data(self) -> object:
-        """What decides the next batch; None if only that batch can tell, as with a stream."""
+        """What decides the next batch; None if only that batch can tell, as with a stream; POSITION if it is lost."""
         raise NotImplementedError
 
     def is_complete(self) -> bool:

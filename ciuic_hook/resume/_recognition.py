@@ -13,6 +13,7 @@ LOOSE = "~"  # before the hash of an argument that a program may draw or derive 
 _PATH, _FOLDER, _WEIGHTS, _SAMPLES, _DATA = "<path>", "<folder>", "<weights>", "<samples>", "<data>"
 _FEW = 0.2  # of the samples
 _REPORTED = re.compile("seed|steps|epochs|accum")  # loose arguments that certainly affect the result
+_SEEDS = ("seed", "data_seed")  # a Trainer derives the order of its data from them
 # Random ids, temporary names, TensorBoard's dates, and W&B's ids.
 _RANDOM = re.compile(
     r"[\da-f-]{36}|\btmp\w{8}|(?=[a-z\d]*\d[a-z])[a-z\d]{8,}|[A-Z][a-z]{2}\d\d_[\d-]{8}[^/]*"
@@ -38,9 +39,10 @@ class Match(NamedTuple):
     """Without `training`, it is a new one. If several are `tied`, it is the first of them."""
 
     training: str = ""
-    changed: tuple[str, ...] = ()
-    lost: tuple[str, ...] = ()
-    tied: tuple[str, ...] = ()
+    changed: Sequence[str] = ()
+    lost: Sequence[str] = ()
+    tied: Sequence[str] = ()
+    by_user: bool = True  # a person may have changed something since the training's last start
 
 
 def constant(text: str) -> str:
@@ -133,5 +135,8 @@ def _continued(training: str, old: Identity, new: Identity, parts: set[str]) -> 
     names = parts & old.arguments.keys()
     if old.source == new.source:
         names = _strict(old, new, parts) | set(filter(_REPORTED.search, names))
-    repaired = [DATA] if _SAMPLES in parts and _DATA not in parts else []
-    return Match(training, (*sorted(names), *repaired), (DATA,) if _DATA in parts else ())
+    changed = (*sorted(names), *[DATA] * (_SAMPLES in parts and _DATA not in parts))
+    by_user = (old.source, old.setting) != (new.source, new.setting)
+    drawn = () if by_user else tuple(name for name in changed if name == DATA or name in _SEEDS)
+    lost = (*drawn, *[DATA] * (_DATA in parts))
+    return Match(training, tuple(name for name in changed if name not in drawn), lost, by_user=by_user)

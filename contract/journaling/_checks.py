@@ -22,6 +22,7 @@ class ResumeChecked(Body):
     unchecked: tuple[str, ...] = ()
     repeated_step: int = 0
     differs: tuple[str, ...] = ()
+    stops: bool = False
 
     @property
     def at(self) -> tuple[int, int]:
@@ -44,7 +45,9 @@ class ResumeChecked(Body):
         names["differs"] = [name for item in both if item.repeated_step == first for name in item.differs]
         names = {key: tuple(dict.fromkeys(found))[:KEPT_NAMES] for key, found in names.items()}
         step = max(both, key=lambda item: (item.result == "inexact", item.notable)).step
-        return replace(self, happened_at=0.0, step=step, repeated_step=first, **names)
+        return replace(
+            self, happened_at=0.0, step=step, repeated_step=first, stops=self.stops or other.stops, **names
+        )
 
     def without(self, known: Self | None) -> Self:
         names: dict[str, Any] = {

@@ -9,6 +9,7 @@ from contract.states import Cause, JobState, RunState, VerdictKind
 from supervisor.core.alerting.alert import _verifiable, advice
 from supervisor.core.detect import _kills
 from supervisor.core.messages._batches import batch_line, way_on
+from supervisor.core.messages._checks import acceptance
 from supervisor.core.messages._labels import label, verdict_label
 from supervisor.core.model._batches import last_failure
 from supervisor.core.model._replay import unrepaired
@@ -23,6 +24,7 @@ _ADVISED = frozenset({Cause.IMPORT, Cause.HOST_OOM, Cause.GPU_OOM})
 _RESUME_ADVICE = {
     "resume.behind": "resume.fix_behind",
     "resume.not_loaded": "resume.fix_not_loaded",
+    "resume_check.stopped": "resume_check.fix_stopped",
     "resume.foreign": "resume.fix_foreign",
     "recognition.ambiguous": "recognition.fix_ambiguous",
     "sbatch.job_id_changed": "sbatch.fix_job_id",
@@ -106,6 +108,9 @@ def _next_step(view: RunView, code: str, ciuic: str, run: str) -> str:
         own = view.state is RunState.FAILED and cause and cause.verdict.cause in _OWN_ERRORS
         steps = [Message("view.fix_first") if own else "", how or _declare(view.observation, ciuic, run)]
         return join([fix, join(steps)], "space")
+    if code in {"resume.fix_not_loaded", "resume_check.fix_stopped"}:
+        accept = acceptance(view.history, view.config) if view.config else ""
+        return Message(code, ciuic=ciuic, run=run, accept=accept)
     if code == "limits.resume_with":
         subject = subject_of(view.observation.job.reason)
         return Message(code, ciuic=ciuic, run=run, advice=remedy(subject), setting=setting_of(subject))

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import signal
 import sys
 from collections import defaultdict
@@ -22,14 +23,16 @@ STEP = 9
 EXACT = {
     "trainer": "plain average average_in_checkpoint average_by_parameter best_weights reference anchor rollouts "
     "generators critic variables own_format annealing epoch_ends freezing unfrozen_beside_adapter "
-    "exported_checkpoints timers noise augmentation",
+    "exported_checkpoints noise augmentation late_module late_average late_hook large_list repeated_stream",
     "lightning": "plain own_generator saves_within_epochs backbone annealing outputs average "
-    "stochastic_averaging tuned plateau saves_on_last_batch saves_after_validation manual",
-    "loop": "plain outside_state_dict accumulation",
+    "stochastic_averaging tuned plateau saves_on_last_batch saves_after_validation manual reloaded_data "
+    "late_teacher growing_loader",
+    "loop": "plain outside_state_dict accumulation forgotten_schedule ahead_in_each_epoch "
+    "ahead_across_epochs late_layer",
 }
 NAMED = {
     "trainer": {
-        "late_module": "lost Scaled.teacher",
+        "timers": "unchecked Timing.elapsed",
         "late_handle": "lost Logging.lines",
         "iterator": "unchecked Scaled.factors",
         "broken_optimizer": "lost optimizer",
@@ -38,7 +41,11 @@ NAMED = {
         "broken_position": "differs batch",
     },
     "lightning": {"pruning": "lost model.layers.0.weight_mask", "broken_optimizer": "lost optimizer"},
-    "loop": {"forgotten_loader": "differs loss", "broken_optimizer": "lost optimizer"},
+    "loop": {
+        "forgotten_loader": "differs loss",
+        "ahead_in_a_thread": "lost data position",
+        "broken_optimizer": "lost optimizer",
+    },
 }
 
 
@@ -108,7 +115,11 @@ def test_the_recovery_alert_says_verified_and_what_was_restored(harness):
 @slow
 @pytest.mark.parametrize("program", EXACT)
 def test_without_a_fault_no_result_differs(harness, program):
-    run, command = start(harness, program, [*EXACT[program].split(), *NAMED[program]], MEMORY)
+    shapes = [
+        *EXACT[program].split(),
+        *NAMED[program].keys() - {"ahead_in_a_thread"},
+    ]  # it draws at random times
+    run, command = start(harness, program, shapes, MEMORY)
     interrupt(harness, run, "undisturbed")
     assert_exact(harness, run, command)
     assert not checks(run)[0]
@@ -163,7 +174,7 @@ def test_a_snapshot_follows_each_save_whatever_it_costs(harness):
 @slow
 @pytest.mark.parametrize("program", NAMED)
 def test_every_other_difference_is_named(harness, program):
-    run, _ = start(harness, program, NAMED[program], DISK)
+    run, _ = start(harness, program, NAMED[program], DISK, 'checkpoint.accept_loss=["*"]')
     interrupt(harness, run, "disk")
     run.wait_for_end()
     found = checks(run)[1]
@@ -173,15 +184,39 @@ def test_every_other_difference_is_named(harness, program):
 
 
 @slow
-@pytest.mark.parametrize(
-    ("program", "shape", "step"),
-    [("trainer", "module_after_the_save", 8), ("lightning", "growing_loader", 7)],
-)
-def test_an_exact_checkpoint_is_preferred_to_a_snapshot_that_loses_state(harness, program, shape, step):
-    run, command = start(harness, program, [shape], MEMORY)
+def test_an_exact_checkpoint_is_preferred_to_a_snapshot_that_loses_state(harness):
+    run, command = start(harness, "trainer", ["module_after_the_save"], MEMORY)
     interrupt(harness, run, "memory")
     assert_exact(harness, run, command)
-    assert checks(run)[0] == {shape: step}
+    assert checks(run)[0] == {"module_after_the_save": 8}
+
+
+@pytest.mark.parametrize(
+    ("program", "shape", "how", "name"),
+    [
+        ("loop", "broken_optimizer", "disk", "optimizer, learning rate"),
+        pytest.param("loop", "ahead_in_a_thread", "memory", "data position", marks=slow),
+        pytest.param("loop", "forgotten_loader", "disk", "loss", marks=slow),
+        pytest.param("trainer", "broken_position", "disk", "batch", marks=slow),
+        pytest.param("trainer", "late_handle", "memory", "Logging.lines", marks=slow),
+    ],
+)
+def test_a_loss_stops_the_run_until_the_printed_command_accepts_it(harness, program, shape, how, name):
+    run, _ = start(harness, program, [shape], MEMORY if how == "memory" else DISK)
+    interrupt(harness, run, how)
+    for attempt in (1, 2):
+        wait_for(lambda n=attempt: (it := run.history().attempt(n)) and it.ended, 300, "the stop")
+        assert code_of(run.history().reason) == "resume_check.stopped"
+        assert not [*(harness.project / shape).glob("*-12")]
+        assert attempt == 2 or harness.ciuic("resume", run.id)
+    assert not of_kind(EntryReader(str(run.directory.saves)).read(), Kind.REJECTED)
+    option = f"--set 'checkpoint.accept_loss={json.dumps(name.split(', '))}'"
+    assert option in harness.ciuic("status", run.id).stdout
+    assert sum(option in item.text["en"] for item in run.events(AlertQueued)) == 2
+    harness.ciuic("resume", run.id, *shlex.split(option))
+    run.wait_for_end()
+    assert name in run.status()["resume_problem"]
+    assert checks(run)[0] == {shape: STEP if how == "memory" else 8}
 
 
 @slow
@@ -239,5 +274,5 @@ def test_no_rank_restores_its_counters_unless_all_can(harness):
     for path in run.directory.path.glob("protected/records/*/*/ciuic-rank-1"):
         path.unlink()
     interrupt(harness, run, "disk", ranks=2)
-    run.wait_for_end()
+    run.wait_for_end("failed")
     assert "lost main.CALLS" in checks(run)[1]["variables"]

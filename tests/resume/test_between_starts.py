@@ -56,7 +56,7 @@ def test_an_edit_during_a_pause_stops_the_run_once_and_is_then_used(trials, paus
     assert (code_of(why), contents(paused)) == ("resume.edited", edited)
     assert resume(trials, 3)
     trials.restart()
-    assert (trials.begin("a").save.path, contents(paused)) == (str(paused), edited)
+    assert (trials.begin("a").source.path, contents(paused)) == (str(paused), edited)
 
 
 def test_removing_the_edited_checkpoint_brings_the_original_back(trials, paused):
@@ -92,6 +92,6 @@ def test_a_script_that_clears_its_folder_at_a_restart_loses_no_checkpoint(trials
     trials.restart()
     trials.delete()
     training = trials.begin("a")
-    assert (training.save.step, contents(trials.out)) == (18, before)
+    assert (training.source.step, contents(trials.out)) == (18, before)
     trials.save(training, "a", 20)
     assert trials.copies() == 1

@@ -145,11 +145,11 @@ def test_a_file_that_is_no_pointer_is_not_rewritten(make_starts):
 def test_the_hooks_resume_leaves_a_half_written_save_until_a_start_fails_before_it(trials):
     training = trials.begin("a")
     trials.save(training, "a")
-    training.before_save(str(path := trials.out / "a/checkpoint-4"))
+    training.saves.before_save(str(path := trials.out / "a/checkpoint-4"))
     path.mkdir()
     trials.restart()
     again = trials.begin("a")
-    assert (again.save.step, path.exists()) == (2, True)
+    assert (again.source.step, path.exists()) == (2, True)
     trials.restart()
     assert path.exists()
     trials.restart()
@@ -163,9 +163,9 @@ def test_a_save_in_place_deletes_no_file_and_keeps_the_users_links(trials):
     }
     os.link(files["model.bin"], best := trials.out / "best.bin")
     os.link(write(trials.out / "data", b"data"), path / "data")
-    training.saved(str(path), 2)
+    training.saves.saved(str(path), 2)
     before = {name: file.read_bytes() for name, file in files.items()}
-    training.before_save(str(path))
+    training.saves.before_save(str(path))
     for name in ("model.bin", "optimizer.pt"):
         files[name].write_bytes(b"new")
     assert (files["vocabulary"].read_bytes(), (path / "data").read_bytes()) == (before["vocabulary"], b"data")
@@ -177,7 +177,7 @@ def test_a_save_in_place_deletes_no_file_and_keeps_the_users_links(trials):
 
 def test_ciuics_own_checkpoint_goes_with_the_next_save_or_the_runs_end(trials):
     def pause(training, step):
-        training.saved(str(path := write(trials.out / f"a/ciuic-step={step}.ckpt", b"state")), step)
+        training.saves.saved(str(path := write(trials.out / f"a/ciuic-step={step}.ckpt", b"state")), step)
         trials.restart()
         return path, trials.begin("a")
 
@@ -186,7 +186,7 @@ def test_ciuics_own_checkpoint_goes_with_the_next_save_or_the_runs_end(trials):
     own = trials.save(training, "a")
     assert not first.exists()
     _, training = pause(training, 3)
-    training.finished(4)
+    training.saves.finished(4)
     trials.poll()
     trials.guardian.clean_up()
     assert list(own.parent.iterdir()) == [own]
@@ -204,6 +204,6 @@ def test_a_users_file_with_the_name_of_a_librarys_survives_a_save_in_place(trial
     training, path = trials.begin("a"), trials.out / "a/checkpoint-2"
     best = write(path / "model.pt", data := os.urandom(70_000))
     trials.save(training, "a")
-    training.before_save(str(path))
-    training.record(str(path), 2)
+    training.saves.before_save(str(path))
+    training.saves.record(str(path), 2)
     assert best.read_bytes() == data

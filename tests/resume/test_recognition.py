@@ -7,7 +7,7 @@ import pytest
 from ciuic_hook.resume._claiming import SEARCH
 from ciuic_hook.resume._entries import Kind
 from ciuic_hook.resume._recognition import Earlier, Identity, Match, constant
-from ciuic_hook.resume._training import Training
+from ciuic_hook.resume.selection import choose
 from tests.resume.test_many_trainings import lines
 
 pytestmark = pytest.mark.quick
@@ -94,7 +94,7 @@ def test_a_search_that_an_earlier_release_recorded_is_not_taken_for_the_fit(tria
     trials.train("fit", end="killed")
     for _ in range(2):
         trials.restart()
-        assert trials.begin(SEARCH, "fit").save is None
+        assert trials.begin(SEARCH, "fit").source is None
         assert trials.train("fit", end="killed")
 
 
@@ -102,8 +102,11 @@ def test_a_training_knows_what_has_changed(trials):
 
     for number in (0, 1):
         trials.restart()
-        training, new = Training(trials.job, 0, 1), identity(rate=number, data=number, source=number)
-        training.choose(
-            trials.job.entry(Kind.STARTED, framework="trainer"), lambda: None, lambda new=new: new
+        start, new = (
+            trials.job.entry(Kind.STARTED, framework="trainer"),
+            identity(rate=number, data=number, source=number),
         )
-    assert (training.changed, training.lost) == (("rate",), ("data",))
+        match = choose(
+            trials.job, trials.job.next_ranks(0, 1), start, lambda: None, lambda new=new: new
+        ).match
+    assert (match.changed, match.lost) == (("rate",), ("data",))

@@ -81,7 +81,7 @@ def test_a_training_that_is_killed_while_it_trains_again_is_unfinished_but_no_pr
     reader.refresh()
     assert reader.checkpoint().resaved
     training = trials.begin("a")
-    assert training.save.step == 2
+    assert training.source.step == 2
     trials.save(training, "a", 4)
     trials.poll()
     reader.refresh()

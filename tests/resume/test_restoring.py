@@ -12,7 +12,7 @@ from ciuic_hook._runtime.snapshots.client import Client
 from ciuic_hook._runtime.snapshots.names import PRIVATE, stored_name
 from ciuic_hook._runtime.snapshots.wire import SnapshotError
 from ciuic_hook.resume._entries import Kind
-from ciuic_hook.resume._restoring import Restoring
+from ciuic_hook.resume.snapshots.loader import SnapshotLoader
 
 
 def test_a_ranks_private_files_are_united_although_the_server_restarts(tmp_path, monkeypatch):
@@ -28,19 +28,18 @@ def test_a_ranks_private_files_are_united_although_the_server_restarts(tmp_path,
     monkeypatch.setattr(Client, "open_file", open_file)
     monkeypatch.setattr(reading, "_RETRIES_S", (0.0,))
     job = SimpleNamespace(
-        settings=SimpleNamespace(snapshot_socket="unused"), at=(1, 2), mailbox=tmp_path, trainings=1
+        snapshot_variables=lambda _: {"CIUIC_SNAPSHOT_SOCKET": "unused", "CIUIC_GENERATION": "2"},
+        mailbox=tmp_path,
+        trainings=1,
     )
-    restoring = Restoring(
-        job, SimpleNamespace(rank=0), SimpleNamespace(training="t"), SimpleNamespace(path=str)
-    )
+    restoring = SnapshotLoader(job, SimpleNamespace(rank=0), Mock(), SimpleNamespace(path=str))
     restoring._found = {
         "name": "s",
         "holders": dict.fromkeys(writers, ()),
         "ranks": writers,
         "manifest": {"facts": {"tag": ""}},
     }
-    assert restoring._open(3)
-    assert list(restoring.private) == list(writers)[:2]
+    assert list(restoring._open(3).record) == list(writers)[:2]
 
 
 @pytest.mark.parametrize("error", [None, RuntimeError("connection closed")])

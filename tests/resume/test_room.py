@@ -54,10 +54,10 @@ def test_a_rotation_that_fits_alone(request, tmp_path, disk, writer, kept, delet
         if deletes_first:
             rotate(path.parent, step, kept)
         if writer == "hook":
-            training.before_save(str(path))
+            training.saves.before_save(str(path))
         write(path, step)
         if writer == "hook":
-            training.saved(str(path), step)
+            training.saves.saved(str(path), step)
         rotate(path.parent, step, kept)
         if writer == "pattern":
             starts.until(lambda step=step: step in [item.step for item in starts.entries(Kind.SAVED)])
@@ -80,11 +80,11 @@ def test_the_hook_gives_up_its_link_before_a_save_without_the_agent(trials, disk
     disk(trials.out, 8)
     training = trials.begin("a")
     write(first := trials.out / "a/step-1.pt", 1)
-    training.saved(str(first), 1)
+    training.saves.saved(str(first), 1)
     assert first.stat().st_nlink == 2
     leave(trials.out, 0.5)
     first.unlink()
-    training.before_save(str(second := first.with_name("step-2.pt")))
+    training.saves.before_save(str(second := first.with_name("step-2.pt")))
     write(second, 2)
 
 

@@ -74,7 +74,7 @@ def test_a_restart_continues_from_the_newest_save(trials, known, is_full):
     lose_node(trials)
     trials.restart()
     assert recorded(trials, Kind.RESTART).step == (None if is_full and known == "nothing" else 8)
-    assert trials.begin("a/b/c").save.step == 8
+    assert trials.begin("a/b/c").source.step == 8
     trials.poll()
     assert recorded(trials).step == 8
     trials.guardian.clean_up()
@@ -130,7 +130,7 @@ def test_what_is_not_proven_is_not_adopted(trials, why):
         text = file.read_text()
         file.write_text(text[:-9] if why == "torn" else text.replace(trials.run.run_id, "another"))
     trials.restart()
-    assert trials.begin("a").save is None
+    assert trials.begin("a").source is None
     assert path.exists()
 
 
@@ -167,7 +167,7 @@ def test_the_agent_stores_what_it_cannot_relay(trials):
     trials.poll()
     with full(trials.run.path, trials.out):  # the hook finds no place, as in a container
         trials.save(training, "a", 4)
-    training.before_save(str(half := trials.out / "a/checkpoint-6"))
+    training.saves.before_save(str(half := trials.out / "a/checkpoint-6"))
     half.mkdir()
     with full(trials.run.path):
         trials.mailbox.remove()
@@ -202,7 +202,7 @@ def test_a_flushed_snapshot_is_found_in_a_folder_that_the_ledger_does_not_know(t
     with full(trials.run.path):
         Ledger(trials.run).add(save)
     trials.restart()
-    assert trials.begin("a").save == save
+    assert trials.begin("a").source == save
 
 
 def test_matches_of_a_pattern_are_recorded_once_there_is_room(tmp_path):

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 from ciuic_hook.resume._entries import Kind, Settings, mailbox
 from ciuic_hook.resume._job import Job, in_framework
 from ciuic_hook.resume._training import Training
+from ciuic_hook.resume.selection import choose
 from contract.config import RunConfig
 from contract.layout import RunDir
 from slurm.agent._custom.checkpoints.ledger import Mailbox
@@ -32,7 +33,9 @@ class Trials:
         self.guardian = CheckpointProtector(self.run, (1, 1), config, self.notes.append)
         monkeypatch.setenv("CIUIC_RUN_DIR", str(self.run.path))
         monkeypatch.setenv("CIUIC_ATTEMPT", "1")
-        monkeypatch.setattr("ciuic_hook.resume._training.watch", Mock(broken=False))
+        monkeypatch.setattr("ciuic_hook.resume.saves.watch", Mock(broken=False))
+        checker = Mock(saved={}, **{"conclude.return_value": None, "read.return_value": {}})
+        monkeypatch.setattr("ciuic_hook.resume._training.Checker", lambda *_: checker)
         monkeypatch.setattr("atexit.register", lambda *_: None)
         monkeypatch.setattr("ciuic_hook.resume._job.exit_with_note", self._refuse)
         self.restart()
@@ -53,33 +56,32 @@ class Trials:
         self.guardian.watch()
 
     def begin(self, name, folder=None) -> Training:
-        training, folder = Training(self.job, 0, 1), str(self.out / str(folder or name))
+        ranks, folder = self.job.next_ranks(0, 1), str(self.out / str(folder or name))
         start = self.job.entry(Kind.STARTED, framework="trainer", folder=folder, signature=str(name))
-        training.choose(start, lambda: None)
-        training.checker = Mock(**{"conclude.return_value": None})
-        training.began(training.save.step if training.save else 0)
+        training = Training(self.job, ranks, choose(self.job, ranks, start, lambda: None), Mock())
+        training.began(training.source.step if training.source else 0)
         return training
 
     def save(self, training, folder, step=2) -> Path:
         path = self.out / str(folder) / f"checkpoint-{step}"
-        training.before_save(str(path))
+        training.saves.before_save(str(path))
         path.mkdir(parents=True, exist_ok=True)
         (path / "weights").write_bytes(os.urandom(70_000))
         (path / "state").write_text(str(step))
-        training.saved(str(path), step)
+        training.saves.saved(str(path), step)
         return path
 
     def train(self, name, folder=None, end="finished") -> bool:
         """Whether it was resumed. `end`: finished, pruned, exited or killed."""
         training = self.begin(name, folder)
         with contextlib.suppress(PrunedError, SystemExit), in_framework(self.job):
-            if training.save is None:
+            if training.source is None:
                 self.save(training, folder or name)
             if end in {"pruned", "exited"}:
                 raise PrunedError if end == "pruned" else SystemExit
         if end == "finished":
-            training.finished(2)
-        return training.save is not None
+            training.saves.finished(2)
+        return training.source is not None
 
     def delete(self, folder=""):
         shutil.rmtree(self.out / str(folder))

@@ -125,7 +125,7 @@ def test_a_timer_beside_a_restored_counter_starts_again():
     assert owner.t0 >= old + 100
 
 
-@pytest.mark.parametrize("made", [io.StringIO(), torch.nn.Linear(1, 1), lambda: 0, iter(())])
+@pytest.mark.parametrize("made", [io.StringIO(), memoryview(b""), iter(())])
 def test_no_flag_claims_that_something_lost_exists(made):
     owner, lost, _ = resume({"ready": False, "made": None}, {"ready": True, "made": made})
     assert vars(owner) == {"ready": False, "made": None}
@@ -133,7 +133,7 @@ def test_no_flag_claims_that_something_lost_exists(made):
 
 
 def test_a_name_never_quotes_a_key():
-    assert resume({"cache": {}}, {"cache": {"a private prompt": object()}})[1] == ["owner.cache"]
+    assert resume({"cache": {}}, {"cache": {"a private prompt": memoryview(b"")}})[1] == ["owner.cache"]
 
 
 @pytest.mark.parametrize("kind", ["LinearLR", "CosineAnnealingLR", "LambdaLR"])
@@ -168,11 +168,26 @@ def test_unusual_tensors_are_passed_over():
     assert (owner.calls, lost) == (1, [])
 
 
-def test_a_buffer_that_the_program_has_yet_to_register_is_named():
+def test_a_buffer_that_the_program_has_yet_to_register_is_registered():
     owner, lost, _ = resume(
         {"layer": torch.nn.ReLU()}, lambda it: it.layer.register_buffer("mask", torch.ones(1))
     )
-    assert (hasattr(owner.layer, "mask"), lost) == (False, ["owner.layer"])
+    assert (list(owner.layer.state_dict()), lost) == (["mask"], [])
+
+
+def test_a_value_that_the_program_draws_anew_is_restored_unless_a_user_may_have_changed_it():
+    record = begun(SimpleNamespace(factor=0.25)).record()
+    for by_user, expected in ((True, 0.75), (False, 0.25)):
+        state, own = begun(owner := SimpleNamespace(factor=0.75)), copy.deepcopy(record[0])
+        state.continue_from(own, {}, 7, by_user=by_user)
+        state.restore(own, {}, "cpu", plain=True)
+        assert owner.factor == expected
+
+
+def test_a_hook_that_shares_a_variable_with_a_running_function_is_lost():
+    state, scale = begun(first := SimpleNamespace(layer=torch.nn.ReLU())), 1
+    first.layer.register_forward_hook(lambda *given: given[2] * scale)
+    assert "owner.layer" in restart(state, SimpleNamespace(layer=torch.nn.ReLU()))[1]
 
 
 def test_settings_that_a_load_turns_from_a_tuple_into_a_list_are_the_same():

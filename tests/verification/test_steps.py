@@ -27,7 +27,7 @@ def path(tmp_path):
 
 def repeat(path, *, precise=True, **changes):
     found = []
-    steps = Steps(lambda *finding: found.append(finding), precise=precise)
+    steps = Steps(lambda *finding: found.append(finding[:2]), precise=precise)
     assert steps.expect(str(path))
     train(steps, **changes)
     return found

@@ -3,7 +3,7 @@
 import logging
 import os
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import Any
@@ -47,7 +47,7 @@ class ResumeCheck:
         self._config, self._worker, self._ranks, self._engine = config, worker, ranks, engine
         self._inputs = {"recipe": dump(config), "data": data}
         self._first: dict[int, Any] = {}
-        self._step = 0
+        self._step, self._exact = 0, True
 
     @cached_property
     def _tensors(self) -> Fingerprint:
@@ -79,12 +79,12 @@ class ResumeCheck:
         """On all ranks. `saves`: the file that this rank has restored, then its share of the others.
 
         Raises:
-            ReadError: a snapshot's weights differ. The supervisor starts the next generation from disk.
-            RefusedError: the weights differ, and the run must stop.
+            ReadError: a snapshot's state differs. The supervisor starts the next generation from disk.
+            RefusedError: the state differs, and the run must stop.
         """
         records, self._step = [save.get("fingerprint") or {} for save in saves], point.progress.step
         if any(self._ranks.sums(not (all(records) and now["fingerprint"]))):
-            self._report(unchecked=(result.EVERYTHING,))
+            self._conclude(result.Check(self._step, unchecked=(result.EVERYTHING,)))
             return
         saved, ranks = records[0], self._ranks
         tables = ranks.to_leader(merged(*(item["table"] for item in records)))
@@ -95,15 +95,12 @@ class ResumeCheck:
         }
         equal |= {result.WEIGHTS: weights, result.OPTIMIZER: optimizer and equal[result.OPTIMIZER]}
         counts = dict(zip(equal, ranks.sums(*(not item for item in equal.values())), strict=True))
-        if counts[result.WEIGHTS]:
-            raise (ReadError if point.snapshot and point.saved_step else RefusedError)(
-                f"{point.checkpoint} was not loaded: the weights differ from the saved ones on "
-                f"{counts[result.WEIGHTS]:.0f} of {ranks.size} ranks. No checkpoint was changed"
-            )
-        if self._worker.leads:
-            self._conclude(point, saved, [part for part, count in counts.items() if count], resized)
+        if count := counts[result.WEIGHTS]:
+            text = "%s: the weights differ from the saved ones on %.0f of %d ranks"
+            log.error(text, point.checkpoint, count, ranks.size)
+        self._explain(point, saved, [part for part, count in counts.items() if count], resized)
 
-    def _conclude(self, point: ResumePoint, saved: _State, parts: list[str], resized: Iterable[str]) -> None:
+    def _explain(self, point: ResumePoint, saved: _State, parts: list[str], resized: Iterable[str]) -> None:
         worker, recipe = self._worker, saved["recipe"]
         lines = [] if recipe == self._inputs["recipe"] else changes(recipe, self._config)
         keys = [line.partition(":")[0] for line in lines]
@@ -112,9 +109,15 @@ class ResumeCheck:
         reset = [part for part in parts if any(key.startswith(_RESET_BY.get(part, ())) for key in keys)]
         changed = tuple(key for key in keys if key.startswith(_SETTINGS))
         lost = tuple(part for part in parts if part not in reset)
-        self._report(changed=changed, lost=lost, unchecked=(*reset, *resized))
+        check = result.Check(self._step, changed=changed, lost=lost, unchecked=(*reset, *resized))
+        self._conclude(check, elsewhere=lost if point.snapshot and point.saved_step else ())
+        self._exact = not lost
         rolled_back = worker.bounds.max_step >= 0 or {*worker.skip_windows} - {*point.skip_windows}
-        if not (changed or rolled_back) and (name := parse_checkpoint_name(point.checkpoint)):
+        if (
+            worker.leads
+            and not (changed or rolled_back)
+            and (name := parse_checkpoint_name(point.checkpoint))
+        ):
             wanted = tuple(b'{"step": %d,' % (self._step + 1 + number) for number in range(COMPARED))
             with suppress(OSError), worker.run.metrics_of(*name[1:]).open("rb") as file:
                 file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
@@ -139,12 +142,24 @@ class ResumeCheck:
             passes[0], passes[1], (2e-3 if precise else 2e-2) * (row["step"] - self._step)
         ):
             self._first = {}
-            self._report(repeated_step=row["step"], differs=found)
+            conclusive = self._exact and (precise or found != (result.LOSS,))
+            check = result.Check(self._step, repeated_step=row["step"], differs=found)
+            self._conclude(check, accepted=() if conclusive else ("*",))
 
-    def _report(self, **found: Any) -> None:
-        worker, check = self._worker, result.Check(self._step, **found)
+    def _conclude(
+        self, check: result.Check, accepted: Sequence[str] = (), elsewhere: Sequence[str] = ()
+    ) -> None:
+        worker = self._worker
+        decision = result.decide(check, [*self._config.checkpoint.accept_loss, *accepted], elsewhere)
+        if decision.outcome is result.Outcome.OTHER_CANDIDATE:
+            raise ReadError(f"the snapshot was not loaded: its state differs ({', '.join(decision.names)})")
+        check = result.reported(check, decision)
         if worker.leads:
-            text = "; ".join(f"{key}: {value}" for key, value in found.items() if value) or "verified"
+            found = {key: value for key, value in vars(check).items() if value and key != "step"}
+            text = "; ".join(f"{key}: {value}" for key, value in found.items()) or "verified"
             log.log(logging.INFO if check.verified else logging.WARNING, "resume check: %s", text)
+        if worker.leads or check.stops:  # another rank's exit may end the first
             with suppress(OSError):  # a full disk must not end the training
                 record_check(worker.run, worker.attempt, worker.generation, check)
+        if check.stops:
+            raise RefusedError(result.refusal(check))

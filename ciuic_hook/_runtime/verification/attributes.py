@@ -9,16 +9,25 @@ import os
 import re
 import sys
 import time
+import zlib
 from collections.abc import Iterator
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
+from importlib import import_module
+from operator import attrgetter
 from types import CodeType, FunctionType
 from typing import Any
 
 # Their own checkpoints hold what a resume needs of their objects.
 FRAMEWORKS = {"torch", "transformers", "peft", "accelerate", "deepspeed", "datasets", "builtins"}
 FRAMEWORKS |= {"lightning", "lightning_fabric", "pytorch_lightning", "ciuic_hook", "ciuic_progress"}
-TRAINABLE, MODES, HOOKS = "requires_grad", "training", "hooks()"  # of a module, for all of its layers
+# Of a module, for all of its layers.
+TRAINABLE, MODES, HOOKS, LAYERS = "requires_grad", "training", "hooks()", "layers()"
+_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
+_OPTIONS = ("_forward_hooks_with_kwargs", "_forward_hooks_always_called", "_forward_pre_hooks_with_kwargs")
+REGISTRIES = ("_modules", "_parameters", "_buffers", *_HOOKS, *_OPTIONS)
 ABSENT = object()
+# Their timers and model cards do not affect a training.
+LIBRARIES = {"trl", "swift", "llamafactory", "sentence_transformers"}
 _DURATION = r"time[rs]?|runtime|elapsed|duration|sec(ond)?s?|ms|speed|throughput|latency|clock|deadline"
 _PROCESS = r"pid|fd|port|loaded|sync_done"  # the last two: whether an inference server has the weights
 _REQUEST = r"(stop|exit|abort|sig(nal|term|usr|int)|preempt|interrupt|terminat|request|requeue)[a-z\d]*"
@@ -68,10 +77,12 @@ class ClassFacts:
     def __init__(self, cls: type) -> None:
         self.library: set[str] = set()  # attributes that a framework assigns
         self.own: set[str] = set()
+        self.of_libraries: set[str] = set()  # those of `own` that one of LIBRARIES assigns
         self.functions: list[FunctionType] = []  # the script's
         for base in cls.__mro__:
             assigned = _assigned(base) if is_script(base.__module__) else _assigned_by_library(base)
             (self.library if package(base) in FRAMEWORKS else self.own).update(assigned)
+            self.of_libraries.update(assigned if package(base) in LIBRARIES else ())
             self.functions += _functions(base) if is_script(base.__module__) else ()
         self.timed = any({"monotonic", "perf_counter"} & names_in(item.__code__) for item in self.functions)
         self.by_layout: dict[tuple[str, ...], list[str]] = {}
@@ -147,7 +158,7 @@ def of_module(root: Any, layers: list[Any]) -> dict[str, Any]:
     """Of all its layers, by dotted name, the tensors first. Fills `layers`."""
     found: dict[str, Any] = {}
     others = {}
-    hooks, trainable = [], bytearray()
+    hooks, trainable, layout = list[Any](), bytearray(), []
     for name, layer in root.named_modules():
         own, prefix = vars(layer), name and f"{name}.".replace("_orig_mod.", "")  # torch.compile
         layers.append(layer)
@@ -155,15 +166,44 @@ def of_module(root: Any, layers: list[Any]) -> dict[str, Any]:
             if parameter is not None:
                 found[prefix + key] = parameter
                 trainable.append(parameter.requires_grad)
+                hooks += (parameter._backward_hooks or {}).values()  # noqa: SLF001
         for key, buffer in own["_buffers"].items():
             found[prefix + key] = buffer
         for key in _state_names(layer):
             others[prefix + key] = own[key]
-        if own["_forward_hooks"] or own["_forward_pre_hooks"]:
-            hooks += [*own["_forward_hooks"].values(), *own["_forward_pre_hooks"].values()]
-    hooks = [item for item in hooks if is_script(str(getattr(item, "__module__", "torch")))]
+        for registry in filter(None, map(own.get, _HOOKS)):
+            hooks += registry.values()
+        layout += [type(layer).__name__, *own["_buffers"]]
     others[MODES] = bytes(layer.training for layer in layers)
-    return {**found, **others, TRAINABLE: bytes(trainable), HOOKS: hooks}
+    others[LAYERS] = zlib.crc32(" ".join(layout).encode()).to_bytes(4, "big")
+    return {**found, **others, TRAINABLE: bytes(trainable), HOOKS: [*filter(_is_scripts, hooks)]}
+
+
+def parts_of(root: Any) -> dict[tuple[str, str, Any], Any]:
+    """What its layers have registered, by the layer's name, the registry and the key. Of hooks, only the script's."""
+    found: dict[tuple[str, str, Any], Any] = {}
+    for name, layer in root.named_modules():
+        own = vars(layer)
+        hooks = {key for at in _HOOKS for key, item in own.get(at, {}).items() if _is_scripts(item)}
+        for registry in REGISTRIES:
+            items = own.get(registry, {}).items()
+            found |= {(name, registry, key): it for key, it in items if isinstance(key, str) or key in hooks}
+    return found
+
+
+def _is_scripts(hook: Any) -> bool:
+    return is_script(str(getattr(hook.func if type(hook) is partial else hook, "__module__", "torch")))
+
+
+def find_class(module: str, name: str) -> type:
+    """Also one that a function has defined: the newest of that name."""
+    if "<locals>" not in name:
+        return attrgetter(name)(import_module(module))  # type: ignore[no-any-return]
+    classes: list[type] = [object]
+    for item in classes:
+        below: list[type] = type.__subclasses__(item)
+        classes += [it for it in below if it.__base__ is item]
+    return [it for it in classes if it.__qualname__ == name and it.__module__ == module][-1]
 
 
 def _state_names(layer: Any) -> list[str]:
@@ -194,6 +234,6 @@ def write(owner: Any, name: str, value: Any) -> None:
         layers = list(owner.modules())
         for item, flag in zip(layers, value) if len(layers) == len(value) else ():
             item.training = bool(flag)
-    elif name != HOOKS:
+    elif name not in {HOOKS, LAYERS}:
         layer, _, name = name.rpartition(".")
         setattr(owner.get_submodule(layer), name, value)

@@ -2,25 +2,36 @@
 
 from __future__ import annotations
 
+import contextlib
 import pickle
 import random
 import sys
 from argparse import Namespace
+from array import array
 from collections import UserDict, deque
 from collections.abc import Collection, Iterator, Mapping
 from enum import Enum
 from functools import partial
-from types import FunctionType, MethodType, SimpleNamespace
+from itertools import islice
+from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
-from ciuic_hook._runtime.verification import attributes
-from ciuic_hook._runtime.verification.attributes import ABSENT, FRAMEWORKS, facts_of, is_script, package
+from ciuic_hook._runtime.verification import attributes, pickles
+from ciuic_hook._runtime.verification.attributes import (
+    ABSENT,
+    FRAMEWORKS,
+    LIBRARIES,
+    facts_of,
+    is_script,
+    package,
+)
 from ciuic_hook._runtime.verification.tensors import local
 
 Path = tuple[Any, ...]  # the name of a root, then attributes, keys and indices
 Node = tuple[Any, ...]  # one of these kinds, and what follows it
 VALUE = "value"  # a number, text or flag
 VALUES = "values"  # the class and content of a collection of those
+PLAIN = "plain"  # the same for a large or nested one, with its content pickled
 MEMBER = "member"  # the class and name of an enumeration's member
 TENSOR = "tensor"  # its local shape, and "parameter", "buffer", "array" or its device's type
 RANDOM = "random"  # a generator's state
@@ -30,10 +41,16 @@ STATEFUL = "stateful"  # its only child is its `state_dict`
 OPAQUE, ITERATOR = "opaque", "iterator"  # these cannot be read
 HANDLE, IGNORED = "handle", "ignored"  # these are no training state; a time has its value and clock
 
+_COLLECTIONS = (dict, UserDict, list, tuple, deque, set, frozenset, bytearray)
 _SCALARS = {type(None), bool, int, float, str, bytes}
-_DATA, _LARGEST, _DEEPEST = 1024, 100_000, 10  # a collection that begins with more items is taken for data
-_ADDRESS, _MOST_TEXT = 1 << 40, 16 << 20  # so is one with more text: a record copies it several times
+# The limits of one attribute. A collection that begins with more than _FEW items is probably data.
+_FEW, _AT_FIRST, _LARGEST, _DEEPEST = 1024, 20_000, 100_000, 32  # then nodes, and levels
+_ADDRESS, _GLANCED = 1 << 40, 1 << 18
 _CLOSES = ("close", "shutdown", "release", "remove", "join", "finish", "stop", "synchronize", "put")
+
+
+class _TooLarge(BaseException):
+    """An attribute has used up its nodes."""
 
 
 class Reachable:
@@ -50,7 +67,12 @@ class Reachable:
         self.objects: dict[Path, Any] = {}
         self.tensors: dict[Any, Any] = {}  # by path
         self.variables: dict[Path, Any] = {}  # the dict or cell of each
-        self.data, self._limit = set(data or ()), _DATA if data is None else _LARGEST
+        self.modules: dict[Path, Any] = {}
+        self.glances: dict[Path, int] = {}  # of what is not read: a change shows within this process
+        self.passed: set[Path] = set()  # beyond a limit
+        self.bookkeeping: set[Path] = set()
+        self.data, self._first = set(data or ()), data is None  # not described item by item
+        self._room, self._end = _AT_FIRST if self._first else _LARGEST, 0
         self._torch, self._numpy = sys.modules["torch"], sys.modules.get("numpy")
         self._ignored = set(map(id, ignored))
         self._buffers: set[int] = set()
@@ -60,6 +82,7 @@ class Reachable:
         self._code: dict[Any, None] = {}  # classes and functions whose variables count too
         for name, item in roots.items():
             self._add((name,), item, timed=False)
+            self._room += 4 * len(self.tensors) if name == next(iter(roots)) else 0  # for copies of the model
         done = 0
         while pending := list(self._code)[done:]:
             done += len(pending)
@@ -80,27 +103,67 @@ class Reachable:
             self._parent(root, (OBJECT, None), attributes.of_object(code), timed=True)
 
     def _add(self, path: Path, value: Any, *, timed: bool) -> None:
+        if self._end and len(self.nodes) > self._end:
+            raise _TooLarge
         self.objects[path] = value
         kind: Any = type(value)
         if issubclass(kind, self._torch.Tensor):
             self.nodes[path] = self._tensor(path, value)
         elif clock := attributes.clock_of(value, timed=timed):
             self.nodes[path] = (IGNORED, value, clock)
+            if clock == "monotonic":  # any number may look like one
+                self._note_passed(path, value)
         elif isinstance(path[-1], str) and attributes.describes_process(path[-1], kind):
             self.nodes[path] = (IGNORED, value, "") if kind is float else (IGNORED,)
+            self._note_passed(path, value)
         elif kind in _SCALARS or (self._numpy and issubclass(kind, self._numpy.generic)):
             self.nodes[path] = (VALUE, value)
         elif id(value) in self._ignored or len(path) > _DEEPEST:
             self.nodes[path] = (OPAQUE, "")
+            self.passed.update([path] * (len(path) > _DEEPEST))
         else:
             try:
-                self.nodes[path] = self._composite(path, value, timed=timed)
+                self.nodes[path] = self._within_limit(path, value, timed=timed)
             except Exception:  # another thread changes it, or its `state_dict` fails
-                self.nodes[path] = (IGNORED,)
+                self.nodes[path], self.glances[path] = (IGNORED,), glance(value)
+
+    def _note_passed(self, path: Path, value: Any) -> None:
+        """Of a value that is recognized as no state by its name or size."""
+        if path[1:2] and path[1] not in facts_of(type(self.objects.get(path[:1]))).of_libraries:
+            self.glances[path] = glance(value)
+
+    def _within_limit(self, path: Path, value: Any, *, timed: bool) -> Node:
+        """An attribute that is too large is forgotten, and leaves the others as they would be without it."""
+        if path in self.data:
+            return self._large(path, value)
+        if self._end or len(path) == 1 or isinstance(value, self._torch.nn.Module):
+            return self._composite(path, value, timed=timed)
+        tables: list[dict[Any, Any]] = [self.nodes, self.objects, self.tensors, self.modules, self.glances]
+        sizes, self._end = [(it, len(it)) for it in (*tables, self._seen)], len(self.nodes) + self._room
+        try:
+            return self._composite(path, value, timed=timed)
+        except _TooLarge:
+            for table, size in sizes:
+                while len(table) > size:
+                    table.popitem()
+            return self._large(path, value)
+        finally:
+            self._end = 0
+
+    def _large(self, path: Path, value: Any) -> Node:
+        self.data.add(path)
+        if (node := _plain(value)) is not None:
+            return node
+        self.passed.add(path)
+        self.glances[path] = glance(value)
+        return (OPAQUE, len(value) if isinstance(value, _COLLECTIONS) else 0)
 
     def _tensor(self, path: Path, value: Any, kind: str = "") -> Node:
-        activation = value.grad_fn is not None and self.nodes.get(path[:-1], (OBJECT,))[0] == OBJECT
-        if activation or (part := local(value)) is None:
+        if value.grad_fn is not None and value.dim() and self.nodes.get(path[:-1], (OBJECT,))[0] == OBJECT:
+            return (IGNORED,)  # an activation
+        if (part := local(value)) is None:
+            if not value.requires_grad and value.layout is not self._torch.strided:
+                self.glances[path] = glance(value)
             return (IGNORED,)
         shape = (*part.shape,)
         if (first := self._seen.setdefault((part.data_ptr() or path, shape), path)) is not path:
@@ -118,7 +181,7 @@ class Reachable:
             return self._tensor(path, self._torch.from_numpy(value), "array")
         if (state := _random_state(value)) is not None:
             return (RANDOM, pickle.dumps(state))
-        collection = issubclass(kind, (dict, UserDict, list, tuple, deque, set))
+        collection = issubclass(kind, _COLLECTIONS)
         if not (collection or self._is_readable(value)):
             return self._unreadable(path, value)
         if not issubclass(kind, tuple) and (first := self._seen.setdefault(id(value), path)) != path:
@@ -151,13 +214,20 @@ class Reachable:
             return (ITERATOR,)
         if package(kind) in {"datetime", "time", "logging", "pathlib"}:
             return (IGNORED,)
-        return (HANDLE,) if any(hasattr(kind, name) for name in _CLOSES) else (OPAQUE, kind.__name__)
+        if any(hasattr(kind, name) for name in _CLOSES) and kind is not array:
+            return (HANDLE,)
+        if package(kind) not in FRAMEWORKS and not issubclass(kind, (type, ModuleType)):
+            self.glances[path] = glance(value)
+        return (OPAQUE, kind.__name__)
 
     def _object(self, path: Path, value: Any) -> Node:
         kind = type(value)
         facts, self._code[kind] = facts_of(kind), None
+        if package(kind) in LIBRARIES and "ModelCard" in kind.__name__:
+            self.bookkeeping.add(path)
         if issubclass(kind, self._torch.nn.Module):
             layers: list[Any] = []
+            self.modules[path] = value
             children = attributes.of_module(value, layers)
             self._buffers.update(id(item) for layer in layers for item in vars(layer)["_buffers"].values())
             self._code.update(dict.fromkeys(map(type, layers)))
@@ -173,24 +243,28 @@ class Reachable:
             numbers = getattr(value, "__dict__", {}).items()  # the rest is samples, caches and handles
             children = {name: it for name, it in numbers if type(it) in (int, float) and name[0] != "_"}
             children.update({name: it for name, it in numbers if _random_state(it) is not None})
+            for name, item in numbers if is_script(kind.__module__) else ():
+                self.glances.update({} if name in children else {(*path, name): glance(item)})
         return self._parent(path, (OBJECT, name_of(kind)), children, timed=facts.timed)
 
     def _collection(self, path: Path, value: Any, *, timed: bool) -> Node:
         name, mapping = name_of(type(value)), isinstance(value, Mapping)
-        weights = mapping and self._torch.is_tensor(next(iter(value.values()), None))
-        large = len(value) > self._limit or len(self.nodes) > _LARGEST + self._limit
         texts = (len(it) for it in (value.values() if mapping else value) if type(it) in (str, bytes))
-        if path in self.data or (not weights and (large or sum(texts) > _MOST_TEXT)):
+        if self._first and len(value) > _FEW and (node := _plain(value)) is not None:
             self.data.add(path)
-            return (OPAQUE, len(value))
+            return node
+        if len(value) > self._room or sum(texts) > pickles.LARGEST:
+            return self._large(path, value)
         if mapping:
             children = dict(zip(keys_of(value), value.values()))
             return self._parent(path, (DICT, name, (*children,), None), children, timed=timed)
         longest = getattr(value, "maxlen", None)
         if set(map(type, value)) <= _SCALARS:
-            return (VALUES, name, set(value) if isinstance(value, set) else list(value), longest)
-        if isinstance(value, set):
-            return (OPAQUE, len(value))
+            return (VALUES, name, _content(value), longest)
+        if isinstance(value, (set, frozenset)):
+            if (node := _plain(value)) is None:
+                self.glances[path] = glance(value)
+            return node or (OPAQUE, len(value))
         return self._parent(
             path, (LIST, name, range(len(value)), longest), dict(enumerate(value)), timed=timed
         )
@@ -200,6 +274,39 @@ class Reachable:
         for key, child in children.items():
             self._add((*path, key), child, timed=timed)
         return node
+
+
+def _content(value: Any) -> Any:
+    """As a built-in collection."""
+    return (dict if isinstance(value, Mapping) else set if isinstance(value, (set, frozenset)) else list)(
+        value
+    )
+
+
+def _plain(value: Any) -> Node | None:
+    small = isinstance(value, _COLLECTIONS) and len(value) <= pickles.LARGEST // 2
+    data = pickles.plain(_content(value)) if small else None
+    return None if data is None else (PLAIN, name_of(type(value)), data, getattr(value, "maxlen", None))
+
+
+def glance(value: Any, depth: int = 3) -> int:
+    """A cheap number that most changes of the value change. It differs between processes."""
+    kind, numpy = type(value), sys.modules.get("numpy")
+    if kind in _SCALARS or (numpy and issubclass(kind, numpy.generic)):
+        return hash((value, value == -1))  # or -1 and -2 would be alike
+    if issubclass(kind, sys.modules["torch"].Tensor):
+        return hash((id(value), 0 if value.is_inference() else value._version))  # noqa: SLF001
+    if kind is array or (numpy and kind is numpy.ndarray):
+        return hash((value if kind is array else value.flat)[:_GLANCED].tobytes())
+    with contextlib.suppress(RuntimeError, TypeError):  # another thread changes it, or it has no hash
+        if not (issubclass(kind, _COLLECTIONS) or kind.__dictoffset__):
+            return hash(value)
+        items = value if issubclass(kind, _COLLECTIONS) else vars(value)
+        parts = [*islice(items.values() if isinstance(items, Mapping) else items, _GLANCED * bool(depth))]
+        if len(parts) > _FEW and set(map(type, parts)) <= _SCALARS:
+            return hash((len(items), *parts))
+        return hash((len(items), *(glance(it, 0 if len(parts) > _FEW else depth - 1) for it in parts)))
+    return 0
 
 
 def keys_of(mapping: Mapping[Any, Any]) -> list[Any]:

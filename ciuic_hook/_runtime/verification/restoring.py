@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import sys
 import time
 from collections import defaultdict, deque
 from collections.abc import Collection, Mapping
-from operator import attrgetter
 from typing import Any
 
 from ciuic_hook._runtime.verification import attributes
 from ciuic_hook._runtime.verification import reachable as kinds
 from ciuic_hook._runtime.verification.attributes import ABSENT
+from ciuic_hook._runtime.verification.pickles import load_plain
 from ciuic_hook._runtime.verification.reachable import Node, Path, Reachable
 from ciuic_hook._runtime.verification.tensors import local
 
@@ -27,10 +26,13 @@ class Restorer:
         self._objects = dict(live.objects)
         self._children: dict[Path, dict[Any, None]] = defaultdict(dict)  # that lead to a wanted path
         self._wanted: Collection[Path] = ()
+        self._made: Collection[Path] = ()
 
-    def restore(self, paths: Collection[Path]) -> None:
-        self._wanted = set(paths)
-        for path in paths:
+    def restore(self, paths: Collection[Path], made: Mapping[Path, Any]) -> None:
+        """`made`: objects that are to take their places."""
+        self._wanted, self._made = set(paths), made
+        self._objects.update(made)
+        for path in (*paths, *made):
             for depth, key in enumerate(path):
                 self._children[path[:depth]][key] = None
         for root in self._children[()]:
@@ -45,7 +47,7 @@ class Restorer:
 
     def _value(self, path: Path) -> Any:
         """The live object with the recorded content, or else a new one. Raises if there is neither."""
-        if path not in self._wanted and not self._children[path]:
+        if path in self._made or (path not in self._wanted and not self._children[path]):
             return self._objects[path]
         now = self._live.nodes.get(path, (None,))
         node = self._nodes[path] if path in self._wanted else now
@@ -64,7 +66,7 @@ class Restorer:
             live = self._tensor(path, node, now)
         elif node[0] == kinds.STATEFUL:
             live.load_state_dict(self._value((*path, "")))
-        elif node[0] in {kinds.DICT, kinds.LIST, kinds.VALUES}:
+        elif node[0] in {kinds.DICT, kinds.LIST, kinds.VALUES, kinds.PLAIN}:
             live = self._collection(path, node, live)
         else:
             from_factory = path not in self._live.nodes and node == (kinds.OBJECT, kinds.name_of(type(live)))
@@ -102,17 +104,20 @@ class Restorer:
     def _collection(self, path: Path, node: Node, live: Any) -> Any:
         kind, name, keys, longest = node
         cls = _class(name, live)
-        if type(live) is not cls and not issubclass(cls, tuple):
+        if type(live) is not cls and not issubclass(cls, (tuple, frozenset)):
             if issubclass(cls, defaultdict):
                 raise ValueError("its factory is unknown")
             live = cls(maxlen=longest) if issubclass(cls, deque) else cls()
         if kind == kinds.DICT:
             return self._dict(path, keys, live)
-        items = keys if kind == kinds.VALUES else [self._value((*path, key)) for key in keys]
-        if issubclass(cls, tuple):
+        if kind == kinds.LIST:
+            items = [self._value((*path, key)) for key in keys]
+        else:
+            items = load_plain(keys) if kind == kinds.PLAIN else keys
+        if issubclass(cls, (tuple, frozenset)):
             return cls(*items) if hasattr(cls, "_fields") else cls(items)
         live.clear()
-        (live.update if isinstance(live, set) else live.extend)(items)
+        (live.extend if hasattr(live, "extend") else live.update)(items)
         return live
 
     def _dict(self, path: Path, keys: Collection[Any], live: Any) -> Any:
@@ -134,4 +139,4 @@ class Restorer:
 def _class(name: tuple[str, str], live: Any) -> Any:
     if kinds.name_of(type(live)) == name:
         return type(live)
-    return attrgetter(name[1])(sys.modules[name[0]])
+    return attributes.find_class(*name)

@@ -7,12 +7,15 @@ from typing import Any
 
 from ciuic_hook._runtime.verification import reachable as kinds
 from ciuic_hook._runtime.verification.attributes import MODES
+from ciuic_hook._runtime.verification.made import Made
+from ciuic_hook._runtime.verification.pickles import load_plain
 from ciuic_hook._runtime.verification.reachable import Node, Path, Reachable
 from ciuic_hook._runtime.verification.restoring import Restorer
-from ciuic_hook._runtime.verification.tensors import differing, local, same, sample
+from ciuic_hook._runtime.verification.tensors import checksums, differing, local, same, sample
 
 Record = dict[str, Any]
 _NONE = (None,)
+_SUMMED = 64 << 20  # bytes
 _NO_STATE = {kinds.HANDLE, kinds.IGNORED}
 
 
@@ -27,8 +30,12 @@ class State:
         live = describe(None)
         self._samples: dict[Any, Any] = sample(live.tensors)
         self._nodes, self._data = live.nodes, live.data
+        self._latest = live.nodes
         self._versions: dict[Path, int] = {}
+        self._sums: dict[Path, int] = {}
+        self._glances, self._made = live.glances, Made(live)
         self._changed: set[Path] = set()
+        self._doubtful: set[Path] = set()  # changed, but not read
         self.absent: set[Path] = set()  # recorded tensors that the last comparison has not found
         self._kept: set[Path] = set()  # the user has changed them
         self._initial: dict[Path, Node] = {}  # the values with which the first start began
@@ -45,11 +52,17 @@ class State:
         self._initial = {
             path: node for path, node in live.nodes.items() if node[0] == kinds.VALUE and path[-1] != MODES
         }
+        self._glances, self._made = live.glances, Made(live)
         self._versions = {path: _version(item) for path, item in live.tensors.items()}
+        self._sums = checksums({at: it for at, it in live.tensors.items() if _is_summed(at, it, live)})
 
     def record(self) -> tuple[Record, dict[Path, Any]]:
         """The fingerprint with the plain values, and the changed tensors."""
         live, changed = self._describe(self._data), self._changed
+        if awake := {path for path in live.passed - self._doubtful if self._has_moved(path, live)}:
+            live = self._describe(self._data - awake)  # it is no data, so it gets the higher limit
+        self._data, self._latest = live.data, live.nodes
+        self._doubtful |= {path for path in live.glances if self._has_moved(path, live)}
         samples: dict[Any, Any] = sample(live.tensors)
         changed.intersection_update(live.nodes)
         for path, node in live.nodes.items():
@@ -59,54 +72,106 @@ class State:
                 or (node[0] == kinds.TENSOR and _version(live.tensors[path]) != self._versions.get(path))
             ):
                 changed.add(path)
+        sums = checksums({at: live.tensors[at] for at in (self._sums.keys() & live.tensors.keys()) - changed})
+        changed.update(path for path, value in sums.items() if value != self._sums[path])
         tensors = {path: item for path, item in live.tensors.items() if path in changed}
         needed = changed | {path[:depth] for path in changed for depth in range(2, len(path))}
+        unsummed = (at for at, it in live.tensors.items() if _is_too_large(it) and at not in changed)
+        iterators = [path for path, node in live.nodes.items() if node[0] == kinds.ITERATOR]
         return {
             "nodes": {path: it for path, it in live.nodes.items() if path in needed or path in samples},
             "changed": needed,
             "samples": samples,
             "initial": {at: it for at, it in self._initial.items() if at in changed or type(it[1]) is float},
-            "iterators": [path for path, node in live.nodes.items() if node[0] == kinds.ITERATOR],
+            "iterators": iterators,
             "data": self._data,
+            "made": self._made.record(live, changed),
+            "doubtful": self._doubtful,
+            "lost": self._doubtful & live.passed,
+            "unchecked": [*live.passed, *unsummed],
+            "bookkeeping": live.bookkeeping,
         }, tensors
+
+    def _has_moved(self, path: Path, live: Reachable) -> bool:
+        """What is new and can be pickled or compared needs no doubt."""
+        known = path in self._glances or path in live.passed or live.nodes.get(path, _NONE)[0] != kinds.OPAQUE
+        return known and live.glances.get(path) != self._glances.get(path)
 
     def is_fixed(self, path: Path, tensor: Any) -> bool:
         """Whether it has had this shape from the start."""
         part = local(tensor)
         return part is not None and self._nodes.get(path, _NONE)[1:2] == ((*part.shape,),)
 
-    def continue_from(self, record: Record, earlier: Record, step: int) -> set[Path]:
-        """Returns the values that the user has changed. The program may itself have loaded those of `earlier`."""
+    def is_made(self, path: Path) -> bool:
+        """Whether the tensor belongs to a module or layer that the training has made."""
+        return path not in self._nodes and self._latest.get(path, _NONE)[-1] in {"parameter", "buffer"}
+
+    def continue_from(self, record: Record, earlier: Record, step: int, *, by_user: bool = True) -> set[Path]:
+        """Returns the values that the user has changed. The program may itself have loaded those of `earlier`.
+
+        Without `by_user`, the program has drawn them anew, and they are restored.
+        """
         self._changed, self._data = set(record["changed"]), record["data"]
+        self._doubtful = set(record.get("doubtful", ()))
         for path, first in record["initial"].items():
             expected = (first, record["nodes"].get(path), earlier.get("nodes", {}).get(path))
             now = self._initial.get(path, first)
             if any(_equal(now, item) for item in (*expected, (kinds.VALUE, step))):
                 self._initial[path] = first
-            else:
+            elif by_user:
                 self._kept.add(path)
+            else:
+                record["nodes"].setdefault(path, first)
+                record["changed"].add(path)
         return self._kept
 
-    def compare(self, record: Record) -> tuple[list[Path], list[Path]]:
-        """What differs, and the parameters that cannot be compared, as their shards have another shape."""
-        live = self._describe(self._data)
-        paths, nodes = self._differing(record, live), record["nodes"]
+    def compare(self, record: Record, *, resized: bool = False) -> tuple[list[Path], list[Path]]:
+        """What differs, and what cannot be compared. `resized`: parameters may have other shards."""
+        live, nodes = self._describe(self._data), record["nodes"]
+        paths = [*self._differing(record, live), *sorted(record.get("lost", ()), key=str)]
         self.absent = record["samples"].keys() - live.tensors.keys()
         resharded = [
             path
             for path in paths
-            if nodes[path][-1] == "parameter" and path in live.tensors and live.nodes[path] != nodes[path]
+            if resized
+            and path in live.tensors
+            and nodes[path][-1] == "parameter"
+            and live.nodes[path] != nodes[path]
         ]
-        return [path for path in paths if path not in resharded], resharded
+        record = {"unchecked": record["data"], "doubtful": (), **record}  # earlier releases lack them
+        passed = {*record["iterators"], *record["unchecked"], *record["doubtful"]}
+        unchecked = [*sorted(passed.difference(paths), key=str), *resharded]
+        harmless = record.get("bookkeeping", ())
+
+        def matters(path: Path) -> bool:
+            return not any(path[: len(it)] == it for it in harmless)
+
+        return [it for it in paths if matters(it) and it not in resharded], [*filter(matters, unchecked)]
 
     def restore(self, record: Record, tensors: dict[Path, Any], device: Any, *, plain: bool) -> list[Path]:
         """Returns what differed. Without `plain`, it restores only tensors."""
+        paths, made = [], {}
+        if record.get("made"):  # the variables that its functions use can be reached only afterwards
+            live = self._describe(self._data)
+            paths, made = (
+                self._differing(record, live),
+                self._made.restore(record["made"], live, tensors, device),
+            )
+            roots = {path[:2] for path in made}
+            wanted = [path for path in paths if path[:2] in roots and path in record["changed"]]
+            Restorer(self._describe(self._data), record["nodes"], tensors, device).restore(wanted, made)
+        return paths + self._restore_values(record, tensors, device, plain=plain)
+
+    def _restore_values(
+        self, record: Record, tensors: dict[Path, Any], device: Any, *, plain: bool
+    ) -> list[Path]:
         live, nodes = self._describe(self._data), record["nodes"]
         paths = self._differing(record, live)
         missing = [path for path, node in nodes.items() if node[0] != live.nodes.get(path, _NONE)[0]]
-        # A flag may say that something exists which cannot be restored, and so may a counter beside a handle.
-        unready = {path[:-1] for path in missing if nodes[path][0] == kinds.HANDLE}
-        flags = not unready and all(nodes[path][0] not in {kinds.OPAQUE, kinds.ITERATOR} for path in paths)
+        # A flag may say that something exists which cannot be restored. So may a counter, unless None says it.
+        unmade = [path for path in missing if nodes[path][0] in {kinds.HANDLE, kinds.OPAQUE, kinds.ITERATOR}]
+        flagged = {path[:1] for path in unmade if path not in self._data}
+        unready = {path[:-1] for path in unmade if nodes[path][0] == kinds.HANDLE and path not in live.nodes}
         # A counter must not run ahead of the tensors beside it.
         unready |= {path[:1] for path in paths if _lacks_values(record, path, tensors, live)}
 
@@ -114,14 +179,14 @@ class State:
             node = nodes[path]
             if node[0] == kinds.TENSOR or not plain:
                 return path in tensors or path[-1] == MODES
-            waits = node[0] == kinds.VALUE and (path[:-1] in unready or (type(node[1]) is bool and not flags))
-            return not waits
+            flag = node[0] == kinds.VALUE and type(node[1]) is bool and path[:1] in flagged
+            return not (flag or (node[0] == kinds.VALUE and path[:-1] in unready))
 
         wanted = [path for path in paths if path in record["changed"] and is_wanted(path)]
         # Samples may miss a change of a few values. Beside a restored counter, a timer must not be unset.
         wanted += [path for path in tensors if live.nodes.get(path) == nodes[path]]
         wanted += [it for it in missing if plain and _is_unset_time(nodes[it], live.objects.get(it))]
-        Restorer(live, nodes, tensors, device).restore(wanted)
+        Restorer(live, nodes, tensors, device).restore(wanted, {})
         self._versions = {path: _version(item) for path, item in live.tensors.items()}
         return paths
 
@@ -133,7 +198,7 @@ class State:
         for path, node in record["nodes"].items():
             now = live.nodes.get(path, _NONE)
             if node[0] == now[0] == kinds.TENSOR:
-                differs = path in values or (node[1] != now[1] and node[2] != "parameter")
+                differs = path in values or (node[1] != now[1] and (node[2] != "parameter" or len(path) > 2))
             else:
                 differs = path in record["changed"] and not _equal(node, now)
             if differs and path not in self._kept and _NO_STATE.isdisjoint((node[0], now[0])):
@@ -160,7 +225,21 @@ def _is_unset_time(node: Node, live: Any) -> bool:
 def _equal(first: Node, second: Node | None) -> bool:
     if second and first[0] == second[0] == kinds.DICT:
         return set(first[2]) == set(second[2])
+    if second and first != second and first[0] == second[0] == kinds.PLAIN:  # a set's order varies
+        return _equal((kinds.VALUE, load_plain(first[2])), (kinds.VALUE, load_plain(second[2])))
     return first == second or repr(first) == repr(second)  # NaN
+
+
+def _is_summed(path: Path, tensor: Any, live: Reachable) -> bool:
+    """Samples and versions miss a few values that change through `data` or NumPy. Of weights, they have to do."""
+    if live.nodes[path][2] == "parameter":
+        return len(path) > 2 and tensor.numel() <= _SUMMED >> 8
+    return not _is_too_large(tensor)
+
+
+def _is_too_large(tensor: Any) -> bool:
+    """To be read whole at each snapshot."""
+    return type(tensor).__name__ == "Tensor" and tensor.device.type == "cpu" and tensor.nbytes > _SUMMED
 
 
 def _version(tensor: Any) -> int:

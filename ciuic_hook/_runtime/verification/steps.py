@@ -20,14 +20,16 @@ COMPARED = 5  # steps
 _LEAVES, _VALUES = 16, 512  # of a batch, and of each of its tensors
 _LOSS_FLOOR = 1e-4
 _Values = dict[str, list[float]]  # by BATCH, RATE and LOSS
+_Pass = list[list[Any]]  # of a step, one of those, and its values
 
 
 class Steps:
     """One rank's. Step N follows the save of step N - 1; of several values for a step, the first counts."""
 
-    def __init__(self, differs: Callable[[int, tuple[str, ...]], object], *, precise: bool) -> None:
+    def __init__(self, differs: Callable[[int, tuple[str, ...], _Pass], object], *, precise: bool) -> None:
         """`differs` is called at most once. `precise`: the training computes in 32 bits on a CPU."""
         self._differs, self._tolerance = differs, 2e-3 if precise else 2e-2
+        self.known: _Pass = []  # from an earlier start's `differs`
         self._files: dict[str, int] = {}  # the step of each one's save
         self._first: dict[int, _Values] = {}
         self._again: dict[int, _Values] = {}
@@ -40,14 +42,25 @@ class Steps:
         with contextlib.suppress(OSError), open(path, "wb"):
             self._files[path] = step
 
-    def expect(self, path: str) -> bool:
-        """Compare with a file of `record`. False if it has no batch."""
-        with contextlib.suppress(OSError, ValueError, TypeError), open(path, "rb") as file:
-            for step, kind, values in map(json.loads, file):
+    def expect(self, path: str, after: int = 0) -> bool:
+        """Compare the steps `after` this one with a file of `record`. False if it has no batch."""
+        lines: _Pass = []
+        with contextlib.suppress(OSError, ValueError), open(path, "rb") as file:
+            lines.extend(map(json.loads, file))
+        with contextlib.suppress(ValueError, TypeError):
+            for step, kind, values in (*lines, *(item for item in self.known if item[0] > after)):
                 self._first.setdefault(step, {})[kind] = values
         # Without its loss, an interrupted step cannot show that a difference in its batch is harmless.
         self._first = {step: item for step, item in self._first.items() if LOSS in item} or self._first
         return any(BATCH in item for item in self._first.values())
+
+    def forget(self) -> None:
+        """The steps are meant to differ."""
+        self._first = {}
+
+    def settle(self) -> None:
+        """When the device has just been waited for: no save or snapshot may follow a step that differs."""
+        self._readback.poll()
 
     def note(self, step: int, kind: str, value: Any) -> None:
         """`value`: a batch, a list of learning rates, or a loss, which comes last."""
@@ -79,8 +92,9 @@ class Steps:
         if again.keys() >= first.keys() and (
             found := differences(first, again, self._tolerance * len(self._again))
         ):
+            known = [[at, *item] for at, values in self._first.items() for item in values.items()]
             self._first = {}
-            self._differs(step, found)
+            self._differs(step, found, known)
 
 
 def differences(first: _Values, again: _Values, tolerance: float) -> tuple[str, ...]:

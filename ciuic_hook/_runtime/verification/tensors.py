@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
 import sys
+import zlib
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -63,6 +65,21 @@ def sample(tensors: Mapping[str, Any], like: Samples | None = None) -> Samples:
                 start, end = end, end + 4 * part.numel()
                 found[name] = (stride, bytes(data[start:end]))
     return found
+
+
+def checksums(tensors: Mapping[Any, Any], *, exact: bool = False) -> dict[Any, int]:
+    """Of all their values. Unless `exact`, a GPU only adds them up, and is waited for once."""
+    torch, found, sums = sys.modules["torch"], {}, dict[Any, Tensor]()
+    for name, whole in tensors.items():
+        if (part := local(whole)) is not None and part.numel():
+            part = part.detach().contiguous().reshape(-1)
+            if exact or part.device.type == "cpu":
+                part = part.cpu()
+                found[name] = zlib.crc32((ctypes.c_char * part.nbytes).from_address(part.data_ptr()))
+            else:
+                words = part.view((torch.int8, torch.int16, torch.int32)[min(2, part.element_size() // 2)])
+                sums[name] = words.sum(dtype=words.dtype).long().to(next(iter(sums.values()), words).device)
+    return found | dict(zip(sums, torch.stack([*sums.values()]).tolist() if sums else ()))
 
 
 def same(saved: Sample, now: Sample, *, cast: bool = True) -> bool:

@@ -42,6 +42,16 @@ def engine_obstacle(engine: Any) -> str:
     return overridden(engine, "save_checkpoint") if kind == "TorchCheckpointEngine" else kind
 
 
+def persistent_buffers(model: Any) -> list[Any]:
+    layers = map(vars, model.modules())
+    return [
+        it
+        for own in layers
+        for key, it in own["_buffers"].items()
+        if key not in own["_non_persistent_buffers_set"]
+    ]
+
+
 def is_distributed_tensor(model: Any) -> bool:
     return any(hasattr(parameter, "_local_tensor") for parameter in model.parameters())
 

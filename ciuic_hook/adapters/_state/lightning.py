@@ -22,7 +22,7 @@ from ciuic_hook._runtime.snapshots.capture import Files
 from ciuic_hook._runtime.snapshots.client import coded_reason
 from ciuic_hook._runtime.verification.optimizers import Gradients, Optimizers
 from ciuic_hook._runtime.verification.tensors import differing, sample
-from ciuic_hook.adapters._state.common import by_class, overridden
+from ciuic_hook.adapters._state.common import by_class, overridden, persistent_buffers
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.resume._program import Program
 from ciuic_hook.resume._save_errors import next_multiple, pickle_error
@@ -91,6 +91,13 @@ class LightningProgram(Program):
     def ignored(self) -> list[Any]:
         return self._loaders
 
+    def saved_state(self) -> Any:
+        trainer = self._trainer
+        return [
+            persistent_buffers(trainer.lightning_module),
+            [item.state_dict() for item in trainer.callbacks],
+        ]
+
     def optimizers(self) -> Optimizers:
         trainer = self._trainer
         return Optimizers(trainer.optimizers, [item.scheduler for item in trainer.lr_scheduler_configs])
@@ -140,6 +147,7 @@ class LightningProgram(Program):
         found: dict[str, Any] = {"random": random_state(), "ended": trainer.is_last_batch}
         found["metrics"] = dict(trainer._logger_connector._callback_metrics)  # noqa: SLF001
         found["totals"], found["rates"] = {}, self.rates
+        found["reloaded"] = getattr(trainer.fit_loop, "_last_train_dl_reload_epoch", None)
         for key, item in trainer.fit_loop.epoch_loop._results.items():  # noqa: SLF001
             if not item.is_tensor or not item.meta.on_epoch or item.has_reset:
                 continue

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import sys
 from collections.abc import Callable, Mapping, MutableMapping
@@ -13,13 +14,16 @@ from typing import Any
 
 from ciuic_hook._runtime.batches import skip_engine_step
 from ciuic_hook._runtime.position import Position, follow, is_stateful, random_state
+from ciuic_hook._runtime.read_ahead import ReadAhead
 from ciuic_hook._runtime.snapshots.capture import Files, capture, capturing
 from ciuic_hook._runtime.snapshots.client import coded_reason
 from ciuic_hook._runtime.verification.optimizers import Gradients, Optimizers
+from ciuic_hook._runtime.verification.result import POSITION
 from ciuic_hook.adapters._state.common import by_class, engine_obstacle, trimmed
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.resume._program import Program
 from ciuic_hook.resume._save_errors import next_multiple
+from ciuic_hook.resume.record_files import load_own
 
 _SHARED = "shared.pt"
 
@@ -51,8 +55,11 @@ class LoopProgram(Program):
         loaders = {name: it for name, it in objects.items() if isinstance(it, torch.utils.data.DataLoader)}
         self._data = by_class(it.dataset for it in loaders.values())
         name = next(iter(loaders)) if len(loaders) == 1 else "loader"
-        self.loader, position = loaders.get(name), self._objects.get(name)  # the one that it trains on
-        self.position = position if isinstance(position, Position) else None
+        self.loader, own = loaders.get(name), self._objects.get(name)  # the one that it trains on
+        self.position = own if isinstance(own, Position) else None
+        if self.position is not None:
+            self.position.ahead = ReadAhead()
+        self._schedules: dict[str, Any] | None = None
         self.can_skip = self.position is not None or not loaders
 
     def begin(self, fetched: Callable[[bool, Any], object] | None) -> None:
@@ -60,6 +67,12 @@ class LoopProgram(Program):
         for item in self._objects.values():
             if isinstance(item, Position):
                 item.waits, item.fetched = False, fetched and partial(fetched, item is self.position)
+                if fetched and item.ahead:
+                    item.ahead.begin()
+
+    def end_step(self) -> bool:
+        """False if the loop has trained on other batches than it would have without the restart."""
+        return self.position is None or self.position.end_step()
 
     def skip(self, step: int, batches: int) -> None:
         """Move on as if the step after `step` had been trained: in the data, and in the schedules that count steps."""
@@ -86,8 +99,34 @@ class LoopProgram(Program):
             **self.models(),
             **{name: it for name, it in self._objects.items() if not isinstance(it, Position)},
             **self._data,
+            **self._other_schedules(),
             "accumulated gradients": self.gradients,
         }
+
+    def _other_schedules(self) -> dict[str, Any]:
+        """Those that `keep` was not given. The search is slow, and only an optimizer with a schedule needs it."""
+        given = [it for it in self._objects.values() if isinstance(it, sys.modules["torch"].optim.Optimizer)]
+        known = [getattr(it, "optimizer", None) for it in self._objects.values()]
+        bare = [
+            it for it in given if "initial_lr" in it.param_groups[0] and not any(it is own for own in known)
+        ]
+        if bare and self._schedules is None:
+            kind = sys.modules["torch"].optim.lr_scheduler.LRScheduler
+            found = [
+                it
+                for it in gc.get_objects()
+                if issubclass(type(it), kind) and vars(it).get("optimizer") in bare
+            ]
+            parts = [part for it in found for part in vars(it).get("_schedulers", ())]
+            self._schedules = {
+                f"{type(it).__name__} {given.index(it.optimizer)}".removesuffix(" 0"): it
+                for it in found
+                if it not in parts
+            }
+        return self._schedules or {}
+
+    def saved_state(self) -> Any:
+        return [it.state_dict() if hasattr(it, "state_dict") else it for it in self._objects.values()]
 
     def optimizers(self) -> Optimizers:
         given, engines, optim = self._objects.values(), self._engines.values(), sys.modules["torch"].optim
@@ -102,10 +141,10 @@ class LoopProgram(Program):
 
     def position_in_data(self) -> object:
         """A loader with a state of its own shows only in the losses."""
+        ahead = self.position and self.position.ahead
+        if self.position and ahead and not (ahead.exact and self.position.state()):  # or begun before `keep`
+            return POSITION if ahead.exact is False else None
         return [item.state().get("count") for item in self._objects.values() if isinstance(item, Position)]
-
-    def is_complete(self) -> bool:
-        return True  # no step is known to be left, and its saves are not the program's choice
 
     def obstacle(self) -> str:
         return self._unsupported and coded_reason("snapshot_program.unsupported", what=self._unsupported)
@@ -135,21 +174,20 @@ class LoopProgram(Program):
         for file, states in files.items():
             torch.save(states, os.path.join(path, file))
 
-    def load(self, path: str) -> dict[str, Any]:
-        """Returns the state of the random number generators."""
+    def load(self, path: str, *, strict: bool) -> dict[str, Any]:
+        """Returns the state of the random number generators. Unless `strict`, the modules may lack layers."""
         states: dict[str, Any] = {}
-        for file in {
-            self._own,
-            *map(self._file, self._objects),
-        }:  # the run's own, so they may hold any object
-            states.update(
-                sys.modules["torch"].load(os.path.join(path, file), map_location="cpu", weights_only=False)
-            )
+        for file in {self._own, *map(self._file, self._objects)}:
+            states.update(load_own(os.path.join(path, file)))
         if missing := sorted(self._objects.keys() - states.keys()):
             raise ValueError(f"keep() was given {', '.join(missing)}, which {path} does not hold")
         for name, engine in self._engines.items():
             engine.load_checkpoint(path, name)
         for name, item in self._objects.items():
+            if not strict and any(item is it for it in self._modules):
+                states[name] = {
+                    key: states[name][key] for key in states[name].keys() & item.state_dict().keys()
+                }
             _restore(item, states[name])
         self._weights.restore(states.get(SUPPLEMENT, {}))
         return dict(states[""])

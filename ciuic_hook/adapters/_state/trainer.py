@@ -25,6 +25,7 @@ from ciuic_hook.adapters._state.common import (
     library_method,
     nothing,
     overridden,
+    persistent_buffers,
     trimmed,
 )
 from ciuic_hook.adapters._state.fsdp import Fsdp2
@@ -59,6 +60,7 @@ class TrainerProgram(Program):
         self.checkpoint = save.path if save else ""
         self.writes_beside = bool(save and save.source.get(BESIDE))
         self._paths: set[str] = set()  # of the last snapshot
+        self._loaded: list[str] = []  # of the one that was loaded
         self._adds_files = ("", True)  # by checkpoint
         self._constants: Files = {}
         self._model_files: ModelFiles | None = None
@@ -151,7 +153,17 @@ class TrainerProgram(Program):
         return sum(getattr(it, "ds_numel", it.numel()) * it.element_size() for it in self.parameters())
 
     def saves_more(self) -> bool:
+        """Whether the program's own checkpoints may have state that the framework's lack."""
         return self._own_save
+
+    def saved_state(self) -> Any:
+        return persistent_buffers(self._trainer.model) if self.saves_frozen() else ()
+
+    def adds_state(self) -> bool:
+        other_format = self._own_model_save or overridden(self._trainer, *_SAVES)
+        return self._own_save and bool(
+            other_format or self.writes_beside or self._has_more_than(self._loaded)
+        )
 
     def position_in_data(self) -> object:
         """Trainer computes it from the step."""
@@ -160,6 +172,12 @@ class TrainerProgram(Program):
         if stream or args.ignore_data_skip or not hasattr(loader, "__len__"):
             return None
         return args.train_batch_size * args.gradient_accumulation_steps * args.world_size
+
+    @property
+    def repeats_stream(self) -> bool:
+        """Whether an epoch is a pass over data without a length, and a resume can begin in any of them."""
+        trainer = self._trainer
+        return hasattr(trainer, "_init_training_state") and not hasattr(trainer.train_dataset, "__len__")
 
     def is_complete(self) -> bool:
         state = self._trainer.state
@@ -216,10 +234,8 @@ class TrainerProgram(Program):
 
     def snapshot_loads(self, snapshot: str) -> dict[str, Any]:
         """The library's methods in place of the program's, which may expect what its own save adds."""
-        own = [name for name in _LOADS if self._own_save and overridden(self._trainer, name)]
-        other_format = self._own_model_save or overridden(self._trainer, *_SAVES)
-        if not (own and (other_format or self.writes_beside or self._has_more_than(_files_in(snapshot)))):
-            return {}
+        self._loaded = _files_in(snapshot)
+        own = [name for name in _LOADS if overridden(self._trainer, name) and self.adds_state()]
         return {name: method for name in own if (method := library_method(self._trainer, name))}
 
     # -- collecting

@@ -85,6 +85,9 @@ class Checkpoint(Section):
     protect: Annotated[bool, CUSTOM] = True
     """Keep a link or copy of a custom script's newest complete checkpoint, put it back before a restart, and stop the
     run if it falls back behind it. false also allows a restart from an older checkpoint or from the beginning."""
+    accept_loss: Annotated[list[str], ALL] = Field(default_factory=list)
+    """What a resume may lose, by the names that its check gives, such as `optimizer`; a final `*` stands for any
+    rest. Any other difference stops the run."""
     disk_full_wait_s: Annotated[float, ALL] = Field(default=1800.0, ge=0, le=86_400)
     """Seconds for which a job that is about to end keeps its nodes, if no disk has room for its newest snapshot. An
     alert says where to make room. 0 ends the job at once, and loses the steps since the last checkpoint."""

@@ -1,5 +1,7 @@
 """What the checks of resumes have found, as messages."""
 
+import json
+import shlex
 from functools import reduce
 
 from ciuic_hook._runtime.verification.result import (
@@ -13,7 +15,9 @@ from ciuic_hook._runtime.verification.result import (
     RATE,
     SCHEDULE,
     WEIGHTS,
+    losses,
 )
+from contract.config import RunConfig
 from contract.journaling._checks import ResumeChecked
 from contract.journaling.history import History
 from contract.messages import Message, join
@@ -66,6 +70,14 @@ def event_line(check: ResumeChecked) -> str:
     return Message("resume_check.at", step=check.step, result=join(clauses(check.at, check.step, check)))
 
 
+def acceptance(history: History, config: RunConfig) -> str:
+    """The option of `resume` that accepts what has stopped the run."""
+    checks = [it.check for it in history.generations if it.check and it.check.stops]
+    names = losses(checks[-1].lost, checks[-1].differs) if checks else (WEIGHTS,)
+    value = json.dumps([*dict.fromkeys([*config.checkpoint.accept_loss, *names])], ensure_ascii=False)
+    return f"--set {shlex.quote(f'checkpoint.accept_loss={value}')}"
+
+
 def lasting(history: History) -> str:
     """What the reader of a run's result must know."""
     return join([inexact(history), *(item.reason for item in history.warnings.values() if item.lasting)])
@@ -74,7 +86,7 @@ def lasting(history: History) -> str:
 def inexact(history: History) -> str:
     """What all resumes of the run have lost, and the first repeated step that differed."""
     checks = (item.check for item in history.generations)
-    if not (found := [check for check in checks if check and check.result == "inexact"]):
+    if not (found := [check for check in checks if check and check.result == "inexact" and not check.stops]):
         return ""
     code, total = (
         "resume_check.several" if found[1:] else "resume_check.at",

@@ -17,7 +17,7 @@ def with_check_alerts(case: Case, plan: tuple[Action, ...]) -> tuple[Action, ...
         check = item.check
         if check is None or check is item.check_told or (at == history.at and (awaited or carried)):
             continue
-        if check.notable and (new := check.without(item.check_told)).notable:
+        if check.notable and not check.stops and (new := check.without(item.check_told)).notable:
             inexact = new.result == "inexact"
             first, *rest = filter(None, [*problems(new), clause("changed", new.changed)])
             alert = build_alert(

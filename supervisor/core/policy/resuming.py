@@ -9,10 +9,11 @@ from ciuic_hook.resume._entries import is_resumed
 from contract.config import RunConfig
 from contract.journaling._events import Judged, ResumeMethodFound
 from contract.journaling.history import GenerationHistory, History
-from contract.messages import Message
+from contract.messages import Message, join
 from contract.states import Cause, RunState, Source
 from supervisor.core.alerting import resuming as alerts
 from supervisor.core.detect._non_finite import last_finite
+from supervisor.core.messages._checks import acceptance, problems
 from supervisor.core.model._capabilities import Capability, can, presumed
 from supervisor.core.model._context import FIRST_STEP_S, is_training
 from supervisor.core.model.actions import Action, Wait
@@ -97,9 +98,10 @@ def warn(case: Case) -> tuple[Action, ...]:
 
 def stop_for_checkpoint(case: Case) -> tuple[Action, ...]:
     """The newest generation cannot continue, or has not continued, from the newest checkpoint."""
-    facts, newest = case.observation.resume, case.newest
+    facts, newest = case.observation.resume or ResumeFacts(), case.newest
+    check, run = case.generation.check if case.generation else None, case.history.run
     current = (case.observation.attempt, case.observation.generation) == case.history.at
-    if facts is None or newest is None or newest.ended is not None or not current:
+    if newest is None or newest.ended is not None or not current:
         return ()
     # A warm rank that the hook has stopped gets a cold start first: its arguments may be out of date.
     warm = case.generation is not None and case.generation.warm and case.generation.recovered is None
@@ -116,9 +118,14 @@ def stop_for_checkpoint(case: Case) -> tuple[Action, ...]:
     elif facts.foreign is not None:
         reason = Message("resume.foreign", path=facts.foreign.path)
         advice = [Message("resume.fix_foreign", ciuic="ciuic", run=case.history.run)]
-    elif behind is not None and behind.reason:
-        reason = Message("resume.not_loaded", checkpoint=alerts.named(behind), names=behind.reason)
-        advice = [Message("resume.fix_not_loaded", ciuic="ciuic", run=case.history.run)]
+    elif (weights := facts.behind) is not None and weights.reason:
+        reason = Message("resume.not_loaded", checkpoint=alerts.named(weights), names=weights.reason)
+        accept = acceptance(case.history, case.config)
+        advice = [Message("resume.fix_not_loaded", ciuic="ciuic", run=run, accept=accept)]
+    elif check is not None and check.stops:
+        reason = Message("resume_check.stopped", step=check.step, result=join(problems(check)))
+        accept = acceptance(case.history, case.config)
+        advice = [Message("resume_check.fix_stopped", ciuic="ciuic", run=run, accept=accept)]
     elif behind is not None:
         reason = Message("resume.behind", checkpoint=alerts.named(behind))
         kept = Message("resume.kept_at", path=behind.kept) if behind.kept else ""

@@ -1,5 +1,7 @@
 """Lightning programs with state of their own. An epoch has four steps, and ends with a save."""
 
+import copy
+
 import lightning
 import shapes
 import torch
@@ -153,6 +155,25 @@ def growing_loader():
             return DataLoader(shapes.rows(self.count), batch_size=4)
 
     return fit(Growing(), reload_dataloaders_every_n_epochs=1)
+
+
+def reloaded_data():
+    class Reloading(Regression):
+        def train_dataloader(self):
+            return DataLoader(shapes.rows(16) + self.current_epoch, batch_size=4)
+
+    return fit(Reloading(), reload_dataloaders_every_n_epochs=3)
+
+
+def late_teacher():
+    class Distilling(Regression):
+        def training_step(self, batch):
+            if self.global_step == 2:
+                self.frozen = copy.deepcopy(self.layers).requires_grad_(False)
+            loss = super().training_step(batch)
+            return loss * self.frozen(batch).mean() if self.global_step >= 2 else loss
+
+    return fit(Distilling())
 
 
 def tuned():

@@ -1,6 +1,9 @@
 """Loops with `keep` and state that it was not given. An epoch has six steps, and every fourth step is saved."""
 
+import collections
 import itertools
+import queue
+import threading
 
 import shapes
 import torch
@@ -8,15 +11,24 @@ import torch
 import ciuic_progress
 
 
-def train(model, optimizer=torch.optim.Adam, *, keeps_loader=True, every=1):
+class Noisy(list):
+    def __getitem__(self, index):
+        return super().__getitem__(index) + torch.rand(6)
+
+
+def endless(loader):
+    return itertools.chain.from_iterable(itertools.repeat(loader))
+
+
+def train(model, optimizer=torch.optim.Adam, *, forgets="", every=1, read=endless):
     optimizer = optimizer(model.parameters(), lr=0.01 if shapes.is_edited() else 0.02)
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 5, 0.5)
-    loader = torch.utils.data.DataLoader(shapes.rows(24), batch_size=4, shuffle=True)
-    objects = {"model": model, "optimizer": optimizer, "schedule": schedule}
-    loop = ciuic_progress.keep(
-        folder=shapes.name(), save_steps=4, **objects, **({"loader": loader} if keeps_loader else {})
-    )
-    batches = itertools.chain.from_iterable(itertools.repeat(loader))
+    rows = shapes.rows(24) if read is endless else Noisy(shapes.rows(24))
+    loader = torch.utils.data.DataLoader(rows, batch_size=4, shuffle=True)
+    objects = {"model": model, "optimizer": optimizer, "schedule": schedule, "loader": loader}
+    objects.pop(forgets, None)
+    loop = ciuic_progress.keep(folder=shapes.name(), save_steps=4, **objects)
+    batches = read(loader)
     for step in loop.steps(16):
         batch = next(batches)
         shapes.reach(step)
@@ -54,7 +66,62 @@ def outside_state_dict():
 
 
 def forgotten_loader():
-    return train(shapes.network(), keeps_loader=False)
+    return train(shapes.network(), forgets="loader")
+
+
+def forgotten_schedule():
+    return train(shapes.network(), forgets="schedule")
+
+
+def ahead(batches, count):
+    """It reads at once, before the first step."""
+    held = collections.deque(itertools.islice(batches := iter(batches), count))
+
+    def rest():
+        for batch in batches:
+            held.append(batch)
+            yield held.popleft()
+        yield from held
+
+    return rest()
+
+
+def ahead_in_each_epoch():
+    def read(loader):
+        while True:
+            yield from ahead(loader, 4)
+
+    return train(shapes.network(), read=read)
+
+
+def ahead_across_epochs():
+    def read(loader):
+        next(iter(loader))
+        return ahead(endless(loader), 4)
+
+    return train(shapes.network(), read=read)
+
+
+def ahead_in_a_thread():
+    def read(loader):
+        held = queue.Queue(2)
+        threading.Thread(target=lambda: any(map(held.put, endless(loader))), daemon=True).start()
+        yield from iter(held.get, None)
+
+    return train(shapes.network(), read=read)
+
+
+def late_layer():
+    class Growing(torch.nn.Sequential):
+        calls = 0
+
+        def forward(self, inputs):
+            self.calls += 1
+            if self.calls == 3:
+                self.append(torch.nn.Linear(1, 1))
+            return super().forward(inputs)
+
+    return train(Growing(*shapes.network()))
 
 
 def broken_optimizer():

@@ -6,6 +6,7 @@ import dataclasses
 import itertools
 import os
 import random
+import threading
 import time
 from pathlib import Path
 
@@ -309,20 +310,66 @@ def noise():
     scaled(lambda *_: 1 + 1e-6 * random.SystemRandom().random())
 
 
-# State that cannot be restored
+# State that the training makes
 
 
-def late_module(step=3):
+def late_module(step=3, **members):
     def factor(trainer, inputs):
         if trainer.state.global_step >= step and trainer.teacher is None:
-            trainer.teacher = copy.deepcopy(trainer.model).eval()
+            vars(teacher := copy.deepcopy(trainer.model).eval()).update(members)
+            trainer.teacher = teacher
         return trainer.teacher(inputs)["loss"].detach() if trainer.teacher else 1
 
     return scaled(factor, teacher=None)
 
 
+def late_average():
+    class Late(TrainerCallback):
+        mean = None
+
+        def on_step_end(self, _args, state, _control, model, **_):
+            if state.global_step >= 3:
+                self.mean = self.mean or torch.optim.swa_utils.AveragedModel(model)
+                self.mean.update_parameters(model)
+
+    return [train(callback := Late()), shapes.sums(callback.mean.parameters())]
+
+
+def late_hook():
+    class Damping(TrainerCallback):
+        handle, factor = None, 1.0
+
+        def on_step_end(self, _args, state, _control, model, **_):
+            self.factor *= 0.9
+            if 3 <= state.global_step < 12 and self.handle is None:
+                self.handle = model.layers[2].register_forward_hook(lambda *given: given[2] * self.factor)
+            elif state.global_step == 12:
+                self.handle.remove()
+
+    return train(Damping())
+
+
+def large_list():
+    def factor(trainer, inputs):
+        trainer.weights[trainer.state.global_step * 97] = inputs.abs().mean().item()
+        return sum(trainer.weights)
+
+    return scaled(factor, weights=[0.0] * 2000)
+
+
+def repeated_stream():
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return ({"inputs": row} for row in shapes.rows(12))
+
+    return train(data=Stream())
+
+
+# State that cannot be restored
+
+
 def module_after_the_save():
-    return late_module(8)
+    return late_module(8, lock=threading.Lock())
 
 
 def late_handle():

@@ -94,14 +94,18 @@ def test_a_snapshot_with_other_weights_is_given_up_only_for_a_checkpoint(bench, 
 
 @slow
 @pytest.mark.parametrize("fault", OTHERS)
-def test_other_state_is_named_and_training_continues(run, fault):
+def test_other_state_stops_the_run_unless_its_loss_is_accepted(run, fault):
     part, code = OTHERS[fault]
+    assert run.start(CIUIC_TEST_BEFORE=BROKEN.format(code)).codes() == [77, 77]
+    assert (checks(run.run, 2), run.steps(2)) == ([Check(3, lost=(part,), stops=True)], [])
+    change(run, checkpoint={"accept_loss": [part]})
     run.train(CIUIC_TEST_BEFORE=BROKEN.format(code))
-    assert checks(run.run, 2)[0] == Check(3, lost=(part,))
+    assert checks(run.run, 3)[0] == Check(3, lost=(part,))
 
 
 @slow
 def test_a_lost_data_position_is_named_and_shows_in_the_first_batch(run):
+    change(run, checkpoint={"accept_loss": ["data position"]})
     run.train(
         CIUIC_TEST_BEFORE="from trainer.checkpointing import manager\nplain = manager.Progress\n"
         "manager.Progress = lambda **fields: plain(**fields | {'position': 0})"

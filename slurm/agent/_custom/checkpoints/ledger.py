@@ -154,6 +154,7 @@ class Mailbox:
                 self._socket,
                 checkpoint.memory_interval_steps,
                 self._config.monitor.on_loss_spike != "ignore",
+                checkpoint.accept_loss,
             )
             atomic.replace_file(str(path), json.dumps(asdict(settings)).encode())
         found = self._ledger._poll() if periodic else self._ledger.read()  # noqa: SLF001

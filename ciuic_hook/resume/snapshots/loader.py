@@ -4,91 +4,91 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
+from dataclasses import dataclass
 from operator import methodcaller
 from typing import Any
 
 from ciuic_hook import startup
-from ciuic_hook._log import note
+from ciuic_hook._log import attempt, note
 from ciuic_hook._runtime.agreement import Ranks
 from ciuic_hook._runtime.choice import Tier
 from ciuic_hook._runtime.snapshots.capture import View
-from ciuic_hook._runtime.snapshots.client import (
-    SOCKET_VARIABLE,
-    TRAINING_VARIABLE,
-    Client,
-    coded,
-    coded_reason,
-)
+from ciuic_hook._runtime.snapshots.client import Client, coded, coded_reason
 from ciuic_hook._runtime.snapshots.names import PRIVATE, READS, original_path
 from ciuic_hook._runtime.snapshots.reading import ask, is_needed
 from ciuic_hook._runtime.snapshots.wire import Fields, SnapshotError
 from ciuic_hook.resume._entries import Entry, Kind, of_kind
 from ciuic_hook.resume._job import Job
 from ciuic_hook.resume._program import Program
+from ciuic_hook.resume.record_files import load_own
+from ciuic_hook.resume.selection import DECISION_S, ResumeDecision
 
 
-class Restoring:
-    """`path`, `step` and `private` describe the snapshot to resume from; they are empty without one."""
+@dataclass
+class Loaded:
+    """An open snapshot. The framework reads `path` as it reads a checkpoint."""
 
-    def __init__(self, job: Job, ranks: Ranks, start: Entry, program: Program) -> None:
-        self.path, self.step = "", -1
-        self.private: dict[str, Any] = {}
-        self._job, self._ranks, self._start, self._program = job, ranks, start, program
-        self._environment = {
-            SOCKET_VARIABLE: job.settings.snapshot_socket,
-            "CIUIC_GENERATION": str(job.at[1]),
-            TRAINING_VARIABLE: start.training,
-        }
-        self._folder = os.path.join(job.mailbox, f"snapshot-{os.getpid()}-{job.trainings}")
+    name: str
+    step: int
+    path: str
+    record: dict[str, Any]  # this rank's
+
+    def take_record(self) -> dict[str, Any]:
+        """Once: it holds tensors."""
+        record, self.record = self.record, {}
+        return record
+
+
+class SnapshotLoader:
+    """See `Snapshots` for when each operation is called."""
+
+    def __init__(self, job: Job, ranks: Ranks, decision: ResumeDecision, program: Program) -> None:
+        self._job, self._ranks, self._program = job, ranks, program
+        self._training, self._save = decision.start.training, decision.save
         self._view: View | None = None
         self._found: Fields = {}  # the server's reply, or why there is none
+        self._step = -1  # of the open one
 
-    def restore(self, save: Entry | None, seconds: float) -> None:
-        """Open the newest snapshot on all ranks or on none. An older one than `save` does not count."""
-        ranks = self._ranks
+    def open(self) -> Loaded | None:
+        """The newest. An older one than the chosen checkpoint does not count."""
+        ranks, loaded = self._ranks, None
         if self._job.at[1] > 1:
             if ranks.decides:
                 try:
-                    self._found = self._find(save)
+                    self._found = self._find(self._save)
                 finally:
                     ranks.publish("snapshot", self._found)
             else:
-                self._found = ranks.receive("snapshot", seconds)
+                self._found = ranks.receive("snapshot", DECISION_S)
         if "name" in self._found:
             step = self._found["manifest"]["step"]
-            if ranks.all_true("opened", self._open(step), seconds):
-                assert self._view is not None
-                self.path, self.step = self._view.path, step
+            if ranks.all_true("opened", (loaded := self._open(step)) is not None, DECISION_S):
+                self._step = step
             else:
-                self._close_view()
-                self._found, self.private = coded(coded_reason("snapshot_program.not_opened", step=step)), {}
+                self.close()
+                self._found, loaded = coded(coded_reason("snapshot_program.not_opened", step=step)), None
         ranks.arrives_last("snapshots")
         with contextlib.suppress(OSError), contextlib.closing(self._connect()) as client:
             client.wake()
-
-    @property
-    def name(self) -> str:
-        """Of the snapshot at `path`."""
-        return str(self._found["name"])
+        return loaded
 
     def source(self, step: int, *, on_disk: bool) -> Fields:
         """For the record of a generation that has begun at this step."""
-        tier = self._found["tier"] if step == self.step else Tier.DISK.value if on_disk else ""
+        tier = self._found["tier"] if step == self._step else Tier.DISK.value if on_disk else ""
         why = {
             key: value for key, value in self._found.items() if key.startswith(("problem", "code", "args"))
         }
         return {"tier": tier, **why}
 
     def _connect(self) -> Client:
-        client = Client.connect(self._environment, self._ranks.rank)
+        client = Client.connect(self._job.snapshot_variables(self._training), self._ranks.rank)
         assert client is not None
         if (rank := startup.current()) is not None:
             client.waiting = rank.page.tick
         return client
 
     def _find(self, save: Entry | None) -> Fields:
-        job, training = self._job, self._start.training
+        job, training = self._job, self._training
         try:
             floor = (save.step or 0) - 1 if save else -1
             found = ask(self._connect, lambda client: client.find_newest(training=training, newer_than=floor))
@@ -107,35 +107,36 @@ class Restoring:
 
     def _failure(self, name: str, step: int) -> str:
         """Why an earlier start has rejected this snapshot, if so. The supervisor judges failures during a load."""
-        for item in of_kind(self._job.entries(), Kind.REJECTED, self._start.training):
+        for item in of_kind(self._job.entries(), Kind.REJECTED, self._training):
             if item.save == name:
                 return coded_reason("snapshot_program.differs", step=step, names=item.reason)
         return ""
 
-    def _open(self, step: int) -> bool:
-        found, rank = self._found, self._ranks.rank
+    def _open(self, step: int) -> Loaded | None:
+        job, found, record = self._job, self._found, dict[str, Any]()
+        folder = os.path.join(job.mailbox, f"snapshot-{os.getpid()}-{job.trainings}-load")
         try:
-            self._view = view = View(self._folder + "-load", os.path.basename(self._program.path(step)))
+            self._view = view = View(folder, os.path.basename(self._program.path(step)))
             for file, holders in sorted(found["holders"].items(), key=lambda item: PRIVATE not in item[0]):
                 path, descriptor = original_path(file, found["manifest"]["facts"]), None
-                if is_needed(path, rank, found["ranks"][file]) or path in self.private.get(READS, ()):
+                if is_needed(path, self._ranks.rank, found["ranks"][file]) or path in record.get(READS, ()):
                     descriptor = ask(self._connect, methodcaller("open_file", found["name"], file, holders))
                 if not path.startswith(PRIVATE):
                     view.add(path, descriptor)
                 elif descriptor is not None:
-                    with os.fdopen(descriptor, "rb"), open(f"/proc/self/fd/{descriptor}", "rb") as data:
-                        self.private |= sys.modules["torch"].load(data, "cpu", weights_only=False)
+                    with os.fdopen(descriptor, "rb"):
+                        record |= load_own(f"/proc/self/fd/{descriptor}")
         except Exception as error:  # the checkpoint on disk is still there
             note(f"the snapshot of step {step} cannot be opened: {type(error).__name__}: {error}")
-            return False
-        return True
+            return None
+        return Loaded(found["name"], step, view.path, record)
 
-    def loaded(self) -> None:
+    def close_large_files(self) -> None:
         """A save may follow before the first step. Trainer has yet to read the state of the random generators."""
         if self._view is not None:
-            self._view.close_large_files()
+            attempt("closing a loaded snapshot", self._view.close_large_files)
 
-    def _close_view(self) -> None:
+    def close(self) -> None:
         if self._view is not None:
             self._view.close()
             self._view = None

@@ -19,7 +19,6 @@ from ciuic_hook import startup
 from ciuic_hook._log import attempt, from_a_signal, note
 from ciuic_hook._runtime.agreement import Ranks, Votes
 from ciuic_hook._runtime.numerics import watch
-from ciuic_hook._runtime.retry import Retry
 from ciuic_hook._runtime.session import Session
 from ciuic_hook._runtime.snapshots.capture import Files
 from ciuic_hook._runtime.snapshots.client import Client, coded, coded_reason
@@ -30,11 +29,12 @@ from ciuic_hook._runtime.snapshots.writer import SnapshotWriter, State
 from ciuic_hook._runtime.verification.tensors import addresses
 from ciuic_hook.patching import is_compiling
 from ciuic_hook.resume._checking import Checker
-from ciuic_hook.resume._entries import Entry, Kind
+from ciuic_hook.resume._entries import Kind
 from ciuic_hook.resume._job import Job
 from ciuic_hook.resume._program import Program
-from ciuic_hook.resume._restoring import Restoring
 from ciuic_hook.resume._save_errors import TRIAL, pickle_error
+from ciuic_hook.resume.selection import ResumeDecision
+from ciuic_hook.resume.snapshots.schedule import Boundary, Urgency, urgency
 from ciuic_progress import NullPage, Phase, WorkerPage
 
 FEATURE = "taking snapshots"
@@ -42,30 +42,30 @@ _VOTE_S = 2.0  # at least so often, as the server may want its memory back
 _REASON_S = 10.0
 
 
-class Snapshots(Restoring):
-    """Takes snapshots once training has resumed."""
+class SnapshotTaker:
+    """See `Snapshots` for when each operation is called."""
 
     def __init__(
         self,
         job: Job,
         ranks: Ranks,
-        start: Entry,
+        decision: ResumeDecision,
         program: Program,
         checker: Checker,
         serial: Callable[[], int],
-        retry: Retry,
-        stepped: Callable[[], None],
     ) -> None:
-        """`serial`: that of the entry for a checkpoint written now. `stepped` is called after the first step."""
-        super().__init__(job, ranks, start, program)
-        self._serial, self._checker, self._retry, self._stepped = serial, checker, retry, stepped
+        """`serial`: that of the entry for a checkpoint written now."""
+        self._job, self._ranks, self._decision, self._start = job, ranks, decision, decision.start
+        self._program, self._checker, self._serial = program, checker, serial
+        self.resumed = ""  # the name of the snapshot that was loaded
+        self._folder = os.path.join(job.mailbox, f"snapshot-{os.getpid()}-{job.trainings}")
         self._writer: SnapshotWriter | None = None
         self._session: Session | None = None
         self._ending = ""  # why this rank votes to end the snapshots
         self._taken = (-1, 0)  # the step of the last snapshot, and the number of earlier ones of that step
-        self._pending = False  # whether the last snapshot precedes a save or an evaluation
+        self._boundary = Boundary.PLAIN  # of the last snapshot
         self._warned = False  # that the program's save will fail
-        self._vote_at: float = float("inf") if start.repeat else 0
+        self._vote_at: float = float("inf") if decision.start.repeat else 0
         self._voted = 0  # the step of the last vote
         self._last = (0, 0.0)  # the last step, and when training went on after it
         self._hook: Any = None
@@ -74,48 +74,43 @@ class Snapshots(Restoring):
         self._page: WorkerPage = NullPage()
         self._place: Any = None  # a directory by which an agent can tell that it sees the same file system
 
-    def between_steps(
-        self, step: int, *, saved: bool = False, wanted: bool = False, pending: bool = False
-    ) -> None:
-        """Every rank calls this at the same steps: those from which the framework can continue exactly.
-
-        It raises only what the program's next collective would: that another rank is gone.
-        `saved`: a checkpoint was just written. The program may be unable to load it, so a snapshot is due too.
-        `wanted`: the training ends, or its next step leads to a save, an evaluation or the end.
-        `pending`: a save or an evaluation of this step follows, which a resume from here must make first.
-        """
-        again = self._taken[0] == step
-        near_failure = self._retry.approaches(step)
-        urgent = near_failure or (saved and again and self._pending)
-        if (urgent or saved or wanted or pending or again) and self._vote_at < float("inf"):
+    def between_steps(self, step: int, boundary: Boundary) -> None:
+        due = urgency(
+            boundary,
+            self._boundary if self._taken[0] == step else None,
+            near_failure=self._decision.retry.approaches(step),
+            large=self._writer is not None and self._writer.is_large,
+            complete=Boundary.WANTED in boundary and self._program.is_complete(),
+        )
+        if due and self._vote_at < float("inf"):
             self._vote_at = step
         if step >= self._vote_at and (self._session is not None or attempt(FEATURE, self._begin, step)):
             assert self._writer is not None
-            if saved:
+            if Boundary.SAVED in boundary:
                 self._writer.pace.advance()
-            if urgent and self._writer.is_large and not (near_failure or wanted or pending):
-                self._writer.pace.repeat()  # it only spares a restart the save, which is not worth a second wait
-            elif urgent or wanted or pending:
-                self._writer.pace.demand(always=urgent or (wanted and self._program.is_complete()))
+            if due is Urgency.REPEAT:
+                self._writer.pace.repeat()
+            elif due >= Urgency.DEMAND:
+                self._writer.pace.demand(always=due is Urgency.ALWAYS)
             phase = self._page.read().phase
-            self._vote(step, pending=pending, at_once=urgent or wanted or pending)
+            self._vote(step, boundary, at_once=due >= Urgency.REPEAT)
             self._page.enter(phase)  # its time limit depends on it
         self._last = (step, time.perf_counter())
 
     def _begin(self, step: int) -> bool:
-        """After the first step, so every rank has passed `restore` and has loaded."""
-        self._close_view()
-        self._stepped()
-        rank, settings = startup.current(), self._job.settings
-        self._page = page = rank.page if rank else self._page
-        resumed = self._found["name"] if self.path else ""
+        """After the first step, so every rank has loaded."""
+        job, training = self._job, self._start.training
+        # Had this start failed too, these would have remained the newest state.
+        for name in self._decision.suspects if self._ranks.first else ():
+            job.report(job.entry(Kind.BYPASSED, training=training, save=name))
+        self._page = page = rank.page if (rank := startup.current()) else self._page
         self._writer = writer = SnapshotWriter(
             self._ranks.rank,
             self._program.device,
             page,
-            interval=settings.snapshot_interval,
-            resumed=resumed,
-            environment=self._environment,
+            interval=job.settings.snapshot_interval,
+            resumed=self.resumed,
+            environment=job.snapshot_variables(training),
         )
         if not self._ranks.all_arrived("snapshots"):
             writer.report(coded_reason("snapshot_program.not_all_ranks"))
@@ -127,7 +122,7 @@ class Snapshots(Restoring):
         self._hook = register(partial(_before_optimizer_step, writer))
         return True
 
-    def _vote(self, step: int, *, pending: bool, at_once: bool) -> None:
+    def _vote(self, step: int, boundary: Boundary, *, at_once: bool) -> None:
         """`at_once`: a failure may follow, so the snapshot must be complete on all ranks before any goes on."""
         assert self._writer is not None
         assert self._session is not None
@@ -135,27 +130,13 @@ class Snapshots(Restoring):
         pace, step_s = self._writer.pace, (time.perf_counter() - self._last[1]) / max(1, step - self._last[0])
         step_s = pace.step_s if step == self._last[0] else step_s
         pace.stepped(step_s, max(0, step - self._voted - 1))
-        waits = pace.demanded or not self._writer.is_large or pending
-        votes = self._guarded(self._own_votes) or Votes(no_snapshot=True)
-        self._ending = self._ending or self._writer.reason
-        if self._ending:
-            self._guarded(lambda: self._ranks.publish("snapshots/reason", coded(self._ending)))
-        most = max(1, int(_VOTE_S / max(step_s, 1e-3)))
-        own = [
-            *astuple(votes),
-            bool(self._ending),
-            min(most, pace.remaining),
-            min(most, pace.interval),
-        ]
-        *agreed, ends, remaining, interval = self._ranks.highest(
-            [int(item) for item in own], self._program.device
-        )
+        waits = pace.demanded or not self._writer.is_large or Boundary.PENDING in boundary
+        votes, ends, remaining, interval = self._agree(max(1, int(_VOTE_S / max(step_s, 1e-3))))
         if ends:
             attempt(FEATURE, self._end)
             return
-        takes = self._session.after_step(Votes(*map(bool, agreed)), step_s, last=False).snapshot
-        if takes:
-            self._pending = pending
+        if takes := self._session.after_step(votes, step_s, last=False).snapshot:
+            self._boundary = boundary
             self._guarded(lambda: self._take(step))
             if at_once and waits:
                 self._guarded(self._writer.finish_copy)
@@ -163,6 +144,17 @@ class Snapshots(Restoring):
                 self._ranks.highest([0], self._program.device)
         self._vote_at = step + (1 if self._ending else interval if takes else max(1, remaining))
         self._voted = step
+
+    def _agree(self, most: int) -> tuple[Votes, int, int, int]:
+        """The collective: the votes, whether snapshots end, and the pace's `remaining` and `interval`, up to `most`."""
+        assert self._writer is not None
+        votes, pace = self._guarded(self._own_votes) or Votes(no_snapshot=True), self._writer.pace
+        self._ending = self._ending or self._writer.reason
+        if self._ending:
+            self._guarded(lambda: self._ranks.publish("snapshots/reason", coded(self._ending)))
+        own = [*astuple(votes), bool(self._ending), min(most, pace.remaining), min(most, pace.interval)]
+        *agreed, ends, remaining, interval = self._ranks.highest([*map(int, own)], self._program.device)
+        return Votes(*map(bool, agreed)), ends, remaining, interval
 
     def _own_votes(self) -> Votes:
         assert self._session is not None
@@ -207,14 +199,15 @@ class Snapshots(Restoring):
         program, error = self._program, self._program.save_error
         if self._ending and not error and program.saves_optimizer():
             error = pickle_error([item for item in files.values() if isinstance(item, dict)])
-        if error and (due := program.next_save(step - self._pending)) is not None:
+        if error and (due := program.next_save(step - (Boundary.PENDING in self._boundary))) is not None:
             self._warned = True
             self._job.report(self._job.entry(Kind.SAVE_ERROR, serial=self._serial(), step=due, reason=error))
 
     def _manifest(self, step: int, tag: str) -> Fields:
         start, path = self._start, self._program.flush_path(step)
         folder, name = os.path.split(path)
-        if self._pending and not name.startswith("ciuic-"):  # the program's save is yet to write that path
+        # The program's save is yet to write that path.
+        if Boundary.PENDING in self._boundary and not name.startswith("ciuic-"):
             path = os.path.join(folder, f"ciuic-{name}")
         if not self._ranks.first:
             place = {"anchor": "", "inode": 0}
@@ -267,9 +260,7 @@ class Snapshots(Restoring):
         self.close()
 
     def close(self) -> None:
-        """The node keeps the last snapshot."""
         self._vote_at = float("inf")
-        self._close_view()
         for close in (
             self._hook and self._hook.remove,
             self._session and self._session.close,
