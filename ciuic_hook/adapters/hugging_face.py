@@ -448,6 +448,8 @@ class _Call:
         if self.checker.private:
             attempt(_CHECKING, self._program.restore, self.checker.private)
             self._pending = self.checker.private.get("pending", {})
+        if self._own and last is None and step > state.max_steps:
+            self._training.refuse("shortened")
         stopped_early = last is not None and step >= last
         if self._own and (step >= state.max_steps or stopped_early):
             self._end_without_step(control)

@@ -34,12 +34,17 @@ def claim(job: Job, entries: list[Entry], start: Entry, *, first: bool) -> Match
         for name, item in starts.items()
         if item.identity and start.identity
     }
-    found = Earlier(known, claimed & known.keys(), over).match(_identity(start))
+    earlier = Earlier(known, claimed & known.keys(), over)
+    new = _identity(start)
+    found = earlier.match(new._replace(setting=_setting_at_stop(entries, start) or new.setting))
     if not found.training:
         old = {name for name, item in starts.items() if not item.identity}
         found = _by_order(
             job, entries, start, starts.keys() - known.keys() if start.signature != SEARCH else old
         )
+    if not found.training and job.settings.guards_progress and (name := earlier.replaced(new)):
+        _announce(job, starts[name], start, begins=False)
+        return Match(replaces=name)
     waiting = sorted(starts.keys() - claimed - over)
     if first and found.training and not found.tied:
         _put_back(job, of_kind(entries, Kind.SAVED, found.training))
@@ -52,13 +57,22 @@ def claim(job: Job, entries: list[Entry], start: Entry, *, first: bool) -> Match
     return found
 
 
-def _announce(job: Job, unfinished: Entry, start: Entry) -> None:
+def _setting_at_stop(entries: list[Entry], start: Entry) -> str:
+    """A resume after a stop before a new training asks for that one. It is no sign of a changed argument."""
+    stop = newest(entries, Kind.LOST)
+    if stop is None or stop.reason != "replaced":
+        return ""
+    since = any(stop.at < item.at < start.at for item in of_kind(entries, Kind.STARTED))
+    return "" if since else str(stop.identity.get("setting", ""))
+
+
+def _announce(job: Job, earlier: Entry, start: Entry, *, begins: bool = True) -> None:
     """If it was meant to be the same training, its user must learn that it starts over."""
-    parts = sorted(item.strip("<>") for item in differences(_identity(unfinished), _identity(start)))
-    note(f"this is a new training: the unfinished one in {unfinished.folder} differs in {', '.join(parts)}")
-    if "folder" not in parts and not job.starts:
+    parts = sorted(item.strip("<>") for item in differences(_identity(earlier), _identity(start)))
+    note(f"this is a new training: the earlier one in {earlier.folder} differs in {', '.join(parts)}")
+    if "folder" not in parts and not job.starts and begins:
         check = Check(0, changed=(*(it for it in parts if it not in {"path", "samples"}),), lost=(PROGRESS,))
-        job.report(job.entry(Kind.CHECKED, training=unfinished.training, source=asdict(check)))
+        job.report(job.entry(Kind.CHECKED, training=earlier.training, source=asdict(check)))
 
 
 def _identity(start: Entry) -> Identity:

@@ -18,6 +18,7 @@ from typing import Any
 
 from ciuic_hook._programs import OBSERVED, Found
 from ciuic_hook._runtime.choice import Candidate, Rules, Tier, choose, resolve
+from ciuic_hook._runtime.verification.result import PROGRESS
 from ciuic_hook.atomic import replace_file
 
 PATTERN = "pattern"  # the training and framework of checkpoints that `foreign_glob` finds
@@ -28,6 +29,12 @@ FLUSHED = "flushed"  # the reason of a save that the agent has made of a snapsho
 DIVERGED = "diverged"  # the reason of a FINISHED whose weights were not finite
 BEFORE_JUMP = "-before-jump"  # after a training's name: the place of the checkpoint that is kept for JUMPED
 JUMPS = "jumps"  # in the run directory: the built-in trainer's JUMPED entries
+OBJECTIONS = {  # by the reason of a LOST that concerns the training in a folder
+    "ambiguous": "several earlier trainings match that in {}",
+    "replaced": "a new training would take the place of the earlier one in {}",
+    "finished": "the training in {} had finished, and has no checkpoint left",
+    "shortened": "the training in {} is unfinished, but its total is now below its step",
+}
 _SUFFIX = ".json"
 _KEPT_SAVES = 5
 _FEW = 100  # so many entries are listed at every poll
@@ -115,6 +122,11 @@ class Settings:
     snapshot_interval: int = 0  # in steps; 0 adapts it
     jumps: bool = True  # whether to watch for a jump of the loss
     accepted: Collection[str] = ()  # what a resume may lose
+
+    @property
+    def guards_progress(self) -> bool:
+        """Whether a restart that would train anything from its beginning again waits for the user."""
+        return self.protect and self.automatic and PROGRESS not in self.accepted and "*" not in self.accepted
 
 
 def mailbox(directory: str, node: str) -> str:

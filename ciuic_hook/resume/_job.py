@@ -19,6 +19,7 @@ from ciuic_hook.record import DIRECTORY_VARIABLE
 from ciuic_hook.resume import _entries as entries
 from ciuic_hook.resume._access import access_of
 from ciuic_hook.resume._entries import (
+    OBJECTIONS,
     Entry,
     EntryReader,
     Kind,
@@ -139,6 +140,11 @@ class Job:
                 )
             stop(self.refusal(Kind.BEHIND, save))
 
+    def objection(self, start: Entry, reason: str) -> Entry:
+        """Report why a training must not begin. `reason`: one of OBJECTIONS."""
+        self.report(found := self.entry(Kind.LOST, path=start.folder, reason=reason, identity=start.identity))
+        return found
+
     def refusal(self, kind: Kind, save: Entry) -> Entry:
         """Report why training must not go on."""
         kept = self.protection.kept_path(save)
@@ -169,12 +175,8 @@ def in_framework(job: Job) -> Iterator[None]:
 def stop(refusal: Entry) -> NoReturn:
     """End the process at once: the program's `finally` blocks might save."""
     why = "is damaged or gone" if refusal.kind is Kind.LOST else "was not loaded"
-    text = f"stopping before anything is overwritten: the run's newest checkpoint {refusal.path} {why}"
-    if refusal.reason == "ambiguous":
-        text = (
-            f"stopping before anything is overwritten: several earlier trainings match that in {refusal.path}"
-        )
-    exit_with_note(ExitCode.REFUSED, text)
+    text = OBJECTIONS.get(refusal.reason, f"the run's newest checkpoint {{}} {why}").format(refusal.path)
+    exit_with_note(ExitCode.REFUSED, f"stopping before anything is overwritten: {text}")
 
 
 def current_job() -> Job | None:

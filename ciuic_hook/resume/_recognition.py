@@ -43,6 +43,7 @@ class Match(NamedTuple):
     lost: Sequence[str] = ()
     tied: Sequence[str] = ()
     by_user: bool = True  # a person may have changed something since the training's last start
+    replaces: str = ""  # a new one that nobody has asked for: the training whose place it takes
 
 
 def constant(text: str) -> str:
@@ -96,6 +97,23 @@ class Earlier(NamedTuple):
                     return found
                 return Match() if ended else found._replace(tied=tuple(tied))
         return Match()
+
+    def replaced(self, new: Identity) -> str:
+        """For a new training: an unfinished one in its folder, or a finished one of which it is a repetition."""
+        for name, old in reversed(list(self.known.items())):
+            parts = differences(old, new)
+            alike = parts <= {_PATH, _FOLDER, _WEIGHTS} or (
+                _FOLDER not in parts and not parts & old.arguments.keys()
+            )
+            repeats = alike and (old.source, old.series) == (new.source, new.series)
+            in_place = (
+                repeats and name > max(self.claimed, default="")
+                if name in self.ended
+                else _FOLDER not in parts
+            )
+            if in_place and name not in self.claimed and old.setting == new.setting:
+                return name
+        return ""
 
     def _may_be(self, name: str, new: Identity, parts: set[str], last: str, due: str) -> bool:
         old = self.known[name]

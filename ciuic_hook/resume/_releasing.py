@@ -43,8 +43,10 @@ class Releaser:
         self._own: Collection[str] = ()
         self._random = random.Random()  # not the program's
 
-    def follow(self, entries: list[Entry], at: tuple[int, int], own: Collection[str] = ()) -> None:
-        """Choose the trainings to check. `own`: those of this process, which certainly sees their files.
+    def follow(
+        self, entries: list[Entry], at: tuple[int, int], own: Collection[str] = (), but: str = ""
+    ) -> None:
+        """Choose the trainings to check, all `but` one. `own`: those of this process, which certainly sees their files.
 
         A restarted script may clear its folder and then come to a training of an earlier start. So that one counts
         only if its checkpoint is still there when a later training has saved.
@@ -57,7 +59,8 @@ class Releaser:
         if (start := (at, starts[-1].launch if starts else "")) != self._start:
             self._start, self._earlier = start, {}
         self._entries, self._own = entries, own
-        self._ends = [end for end in ended(entries) if end.training in begun or self._survived(end, passed)]
+        ends = (end for end in ended(entries) if end.training != but)
+        self._ends = [end for end in ends if end.training in begun or self._survived(end, passed)]
 
     def sweep(self) -> None:
         """Its cost does not grow with the number of checkpoints that the program keeps."""

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from dataclasses import asdict, replace
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 from ciuic_hook._log import attempt, exit_with_note, note
 from ciuic_hook._runtime.agreement import Ranks
@@ -45,6 +45,9 @@ class Training:
         self.saves = SaveRecorder(job, ranks, decision, checker)
         self.snapshots: Snapshots | None = None
         self.snapshot: Loaded | None = attempt(_SNAPSHOTS, self._open_snapshots, program)
+        had_ended = self._start.again or self._start.step
+        if had_ended and self.source is None and job.settings.guards_progress and not decision.match.by_user:
+            self.refuse("finished")
         checker.saved = self.snapshot.take_record() if self.snapshot else self._record_of(decision.save)
         checker.earlier = self._record_of(decision.own_save if self.from_snapshot else None)
         for item in of_kind(job.entries(), Kind.CHECKED, self._start.training) if checker.saved else ():
@@ -81,6 +84,10 @@ class Training:
     ) -> Batches:
         """The caller closes it."""
         return Batches(self._start.training, self.decision.retry.skips, loader, step, per_step)
+
+    def refuse(self, reason: str) -> NoReturn:
+        """`reason`: one of OBJECTIONS."""
+        stop(self._job.objection(self._start, reason))
 
     def loaded(self, step: int) -> None:
         """Before the callbacks that begin the training."""

@@ -88,9 +88,10 @@ def _decide(job: Job, start: Entry, requested: Callable[[], str | None], *, firs
     if not first:  # it decides alone, and rank 0 may be ahead with its own claim
         entries = [item for item in entries if item.at < job.at] + job.starts
     match = claim(job, entries, start, first=first)
-    if match.tied and job.settings.protect and job.settings.automatic:
-        job.report(refusal := job.entry(Kind.LOST, path=start.folder, reason="ambiguous"))
-        return ResumeDecision(start, retry, match, refusal)
+    if match.replaces or (match.tied and job.settings.protect and job.settings.automatic):
+        return ResumeDecision(
+            start, retry, match, job.objection(start, "replaced" if match.replaces else "ambiguous")
+        )
     if not (training := match.training):
         start = replace(start, repeat=start.signature == SEARCH)  # no snapshots or resume record
         start = replace(start, training=start.name.removesuffix("-started"), path=requested() or "")

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from ciuic_hook.resume._entries import OBJECTIONS
 from contract.messages import Message, catalog, code_of, join, localize
 from contract.messages.compose import without
 from contract.slurm_reasons import never_clears, remedy, setting_of, subject_of
@@ -26,7 +27,7 @@ _RESUME_ADVICE = {
     "resume.not_loaded": "resume.fix_not_loaded",
     "resume_check.stopped": "resume_check.fix_stopped",
     "resume.foreign": "resume.fix_foreign",
-    "recognition.ambiguous": "recognition.fix_ambiguous",
+    **{f"recognition.{why}": f"recognition.fix_{why}" for why in OBJECTIONS},
     "sbatch.job_id_changed": "sbatch.fix_job_id",
 }
 

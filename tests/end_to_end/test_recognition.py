@@ -28,6 +28,11 @@ def result(folder):
     return json.loads((folder / "result.json").read_text())
 
 
+def resume_after(harness, run, code, *options):
+    assert code_of(run.wait_for_end("failed").reason) == code
+    harness.ciuic("resume", run.id, *options)
+
+
 def assert_only_two_steps_repeat(harness, run):
     run.wait_for_end()
     steps = (harness.project / "steps").read_text().split()
@@ -50,13 +55,15 @@ def assert_only_two_steps_repeat(harness, run):
 )
 def test_the_order_of_trainings_does_not_matter(harness, shape, ranks):
     run, control = kill(harness, shape, ranks=ranks)
+    if "reordered" in shape:  # the trainings share a folder
+        resume_after(harness, run, "recognition.replaced")
     assert_only_two_steps_repeat(harness, run)
     assert result(harness.project) == control()
     assert not list(run.directory.path.glob("protected/kept/*"))
 
 
-@pytest.mark.parametrize("shape", ["trainer stages", "loop stages", "loop adjusted"])
-def test_unseeded_weights_or_data_and_a_new_folder_make_no_new_training(harness, shape):
+@pytest.mark.parametrize("shape", ["trainer stages", "loop stages"])
+def test_unseeded_weights_and_a_new_folder_make_no_new_training(harness, shape):
     assert_only_two_steps_repeat(harness, kill(harness, shape)[0])
 
 
@@ -85,13 +92,22 @@ def test_a_person_may_change_an_argument(harness):
     run, _ = kill(harness, "loop adjusted", "supervisor.max_failures=1")
     run.wait_for_end("failed")
     (harness.project / "faster").touch()
-    harness.ciuic("resume", run.id)
+    harness.ciuic("resume", run.id, "--set", 'checkpoint.accept_loss=["data"]')
+    assert_only_two_steps_repeat(harness, run)
+
+
+def test_other_data_stops_every_start_until_it_is_accepted(harness):
+    run, _ = kill(harness, "loop adjusted")
+    resume_after(harness, run, "resume_check.stopped")
+    run.wait(lambda: run.history().at[0] == 2, "the second attempt")
+    resume_after(harness, run, "resume_check.stopped", "--set", 'checkpoint.accept_loss=["data"]')
     assert_only_two_steps_repeat(harness, run)
 
 
 @pytest.mark.parametrize("framework", ["trainer", "loop"])
 def test_a_new_trial_neither_continues_nor_destroys_a_dead_one(harness, framework):
     run, control = kill(harness, f"{framework} study")
+    resume_after(harness, run, "recognition.replaced")
     run.wait_for_end()
     assert result(harness.project) == {"c": control()["c"]}
     assert re.search(r"new training: .* differs in (learning_rate|optimizer.lr)\n", run.log())

@@ -28,9 +28,9 @@ def test_every_change_of_a_single_training():
         assert bool(Earlier({"a": identity()}, "", "a").match(new).training) == (own <= {"weights"}), parts
         trial = "rate" in parts and not parts & {"source", "setting"}
         changed = (*sorted(parts & {"rate", "seed"}), *["data"] * (parts & {"sample", "data"} == {"sample"}))
-        expected = (
-            Match() if trial or own > {"folder"} else Match("a", changed, ("data",) * ("data" in parts))
-        )
+        by_user, lost = bool(parts & {"source", "setting"}), ("data",) * ("data" in parts)
+        expected = Match("a", changed, lost) if by_user else Match("a", (), changed + lost, by_user=False)
+        expected = Match() if trial or own > {"folder"} else expected
         assert Earlier({"a": identity()}, "", "").match(new) == expected, parts
 
 
@@ -42,7 +42,7 @@ def test_every_kill_of_a_series_that_skips_or_replays(part):
         claimed, ended = set(), set(known) - {str(killed)}
         for k in range(killed if skips else 0, 5):
             new = identity(**{**dict.fromkeys(noisy, k + 20), part: k})
-            assert Earlier(known, claimed, ended).match(new) == Match(str(k) if k <= killed else "")
+            assert Earlier(known, claimed, ended).match(new).training == (str(k) if k <= killed else "")
             known[str(k)] = new
             claimed.add(str(k))
             ended.add(str(k))
@@ -54,12 +54,21 @@ def test_what_tells_trainings_apart_makes_a_new_one_even_after_a_pause(part):
     assert Earlier(known, "", "a").match(identity(setting=1, **{part: 2})) == Match()
 
 
+def test_a_new_training_takes_no_earlier_ones_place_unasked():
+    for parts in SUBSETS:
+        new, unasked = identity(**dict.fromkeys(parts, 1)), "setting" not in parts
+        assert bool(Earlier({"a": identity()}, "", "").replaced(new)) == (unasked and "folder" not in parts)
+        other = parts & {"rate", "seed", "source"} or ("folder" in parts and parts & {"data", "sample"})
+        assert bool(Earlier({"a": identity()}, "", "a").replaced(new)) == (unasked and not other), parts
+        assert not Earlier({"a": identity(), "b": identity()}, "b", "a").replaced(new)
+
+
 def test_a_tie_needs_trainings_that_differ_and_no_sign_of_a_replay():
     known, new = {name: identity(weights=name) for name in "abc"}, identity()
     assert Earlier(known, "", "ab").match(new).tied == tuple("abc")
-    assert Earlier(known, "a", "ab").match(new) == Match("b")
+    assert Earlier(known, "a", "ab").match(new)[:4] == Match("b")[:4]
     assert Earlier(known, "", "abc").match(new) == Match()
-    assert Earlier(dict.fromkeys("abc", new), "", "ab").match(new) == Match("a")
+    assert Earlier(dict.fromkeys("abc", new), "", "ab").match(new)[:4] == Match("a")[:4]
 
 
 @pytest.mark.parametrize("cause", ["source", "setting"])

@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from contract.messages import code_of
 from supervisor.adapters.readers.saves import SavesReader
 
 
@@ -28,15 +29,15 @@ def test_a_sweep_has_one_copy_without_a_poll_and_trains_again_after_a_restart(
         assert [path.name for path in trials.out.iterdir()] == [scratch or "last"]
 
 
-@pytest.mark.parametrize("action", ["poll", "restart"])
-def test_the_agent_releases_the_last_trial_and_does_not_restore_it(trials, action):
+def test_the_last_training_keeps_its_copy_until_another_begins(trials):
     trials.train("a")
     trials.delete("a")
-    getattr(trials, action)()
-    assert trials.copies() == 0
+    trials.poll()
     trials.restart()
-    assert not any(trials.out.iterdir())
-    assert not trials.train("a")
+    assert trials.train("a")
+    trials.delete("a")
+    trials.train("b")
+    assert trials.copies() == 1
 
 
 @pytest.mark.parametrize(("end", "goes_on"), [("killed", True), ("exited", True), ("pruned", False)])
@@ -73,6 +74,7 @@ def test_a_restarted_script_may_clear_its_folder(trials, monkeypatch, by):
 def test_a_training_that_is_killed_while_it_trains_again_is_unfinished_but_no_progress(trials):
     trials.train("a")
     trials.delete()
+    trials.begin("b")
     trials.restart()
     assert not trials.train("a", end="killed")
     trials.delete()
@@ -127,7 +129,7 @@ def test_the_agent_removes_a_copy_that_the_hook_has_only_reported(trials, monkey
 
 
 @pytest.mark.slow
-def test_a_killed_sweep_that_cleans_up_ends_like_its_control(harness):
+def test_a_killed_sweep_that_cleans_up_trains_nothing_again_until_it_is_resumed(harness):
     harness.add("sweep_trainer.py")
     gate = harness.gate(6, "d")
     run = harness.run(sys.executable, "train.py", settings=["checkpoint.memory_interval_steps=1"])
@@ -136,6 +138,9 @@ def test_a_killed_sweep_that_cleans_up_ends_like_its_control(harness):
     run.wait_for_snapshot(6)
     assert len(list(run.directory.path.glob("protected/**/optimizer.pt"))) == 1
     gate.kill()
+    assert code_of(run.wait_for_end("failed").reason) == "recognition.finished"
+    assert (harness.project / "begun").read_text().split() == [*"0000"]
+    harness.ciuic("resume", run.id)
     run.wait_for_end()
     assert (harness.project / "begun").read_text().split() == [*"0000", *"0006"]
     control = harness.control(sys.executable, "train.py")

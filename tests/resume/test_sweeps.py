@@ -140,6 +140,8 @@ def test_deleted_trials_leave_no_copy(harness, framework):
     run.wait_at(gate)
     assert len(list(run.directory.path.glob("protected/kept/*/*"))) == 1
     gate.kill()
+    run.wait_for_end("failed")
+    harness.ciuic("resume", run.id)
     run.wait_for_end()
     assert_same_scores(harness, command)
 

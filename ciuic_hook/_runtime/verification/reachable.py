@@ -303,9 +303,9 @@ def glance(value: Any, depth: int = 3) -> int:
             return hash(value)
         items = value if issubclass(kind, _COLLECTIONS) else vars(value)
         parts = [*islice(items.values() if isinstance(items, Mapping) else items, _GLANCED * bool(depth))]
-        if len(parts) > _FEW and set(map(type, parts)) <= _SCALARS:
-            return hash((len(items), *parts))
-        return hash((len(items), *(glance(it, 0 if len(parts) > _FEW else depth - 1) for it in parts)))
+        if len(parts) <= _FEW or not set(map(type, parts)) <= _SCALARS:
+            parts = [glance(item, 0 if len(parts) > _FEW else depth - 1) for item in parts]
+        return hash((len(items), *parts))
     return 0
 
 

@@ -5,7 +5,7 @@ import re
 import shlex
 
 from ciuic_hook._programs import OBSERVED, Found
-from ciuic_hook.resume._entries import is_resumed
+from ciuic_hook.resume._entries import OBJECTIONS, is_resumed
 from contract.config import RunConfig
 from contract.journaling._events import Judged, ResumeMethodFound
 from contract.journaling.history import GenerationHistory, History
@@ -109,9 +109,9 @@ def stop_for_checkpoint(case: Case) -> tuple[Action, ...]:
     if facts.lost is not None and facts.lost.reason == "job_id":
         reason: str = Message("sbatch.job_id_changed", path=facts.lost.path)
         advice: list[str] = [Message("sbatch.fix_job_id", ciuic="ciuic", run=case.history.run)]
-    elif facts.lost is not None and facts.lost.reason == "ambiguous":
-        reason = Message("recognition.ambiguous", path=facts.lost.path)
-        advice = [Message("recognition.fix_ambiguous", ciuic="ciuic", run=case.history.run)]
+    elif facts.lost is not None and (why := facts.lost.reason) in OBJECTIONS:
+        reason = Message(f"recognition.{why}", path=facts.lost.path)
+        advice = [Message(f"recognition.fix_{why}", ciuic="ciuic", run=run)]
     elif facts.lost is not None:
         reason = facts.lost.reason or Message("resume.lost", checkpoint=alerts.named(facts.lost))
         advice = [] if facts.lost.reason else [Message("resume.lost_advice", run=case.history.run)]

@@ -122,9 +122,11 @@ def test_a_lost_data_position_is_named_and_shows_in_the_first_batch(run):
         ("plain = step.summed_loss; step.summed_loss = lambda *given: 1.01 * plain(*given)", "loss"),
     ],
 )
-def test_a_repeated_step_that_differs_is_named(run, code, kind):
-    run.train(CIUIC_TEST_BEFORE=f"from trainer import loop, step\n{code}")
-    assert checks(run.run, 2) == [Check(3), Check(3, repeated_step=4, differs=(kind,))]
+def test_a_repeated_step_that_differs_stops_the_run(run, code, kind):
+    before = sorted(run.run.checkpoints.rglob("*"))
+    assert run.start(CIUIC_TEST_BEFORE=f"from trainer import loop, step\n{code}").codes()[0] == 77
+    assert checks(run.run, 2) == [Check(3), Check(3, repeated_step=4, differs=(kind,), stops=True)]
+    assert sorted(run.run.checkpoints.rglob("*")) == before
 
 
 @slow

@@ -482,7 +482,7 @@ class CheckpointProtector:
         self._followed, start = entries, newest(entries, Kind.STARTED)
         end = newest(entries, Kind.FINISHED, start.training) if start else None
         if start and end and end.name > start.name:
-            self._releaser.follow(entries, self._at)
+            self._releaser.follow(entries, self._at, but=start.training)  # a failure may still follow it
             self._releaser.sweep()
 
     def _unprotected(self, save: Entry, error: OSError) -> None:
