@@ -6,8 +6,10 @@ after a resume the loader gives it first. Reading those batches again would draw
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections import Counter, deque
+from collections.abc import Callable
 from typing import Any
 
 _MOST, _STEADY = 64, 3  # batches that are kept, and steps that prove a read-ahead
@@ -16,7 +18,9 @@ _MOST, _STEADY = 64, 3  # batches that are kept, and steps that prove a read-ahe
 class ReadAhead:
     """Of one loader. `exact`: True if what `state` holds is the surplus, False if it is not, None if unknown."""
 
-    def __init__(self) -> None:
+    def __init__(self, fails: Callable[[Any], object]) -> None:
+        """`fails`: whether a save could not hold these batches."""
+        self._fails = fails
         self.replay: deque[Any] = deque()
         self.lead = 0  # the number of the pass that was begun before the loop and continued in it
         self.exact: bool | None = True
@@ -30,7 +34,9 @@ class ReadAhead:
     def delivered(self, batch: Any, number: int) -> Any:
         self._threaded |= threading.get_ident() != self._thread
         self._counts[number] += 1
-        self._recent.append(batch)
+        if self._recent.maxlen:  # a prefetcher may replace the items of a batch
+            leaves, shape = sys.modules["torch.utils._pytree"].tree_flatten(batch)
+            self._recent.append((leaves, shape, _versions(leaves)))
         return batch
 
     def begin(self) -> None:
@@ -66,11 +72,22 @@ class ReadAhead:
 
     def state(self) -> dict[str, Any]:
         held = [*self._recent][-self._held :] if self._held and self.exact else []
+        batches = [sys.modules["torch.utils._pytree"].tree_unflatten(*item[:2]) for item in held]
+        if any(_versions(leaves) != versions for leaves, _, versions in held) or (
+            batches and self._fails(batches)
+        ):
+            self.exact, batches = False, []
         facts = {"usual": self._usual, "depth": self._depth, "steady": self._steady, "lead": self.lead}
-        return {"batches": [*held, *self.replay], "exact": self.exact, **facts}
+        return {"batches": [*batches, *self.replay], "exact": self.exact, **facts}
 
     def restore(self, state: dict[str, Any]) -> None:
         self.replay, self.lead = deque(state["batches"]), state["lead"]
         self.exact, self._resumed = state["exact"] or None, bool(self.replay)
         if state["exact"]:
             self._usual, self._depth, self._steady = state["usual"], state["depth"], state["steady"]
+
+
+def _versions(leaves: list[Any]) -> list[int]:
+    """They count changes in place, which a replay would repeat."""
+    tensors = filter(sys.modules["torch"].is_tensor, leaves)
+    return [item._version for item in tensors if not item.is_inference()]  # noqa: SLF001

@@ -261,10 +261,10 @@ def _set_up_data(original: Callable[..., None], loop: Any, /) -> None:
     epoch = fit.training.checker.private.get("reloaded") if fit and not fit.begun else None
     if (
         isinstance(epoch, int)
-        and epoch < progress.processed
+        and epoch < progress.completed
         and loop.trainer.reload_dataloaders_every_n_epochs
     ):
-        with replaced(progress, processed=epoch):
+        with replaced(progress, completed=epoch):
             loop._last_train_dl_reload_epoch = -math.inf  # noqa: SLF001
             original(loop)
     else:

@@ -27,6 +27,7 @@ _RECORD = "record 1"  # the key, and the version of its content
 _FIXED = "-tensors"  # a snapshot's file is mapped anew whenever one of its tensors has another shape
 _SMALL = 1 << 16  # bytes
 _KEPT = 3
+_FOR_STEPS = {result.OPTIMIZER, result.SCHEDULE, result.RATE, result.POSITION}  # only further steps need them
 _RATES = {"learning_rate", "lr", "optimizer.lr", "base_lrs"}
 _EXITED = b'[0, "exit", []]\n'  # the only line in the log of a save at which the program has ended itself
 
@@ -247,6 +248,8 @@ class Checker:
             unchecked.append(result.POSITION)
         if {*changed} - {result.DATA} or result.RATE in check.changed:  # the schedule may follow them
             lost = [name for name in lost if name not in {result.RATE, result.SCHEDULE}]
+        if program.is_complete():
+            lost = [name for name in lost if name not in _FOR_STEPS]
         changed += [name for name in check.changed if not name.startswith("arguments.")]
         self._exact = not lost
         if (changed and self._match.by_user) or resized:

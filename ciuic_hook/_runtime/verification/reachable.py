@@ -289,22 +289,26 @@ def _plain(value: Any) -> Node | None:
     return None if data is None else (PLAIN, name_of(type(value)), data, getattr(value, "maxlen", None))
 
 
-def glance(value: Any, depth: int = 3) -> int:
-    """A cheap number that most changes of the value change. It differs between processes."""
+def glance(value: Any, room: int = _GLANCED) -> int:
+    """A cheap number that most changes of the value change, from up to `room` items. It differs between processes."""
     kind, numpy = type(value), sys.modules.get("numpy")
     if kind in _SCALARS or (numpy and issubclass(kind, numpy.generic)):
         return hash((value, value == -1))  # or -1 and -2 would be alike
     if issubclass(kind, sys.modules["torch"].Tensor):
         return hash((id(value), 0 if value.is_inference() else value._version))  # noqa: SLF001
     if kind is array or (numpy and kind is numpy.ndarray):
-        return hash((value if kind is array else value.flat)[:_GLANCED].tobytes())
+        return hash((value if kind is array else value.flat)[:room].tobytes())
     with contextlib.suppress(RuntimeError, TypeError):  # another thread changes it, or it has no hash
         if not (issubclass(kind, _COLLECTIONS) or kind.__dictoffset__):
             return hash(value)
         items = value if issubclass(kind, _COLLECTIONS) else vars(value)
-        parts = [*islice(items.values() if isinstance(items, Mapping) else items, _GLANCED * bool(depth))]
-        if len(parts) <= _FEW or not set(map(type, parts)) <= _SCALARS:
-            parts = [glance(item, 0 if len(parts) > _FEW else depth - 1) for item in parts]
+        parts = [*islice(items.values() if isinstance(items, Mapping) else items, room)]
+        if set(map(type, parts)) <= _SCALARS:
+            parts.append(parts.count(-1))
+        elif len(parts) <= _FEW // 4 or sys.modules["torch"].is_tensor(parts[0]):
+            parts = [glance(item, room // len(parts) // 2) for item in parts]
+        else:
+            parts = [*map(id, parts)]
         return hash((len(items), *parts))
     return 0
 

@@ -22,7 +22,7 @@ from ciuic_hook._runtime.verification.result import POSITION
 from ciuic_hook.adapters._state.common import by_class, engine_obstacle, trimmed
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.resume._program import Program
-from ciuic_hook.resume._save_errors import next_multiple
+from ciuic_hook.resume._save_errors import next_multiple, pickle_error
 from ciuic_hook.resume.record_files import load_own
 
 _SHARED = "shared.pt"
@@ -58,7 +58,7 @@ class LoopProgram(Program):
         self.loader, own = loaders.get(name), self._objects.get(name)  # the one that it trains on
         self.position = own if isinstance(own, Position) else None
         if self.position is not None:
-            self.position.ahead = ReadAhead()
+            self.position.ahead = ReadAhead(pickle_error)
         self._schedules: dict[str, Any] | None = None
         self.can_skip = self.position is not None or not loaders
 
@@ -142,7 +142,8 @@ class LoopProgram(Program):
     def position_in_data(self) -> object:
         """A loader with a state of its own shows only in the losses."""
         ahead = self.position and self.position.ahead
-        if self.position and ahead and not (ahead.exact and self.position.state()):  # or begun before `keep`
+        # Without a state, its pass was begun before `keep`.
+        if self.position and ahead and not (self.position.state() and ahead.exact):
             return POSITION if ahead.exact is False else None
         return [item.state().get("count") for item in self._objects.values() if isinstance(item, Position)]
 

@@ -59,7 +59,8 @@ def clauses(at: tuple[int, int], step: int | None, check: ResumeChecked | None) 
 
 def resume_lines(history: History, at: tuple[int, int]) -> list[str]:
     """Where a generation resumed and the result of its check, then further findings."""
-    if (item := history.generation(*at)) is None:
+    item = history.generation(*at)
+    if item is None or (item.check and item.check.stops and not item.check.differs):  # it has not resumed
         return []
     step = item.check.step if item.check and item.resume_step is None else item.resume_step
     first, *rest = clauses(at, item.resume_step, item.check) or [""]
