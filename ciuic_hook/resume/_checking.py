@@ -268,7 +268,7 @@ class Checker:
         """What had not changed by the program's newest checkpoint, or may be among what its own code adds to that."""
         missing = names(path for path in paths if path in record["changed"] or path in record.get("lost", ()))
         if self._program.adds_state():
-            return missing + names(record["iterators"])
+            return [*missing, *names(record["iterators"]), result.OPTIMIZER, result.SCHEDULE, result.RATE]
         known = names([*earlier["changed"], *earlier.get("lost", ())]) if earlier else missing
         return [name for name in missing if name not in known]
 

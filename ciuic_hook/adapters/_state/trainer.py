@@ -205,6 +205,8 @@ class TrainerProgram(Program):
     @cached_property
     def _unsupported(self) -> str:
         trainer = self._trainer
+        if not hasattr(trainer, _SAVES[0]):  # its optimizer is saved only with the whole checkpoint
+            return f"transformers {sys.modules['transformers'].__version__}"
         if self.fsdp is None and getattr(trainer, "is_fsdp_enabled", False):
             return "FSDP1"
         if self.fsdp is None and is_distributed_tensor(trainer.model):
