@@ -13,6 +13,11 @@ from contract import _nfs
 _WILDCARD = re.compile(r"(\*\*/|\*+|\?|\[!?\]?[^\]]*\])")
 _LABELED = re.compile(r"(?:step|iter)[a-z]*[-_=]?(\d+)", re.IGNORECASE)
 _RANK = re.compile(r"rank[-_=]?\d+", re.IGNORECASE)
+# A number after a word for steps in the last two names, or after a separator in the last. Others may tell runs apart.
+_STEP_IN_PATH = re.compile(
+    r"((?:step|iter|epoch|ckpt|checkpoint)[-_=]?)\d+(?=[^/]*(?:/[^/]*)?$)|([-_/])\d+(?=\.\w+$)"
+)
+_TEMPORARY = re.compile(r"[._-](?:tmp|temp|partial)(?=(?:\.\w+)?$)")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -93,6 +98,12 @@ class CheckpointPattern:
                 if (found[1] or "").isdecimal() and inside.intersection(range(*found.span(1))):
                     return int(found[1])
         return None
+
+
+def pattern_for(path: str) -> str:
+    """For a saved file, which the program may since have renamed, and its successors. "" if it matches nothing."""
+    pattern = _STEP_IN_PATH.sub(r"\1\2*", glob.escape(_TEMPORARY.sub("", path)))
+    return pattern if any(glob.iglob(pattern)) else ""  # noqa: PTH207 - it is absolute
 
 
 def _directness(folder: Path) -> tuple[int, Path]:

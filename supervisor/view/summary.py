@@ -16,7 +16,7 @@ from supervisor.core.model._batches import last_failure
 from supervisor.core.model._replay import unrepaired
 from supervisor.core.model.actions import Action, SetState
 from supervisor.core.policy.commands._sigterm import pause_code
-from supervisor.core.policy.resuming import _advice, _declare, would_start_over
+from supervisor.core.policy.resuming import _advice, would_start_over
 from supervisor.view.effective_state import kept_true
 from supervisor.view.run_view import RunView
 
@@ -105,10 +105,9 @@ def _next_step(view: RunView, code: str, ciuic: str, run: str) -> str:
     if code == "view.fix" and fix:
         return Message("view.fix_known", fix=fix, ciuic=ciuic, run=run)
     if code == "resume.declare" and view.config:
-        how = _advice(view.observation, view.history, view.config, ciuic, run)
+        how = Message(code, advice=_advice(view.observation, view.history, view.config, ciuic, run))
         own = view.state is RunState.FAILED and cause and cause.verdict.cause in _OWN_ERRORS
-        steps = [Message("view.fix_first") if own else "", how or _declare(view.observation, ciuic, run)]
-        return join([fix, join(steps)], "space")
+        return join([fix, join([Message("view.fix_first") if own else "", how], "lines")], "space")
     if code in {"resume.fix_not_loaded", "resume_check.fix_stopped"}:
         accept = acceptance(view.history, view.config) if view.config else ""
         return Message(code, ciuic=ciuic, run=run, accept=accept)

@@ -36,10 +36,10 @@ def start(harness, tmp_path):
     return run
 
 
-def follow_advice(run, text):
+def follow_advice(run, text, *options):
     """Run the command that the text gives."""
     line = next(line for line in text.splitlines() if line.startswith("ciuic resume"))
-    run.harness.ciuic(*shlex.split(line)[1:])
+    run.harness.ciuic(*shlex.split(line)[1:], *options)
     run.run.wait_for_end()
 
 
@@ -167,7 +167,8 @@ def test_an_option_of_the_programs_parser_is_named(start, pattern):
     for text in (run.alerts[0], run.alerts[-1]):
         assert 'resume_args=["--resume_from_checkpoint", "{checkpoint}"]' in text
         assert ("foreign_glob" in text) == (not pattern)
-    follow_advice(run, run.alerts[-1])
+        assert "foreign_glob=" not in text
+    follow_advice(run, run.alerts[-1], *([] if pattern else ["--set", "checkpoint.foreign_glob=out/step-*"]))
     assert run.starts == [0, 20]
 
 

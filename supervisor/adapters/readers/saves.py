@@ -22,7 +22,7 @@ from ciuic_hook.resume._entries import (
 )
 from ciuic_hook.resume._protection import Protection, damaged
 from contract import _nfs
-from contract.checkpoints.pattern import CheckpointPattern
+from contract.checkpoints.pattern import CheckpointPattern, pattern_for
 from contract.layout import RunDir
 from contract.masking import masker, strip_escapes
 from contract.messages import restore_codes
@@ -142,6 +142,7 @@ class SavesReader:
             loading=self._loading(at),
             full_folder=self._full_folder(at) if finite else "",
             wrote=wrote.path if (wrote := newest(self.entries, Kind.WROTE)) else "",
+            pattern=pattern_for(wrote.path) if wrote and not save else "",
             failing_save=self._failing_save(at),
         )
 

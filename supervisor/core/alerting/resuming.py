@@ -19,14 +19,14 @@ from supervisor.core.model.observation import CheckpointNote
 NO_METHOD = "resume:none"
 
 
-def no_method(history: History, exact: str = "") -> AlertQueued:
+def no_method(history: History, advice: str) -> AlertQueued:
     """Before it matters."""
     return build_alert(
         history,
         key=NO_METHOD,
         place=_place(history),
         title=Message("resume.no_method_title"),
-        lines=[Message("resume.no_method", why=history.resume_reason), exact or settings_advice(history)],
+        lines=[Message("resume.no_method", why=history.resume_reason), advice],
         asks=True,
     )
 
@@ -75,7 +75,7 @@ def not_restarted(
     failure: Judged,
     why: str,
     finite: str = "",
-    exact: str = "",
+    advice: str = "",
     *,
     harmless: bool = False,
 ) -> AlertQueued:
@@ -83,11 +83,7 @@ def not_restarted(
 
     `harmless`: starting over would lose nothing, so `ciuic resume` does it.
     """
-    policy = [
-        Message("resume.stopped_instead", why=why),
-        exact or settings_advice(history),
-        Message("resume.allow_restart"),
-    ]
+    policy = [Message("resume.stopped_instead", why=why), advice, Message("resume.allow_restart")]
     lines = [
         failure.reason,
         finite if KEY in failure.limits else "",
@@ -107,20 +103,28 @@ def stopped(history: History, title: str, lines: Sequence[str]) -> AlertQueued:
     return build_alert(history, key=key, place=_place(history), severity="critical", title=title, lines=lines)
 
 
-def settings_advice(history: History) -> str:
-    return Message("resume.settings_advice", run=history.run)
-
-
-def _add_arguments(program: Found, run: str, ciuic: str, *, pattern: bool) -> str:
-    """`pattern`: its checkpoints are not found without one."""
-    settings = [f"checkpoint.resume_args={json.dumps(program.arguments, ensure_ascii=False)}"]
-    settings += ["checkpoint.foreign_glob=out/step-*"] if pattern else []
-    options = " ".join(f"--set {shlex.quote(setting)}" for setting in settings)
-    words = " ".join(program.arguments).replace("{checkpoint}", "CHECKPOINT")
-    text = Message(
-        "programs.add", program=program.name, arguments=words, ciuic=ciuic, run=run, options=options
-    )
-    return Message("programs.add_pattern", advice=text) if pattern else text
+def settings_advice(
+    history: History,
+    command: str = "",
+    program: Found | None = None,
+    pattern: str | None = None,
+    *,
+    passed: bool = False,
+) -> str:
+    """`pattern`: None if none is needed, "" if none is known. `passed`: `checkpoint.resume_args` is set."""
+    arguments = program.arguments if program else ()
+    words = json.dumps(arguments or ["--resume", "{checkpoint}"], ensure_ascii=False)
+    settings = [f"checkpoint.foreign_glob={pattern}"] if pattern else []
+    settings += [] if passed else [f"checkpoint.resume_args={words}"]
+    command = " --set ".join([command or f"ciuic resume {history.run}", *map(shlex.quote, settings)])
+    if passed:
+        text = Message("resume.run_when_stopped", command=command)
+    elif program and arguments:
+        words = " ".join(arguments).replace("{checkpoint}", "CHECKPOINT")
+        text = Message("programs.add_arguments", program=program.name, arguments=words, command=command)
+    else:
+        text = Message("resume.say_how", command=command)
+    return Message("resume.add_pattern", advice=text) if pattern == "" else text
 
 
 def _change_setting(program: Found) -> str:

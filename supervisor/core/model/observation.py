@@ -124,6 +124,7 @@ class ResumeFacts:
     loading: int = 0  # the step of a snapshot whose load has begun and not ended
     full_folder: str = ""  # of a save that has not ended, if its disk is full; looked up only after an exit
     wrote: str = ""  # the first file that it has saved in a way that ciuic does not follow
+    pattern: str = ""  # matches that file and its successors; looked up only while no checkpoint is known
     failing_save: CheckpointNote | None = None  # one that is yet to come; `reason` is its error
 
 

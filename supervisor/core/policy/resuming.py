@@ -1,9 +1,5 @@
 """How a custom script resumes, and when its run is stopped so that no checkpoint is lost."""
 
-import glob
-import re
-import shlex
-
 from ciuic_hook._programs import OBSERVED, Found
 from ciuic_hook.resume._entries import OBJECTIONS, is_resumed
 from contract.config import RunConfig
@@ -27,10 +23,6 @@ from supervisor.core.policy.case import Case
 NONE = "none"
 _RECORDED_S = 2.0  # an agent records a program's last checkpoint this soon after its end
 _BEFORE_TRAINING = frozenset({Cause.IMPORT, Cause.CONFIG, Cause.LAUNCH})
-# A number after a word for steps in the last two names, or after a separator in the last. Others may tell runs apart.
-_STEP_IN_PATH = re.compile(
-    r"((?:step|iter|epoch|ckpt|checkpoint)[-_=]?)\d+(?=[^/]*(?:/[^/]*)?$)|([-_])\d+(?=\.\w+$)"
-)
 _OBSTACLES = {
     "save_only_model": Message("resume.save_only_model"),
     "save_weights_only": Message("resume.save_weights_only"),
@@ -87,8 +79,8 @@ def warn(case: Case) -> tuple[Action, ...]:
     history, facts = case.history, case.observation.resume
     told: tuple[Action, ...] = ()
     if history.resume_method == NONE and case.config.checkpoint.without_resume == "stop":
-        exact = _advice(case.observation, history, case.config)
-        told += case.tell(alerts.no_method(history, exact)) if case.failure is None else ()
+        advice = _advice(case.observation, history, case.config)
+        told += case.tell(alerts.no_method(history, advice)) if case.failure is None else ()
     elif alerts.NO_METHOD in history.open_keys:
         told += case.tell(alerts.method_found(history))
     if facts is not None and facts.unprotected is not None:
@@ -155,7 +147,6 @@ def stop_without_method(case: Case, failure: Judged) -> tuple[Action, ...]:
     if method not in {NONE, ""} or (not method and (facts.expected or _lost_at_start(case, failure))):
         return ()
     reason = Message("resume.not_restarted", why=why or _undeclared(config), failure=failure.reason)
-    exact = _advice(case.observation, case.history, config)
     harmless = not method and not would_start_over(case.observation, case.history, config)
     alert = alerts.not_restarted(
         case.history,
@@ -163,7 +154,7 @@ def stop_without_method(case: Case, failure: Judged) -> tuple[Action, ...]:
         failure,
         why or _undeclared(config),
         last_finite(facts),
-        exact,
+        _advice(case.observation, case.history, config),
         harmless=harmless,
     )
     return await_records(case) or (*case.tell(alert), *case.state(RunState.FAILED, reason))
@@ -222,27 +213,18 @@ def _not_resuming(program: Found | None, config: RunConfig) -> str:
 def _advice(
     observation: Observation, history: History, config: RunConfig, ciuic: str = "ciuic", run: str = ""
 ) -> str:
-    """What exactly to add or change so that the program resumes; "" if that is not known."""
-    facts = observation.resume or ResumeFacts()
-    program, run = facts.program, run or history.run
+    """What to add or change so that the program resumes."""
+    facts, settings = observation.resume or ResumeFacts(), config.checkpoint
+    program, run, passed = facts.program, run or history.run, bool(settings.resume_args)
     if facts.obstacle and is_resumed(facts.framework):  # no setting makes its framework load that
         why = _OBSTACLES.get(facts.obstacle, facts.obstacle)
         return Message("resume.remove_obstacle", why=why, ciuic=ciuic, run=run)
-    if program is None or facts.obstacle or facts.unmatched:
-        return ""
-    if program.obstacle:
+    if program is not None and program.obstacle:
         return alerts._change_setting(program)  # noqa: SLF001
-    seen = config.checkpoint.foreign_glob or program.folder or facts.framework or observation.checkpoint
-    return alerts._add_arguments(program, run, ciuic, pattern=not seen) if program.arguments else ""  # noqa: SLF001
-
-
-def _declare(observation: Observation, ciuic: str, run: str) -> str:
-    """The settings for an unknown program, with a pattern for what it has saved if that is known."""
-    if not (observation.resume and (path := observation.resume.wrote)):
-        return Message("resume.declare", ciuic=ciuic, run=run)
-    pattern = _STEP_IN_PATH.sub(r"\1\2*", glob.escape(path))
-    option = shlex.quote(f"checkpoint.foreign_glob={pattern}")
-    return Message("resume.declare_found", ciuic=ciuic, run=run, path=path, option=option)
+    found = observation.checkpoint or (program and program.folder) or settings.foreign_glob
+    awaited = facts.framework and not (facts.obstacle or facts.pattern)  # its library's saves will be seen
+    pattern = None if (found or awaited) and not facts.unmatched else facts.pattern
+    return alerts.settings_advice(history, f"{ciuic} resume {run}", program, pattern, passed=passed)
 
 
 def _undeclared(config: RunConfig) -> str:

@@ -30,7 +30,7 @@ from supervisor.core.policy.commands._sigterm import (
 )
 from supervisor.core.policy.commands.profiles import kept_for
 from supervisor.core.policy.guards import waits_for_variables
-from supervisor.core.policy.resuming import _advice, _declare, _lacks_method, would_start_over
+from supervisor.core.policy.resuming import _advice, _lacks_method, would_start_over
 from supervisor.core.policy.terminate import LEAVE_S, close, end_job
 
 # An argument of a resume: the run was waiting for variables. It may go on before the request is read.
@@ -127,10 +127,8 @@ def _resume(case: Case, request: Request) -> tuple[Action, ...]:
     if request.settings and case.history.changed_for != request.id:
         return (Reconfigure(request=request),)  # what follows is decided with the new settings
     if would_start_over(case.observation, case.history, case.config):
-        exact = _advice(case.observation, case.history, case.config)
-        refusal = Message(
-            "resume.refused", advice=exact or _declare(case.observation, "ciuic", case.history.run)
-        )
+        advice = Message("resume.declare", advice=_advice(case.observation, case.history, case.config))
+        refusal = Message("resume.refused", advice=advice)
         told = case.tell(refused_alert(case.history, refusal)) if AUTOMATIC in request.args else ()
         return (*told, Answer(request=request, outcome=refusal, ok=False))
     if instead := _choose_alerts(case, request) or skip_as_asked(case, request):

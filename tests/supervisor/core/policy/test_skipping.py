@@ -1,7 +1,6 @@
 """Which failures get a batch, when its skip is offered, made or refused, and how a hang in the loader is judged."""
 
 import json
-import shlex
 from dataclasses import replace
 
 import pytest
@@ -25,7 +24,7 @@ from supervisor.core.model._batches import batch_of
 from supervisor.core.model._context import Look
 from supervisor.core.model.observation import JobLook, ResumeFacts
 from supervisor.core.policy import _warnings
-from supervisor.core.policy.resuming import _advice, _declare
+from supervisor.core.policy.resuming import _advice
 from supervisor.core.policy.rollback import stop_or_go
 from tests.supervisor.core.detect.test_stalls import HUNG, STALLED, Run
 from tests.supervisor.core.make import BEGUN, NOW, bare, events, exit_of, failure, history, seen
@@ -238,17 +237,3 @@ def test_an_error_at_unknown_steps_stops_the_run_at_its_third_time(count, saves,
         past += [replace(BEGUN[3], generation=number), replace(failed, generation=number)]
     journal = [replace(item, time=100.0 * item.seq) for item in events(*BEGUN, *past)]
     assert (stop_or_go(fold(journal), past[-1], CONFIG) is not None) == stops
-
-
-@pytest.mark.parametrize(
-    ("path", "pattern"),
-    [
-        ("/u1/run_3/last.pt", "/u1/run_3/last.pt"),
-        ("/o/step40/fp32.pt", "/o/step*/fp32.pt"),
-        ("/o/m_40.pt", "/o/m_*.pt"),
-        ("/u1/out/v2-step-40.pt", "/u1/out/v2-step-*.pt"),
-    ],
-)
-def test_the_advice_for_an_unknown_program_names_what_it_has_saved(path, pattern):
-    advice = _declare(seen(resume=ResumeFacts(wrote=path)), "ciuic", "r")
-    assert f"--set {shlex.quote(f'checkpoint.foreign_glob={pattern}')} " in advice
