@@ -60,6 +60,7 @@ class Call:
     run: Callable[[], Any] = bool
     reason: str = ""
     weights_only: bool = False
+    one_folder: bool = False  # every rank must name the same path, which the library does not check
 
 
 def place() -> tuple[int, int]:
@@ -248,6 +249,7 @@ class Observer:
         key, save = f"ciuic/{self._job.at}/{self._job.launch}/{name}/{self._calls[name]}", None
         if not call.joint and (store := default_store()):
             store.add(key + "/in", 1)
+        self._is_split(call)
         if place()[0] == 0:  # the others write no large file before it has joined them
             save = next((item for item in self._open if item.path == path and not item.moved_on), None)
             if save is None or path == call.path:
@@ -263,6 +265,14 @@ class Observer:
         self.last, self._saver = (call, save), call.framework
         return key
 
+    def _is_split(self, call: Call) -> bool:
+        """Every rank asks before the call, so the answer is final after its barrier."""
+        if not call.one_folder or (store := default_store()) is None:
+            return False
+        key = f"ciuic/{self._job.at}/{self._job.launch}/path/{sum(self._calls.values())}"
+        first = os.path.realpath(os.fsdecode(store.compare_set(key, "", os.fsencode(call.path))))
+        return bool(store.add(key + "/others", int(first != os.path.realpath(call.path))))
+
     def end(self, key: str, done: Callable[[], bool] | None) -> None:
         """`done`: whether what the call has left to the background has succeeded."""
         assert self.last is not None
@@ -271,7 +281,9 @@ class Observer:
             self._job.protection.reattach()
         if not call.joint and (store := default_store()):
             store.add(key + "/out", 1)
-        if save is not None and save in self._open:
+        if save is not None and self._is_split(call):
+            self._job.report(self._job.entry(Kind.SPLIT, serial=0, path=save.path))
+        elif save is not None and save in self._open:
             save.waits += filter(None, [done])
             save.returned()
             if not save.look(alone=self._alone):

@@ -37,8 +37,8 @@ def renamer(name: str, step: int | None) -> Callable[[int], str] | None:
 def _obstacle(save: Save) -> str:
     """Why the call alone does not make this checkpoint."""
     files, parent = save.files(), os.path.dirname(save.path)
-    if save.callers() != _observed.place()[1]:
-        return "not every rank takes part in the program's saves"
+    if not save.written or save.callers() != _observed.place()[1]:
+        return f"not every rank takes part in the program's save to {save.path}"
     if save.path != save.call.path or not files:
         return f"the program has moved {save.call.path}, or saves other parts beside it"
     for name, value in files.items():
@@ -103,7 +103,7 @@ class Repeater:
 
 
 def _is_repeatable(call: Call, save: Save | None) -> bool:
-    ranks = Ranks(*_observed.place(), f"repeat/{os.getenv('CIUIC_GENERATION')}/{call.path}")
+    ranks = Ranks(*_observed.place(), f"repeat/{os.getenv('CIUIC_GENERATION')}/{call.step}")
     if save is None:
         return not (ranks.decides or ranks.receive("why", _WAIT_S))
     why = "its saves could not be checked"

@@ -172,7 +172,7 @@ def _describe(owner: Callable[[], Any], save_dir: Any, tag: Any, run: Callable[.
     """`run` repeats the call, unless it has state that only the program knows."""
     step, folder = owner().global_steps, os.path.abspath(save_dir)
     (parent, name), tag = os.path.split(folder), f"global_step{step}" if tag is None else str(tag)
-    call = Call(ENGINE, os.path.join(folder, tag), step)
+    call = Call(ENGINE, os.path.join(folder, tag), step, one_folder=not owner().use_node_local_storage())
     rename, retag = renamer(name, step), renamer(tag, step)
     if run is not None and (rename or retag) and not re.search("epoch|best|final", f"{name}/{tag}"):
         call.run = lambda: run(owner(), folder, tag)

@@ -50,6 +50,7 @@ class Kind(str, Enum):
     FINISHED = "finished"  # at `step`
     SAVING = "saving"  # `path` is being written; with `files`, only callbacks are still to run
     SAVED = "saved"  # all ranks have written `files`
+    SPLIT = "split"  # other ranks wrote their part of the checkpoint `path` elsewhere
     WROTE = "wrote"  # the run's first `torch.save` after an optimizer step went to `path`
     RESAVED = "resaved"  # the generation saved over its checkpoint before it had trained
     BASELINE = "baseline"  # `files` matched the pattern `path` before the run began

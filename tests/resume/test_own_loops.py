@@ -195,3 +195,20 @@ def test_other_files_in_the_folder_are_no_part_of_a_checkpoint(start):
     assert names == {"model.safetensors", "optimizer.bin", "scheduler.bin", "random_states_0.pkl"}
     run.gate.open()
     run.ends("completed")
+
+
+def test_a_checkpoint_that_the_ranks_split_over_folders_is_not_complete(start):
+    run = start("pipeline split-5 split-10", f'{ARGUMENTS}\ncheckpoint.without_resume = "stop"', "kill-13")
+    assert "different folders" in run.ends("failed").reason
+    assert (saves(run), run.starts) == ([], [0])
+    assert "give all ranks the same" in run.show("status")
+    assert "foreign_glob" not in "".join(run.alerts)
+
+
+@slow
+def test_a_restart_passes_over_a_split_checkpoint_but_not_one_behind_a_link(start):
+    run = start("pipeline link split-10", ARGUMENTS, "kill-13")
+    run.ends("completed")
+    assert saves(run) == [("deepspeed", 5), ("deepspeed", 15)]
+    assert run.starts == [0, 5]
+    assert any("out-0/global_step10 is not a complete checkpoint" in text for text in run.alerts)

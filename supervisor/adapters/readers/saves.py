@@ -127,16 +127,18 @@ class SavesReader:
             return None
         start, save = newest(self.entries, Kind.STARTED), newest(self.entries, Kind.SAVED)
         overcome = start is not None and save is not None and save.training == start.training
+        split = Kind.SPLIT.value if newest(self.entries, Kind.SPLIT) and not save else ""
         return ResumeFacts(
             expected=newest(self.entries, Kind.IMPORTED) is not None,
             framework=start.framework if start else "",
-            obstacle=start.reason if start and not overcome else "",
+            obstacle=split or (start.reason if start and not overcome else ""),
             given=self._given_in(self._newest_in(at, Kind.RESTART)),
             behind=_note(self._newest_in(at, Kind.BEHIND)),
             lost=_note(self._newest_in(at, Kind.LOST)),
             rejected=_note(self._newest_in(at, Kind.REJECTED)),
             foreign=_note(self._newest_in(at, Kind.FOREIGN)),
             unprotected=_note(self._newest_in(at, Kind.UNPROTECTED)),
+            split=_note(self._newest_in(at, Kind.SPLIT)),
             finite=self._last_finite(found) if finite else None,
             program=described_program(self.entries),
             loading=self._loading(at),

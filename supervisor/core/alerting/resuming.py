@@ -59,6 +59,11 @@ def unprotected(history: History, note: CheckpointNote) -> AlertQueued:
     )
 
 
+def split(history: History, note: CheckpointNote) -> AlertQueued:
+    title, lines = Message("resume.split_title"), [Message("resume.split_save", path=note.path)]
+    return build_alert(history, key=f"resume:split:{_place(history)}", title=title, lines=lines, asks=True)
+
+
 def lacks_variables(history: History, attempt: int, reason: str) -> AlertQueued:
     return build_alert(
         history,

@@ -119,6 +119,7 @@ class ResumeFacts:
     rejected: CheckpointNote | None = None  # a snapshot that differed after its load
     foreign: CheckpointNote | None = None  # written while the run had no job
     unprotected: CheckpointNote | None = None
+    split: CheckpointNote | None = None  # its ranks wrote it to different folders
     finite: CheckpointNote | None = None  # the last one without NaN; looked up only after NaN or an exit
     program: Found | None = None  # what its settings or its argument parser say
     loading: int = 0  # the step of a snapshot whose load has begun and not ended

@@ -29,6 +29,7 @@ _OBSTACLES = {
     "no_trainer_state": Message("resume.no_trainer_state"),
     "old_torch": Message("resume.old_torch"),
     "asynchronous": Message("resume.asynchronous"),
+    "split": Message("resume.split"),
 }
 
 
@@ -85,6 +86,8 @@ def warn(case: Case) -> tuple[Action, ...]:
         told += case.tell(alerts.method_found(history))
     if facts is not None and facts.unprotected is not None:
         told += case.tell(alerts.unprotected(history, facts.unprotected))
+    if facts is not None and facts.split is not None:
+        told += case.tell(alerts.split(history, facts.split))
     return told
 
 
@@ -216,7 +219,7 @@ def _advice(
     """What to add or change so that the program resumes."""
     facts, settings = observation.resume or ResumeFacts(), config.checkpoint
     program, run, passed = facts.program, run or history.run, bool(settings.resume_args)
-    if facts.obstacle and is_resumed(facts.framework):  # no setting makes its framework load that
+    if facts.obstacle == "split" or (facts.obstacle and is_resumed(facts.framework)):  # no setting helps
         why = _OBSTACLES.get(facts.obstacle, facts.obstacle)
         return Message("resume.remove_obstacle", why=why, ciuic=ciuic, run=run)
     if program is not None and program.obstacle:
