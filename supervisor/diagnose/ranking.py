@@ -163,12 +163,20 @@ def _choose(events: Sequence[Event], hard: Sequence[Event]) -> Event:
             if before and before != [record]
             else _or_record(outside, record, before)
         )
-    if weak is not None and not (weak.entry.name == "accelerator-error" and victim is not None):
+    if weak is not None and not (weak.entry.name == "accelerator-error" and _follows_peer(weak, hard)):
         return weak
     if victim is not None:
         return _hint_before(events, victim) or _gone_before(hard, victim) or victim
     best = record or next((event for event in hard if event.entry.tier is Tier.EXIT), hard[0])
     return _any_hint(events, best) or _dead_worker(hard, best) or best
+
+
+def _follows_peer(error: Event, hard: Sequence[Event]) -> bool:
+    """Whether a device may have failed for a peer. Not if a watchdog reports it, and only others suffer later."""
+    reports = [event for event in hard if event.entry.name == "watchdog-terminated"]
+    victims = [event for event in hard if event.entry.tier is Tier.VICTIM and event not in reports]
+    own, before = {None, *(event.rank for event in reports)}, hard[: hard.index(error)]
+    return any(not reports or event.rank in own or event in before for event in victims)
 
 
 def _without_late_tracebacks(events: Sequence[Event]) -> list[Event]:
@@ -246,11 +254,10 @@ def _of_device(error: Event, weak: Event | None) -> bool:
 def _reported_late(root: Event, outside: Event, death: Event | None) -> bool:
     """Whether an error that stands after the kill of the job happened before it.
 
-    Slurm reports a lost node and an out-of-memory kill when the job ends, and files without times have no order.
+    Schedulers report a lost node and a lack of memory when the job ends, and files without times have no order.
     """
-    memory = root.entry.cause is Cause.HOST_OOM and (
-        death is not None or outside.entry.cause is Cause.CANCELLED
-    )
+    removed = outside.entry.cause is Cause.CANCELLED or outside.entry.name == "scheduler-preempted"
+    memory = root.entry.cause is Cause.HOST_OOM and (death is not None or removed)
     unordered = root.file != outside.file and seconds_between(outside.stamp, root.stamp) is None
     return (
         root.entry.cause is Cause.NODE_FAILURE
