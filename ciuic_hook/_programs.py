@@ -148,7 +148,7 @@ PROGRAMS = (
     ),
 )
 # Libraries whose checkpoints the hook sees, while the program itself drives its training and resumes it.
-OBSERVED = frozenset({"deepspeed", "accelerate", "dcp"})
+OBSERVED = frozenset({"deepspeed", "accelerate", "dcp", "fabric"})
 # Variables of a process that the program restarts by itself.
 MANAGED_BY = ("RAY_RAYLET_PID",)
 # What the argument parser of any other program may offer, the most telling first.

@@ -32,6 +32,7 @@ _FRAMEWORKS = {
     "transformers.trainer": "adapters.hugging_face.instrument",
     "lightning.pytorch.trainer.trainer": "adapters.lightning.instrument",
     "pytorch_lightning.trainer.trainer": "adapters.lightning.instrument",
+    **dict.fromkeys(("lightning.fabric.fabric", "lightning_fabric.fabric"), "adapters.fabric.instrument"),
     "deepspeed.runtime.engine": "adapters.deepspeed.instrument",
     "deepspeed.runtime.pipe.engine": "adapters.deepspeed.instrument_pipeline",
     **dict.fromkeys(("transformers", "lightning", "pytorch_lightning"), "resume.listing._expect_training"),

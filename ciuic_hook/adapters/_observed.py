@@ -1,4 +1,4 @@
-"""Observes a program's own calls that save and load through DeepSpeed, Accelerate or torch's DCP.
+"""Observes a program's own calls that save and load through DeepSpeed, Accelerate, Fabric or torch's DCP.
 
 Only the outermost call counts. Rank 0 records it; a checkpoint's path is what the library's load takes.
 """
@@ -26,7 +26,7 @@ from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.snapshots.capture import capturing
 from ciuic_hook._runtime.weights import is_sharded
 from ciuic_hook.adapters._steps import steps
-from ciuic_hook.resume._entries import DCP, ENGINE, Entry, Kind, newest, of_kind
+from ciuic_hook.resume._entries import DCP, ENGINE, FABRIC, Entry, Kind, newest, of_kind
 from ciuic_hook.resume._job import Job, current_job, stop
 from ciuic_hook.resume._protection import SMALL, stamps
 from ciuic_hook.resume.matching import stable
@@ -49,7 +49,7 @@ calling: set[int] = set()  # the threads that are inside an observed call
 
 @dataclass
 class Call:
-    """It writes the folder `path`. DeepSpeed loads that by its parent. Without `joint`, ranks return one by one."""
+    """It writes `path`, which DeepSpeed loads by its parent. Without `joint`, ranks return one by one."""
 
     framework: str
     path: str
@@ -142,7 +142,7 @@ class Save:
             name, files = os.path.basename(self.path), {}
             for file, value in self.files().items():
                 if self._own or value != self.before.get(file) or OF_ONE_RANK.match(file):
-                    files[os.path.join(name, file)] = value
+                    files[os.path.normpath(os.path.join(name, file))] = value  # "." if it is a file
             files.update(
                 item for item in self._state_beside().items() if item[1] != self._beside.get(item[0])
             )
@@ -240,7 +240,7 @@ class Observer:
     def begin(self, call: Call) -> str:
         """Returns the key under which the ranks count themselves; "" for a save that is not recorded."""
         steps.framework = steps.framework or call.framework
-        path = call.path if call.framework == ENGINE else whole(call.path)
+        path = call.path if call.framework in {ENGINE, FABRIC} else whole(call.path)
         call.weights_only &= path == call.path  # the optimizer may be another part
         if self._is_secondary(call, path):
             return ""
@@ -332,8 +332,9 @@ def _paths(save: Entry) -> set[str]:
 
 def _series(folder: str, number: str = r"\d+") -> str:
     """The same for all checkpoints of one training."""
-    parent, name = os.path.split(folder)
-    return stable(os.path.join(parent, re.sub(rf"(?<!\d){number}(?!\d)", "*", name)))
+    parent, name = os.path.split(numbered := whole(folder))
+    name = re.sub(rf"(?<!\d){number}(?!\d)", "*", name)
+    return stable(os.path.join(parent, name)) + folder[len(numbered) :]
 
 
 _observers = cache(Observer)

@@ -23,7 +23,7 @@ from ciuic_hook.atomic import replace_file
 
 PATTERN = "pattern"  # the training and framework of checkpoints that `foreign_glob` finds
 ENGINE = "deepspeed"  # the same for a script that drives the DeepSpeed engine itself
-ACCELERATE, DCP = "accelerate", "dcp"  # and for a loop that saves through these
+ACCELERATE, DCP, FABRIC = "accelerate", "dcp", "fabric"  # and for a loop that saves through these
 SETTINGS = "settings"
 FLUSHED = "flushed"  # the reason of a save that the agent has made of a snapshot
 DIVERGED = "diverged"  # the reason of a FINISHED whose weights were not finite

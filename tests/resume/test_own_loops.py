@@ -1,4 +1,4 @@
-"""Loops on Accelerate, DCP and DeepSpeed that know nothing of ciuic, under real agents and a real supervisor."""
+"""Loops on Accelerate, DCP, DeepSpeed and Fabric that know nothing of ciuic, under real agents and a real supervisor."""
 
 import os
 import subprocess
@@ -159,7 +159,7 @@ def test_a_save_is_not_repeated_if_the_call_alone_does_not_make_the_checkpoint(s
 
 
 @slow
-@pytest.mark.parametrize("arguments", ["accelerate single", "dcp forgets"])
+@pytest.mark.parametrize("arguments", ["accelerate single", "dcp forgets", "fabric single"])
 def test_a_loop_that_starts_over_is_stopped_before_it_saves(start, arguments):
     run = start(arguments, SELF, "kill-13")
     assert "step-10" in run.ends("failed").reason.replace("_", "-")
@@ -212,3 +212,19 @@ def test_a_restart_passes_over_a_split_checkpoint_but_not_one_behind_a_link(star
     assert saves(run) == [("deepspeed", 5), ("deepspeed", 15)]
     assert run.starts == [0, 5]
     assert any("out-0/global_step10 is not a complete checkpoint" in text for text in run.alerts)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "name"),
+    [("fabric single", "lit_model.pth"), pytest.param("fabric standalone last", "last.ckpt", marks=slow)],
+)
+def test_a_loop_on_fabric_resumes_without_a_pattern(start, arguments, name):
+    run = start(arguments, ARGUMENTS, "kill-14", held=True)
+    wait_past_the_saves(run)
+    assert saves(run) == [("fabric", 5), ("fabric", 10), ("fabric", 15)]
+    assert run.kept(name)
+    run.gate.open()
+    run.ends("completed")
+    assert run.starts == [0, 10]
+    assert weights_in(run.project) == run.undisturbed()
+    assert_hook_worked(run)
