@@ -82,7 +82,7 @@ class Checker:
         tensors = _without(tensors, lambda: [self._saved_tensors(), self._program.saved_state()], self._state)
         record_files.write(path, content, tensors, lambda: spare * self._program.host_bytes())
         self.steps.record(log, step)
-        self._log = log
+        self._log = "" if whole else log
 
     def exited(self) -> None:
         """The program ends itself."""

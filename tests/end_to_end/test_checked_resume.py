@@ -26,7 +26,7 @@ EXACT = {
     "exported_checkpoints noise augmentation late_module late_average late_hook large_list repeated_stream",
     "lightning": "plain own_generator saves_within_epochs backbone annealing outputs average "
     "stochastic_averaging tuned plateau saves_on_last_batch saves_after_validation manual reloaded_data "
-    "late_teacher growing_loader",
+    "late_teacher",
     "loop": "plain outside_state_dict accumulation forgotten_schedule ahead_in_each_epoch "
     "ahead_across_epochs late_layer",
 }
@@ -184,11 +184,15 @@ def test_every_other_difference_is_named(harness, program):
 
 
 @slow
-def test_an_exact_checkpoint_is_preferred_to_a_snapshot_that_loses_state(harness):
-    run, command = start(harness, "trainer", ["module_after_the_save"], MEMORY)
+@pytest.mark.parametrize(
+    ("program", "shape", "step"),
+    [("trainer", "module_after_the_save", 8), ("lightning", "growing_loader", 7)],
+)
+def test_an_exact_checkpoint_is_preferred_to_a_snapshot_that_loses_state(harness, program, shape, step):
+    run, command = start(harness, program, [shape], MEMORY)
     interrupt(harness, run, "memory")
     assert_exact(harness, run, command)
-    assert checks(run)[0] == {"module_after_the_save": 8}
+    assert checks(run)[0] == {shape: step}
 
 
 @pytest.mark.parametrize(

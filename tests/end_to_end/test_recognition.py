@@ -107,6 +107,8 @@ def test_other_data_stops_every_start_until_it_is_accepted(harness):
 @pytest.mark.parametrize("framework", ["trainer", "loop"])
 def test_a_new_trial_neither_continues_nor_destroys_a_dead_one(harness, framework):
     run, control = kill(harness, f"{framework} study")
+    run.wait_for_end("failed")
+    (harness.project / "c").unlink()  # the script has noted the trial that was stopped
     resume_after(harness, run, "recognition.replaced")
     run.wait_for_end()
     assert result(harness.project) == {"c": control()["c"]}

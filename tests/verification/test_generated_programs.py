@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from torch.nn.utils import prune
 from torch.utils.serialization import config
 
 from ciuic_hook._runtime.verification.optimizers import Optimizers
@@ -56,7 +57,7 @@ def closure(factor):
 
 
 def hooked(layer):
-    return float(layer(torch.ones(1)).sum())
+    return float(layer(torch.ones(1)).detach().sum())
 
 
 def grow(module, _at, value):
@@ -128,6 +129,11 @@ KINDS = {
         lambda it, _, value: it.register_forward_hook(closure(value)),
         hooked,
     ),
+    "pruned": (
+        lambda _: torch.nn.Linear(1, 8),
+        lambda it, *_: prune.l1_unstructured(it, "weight", 1),
+        hooked,
+    ),
     "optimizer": (with_optimizer, optimize, lambda it: it[0].weight.detach().sum()),
     "generator": (random.Random, lambda it, *_: it.random(), lambda it: copy.copy(it).random()),
     "fraction": (lambda n: [fractions.Fraction(1, n)], lambda it, *_: put(it, 0, it[0] + 1), sum),
@@ -147,7 +153,7 @@ KINDS = {
         lambda it: it.anneal_speed,
     ),
 }
-UNRESTORED = {"array", "fraction", "library", "iterator", "named as a duration"}
+UNRESTORED = {"pruned", "array", "fraction", "library", "iterator", "named as a duration"}
 LEVELS = {
     "list": (lambda it: [0, it], lambda it: it[1]),
     "tuple": (lambda it: (it,), lambda it: it[0]),
@@ -267,7 +273,7 @@ def test_what_is_restored(tmp_path, kind, created):
         if kind not in UNRESTORED:
             assert (decision.outcome, decision.names, same) == (Outcome.VERIFIED, (), True)
         else:
-            assert same or decision.names == (f"{owner}.part0",)
+            assert same or f"{owner}.part0" in " ".join(decision.names)
 
 
 def test_a_limit_applies_to_its_attribute_alone(tmp_path):

@@ -184,6 +184,17 @@ def test_a_value_that_the_program_draws_anew_is_restored_unless_a_user_may_have_
         assert owner.factor == expected
 
 
+def test_a_lazy_layer_keeps_the_parameters_that_its_optimizer_has():
+    models = [torch.nn.Sequential(torch.nn.LazyLinear(1)) for _ in range(2)]
+    state, weight = begun(models[0]), models[1][0].weight
+    models[0](torch.ones(2))
+    models[1].load_state_dict(models[0].state_dict())
+    record = state.record()[0]
+    (state := begun(models[1])).continue_from(record, {}, 1)
+    state.restore(record, {}, "cpu", plain=True)
+    assert (models[1][0].weight is weight, state.compare(record)) == (True, ([], []))
+
+
 def test_a_hook_that_shares_a_variable_with_a_running_function_is_lost():
     state, scale = begun(first := SimpleNamespace(layer=torch.nn.ReLU())), 1
     first.layer.register_forward_hook(lambda *given: given[2] * scale)

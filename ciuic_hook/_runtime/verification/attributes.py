@@ -176,22 +176,16 @@ def of_module(root: Any, layers: list[Any]) -> dict[str, Any]:
         layout += [type(layer).__name__, *own["_buffers"]]
     others[MODES] = bytes(layer.training for layer in layers)
     others[LAYERS] = zlib.crc32(" ".join(layout).encode()).to_bytes(4, "big")
-    return {**found, **others, TRAINABLE: bytes(trainable), HOOKS: [*filter(_is_scripts, hooks)]}
+    return {**found, **others, TRAINABLE: bytes(trainable), HOOKS: [*filter(is_scripts, hooks)]}
 
 
 def parts_of(root: Any) -> dict[tuple[str, str, Any], Any]:
-    """What its layers have registered, by the layer's name, the registry and the key. Of hooks, only the script's."""
-    found: dict[tuple[str, str, Any], Any] = {}
-    for name, layer in root.named_modules():
-        own = vars(layer)
-        hooks = {key for at in _HOOKS for key, item in own.get(at, {}).items() if _is_scripts(item)}
-        for registry in REGISTRIES:
-            items = own.get(registry, {}).items()
-            found |= {(name, registry, key): it for key, it in items if isinstance(key, str) or key in hooks}
-    return found
+    """What its layers have registered, by the layer's name, the registry and the key."""
+    layers = ((name, at, vars(it).get(at, {})) for name, it in root.named_modules() for at in REGISTRIES)
+    return {(name, at, key): item for name, at, registry in layers for key, item in registry.items()}
 
 
-def _is_scripts(hook: Any) -> bool:
+def is_scripts(hook: Any) -> bool:
     return is_script(str(getattr(hook.func if type(hook) is partial else hook, "__module__", "torch")))
 
 

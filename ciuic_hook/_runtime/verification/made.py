@@ -12,11 +12,19 @@ from functools import partial
 from typing import Any
 
 from ciuic_hook._runtime.verification import reachable as kinds
-from ciuic_hook._runtime.verification.attributes import HOOKS, LAYERS, REGISTRIES, TRAINABLE, parts_of
+from ciuic_hook._runtime.verification.attributes import (
+    HOOKS,
+    LAYERS,
+    REGISTRIES,
+    TRAINABLE,
+    is_scripts,
+    parts_of,
+)
 from ciuic_hook._runtime.verification.pickles import Dump, Load
 from ciuic_hook._runtime.verification.reachable import Node, Path, Reachable
 
 _Key = tuple[Path, Any]  # of an object, with None; or of a module, with the key of one of its parts
+_OWN_HOOK = ""  # as the kind of a part
 
 
 class Made:
@@ -38,8 +46,10 @@ class Made:
                 parts, first = parts_of(live.modules[path]), self._parts[path]
                 new = [key for key, kind in _kinds(parts).items() if first.get(key) != kind]
                 layers = tuple(f"{layer}.{name}.".lstrip(".") for layer, at, name in new if at == "_modules")
-                found |= {(path, key): parts[key] for key in new if not f"{key[0]}.".startswith(layers)}
-                removed += [(path, key) for key in first.keys() - parts.keys() if "hooks" in key[1]]
+                gone = [key for key in first.keys() - parts.keys() if not f"{key[0]}.".startswith(layers)]
+                if all("hooks" in key[1] for key in gone):  # pruning, for one, replaces a parameter by others
+                    found |= {(path, key): parts[key] for key in new if not f"{key[0]}.".startswith(layers)}
+                    removed += [(path, key) for key in gone if first[key] == _OWN_HOOK]
         if (
             not (found := {key: item for key, item in found.items() if self._works.get(key, True)})
             and not removed
@@ -103,6 +113,8 @@ class Made:
             if kind == "layer":
                 layer = live.modules[path].get_submodule(more[0])
                 return vars(layer)[more[1]] if more[1] else layer
+            if kind == "tensor" and path not in tensors:  # a lazy layer's, which the checkpoint has filled
+                return live.tensors[path]
             if kind == "tensor" and path not in made:
                 copy = tensors[path].detach().to("cpu" if more[2] == "cpu" else device, copy=True)
                 made[path] = torch.nn.Parameter(copy, more[1]) if more[0] == "parameter" else copy
@@ -116,8 +128,8 @@ class Made:
         extra = [  # from callbacks that a resume has repeated
             (path, key)
             for path in self._parts.keys() & live.modules.keys()
-            for key in parts_of(live.modules[path]).keys() - self._parts[path].keys()
-            if "hooks" in key[1]
+            for key, kind in _kinds(parts_of(live.modules[path])).items()
+            if kind == _OWN_HOOK and key not in self._parts[path]
         ]
         for path, (layer, registry, name) in (*record["removed"], *extra):
             with contextlib.suppress(AttributeError, KeyError):
@@ -148,7 +160,10 @@ def _dump(references: Mapping[int, tuple[Any, ...]], objects: dict[_Key, Any]) -
 
 
 def _kinds(parts: Mapping[Any, Any]) -> dict[Any, str]:
-    return {key: type(item).__qualname__ for key, item in parts.items()}
+    return {
+        key: _OWN_HOOK if "hooks" in key[1] and is_scripts(it) else type(it).__qualname__
+        for key, it in parts.items()
+    }
 
 
 def _register(layer: Any, registry: str, name: Any, item: Any) -> None:

@@ -125,9 +125,10 @@ def stop_for_checkpoint(case: Case) -> tuple[Action, ...]:
         reason = Message("resume.behind", checkpoint=alerts.named(behind))
         kept = Message("resume.kept_at", path=behind.kept) if behind.kept else ""
         given = bool(case.config.checkpoint.resume_args)
-        exact = _advice(case.observation, case.history, case.config)
         settings = (
-            Message("resume.pass_arguments") if given else exact or alerts.settings_advice(case.history)
+            Message("resume.pass_arguments")
+            if given
+            else _advice(case.observation, case.history, case.config)
         )
         advice = [kept, settings, Message("resume.allow_start_over")]
     else:

@@ -313,11 +313,11 @@ def noise():
 # State that the training makes
 
 
-def late_module(step=3, **members):
+def late_module(step=3, lock=bool):
     def factor(trainer, inputs):
         if trainer.state.global_step >= step and trainer.teacher is None:
-            vars(teacher := copy.deepcopy(trainer.model).eval()).update(members)
-            trainer.teacher = teacher
+            trainer.teacher = copy.deepcopy(trainer.model).eval()
+            trainer.teacher.lock = lock()
         return trainer.teacher(inputs)["loss"].detach() if trainer.teacher else 1
 
     return scaled(factor, teacher=None)
@@ -369,7 +369,7 @@ def repeated_stream():
 
 
 def module_after_the_save():
-    return late_module(8, lock=threading.Lock())
+    return late_module(8, threading.Lock)
 
 
 def late_handle():
