@@ -107,7 +107,7 @@ def _command_ended(look: Look, found: tuple[End, ...]) -> Verdict | None:
         reason = join([Message("signals.finished"), at], "comma")
         return Verdict(kind=VerdictKind.COMPLETED, reason=reason, step=step, limits={"step_known": step > 0})
     cause, why = why_saved(look)
-    code = "signals.ended" if any(item.unsaved for item in found) else _save_outcome(observation, step)
+    code = _save_outcome(observation, step, unsaved=any(item.unsaved for item in found))
     return Verdict(
         kind=VerdictKind.SAVED,
         reason=join([Message(code, why=why), at], "comma"),
@@ -118,13 +118,13 @@ def _command_ended(look: Look, found: tuple[End, ...]) -> Verdict | None:
     )
 
 
-def _save_outcome(observation: Observation, step: int) -> str:
+def _save_outcome(observation: Observation, step: int, *, unsaved: bool) -> str:
     """A launcher's exit code does not say whether its ranks saved; only the checkpoint does."""
     saved = observation.checkpoint
     if saved is None or (saved.attempt, saved.generation) != (observation.attempt, observation.generation):
         return "signals.ended"
     if not step or not saved.step_known:
-        return "signals.exited"
+        return "signals.ended" if unsaved else "signals.exited"
     return "signals.saved" if saved.step >= step else "signals.ended"
 
 

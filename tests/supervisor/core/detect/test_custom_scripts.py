@@ -9,6 +9,7 @@ from contract.config import RunConfig
 from contract.journaling import _events as ev
 from contract.journaling.replay import fold
 from contract.states import AgentPhase, Cause, ControlPhase, Phase, RunState, Source, VerdictKind
+from supervisor.core.detect.exits import DEAF
 from supervisor.core.detect.judge import judge
 from supervisor.core.model._context import is_training
 from supervisor.core.model.metrics_window import Curve, row_from
@@ -94,6 +95,19 @@ def test_a_pause_claims_a_save_only_with_its_checkpoint(saved_step: int, said: s
     )
     assert (found.kind, found.cause) == (VerdictKind.SAVED, Cause.NONE)
     assert said in found.reason
+
+
+@pytest.mark.parametrize(("saved_step", "saved"), [(10, True), (5, False), (None, False)])
+def test_a_checkpoint_of_the_last_step_outranks_a_node_that_saw_no_save(saved_step, saved: bool) -> None:
+    known = {"step": saved_step or 0, "step_known": saved_step is not None}
+    found = verdict(
+        *(launcher(number, done_code=75) for number in (0, 1)),
+        exits=(exit_of(0, 75, stand_in=True), exit_of(1, DEAF, node="n1", stand_in=True)),
+        control=control(phase=ControlPhase.SAVE),
+        checkpoint=CheckpointLook(attempt=1, generation=1, path="c", **known),
+    )
+    assert found.kind is VerdictKind.SAVED
+    assert ("saved and exited" in found.reason, "unsaved" not in found.limits) == (saved, saved)
 
 
 def test_a_failed_rank_outranks_the_launcher_of_the_same_number() -> None:
