@@ -6,7 +6,9 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 import zipfile
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,6 +17,7 @@ from ciuic_hook.resume import _protection as protection
 from ciuic_hook.resume._entries import Kind
 from contract.messages import code_of
 from slurm.agent._custom.checkpoints import scanner
+from slurm.agent._custom.checkpoints.ledger import Ledger
 
 ARGUMENTS = ["--resume={checkpoint}"]
 
@@ -166,6 +169,18 @@ def test_numbered_files_are_linked_and_copied_only_for_a_restart(make_starts):
     starts.keeper.end(completed=True)
     assert not (starts.run.path / "protected").exists()
     assert len(list(starts.work.iterdir())) == 3
+
+
+def test_a_checkpoint_from_after_the_clock_was_set_back_is_the_newest(make_starts):
+    starts = make_starts(foreign_glob="step-*.pt", resume_args=["{checkpoint}"])
+    starts.restart()
+    save(starts, "step-40.pt", weights(40))
+    ledger, (earlier,) = Ledger(starts.run), starts.entries(Kind.SAVED)
+    ledger._remove(earlier)
+    ledger.add(replace(earlier, serial=time.time_ns() + 7200 * 10**9))
+    path = write(starts.work / "step-60.pt", weights(60))
+    starts.until(lambda: len(starts.entries(Kind.SAVED)) == 2)
+    assert list(starts.restart().arguments) == [str(path)]
 
 
 def test_a_start_that_falls_behind_is_refused_until_the_user_resumes(make_starts):

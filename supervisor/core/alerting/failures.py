@@ -231,7 +231,7 @@ def completed(
         not any(fault.failed_attempt < number <= fault.attempt for number in resumes)
         for fault in history.faults
     )
-    seconds = max(0.0, now - history.created_at)
+    time = duration(now - history.created_at) if now >= history.created_at else Message("alert.time_unknown")
     code = "alert.completed" if step > 0 or steps_recorded(history) else "alert.completed_unreported"
     return build_alert(
         history,
@@ -242,7 +242,7 @@ def completed(
         title=Message("completion.doubtful_title" if doubtful else "alert.completed_title"),
         lines=[caveat, lasting(history)]
         if doubtful
-        else [Message(code, step=step, time=duration(seconds), count=faults), caveat, lasting(history)],
+        else [Message(code, step=step, time=time, count=faults), caveat, lasting(history)],
     )
 
 

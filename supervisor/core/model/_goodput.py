@@ -276,7 +276,7 @@ def _spans(history: History, now: float) -> list[tuple[float, float]]:
         last = min(last, max([newest.ended_at, *(item.failed_at or 0.0 for item in newest.generations)]))
     for attempt, following in zip_longest(history.attempts, history.attempts[1:]):
         if (start := _began(attempt)) is not None:
-            if (end := _end(attempt, following, last)) is None:
+            if (end := _end(attempt, following, last)) is None or end < start - 60:  # a clock was set back
                 return []
             spans.append((start, max(start, end)))
     return spans

@@ -58,6 +58,13 @@ def test_an_open_fault_counts_until_training_continues(later, step, elapsed, los
     assert (time.elapsed_s, time.lost_s, time.ratio) == pytest.approx((elapsed, lost, 1 - lost / elapsed))
 
 
+def test_a_job_during_which_the_clock_was_set_back_leaves_the_effective_time_unknown():
+    back = [(at - 7200, body) for at, body in (ENDED, *queued("hang"))]
+    went = (-7040, ev.GenerationWent(attempt=2, generation=1, members=("n0",), master="n0", port=1))
+    time = lost_time(*after_a_hang([*back, went], 100), START - 7000)
+    assert (time.elapsed_s, time.ratio) == (None, None)
+
+
 def test_the_digest_includes_an_open_fault():
     config = config_of(alerts={"wecom": [{"digest": "00:20", "time_zone": "UTC"}]})
     [digest] = digests(*after_a_hang([]), config, START + 200)

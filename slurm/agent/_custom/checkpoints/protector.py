@@ -588,7 +588,8 @@ class CheckpointProtector:
                     repoint(path, save, self._protection)
 
     def _entry(self, kind: Kind, **facts: Any) -> Entry:
-        return Entry(kind=kind, attempt=self._at[0], generation=self._at[1], **facts)
+        serial = max([time.time_ns(), *(it.serial + 1 for it in self._ledger.read()[-1:])])  # clocks go back
+        return Entry(kind=kind, attempt=self._at[0], generation=self._at[1], serial=serial, **facts)
 
     def _add(self, kind: Kind, **facts: Any) -> None:
         self._ledger.add(self._entry(kind, **facts))

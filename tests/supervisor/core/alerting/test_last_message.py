@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -168,3 +169,8 @@ def test_a_manual_resume_is_not_counted_as_a_recovery():
     ]
     history = History(run="r", attempts=tuple(attempts), faults=tuple(faults))
     assert "with 1 recovery." in failures.completed(history, 9, 0.0).text["en"]
+
+
+@pytest.mark.parametrize(("now", "said"), [(9060.0, "after 60 s"), (1860.0, "after an unknown time")])
+def test_a_clock_that_was_set_back_gives_no_duration(now, said):
+    assert said in failures.completed(History(run="r", created_at=9000.0), 9, now).text["en"]
