@@ -27,6 +27,16 @@ def ranges(numbers: Iterable[int]) -> list[str]:
     return [str(low) if low == high else f"{low}-{high}" for low, high in runs]
 
 
+def byte_count(number: int) -> str:
+    """`1.2 GB`: three figures are enough to compare checkpoints."""
+    value = float(number)
+    for unit in ("B", "kB", "MB", "GB"):
+        if value < 1000:
+            return f"{value:.0f} {unit}" if unit == "B" else f"{value:.1f} {unit}"
+        value /= 1000
+    return f"{value:.1f} TB"
+
+
 def bilingual(en: str, zh: str) -> str:
     """A message from text that is stored in both languages."""
     return Message.stored(en or zh, "phrase.translated", {"text": zh or en})

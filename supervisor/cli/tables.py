@@ -14,7 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from contract.messages import Message, join, localize, restore_codes, text
-from contract.messages.compose import aside, because
+from contract.messages.compose import aside, because, byte_count
 from contract.states import Phase, Source
 from supervisor.adapters.leadership import Holder
 from supervisor.cli.sparkline import Trend, sparkline
@@ -301,16 +301,6 @@ def show_checkpoints(rows: Sequence[Facts], lang: str) -> None:
         for row in rows
     ]
     show([Grid(titles=titles, rows=cells)])
-
-
-def byte_count(number: int) -> str:
-    """`1.2 GB`: three figures are enough to compare checkpoints."""
-    value = float(number)
-    for unit in ("B", "kB", "MB", "GB"):
-        if value < 1000:
-            return f"{value:.0f} {unit}" if unit == "B" else f"{value:.1f} {unit}"
-        value /= 1000
-    return f"{value:.1f} TB"
 
 
 def show_unreadable(places: Sequence[Facts], lang: str) -> None:

@@ -10,6 +10,7 @@ from contract.data import staged
 from contract.installation import module_command
 from contract.layout import RunDir
 from contract.messages import Message
+from contract.messages.compose import byte_count
 from slurm.agent.child import Child
 
 _AGAIN_S = 30.0
@@ -53,10 +54,7 @@ class Staging:
     def _hear(self, said: dict[str, Any]) -> None:
         self.health = said
         whole = said["of"] > 0 and said["shards"] == said["of"]
-        unit, name = (1e9, "GB") if said["of_bytes"] >= 1e9 else (1e6, "MB")
-        bytes_ = Message(
-            "agent.staged_size", done=said["bytes"] / unit, total=said["of_bytes"] / unit, unit=name
-        )
+        bytes_ = Message("agent.staged_size", part=byte_count(said["bytes"]), of=byte_count(said["of_bytes"]))
         share = Message("agent.staged_shards", done=said["shards"], total=said["of"], size=bytes_)
         if said["problem"]:
             text = Message("agent.staging_partial", problem=said["problem"], shards=share, path=self.stage)

@@ -27,9 +27,9 @@ def rm(
     del lang
     from contract.errors import plainly
     from contract.language import spoken
+    from contract.messages.compose import byte_count
     from slurm.location import run_arguments
     from supervisor.adapters._runs import NoSuchRunError, find_run, root_of
-    from supervisor.cli.tables import byte_count
     from supervisor.service._removal import ended_runs, models, remove
 
     if bool(runs) == ended:

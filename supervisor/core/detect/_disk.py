@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from contract.journaling._warnings import Warned
 from contract.messages import Message
+from contract.messages.compose import byte_count
 from supervisor.core.model._context import Look
 from supervisor.core.model.verdict import Verdict
 
@@ -19,12 +20,12 @@ def disk_warnings(look: Look) -> Iterator[Warned]:
     if not facts:
         yield Warned(topic=_LATER, reason="")
         return
-    free, size, needed = (facts[name] / 1e9 for name in ("free", "size", "needed"))
+    room, each, total = (byte_count(facts[name]) for name in ("free", "size", "needed"))
     save = Message("space.save_at", step=facts["step"]) if facts["step"] else Message("space.next_save")
     yield Warned(
         topic=_NEXT if facts["next"] else _LATER,
-        reason=Message("space.short", save=save, folder=facts["folder"], free=free, size=size, needed=needed),
-        advice=Message("space.advice", missing=needed - free),
+        reason=Message("space.short", save=save, folder=facts["folder"], room=room, each=each, total=total),
+        advice=Message("space.advice", more=byte_count(facts["needed"] - facts["free"])),
     )
 
 

@@ -9,6 +9,7 @@ from contract.journaling._events import Judged
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from contract.layout import by_number
 from contract.messages import Message, code_of
+from contract.messages.compose import byte_count
 from contract.snapshots.records import Tier
 from contract.snapshots.report import Mode
 from contract.states import Cause, VerdictKind
@@ -150,8 +151,8 @@ def awaited_room(history: History, observation: Observation) -> str:
     """What a flush lacks while it waits for room on a disk; "" if none does."""
     for node, report in observation.snapshots.items():
         if report.full_folder and node in holders(history, observation):
-            size = report.needed_bytes / 1e9
-            return Message("recovery.no_room", folder=report.full_folder, step=report.step, size=size)
+            room = byte_count(report.needed_bytes)
+            return Message("recovery.no_room", folder=report.full_folder, step=report.step, room=room)
     return ""
 
 

@@ -44,12 +44,20 @@ def test_only_the_first_nodes_forecast_counts():
     assert not warnings(node(0), node(1, health={"disk": LATER}))
 
 
+def test_small_sizes_have_a_fitting_unit():
+    small = LATER | {"free": 0, "size": 89_300, "needed": 2_500_000}
+    found = warnings(node(0, health={"disk": small}))["disk_later"]
+    assert "has 0 B free, a checkpoint takes 89.3 kB, and the remaining saves need 2.5 MB" in found.reason
+    assert found.advice.startswith("Free 2.5 MB")
+
+
 def test_the_warning_says_where_when_and_how_much():
     found = warnings(node(0, health={"disk": LATER}))["disk_later"]
     assert found.reason == (
-        "the save at step 30 will fail: /out has 5 GB free, a checkpoint takes 4 GB, and the remaining saves need 12 GB"
+        "the save at step 30 will fail: /out has 5.0 GB free, a checkpoint takes 4.0 GB, "
+        "and the remaining saves need 12.0 GB"
     )
-    assert found.advice.startswith("Free 7 GB")
+    assert found.advice.startswith("Free 7.0 GB")
     assert localize(found.reason, "zh").startswith("第 30 步的保存将会失败")
 
 

@@ -162,7 +162,7 @@ def test_a_full_disk_holds_the_job_with_one_alert_and_the_run_goes_on_once_there
     assert names(actions) == ["Tell", "Wait"]
     alert = only(actions, do.Tell).alert
     assert alert.severity == "critical"
-    assert "/out has no room for the newest snapshot (step 57), which needs 12 GB" in alert.text["en"]
+    assert "/out has no room for the newest snapshot (step 57), which needs 12.0 GB" in alert.text["en"]
     assert "for up to 30" in alert.text["en"]
     assert "/out has no room" in only(news(history(*bodies), full), ev.FlushFailed).reason
     assert names(act(history(*bodies, alert), full)) == ["Wait"]
