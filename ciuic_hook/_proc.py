@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 
+RESOURCE_TRACKER = ".resource_tracker import main"  # in the command line of multiprocessing's or joblib's
+
 
 def read_file(pid: int | str, name: str) -> str:
     try:

@@ -8,6 +8,7 @@ import sys
 
 from ciuic_hook import lineage
 from ciuic_hook._log import attempt, note
+from ciuic_hook._proc import RESOURCE_TRACKER, read_file
 from ciuic_hook._warm import process as warm_process
 from ciuic_hook.imports import after_import
 from ciuic_hook.lineage import _origin
@@ -59,6 +60,8 @@ def start() -> None:
     global _unreported  # noqa: PLW0603
     if _origin.pid or not lineage.directory() or lineage.is_ciuic():
         return
+    if RESOURCE_TRACKER in read_file("self", "cmdline"):  # it must outlive a kill of its owner's group
+        attempt("releasing shared memory", os.setpgid, 0, 0)
     if (live := os.environ.get(lineage.LIVE_VARIABLE)) and os.path.realpath("/proc/self/fd/1").endswith(live):
         _write_by_line()
     _unreported = not os.path.isdir(lineage.directory()) or not lineage.node()

@@ -9,11 +9,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ciuic_hook._proc import read_stat
+from ciuic_hook._proc import RESOURCE_TRACKER, read_stat
 
 _EXIT_STATUS = 49  # index of field 52 among the fields that follow the name
 _OOM_SCORE = 300  # counts like 30 % of the memory limit, which is more than an agent uses
 _TICKS = os.sysconf("SC_CLK_TCK")
+_TRACKER_S = 10.0  # a killed rank may need seconds to exit
+_trackers: dict[tuple[int, int], float] = {}  # by pid and start: until when each is spared
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -144,6 +146,13 @@ def send(process: Process, number: int) -> bool:
     return True
 
 
+def kill(process: Process) -> bool:
+    """As `send`. Python's resource tracker gets time to unlink the shared memory of its dead owners, and exit."""
+    tracker = process.threads == 1 and RESOURCE_TRACKER in read_text(process.pid, "cmdline")
+    key, now = (process.pid, process.started), time.monotonic()
+    return (tracker and now < _trackers.setdefault(key, now + _TRACKER_S)) or send(process, signal.SIGKILL)
+
+
 def kill_with_groups(processes: Iterable[Process]) -> list[Process]:
     """Kill processes of sessions that the job has created. Returns those that were alive and could be signalled.
 
@@ -151,9 +160,9 @@ def kill_with_groups(processes: Iterable[Process]) -> list[Process]:
     """
     killed = []
     for process in processes:
-        if send(process, signal.SIGKILL) and process.alive:
+        if kill(process) and process.alive:
             killed.append(process)
-        if process.group not in {0, os.getpgrp()}:
+        if process.group not in {0, os.getpgrp()} and (process.pid, process.started) not in _trackers:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.group, signal.SIGKILL)
     return killed

@@ -17,7 +17,7 @@ from contract.messages import Message
 from contract.states import ExitCode
 from slurm.agent._custom.ranks.tracker import Rank, dead_launcher
 from slurm.agent._custom.ranks.watch import ScriptWatch
-from slurm.process_tree import Process, ancestors, current, descendants, read_table, send
+from slurm.process_tree import Process, ancestors, current, descendants, kill, read_table
 from slurm.standard_input import input_of
 
 _PATIENCE_S = 30.0  # for the keepers to answer, and for the ranks to exit
@@ -163,4 +163,4 @@ class WarmRestart:
         keepers = {keeper.pid for keeper in self._keepers}
         below = descendants(read_table(), keepers) if keepers else []
         theirs = (item for item in below if item.parent not in keepers or item.name not in protocol.HELPERS)
-        return [item for item in theirs if item.alive and send(item, signal.SIGKILL)]
+        return [item for item in theirs if item.alive and kill(item)]

@@ -173,9 +173,7 @@ class Spawner:
         worker = self._children.pop(pid, None)
         if worker is not None and not spare_group:
             with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.killpg(
-                    pid, signal.SIGKILL
-                )  # what it leaves behind; its pid cannot be reused before waitpid
+                os.killpg(pid, signal.SIGKILL)  # what it leaves behind; its pid is not reused before waitpid
         code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
         if worker is not None:
             ordered = self._ending and code == -signal.SIGKILL

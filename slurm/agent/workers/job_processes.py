@@ -17,6 +17,7 @@ from slurm.process_tree import (
     Table,
     descendants,
     environment_of,
+    kill,
     kill_with_groups,
     read_table,
     send,
@@ -56,9 +57,7 @@ class JobProcesses:
             *ranks,
             *descendants(table, [r.pid for r in ranks]),
         ]
-        killed = [
-            item for item in others if item.alive and item.pid not in served and send(item, signal.SIGKILL)
-        ]
+        killed = [item for item in others if item.alive and item.pid not in served and kill(item)]
         return kill_with_groups(adopted) + killed
 
     def kill_templates(self) -> None:

@@ -3,7 +3,6 @@
 import contextlib
 import json
 import os
-import signal
 import subprocess
 import time
 from collections.abc import Callable, Sequence
@@ -20,7 +19,7 @@ from contract.messages import Message
 from contract.protocol.heartbeat import read_beat
 from contract.states import VerdictKind
 from slurm import standard_input
-from slurm.process_tree import arguments_of, descendants, environment_of, read_process, read_table, send
+from slurm.process_tree import arguments_of, descendants, environment_of, kill, read_process, read_table
 from slurm.processes import started_for
 from slurm.scheduler._platform import IDENTITY, Silence, exit_marker, node_name
 from slurm.submission._master import record_master
@@ -164,7 +163,7 @@ class Membership:
             if variables.get("CIUIC_NODE") == name and started_for(self._run, variables) == attempt:
                 roots.append(pid)
         for process in (*(table[pid] for pid in roots if pid in table), *descendants(table, roots)):
-            send(process, signal.SIGKILL)
+            kill(process)
 
 
 def _is_lost(attempt: AttemptHistory, name: str) -> bool:
