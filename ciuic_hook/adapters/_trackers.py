@@ -1,4 +1,4 @@
-"""Continues a program's W&B and SwanLab runs after a restart, by giving `init` an id where the user gave none.
+"""Continues a program's logs after a restart: TensorBoard and CSV files in their folder, W&B and SwanLab by an id.
 
 A file `ID.ATTEMPT-GENERATION` in the run directory records that a start has opened a run, so no start opens one twice.
 This may be imported before torch, and so does without `patching`.
@@ -6,19 +6,23 @@ This may be imported before torch, and so does without `patching`.
 
 from __future__ import annotations
 
+import csv
 import functools
 import hashlib
 import inspect
 import itertools
 import multiprocessing
 import os
+import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from ciuic_hook import lineage
 from ciuic_hook._log import attempt, note
 from ciuic_hook._run_name import unique_name
 
+_ROWS, _ASIDE = "metrics.csv", "metrics.csv.ciuic"
 _PLACE = ("project", "entity", "workspace")
 _IDENTITY = ("name", "experiment_name", "group", "job_type", "config")
 _OWN_CHOICE = {
@@ -100,9 +104,7 @@ def _process() -> tuple[object, ...]:
 
 
 def _digest(*parts: object) -> str:
-    return hashlib.sha256(repr(parts).encode(errors="replace")).hexdigest()[
-        :21
-    ]  # the length of SwanLab's ids
+    return hashlib.sha256(repr(parts).encode(errors="replace")).hexdigest()[:21]  # as long as SwanLab's ids
 
 
 def _create(path: str) -> bool:
@@ -120,3 +122,75 @@ def _allow_changes(run: Any) -> None:
         update = config.update
         config.update = lambda self, d, allow_val_change=None: update(self, d, True)  # noqa: ARG005
         config.__setitem__ = config.__setattr__ = lambda self, key, value: update(self, {key: value}, True)
+
+
+def keep_rows(original: Callable[..., None], writer: Any, /, log_dir: str) -> None:
+    """Lightning deletes `metrics.csv` before the training is recognized, so a restart moves it aside first."""
+    restarted = any(os.environ.get(name, "1") != "1" for name in ("CIUIC_ATTEMPT", "CIUIC_GENERATION"))
+    if restarted and os.path.exists(f"{log_dir}/{_ROWS}") and not os.path.exists(f"{log_dir}/{_ASIDE}"):
+        attempt("keeping logged rows", os.rename, f"{log_dir}/{_ROWS}", f"{log_dir}/{_ASIDE}")
+    original(writer, log_dir)
+
+
+def continue_trainer(trainer: Any, training: str, pending: dict[str, Any]) -> None:
+    """After `on_train_begin`. `pending`: what the resume repeats of its own step."""
+    step = trainer.state.global_step + (not pending.get("flags", {}).get("should_log"))
+    for item in trainer.callback_handler.callbacks:
+        if getattr(item, "tb_writer", None) and (first := _continue(item.tb_writer, training, "", step)):
+            (item if hasattr(item, "logging_dir") else trainer.args).logging_dir = first
+
+
+def continue_lightning(trainer: Any, job: Any) -> None:
+    """On every rank, once the checkpoint is loaded. The default folder for checkpoints follows the first logger's."""
+    start, step, moved = job.starts[-1], trainer.fit_loop.epoch_loop._batches_that_stepped, ("", "")  # noqa: SLF001
+    step += trainer.global_step > step  # a checkpoint within an epoch precedes that count
+    for index, item in enumerate(trainer.loggers):
+        if trainer.is_global_zero and hasattr(type(item), "_get_next_version"):
+            place = (index, isinstance(new := item.version, int) or new)
+            if first := attempt("continuing a log", _continue, item.experiment, start.training, place, step):
+                item._version = int(first.rpartition("/version_")[2].partition("/")[0])  # noqa: SLF001
+                moved = moved if index else (f"/version_{new}/", f"/version_{item.version}/")
+    moved = moved if (*job.at, job.launch) == (1, 1, "0") else trainer.strategy.broadcast(moved)
+    for item in (item for item in trainer.checkpoint_callbacks if getattr(item, "dirpath", None)):
+        item.dirpath = item.dirpath.replace(*moved)
+
+
+def _continue(writer: Any, training: str, place: object, step: int) -> str:
+    """Continue at `step` in the folder of the training's first start. Returns that folder if it is another one."""
+    folder, records = os.path.abspath(writer.log_dir), Path(os.environ["CIUIC_RUN_DIR"], "trackers")
+    name = f"{training}.{_digest(place, folder.rpartition('/version_')[0] or Path(folder).parent)}.folder"
+    known = {item.name: item.read_text() for item in records.glob("*.folder")}
+    if not os.path.isdir(first := known.get(name, "")):
+        records.mkdir(exist_ok=True)
+        (records / name).write_text(folder)
+        Path(folder, _ASIDE).unlink(missing_ok=True)
+        return ""
+    others = {key.partition(".")[0] for key in known if known[key] == first} - {training}  # keep their steps
+    if hasattr(writer, "metrics_keys"):
+        _continue_rows(writer, first, sys.maxsize if max(others, default="") > training else step)
+    else:
+        writer.close()
+        writer.log_dir, event = first, sys.modules[type(writer).__module__].Event
+        for _ in range(0 if others else 2):  # as `purge_step`, but TensorBoard ignores a run's first marker
+            writer._get_file_writer().add_event(event(session_log={"status": "START"}), step)  # noqa: SLF001
+    for pattern in (f"events.out.tfevents.*.{os.getpid()}.*", "hparams.yaml") if folder != first else ():
+        for item in Path(folder).glob(pattern):
+            item.unlink()
+    if folder != first and not os.listdir(folder):
+        os.removedirs(folder)
+    return first if folder != first else ""
+
+
+def _continue_rows(writer: Any, folder: str, step: int) -> None:
+    """Only rows with an epoch are known to count training steps. The others may have an axis of their own."""
+    if (path := Path(folder, _ROWS)).exists():
+        path.unlink() if Path(folder, _ASIDE).exists() else path.rename(Path(folder, _ASIDE))
+    text = aside.read_text() if (aside := Path(folder, _ASIDE)).exists() else ""
+    rows = list(csv.DictReader(text[: text.rfind("\n") + 1].splitlines(keepends=True)))
+    steps = {index: float(row["step"]) for index, row in enumerate(rows) if row.get("epoch")}
+    kept = max((index + 1 for index in steps if steps[index] < step), default=0)
+    last = max(steps.values(), default=-2) + 1
+    writer.metrics = rows[:kept] + [row for row in rows[kept:] if not step <= float(row["step"]) <= last]
+    writer.log_dir, writer.metrics_file_path, writer.metrics_keys = folder, str(path), []
+    writer.save()
+    aside.unlink(missing_ok=True)

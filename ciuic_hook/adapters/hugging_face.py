@@ -21,6 +21,7 @@ from ciuic_hook._runtime.batches import FEATURE as _BATCHES
 from ciuic_hook._runtime.numerics import Ending, watch
 from ciuic_hook.adapters._state.identity import of_trainer
 from ciuic_hook.adapters._state.trainer import TrainerProgram
+from ciuic_hook.adapters._trackers import continue_trainer
 from ciuic_hook.adapters._trainer_loads import SHARD_LOADS, Loads
 from ciuic_hook.adapters._trainer_saves import FEATURE as _SAVES
 from ciuic_hook.adapters._trainer_saves import Saves
@@ -450,6 +451,7 @@ class _Call:
             self._pending = self.checker.private.get("pending", {})
         if self._own and last is None and step > state.max_steps:
             self._training.refuse("shortened")
+        attempt("log resume", continue_trainer, self._trainer, self._job.starts[-1].training, self._pending)
         stopped_early = last is not None and step >= last
         if self._own and (step >= state.max_steps or stopped_early):
             self._end_without_step(control)

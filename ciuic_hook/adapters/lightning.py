@@ -25,6 +25,7 @@ from ciuic_hook.adapters._state.identity import is_search, of_lightning
 from ciuic_hook.adapters._state.lightning import PREFIX, LightningProgram, add_supplement, checkpoint_path
 from ciuic_hook.adapters._state.searches import keep_rates, pending_resume, record_search
 from ciuic_hook.adapters._state.weights import SUPPLEMENT
+from ciuic_hook.adapters._trackers import continue_lightning, keep_rows
 from ciuic_hook.patching import _wrap_all
 from ciuic_hook.resume._checking import FEATURE as _CHECKING
 from ciuic_hook.resume._checking import STEPS
@@ -248,6 +249,7 @@ class _Fit:
 def _run_loop(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
     if (fit := _fits.get(id(loop.trainer))) is not None:
         attempt(_RESUMING, fit.training.loaded, loop.trainer.global_step)
+        attempt("log resume", continue_lightning, loop.trainer, current_job())
     result = original(loop, *args, **kwargs)
     if fit is not None:
         attempt(_RESUMING, partial(fit.begin, trains=False))
@@ -409,6 +411,7 @@ def instrument(module: Any) -> None:
         _wrap_all(
             callbacks, {"LearningRateFinder.lr_find": _search, "BatchSizeFinder.scale_batch_size": _search}
         )
+    _wrap_all(module, {"pl.loggers.csv_logs.ExperimentWriter.__init__": keep_rows})
     results = sys.modules[f"{module.__package__}.connectors.logger_connector.result"]
     _wrap_all(results, {"_ResultMetric.__init__": _new_metric})
     loops = sys.modules.get(module.__package__.replace(".trainer", ".loops.training_epoch_loop"))
