@@ -6,7 +6,7 @@ import atexit
 import os
 import sys
 
-from ciuic_hook import lineage
+from ciuic_hook import lineage, sources
 from ciuic_hook._log import attempt, note
 from ciuic_hook._proc import RESOURCE_TRACKER, read_file
 from ciuic_hook._warm import process as warm_process
@@ -68,6 +68,7 @@ def start() -> None:
     if not _unreported and lineage.has_private_pids():
         note("ranks in a container with its own process ids are not reported")
         _unreported = True
+    attempt("recording the code", sources.watch)
     _await_frameworks()
     if _unreported:
         return

@@ -109,10 +109,6 @@ class AttemptDir:
     def flush_result(self, number: int) -> Path:
         return self.path / "snapshots" / f"flushed-{number:04d}.json"
 
-    def code(self, generation: int) -> Path:
-        """The fingerprints of the code that a generation started with."""
-        return self.path / f"code-g{generation:04d}.json"
-
     def go(self, generation: int) -> Path:
         return self.path / f"go-g{generation:04d}.json"
 
@@ -190,6 +186,10 @@ class RunDir:
     @property
     def requests(self) -> Path:
         return self.path / "requests"
+
+    @property
+    def code(self) -> Path:
+        return self.path / "code.json"
 
     @property
     def control(self) -> Path:

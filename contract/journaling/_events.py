@@ -35,7 +35,7 @@ class RunMoved(Body):
 
 @dataclass(frozen=True, kw_only=True)
 class CodeChanged(Body):
-    """A generation started with other code than the one before it. `files`: the first of those that differ.
+    """Up to 0.3: a generation started with other code. `files`: the first of those that differ.
 
     `used`: false if only an sbatch script differs whose stored copy runs instead.
     """

@@ -42,7 +42,6 @@ class GenerationHistory:
     failed_at: float | None = None
     recovered: ev.Recovered | None = None
     evidence: ev.EvidenceKept | None = None
-    code_change: ev.CodeChanged | None = None
     saved: bool = False  # the program has written a checkpoint in it
 
     @property

@@ -76,11 +76,6 @@ def _moved(history: History, body: ev.RunMoved, at: float) -> History:
     return _with(history, run=body.run, moved_to=body.path, outbox={}, requests={})
 
 
-def _code_changed(history: History, body: ev.CodeChanged, at: float) -> History:
-    del at
-    return _on_generation(history, (body.attempt, body.generation), code_change=body)
-
-
 def _on_attempt(history: History, number: int, change: Callable[[AttemptHistory], AttemptHistory]) -> History:
     """Change one attempt, the newest as a rule."""
     attempts = history.attempts
@@ -572,7 +567,6 @@ _RULES: Mapping[type[ev.Body], Callable[[History, Any, float], History]] = Mappi
     {
         ev.RunCreated: _created,
         ev.RunMoved: _moved,
-        ev.CodeChanged: _code_changed,
         ev.SupervisorStarted: _supervisor_started,
         ev.QueueSilent: _queue_silent,
         ev.QueueAnswered: _queue_answered,

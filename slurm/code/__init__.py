@@ -1,1 +1,1 @@
-"""The identity of the code that each generation starts with."""
+"""The code of a run, which no automatic restart may change."""

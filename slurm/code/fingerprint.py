@@ -14,20 +14,16 @@ _SAMPLES, _SAMPLE_BYTES = 64, 64 << 10
 
 
 class Fingerprints:
-    """`files`: path → hash. `complete`: nothing was left out for the budget."""
+    """`files`: path → hash."""
 
     def __init__(self) -> None:
         self.files: dict[Path, str] = {}
-        self.complete = True
         self._bytes = 0
         self._deadline = time.monotonic() + _MAX_SECONDS
 
     @property
     def exhausted(self) -> bool:
-        if len(self.files) >= MAX_FILES or self._bytes > _MAX_BYTES or time.monotonic() > self._deadline:
-            self.complete = False
-            return True
-        return False
+        return len(self.files) >= MAX_FILES or self._bytes > _MAX_BYTES or time.monotonic() > self._deadline
 
     def add(self, path: Path) -> bytes | None:
         """Hash a regular file that is not known yet, and return what was read."""
@@ -40,6 +36,11 @@ class Fingerprints:
 
 def digest(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()[:16]
+
+
+def hash_of(path: str) -> str:
+    """Empty unless it is a regular file that can be read."""
+    return "" if (data := read_sampled(Path(path))) is None else digest(data)
 
 
 def read_sampled(path: Path) -> bytes | None:

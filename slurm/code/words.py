@@ -17,11 +17,6 @@ _OWN_DIRECTORY = re.compile(
 )
 _AS_ABSOLUTE = re.compile(r"""\$\( ?(?:cd|realpath|readlink -f) (?:-- )?"?([^\s"()]+)"?[^()\n]{0,60}\)""")
 _QUOTED_PREFIX = re.compile(r'(?<![^\s=])"([^"\n]{1,500})"(/[\w./-]+)')  # "$HERE"/train.py
-_IMPORT = re.compile(
-    r"(?:^|[;:])[ \t]*(?:import[ \t]+([\w., \t]+)|from[ \t]+([\w.]+)[ \t]+import[ \t]*(\([^()]*\)|[\w, \t*]+))",
-    re.MULTILINE,
-)
-_LITERAL = re.compile(r"""["']([\w./-]{1,200})["']""")
 _LONGEST = 4096
 _OUTPUT = re.compile(
     r"o|out(put)?s?(file|dir|path)?|logs?(file|dir)?|logging|saved?|results?|metrics?|reports?|stats|status|summary|history"
@@ -92,18 +87,3 @@ def expand_shell(text: str, directory: str, variables: MutableMapping[str, str])
             variables[name] = assigned.strip("\"'")
         lines.append(line)
     return "\n".join(lines)
-
-
-def imports(source: str) -> Iterator[str]:
-    """Dotted names that Python source may import; relative ones begin with dots."""
-    for plain, package, names in _IMPORT.findall(source.replace("\\\n", " ")):
-        yield from (part.split()[0] for part in plain.split(",") if part.strip())
-        if package:
-            yield package
-            prefix = package if package.endswith(".") else f"{package}."
-            yield from (prefix + name for name in re.findall(r"\w+", _COMMENT.sub("", names)))
-
-
-def literals(source: str) -> list[str]:
-    """Quoted strings that could be a path or a module's name."""
-    return list(dict.fromkeys(_LITERAL.findall(source)))

@@ -15,7 +15,7 @@ from contract.config._receivers import in_effect
 from contract.journaling import _events as ev
 from contract.journaling._events import ColdRestart
 from contract.journaling.history import History
-from contract.messages import Message
+from contract.messages import Message, code_of
 from contract.messages.compose import because
 from contract.protocol.control import Control, Order, OrderKind, read_control, write_control
 from contract.states import ControlPhase, JobState, RunState, VerdictKind
@@ -140,6 +140,8 @@ class ActionExecutor:
                 )
             case do.SetState():
                 self.say(because(Message("event.state", state=label("state", action.state)), action.reason))
+                if code_of(action.reason) == "request.resumed_by":  # that accepts the code as it is now
+                    self.journal.run.code.unlink(missing_ok=True)
                 self.journal.append(ev.StateChanged(state=action.state, reason=action.reason))
                 if action.state is RunState.COMPLETED:  # agents that cannot tell wait for this
                     with suppress(OSError):

@@ -35,14 +35,12 @@ from supervisor.adapters.disk import is_disk_error
 from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.leadership import AnyLeadership, OvertakenError
 from supervisor.adapters.queues import Queues, job_id_of, recorded_end
-from supervisor.adapters.readers.code_changes import CodeChanges
 from supervisor.adapters.readers.evidence import evidence_news
 from supervisor.adapters.readers.kill_probe import KillProbe
 from supervisor.adapters.readers.profiles import profile_news
 from supervisor.adapters.readers.rundir import Observer
 from supervisor.adapters.watcher import Watcher
 from supervisor.core.alerting import warnings
-from supervisor.core.alerting.code import code_alert
 from supervisor.core.alerting.digest import digests
 from supervisor.core.alerting.variables import lost_alerts
 from supervisor.core.detect.judge import judge
@@ -135,7 +133,6 @@ class Supervision:
         self._reader = JournalReader(run.journal)
         self._history = History()
         self._last_copies = LastCopies(run)
-        self._code = CodeChanges(run)
         self._lost_job = LostJob(run, world.queues)
         self._disk = DiskWatch(run, world.alerts, world.clock, world.monotonic)
         self._failures = 0
@@ -472,9 +469,6 @@ class Supervision:
             journal.append(body)
         for kept in evidence_news(self.run, journal.history, observation, active.config, self._world.clock()):
             journal.append(kept)
-        for change in self._code.new(journal.history) if active.config.metadata.watched else ():
-            active.executor.execute(do.Tell(alert=code_alert(journal.history, change)))
-            journal.append(change)
         for profiled in profile_news(self.run, journal.history, observation, active.config):
             journal.append(profiled)
 

@@ -23,6 +23,7 @@ from supervisor.view.run_view import RunView
 _OWN_ERRORS = frozenset({Cause.TRACEBACK, Cause.UNEXPLAINED})
 _ADVISED = frozenset({Cause.IMPORT, Cause.HOST_OOM, Cause.GPU_OOM})
 _RESUME_ADVICE = {
+    "code.edited": "code.fix",
     "resume.behind": "resume.fix_behind",
     "resume.not_loaded": "resume.fix_not_loaded",
     "resume_check.stopped": "resume_check.fix_stopped",

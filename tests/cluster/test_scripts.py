@@ -341,17 +341,16 @@ def test_scripts_of_many_shapes_run_unchanged(project: Project, shape: str) -> N
 
 
 @slow
-def test_edits_to_the_script_and_its_program_are_reported(project: Project) -> None:
+def test_an_edit_of_the_program_stops_the_run_and_one_of_the_stored_script_does_not(project: Project) -> None:
     run = project.submit(f"#SBATCH -N 1\nsrun {TRAIN}\n")
     (first,) = project.training(1)
     for name in ("job.sbatch", "train.py"):
         with (project.path / name).open("a") as file:
             file.write("# edited\n")
     os.kill(first["pid"], signal.SIGKILL)
-    change = project.field.until_event(run, ev.CodeChanged).body
-    assert change.files == (str(project.path / "train.py"), str(project.path / "job.sbatch"))
-    project.until(lambda: "changed files: train.py" in str(bodies(run, ev.AlertQueued)), "the alert")
-    project.finish()
+    project.until(lambda: bodies(run, ev.StateChanged)[-1].state == "failed", "the stop")
+    assert bodies(run, ev.StateChanged)[-1].reason.args["files"] == "train.py"
+    assert len(project.starts(1)) == 1
 
 
 @slow

@@ -158,6 +158,5 @@ def test_the_search_for_the_jobs_code_leaves_no_missing_name_in_the_cache(tmp_pa
     monkeypatch.setattr(_nfs, "_is_of_type", lambda *_: True)
     (tmp_path / "run.sh").write_text("python Train.py --output_dir out/a\ncd results\n")
     (tmp_path / "Train.py").write_text("import wandb")
-    discovery = Discovery(Fingerprints(), tmp_path, {})
-    discovery.follow(["bash", "run.sh"])
-    assert ([path.name for path in discovery.scripts], client) == (["run.sh", "Train.py"], set())
+    Discovery(found := Fingerprints(), tmp_path, {}).follow(["bash", "run.sh"])
+    assert ([path.name for path in found.files], client) == (["run.sh", "Train.py"], set())

@@ -9,6 +9,7 @@ from pathlib import Path
 from ciuic_hook._warm import protocol
 from ciuic_hook.lineage import LIVE_VARIABLE
 from ciuic_hook.resume._entries import EntryReader, mailbox
+from ciuic_hook.sources import log_path
 from contract import _nfs
 from contract._run_id import SIGTERM_MARKER
 from contract.config import RunConfig
@@ -64,7 +65,7 @@ class CustomScript(Workload):
         me: Identity,
         snapshot_socket: str = "",
     ) -> None:
-        super().__init__(group, processes, CodeRecorder(run, attempt, config.job, group.tell))
+        super().__init__(group, processes, CodeRecorder(run, attempt, config, group.tell))
         self._run, self._attempt, self._config, self._me = run, attempt, config, me
         on_slurm = config.job.launch_mode == "once" and not me.local
         self._batch = BatchJob(run, attempt, config, me, group.tell) if on_slurm else None
@@ -139,9 +140,11 @@ class CustomScript(Workload):
         )
         warm, self._warm, self.parked, self._released = self._warm, None, (), False
         leads = self._me.batch if self._batch else launch.go.members[0] == launch.node
+        if warm is None:
+            log = self._hook and Path(log_path(str(self._hook), launch.node))
+            self.code.start(log, leads=launch.go.members[0] == launch.node)
         if warm is None and job.launch_mode == "once" and not leads:
             return
-        self._record_code(launch)
         with contained("the search for ssh"):
             if job.script and starts_work_through_ssh(read_script(self._run)):
                 self._watch.expect_remote_work()
@@ -409,5 +412,5 @@ def workload_of(
     return (
         CustomScript(group, processes, run, attempt, config, me, snapshot_socket)
         if config.job.command
-        else Workload(group, processes, CodeRecorder(run, attempt, config.job, group.tell))
+        else Workload(group, processes, CodeRecorder(run, attempt, config, group.tell))
     )

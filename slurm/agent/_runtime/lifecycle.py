@@ -10,6 +10,7 @@ from contract.layout import RunDir
 from contract.messages import Message, join
 from contract.messages.compose import clip, edited
 from contract.protocol._warm import COLD, cold_report
+from contract.protocol.code import EDITED
 from contract.protocol.control import Go, create_go
 from contract.protocol.heartbeat import UNFIT
 from contract.states import AgentPhase
@@ -21,6 +22,8 @@ from slurm.agent._runtime.services import NodeServices
 from slurm.agent.decide import Action, Compare, Elect, Leave, Prepare, Save, Stage, Start, Wait, done_code
 from slurm.agent.identity import Identity
 from slurm.agent.startup._rendezvous import Rendezvous
+
+_NAMED_EDITS = 8
 
 
 @dataclass(kw_only=True)
@@ -58,6 +61,7 @@ class Lifecycle:
         self.generation = Generation(number=1, stage_at=time.monotonic())
         self.exit_code: int | None = None
         self._network_error = ""
+        self._may_elect = me.index <= config.job.spare_nodes  # those before it may leave
         environment = {**os.environ, **config.job.environment_on(os.environ)}
         link = choose_link(local=me.local, wanted=config.node.interface, environment=environment)
         self.rendezvous = Rendezvous(
@@ -154,12 +158,19 @@ class Lifecycle:
             self._program.clear(generation.number)
             self._services.gpus.check(now, idle=True)
         parked = workload.parked
-        prepared = workload.prepare(generation.number, now)
+        prepared = workload.prepare(generation.number, now) & self._code_is_checked()
         if parked != workload.parked:
             self._clear_again(now)
         elif prepared and self._program.group.ready and self._services.checks_complete:
             self.rendezvous.reserve_port()
             generation.enter(Stage.READY, now)
+
+    def _code_is_checked(self) -> bool:
+        """By the first node, without which no other starts."""
+        members = self._inbox.control.members if self._inbox.control else ()
+        leads = members[0] == self._node if members else self._may_elect
+        program = self._program
+        return not leads or program.workload.code.check(self.generation.number, program.group.environment)
 
     def _clear_again(self, now: float) -> None:
         """A warm restart was given up, so the processes that it had kept must go too."""
@@ -168,7 +179,7 @@ class Lifecycle:
         self.generation.enter(Stage.CLEARING, now)
 
     def _elect(self, members: tuple[str, ...]) -> None:
-        if not self.rendezvous.agree(members, self._inbox.peers):
+        if self._program.workload.code.edited or not self.rendezvous.agree(members, self._inbox.peers):
             return
         master, port = self.rendezvous.link.address, self.rendezvous.port
         go = Go(attempt=self._attempt, generation=1, members=members, master=master, port=port)
@@ -203,10 +214,13 @@ class Lifecycle:
             heartbeat.health(UNFIT, {"why": clip(self.unfit, 300)})
         if (reason := self._program.workload.cold) and stage is not Stage.STARTED:
             heartbeat.health(COLD, cold_report(number, edited(reason, self._reporter.mask)))
+        if edits := self._program.workload.code.edited:
+            names = [self._reporter.mask(name)[-120:] for name in edits[:_NAMED_EDITS]]
+            heartbeat.health(EDITED, {"files": names, "count": len(edits)})
         heartbeat.say(
             phase=self._phase(),
             generation=number,
-            ready_for=number if stage is Stage.READY else 0,
+            ready_for=number if stage is Stage.READY and not edits else 0,
             address=self.rendezvous.link.address,
             port=self.rendezvous.port,
             done=self.generation.done_code,

@@ -74,11 +74,6 @@ class WorkerGroup:
         return self._warm is not None and self._warm.ready and self._ending_since is None
 
     @property
-    def preloaded(self) -> bool:
-        """Whether workers run the program as the fork server has imported it."""
-        return bool(self.program.entry) and not self._cold and not self._failed_starts
-
-    @property
     def hopeless(self) -> bool:
         """The fork server died twice before it could take a request."""
         return self._failed_starts > 1

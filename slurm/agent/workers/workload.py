@@ -37,7 +37,7 @@ class Workload:
         self.parked: tuple[int, ...] = ()
         self.cold = ""
         self.grace = False  # Slurm preempts the job, and has sent SIGTERM to its steps
-        self._group, self._processes, self._code = group, processes, code
+        self._group, self._processes, self.code = group, processes, code
 
     @property
     def exits(self) -> tuple[WorkerExit, ...]:
@@ -64,21 +64,14 @@ class Workload:
 
     def start(self, launch: Launch, listener: socket.socket | None, now: float) -> None:
         start_workers(self._group, launch, listener, now)
-        self._record_code(launch)
-
-    def _record_code(self, launch: Launch) -> None:
-        if launch.go.members[0] == launch.node:
-            server = (
-                f"{launch.go.attempt}:{launch.node}:{self._group.server}" if self._group.preloaded else ""
-            )
-            self._code.start(launch.go.generation, self._group.environment, server)
+        self.code.start(None, leads=launch.go.members[0] == launch.node)
 
     def poll(
         self, now: float, generation: int, peers: Mapping[str, Beat], *, signalled: bool
     ) -> list[WorkerExit]:
         """Take in what has happened, and return the new exits. `signalled`: the time limit is near."""
         del generation, peers, signalled
-        self._code.poll()
+        self.code.poll()
         for worker in self._group.workers.values():
             worker.output.drain()
             self.changed |= worker.alive and worker.look(now)
@@ -125,7 +118,7 @@ class Workload:
     def wind_up(self, code: int) -> None:
         """The processes are gone, and the agent is about to write its last heartbeat."""
         del code
-        self._code.finish()
+        self.code.finish()
 
     def clear(self) -> None:
         """Forget a generation that is over."""

@@ -28,7 +28,6 @@ def explain(run: NameOrNewest = "", root: Where = None, as_json: Json = False, l
     from contract.language import language
     from contract.messages import text
     from supervisor.adapters._runs import root_of
-    from supervisor.adapters.readers.code_changes import with_code_changes
     from supervisor.cli.tables import problem_lines, progress_line
     from supervisor.core.messages.truncate import one_line
     from supervisor.core.model.actions import Wait
@@ -44,7 +43,7 @@ def explain(run: NameOrNewest = "", root: Where = None, as_json: Json = False, l
     tell_silence(slurm, lang)
     root = reading.run.path.parent  # the run may have been named by its directory
     view, actions = view_for(reading, now), coming(reading, now)
-    events = with_code_changes(reading.run, (*reading.events, *view.unrecorded), reading.history)
+    events = (*reading.events, *view.unrecorded)
     if as_json:
         out(explain_output(view, story(events, "en"), actions))
         return

@@ -44,6 +44,7 @@ from supervisor.core.policy.commands.profiles import profile_as_asked
 from supervisor.core.policy.commands.requests import answer_final, refuse_impossible, stop_as_asked
 from supervisor.core.policy.commands.silences import heard
 from supervisor.core.policy.dumps import dump_as_asked
+from supervisor.core.policy.edited_code import stop_for_edits
 from supervisor.core.policy.nodes.spares import manage_spares, reason_may_change
 from supervisor.core.policy.restart import answer_failure, submit_again, submit_next
 from supervisor.core.policy.rollback import _to_verified
@@ -101,7 +102,7 @@ def _plan(case: Case) -> tuple[Action, ...]:
     stopping = stop_as_asked(case)
     if stopping is not None:
         return (*answers, *warn_of_non_finite(case), *_pause_overdue(case), *stopping)
-    course = resuming.stop_for_checkpoint(case) or _go_on(case)
+    course = stop_for_edits(case) or resuming.stop_for_checkpoint(case) or _go_on(case)
     return (*answers, *_news(case), *replication.tell(case), *course)
 
 

@@ -95,7 +95,7 @@ def test_a_spare_takes_the_place_of_a_lost_agent(held):
 
 def test_another_job_of_the_same_attempt_writes_nothing(held):
     trial, _ = held(2)
-    wait_for(lambda: list(trial.run.attempts.glob("*/code-g0001.json")))  # written beside the training
+    wait_for(trial.run.code.exists)  # written beside the training
     before = sorted(trial.run.path.rglob("*"))
     environment = {
         **os.environ,

@@ -1,31 +1,35 @@
-"""Which edits between two starts are reported, and which are not."""
+"""Which edits between two starts count as edited code, and which do not."""
 
-import json
 import os
 import shutil
 import subprocess
-from dataclasses import asdict, replace
+import sys
 from pathlib import Path
 
 import pytest
 
+from ciuic_hook.sources import log_path
+from contract.config import RunConfig
 from contract.config.sections.job import Job
 from contract.layout import RunDir
-from contract.protocol.code import CodeRecord, read_code
+from contract.protocol.code import read_code
+from slurm.agent._custom.progress_module import install_hook, with_hook
 from slurm.agent.workers.code_recorder import CodeRecorder
-from slurm.code import fingerprint
-from slurm.code.checkout import checkout_of
-from slurm.code.identity import command_identity, compared, image_of, record_image, trainer_identity
+from slurm.code import fingerprint, identity
+from slurm.code.identity import image_of, named_files, record_image, trainer_files
 from slurm.sbatch.stored import script_copy
-
-needs_git = pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+from tests.waiting import wait_for
 
 
 class Project:
+    """The first node's agent, and real processes under the hook."""
+
     def __init__(self, folder: Path) -> None:
-        self.path, self.run = folder / "my project", RunDir(path=folder / "runs" / "r")
+        self.path, self.run, self.hook = folder / "my project", RunDir(path=folder / "r"), folder / "hook"
         self.run.attempt(1).path.mkdir(parents=True)
-        self.record: CodeRecord | None = None
+        install_hook(self.hook)
+        self.told: list[str] = []
+        self.generation = 0
 
     def write(self, files: dict[str, str]) -> None:
         for name, text in files.items():
@@ -35,17 +39,30 @@ class Project:
     def edit(self, *names: str) -> None:
         self.write({name: (self.path / name).read_text() + "\n# edited\n" for name in names})
 
-    def start(self, *command: str, **job) -> set[str]:
-        """The files that are reported as changed."""
-        settings = Job(command=list(command), workdir=str(self.path), **job)
-        self.record = compared(command_identity(self.run, settings, {"PATH": os.defpath}), self.record)
-        change = self.record.change
-        return {name.removeprefix(f"{self.path}/") for name in (*change.used, *change.tracked)}
+    def job(self, *command: str, observe_only=False, **job) -> None:
+        """A new agent."""
+        settings = {"command": list(command), "workdir": str(self.path), **job}
+        self.config = RunConfig.model_validate(
+            {"job": settings, "supervisor": {"observe_only": observe_only}}
+        )
+        self.recorder = CodeRecorder(self.run, 1, self.config, self.told.append)
 
-    def git(self, *arguments: str) -> str:
-        command = ["git", "-c", "user.name=t", "-c", "user.email=t@example.org", *arguments]
-        clean = {"PATH": os.environ["PATH"], "GIT_CONFIG_NOSYSTEM": "1"}
-        return subprocess.check_output(command, cwd=self.path, env=clean, text=True).strip()
+    def edited(self) -> set[str]:
+        self.generation += 1
+        wait_for(lambda: self.recorder.check(self.generation, {"PATH": os.defpath}))
+        return set(self.recorder.edited)
+
+    def start(self, *, runs: bool = True) -> None:
+        assert self.edited() == set()
+        self.recorder.start(Path(log_path(str(self.hook), "n")), leads=True)
+        if runs:
+            path = f"{Path(sys.executable).parent}:{os.defpath}"
+            variables = with_hook(self.hook, {"PATH": path, "CIUIC_RANKS": "/none", "CIUIC_NODE": "n"})
+            done = subprocess.run(
+                self.config.job.command, cwd=self.path, env=variables, capture_output=True, check=False
+            )
+            assert (done.returncode, done.stderr) == (0, b"")
+        self.recorder.finish()
 
 
 @pytest.fixture
@@ -53,39 +70,11 @@ def project(tmp_path: Path) -> Project:
     return Project(tmp_path)
 
 
-USED = {
-    "script": (
-        ["python", "t.py"],
-        {"t.py": "import os, a as b\nfrom p.q import (\n r,\n)", "a.py": "", "p/q/r.py": ""},
-    ),
-    "package": (
-        ["python", "-m", "p"],
-        {
-            "p/__init__.py": "",
-            "p/__main__.py": "from .s import m",
-            "p/s/m.py": "from .. import u",
-            "p/u.py": "",
-        },
-    ),
-    "src layout": (
-        ["torchrun", "--nproc-per-node=2", "-m", "p.t"],
-        {"src/p/t.py": "import p.u", "src/p/u.py": ""},
-    ),
-    "script in a folder": (["python", "tools/t.py"], {"tools/t.py": "import a", "tools/a.py": ""}),
-    "path insertion": (
-        ["python", "tools/t.py"],
-        {"tools/t.py": "sys.path.insert(0, os.path.join(HERE, '../lib'))\nimport a", "lib/a.py": ""},
-    ),
-    "computed import": (
-        ["python", "t.py"],
-        {"t.py": "importlib.import_module(f'nets.{n}')", "nets/a.py": ""},
-    ),
-    "subprocess": (["python", "t.py"], {"t.py": "run(['python', 'stage.py'])", "stage.py": ""}),
+NAMED = {
     "configuration": (
         ["python", "t.py", "--config=a.yaml", "--deepspeed", "ds.json", "@more.txt", "--log_config", "l.ini"],
         {"t.py": "", "a.yaml": "base: b.yaml", "b.yaml": "", "ds.json": "{}", "more.txt": "", "l.ini": ""},
     ),
-    "hydra": (["python", "t.py"], {"t.py": "@hydra.main(config_path='conf')", "conf/model/a.yaml": ""}),
     "wrapper": (
         ["./go"],
         {
@@ -96,95 +85,113 @@ USED = {
             "x/t.py": "",
         },
     ),
-    "shell text": (
-        ["bash", "-c", "cd sub && PYTHONPATH=../lib:$PYTHONPATH python t.py"],
-        {"sub/t.py": "import a", "lib/a.py": ""},
-    ),
+    "shell text": (["bash", "-c", "cd sub && python t.py"], {"sub/t.py": ""}),
     "unknown variable": (["sh", "go.sh"], {"go.sh": "cd $SOMEWHERE\npython ${ROOT}/x/t.py", "x/t.py": ""}),
-    "python text": (["python", "-c", "from a import main; main()"], {"a.py": ""}),
     "image": (["apptainer", "exec", "e.sif", "python", "t.py"], {"e.sif": "", "t.py": ""}),
+}
+IMPORTED = {
+    "script": (["python", "t.py"], {"t.py": "import json, a\nfrom p import r", "a.py": "", "p/r.py": ""}),
+    "package": (
+        ["python", "-m", "p"],
+        {"p/__init__.py": "", "p/__main__.py": "from . import u", "p/u.py": ""},
+    ),
+    "computed": (["python", "t.py"], {"t.py": "__import__('nets.' + 'a')", "nets/a.py": ""}),
+    "subprocess": (["python", "t.py"], {"t.py": "import os\nos.system('python stage.py')", "stage.py": ""}),
 }
 
 
-@pytest.mark.parametrize("case", USED)
-def test_every_file_that_the_command_uses_is_reported(project, case):
-    command, files = USED[case]
+@pytest.mark.parametrize("case", [*NAMED, *IMPORTED])
+def test_each_file_that_is_named_or_imported_counts_by_its_content(project, case):
+    command, files = (NAMED | IMPORTED)[case]
     project.write(files)
-    project.start(*command)
-    for name in files:
-        os.utime(project.path / name, (1, 1))
-    assert project.start(*command) == set()
+    project.job(*command)
+    project.start(runs=case in IMPORTED)
     project.edit(*files)
-    assert project.start(*command) == set(files)
-    assert project.start(*command) == set()
+    assert project.edited() == set(files)
+    project.write(files)
+    project.start(runs=False)  # a start that fails before its imports forgets none
+    project.job(*command)
+    project.edit(*files)
+    assert project.edited() == set(files)
 
 
-def test_added_and_deleted_modules_are_reported(project):
-    project.write({"t.py": "import a, b", "a.py": ""})
-    project.start("python", "t.py")
-    (project.path / "a.py").rename(project.path / "b.py")
-    assert project.start("python", "t.py") == {"a.py", "b.py"}
-
-
-def test_what_the_job_writes_is_not_reported(project):
-    wrapper = "cat > ds.json <<END\nEND\npython t.py --deepspeed ds.json --save_config all.yaml x.json 2>&1 | tee o.json"
-    command = ["sh", "go.sh", "--metrics", "m.json", "out/a.yaml", "results.json", "--to", "t.log"]
-    old = ["ds.json", "all.yaml", "o.json", "m.json", "out/a.yaml", "results.json", "t.log", "out/model.py"]
-    project.write({"go.sh": wrapper, "t.py": "import_module(n)", **dict.fromkeys(old, "")})
-    project.start(*command)
-    for text in "12":
-        project.write(dict.fromkeys([*old, "x.json", "checkpoint-5/model.py", "step.pt"], text))
-        assert project.start(*command) == set()
-
-
-def test_setup_lines_and_editable_installs_are_followed(project):
-    site = "env/lib/python3.11/site-packages"
-    files = {"setup.sh": "", "far/p/__init__.py": "", "t.py": "import p, q"}
-    project.write(
-        {**files, "env/bin/python": "", f"{site}/p.pth": str(project.path / "far"), f"{site}/q.py": ""}
+def test_other_files_do_not_count(project):
+    others = {"plots.py": "", "next.yaml": "", "data.jsonl": "", "lib/site-packages/q.py": ""}
+    program = (
+        "import sys\nsys.path.append('lib/site-packages')\nimport q, gone\ndef plot():\n    import plots"
     )
-    (project.path / "env/bin/python").chmod(0o755)
-    command = [str(project.path / "env/bin/python"), "t.py"]
-    project.start(*command, setup=[". setup.sh"])
-    project.edit(*files, f"{site}/q.py")
-    assert project.start(*command, setup=[". setup.sh"]) == set(files)
+    project.write({"t.py": program, "gone.py": "", **others})
+    project.job("python", "t.py", "data.jsonl")
+    project.start()
+    project.edit(*others)
+    (project.path / "gone.py").unlink()
+    assert (project.edited(), len(read_code(project.run))) == (set(), 2)
 
 
-def test_an_sbatch_script_runs_from_its_stored_copy(project):
-    project.write({"job.sbatch": "#!/bin/bash\n#SBATCH -N 1\nsrun python t.py", "t.py": ""})
+WRITER = """
+import os, time
+from pathlib import Path
+now = str(time.time_ns())
+with open("samples.json", "r+") as file:
+    file.write(file.read() + now)
+Path("x").write_text(Path("used.yaml").read_text() + now)
+os.replace("x", "used.yaml")
+Path("made.py").write_text(now)
+import made
+Path("ports.yaml").read_text()
+"""
+
+
+def test_what_the_job_writes_does_not_count(project):
+    script = (
+        "sed -i s/$/$$/ ports.yaml; date > ds.json; python t.py samples.json used.yaml ports.yaml ds.json"
+    )
+    names = ["samples.json", "used.yaml", "ports.yaml", "ds.json", "made.py"]
+    project.write({"go.sh": script, "t.py": WRITER, **dict.fromkeys(names, "0")})
+    for _ in range(2):
+        project.job("sh", "go.sh")
+        project.start()
+        project.start()
+    project.edit("samples.json", "used.yaml", "ds.json", "made.py", "t.py")  # as its later writes would
+    assert project.edited() == {"t.py"}
+
+
+def test_a_program_that_edits_its_own_source_has_edited_code(project):
+    project.write({"t.py": ""})
+    project.job("python", "t.py")
+    project.start()
+    with Path(log_path(str(project.hook), "n")).open("a") as log:
+        log.write(f"w{project.path}/t.py\0")
+    project.edit("t.py")
+    assert project.edited() == {"t.py"}
+
+
+def test_a_link_that_points_elsewhere_is_an_edit(project):
+    project.write({"t.py": "open('now.yaml').close()", "a.yaml": "1", "b.yaml": "2"})
+    (link := project.path / "now.yaml").symlink_to("a.yaml")
+    project.job("python", "t.py", "now.yaml")
+    project.start()
+    link.unlink()
+    link.symlink_to("b.yaml")
+    assert project.edited() == {"now.yaml"}
+
+
+def test_a_run_that_is_only_observed_is_not_held(project):
+    project.write({"t.py": ""})
+    project.job("python", "t.py", observe_only=True)
+    project.start()
+    project.edit("t.py")
+    assert project.edited() == set()
+
+
+def test_setup_lines_and_the_stored_copy_of_an_sbatch_script_are_followed(project):
+    project.write({"job.sbatch": "#!/bin/bash\n#SBATCH -N 1\nsrun python t.py", "t.py": "", "setup.sh": ""})
     script_copy(project.run).parent.mkdir()
     shutil.copy(project.path / "job.sbatch", script_copy(project.run))
-    command, script = ["/bin/bash", "/proc/1/fd/3"], str(project.path / "job.sbatch")
-    project.start(*command, script=script)
-    project.edit("job.sbatch", "t.py")
-    assert project.start(*command, script=script) == {"t.py"}
-    assert project.record.change.unused == (script,)
-
-
-@needs_git
-@pytest.mark.parametrize("index_version", ["2", "4"])
-def test_a_checkout_reports_its_commit_and_edits_and_executes_nothing(project, index_version):
-    project.write(
-        {"t.py": "", "kernels/a.cu": "", "kernels/ab.cu": "", "results.json": "", "logs/a.yaml": ""}
-    )
-    project.git("init", "-q")
-    project.git("add", ".")
-    project.git("commit", "-qm", "one")
-    first = project.git("rev-parse", "HEAD")
-    project.start("python", "t.py")
-    project.edit("kernels/ab.cu", "results.json", "logs/a.yaml")
-    assert project.start("python", "t.py") == {"kernels/ab.cu"}
-    project.git("commit", "-qam", "two")
-    project.git("pack-refs", "--all")
-    project.git("update-index", "--index-version", index_version)
-    second, tracked = project.git("rev-parse", "HEAD"), project.git("ls-files").splitlines()
-    project.git("worktree", "add", "-q", "-b", "side", "../side", first)
-    project.git("config", "core.fsmonitor", "touch executed")
-    assert project.start("python", "t.py") == set()
-    assert project.record.change.commits == (first, second)
-    assert list(checkout_of(project.path / "kernels").tracked()) == tracked
-    assert checkout_of(project.path.parent / "side").commit() == first
-    assert not (project.path / "executed").exists()
+    project.job("/bin/bash", "/proc/1/fd/3", script=str(project.path / "job.sbatch"), setup=[". setup.sh"])
+    project.start(runs=False)
+    project.edit("job.sbatch", "t.py", "setup.sh")
+    assert project.edited() == {"t.py", "setup.sh"}
 
 
 def test_an_image_is_sampled_and_known_to_an_agent_that_cannot_see_it(project, tmp_path):
@@ -202,41 +209,30 @@ def test_an_image_is_sampled_and_known_to_an_agent_that_cannot_see_it(project, t
     assert image_of(project.run, 1, job) == first
 
 
-def test_an_upgraded_trainer_is_reported_again_when_the_fork_server_is_replaced(project):
-    project.write({"trainer/loop.py": "", "supervisor/other.py": ""})
-    first = replace(trainer_identity(project.path), server="a")
-    project.edit("trainer/loop.py", "supervisor/other.py")
-    upgraded = replace(trainer_identity(project.path), server="a")
-    second = compared(upgraded, first)
-    third = compared(upgraded, second)
-    fourth = compared(replace(upgraded, server="b"), third)
-    assert (second.change.used, second.change.preloaded) == (("ciuic/trainer/loop.py",), True)
-    assert not third.change
-    assert (fourth.change.used, fourth.change.preloaded) == (("ciuic/trainer/loop.py",), False)
-    assert not compared(replace(upgraded, server="c"), fourth).change
+def test_the_built_in_trainer_is_edited_in_place_but_not_by_an_installation_beside_it(project):
+    project.write({"old/trainer/loop.py": "", "old/supervisor/other.py": "", "new/trainer/loop.py": "new"})
+    old, new, code = project.path / "old", project.path / "new", identity.Code()
+    first = trainer_files(old)
+    project.edit("old/supervisor/other.py")
+    assert code.compare(first, trainer_files(new)) == []
+    project.edit("old/trainer/loop.py")
+    assert code.compare(first, trainer_files(old)) == [str(old / "trainer/loop.py")]
 
 
 def test_the_search_is_bounded_and_survives_odd_files(project, monkeypatch):
     monkeypatch.setattr(fingerprint, "MAX_FILES", 20)
-    odd = "from a import (" * 5000 + '"' * 50_000 + "$(dirname " * 5000 + "\nimport_module"
-    project.write({"t.py": odd, "go.sh": odd, **{f"m{number}.py": "" for number in range(50)}})
+    many = {f"m{number}.py": "" for number in range(50)}
+    project.write({"go.sh": '"' * 50_000 + "$(dirname " * 5000 + "\n" + " ".join(many), **many})
     os.mkfifo(project.path / "pipe.yaml")
     (project.path / "loop.py").symlink_to("loop.py")
-    project.start(
-        "sh", "go.sh", "t.py", "pipe.yaml", "loop.py", "x" * 900, "~nobody-here/a.py", "-m", "secret-text"
-    )
-    assert (len(project.record.used), project.record.complete) == (20, False)
-    assert "secret-text" not in json.dumps(asdict(project.record))
+    project.job("sh", "go.sh", "pipe.yaml", "loop.py", "x" * 900, "~nobody-here/a.py")
+    assert len(named_files(project.run, project.config.job, {})) == 20
 
 
-def test_a_record_that_cannot_be_written_is_only_logged(project):
+def test_a_record_that_cannot_be_read_is_only_logged(project):
     project.write({"t.py": ""})
-    project.run.attempt(1).code(1).mkdir()
-    told: list[str] = []
-    recorder = CodeRecorder(project.run, 1, Job(command=["python", str(project.path / "t.py")]), told.append)
-    for generation in (1, 2):
-        recorder.start(generation, {})
-    recorder._thread.join()
-    recorder.poll()
-    assert [message.code for message in told] == ["code.unrecorded"]
-    assert list(read_code(project.run, 1, 2).used) == [str(project.path / "t.py")]
+    project.run.code.write_text("{")
+    project.job("python", "t.py")
+    project.start()
+    assert [message.code for message in project.told] == ["code.unrecorded"]
+    assert list(read_code(project.run)) == [str(project.path / "t.py")]
