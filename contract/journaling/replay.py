@@ -12,6 +12,7 @@ from contract.journaling._events import ColdRestart, Finding
 from contract.journaling._own_error import is_own_error
 from contract.journaling._warnings import KEY, Warned
 from contract.journaling.history import AttemptHistory, Failure, GenerationHistory, History, Notice
+from contract.journaling.outage import is_outage
 from contract.journaling.outbox import DIGEST, LASTING, _without
 from contract.protocol.profile import SLOW
 from contract.states import Cause, RunState, VerdictKind
@@ -247,7 +248,7 @@ def _failed_warm_start(history: History, body: ev.Judged) -> bool:
     before = history.generation(body.attempt, body.generation - 1)
     if generation is None or not generation.warm or before is None or before.failure is None:
         return False
-    if body.verdict not in _OF_THE_PROCESSES or body.cause in {Cause.NAN, Cause.DISK_FULL}:
+    if body.verdict not in _OF_THE_PROCESSES or body.cause in {Cause.NAN, Cause.DISK_FULL} or is_outage(body):
         return False
     again = (body.signature, body.step) == (before.failure.signature, before.failure.step)
     if again and body.step > 0 and is_own_error(body) and not before.warm:

@@ -53,6 +53,7 @@ from supervisor.core.model.serialization import judgement
 from supervisor.core.policy.budget import restart_at
 from supervisor.core.policy.commands._sigterm import LEFT_TO_PLATFORM
 from supervisor.core.policy.guards import ended
+from supervisor.core.policy.rollback import stop_or_go
 from supervisor.service._continuation import Continuation
 from supervisor.service._deleted import still_running
 from supervisor.service._foreground import ForegroundSupervisor
@@ -544,7 +545,8 @@ def backoff_line(history: History, config: RunConfig, now: float) -> str:
     if history.state is not RunState.RECOVERING or not (last and last.failure and last.failed_at):
         return ""
     wait_s = restart_at(history, last.failure, last.failed_at, config.supervisor, now) - now
-    return Message("follow.backoff", time=duration(wait_s)) if wait_s >= _NOTICEABLE_S else ""
+    waits = wait_s >= _NOTICEABLE_S and not stop_or_go(history, last.failure, config)
+    return Message("follow.backoff", time=duration(wait_s)) if waits else ""
 
 
 def _method_news(before: str, body: ev.ResumeMethodFound) -> list[str]:

@@ -8,6 +8,7 @@ from contract._executors import executor_of
 from contract.config import RunConfig
 from contract.journaling._events import AlertQueued, EvidenceKept, Judged, Recovered
 from contract.journaling.history import History
+from contract.journaling.outage import OUTAGE_S, is_outage
 from contract.layout import AttemptDir, RunDir
 from contract.messages import Message, join
 from contract.messages.compose import aside, without
@@ -115,6 +116,8 @@ def _to_do(failure: Judged, way: str) -> str:
         return Message("platform.restart_node")
     if blames_node(failure):
         return Message("integrity.advice_replaced", nodes=some(failure.nodes))
+    if is_outage(failure):
+        return Message("alert.outage", minutes=OUTAGE_S / 60)
     return Message("alert.check_space" if cannot_write(failure) else "alert.no_action_needed")
 
 

@@ -6,6 +6,7 @@ from contract.config.sections.supervision import Rule, Supervisor
 from contract.journaling._events import Judged
 from contract.journaling._own_error import is_own_error
 from contract.journaling.history import GenerationHistory, History
+from contract.journaling.outage import OUTAGE_S, is_outage, outage
 from contract.messages import Message, code_of
 from contract.snapshots.records import Tier
 from contract.states import Cause, VerdictKind
@@ -41,7 +42,22 @@ def stop_reason(history: History, failure: Judged, policy: Supervisor) -> Stop |
     if cause is Cause.CONFIG and rule.retry == "catalogue":
         return Stop.of(Message("policy.config_error"), failure.reason)
     repeated = _repeated(history, failure, policy) if proves and rule.retry != "always" else None
-    return repeated or _class_is_spent(history, failure, rule) or _all_is_spent(history, failure, policy)
+    spent = _outage_lasts if is_outage(failure) else _all_is_spent
+    return repeated or _class_is_spent(history, failure, rule) or spent(history, failure, policy)
+
+
+def _outage_lasts(history: History, failure: Judged, policy: Supervisor) -> Stop | None:
+    """Without steps, a few failures hours apart may be of different outages, with training between them."""
+    tries = outage(history)
+    if not tries or (seconds := tries[-1].at - tries[0].at) < OUTAGE_S:
+        return None
+    if (
+        failed_step(history, failure) is None
+        and not _at_start(history, failure)
+        and len(tries) < policy.max_failures
+    ):
+        return None
+    return Stop.of(Message("policy.outage", minutes=seconds / 60), failure.reason)
 
 
 def _repeated(history: History, failure: Judged, policy: Supervisor) -> Stop | None:
@@ -93,12 +109,17 @@ def _class_is_spent(history: History, failure: Judged, rule: Rule) -> Stop | Non
 
 def _all_is_spent(history: History, failure: Judged, policy: Supervisor) -> Stop | None:
     own = infrastructure(failure)
-    count = sum(infrastructure(item.verdict) is own for item in history.failures)
+    count = sum(infrastructure(item) is own for item in counted(history))
     limit = policy.max_infrastructure_failures if own else policy.max_failures
     if count < limit:
         return None
     code = "policy.infrastructure_budget" if own else "policy.budget"
     return Stop.of(Message(code, count=count, limit=limit), failure.reason)
+
+
+def counted(history: History) -> list[Judged]:
+    """The failures that use up a number of restarts. An outage is bounded by time."""
+    return [item.verdict for item in history.failures if not is_outage(item.verdict)]
 
 
 def infrastructure(failure: Judged) -> bool:
@@ -115,9 +136,12 @@ def restart_at(history: History, failure: Judged, failed_at: float, policy: Supe
         return now  # planned, or it trains until it is ended: nothing is gained by waiting
     if failed_warm_start(history, failure) or "rejected" in failure.limits:
         return now
-    before = len(history.failures) - 1
+    tries = outage(history)
+    before = len(tries or counted(history)) - 1
     place = f"{history.run} {failure.attempt} {failure.generation}"
     wait = jittered(backoff(before, policy.backoff_s, policy.backoff_max_s), place)
+    if tries and (left_s := tries[0].at + OUTAGE_S - failed_at) > 0:
+        wait = min(wait, left_s)  # the last try comes at the end of the hour
     # A failure that lies in the future was recorded by another clock: waiting for it would be waiting for chance.
     return failed_at + wait if failed_at <= now else now
 

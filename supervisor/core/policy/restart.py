@@ -2,6 +2,7 @@
 
 from contract._executors import executor_of
 from contract.journaling._events import Judged
+from contract.journaling.outage import outage
 from contract.messages import Message, code_of, join
 from contract.snapshots._preservation import Ending
 from contract.states import JobState, RunState, VerdictKind
@@ -132,7 +133,8 @@ def _restart(case: Case, failure: Judged) -> tuple[Action, ...]:
             micro_batch=smaller.micro_batch,
         )
         told = _told(case, failure, "in-place", smaller.text)
-        ending = Ending.INTERRUPTED if distrust(case.history) else Ending.NONE
+        lasts = len(outage(case.history)) > 1  # the job may not outlive the wait
+        ending = Ending.INTERRUPTED if lasts or distrust(case.history) else Ending.NONE
         return (*told, *recovering, *(flush_first(case, ending) or _when_due(case, failure, order)))
     if absent := _to_be_replaced(case, failure):
         return _await_replacement(case, failure, absent)

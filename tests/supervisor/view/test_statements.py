@@ -107,9 +107,12 @@ def test_a_script_may_resume_from_checkpoints_that_are_not_known():
 def test_following_shows_the_delay_of_a_restart():
     config = config_of(supervisor={"backoff_s": 60})
     first = (failure(), ev.StateChanged(state="recovering", reason=""))
-    second = (*first, replace(BEGUN[3], generation=2), failure(generation=2))
+    second = (*first, replace(BEGUN[3], generation=2), failure(generation=2, step=9))
     assert "no restart for" in backoff_line(history(*second), config, 9_011.0)
     assert not backoff_line(history(*second), config, NOW)
+    assert not backoff_line(
+        history(*second), config_of(supervisor={"backoff_s": 60, "max_failures": 2}), 9_011.0
+    )
     for bodies in (first, (*second, ev.StateChanged(state="failed", reason=""))):
         assert not backoff_line(history(*bodies), config, 9_011.0)
 

@@ -11,6 +11,7 @@ from operator import itemgetter
 from contract.config import RunConfig
 from contract.journaling._events import Judged
 from contract.journaling.history import History
+from contract.journaling.outage import is_outage
 from contract.protocol._integrity import Kind
 from contract.states import Cause, VerdictKind
 from supervisor.core.model._replay import blames_node
@@ -104,7 +105,8 @@ def _names_the_machine(failure: Judged) -> bool:
 
 def _victim(failure: Judged) -> bool:
     entry = known_entry(failure.entry)
-    return Cause(failure.cause).names_a_peer or (entry is not None and entry.tier is Tier.VICTIM)
+    of_others = Cause(failure.cause).names_a_peer or is_outage(failure)
+    return of_others or (entry is not None and entry.tier is Tier.VICTIM)
 
 
 def _chance(failures: int, total: int, nodes: int) -> bool:

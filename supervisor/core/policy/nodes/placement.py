@@ -14,6 +14,7 @@ from supervisor.core.model._context import silent_limit_s
 from supervisor.core.model._replay import Answer, answer_of, faulty_nodes
 from supervisor.core.model.observation import NodeSeen
 from supervisor.core.model.verdict import Stop
+from supervisor.core.policy.budget import counted
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.nodes.fewer_nodes import Reduction, reduction
 from supervisor.core.policy.nodes.node_exclusion import node_is_gone
@@ -213,7 +214,7 @@ def _barred(case: Case, failure: Judged) -> str:
         return Message("detect.job_state", state=label("job", case.job_state))
     if case.newest is None or case.newest.cancel is not None:
         return Message("policy.job_cancelled")
-    here = sum(item.verdict.attempt == failure.attempt for item in case.history.failures)
+    here = sum(item.attempt == failure.attempt for item in counted(case.history))
     limit = case.config.supervisor.in_place_limit
     if max(1, here) > limit:
         return Message("policy.in_place_limit", limit=limit)
