@@ -8,7 +8,11 @@ from contract.config.sections._scope import ALL, Program, Scope, declared
 from contract.errors import located
 from contract.messages import Message
 
-_STORED_DEFAULTS = {"long_records": "truncate", "cross_check": "alert"}  # of earlier releases
+_STORED_DEFAULTS = {
+    "without_resume": "restart",
+    "long_records": "truncate",
+    "cross_check": "alert",
+}  # of earlier releases
 
 
 def ineffective_warnings(config: RunConfig, among: Container[str] | None = None) -> list[str]:

@@ -397,6 +397,8 @@ def read_resolved(path: Path) -> RunConfig:
         value = tomllib.loads(path.read_text(encoding="utf-8"))
         if isinstance(job := value.setdefault("job", {}), dict):
             job.setdefault("expand_variables", False)  # the version that wrote it took `$NAME` literally
+        if isinstance(checkpoint := value.setdefault("checkpoint", {}), dict):
+            checkpoint.setdefault("without_resume", "restart")  # the version that wrote it always did
         if isinstance(monitor := value.get("monitor"), dict):
             monitor.setdefault(
                 "hang_grace_s", "auto"

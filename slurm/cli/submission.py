@@ -89,7 +89,6 @@ def load_settings(
         ) from None
     defaults: dict[str, dict[str, Any]] = {
         "job": {"workdir": str(here), "inherit_environment": True, "expand_variables": False},
-        "checkpoint": {"without_resume": "stop"},
     }
     value = {name: {**defaults.get(name, {}), **settings.get(name, {})} for name in (*defaults, *settings)}
     if problems := [problem for item in overrides if (problem := override(value, item))]:

@@ -223,6 +223,7 @@ class Scenario(Part):
             ranks_per_node=1,
             command=["simulated"],
         )
+        sections.setdefault("checkpoint", {}).setdefault("resume", "self")
         sections["run"] = {"name": "simulated", "steps": 10**12}
         return RunConfig.model_validate(sections)
 

@@ -146,7 +146,7 @@ class Field:
                 "warm": False,
             },
             "data": {"path": "/none"},
-            "checkpoint": {"interval_steps": 10},
+            "checkpoint": {"interval_steps": 10, "without_resume": "restart"},
             "monitor": {
                 "beat_s": 0.3,
                 "hang_floor_s": 3.0,

@@ -23,6 +23,7 @@ command = {command}
 environment = {{ PYTHONPATH = "{path}" }}
 [checkpoint]
 foreign_glob = "{glob}"
+resume = "self"
 [monitor]
 beat_s = 0.2
 hang_floor_s = 300

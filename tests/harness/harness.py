@@ -123,7 +123,7 @@ class Harness:
             run = {{name = "t", steps = {steps}}}
             metadata.labels."ciuic.io/watchdog" = "true"
             job = {{nodes = {nodes}, ranks_per_node = {ranks}, warm = false, command = {json.dumps(command)}}}
-            checkpoint.interval_steps = 5
+            checkpoint = {{interval_steps = 5, without_resume = "restart"}}  # also before it has reported
             alerts.wecom.base_url = "{self.bot.url}"
             """
         )

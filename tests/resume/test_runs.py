@@ -51,7 +51,7 @@ def last_alert(run) -> str:
 
 
 def test_a_program_without_a_way_to_resume_is_stopped_until_the_user_names_one(harness, project):
-    run = submit(harness, project, 'without_resume = "stop"', files=["crash-30"])
+    run = submit(harness, project, files=["crash-30"])
     assert code_of(run.wait_for_end("failed").reason) == "resume.not_restarted"
     assert "checkpoint.resume_args" in last_alert(run)
     settings = ("--set", "checkpoint.foreign_glob=step-*.json", "--set", f"checkpoint.{ARGUMENTS}")
@@ -63,7 +63,9 @@ def test_a_program_without_a_way_to_resume_is_stopped_until_the_user_names_one(h
 
 def test_a_restart_at_step_0_stops_the_run_and_its_checkpoint_is_still_there(harness, project):
     gate, _restart = harness.gate(40), harness.gate(20, generation=2)
-    run = submit(harness, project, 'foreign_glob = "step-*.json"', files=["crash-40"])
+    run = submit(
+        harness, project, 'foreign_glob = "step-*.json"', 'without_resume = "restart"', files=["crash-40"]
+    )
     wait_for(lambda: run.history().saved_step == 40, what="the checkpoint")
     gate.open()
     assert code_of(run.wait_for_end("failed").reason) == "resume.behind"
@@ -95,7 +97,7 @@ def test_a_checkpoint_that_another_run_wrote_during_a_pause_is_not_handed_over(h
 
 @pytest.mark.slow
 def test_a_wrong_pattern_stops_the_run_and_saving_again_at_each_start_is_no_progress(harness, project):
-    settings = ('without_resume = "stop"', 'foreign_glob = "out/last.pt"', ARGUMENTS)
+    settings = ('foreign_glob = "out/last.pt"', ARGUMENTS)
     run = submit(harness, project, *settings, program=PROGRAM.with_name("resume_in_place.py"))
     assert "matches nothing" in run.wait_for_end("failed").reason
     assert (

@@ -35,7 +35,7 @@ def config_of(*arguments: str, command: list[str] | None = None, **tables: dict[
         "run": {"name": "test", "steps": 30},
         "job": {"command": standin if command is None else command},
         "data": {"path": "/none"},
-        "checkpoint": {"interval_steps": 5},
+        "checkpoint": {"interval_steps": 5, "without_resume": "restart"},
         "monitor": {"beat_s": 0.2},
     }
     for name, table in tables.items():

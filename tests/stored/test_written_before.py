@@ -54,6 +54,7 @@ def test_its_settings_hold_and_those_that_are_gone_are_named(written) -> None:
     config = read_resolved(run.config)
     assert config.run.steps == 900
     assert config.monitor.hang_floor_s == 3.0
+    assert config.checkpoint.without_resume == "restart"  # also where the version had no such setting
     assert config.passed_over == NO_LONGER_THERE.get(version, ())
 
 

@@ -53,6 +53,7 @@ def bodies(run: RunDir, kind: type) -> list:
 def config_of(**sections) -> RunConfig:
     """A configuration that needs no data."""
     value = {"run": {"name": "t", "steps": 20}, "job": {"command": ["true"]}}
+    value["checkpoint"] = {"without_resume": "restart"}
     for name, section in sections.items():
         value[name] = {**value.get(name, {}), **section}
     return RunConfig.model_validate(value)

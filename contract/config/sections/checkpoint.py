@@ -76,9 +76,9 @@ class Checkpoint(Section):
     resume_args: Annotated[list[str], CUSTOM.else_dropped()] = Field(default_factory=list)
     """Arguments added to the command once the run has a complete checkpoint; `{checkpoint}` stands for its path,
     and `{step}` for the step in its name."""
-    without_resume: Annotated[Literal["restart", "stop"], CUSTOM.else_dropped()] = "restart"
-    """Action after a failure of a custom script with no known way to resume. `ciuic run` and sbatch scripts use
-    stop."""
+    without_resume: Annotated[Literal["restart", "stop"], CUSTOM.else_dropped()] = "stop"
+    """Action after a failure of a custom script with no known way to resume. restart: it may start over and
+    overwrite what it has saved."""
     from_run: Annotated[str, CUSTOM.else_dropped()] = Field(default="", pattern=r"^[a-z0-9-]*$")
     """Id of an earlier run of a custom script, whose newest replica this run continues from. If unset, a run stops and
     asks when it finds replicas of the same command whose run directory is gone; `none` starts over."""

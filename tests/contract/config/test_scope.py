@@ -84,7 +84,6 @@ def test_settings_without_effect_are_named_in_one_warning(loaded, text, named):
         (TRAINER, 'checkpoint.foreign_glob = "x-*"'),
         (TRAINER, 'checkpoint.resume = "self"'),
         (TRAINER, 'checkpoint.resume_args = ["--resume"]'),
-        (TRAINER, 'checkpoint.without_resume = "stop"'),
         (TRAINER, 'job.launch = "once"'),
         (TRAINER, 'job.workdir = "."'),
         (TRAINER, 'job.setup = ["true"]'),

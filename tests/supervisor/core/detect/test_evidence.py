@@ -331,7 +331,11 @@ HUNG = failure(
     limits={"phase": "forward", "idle_s": 9.0, "limit_s": 8.0},
 )  # fmt: skip
 IN_PLACE = RunConfig.model_validate(
-    {"run": {"name": "r", "steps": 100}, "job": {"nodes": 2, "command": ["x"]}}
+    {
+        "run": {"name": "r", "steps": 100},
+        "job": {"nodes": 2, "command": ["x"]},
+        "checkpoint": {"resume": "self"},
+    }
 )
 NEW_JOB = IN_PLACE.model_copy(
     update={"supervisor": IN_PLACE.supervisor.model_copy(update={"in_place_limit": 0})}

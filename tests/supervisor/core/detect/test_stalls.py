@@ -31,7 +31,12 @@ USUAL = {"forward": 0.5, "backward": 1.0, "data": 0.1, "save": 2.0, "evaluate": 
 
 def config(**monitor) -> RunConfig:
     return RunConfig.model_validate(
-        {"run": {"name": "r"}, "job": {"command": ["x"], "nodes": 2, "ranks_per_node": 1}, "monitor": monitor}
+        {
+            "run": {"name": "r"},
+            "job": {"command": ["x"], "nodes": 2, "ranks_per_node": 1},
+            "checkpoint": {"without_resume": "restart"},
+            "monitor": monitor,
+        }
     )
 
 
