@@ -30,6 +30,8 @@ gpus_per_node = 0
 time_limit_min = 60
 sbatch = {{ mem = "600M" }}
 command = ["{PYTHON}", "-P", "{SOURCE}/tests/standin.py", "--step-time", "STEP_S", "--save-every", "SAVE"]
+[checkpoint]
+without_resume = "restart"
 """
 SCRIPT = f"""\
 #!/bin/bash
