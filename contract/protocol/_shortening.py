@@ -12,6 +12,7 @@ NEEDED_HEALTH: dict[str, tuple[str, ...]] = {
     "cold": (),
     "comparison": (),
     "disk": (),
+    "edited": (),
     "folder": (),
     "gpus": (),
     "memory": (),

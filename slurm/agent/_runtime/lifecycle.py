@@ -23,7 +23,7 @@ from slurm.agent.decide import Action, Compare, Elect, Leave, Prepare, Save, Sta
 from slurm.agent.identity import Identity
 from slurm.agent.startup._rendezvous import Rendezvous
 
-_NAMED_EDITS = 8
+_NAMED_EDITS = 4
 
 
 @dataclass(kw_only=True)

@@ -49,6 +49,7 @@ def health_with(text):
             "size": 10**13,
             "needed": 10**16,
         },
+        "edited": {"files": [text] * 4, "count": 10**4},
         "folder": {"folder": text, "run": text},
         "gpus": {"drain": list(range(16)), "contained": list(range(16))},
         "memory": MemoryReport(generation=9, ends_s=10**9, writes=9, forecast=forecast),
