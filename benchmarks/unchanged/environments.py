@@ -11,7 +11,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 PACKAGES = {
-    "main": ("transformers", "accelerate", "trl", "lightning", "deepspeed", "ninja"),
+    "main": ("transformers", "accelerate", "trl", "sentence-transformers", "lightning", "deepspeed", "ninja"),
     "swift": ("ms-swift", "deepspeed", "ninja"),
     "factory": ("llamafactory",),
     "coder": ("transformers==4.35.0", "accelerate==0.24.1", "deepspeed", "datasets", "pyarrow<21", "ninja"),

@@ -55,6 +55,11 @@ CASES = {
         "main",
         f"python train_grpo.py {_TRAINER} {_GRPO}",
     ),
+    "sentences": (
+        "sentence-transformers, all-MiniLM-L6-v2",
+        "main",
+        f"python train_sentences.py {_TRAINER} --use_cpu true --batch_sampler no_duplicates",
+    ),
     "swift": (
         "ms-swift `sft`, LoRA, ZeRO 2, `save_only_model`",
         "swift",

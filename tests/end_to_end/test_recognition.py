@@ -120,6 +120,42 @@ def test_a_new_trial_neither_continues_nor_destroys_a_dead_one(harness, framewor
     assert found == json.loads(entry.read_text())["files"]
 
 
+def test_a_failure_after_a_training_that_kept_only_its_best_checkpoint_repeats_no_step(harness):
+    harness.add("several_trainings.py")
+    gate, command = harness.gate(0, "upload"), (sys.executable, "train.py", "trainer", "best_only")
+    run = harness.run(*command, settings=["checkpoint.memory=false"])
+    harness.supervise()
+    run.wait_at(gate)
+    assert [path.name for path in harness.project.glob("out/checkpoint-*")] == ["checkpoint-4"]
+    gate.kill()
+    run.wait_for_end()
+    assert (harness.project / "steps").read_text().split() == [f"b{step}" for step in range(8)]
+    assert result(harness.project) == result(harness.control(*command))
+
+
+def test_a_finished_trial_whose_folder_is_gone_is_trained_again_only_when_asked(harness):
+    run, control = kill(harness, "trainer discarded")
+    assert code_of(run.wait_for_end("failed").reason) == "recognition.finished"
+    assert (harness.project / "steps").read_text().split().count("a0") == 1
+    harness.ciuic("resume", run.id)
+    run.wait_for_end()
+    assert result(harness.project) == control()
+
+
+def test_a_training_whose_total_falls_below_its_step_is_not_completed(harness):
+    run, control = kill(harness, "trainer epochs", "supervisor.max_failures=1")
+    run.wait_for_end("failed")
+    (larger := harness.project / "larger").touch()
+    harness.ciuic("resume", run.id)
+    run.wait(lambda: run.history().at[0] == 2, "the second attempt")
+    assert code_of(run.wait_for_end("failed").reason) == "recognition.shortened"
+    larger.unlink()
+    harness.ciuic("resume", run.id)
+    run.wait(lambda: run.history().at[0] == 3, "the third attempt")
+    run.wait_for_end()
+    assert result(harness.project) == control()
+
+
 def test_several_matches_stop_the_run_and_the_advice_continues_it(harness):
     run, _ = kill(harness, "loop unseeded")
     run.wait_for_end("failed")

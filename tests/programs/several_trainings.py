@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import sys
 import time
 import uuid
@@ -48,8 +49,14 @@ def trainer(name, model, data, rate, folder):
 
     limit = 1 if SHAPE in {"study", "reordered"} else None
     settings = {"max_steps": 8, "save_steps": 4, "save_total_limit": limit, "run_name": uuid.uuid4().hex}
+    if SHAPE == "best_only":  # the worst is the best, and Trainer deletes the last checkpoint at its end
+        settings |= {"load_best_model_at_end": True, "greater_is_better": True, "eval_strategy": "steps"}
+        settings |= {"eval_steps": 4, "metric_for_best_model": "loss", "save_total_limit": 1}
+    if SHAPE == "epochs":
+        settings |= {"max_steps": -1, "num_train_epochs": 2, "save_steps": 5}
+        settings |= {"per_device_train_batch_size": 16 if Path("larger").exists() else 8}
     args = TrainingArguments(folder or "out", learning_rate=rate, report_to=[], use_cpu=True, **settings)
-    Trainer(model, args, train_dataset=data, callbacks=[Report()]).train()
+    Trainer(model, args, train_dataset=data, eval_dataset=data, callbacks=[Report()]).train()
 
 
 def lightning(name, model, data, rate, folder):
@@ -157,8 +164,19 @@ def tuned():
     train("b", Regression())
 
 
+def best_only():
+    train("b", Regression())
+    gate.reach(0, "upload")
+
+
+def discarded():
+    for name in "ab":
+        train(name, Regression(), rate=ord(name) / 1e4, folder=name)
+        shutil.rmtree(name)
+
+
 def adjusted():
     train("b", Regression(), data=int(RESTARTED), rate=0.02 if Path("faster").exists() else 0.01)
 
 
-globals()["tuned" if SHAPE in SEARCHES else SHAPE]()
+globals()["tuned" if SHAPE in {*SEARCHES, "epochs"} else SHAPE]()
