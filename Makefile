@@ -1,5 +1,5 @@
 # Each recipe is short; `make help` lists them.
-PYTHON ?= python3
+PYTHON ?= $(firstword $(shell command -v python$(file <.python-version)) python3)
 VENV   := .venv
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.ready

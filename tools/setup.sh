@@ -22,10 +22,11 @@ missing=() packages=()
 lacks() { missing+=("$1"); packages+=("$2"); }
 
 if ! command -v "$PYTHON" >/dev/null; then
-  lacks "Python 3.11 or later ($PYTHON)" "python3 python3-venv python3-dev"
+  lacks "Python 3.11 to 3.14 ($PYTHON)" "python3 python3-venv python3-dev"
 else
-  "$PYTHON" -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
-    || fail "Python 3.11 or later is needed, $("$PYTHON" --version) was found; name another: make setup PYTHON=python3.11"
+  # The pinned torch has no build for Python 3.15.
+  "$PYTHON" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' \
+    || fail "the tested versions need Python 3.11 to 3.14, $("$PYTHON" --version) was found; name another: make setup PYTHON=python3.14"
   "$PYTHON" -c 'import venv, ensurepip' 2>/dev/null || lacks "Python's venv module" python3-venv
   header=$("$PYTHON" -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h
   [ -z "$operator" ] || [ -f "$header" ] || lacks "Python's headers ($header)" python3-dev

@@ -92,7 +92,7 @@ def deepspeed_config(config: RunConfig, *, ranks: int) -> dict[str, Any]:
         ours["zero_optimization"]["offload_optimizer"] = {"device": "cpu"}
     if config.deepspeed.offload_param:
         ours["zero_optimization"]["offload_param"] = {"device": "cpu"}
-    merged = _overlay(ours, theirs) | _ANY_OPTIMIZER
+    merged: dict[str, Any] = _overlay(ours, theirs) | _ANY_OPTIMIZER
     for key, where in OWNED.items():
         if merged[key] != ours[key]:
             raise ConfigError(f"[deepspeed] {key} is {merged[key]}, but {where} makes it {ours[key]}")

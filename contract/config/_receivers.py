@@ -44,7 +44,8 @@ def in_effect(
     found: list[Receiver] = []
     for receiver in chosen:
         if type(receiver) is _Apprise:
-            settings = receiver.model_dump() | ({"language": language} if receiver.language == "auto" else {})
+            settings = receiver.model_dump()
+            settings["language"] = language if receiver.language == "auto" else receiver.language
             count = len(urls(environment.get(receiver.key_env, "")))
             found += [AppriseUrl(**settings, index=index) for index in range(count)]
         else:

@@ -113,9 +113,8 @@ def read(run: RunDir) -> Inherited:
         return Inherited(variables={}, secrets=(), whole=False)
     try:
         known = {item.name: value[item.name] for item in fields(Inherited) if item.name in value}
-        return Inherited(
-            **known | {"variables": dict(value["variables"]), "secrets": tuple(value["secrets"])}
-        )
+        known.update(variables=dict(value["variables"]), secrets=tuple(value["secrets"]))
+        return Inherited(**known)
     except (KeyError, TypeError, ValueError) as error:
         raise ValueError(f"{_path(run)}: not a stored environment") from error
 

@@ -14,6 +14,7 @@ from contract.config import load
 from contract.journaling import _events as ev
 from tests.cluster.conftest import Field, beats, bodies, losses
 from tests.cluster.image import APPTAINER, HERE, built, missing
+from tests.install.pins import pinned
 from tests.standin import expected_losses
 
 pytestmark = pytest.mark.timeout(120)
@@ -83,7 +84,7 @@ def test_the_image_is_built_and_reports_on_itself(root: Path, engine: str, tmp_p
     inside = report(
         tmp_path, engine, "exec", "--bind", f"{tmp_path}:{tmp_path}", str(root), "/opt/ciuic/bin/ciuic"
     )
-    pins = dict(line.split("==") for line in (HERE / "constraints.txt").read_text().split() if "==" in line)
+    pins = pinned()
     for name in ("torch", "deepspeed", "transformers"):
         assert inside[f"packages.{name}"]["what"].partition("+")[0] == pins[name]
     for name in ("rdma", "operators", "python"):

@@ -5,8 +5,8 @@ from pathlib import Path
 
 from tests.cluster.site.build import require
 from tests.driver.build import build_part, packages, pip_install, run
+from tests.install.pins import CONSTRAINTS, pinned
 
-CONSTRAINTS = Path(__file__).parents[2] / "constraints.txt"
 OLD_PYTHON = "python=3.9"
 # A bare name has its version in constraints.txt. All but `old` see the packages of `torch`.
 ENVIRONMENTS = {
@@ -21,7 +21,7 @@ ENVIRONMENTS = {
 
 
 def requirements(name: str) -> list[str]:
-    pins = {line.partition("==")[0]: line for line in CONSTRAINTS.read_text().splitlines()}
+    pins = {name: f"{name}=={version}" for name, version in pinned(CONSTRAINTS).items()}
     wanted = (
         ENVIRONMENTS[name] if name in {"torch", "old"} else f"{ENVIRONMENTS['torch']} {ENVIRONMENTS[name]}"
     )

@@ -17,6 +17,7 @@ from contract.states import ExitCode
 from tests.contract.coded import Coded
 from tests.end_to_end.small import SMALL
 from tests.install.environment import CHECKOUT, run
+from tests.install.pins import pinned
 from tests.matrix import cases
 
 PROJECT = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]
@@ -95,8 +96,7 @@ class Downloaded:
 
 
 def test_every_dependency_has_a_bound_that_admits_the_tested_version():
-    lines = (CHECKOUT / "constraints.txt").read_text().splitlines()
-    pins = dict(line.split("==") for line in lines if "==" in line)
+    pins = pinned()
     for text in BASE + [text for extra, texts in EXTRAS.items() if extra != "dev" for text in texts]:
         ((name, bound),) = bounds([text]).items()
         assert pins.get(name, bound) in Requirement(text).specifier

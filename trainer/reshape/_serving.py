@@ -67,7 +67,7 @@ def serving_settings(settings: dict[str, Any]) -> dict[str, Any]:
 
 def _v4_settings(settings: dict[str, Any]) -> dict[str, Any]:
     """With the published keys, which transformers replaces with its own and SGLang reads."""
-    found = settings | {
+    found: dict[str, Any] = settings | {
         "compress_ratios": [settings["compress_rates"].get(kind, 0) for kind in settings["layer_types"]],
         "num_hash_layers": settings["mlp_layer_types"].count("hash_moe"),
     }

@@ -33,7 +33,7 @@ class _Dtype:
     def __init__(self, code: str, *_: object) -> None:
         if not re.fullmatch(r"[biuf]\d", code):
             raise pickle.UnpicklingError(f"numpy type {code!r} is not a plain number")
-        self.plain = np.dtype(code)
+        self.plain: np.dtype[Any] = np.dtype(code)
 
     def __setstate__(self, state: tuple[Any, ...]) -> None:
         self.plain = self.plain.newbyteorder(state[1])

@@ -39,10 +39,10 @@ class Optimizers:
 
     def numbers(self) -> Groups:
         """Of each group and scheduler."""
-        return [_numbers(item) for item in (*self._groups, *map(vars, self._schedulers))]
+        return [_numbers(item) for item in (*self._groups, *(each.__dict__ for each in self._schedulers))]
 
     def set_numbers(self, numbers: Groups) -> None:
-        owners = [*self._groups, *map(vars, self._schedulers)]
+        owners = [*self._groups, *(each.__dict__ for each in self._schedulers)]
         for owner, values in zip(owners, numbers) if len(owners) == len(numbers) else ():
             owner.update(values)
 

@@ -187,9 +187,8 @@ class ProgramCheckpoint(RunCheckpoint):
         tighten(str(self.directory / "checkpoint"))
         (self.directory / "checkpoint").rename(self._path)
         files.sync_directory(folder)
-        known = {name: facts[name] for name in ("serial", "training", "framework")} | {
-            "path": str(self._path)
-        }
+        known = {name: facts[name] for name in ("serial", "training", "framework")}
+        known["path"] = str(self._path)
         known["source"] = {RECORD: (record := record_name(*at, facts["serial"]))}
         with contextlib.suppress(OSError):  # the resume is then not checked
             target = new_record(str(self._run.path), str(folder), facts["training"], record, prune=False)

@@ -95,7 +95,7 @@ def _exchange(fields: Mapping[str, Any], prompts: Sequence[str], answer_key: str
     )
     text, given = "\n".join(filter(None, parts)), listed and as_messages(fields[listed])
     # Assistant turns inside a prompt are context, not targets.
-    context = (
+    context: list[ChatMessage] = (
         [each | {"weight": 0} for each in _turns(given)] if given else [{"role": "user", "content": text}]
     )
     if context and not any(text in message["content"] for message in context):

@@ -28,7 +28,7 @@ class SplitWriter:
         self, folder: Path, name: str, state: SplitState, *, dtype: str, limit: int, conversations: bool
     ) -> None:
         self._folder, self._name, self._state, self._limit = folder, name, state, limit
-        self._dtype = np.dtype(dtype).newbyteorder("<")
+        self._dtype: np.dtype[np.integer] = np.dtype(dtype).newbyteorder("<")
         self._lengths = folder / f"{name}-lengths.bin" if conversations else None
         self._unsynced: set[Path] = set()
         if self._lengths:
