@@ -158,7 +158,9 @@ class Flash:
 
     def restore(self) -> None:
         self.checkpointer.load_checkpoint(str(self.path), tag="restored")
-        detach_optimizer(self.engine)  # as ours: on a CPU, Adam would go on inside the shared memory
+        detach_optimizer(
+            inner_optimizer(self.engine)
+        )  # as ours: on a CPU, Adam would go on inside the shared memory
 
 
 PEERS = {"torch": Distributed, "dlrover": Flash}

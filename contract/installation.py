@@ -24,7 +24,7 @@ EXTRAS = {
 }
 # Older releases fail during training. DeepSpeed 0.19.3 reports a false NaN, and up to 0.19.7 its
 # BF16_Optimizer has no overflow check.
-_MINIMUM = {"deepspeed": "0.19.8", "transformers": "5.24"}
+_MINIMUM = {"deepspeed": "0.20.4", "transformers": "5.27.1"}
 
 
 def package_version() -> str:

@@ -5,11 +5,11 @@ import os
 import re
 import shutil
 import subprocess
-import sys
-import sysconfig
 from importlib.metadata import version
 from pathlib import Path
 
+# Debian's: the image needs it, and some of the programs have no builds for later versions.
+_PYTHON = "/usr/bin/python3"
 PACKAGES = {
     "main": ("transformers", "accelerate", "trl", "sentence-transformers", "lightning", "deepspeed", "ninja"),
     "swift": ("ms-swift", "deepspeed", "ninja"),
@@ -26,7 +26,7 @@ def virtual_environment(cache: Path, name: str) -> Path:
     """The environment, with the torch release that ciuic is tested with."""
     home = cache / name
     if not (home / "installed").exists():
-        subprocess.run([sys.executable, "-m", "venv", home], check=True)
+        subprocess.run([_PYTHON, "-m", "venv", home], check=True)
         torch = f"torch=={version('torch').partition('+')[0]}"
         subprocess.run([home / "bin/pip", "install", "-q", torch, *PACKAGES[name]], check=True)
         if name == "factory":  # PyPI's builds of these need CUDA; LLaMA-Factory imports the second regardless
@@ -68,12 +68,12 @@ def leave_network() -> None:
 
 
 def image(cache: Path) -> Path:
-    """A Debian image with the packages of the main environment. Needs mmdebstrap, and a Debian with our Python."""
+    """A Debian image with the packages of the main environment. Needs mmdebstrap."""
     target, tree = cache / "trainer.sif", cache / "image"
     if target.exists():
         return target
     shutil.rmtree(tree, ignore_errors=True)
-    python = f"python{sysconfig.get_python_version()}"
+    python = Path(_PYTHON).resolve().name
     release = subprocess.check_output(["sh", "-c", ". /etc/os-release; echo $VERSION_CODENAME"], text=True)
     packages = f"--include=bash,{python},python-is-python3,libstdc++6"
     subprocess.run(

@@ -17,8 +17,8 @@ SOURCES = Path(__file__).with_name("standin")
 ENVIRONMENTS = {
     # nvcc brings some of the headers, and DeepSpeed asks for its version.
     "torch": "torch==2.14.1 torchvision==0.29.1 cuda-toolkit[nvcc]==13.0.3 nvidia-ml-py==13.615.71 "
-    "deepspeed==0.19.8 torchao==0.18.0 bitsandbytes==0.51.0",
-    "main": "transformers==5.24.0 accelerate==1.15.0 peft==0.22.0 trl==1.20.0 datasets==5.2.0 lightning==2.6.6",
+    "deepspeed==0.20.4 torchao==0.18.0 bitsandbytes==0.51.0",
+    "main": "transformers==5.27.1 accelerate==1.16.0 peft==0.22.0 trl==1.21.1 datasets==5.3.0 lightning==2.6.6",
     "factory": "llamafactory==0.9.5 transformers==5.6.0 accelerate==1.11.0 peft==0.18.1 trl==0.24.0 "
     "datasets==4.0.0 torchaudio==2.11.0",
     "swift": "ms-swift==4.6.0 transformers==5.19.0 accelerate==1.16.0 peft==0.20.0 trl==0.29.1 datasets==4.8.4",

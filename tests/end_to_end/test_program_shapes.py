@@ -161,7 +161,7 @@ def test_a_program_that_does_not_load_its_weights_is_stopped(harness):
     run.wait_for_end("failed")
     assert code_of(run.history().reason) == "resume.not_loaded"
     status = harness.ciuic("status", run.id).stdout
-    assert "(last.bias, last.weight)" in status
+    assert "(last.weight, last.bias)" in status
     assert "Next: make the program load these weights" in status
     assert saved == {path: path.read_bytes() for path in harness.project.glob("out/*/*/*")}
 

@@ -112,9 +112,9 @@ def pretend_installed(folder, name, version):
     ("name", "version", "old"),
     [
         ("deepspeed", "0.19.3+1a2b3c4", True),
-        ("deepspeed", "0.19.10", False),
+        ("deepspeed", "0.20.10", False),
         ("transformers", "5.3.0", True),
-        ("transformers", "5.24.0.dev0", False),
+        ("transformers", "5.27.1.dev0", False),
     ],
 )
 def test_versions_are_compared_as_numbers(tmp_path, name, version, old):

@@ -56,9 +56,13 @@ def _source_of(owner):
     """The parameters of each function that a module or class defines, and the fields and attributes that it assigns."""
     try:
         tree = ast.parse(textwrap.dedent(inspect.getsource(owner)))
-    except (OSError, TypeError):  # an instance, or not written in Python
+        body = tree.body[0].body if inspect.isclass(owner) else tree.body
+    except (
+        OSError,
+        TypeError,
+        AttributeError,
+    ):  # an instance, not written in Python, or given another module
         return {}, set()
-    body = tree.body[0].body if inspect.isclass(owner) else tree.body
     functions = {node.name: _parameters(node) for node in body if isinstance(node, ast.FunctionDef)}
     fields = {node.target.id for node in body if isinstance(node, ast.AnnAssign)}
     attributes = (node for node in ast.walk(tree) if isinstance(node, ast.Attribute))

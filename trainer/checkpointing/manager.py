@@ -8,7 +8,7 @@ import logging
 import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -30,7 +30,7 @@ from contract.states import Phase
 from trainer.checkpointing._check import ResumeCheck
 from trainer.checkpointing._jumps import Jumps
 from trainer.checkpointing.commit import FencedError, Place, prune, publish
-from trainer.checkpointing.memory.reader import SnapshotFiles, detach_optimizer, opened
+from trainer.checkpointing.memory.reader import SnapshotFiles, detaching_optimizer, opened
 from trainer.checkpointing.provenance import CONFIG_NAME, code_version, config_digest
 from trainer.checkpointing.resume import ResumePoint
 from trainer.checkpointing.rng import fresh_random_state
@@ -415,9 +415,8 @@ class Checkpoints:
     def _load_same(self, engine: Any, before: Before, groups: Sequence[Group]) -> None:
         """By DeepSpeed itself: the checkpoint has the engine's own shape."""
         name = before.directory.name
-        path, _ = engine.load_checkpoint(str(before.directory.parent), tag=name)
-        if before.files:
-            detach_optimizer(engine)
+        with detaching_optimizer(engine) if before.files else nullcontext():
+            path, _ = engine.load_checkpoint(str(before.directory.parent), tag=name)
         missing = self._ranks.gather(path is None)
         if any(missing):
             raise RuntimeError(f"{name}: DeepSpeed found nothing to load on ranks {missing}")

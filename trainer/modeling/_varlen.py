@@ -15,6 +15,7 @@ from transformers import AttentionInterface
 
 from trainer.data.packed import Packed
 from trainer.modeling.attention import _heads
+from trainer.modeling.sparse_indexer import INDEXED, record_arguments
 
 log = logging.getLogger(__name__)
 
@@ -56,8 +57,10 @@ def _unsupported(config: Any, device: torch.device, dtype: torch.dtype) -> str:
     return ""
 
 
-def segment_arguments(model: Any, batch: Packed, *, ahead: bool) -> dict[str, Segments]:
+def segment_arguments(model: Any, batch: Packed, *, ahead: bool) -> dict[str, Any]:
     """The keyword arguments that separate this batch's records; none for a model that uses a mask."""
+    if model.config._attn_implementation == INDEXED:  # noqa: SLF001
+        return record_arguments(batch.positions)
     if model.config._attn_implementation != VARLEN:  # noqa: SLF001
         return {}
     tensors = {"segments": batch.bounds} | ({"ahead_segments": batch.ahead_bounds} if ahead else {})

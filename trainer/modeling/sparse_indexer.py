@@ -7,21 +7,21 @@ are detached: the indexers learn from it alone, and nothing else does.
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
 from torch.utils.checkpoint import checkpoint
-from transformers import AttentionInterface, AttentionMaskInterface
-from transformers.masking_utils import sdpa_mask
+from transformers import AttentionInterface
 
 from contract.config.sections.model import Model
 from contract.memory.blocks import _INDEXER_QUERIES
 
 INDEXED = "indexed_sdpa"
+RECORD_POSITIONS = "record_positions"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,16 +49,16 @@ class Indexers:
         self._looks: list[Look] = []
         self._watching = False
         for attention in self._layers:
-            attention.indexer.register_forward_pre_hook(self._keep)
+            attention.indexer.register_forward_pre_hook(self._keep, with_kwargs=True)
             attention.look = partial(self._look, attention.indexer)
 
     def __bool__(self) -> bool:
         return bool(self._layers)
 
-    def _keep(self, _indexer: Any, given: tuple[Any, ...]) -> None:
+    def _keep(self, _indexer: Any, _: tuple[Any, ...], given: dict[str, Any]) -> None:
         if self._watching:
-            states, queries, (cosines, sines), *_ = given
-            self._given = (states.detach(), queries.detach(), cosines, sines)
+            states, queries = given["hidden_states"].detach(), given["q_resid"].detach()
+            self._given = (states, queries, *given["position_embeddings"])
 
     def _look(self, indexer: Any, weights: torch.Tensor, chosen: torch.Tensor, seen: torch.Tensor) -> None:
         look = Look(indexer=indexer, given=self._given, chosen=chosen, weights=weights, seen=seen)
@@ -106,22 +106,40 @@ def indexed_attention(
     **_: Any,
 ) -> tuple[torch.Tensor, None]:
     """Torch's attention over the tokens that the indexer chose, as transformers calls it. `indices`: (samples, length, chosen)."""
-    chosen = indices.long()
-    may_see = attention_mask[:, 0]
-    allowed = (
-        torch.zeros_like(may_see).expand(chosen.shape[0], -1, -1).scatter(-1, chosen, value=True) & may_see
-    )
     if getattr(module, "watched", False):
-        seen = may_see.expand(chosen.shape[0], -1, -1).gather(-1, chosen)
-        module.look(given_weights(query, key, chosen, seen, scaling), indices, seen)
+        indices = indices[..., : key.shape[2]]  # filled up with -1
+        chosen, seen = indices.clamp_min(0), indices >= 0
+        module.look(given_weights(query, key, chosen.long(), seen, scaling), chosen, seen)
     found = torch.nn.functional.scaled_dot_product_attention(
-        query, key, value, attn_mask=allowed.unsqueeze(1), dropout_p=dropout, scale=scaling
+        query, key, value, attn_mask=attention_mask, dropout_p=dropout, scale=scaling
     )
     return found.transpose(1, 2).contiguous(), None
 
 
 AttentionInterface.register(INDEXED, indexed_attention)
-AttentionMaskInterface.register(INDEXED, sdpa_mask)
+
+
+def _select_within_records(
+    select: Callable[..., torch.Tensor], scores: torch.Tensor, *given: Any, **named: Any
+) -> torch.Tensor:
+    """Keeps an indexer's choice inside each record. transformers separates records only in a batch of one sample."""
+    if (positions := named.get(RECORD_POSITIONS)) is not None:
+        tokens = torch.arange(scores.shape[-1], device=scores.device)
+        scores = scores.masked_fill(tokens < (tokens - positions).unsqueeze(-1), -math.inf)
+    return select(scores, *given, **named)
+
+
+@cache
+def _separate_records() -> None:
+    from transformers.models.deepseek_v32 import modeling_deepseek_v32 as library
+
+    library.select_indexer_tokens = partial(_select_within_records, library.select_indexer_tokens)
+
+
+def record_arguments(positions: torch.Tensor) -> dict[str, torch.Tensor]:
+    """The model's keyword arguments for packed samples, whose `positions` restart at each record."""
+    _separate_records()
+    return {RECORD_POSITIONS: positions}
 
 
 def given_weights(

@@ -171,7 +171,7 @@ def test_the_drivers_that_an_image_must_fit(tmp_path: Path) -> None:
 
 def test_versions_against_what_ciuic_asks_for() -> None:
     seen = PackagesSeen(
-        versions={"torch": "2.9.1+cu128", "deepspeed": "0.19.8", "nvidia-nccl-cu12": "2.27.5"},
+        versions={"torch": "2.9.1+cu128", "deepspeed": "0.20.4", "nvidia-nccl-cu12": "2.27.5"},
         wanted={"torch": "2.11", "deepspeed": "0.19.3"},
         python="/opt/ciuic/.venv",
         operators="/opt/ciuic/.venv/share/ciuic/torch_extensions",

@@ -194,10 +194,14 @@ def test_a_fingerprint_that_fails_on_one_rank_costs_no_checkpoint(run):
 
 
 LOSES_SNAPSHOTS_WEIGHTS = """
-import sys
+import contextlib, sys
+@contextlib.contextmanager
+def losing(engine):
+    yield
+    engine.module.lm_head.weight.data.zero_()
 def breaking(self, **progress):
     if manager := sys.modules.get("trainer.checkpointing.manager"):
-        manager.detach_optimizer = lambda engine: engine.module.lm_head.weight.data.zero_()
+        manager.detaching_optimizer = losing
     mark(self, **progress)
 WorkerPage.mark = breaking
 """

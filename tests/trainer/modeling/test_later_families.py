@@ -96,8 +96,9 @@ def test_the_indexers_loss_is_the_reports():
         scores = _scores(*_projections(look.indexer, *look.given), look.indexer.softmax_scale)
         for sample in range(2):
             for place in range(LENGTH):
-                seen = [int(other) for other in look.chosen[sample, place] if other <= place]
-                assert len(seen) == min(TOPK, place + 1)
+                seen = look.chosen[sample, place][look.seen[sample, place]].tolist()
+                assert len(seen) == len(set(seen)) == min(TOPK, place + 1)
+                assert max(seen) <= place
                 best = scores[sample, place, : place + 1].topk(len(seen)).values
                 torch.testing.assert_close(scores[sample, place, seen].sort().values, best.sort().values)
                 given = attention[sample, :, place, seen].mean(dim=0)

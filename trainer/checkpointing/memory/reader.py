@@ -3,7 +3,7 @@
 import os
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from ciuic_hook._runtime.snapshots.capture import View
-from ciuic_hook._runtime.snapshots.reading import ask, is_needed
+from ciuic_hook._runtime.snapshots.reading import ask
 from contract.snapshots.client import SnapshotClient
 from contract.snapshots.records import DISK_ONLY_VARIABLE, SOCKET_VARIABLE, Located, Search
 from contract.snapshots.wire import SnapshotError
@@ -86,14 +86,23 @@ def opened(snapshot: Located, rank: int, moved: Callable[[], None]) -> Iterator[
     with tempfile.TemporaryDirectory(prefix="ciuic-snapshot-") as root:
         view = View(f"{root}/view", snapshot.name)
         for name in snapshot.holders:
-            if is_needed(name, rank):
-                view.add(name, None)
+            view.add(name, None)
         yield SnapshotFiles(snapshot, rank, Path(view.path), moved)
 
 
-def detach_optimizer(engine: Any) -> None:
-    """Copy the optimizer's state on the host: torch adopts loaded tensors, which would keep the snapshot mapped."""
-    values = [value for state in inner_optimizer(engine).state.values() for value in state.values()]
+def detaching_optimizer(engine: Any) -> AbstractContextManager[Any]:
+    """Around a load: copies the optimizer's state on the host, before DeepSpeed takes views of it.
+
+    torch adopts loaded tensors, which would keep the snapshot mapped.
+    """
+    hook: AbstractContextManager[Any] = inner_optimizer(engine).register_load_state_dict_post_hook(
+        detach_optimizer
+    )
+    return hook
+
+
+def detach_optimizer(optimizer: Any) -> None:
+    values = [value for state in optimizer.state.values() for value in state.values()]
     tensors = [value for value in values if isinstance(value, torch.Tensor) and value.device.type == "cpu"]
     copies = HostCopies(torch.device("cpu")).take("optimizer", tensors, lambda: None)
     for tensor, copy in zip(tensors, copies, strict=True):
