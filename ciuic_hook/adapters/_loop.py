@@ -58,17 +58,22 @@ class Loop:
         self._training = training = Resumable(job, ranks, decision, self._program)
         self._snapshots, self._checker = training.snapshots, training.checker
         self._progress: Training | None = None
-        self.step, self._random = 0, {}
+        self.step, self._random, self._began = 0, {}, False
         attempt(_CHECKING, self._checker.before_load)
         if (source := training.source) is not None:
             self.step = source.step or 0
             with in_framework(job):
                 self._random = self._program.load(source.path, strict=not self._checker.adds_parts)
         training.loaded(self.step)
-        attempt(_CHECKING, self._checker.begin, self.step)
-        training.began(self.step)
+        attempt(_CHECKING, self._checker.note_position)  # the program may read ahead before its loop
 
     def steps(self, total: int) -> Iterator[int]:
+        if (
+            not self._began
+        ):  # only now, or what the program sets up after `keep` would replace restored values
+            self._began = True
+            attempt(_CHECKING, self._checker.begin, self.step)
+            self._training.began(self.step)
         progress = self._progress = attempt(_FEATURE, Training.open, "loop")
         request = attempt(saving.FEATURE, saving.SaveRequest.listen, progress.rank) if progress else None
         if progress is not None:

@@ -59,6 +59,7 @@ class Checker:
         self._check, self._restored, self._repeats = Check(0), list[Path](), False
         self._written: Any = None  # the optimizers as the newest checkpoint has them
         self._logs: list[str] = []
+        self._position: Callable[[], object] = program.position_in_data
         self._log, self._precise, self._exact = "", _is_precise(program), True
         self.steps = Steps(self.step_differs, precise=self._precise)
 
@@ -190,6 +191,11 @@ class Checker:
                 optimizers.keep_changes(*settings)
             self._check, self._numbers = Check(0, lost=(*lost,), changed=(*changed,)), optimizers.numbers()
 
+    def note_position(self) -> None:
+        """`conclude` compares the present position in the data, not a later one."""
+        position = self._program.position_in_data()
+        self._position = lambda: position
+
     def begin(self, step: int) -> None:
         """After those callbacks."""
         assert self._state is not None
@@ -242,7 +248,7 @@ class Checker:
         )
         if resized and result.OPTIMIZER in lost:
             unchecked.append(lost.pop(lost.index(result.OPTIMIZER)))
-        if record["position"] != (position := program.position_in_data()):
+        if record["position"] != (position := self._position()):
             lost.append(result.POSITION)
         elif position is None and not (self._repeats or program.is_complete()):
             unchecked.append(result.POSITION)

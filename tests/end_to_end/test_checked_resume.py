@@ -28,7 +28,7 @@ EXACT = {
     "stochastic_averaging tuned plateau saves_on_last_batch saves_after_validation manual reloaded_data "
     "late_teacher",
     "loop": "plain outside_state_dict accumulation forgotten_schedule ahead_in_each_epoch "
-    "ahead_across_epochs late_layer",
+    "ahead_across_epochs late_layer set_up_after_keep",
 }
 NAMED = {
     "trainer": {

@@ -138,7 +138,8 @@ def test_weights_and_schedule_continue_from_a_checkpoint_of_the_model_only(harne
         shutil.copytree(harness.project / "out/checkpoint-10", harness.folder / "loaded")
         (harness.project / "muted").touch()
 
-    run, command = kill(harness, f"{words} model-only", 13, DISK, before=mute)
+    accepted = 'checkpoint.accept_loss=["optimizer", "loss"]'
+    run, command = kill(harness, f"{words} model-only", 13, DISK, accepted, before=mute)
     assert findings(run) == ({10}, {"differs loss"} | (set() if has_optimizer else {"lost optimizer"}))
     assert rates(harness.project) == rates(harness.control(*command))
     if not has_optimizer:

@@ -153,7 +153,7 @@ def test_a_sweep_remembers_which_trials_have_finished_and_which_were_deleted(tri
     trials.save(first, "a")
     trials.poll()
     with full(trials.run.path):
-        first.finished(2)
+        first.saves.finished(2)
         trials.delete("a")
         trials.train("b")
     lose_node(trials)

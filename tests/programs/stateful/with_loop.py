@@ -20,7 +20,7 @@ def endless(loader):
     return itertools.chain.from_iterable(itertools.repeat(loader))
 
 
-def train(model, optimizer=torch.optim.Adam, *, forgets="", every=1, read=endless):
+def train(model, optimizer=torch.optim.Adam, *, forgets="", every=1, read=endless, set_up=lambda: None):
     optimizer = optimizer(model.parameters(), lr=0.01 if shapes.is_edited() else 0.02)
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 5, 0.5)
     rows = shapes.rows(24) if read is endless else Noisy(shapes.rows(24))
@@ -28,6 +28,7 @@ def train(model, optimizer=torch.optim.Adam, *, forgets="", every=1, read=endles
     objects = {"model": model, "optimizer": optimizer, "schedule": schedule, "loader": loader}
     objects.pop(forgets, None)
     loop = ciuic_progress.keep(folder=shapes.name(), save_steps=4, **objects)
+    set_up()
     batches = read(loader)
     for step in loop.steps(16):
         batch = next(batches)
@@ -63,6 +64,18 @@ def outside_state_dict():
             return inputs - self.total / self.calls
 
     return train(shapes.network().append(Centering()))
+
+
+def set_up_after_keep():
+    class Warming(torch.nn.Module):
+        def forward(self, inputs):
+            self.calls += 1
+            return self.scale(inputs)
+
+    def set_up():
+        layer.calls, layer.scale = 0, lambda inputs: inputs * layer.calls / 16
+
+    return train(shapes.network().append(layer := Warming()), set_up=set_up)
 
 
 def forgotten_loader():

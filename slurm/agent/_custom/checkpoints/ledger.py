@@ -25,6 +25,8 @@ from contract.messages import Message, restore_codes
 from contract.protocol._non_finite import alerts_only
 from slurm.agent.workers.progress_records import make_page_directory, page_directory
 
+_BEFORE_EXIT = {Kind.BEHIND, Kind.CHECKED, Kind.REJECTED}
+
 
 def _outdated_by(added: list[Entry], read: Callable[[], list[Entry]]) -> list[Entry]:
     trainings = {item.training for item in added if item.kind in {Kind.SAVING, Kind.SAVED, Kind.RELEASED}}
@@ -177,7 +179,8 @@ class Mailbox:
         new = [entry for entry in found if entry.name not in self._exchanged]
         batch = new[:limit]
         # The supervisor must have these before it learns of an exit.
-        batch += [entry for entry in new[len(batch) :] if entry.kind in {Kind.CHECKED, Kind.REJECTED}]
+        batch += [entry for entry in new[len(batch) :] if entry.kind in _BEFORE_EXIT]
+        batch.sort(key=lambda entry: entry.kind is not Kind.BEHIND)  # it explains a check that stops
         for entry in batch:
             self._record_resume(entry)
             self._ledger._write(entry)  # noqa: SLF001
