@@ -77,7 +77,8 @@ def is_launcher(pid: int) -> bool:
 
 def is_multiprocessing_child() -> bool:
     """Started by the spawn or forkserver method, or a helper of those."""
-    return "\0-c\0from multiprocessing." in read_file(os.getpid(), "cmdline")
+    code = read_file(os.getpid(), "cmdline").partition("\0-c\0")[2]
+    return code.removeprefix("import sys; ").startswith("from multiprocessing.")
 
 
 def _set_by_parent(name: str) -> bool:

@@ -67,13 +67,15 @@ class Loop:
         training.loaded(self.step)
         attempt(_CHECKING, self._checker.note_position)  # the program may read ahead before its loop
 
-    def steps(self, total: int) -> Iterator[int]:
-        if (
-            not self._began
-        ):  # only now, or what the program sets up after `keep` would replace restored values
+    def _begin(self) -> None:
+        """Not in `keep`, since what the program sets up before its loop would replace the restored values."""
+        if not self._began:
             self._began = True
             attempt(_CHECKING, self._checker.begin, self.step)
             self._training.began(self.step)
+
+    def steps(self, total: int) -> Iterator[int]:
+        self._begin()
         progress = self._progress = attempt(_FEATURE, Training.open, "loop")
         request = attempt(saving.FEATURE, saving.SaveRequest.listen, progress.rank) if progress else None
         if progress is not None:

@@ -3,6 +3,7 @@
 import os
 import shutil
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -49,6 +50,15 @@ def agent_page(job):
     return {"CIUIC_PAGE": str(job.ranks / "n-0"), "RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1"}
 
 
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+def test_a_new_python_of_multiprocessing_is_recognized(method):
+    program = (
+        "import multiprocessing as m; from ciuic_hook.lineage import is_multiprocessing_child as asked; "
+        f"pool = m.get_context({method!r}).Pool(1); print(asked(), pool.apply(asked)); pool.terminate()"
+    )
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False True\n"
+
+
 def test_the_children_of_a_launcher_register_but_not_their_helpers(job):
     done = torchrun(
         job,
@@ -56,7 +66,7 @@ def test_the_children_of_a_launcher_register_but_not_their_helpers(job):
         import multiprocessing, os, subprocess, sys
         if __name__ == "__main__":
             subprocess.run([sys.executable, "-c", "1 / 0"])
-            for method in ("fork", "spawn"):
+            for method in ("fork", "spawn", "forkserver"):
                 worker = multiprocessing.get_context(method).Process(target=sys.exit, args=(9,))
                 worker.start(), worker.join()
             if os.fork() == 0:

@@ -221,9 +221,7 @@ def test_a_script_that_ends_while_its_ranks_are_parked_has_not_finished(harness,
 
 @pytest.mark.slow
 def test_the_loader_worker_of_a_single_rank_is_ended_and_is_not_taken_for_a_rank(harness, tmp_path):
-    loader = (
-        "import multiprocessing; multiprocessing.Process(target=time.sleep, args=(999,), daemon=True).start()"
-    )
+    loader = "import multiprocessing as m; m.get_context('fork').Process(target=time.sleep, args=(999,), daemon=True).start()"
     command = (*TORCHRUN[:-1], "--nproc_per_node=1", "train.py")
     job = Job(harness, tmp_path, "--set=supervisor.tick_s=2", command=command, after_imports=loader)
     for _ in range(3):

@@ -183,4 +183,5 @@ def with_keep():
 
 torch.manual_seed(0)
 model, place, data = Model(), None, Stream() if "stream" in WANTED else Samples()
-(with_trainer if "trainer" in WANTED else with_lightning if "lightning" in WANTED else with_keep)()
+if __name__ == "__main__":
+    (with_trainer if "trainer" in WANTED else with_lightning if "lightning" in WANTED else with_keep)()

@@ -57,10 +57,8 @@ if "stream" in WANTED:
     loader = torch.utils.data.DataLoader(Stream(), batch_size=4)
 else:
     own = {"generator": torch.Generator().manual_seed(1)} if "generator" in WANTED else {}
-    workers = 2 if "workers" in WANTED else 0
-    loader = torch.utils.data.DataLoader(
-        data, 4, shuffle=not sampler, sampler=sampler, num_workers=workers, **own
-    )
+    own |= {"num_workers": 2, "multiprocessing_context": "fork"} if "workers" in WANTED else {}
+    loader = torch.utils.data.DataLoader(data, 4, shuffle=not sampler, sampler=sampler, **own)
 if "accelerate" in WANTED:
     import accelerate
 

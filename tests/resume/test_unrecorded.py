@@ -159,7 +159,7 @@ def test_a_sweep_remembers_which_trials_have_finished_and_which_were_deleted(tri
     lose_node(trials)
     trials.restart()
     assert not trials.train("a")
-    assert trials.begin("b").last_step == 2
+    assert trials.begin("b").decision.start.step == 2
 
 
 def test_the_agent_stores_what_it_cannot_relay(trials):

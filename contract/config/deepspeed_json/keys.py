@@ -48,9 +48,11 @@ _DROPPED: Mapping[str, str] = {
 UNSUPPORTED: Mapping[str, str] = {
     "data_efficiency": "deepspeed.data_efficiency",
     "gradient_allreduce_op": "deepspeed.gradients_averaged",
+    **dict.fromkeys(("hifloat8", "low_precision", "quantization"), "deepspeed.quantization"),
     "sequence_parallel_size": "deepspeed.sequence_parallel",
     "tensor_parallel": "deepspeed.tensor_parallel",
     "weight_quantization": "deepspeed.inference",
+    "zero_optimization.reflow": "deepspeed.delayed_updates",
     "zero_optimization.zenflow": "deepspeed.delayed_updates",
 }
 NOT_PASSED = frozenset({*REPLACED, *_DROPPED, *UNSUPPORTED})
@@ -150,6 +152,8 @@ ZERO: frozenset[str] = frozenset(
         "prefetch_bucket_size",
         "reduce_bucket_size",
         "reduce_scatter",
+        "reflow",
+        "retain_gpu_grad_partition_until_step",
         "round_robin_gradients",
         "save_muon_momentum_buffer_in_memory",
         "stage",

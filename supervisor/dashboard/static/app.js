@@ -68,7 +68,7 @@ function furniture() {
   document.getElementById("hold").setAttribute("aria-pressed", String(held));
   put(document.getElementById("help"), say("help"));
   put(document.getElementById("zone"), say("zone", { zone: zone() }));
-  document.querySelector(".home").setAttribute("aria-label", say("all-runs"));
+  document.querySelector(".home").setAttribute("aria-label", `ciuic: ${say("all-runs")}`);
 }
 
 function hold() {

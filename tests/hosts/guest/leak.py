@@ -17,7 +17,7 @@ def leak() -> None:
         time.sleep(1 / 3)
 
 
-model, worker = torch.nn.Linear(8, 1), multiprocessing.Process(target=leak, daemon=True)
+model, worker = torch.nn.Linear(8, 1), multiprocessing.get_context("fork").Process(target=leak, daemon=True)
 optimizer = torch.optim.AdamW(model.parameters())
 state = ciuic_progress.keep(model=model, optimizer=optimizer, folder="out", save_steps=100_000)
 for step in state.steps(100_000):

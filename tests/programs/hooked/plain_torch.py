@@ -34,7 +34,7 @@ train(model, optimizer.step)
 seen["after"] = records()[0].source
 
 start = page.read().counter
-for _ in torch.utils.data.DataLoader(range(3), num_workers=1):
+for _ in torch.utils.data.DataLoader(range(3), num_workers=1, multiprocessing_context="fork"):
     pass
 seen["batches"] = page.read().counter - start
 
