@@ -55,27 +55,40 @@ class Loop:
         )
         start = job.entry(Kind.STARTED, framework="loop", folder=folder, signature=signature)
         decision = choose(job, ranks, start, lambda: None, lambda: of_loop(objects, folder, size))
-        self._training = training = Resumable(job, ranks, decision, self._program)
-        self._snapshots, self._checker = training.snapshots, training.checker
+        self._training = Resumable(job, ranks, decision, self._program)
+        self._snapshots, self._checker = self._training.snapshots, self._training.checker
         self._progress: Training | None = None
-        self.step, self._random, self._began = 0, {}, False
+        self.step, self._random, self._began = 0, dict[str, Any](), False
         attempt(_CHECKING, self._checker.before_load)
-        if (source := training.source) is not None:
+        self._load()
+        self._passed = False  # a phase that ended before the loaded step
+
+    def _load(self) -> None:
+        if (source := self._training.source) is not None:
             self.step = source.step or 0
-            with in_framework(job):
+            with in_framework(self._job):
                 self._random = self._program.load(source.path, strict=not self._checker.adds_parts)
-        training.loaded(self.step)
+        self._training.loaded(self.step)
         attempt(_CHECKING, self._checker.note_position)  # the program may read ahead before its loop
 
     def _begin(self) -> None:
         """Not in `keep`, since what the program sets up before its loop would replace the restored values."""
+        attempt(_CHECKING, self._program.find_variables)
         if not self._began:
+            if self._passed:  # the code between the phases has run again, on a state that has its effects
+                self._load()
             self._began = True
             attempt(_CHECKING, self._checker.begin, self.step)
             self._training.began(self.step)
 
     def steps(self, total: int) -> Iterator[int]:
+        if total < self.step and not self._began:
+            self._passed = True
+            return
         self._begin()
+        yield from self._train(total)
+
+    def _train(self, total: int) -> Iterator[int]:
         progress = self._progress = attempt(_FEATURE, Training.open, "loop")
         request = attempt(saving.FEATURE, saving.SaveRequest.listen, progress.rank) if progress else None
         if progress is not None:
@@ -113,6 +126,7 @@ class Loop:
             raise
         finally:
             self._program.begin(None)  # or the loader's position would keep the model in memory
+            self._program.variables = None
             self._mark(Phase.UNKNOWN)
             for item in filter(None, (progress, request, batches)):
                 attempt("closing a training", item.close)

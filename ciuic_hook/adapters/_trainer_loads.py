@@ -127,7 +127,7 @@ class Loads:
         stateless = self._before_sharding or not getattr(self._trainer.optimizer, "state", None)
         if (lacks := stateless and not has_optimizer(self.path)) and self._program.first:
             cause = " (save_only_model)" if getattr(self._trainer.args, "save_only_model", False) else ""
-            note(f"the checkpoint has no optimizer state{cause}, so the optimizer starts afresh")
+            note(f"the checkpoint has no optimizer state{cause}")
         if (lacks or self._skips_schedule) and scheduler is not None:
             _continue_schedule(scheduler, step)
 

@@ -28,7 +28,7 @@ EXACT = {
     "stochastic_averaging tuned plateau saves_on_last_batch saves_after_validation manual reloaded_data "
     "late_teacher",
     "loop": "plain outside_state_dict accumulation forgotten_schedule ahead_in_each_epoch "
-    "ahead_across_epochs late_layer set_up_after_keep",
+    "ahead_across_epochs late_layer set_up_after_keep local_state phases",
 }
 NAMED = {
     "trainer": {
@@ -40,9 +40,10 @@ NAMED = {
         "broken_random_numbers": "differs loss",
         "broken_position": "differs batch",
     },
-    "lightning": {"pruning": "lost model.layers.0.weight_mask", "broken_optimizer": "lost optimizer"},
+    "lightning": {"pruning": "lost model.*", "broken_optimizer": "lost optimizer"},
     "loop": {
         "forgotten_loader": "differs loss",
+        "late_local": "unchecked best",
         "ahead_in_a_thread": "lost data position",
         "broken_optimizer": "lost optimizer",
     },

@@ -1,9 +1,11 @@
 """Loops with `keep` and state that it was not given. An epoch has six steps, and every fourth step is saved."""
 
 import collections
+import copy
 import itertools
 import queue
 import threading
+import weakref
 
 import shapes
 import torch
@@ -76,6 +78,55 @@ def set_up_after_keep():
         layer.calls, layer.scale = 0, lambda inputs: inputs * layer.calls / 16
 
     return train(shapes.network().append(layer := Warming()), set_up=set_up)
+
+
+def local_state():
+    model, critic = shapes.network(), shapes.network()
+    optimizer, second = torch.optim.Adam(model.parameters()), torch.optim.Adam(critic.parameters())
+    loop, rows = (
+        ciuic_progress.keep(folder=shapes.name(), save_steps=4, model=model, it=optimizer),
+        shapes.rows(4),
+    )
+    average, means = copy.deepcopy(model), {key: it.clone() for key, it in model.state_dict().items()}
+    for step in loop.steps(16):
+        shapes.reach(step)
+        shapes.error(model(rows) * critic(rows), rows).backward()
+        for each in (optimizer, second):
+            each.step()
+            each.zero_grad()
+        for (key, new), old in zip(model.state_dict().items(), average.parameters(), strict=True):
+            old.data.lerp_(new, 0.1)
+            means[key] = (means[key] + new) / 2
+    return [shapes.sums(it) for it in (model.parameters(), average.parameters(), means.values())]
+
+
+def late_local():
+    model, rows, best = shapes.network(), shapes.rows(4), None
+    teacher = weakref.ref(freed := torch.nn.Linear(1, 1))
+    loop = ciuic_progress.keep(folder=shapes.name(), save_steps=4, model=model)
+    for step in loop.steps(16):
+        shapes.reach(step)
+        model(rows)
+        best, freed = best or copy.deepcopy(model.state_dict()), None
+        assert teacher() is freed, "a variable's old value is still in memory"
+    return shapes.sums(best.values())
+
+
+def phases():
+    model, rows = shapes.network(), shapes.rows(4)
+    optimizer = torch.optim.Adam(model.parameters())
+    loop = ciuic_progress.keep(folder=shapes.name(), save_steps=4, model=model, optimizer=optimizer)
+    for total in (2, 5, 8, 16):
+        average = copy.deepcopy(model)
+        for step in loop.steps(total):
+            shapes.reach(step)
+            shapes.error(model(rows), rows).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            average[0].weight.data.lerp_(model[0].weight.data, 0.1)
+        optimizer.param_groups[0]["lr"] *= 0.5
+        model[3].reset_parameters()
+    return [shapes.sums(model.parameters()), shapes.sums(average.parameters())]
 
 
 def forgotten_loader():
