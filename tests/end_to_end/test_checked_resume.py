@@ -97,11 +97,14 @@ def results(folder):
     return json.loads((folder / "result.json").read_text())
 
 
-def assert_exact(harness, run, command):
+def assert_exact(harness, run, command, findings=None):
     run.wait_for_end()
     assert " is off in process " not in run.log()
     ours, control = results(harness.project), results(harness.control(*command))
-    assert ([shape for shape in control if ours[shape] != control[shape]], checks(run)[1]) == ([], {})
+    assert ([shape for shape in control if ours[shape] != control[shape]], checks(run)[1]) == (
+        [],
+        findings or {},
+    )
 
 
 def test_the_recovery_alert_says_verified_and_what_was_restored(harness):
@@ -133,7 +136,8 @@ def test_reachable_state_is_restored(harness, program, how, steps):
     shapes = EXACT[program].split()
     run, command = start(harness, program, shapes, MEMORY if how == "memory" else DISK)
     interrupt(harness, run, how)
-    assert_exact(harness, run, command)
+    unseen = how == "request" and "repeated_stream" in shapes  # no batch is repeated
+    assert_exact(harness, run, command, {"repeated_stream": {"unchecked data position"}} if unseen else {})
     assert [shape for shape, step in checks(run)[0].items() if step in steps] == shapes
 
 

@@ -37,6 +37,10 @@ def test_a_killed_rank_resumes_with_the_same_losses(harness, corpus, warm, tmp_p
     released = Released(tmp_path, release)
     first, second = harness.gate(20, generation=1), harness.gate(22, generation=2)
     settings = (*SMALL, f"data.path={corpus}", "run.steps=30", "checkpoint.interval_steps=8")
+    if (
+        release in WITH_SNAPSHOTS
+    ):  # they run on today's DeepSpeed, under which they cannot load their snapshots
+        settings += ("checkpoint.memory=false",)
     run = harness.train(released.tree / "configs/tiny-local.toml", *settings, python=released.python)
     run.wait_at(first, ranks=2)
     first.kill(rank=1)

@@ -233,7 +233,7 @@ def _equal(first: Node, second: Node | None) -> bool:
 def _is_summed(path: Path, tensor: Any, live: Reachable) -> bool:
     """Samples and versions miss a few values that change through `data` or NumPy. Of weights, they have to do."""
     if live.nodes[path][2] == "parameter":
-        return len(path) > 2 and tensor.numel() <= _SUMMED >> 8
+        return (len(path) > 2 or not tensor.requires_grad) and tensor.numel() <= _SUMMED >> 8
     return not _is_too_large(tensor)
 
 

@@ -139,7 +139,8 @@ def _explain(end: End) -> Explained:
         return _explained(load().named("ciuic-not-loaded"), end, Message("detect.exit_not_loaded"))
     if end.code in KNOWN_EXITS:
         name, code = KNOWN_EXITS[ExitCode(end.code)]
-        last = _last(end) or Message("phrase.exit_code", code=int(end.code))
+        own = next((line for line in end.lines if line.startswith("ciuic: stopping ")), "")
+        last = _last(end, own) or Message("phrase.exit_code", code=int(end.code))
         return _explained(load().named(name), end, join([Message(code), last], "colon"))
     if end.code == -signal.SIGKILL and end.exception_type == KERNEL_OOM:
         words = f"{Cause.HOST_OOM}|{end.phase}"
