@@ -254,7 +254,8 @@ def test_a_stored_fingerprint_stops_a_load_that_changes_the_weights(stored):
     edit_script(harness, "state = ciuic_progress.keep(", f"{hook}\nstate = ciuic_progress.keep(")
     resume(harness, run)
     run.wait_for_end("failed")
-    snapshot, checkpoint = (item.reason for item in run.events(Judged) if item.attempt == 2)
+    snapshot = next(item.reason for item in run.events(Judged) if item.attempt == 2)
+    checkpoint = run.history().reason
     assert "the snapshot was rejected" in snapshot
     assert "step-10: after loading, weights differ" in checkpoint
     assert all("module.0.weight" in reason for reason in (snapshot, checkpoint))
@@ -267,7 +268,7 @@ def test_a_repeated_step_is_compared_with_its_stored_first_pass(stored):
     harness, run = stored
     edit_script(harness, ".square().mean()", ".square().sum()")
     resume_without_step_15(harness, run)
-    run.wait_for_end()
+    run.wait_for_end("failed")
     assert (new_check(run).repeated_step, new_check(run).differs) == (11, ("loss",))
 
 

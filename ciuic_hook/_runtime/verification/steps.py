@@ -88,7 +88,7 @@ class Steps:
         if (first := self._first.get(step)) is None:
             return
         again = self._again.setdefault(step, {})
-        again[kind] = values
+        again.setdefault(kind, values)  # the program may go back by itself, as to try a smaller batch
         if again.keys() >= first.keys() and (
             found := differences(first, again, self._tolerance * len(self._again))
         ):
