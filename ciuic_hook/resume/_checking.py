@@ -112,6 +112,7 @@ class Checker:
     def _record(self, state: State, log: str, unsaved: Collection[int]) -> tuple[Any, dict[Path, Any]]:
         program = self._program
         record, tensors = state.record()
+        record["unchecked"] += [(name,) for name in program.unreachable()]
         self.steps.settle()
         models, parameter = program.models(), sys.modules["torch"].nn.Parameter
         record["weights"] = {

@@ -43,7 +43,8 @@ NAMED = {
     "lightning": {"pruning": "lost model.*", "broken_optimizer": "lost optimizer"},
     "loop": {
         "forgotten_loader": "differs loss",
-        "late_local": "unchecked best",
+        "late_local": "lost best",
+        "introduced_in_the_loop": "unchecked before",
         "ahead_in_a_thread": "lost data position",
         "broken_optimizer": "lost optimizer",
     },

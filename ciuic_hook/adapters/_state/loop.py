@@ -107,6 +107,9 @@ class LoopProgram(Program):
         others = self.variables.roots() if self.variables else {}
         return given | {name: it for name, it in others.items() if name not in given}
 
+    def unreachable(self) -> list[str]:
+        return self.variables.later() if self.variables else []
+
     def find_variables(self) -> None:
         self.variables = Variables(self._modules, self.roots().values(), self.optimizers().objects)
 

@@ -19,19 +19,35 @@ class Variables:
             frame = frame.f_back
         self._frame, self._optimizers = frame, optimizers
         self._known = {*map(id, known), *(id(layer) for it in modules for layer in it.modules())}
-        self._shapes = {part.shape for it in modules for part in (*it.parameters(), *it.buffers())}
-        self._first = set(self._read())
+        weights = [part for it in modules for part in (*it.parameters(), *it.buffers())]
+        self._shapes, self._weights = {it.shape for it in weights}, set(map(id, weights))
+        self._bound = set(self._read())
+        self._first: set[str] = set()
+        self._first.update(self._states())
 
     def roots(self) -> dict[str, Any]:
-        """What the loop has made since cannot be restored. An iterator stands for it, as that is "not checked"."""
-        return {name: it if name in self._first else iter(()) for name, it in self._read().items()}
+        """One that was set up without a state, as by `best = None`, cannot be restored. An iterator stands for it."""
+        found = self._states().items()
+        return {name: it if name in self._first else iter(()) for name, it in found if name in self._bound}
+
+    def later(self) -> list[str]:
+        """Those that the loop has introduced. They may serve one step only."""
+        return [name for name in self._states() if name not in self._bound]
+
+    def _states(self) -> dict[str, Any]:
+        """Of two names for one object, that from before the loop counts."""
+        items = sorted(self._read().items(), key=lambda item: item[0] in self._first)
+        names = {
+            id(it): (name, it) for name, it in items if id(it) not in self._known and self._has_state(it)
+        }
+        return dict(names.values())
 
     def _read(self) -> dict[str, Any]:
         own = self._frame.f_locals
         found = {**self._frame.f_globals, **own}
         if type(own) is dict and sys.getrefcount(own) <= 3:
             own.clear()  # before Python 3.13, the frame keeps this copy of a function's variables
-        return {name: it for name, it in found.items() if id(it) not in self._known and self._has_state(it)}
+        return found
 
     def _has_state(self, item: Any) -> bool:
         if type(item) in (dict, OrderedDict, list):
@@ -39,7 +55,8 @@ class Variables:
                 item.values() if isinstance(item, dict) else item,
                 sys.modules["torch"].is_tensor,
             )
-            return bool(item) and all(is_tensor(it) and it.shape in self._shapes for it in values)
+            copies = all(is_tensor(it) and it.shape in self._shapes for it in values)
+            return copies and not self._weights.issuperset(map(id, values))
         return hasattr(type(item), "load_state_dict") and not any(  # a wrapper shares the groups
             getattr(item, "param_groups", ()) is getattr(it, "param_groups", None) for it in self._optimizers
         )

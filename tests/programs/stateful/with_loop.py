@@ -112,6 +112,16 @@ def late_local():
     return shapes.sums(best.values())
 
 
+def introduced_in_the_loop():
+    model, rows = shapes.network(), shapes.rows(4)
+    loop = ciuic_progress.keep(folder=shapes.name(), save_steps=4, model=model)
+    for step in loop.steps(16):
+        shapes.reach(step)
+        model(rows)
+        before = [it.detach().clone() for it in model.parameters()]
+    return shapes.sums(before)
+
+
 def phases():
     model, rows = shapes.network(), shapes.rows(4)
     optimizer = torch.optim.Adam(model.parameters())
