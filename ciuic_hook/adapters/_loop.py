@@ -68,6 +68,7 @@ class Loop:
             self.step = source.step or 0
             with in_framework(self._job):
                 self._random = self._program.load(source.path, strict=not self._checker.adds_parts)
+        attempt(_CHECKING, self._program.find_variables)  # or a frozen teacher would count as changed
         self._training.loaded(self.step)
         attempt(_CHECKING, self._checker.note_position)  # the program may read ahead before its loop
 

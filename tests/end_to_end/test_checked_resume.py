@@ -108,6 +108,14 @@ def assert_exact(harness, run, command, findings=None):
     )
 
 
+@slow
+def test_a_frozen_model_in_a_variable_is_not_stored(harness):
+    run, _ = start(harness, "loop", ["local_state"], DISK)
+    run.wait_at(harness.gates[0])
+    sizes = [path.stat().st_size for path in run.directory.path.glob("protected/records/**/*")]
+    assert 5000 < max(sizes) < 600 * 600
+
+
 def test_the_recovery_alert_says_verified_and_what_was_restored(harness):
     run, command = start(harness, "loop", ["outside_state_dict"], MEMORY)
     interrupt(harness, run, "memory")

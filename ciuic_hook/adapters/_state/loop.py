@@ -111,6 +111,7 @@ class LoopProgram(Program):
         return self.variables.later() if self.variables else []
 
     def find_variables(self) -> None:
+        self.variables = None
         self.variables = Variables(self._modules, self.roots().values(), self.optimizers().objects)
 
     def _other_schedules(self) -> dict[str, Any]:

@@ -19,8 +19,8 @@ class Variables:
             frame = frame.f_back
         self._frame, self._optimizers = frame, optimizers
         self._known = {*map(id, known), *(id(layer) for it in modules for layer in it.modules())}
-        weights = [part for it in modules for part in (*it.parameters(), *it.buffers())]
-        self._shapes, self._weights = {it.shape for it in weights}, set(map(id, weights))
+        self._weights = {id(part) for it in modules for part in it.parameters()}
+        self._shapes = [{part.shape for part in it.parameters() if part.requires_grad} for it in modules]
         self._bound = set(self._read())
         self._first: set[str] = set()
         self._first.update(self._states())
@@ -51,12 +51,13 @@ class Variables:
 
     def _has_state(self, item: Any) -> bool:
         if type(item) in (dict, OrderedDict, list):
-            values, is_tensor = (
-                item.values() if isinstance(item, dict) else item,
-                sys.modules["torch"].is_tensor,
-            )
-            copies = all(is_tensor(it) and it.shape in self._shapes for it in values)
-            return copies and not self._weights.issuperset(map(id, values))
+            values = item.values() if isinstance(item, dict) else item
+            if not all(map(sys.modules["torch"].is_tensor, values)) or self._weights.issuperset(
+                map(id, values)
+            ):
+                return False
+            shapes = {it.shape for it in values}
+            return any(own and own <= shapes for own in self._shapes)
         return hasattr(type(item), "load_state_dict") and not any(  # a wrapper shares the groups
             getattr(item, "param_groups", ()) is getattr(it, "param_groups", None) for it in self._optimizers
         )

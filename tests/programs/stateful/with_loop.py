@@ -81,7 +81,8 @@ def set_up_after_keep():
 
 
 def local_state():
-    model, critic = shapes.network(), shapes.network()
+    model, critic, losses = shapes.network(), shapes.network(), []
+    teacher = torch.nn.Linear(600, 600).requires_grad_(False)
     optimizer, second = torch.optim.Adam(model.parameters()), torch.optim.Adam(critic.parameters())
     loop, rows = (
         ciuic_progress.keep(folder=shapes.name(), save_steps=4, model=model, it=optimizer),
@@ -90,7 +91,8 @@ def local_state():
     average, means = copy.deepcopy(model), {key: it.clone() for key, it in model.state_dict().items()}
     for step in loop.steps(16):
         shapes.reach(step)
-        shapes.error(model(rows) * critic(rows), rows).backward()
+        (loss := shapes.error(model(rows) * critic(rows) + teacher.bias[0], rows)).backward()
+        losses.append(loss.detach()[None])
         for each in (optimizer, second):
             each.step()
             each.zero_grad()
