@@ -68,25 +68,23 @@ class Loop:
             self.step = source.step or 0
             with in_framework(self._job):
                 self._random = self._program.load(source.path, strict=not self._checker.adds_parts)
-        attempt(_CHECKING, self._program.find_variables)  # or a frozen teacher would count as changed
         self._training.loaded(self.step)
         attempt(_CHECKING, self._checker.note_position)  # the program may read ahead before its loop
 
     def _begin(self) -> None:
         """Not in `keep`, since what the program sets up before its loop would replace the restored values."""
-        attempt(_CHECKING, self._program.find_variables)
-        if not self._began:
-            if self._passed:  # the code between the phases has run again, on a state that has its effects
-                self._load()
-            self._began = True
-            attempt(_CHECKING, self._checker.begin, self.step)
-            self._training.began(self.step)
+        if self._passed:  # the code between the phases has run again, on a state that has its effects
+            self._load()
+        self._began = True
+        attempt(_CHECKING, self._checker.begin, self.step)
+        self._training.began(self.step)
 
     def steps(self, total: int) -> Iterator[int]:
         if total < self.step and not self._began:
             self._passed = True
             return
-        self._begin()
+        if not self._began:
+            self._begin()
         yield from self._train(total)
 
     def _train(self, total: int) -> Iterator[int]:
@@ -127,7 +125,6 @@ class Loop:
             raise
         finally:
             self._program.begin(None)  # or the loader's position would keep the model in memory
-            self._program.variables = None
             self._mark(Phase.UNKNOWN)
             for item in filter(None, (progress, request, batches)):
                 attempt("closing a training", item.close)

@@ -112,7 +112,6 @@ class Checker:
     def _record(self, state: State, log: str, unsaved: Collection[int]) -> tuple[Any, dict[Path, Any]]:
         program = self._program
         record, tensors = state.record()
-        record["unchecked"] += [(name,) for name in program.unreachable()]
         self.steps.settle()
         models, parameter = program.models(), sys.modules["torch"].nn.Parameter
         record["weights"] = {
@@ -179,7 +178,12 @@ class Checker:
         program = self._program
         self.before_load()
         self._state = State(
-            lambda data: Reachable(program.roots(), [*program.optimizers().objects, *program.ignored()], data)
+            lambda data: Reachable(
+                program.roots(),
+                [*program.optimizers().objects, *program.ignored()],
+                data,
+                program.variables(),
+            )
         )
         if record := self.saved.get(_RECORD):
             optimizers, settings = program.optimizers(), (record["settings"], self._settings or [])

@@ -49,9 +49,9 @@ class Program:
         """The models, and then the other objects from which the training's state can be reached."""
         raise NotImplementedError
 
-    def unreachable(self) -> list[str]:
-        """The names of possible state beside `roots`, which is "not checked"."""
-        return []
+    def variables(self) -> Iterable[tuple[str, str, Any]]:
+        """Beside those that the code of `roots` uses: their scope's name, their own, and the dict that has them."""
+        return ()
 
     def ignored(self) -> list[Any]:
         """Objects of the program's whose state the framework restores in another way."""

@@ -28,7 +28,7 @@ EXACT = {
     "stochastic_averaging tuned plateau saves_on_last_batch saves_after_validation manual reloaded_data "
     "late_teacher",
     "loop": "plain outside_state_dict accumulation forgotten_schedule ahead_in_each_epoch "
-    "ahead_across_epochs late_layer set_up_after_keep local_state phases",
+    "ahead_across_epochs late_layer set_up_after_keep local_state phases carried_values accelerated",
 }
 NAMED = {
     "trainer": {
@@ -43,8 +43,6 @@ NAMED = {
     "lightning": {"pruning": "lost model.*", "broken_optimizer": "lost optimizer"},
     "loop": {
         "forgotten_loader": "differs loss",
-        "late_local": "lost best",
-        "introduced_in_the_loop": "unchecked before",
         "ahead_in_a_thread": "lost data position",
         "broken_optimizer": "lost optimizer",
     },

@@ -9,7 +9,7 @@ import sys
 from argparse import Namespace
 from array import array
 from collections import UserDict, deque
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from enum import Enum
 from functools import partial
 from itertools import islice
@@ -61,6 +61,7 @@ class Reachable:
         roots: Mapping[str, Any],
         ignored: Collection[Any] = (),
         data: Collection[Path] | None = None,
+        variables: Iterable[tuple[str, str, Any]] = (),
     ) -> None:
         """`data`: that of the training's first description."""
         self.nodes: dict[Path, Node] = {}
@@ -83,6 +84,7 @@ class Reachable:
         for name, item in roots.items():
             self._add((name,), item, timed=False)
             self._room += 4 * len(self.tensors) if name == next(iter(roots)) else 0  # for copies of the model
+        self._add_places(variables)
         done = 0
         while pending := list(self._code)[done:]:
             done += len(pending)
@@ -90,13 +92,16 @@ class Reachable:
                 self._add_variables(item)
         attributes.forget_functions()
 
+    def _add_places(self, variables: Iterable[tuple[str, str, Any]]) -> None:
+        for scope, name, place in variables:
+            if (path := (scope.strip("_"), name)) not in self.nodes:
+                self.variables[path] = place
+                if (value := attributes.read_variable(place, name)) is not ABSENT:
+                    self._add(path, value, timed=True)
+
     def _add_variables(self, code: Any) -> None:
         for function in facts_of(code).functions if isinstance(code, type) else [code]:
-            for scope, name, place in attributes.variables(function):
-                if (path := (scope.strip("_"), name)) not in self.nodes:
-                    self.variables[path] = place
-                    if (value := attributes.read_variable(place, name)) is not ABSENT:
-                        self._add(path, value, timed=True)
+            self._add_places(attributes.variables(function))
         if isinstance(code, type) and is_script(code.__module__) and attributes.of_object(code):
             root = (f"class {code.__name__}",)
             self.objects[root] = code

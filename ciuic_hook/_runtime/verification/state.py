@@ -47,6 +47,9 @@ class State:
             path
             for path, it in samples.items()
             if not (path in self._samples and same(self._samples[path], it))
+            and not (
+                path in live.variables and _is_too_large(live.tensors[path])
+            )  # data that the script loads
         }
         self._nodes, self._data, self._samples = live.nodes, live.data, samples
         self._initial = {

@@ -6,7 +6,7 @@ import contextlib
 import gc
 import os
 import sys
-from collections.abc import Callable, Mapping, MutableMapping
+from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from functools import cached_property, partial
 from itertools import chain
 from operator import is_
@@ -20,7 +20,7 @@ from ciuic_hook._runtime.snapshots.client import coded_reason
 from ciuic_hook._runtime.verification.optimizers import Gradients, Optimizers
 from ciuic_hook._runtime.verification.result import POSITION
 from ciuic_hook.adapters._state.common import by_class, engine_obstacle, trimmed
-from ciuic_hook.adapters._state.variables import Variables
+from ciuic_hook.adapters._state.variables import carried
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.resume._program import Program
 from ciuic_hook.resume._save_errors import next_multiple, pickle_error
@@ -61,7 +61,6 @@ class LoopProgram(Program):
         if self.position is not None:
             self.position.ahead = ReadAhead(pickle_error)
         self._schedules: dict[str, Any] | None = None
-        self.variables: Variables | None = None  # during the loop
         self.can_skip = self.position is not None or not loaders
 
     def begin(self, fetched: Callable[[bool, Any], object] | None) -> None:
@@ -97,22 +96,16 @@ class LoopProgram(Program):
         return {name: item for name, item in given.items() if isinstance(item, torch.nn.Module)}
 
     def roots(self) -> dict[str, Any]:
-        given = {
+        return {
             **self.models(),
             **{name: it for name, it in self._objects.items() if not isinstance(it, Position)},
             **self._data,
             **self._other_schedules(),
             "accumulated gradients": self.gradients,
         }
-        others = self.variables.roots() if self.variables else {}
-        return given | {name: it for name, it in others.items() if name not in given}
 
-    def unreachable(self) -> list[str]:
-        return self.variables.later() if self.variables else []
-
-    def find_variables(self) -> None:
-        self.variables = None
-        self.variables = Variables(self._modules, self.roots().values(), self.optimizers().objects)
+    def variables(self) -> Iterable[tuple[str, str, Any]]:
+        return carried(self.optimizers().objects)
 
     def _other_schedules(self) -> dict[str, Any]:
         """Those that `keep` was not given. The search is slow, and only an optimizer with a schedule needs it."""

@@ -1,63 +1,106 @@
-"""Finds state that a loop holds in its own variables and has not given to `keep`, such as an average of the weights."""
+"""The variables that carry a hand-written loop's state from step to step, such as an EMA or a prefetched batch.
+
+Between two steps, they are those that the script's running functions may read before they assign them.
+"""
 
 from __future__ import annotations
 
+import dis
 import sys
-from collections import OrderedDict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterator
+from functools import cache
+from types import CodeType, FrameType
 from typing import Any
 
-from ciuic_hook._runtime.verification.attributes import is_script
+from ciuic_hook._runtime.verification.attributes import is_script, names_in
+
+_ENDS = ("RETURN_VALUE", "RETURN_CONST", "RAISE", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_ABSOLUTE")
+_JUMPS = {*dis.hasjrel, *dis.hasjabs}
+_SCOPES = ("_FAST", "_NAME", "_GLOBAL", "_DEREF", "_CLOSURE")
 
 
-class Variables:
-    """Create it in a call from the loop. It holds names, so that the program can still replace or free the objects."""
+def carried(optimizers: Collection[Any]) -> Iterator[tuple[str, str, dict[str, Any]]]:
+    """Their scope's name, their own, and their place. `optimizers` are restored in another way."""
+    frame: FrameType | None = sys._getframe()  # noqa: SLF001
+    while frame := frame and frame.f_back:
+        if is_script(module := frame.f_globals.get("__name__", "builtins")):
+            code, place = frame.f_code, _Place(frame)
+            for name in live_names(code, frame.f_lasti):
+                value = place.get(name)
+                groups = getattr(value, "param_groups", ()) if hasattr(type(value), "load_state_dict") else ()
+                wraps = any(groups is getattr(it, "param_groups", None) for it in optimizers)
+                if not (wraps or isinstance(value, Iterator)):  # the loader's position stands for an iterator
+                    yield code.co_name if _is_local(code, name) else module, name, place
 
-    def __init__(self, modules: Collection[Any], known: Iterable[Any], optimizers: Collection[Any]) -> None:
-        frame = sys._getframe()  # noqa: SLF001
-        while frame.f_back and not is_script(frame.f_globals.get("__name__", "")):
-            frame = frame.f_back
-        self._frame, self._optimizers = frame, optimizers
-        self._known = {*map(id, known), *(id(layer) for it in modules for layer in it.modules())}
-        self._weights = {id(part) for it in modules for part in it.parameters()}
-        self._shapes = [{part.shape for part in it.parameters() if part.requires_grad} for it in modules]
-        self._bound = set(self._read())
-        self._first: set[str] = set()
-        self._first.update(self._states())
 
-    def roots(self) -> dict[str, Any]:
-        """One that was set up without a state, as by `best = None`, cannot be restored. An iterator stands for it."""
-        found = self._states().items()
-        return {name: it if name in self._first else iter(()) for name, it in found if name in self._bound}
+@cache
+def live_names(code: CodeType, offset: int) -> list[str]:
+    """Those that a path from this instruction reads before it assigns them."""
+    steps = list(dis.get_instructions(code))
+    index = {it.offset: at for at, it in enumerate(steps)}
+    live = [frozenset[str]()] * (len(steps) + 1)
+    before = None
+    while before != live:
+        before = live.copy()
+        for at, step in reversed(list(enumerate(steps))):
+            later = frozenset() if step.opname.startswith(_ENDS) else live[at + 1]
+            live[at] = _before(step, later | live[index[step.argval]] if step.opcode in _JUMPS else later)
+    return sorted(live[max(at for start, at in index.items() if start <= offset)])
 
-    def later(self) -> list[str]:
-        """Those that the loop has introduced. They may serve one step only."""
-        return [name for name in self._states() if name not in self._bound]
 
-    def _states(self) -> dict[str, Any]:
-        """Of two names for one object, that from before the loop counts."""
-        items = sorted(self._read().items(), key=lambda item: item[0] in self._first)
-        names = {
-            id(it): (name, it) for name, it in items if id(it) not in self._known and self._has_state(it)
-        }
-        return dict(names.values())
+def _before(step: dis.Instruction, live: frozenset[str]) -> frozenset[str]:
+    """Since Python 3.13, one instruction may hold two, as STORE_FAST_LOAD_FAST does."""
+    if isinstance(step.argval, CodeType):
+        return live | names_in(step.argval, "LOAD_GLOBAL")
+    if not any(it in step.opname for it in _SCOPES) or "_CLEAR" in step.opname:
+        return live
+    actions = [word for word in step.opname.split("_") if word in {"LOAD", "STORE", "DELETE"}]
+    names = step.argval if isinstance(step.argval, tuple) else (step.argval,)
+    for action, name in reversed(list(zip(actions, names))):
+        live = live | {name} if action == "LOAD" else live - {name}
+    return live
 
-    def _read(self) -> dict[str, Any]:
-        own = self._frame.f_locals
-        found = {**self._frame.f_globals, **own}
-        if type(own) is dict and sys.getrefcount(own) <= 3:
-            own.clear()  # before Python 3.13, the frame keeps this copy of a function's variables
-        return found
 
-    def _has_state(self, item: Any) -> bool:
-        if type(item) in (dict, OrderedDict, list):
-            values = item.values() if isinstance(item, dict) else item
-            if not all(map(sys.modules["torch"].is_tensor, values)) or self._weights.issuperset(
-                map(id, values)
-            ):
-                return False
-            shapes = {it.shape for it in values}
-            return any(own and own <= shapes for own in self._shapes)
-        return hasattr(type(item), "load_state_dict") and not any(  # a wrapper shares the groups
-            getattr(item, "param_groups", ()) is getattr(it, "param_groups", None) for it in self._optimizers
+def _is_local(code: CodeType, name: str) -> bool:
+    return code.co_name != "<module>" and name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars)
+
+
+class _Place(dict[str, Any]):
+    """A copy of a frame's variables, which writes through to it."""
+
+    def __init__(self, frame: FrameType) -> None:
+        own, code = frame.f_locals, frame.f_code
+        variables = {name: it for name, it in frame.f_globals.items() if not _is_local(code, name)} | dict(
+            own
         )
+        if type(own) is dict and sys.getrefcount(own) <= 3:
+            own.clear()  # before Python 3.13, the frame would keep these values in memory
+        accelerator = getattr(sys.modules.get("accelerate.accelerator"), "Accelerator", ())
+        found = ((name, it) for name, it in variables.items() if issubclass(type(it), accelerator))
+        super().__init__(variables, **{name: _Accelerator(it) for name, it in found})
+        self._frame = frame
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        if name in self and self[name] is value:
+            return
+        local = _is_local(self._frame.f_code, name)
+        (self._frame.f_locals if local else self._frame.f_globals)[name] = value
+        if local and sys.version_info < (3, 13):
+            import ctypes
+
+            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self._frame), 0)
+
+
+class _Accelerator:
+    """Its count decides which pass of an accumulation updates the weights."""
+
+    def __init__(self, accelerator: Any) -> None:
+        self._own = accelerator
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"step": self._own.step, "scaler": self._own.scaler and self._own.scaler.state_dict()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._own.step = state["step"]
+        if state["scaler"]:
+            self._own.scaler.load_state_dict(state["scaler"])

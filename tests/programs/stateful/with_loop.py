@@ -3,6 +3,7 @@
 import collections
 import copy
 import itertools
+import math
 import queue
 import threading
 import weakref
@@ -102,26 +103,45 @@ def local_state():
     return [shapes.sums(it) for it in (model.parameters(), average.parameters(), means.values())]
 
 
-def late_local():
-    model, rows, best = shapes.network(), shapes.rows(4), None
-    teacher = weakref.ref(freed := torch.nn.Linear(1, 1))
-    loop = ciuic_progress.keep(folder=shapes.name(), save_steps=4, model=model)
+def carried_values():
+    class Mean:
+        count = 0
+
+    def draw():
+        return torch.randn(4, 6)
+
+    model, best, lowest, losses, mean = shapes.network(), None, math.inf, [], Mean()
+    optimizer, batch, scratch = torch.optim.Adam(model.parameters()), draw(), None
+    unused = weakref.ref(freed := torch.nn.Linear(1, 1))
+    loop = ciuic_progress.keep(folder=shapes.name(), save_steps=4, model=model, optimizer=optimizer)
     for step in loop.steps(16):
         shapes.reach(step)
-        model(rows)
-        best, freed = best or copy.deepcopy(model.state_dict()), None
-        assert teacher() is freed, "a variable's old value is still in memory"
-    return shapes.sums(best.values())
+        loss, batch = shapes.error(model(batch), batch), draw()
+        loss.backward()
+        optimizer.step()
+        scratch = (it.grad for it in model.parameters()), threading.Lock()
+        losses.append([loss.item(), shapes.sums(scratch[0])])
+        mean.count, freed = mean.count + 1, None
+        assert unused() is freed, "a variable's old value is still in memory"
+        if step < 5 and losses[-1][0] < lowest:
+            best, lowest = copy.deepcopy(model), losses[-1][0]
+    return [shapes.sums(best.parameters()), lowest, losses, mean.count]
 
 
-def introduced_in_the_loop():
+def accelerated():
+    import accelerate
+
+    accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=5)
     model, rows = shapes.network(), shapes.rows(4)
-    loop = ciuic_progress.keep(folder=shapes.name(), save_steps=4, model=model)
+    model, optimizer = accelerator.prepare(model, torch.optim.Adam(model.parameters()))
+    loop = ciuic_progress.keep(folder=shapes.name(), save_steps=4, model=model, optimizer=optimizer)
     for step in loop.steps(16):
         shapes.reach(step)
-        model(rows)
-        before = [it.detach().clone() for it in model.parameters()]
-    return shapes.sums(before)
+        with accelerator.accumulate(model):
+            accelerator.backward(shapes.error(model(rows), rows))
+            optimizer.step()
+            optimizer.zero_grad()
+    return shapes.sums(model.parameters())
 
 
 def phases():
