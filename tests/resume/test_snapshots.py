@@ -216,6 +216,7 @@ def test_a_trainer_with_a_format_of_its_own_resumes_exactly(starts, tmp_path):
 
 @slow
 def test_a_trainer_that_restarts_its_epoch_takes_none(starts):
+    starts.new_attempt(accept_loss=["batch"])
     assert kill_and_resume(starts, (sys.executable, TRAINER, "no-skip"), (13,), exact=False) == [(10, "disk")]
     assert "ignore_data_skip" in reason_of(starts)
 
