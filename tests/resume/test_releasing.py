@@ -142,6 +142,7 @@ def test_a_killed_sweep_that_cleans_up_trains_nothing_again_until_it_is_resumed(
     assert (harness.project / "begun").read_text().split() == [*"0000"]
     harness.ciuic("resume", run.id)
     run.wait_for_end()
-    assert (harness.project / "begun").read_text().split() == [*"0000", *"0006"]
+    # The restarted script has deleted the folder to which the snapshot of step 6 belongs.
+    assert (harness.project / "begun").read_text().split() == [*"0000", *"0004"]
     control = harness.control(sys.executable, "train.py")
     assert (harness.project / "results").read_text() == (control / "results").read_text()
