@@ -208,7 +208,7 @@ class Network:
         """To select tokens, transformers scores all pairs for each indexer head at once, in float32."""
         heads, size = self._model.index_heads, self._model.index_head_dim
         copied = size if self._config.batch.micro_batch_size > 1 else 0  # the keys, for each query
-        scores = FP32 * self._length * (heads + max(heads, copied))
+        scores = FP32 * self._length * (heads + max(2 * heads, copied))
         return self._tokens * (scores + (FP32 + self.width) * heads * size)
 
     def _chunk_scores(self, heads: int) -> int:

@@ -257,7 +257,7 @@ def test_a_stored_fingerprint_stops_a_load_that_changes_the_weights(stored):
     snapshot = next(item.reason for item in run.events(Judged) if item.attempt == 2)
     checkpoint = run.history().reason
     assert "the snapshot was rejected" in snapshot
-    assert "step-10: after loading, weights differ" in checkpoint
+    assert "step-10 (step 10): after loading, weights differ" in checkpoint
     assert all("module.0.weight" in reason for reason in (snapshot, checkpoint))
     assert not (harness.project / "events").exists(), "no step is trained"
 
