@@ -58,7 +58,7 @@ CASES = {
     "sentences": (
         "sentence-transformers, all-MiniLM-L6-v2",
         "main",
-        f"python train_sentences.py {_TRAINER} --use_cpu true --batch_sampler no_duplicates",
+        f"python train_sentences.py {_TRAINER} --use_cpu true --batch_sampler no_duplicates --model {{cache}}/minilm",
     ),
     "swift": (
         "ms-swift `sft`, LoRA, ZeRO 2, `save_only_model`",
@@ -79,6 +79,16 @@ def convert_model(cache: Path) -> None:
         python = environments.virtual_environment(cache, "factory") / "bin/python"
         subprocess.run(
             [python, "-c", program, "HuggingFaceTB/SmolLM2-135M-Instruct", cache / "smollm2"], check=True
+        )
+
+
+def download_encoder(cache: Path) -> None:
+    """The trials reach no hub."""
+    program = "import sys, sentence_transformers as s; s.SentenceTransformer(sys.argv[1]).save(sys.argv[2])"
+    if not (cache / "minilm/model.safetensors").exists():
+        python = environments.virtual_environment(cache, "main") / "bin/python"
+        subprocess.run(
+            [python, "-c", program, "sentence-transformers/all-MiniLM-L6-v2", cache / "minilm"], check=True
         )
 
 
@@ -142,6 +152,7 @@ def main() -> int:
     print(f"logs: {scratch}", flush=True)
     environments.make_inputs(cache)
     convert_model(cache)
+    download_encoder(cache)
     rows, passed = zip(*(trial(cache, key, scratch / key) for key in options.row or CASES), strict=True)
     head = ["| program | resumed at step | from | alert | final weights | versions |", "|---" * 6 + "|"]
     print(table := "\n".join([*head, *rows]))

@@ -1,4 +1,4 @@
-"""sentence-transformers with in-batch negatives. It takes the arguments of its Trainer."""
+"""sentence-transformers with in-batch negatives. It takes the model's folder and the arguments of its Trainer."""
 
 from datasets import load_dataset
 from sentence_transformers import (
@@ -9,8 +9,10 @@ from sentence_transformers import (
 from sentence_transformers.losses import MultipleNegativesRankingLoss
 from transformers import HfArgumentParser
 
-(arguments,) = HfArgumentParser(SentenceTransformerTrainingArguments).parse_args_into_dataclasses()
-model = SentenceTransformer("sentence-transformers/all-MiniLM-L6-v2")
+parser = HfArgumentParser(SentenceTransformerTrainingArguments)
+parser.add_argument("--model")
+arguments, own = parser.parse_args_into_dataclasses()
+model = SentenceTransformer(own.model)
 rows = load_dataset("json", data_files="other/pairs.json", split="train")
 pairs = rows.select_columns(["instruction", "output"])
 SentenceTransformerTrainer(model, arguments, pairs, loss=MultipleNegativesRankingLoss(model)).train()
