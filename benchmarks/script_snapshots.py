@@ -68,6 +68,7 @@ if os.environ["WORLD_SIZE"] != "1":  # Accelerate offers FSDP only on accelerato
     accelerate.state.AcceleratorState.__init__ = offer_on_cpu
     fsdp = {"fsdp": True, "fsdp_config": {"version": 2, "state_dict_type": "SHARDED_STATE_DICT"}}
 
+torch.manual_seed(0)
 config = LlamaConfig(vocab_size=512, hidden_size=hidden, intermediate_size=4 * hidden, num_hidden_layers=layers, num_attention_heads=4)
 model = LlamaForCausalLM(config)
 data = [{"input_ids": row, "labels": row} for row in torch.randint(512, (8192, 16))]
