@@ -49,7 +49,7 @@ if hook := sys.modules.get("ciuic_hook.resume._training"):
     writer = sys.modules["ciuic_hook._runtime.snapshots.writer"]
     writer.has_free_core, writer._BUFFERS_WAIT_S = lambda _: False, 60  # so that the stall is the whole copy
     timed(hook.SnapshotTaker, "_take", found["stalls"].append)
-    for owner, name in ((hook.Snapshots, "open"), (Trainer, "_load_from_checkpoint"), (Trainer, "_load_optimizer_and_scheduler")):
+    for owner, name in ((hook.SnapshotLoader, "open"), (Trainer, "_load_from_checkpoint"), (Trainer, "_load_optimizer_and_scheduler")):
         timed(owner, name, lambda seconds: found.update(restore=found["restore"] + seconds))
     timed(hook.Checker, "files", found["fingerprints"].append)
     for name in ("loaded", "begin", "restore", "conclude"):
