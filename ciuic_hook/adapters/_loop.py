@@ -104,7 +104,7 @@ class Loop:
             self._repeat_save(total)
             while self.step < total:
                 self._mark(Phase.UNKNOWN)  # the loop's body may also evaluate
-                self._program.gradients.updated.clear()
+                attempt(_CHECKING, self._program.gradients.begin_step)
                 yield from self._step(batches)
                 leaves = (
                     self.step < total

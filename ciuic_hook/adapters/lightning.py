@@ -209,7 +209,7 @@ class _Fit:
     def note(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "on_train_batch_start":
             self.batch_step, self.saved = self._trainer.global_step + 1, ""
-            self.program.gradients.updated.clear()
+            self.program.gradients.begin_step()
             self.training.checker.note_batch(self.batch_step, arguments[0])
             attempt(_BATCHES, self.batches.use, arguments[0])
         elif event == "on_before_backward":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
+import weakref
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -103,14 +104,20 @@ class Optimizers:
 
 
 class Gradients:
-    """Those that a loop accumulates over several steps: of each optimizer that has not updated in the last one."""
+    """Those that a loop accumulates over several steps: of each optimizer that has not updated, or kept them."""
 
     def __init__(self, optimizers: Iterable[Any]) -> None:
         self._optimizers = [list(layers(item, "optimizer"))[-1] for item in optimizers]
-        self.updated = updated = set[int]()  # the caller clears it before each step
+        self._updated = updated = set[int]()
+        self._earlier: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         for optimizer in self._optimizers:
             with contextlib.suppress(AttributeError):  # its gradients then always count
                 optimizer.register_step_post_hook(lambda owner, *_: updated.add(id(owner)))
+
+    def begin_step(self) -> None:
+        self._updated.clear()
+        first = ((id(it), _first_gradient(it)) for it in self._optimizers)
+        self._earlier = weakref.WeakValueDictionary({key: it for key, it in first if it is not None})
 
     def state_dict(self) -> dict[tuple[int, int], Any]:
         return {key: item.grad for key, item in self._parameters() if item.grad is not None}
@@ -121,9 +128,17 @@ class Gradients:
 
     def _parameters(self) -> Iterator[tuple[tuple[int, int], Any]]:
         for number, optimizer in enumerate(self._optimizers):
-            groups = () if id(optimizer) in self.updated else optimizer.param_groups
+            kept = self._earlier.get(id(optimizer), False) is _first_gradient(optimizer)
+            groups = () if id(optimizer) in self._updated and not kept else optimizer.param_groups
             for at, item in enumerate(item for group in groups for item in group["params"]):
                 yield (number, at), item
+
+
+def _first_gradient(optimizer: Any) -> Any:
+    """Of its first trained parameter. ZeRO's partitions are plain tensors, whose gradients are only buffers."""
+    trained = (it for group in optimizer.param_groups for it in group["params"] if it.requires_grad)
+    first = next(trained, None)
+    return None if first is None or type(first).__name__ == "Tensor" else first.grad
 
 
 def changed_settings(before: Groups, now: Groups) -> list[str]:

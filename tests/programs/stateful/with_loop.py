@@ -120,8 +120,7 @@ def carried_values():
         loss.backward()
         optimizer.step()
         scratch = (it.grad for it in model.parameters()), threading.Lock()
-        losses.append([loss.item(), shapes.sums(scratch[0])])
-        optimizer.zero_grad()
+        losses.append([loss.item(), shapes.sums(scratch[0])])  # the gradients are never cleared
         mean.count, freed = mean.count + 1, None
         assert unused() is freed, "a variable's old value is still in memory"
         if step < 5 and losses[-1][0] < lowest:
