@@ -42,11 +42,11 @@ class Desk:
         return self.queues.look(RunDir(path=Path("/runs") / run), self.config, attempt, job_id)
 
     def answered(self, *arguments, **keywords):
-        return wait_for(
-            lambda: (
-                seen if (seen := self.look(*arguments, **keywords)).state is not JobState.UNKNOWN else None
-            )
+        seen = wait_for(
+            lambda: it if (it := self.look(*arguments, **keywords)).state is not JobState.UNKNOWN else None
         )
+        self.queues._asking.join()  # the answer shows before its thread ends, and until then nothing is asked
+        return seen
 
 
 def test_an_answer_from_before_the_submission_says_nothing_of_the_job():
@@ -79,8 +79,9 @@ def test_one_question_for_all_runs_and_not_at_each_look():
         desk.look("b")
     assert desk.slurm.questions == [["a:7"], ["a:7", "b:7"]]
     desk.now += 12
-    desk.answered("a")
-    wait_for(lambda: len(desk.slurm.questions) == 3)
+    desk.look("a")
+    desk.queues._asking.join()
+    assert desk.slurm.questions[2:] == [["a:7", "b:7"]]
 
 
 def test_a_silent_controller_is_asked_less_often_and_its_last_word_grows_old():
