@@ -587,7 +587,7 @@ class KeptState:
             self._page.mark(step=step, phase=Phase.UNKNOWN)
             yield step
             self.step = step + 1
-        self.step = max(self.step, total)
+        self.step = self._loop.step if self._loop else max(self.step, total)
         self._page.mark(step=self.step, phase=Phase.EXIT)
 
     def batch(self) -> Any:

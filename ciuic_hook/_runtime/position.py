@@ -15,6 +15,7 @@ from typing import Any
 from ciuic_hook._runtime.batches import rereading
 from ciuic_hook._runtime.read_ahead import ReadAhead
 from ciuic_hook._runtime.snapshots.capture import replaced
+from ciuic_hook._runtime.workers import Workers
 
 
 def random_state() -> dict[str, Any]:
@@ -64,6 +65,7 @@ class Position:
         self.ahead: ReadAhead | None = None  # for a loop that may read ahead by itself
         self._passes = self._stepped = 0  # the numbers of the newest pass, and of the last step's
         self.discard = 0  # the batches of a skipped step that are yet to be taken
+        self.workers = Workers()  # of the newest pass
         _positions.append(self)
 
     def state(self, unused: int = 0) -> dict[str, Any]:
@@ -71,6 +73,8 @@ class Position:
         running = self.running
         found = self._restored or (running.this if running else self._pass)
         state = {**found, "count": found["count"] - unused, "discard": self.discard} if found else {}
+        if state:
+            state["workers"] = (running.workers if running and not self._restored else self.workers).state()
         return {**state, "ahead": self.ahead.state()} if state and self.ahead else state
 
     @property
@@ -79,6 +83,7 @@ class Position:
 
     def restore(self, state: dict[str, Any]) -> None:
         self._restored, self.discard = dict(state), state.get("discard", 0)
+        self.workers.restore(self._restored.pop("workers", {}), continues=True)
         if (ahead := self._restored.pop("ahead", None)) and self.ahead:
             self.ahead.restore(ahead)
 
@@ -121,15 +126,26 @@ class Position:
         if restored and indexed:
             name = "sampler" if loader.batch_sampler is None else "batch_sampler"
             members[name] = skipping = _Skipping(getattr(loader, name), restored["count"])
-            vars(loader)["_iterator"] = None  # of persistent workers
+        base = vars(vars(loader).get("base_dataloader", loader))
+        if (restored and indexed) or self.workers.restored:
+            base["_iterator"] = None  # of persistent workers
+        elif base.get("_iterator") is None:
+            self.workers = Workers()
+        workers = self.workers
         with _as_then(loader, self._pass["epoch"], restored.get("iter")), replaced(loader, **members):
             if (
                 skipping is not None and restored["iter"]["reused"]
             ):  # that pass drew no seed for its workers first
                 skipping.skip()
-            inner = original()
+            with workers.expecting():
+                inner = original()
+        first = functools.partial(self._first, inner, loader, self._pass, skipping)
+        # Accelerate's loaders start their workers with the first batch.
         batches = _Batches(
-            self, inner, self._pass, functools.partial(self._first, inner, loader, self._pass, skipping)
+            self,
+            inner,
+            self._pass,
+            workers.expecting()(first) if "base_dataloader" in vars(loader) else first,
         )
         batches.number = number
         self._open = [*(item for item in self._open if item() is not None), weakref.ref(batches)]
@@ -139,15 +155,15 @@ class Position:
         self, inner: Iterator[Any], loader: Any, this: dict[str, Any], skipping: _Skipping | None
     ) -> Any:
         self._restored = {}
-        if this["count"]:
+        if not this["count"]:
+            this["next"] = _order(loader)
+        elif skipping is None or skipping.remains:  # workers have begun with the sampler by now
             with _as_then(loader, this["epoch"], this["next"]):
                 if skipping is not None:
                     skipping.skip()
                 else:
                     with rereading():
                         deque(islice(inner, this["count"]), 0)
-        else:
-            this["next"] = _order(loader)
         with _as_then(loader, this["epoch"], None):
             return next(inner)
 
@@ -187,6 +203,7 @@ class _Batches:
         self._position, self._inner, self.this, self.ended = position, inner, this, False
         self._next: Callable[[], Any] = first
         self.number = 0  # among the loader's passes in this process
+        self.workers = position.workers
 
     def __iter__(self) -> _Batches:
         return self
@@ -227,14 +244,15 @@ class _Skipping:
     """A sampler whose first pass begins later."""
 
     def __init__(self, sampler: Any, count: int) -> None:
-        self._sampler, self._count = sampler, count
+        self._sampler, self.remains = sampler, count
+        self.skip_batches = count  # as in Accelerate's sampler
         self._rest: Iterator[Any] | None = None
 
     def skip(self) -> None:
-        if self._count:
+        if self.remains:
             self._rest = iter(self._sampler)
-            deque(islice(self._rest, self._count), 0)
-            self._count = 0
+            deque(islice(self._rest, self.remains), 0)
+            self.remains = 0
 
     def __iter__(self) -> Iterator[Any]:
         self.skip()

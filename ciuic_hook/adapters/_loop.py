@@ -19,7 +19,7 @@ from ciuic_hook._runtime.batches import FEATURE as _BATCHES
 from ciuic_hook._runtime.batches import Batches
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.position import set_random_state
-from ciuic_hook._runtime.verification.result import BATCH
+from ciuic_hook._runtime.verification.result import BATCH, TOTAL
 from ciuic_hook.adapters import _loss
 from ciuic_hook.adapters._state.identity import of_loop
 from ciuic_hook.adapters._state.loop import LoopProgram
@@ -71,20 +71,24 @@ class Loop:
         self._training.loaded(self.step)
         attempt(_CHECKING, self._checker.note_position)  # the program may read ahead before its loop
 
-    def _begin(self) -> None:
+    def _begin(self, other_total: bool) -> None:
         """Not in `keep`, since what the program sets up before its loop would replace the restored values."""
-        if self._passed:  # the code between the phases has run again, on a state that has its effects
-            self._load()
-        self._began = True
         attempt(_CHECKING, self._checker.begin, self.step)
+        if other_total:
+            self._checker.note_difference(TOTAL)
         self._training.began(self.step)
 
     def steps(self, total: int) -> Iterator[int]:
-        if total < self.step and not self._began:
+        if not self._began and (total < self.step or self._program.has_left(total)):
             self._passed = True
             return
-        if not self._began:
-            self._begin()
+        if self._passed:  # the code between the phases has run again, on a state that has its effects
+            self._load()
+        saved, began = self._program.phases.get("now"), self._began
+        self._passed, self._began = False, True
+        attempt(_CHECKING, self._program.enter, total)
+        if not began:
+            self._begin(saved is not None and saved[1] not in (total, self.step))
         yield from self._train(total)
 
     def _train(self, total: int) -> Iterator[int]:
@@ -124,6 +128,7 @@ class Loop:
                 attempt(_FEATURE, lambda: progress.rank.update(left=True))
             raise
         finally:
+            attempt(_CHECKING, partial(self._program.leave, early=self.step < total))
             self._program.begin(None)  # or the loader's position would keep the model in memory
             self._mark(Phase.UNKNOWN)
             for item in filter(None, (progress, request, batches)):

@@ -11,7 +11,7 @@ from functools import cache, partial
 from typing import Any
 
 from ciuic_hook._log import attempt
-from ciuic_hook._runtime import activity, batches
+from ciuic_hook._runtime import activity, batches, workers
 from ciuic_hook._runtime.numerics import Watch, watch
 from ciuic_hook._runtime.snapshots import capture
 from ciuic_hook._runtime.trials import MAY_DIVERGE
@@ -40,6 +40,7 @@ def instrument(torch: Any) -> None:
         "optim.Optimizer.__init__": _construct_optimizer,
         "utils.data.dataloader._BaseDataLoaderIter.__next__": _next_batch,
         "utils.data.dataloader._BaseDataLoaderIter._next_index": batches.next_index,
+        "utils.data.dataloader._MultiProcessingDataLoaderIter.__init__": workers.construct,
         "autograd.backward": _backward,
         "nn.utils.clip_grad_norm_": _clip,
         f"{scaler}.scale": _scale,

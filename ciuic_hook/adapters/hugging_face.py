@@ -19,6 +19,7 @@ from ciuic_hook._log import attempt, note
 from ciuic_hook._progress import TrainerEvents, default_store
 from ciuic_hook._runtime.batches import FEATURE as _BATCHES
 from ciuic_hook._runtime.numerics import Ending, watch
+from ciuic_hook._runtime.workers import Workers
 from ciuic_hook.adapters._state.identity import of_trainer
 from ciuic_hook.adapters._state.trainer import TrainerProgram
 from ciuic_hook.adapters._trackers import continue_trainer
@@ -132,6 +133,8 @@ def _call_event(original: Callable[..., Any], handler: Any, /, *given: Any, **kw
         listener.after(event, args, state, control)
     for call in calls if event in {"on_train_begin", "on_epoch_begin"} else ():
         call.repeat_pending(listener)
+    for call in calls:  # Trainer makes its iterator after this event, and before the next
+        Workers.expected = call.workers if event == "on_epoch_begin" else None
     return control
 
 
@@ -238,7 +241,11 @@ class _Call:
         self.entered = False
         self._program = TrainerProgram(trainer, decision.own_save, ranks.rank)
         self._training = training = Resumable(job, ranks, decision, self._program)
-        self._snapshots, self.checker = training.snapshots, training.checker
+        self._snapshots, self.checker, self.workers = (
+            training.snapshots,
+            training.checker,
+            self._program.workers,
+        )
         self._began = False
         self._resumed_at, self._skips = -1, True  # the step, if any are left to do
         self._boundaries = Boundaries(trainer, self._program, self._snapshots, ranks.size)
@@ -416,6 +423,7 @@ class _Call:
             self.check()
         elif event == "on_epoch_end":
             self.epoch_ends(state, control)
+            self._program.epoch_ends()
         elif event == "on_step_end":
             self._skipping.end_step()
 

@@ -121,6 +121,7 @@ class Checker:
             if not state.is_made(at)
         }
         record.update(optimizers=program.optimizers().record(), settings=self._settings or [])
+        record["unchecked"] += [(name,) for name in program.unchecked()]
         record.update(size=self._size, position=program.position_in_data(), log=log)
         own = {
             at: local(it) for at, it in tensors.items() if at not in record["weights"] or id(it) in unsaved
@@ -195,6 +196,11 @@ class Checker:
             if changed and self.keeps_changes and result.RATE not in lost:
                 optimizers.keep_changes(*settings)
             self._check, self._numbers = Check(0, lost=(*lost,), changed=(*changed,)), optimizers.numbers()
+
+    def note_difference(self, name: str) -> None:
+        """After `begin`: the program itself has another setting than at the save."""
+        if not self._match.by_user:
+            self._check = replace(self._check, lost=(*self._check.lost, name))
 
     def note_position(self) -> None:
         """`conclude` compares the present position in the data, not a later one."""
@@ -291,6 +297,8 @@ class Checker:
         self.steps.note(step, result.BATCH, batch)
 
     def note_loss(self, step: int, loss: Any) -> None:
+        if self._state and (paths := self._state.iterators.restarted(step)):
+            self._report(Check(self._check.step, lost=(*names(paths),)), conclusive=True, first_pass=[])
         self.steps.note(step, result.RATE, self._program.optimizers().rates())
         self.steps.note(step, result.LOSS, loss)
 

@@ -57,6 +57,10 @@ class Program:
         """Objects of the program's whose state the framework restores in another way."""
         return []
 
+    def unchecked(self) -> list[str]:
+        """The names of state that may matter, but is not recorded."""
+        return []
+
     def optimizers(self) -> Optimizers:
         raise NotImplementedError
 

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 from ciuic_hook._log import attempt, exit_with_note, note
+from ciuic_hook._runtime import workers
 from ciuic_hook._runtime.agreement import Ranks
 from ciuic_hook._runtime.batches import Batches
 from ciuic_hook._runtime.choice import Tier
@@ -38,6 +39,7 @@ class Training:
 
     def __init__(self, job: Job, ranks: Ranks, decision: ResumeDecision, program: Program) -> None:
         self._job, self._ranks, self._start, self.decision = job, ranks, decision.start, decision
+        workers.begin_training()
         self.needs_check = False  # the program's own load has failed
         self.checker = checker = Checker(program, ranks.rank, ranks.size, decision.match, self._repeated)
         checker.automatic = job.settings.automatic
@@ -139,7 +141,7 @@ class Training:
 
     def _repeated(self, check: Check, *, conclusive: bool, first_pass: list[Any]) -> None:
         """A flushed snapshot has no log of the first pass, so the entry keeps it for the next start."""
-        conclusive &= not self.decision.retry.skips
+        conclusive &= not (self.decision.retry.skips and check.differs)
         decision = decide(check, self._job.settings.accepted if conclusive else ["*"])
         self._conclude(reported(check, decision), expected=first_pass)
 

@@ -23,18 +23,21 @@ STEP = 9
 EXACT = {
     "trainer": "plain average average_in_checkpoint average_by_parameter best_weights reference anchor rollouts "
     "generators critic variables own_format annealing epoch_ends freezing unfrozen_beside_adapter "
-    "exported_checkpoints noise augmentation late_module late_average late_hook large_list repeated_stream",
+    "exported_checkpoints noise augmentation late_module late_average late_hook large_list repeated_stream "
+    "workers persistent_workers persistent_workers_after_an_epoch",
     "lightning": "plain own_generator saves_within_epochs backbone annealing outputs average "
     "stochastic_averaging tuned plateau saves_on_last_batch saves_after_validation manual reloaded_data "
-    "late_teacher",
+    "late_teacher workers persistent_workers persistent_workers_within_epochs",
     "loop": "plain outside_state_dict accumulation forgotten_schedule ahead_in_each_epoch "
-    "ahead_across_epochs late_layer set_up_after_keep local_state phases carried_values accelerated",
+    "ahead_across_epochs late_layer set_up_after_keep local_state phases carried_values accelerated workers "
+    "persistent_workers rare_clearing second_optimizer phase_with_break retried_phase iterator_without_state "
+    "iterator_class",
 }
 NAMED = {
     "trainer": {
         "timers": "unchecked Timing.elapsed",
         "late_handle": "lost Logging.lines",
-        "iterator": "unchecked Scaled.factors",
+        "iterator": "lost Scaled.factors",
         "broken_optimizer": "lost optimizer",
         "broken_schedule": "lost schedule",
         "broken_random_numbers": "differs loss",
@@ -44,6 +47,9 @@ NAMED = {
     "loop": {
         "forgotten_loader": "differs loss",
         "ahead_in_a_thread": "lost data position",
+        "relative_total": "lost total of steps",
+        "restarted_iterator": "lost steps.batches",
+        "zipped_iterator": "lost steps.zip",
         "broken_optimizer": "lost optimizer",
     },
 }
@@ -150,6 +156,26 @@ def test_reachable_state_is_restored(harness, program, how, steps):
 
 @slow
 @pytest.mark.parametrize(
+    ("program", "shape", "findings"),
+    [("loop", "positioned_iterator", {"unchecked steps.batches"}), ("trainer", "stream_in_workers", None)],
+)
+def test_an_iterator_that_continues_is_no_loss(harness, program, shape, findings):
+    run, command = start(harness, program, [shape], MEMORY)
+    interrupt(harness, run, "memory")
+    assert_exact(harness, run, command, findings and {shape: findings})
+
+
+@slow
+def test_a_cycle_over_the_loader_is_named_before_the_first_step(harness):
+    run, _ = start(harness, "loop", ["cycled_loader"], MEMORY)
+    interrupt(harness, run, "memory")
+    run.wait_for_end("failed")
+    assert code_of(run.history().reason) == "resume_check.stopped"
+    assert checks(run)[1] == {"cycled_loader": {"lost train.batches"}}
+
+
+@slow
+@pytest.mark.parametrize(
     ("program", "shape"),
     [
         ("trainer", "average_in_checkpoint"),
@@ -212,7 +238,8 @@ def test_an_exact_checkpoint_is_preferred_to_a_snapshot_that_loses_state(harness
     [
         ("loop", "broken_optimizer", "disk", "optimizer, learning rate"),
         pytest.param("loop", "ahead_in_a_thread", "memory", "data position", marks=slow),
-        pytest.param("loop", "forgotten_loader", "disk", "loss", marks=slow),
+        pytest.param("loop", "forgotten_loader", "disk", "train.batches", marks=slow),
+        pytest.param("loop", "restarted_iterator", "memory", "steps.batches", marks=slow),
         pytest.param("trainer", "broken_position", "disk", "batch", marks=slow),
         pytest.param("trainer", "late_handle", "memory", "Logging.lines", marks=slow),
     ],

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 
+from ciuic_hook._runtime.verification import optimizers
 from ciuic_hook._runtime.verification.optimizers import Optimizers, changed_settings
 from ciuic_hook._runtime.verification.reachable import Reachable
 from ciuic_hook._runtime.verification.state import State, names
@@ -215,3 +216,21 @@ def test_a_list_that_leaks_bytes_is_named_and_not_copied():
     torch.save(state.record(), file := io.BytesIO())
     assert file.tell() < 1 << 16
     assert restart(state, SimpleNamespace(kept=[]))[1] == ["owner.kept"]
+
+
+@pytest.mark.parametrize(
+    ("clears", "stored"), [(lambda _: True, [1, 0, 0, 0]), (lambda step: step == 2, [1] * 4)]
+)
+@pytest.mark.parametrize("large", [False, True])
+def test_gradients_count_until_the_loop_is_seen_to_clear_them(monkeypatch, clears, stored, large):
+    monkeypatch.setattr(optimizers, "_SMALL", 0 if large else 100)
+    optimizer = torch.optim.SGD([weight := torch.nn.Parameter(torch.ones(2))])
+    gradients, found = optimizers.Gradients([optimizer]), []
+    for step in range(4):
+        gradients.begin_step()
+        if clears(step):
+            optimizer.zero_grad()
+        weight.sum().backward()
+        optimizer.step()
+        found.append(gradients.unchecked() or len(gradients.state_dict()))
+    assert found == ([["accumulated gradients"], *stored[1:]] if large else stored)

@@ -35,6 +35,9 @@ _WORDS = {float: _DURATION, str: _DURATION, list: _DURATION, int: _PROCESS, bool
 _IMPORTED = time.time(), time.monotonic()
 _MARGIN_S, _MONTH_S = 3600, 30 * 86400
 _STORE = dis.opmap["STORE_ATTR"]
+_ENDS = ("RETURN_VALUE", "RETURN_CONST", "RAISE", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_ABSOLUTE")
+_JUMPS = {*dis.hasjrel, *dis.hasjabs}
+_SCOPES = ("_FAST", "_NAME", "_GLOBAL", "_DEREF", "_CLOSURE")
 
 
 def package(item: Any) -> str:
@@ -123,8 +126,37 @@ _assigned_by_library = cache(_assigned)
 @cache
 def names_in(code: CodeType, only: str = "") -> frozenset[str]:
     """Those that the code and its inner functions use. `only`: a part of the instruction's name."""
-    names = (it.argval for it in dis.get_instructions(code) if only in it.opname) if only else code.co_names
+    found = (it.argval for it in dis.get_instructions(code) if only in it.opname) if only else code.co_names
+    names = (name for it in found for name in (it if isinstance(it, tuple) else (it,)))
     return frozenset(names).union(*(names_in(it, only) for it in code.co_consts if isinstance(it, CodeType)))
+
+
+@cache
+def live_names(code: CodeType, offset: int) -> list[str]:
+    """Those that a path from this instruction reads before it assigns them."""
+    steps = list(dis.get_instructions(code))
+    index = {it.offset: at for at, it in enumerate(steps)}
+    live = [frozenset[str]()] * (len(steps) + 1)
+    before = None
+    while before != live:
+        before = live.copy()
+        for at, step in reversed(list(enumerate(steps))):
+            later = frozenset() if step.opname.startswith(_ENDS) else live[at + 1]
+            live[at] = _before(step, later | live[index[step.argval]] if step.opcode in _JUMPS else later)
+    return sorted(live[max(at for start, at in index.items() if start <= offset)])
+
+
+def _before(step: dis.Instruction, live: frozenset[str]) -> frozenset[str]:
+    """Since Python 3.13, one instruction may hold two, as STORE_FAST_LOAD_FAST does."""
+    if isinstance(step.argval, CodeType):
+        return live | names_in(step.argval, "LOAD_GLOBAL")
+    if not any(it in step.opname for it in _SCOPES) or "_CLEAR" in step.opname:
+        return live
+    actions = [word for word in step.opname.split("_") if word in {"LOAD", "STORE", "DELETE"}]
+    names = step.argval if isinstance(step.argval, tuple) else (step.argval,)
+    for action, name in reversed(list(zip(actions, names))):
+        live = live | {name} if action == "LOAD" else live - {name}
+    return live
 
 
 def variables(function: FunctionType) -> Iterator[tuple[str, str, Any]]:

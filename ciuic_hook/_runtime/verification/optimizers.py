@@ -5,14 +5,15 @@ from __future__ import annotations
 import contextlib
 import sys
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from ciuic_hook._runtime.verification.result import OPTIMIZER, RATE, SCHEDULE
+from ciuic_hook._runtime.verification.result import GRADIENTS, OPTIMIZER, RATE, SCHEDULE
 from ciuic_hook._runtime.verification.tensors import differing, sample
 
 Groups = list[dict[str, Any]]
 _PARAMETERS = 32  # of each optimizer, whose state is sampled
+_SMALL = 64 << 20  # bytes
 _SETTINGS = ("weight_decay", "betas", "eps", "momentum")
 
 
@@ -104,34 +105,57 @@ class Optimizers:
 
 
 class Gradients:
-    """Those that a loop accumulates over several steps: of each optimizer that has not updated, or kept them."""
+    """Those that a loop accumulates over several steps: of each optimizer that has not updated, or ever kept them.
+
+    Only the step after an update shows whether the loop keeps them. Until then, they count if they are small.
+    """
 
     def __init__(self, optimizers: Iterable[Any]) -> None:
-        self._optimizers = [list(layers(item, "optimizer"))[-1] for item in optimizers]
-        self._updated = updated = set[int]()
-        self._earlier: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        for optimizer in self._optimizers:
-            with contextlib.suppress(AttributeError):  # its gradients then always count
-                optimizer.register_step_post_hook(lambda owner, *_: updated.add(id(owner)))
+        self._optimizers, self._updated = list[Any](), set[int]()
+        self._earlier: dict[int, weakref.ref[Any]] = {}  # the first gradient with which the step began
+        self._keeps: dict[int, bool] = {}
+        self.add(optimizers)
+
+    def add(self, optimizers: Iterable[Any]) -> None:
+        updated = self._updated
+        for optimizer in (list(layers(item, "optimizer"))[-1] for item in optimizers):
+            if not any(optimizer is it for it in self._optimizers):
+                self._optimizers.append(optimizer)
+                with contextlib.suppress(AttributeError):  # its gradients then always count
+                    optimizer.register_step_post_hook(lambda owner, *_: updated.add(id(owner)))
 
     def begin_step(self) -> None:
+        for optimizer in self._optimizers:
+            self._count(optimizer)
         self._updated.clear()
         first = ((id(it), _first_gradient(it)) for it in self._optimizers)
-        self._earlier = weakref.WeakValueDictionary({key: it for key, it in first if it is not None})
+        self._earlier = {key: weakref.ref(it) for key, it in first if it is not None}
+
+    def unchecked(self) -> list[str]:
+        return [GRADIENTS] * any(self._count(it) is None for it in self._optimizers)
 
     def state_dict(self) -> dict[tuple[int, int], Any]:
-        return {key: item.grad for key, item in self._parameters() if item.grad is not None}
+        return {key: item.grad for key, item in self._parameters(self._count) if item.grad is not None}
 
     def load_state_dict(self, state: dict[tuple[int, int], Any]) -> None:
-        for key, item in self._parameters():
+        for key, item in self._parameters(lambda _: True):
             item.grad = state[key].to(item.device) if key in state else None
 
-    def _parameters(self) -> Iterator[tuple[tuple[int, int], Any]]:
+    def _parameters(self, counts: Callable[[Any], object]) -> Iterator[tuple[tuple[int, int], Any]]:
         for number, optimizer in enumerate(self._optimizers):
-            kept = self._earlier.get(id(optimizer), False) is _first_gradient(optimizer)
-            groups = () if id(optimizer) in self._updated and not kept else optimizer.param_groups
+            groups = optimizer.param_groups if counts(optimizer) else ()
             for at, item in enumerate(item for group in groups for item in group["params"]):
                 yield (number, at), item
+
+    def _count(self, optimizer: Any) -> bool | None:
+        """None if that is unknown, and they are too large to be stored in case."""
+        key, first = id(optimizer), _first_gradient(optimizer)
+        if key in self._earlier:
+            self._keeps[key] = self._keeps.get(key) or (first is not None and self._earlier[key]() is first)
+        if key not in self._updated or key in self._keeps or first is None:
+            return key not in self._updated or self._keeps.get(key, False)
+        trained = (it for group in optimizer.param_groups for it in group["params"] if it.requires_grad)
+        return sum(it.numel() * it.element_size() for it in trained) <= _SMALL or None
 
 
 def _first_gradient(optimizer: Any) -> Any:

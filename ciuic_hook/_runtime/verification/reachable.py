@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import pickle
-import random
 import sys
 from argparse import Namespace
 from array import array
@@ -16,6 +15,7 @@ from itertools import islice
 from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
+from ciuic_hook._runtime.generators import state_of
 from ciuic_hook._runtime.verification import attributes, pickles
 from ciuic_hook._runtime.verification.attributes import (
     ABSENT,
@@ -25,6 +25,7 @@ from ciuic_hook._runtime.verification.attributes import (
     is_script,
     package,
 )
+from ciuic_hook._runtime.verification.iterators import Place
 from ciuic_hook._runtime.verification.tensors import local
 
 Path = tuple[Any, ...]  # the name of a root, then attributes, keys and indices
@@ -70,6 +71,7 @@ class Reachable:
         self.variables: dict[Path, Any] = {}  # the dict or cell of each
         self.modules: dict[Path, Any] = {}
         self.glances: dict[Path, int] = {}  # of what is not read: a change shows within this process
+        self.places: dict[Path, Place] = {}  # of iterators
         self.passed: set[Path] = set()  # beyond a limit
         self.bookkeeping: set[Path] = set()
         self.data, self._first = set(data or ()), data is None  # not described item by item
@@ -144,7 +146,10 @@ class Reachable:
         if self._end or len(path) == 1 or isinstance(value, self._torch.nn.Module):
             return self._composite(path, value, timed=timed)
         tables: list[dict[Any, Any]] = [self.nodes, self.objects, self.tensors, self.modules, self.glances]
-        sizes, self._end = [(it, len(it)) for it in (*tables, self._seen)], len(self.nodes) + self._room
+        sizes, self._end = (
+            [(it, len(it)) for it in (*tables, self.places, self._seen)],
+            len(self.nodes) + self._room,
+        )
         try:
             return self._composite(path, value, timed=timed)
         except _TooLarge:
@@ -184,7 +189,7 @@ class Reachable:
             return (MEMBER, name_of(kind), value.name)
         if numpy and kind is numpy.ndarray and value.flags.writeable:
             return self._tensor(path, self._torch.from_numpy(value), "array")
-        if (state := _random_state(value)) is not None:
+        if (state := state_of(value)) is not None:
             return (RANDOM, pickle.dumps(state))
         collection = issubclass(kind, _COLLECTIONS)
         if not (collection or self._is_readable(value)):
@@ -216,7 +221,8 @@ class Reachable:
                 self._code[value] = None
             return (IGNORED,) if package(value) in FRAMEWORKS else (OPAQUE, value.__qualname__)
         if issubclass(kind, Iterator) and not hasattr(kind, "fileno"):
-            return (ITERATOR,)
+            place = self.places[path] = Place(value)
+            return (ITERATOR,) if place.exact else (IGNORED,)
         if package(kind) in {"datetime", "time", "logging", "pathlib"}:
             return (IGNORED,)
         if any(hasattr(kind, name) for name in _CLOSES) and kind is not array:
@@ -247,7 +253,7 @@ class Reachable:
         if issubclass(kind, self._torch.utils.data.Dataset) or path in {("arguments",), ("dataset",)}:
             numbers = getattr(value, "__dict__", {}).items()  # the rest is samples, caches and handles
             children = {name: it for name, it in numbers if type(it) in (int, float) and name[0] != "_"}
-            children.update({name: it for name, it in numbers if _random_state(it) is not None})
+            children.update({name: it for name, it in numbers if state_of(it) is not None})
             for name, item in numbers if is_script(kind.__module__) else ():
                 self.glances.update({} if name in children else {(*path, name): glance(item)})
         return self._parent(path, (OBJECT, name_of(kind)), children, timed=facts.timed)
@@ -331,24 +337,3 @@ def keys_of(mapping: Mapping[Any, Any]) -> list[Any]:
 
 def name_of(cls: type) -> tuple[str, str]:
     return cls.__module__, cls.__qualname__
-
-
-def _random_state(value: Any) -> Any:
-    kind, numpy = type(value), sys.modules.get("numpy.random")
-    if kind is random.Random:
-        return value.getstate()
-    if kind is sys.modules["torch"].Generator:
-        return bytes(value.get_state().tolist())
-    if numpy and kind in (numpy.RandomState, numpy.Generator):
-        return value.get_state() if kind is numpy.RandomState else value.bit_generator.state
-    return None
-
-
-def set_random_state(generator: Any, node: Node) -> None:
-    state, torch = pickle.loads(node[1]), sys.modules["torch"]  # noqa: S301 - from the run's private files
-    if isinstance(generator, random.Random):
-        generator.setstate(state)
-    elif hasattr(generator, "bit_generator"):
-        generator.bit_generator.state = state
-    else:
-        generator.set_state(torch.ByteTensor(list(state)) if isinstance(state, bytes) else state)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import pickle
 import time
 from collections import defaultdict, deque
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from ciuic_hook._runtime.generators import set_state
 from ciuic_hook._runtime.verification import attributes
 from ciuic_hook._runtime.verification import reachable as kinds
 from ciuic_hook._runtime.verification.attributes import ABSENT
@@ -61,7 +63,7 @@ class Restorer:
         elif node[0] == kinds.MEMBER:
             live = _class(node[1], live)[node[2]]
         elif node[0] == kinds.RANDOM:
-            kinds.set_random_state(live, node)
+            set_state(live, pickle.loads(node[1]))  # noqa: S301 - from the run's private files
         elif node[0] == kinds.TENSOR:
             live = self._tensor(path, node, now)
         elif node[0] == kinds.STATEFUL:

@@ -13,6 +13,7 @@ from enum import Enum
 # Parts of a state that messages translate. Any other name is the program's own, such as `Average.mean`.
 WEIGHTS, OPTIMIZER, SCHEDULE, RATE = "weights", "optimizer", "schedule", "learning rate"
 DATA, POSITION, BATCH, LOSS = "data", "data position", "batch", "loss"
+TOTAL, GRADIENTS = "total of steps", "accumulated gradients"
 PROGRESS = "progress"  # of an earlier training, which begins again or in whose folder a new one begins
 EVERYTHING = "everything"  # nothing was recorded with the save
 _NAMED = 8

@@ -7,6 +7,7 @@ from typing import Any
 
 from ciuic_hook._runtime.verification import reachable as kinds
 from ciuic_hook._runtime.verification.attributes import MODES
+from ciuic_hook._runtime.verification.iterators import Iterators
 from ciuic_hook._runtime.verification.made import Made
 from ciuic_hook._runtime.verification.pickles import load_plain
 from ciuic_hook._runtime.verification.reachable import Node, Path, Reachable
@@ -39,6 +40,7 @@ class State:
         self.absent: set[Path] = set()  # recorded tensors that the last comparison has not found
         self._kept: set[Path] = set()  # the user has changed them
         self._initial: dict[Path, Node] = {}  # the values with which the first start began
+        self.iterators = Iterators({})
 
     def begin(self) -> None:
         live = self._describe(None)
@@ -56,6 +58,7 @@ class State:
             path: node for path, node in live.nodes.items() if node[0] == kinds.VALUE and path[-1] != MODES
         }
         self._glances, self._made = live.glances, Made(live)
+        self.iterators = Iterators({path: live.objects[path] for path in live.places})
         self._versions = {path: _version(item) for path, item in live.tensors.items()}
         self._sums = checksums({at: it for at, it in live.tensors.items() if _is_summed(at, it, live)})
 
@@ -80,17 +83,17 @@ class State:
         tensors = {path: item for path, item in live.tensors.items() if path in changed}
         needed = changed | {path[:depth] for path in changed for depth in range(2, len(path))}
         unsummed = (at for at, it in live.tensors.items() if _is_too_large(it) and at not in changed)
-        iterators = [path for path, node in live.nodes.items() if node[0] == kinds.ITERATOR]
         return {
             "nodes": {path: it for path, it in live.nodes.items() if path in needed or path in samples},
             "changed": needed,
             "samples": samples,
             "initial": {at: it for at, it in self._initial.items() if at in changed or type(it[1]) is float},
-            "iterators": iterators,
+            "iterators": [path for path, place in live.places.items() if place.parts],
+            "places": self.iterators.record(live.places),
             "data": self._data,
             "made": self._made.record(live, changed),
             "doubtful": self._doubtful,
-            "lost": self._doubtful & live.passed,
+            "lost": self._doubtful & live.passed | self.iterators.lost,
             "unchecked": [*live.passed, *unsummed],
             "bookkeeping": live.bookkeeping,
         }, tensors
@@ -116,6 +119,7 @@ class State:
         """
         self._changed, self._data = set(record["changed"]), record["data"]
         self._doubtful = set(record.get("doubtful", ()))
+        self.iterators.continue_from(record.get("places", {}))
         for path, first in record["initial"].items():
             expected = (first, record["nodes"].get(path), earlier.get("nodes", {}).get(path))
             now = self._initial.get(path, first)

@@ -21,6 +21,7 @@ from ciuic_hook._runtime.snapshots.arena import Tensor
 from ciuic_hook._runtime.snapshots.capture import Files
 from ciuic_hook._runtime.snapshots.client import coded_reason
 from ciuic_hook._runtime.verification.optimizers import Gradients, Optimizers
+from ciuic_hook._runtime.verification.result import GRADIENTS, POSITION
 from ciuic_hook._runtime.verification.tensors import differing, sample
 from ciuic_hook.adapters._state.common import by_class, overridden, persistent_buffers
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
@@ -79,7 +80,7 @@ class LightningProgram(Program):
         trainer = self._trainer
         data = [] if overridden(trainer.datamodule, "state_dict") else [trainer.datamodule]
         own = by_class([*trainer.callbacks, *data, *(getattr(it, "dataset", None) for it in self._loaders)])
-        own["accumulated gradients"] = self.gradients
+        own[GRADIENTS] = self.gradients
         return {**self.models(), **own, "hparams": trainer.lightning_module.hparams}
 
     @cached_property
@@ -87,6 +88,9 @@ class LightningProgram(Program):
         return Gradients(
             () if self._trainer.lightning_module.automatic_optimization else self._trainer.optimizers
         )
+
+    def unchecked(self) -> list[str]:
+        return self.gradients.unchecked()
 
     def ignored(self) -> list[Any]:
         return self._loaders
@@ -109,6 +113,8 @@ class LightningProgram(Program):
         stream = isinstance(loaders[0].dataset, data.IterableDataset) and not is_stateful(loaders[0])
         trainer = self._trainer
         ended = self._restored.get("ended", trainer.is_last_batch)  # the next epoch's loader may be another
+        if ended and self.position.workers.loses_draws and not self._restored:
+            return POSITION
         batches = (
             0 if ended or not trainer.reload_dataloaders_every_n_epochs else trainer.num_training_batches
         )
@@ -179,6 +185,9 @@ class LightningProgram(Program):
         if private.get("ended"):
             set_random_state(private["random"])
             set_order(self._loaders, private.get("order", ()))
+            saved = private.get("position", {}).get("workers", {})
+            own = {"count": 0} if self._trainer.reload_dataloaders_every_n_epochs else {}  # new ones follow
+            self.position.workers.restore({**saved, **own}, continues=False)
 
     def keep_iterator(self) -> None:
         """A search between two epochs has made the next one's iterator, as it did before the restart."""

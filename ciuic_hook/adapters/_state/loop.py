@@ -18,15 +18,16 @@ from ciuic_hook._runtime.read_ahead import ReadAhead
 from ciuic_hook._runtime.snapshots.capture import Files, capture, capturing
 from ciuic_hook._runtime.snapshots.client import coded_reason
 from ciuic_hook._runtime.verification.optimizers import Gradients, Optimizers
-from ciuic_hook._runtime.verification.result import POSITION
+from ciuic_hook._runtime.verification.result import GRADIENTS, POSITION
 from ciuic_hook.adapters._state.common import by_class, engine_obstacle, trimmed
-from ciuic_hook.adapters._state.variables import carried
+from ciuic_hook.adapters._state.variables import carried, script_frames, zipped
 from ciuic_hook.adapters._state.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.resume._program import Program
 from ciuic_hook.resume._save_errors import next_multiple, pickle_error
 from ciuic_hook.resume.record_files import load_own
 
 _SHARED = "shared.pt"
+_PHASES = "steps()"  # no object can have this name
 
 
 class LoopProgram(Program):
@@ -60,6 +61,10 @@ class LoopProgram(Program):
         self.position = own if isinstance(own, Position) else None
         if self.position is not None:
             self.position.ahead = ReadAhead(pickle_error)
+        self.phases: dict[
+            str, Any
+        ] = {}  # the place and total of the call of `steps`, and of those left early
+        self._zipped: list[Any] = []
         self._schedules: dict[str, Any] | None = None
         self.can_skip = self.position is not None or not loaders
 
@@ -101,11 +106,31 @@ class LoopProgram(Program):
             **{name: it for name, it in self._objects.items() if not isinstance(it, Position)},
             **self._data,
             **self._other_schedules(),
-            "accumulated gradients": self.gradients,
+            GRADIENTS: self.gradients,
         }
 
     def variables(self) -> Iterable[tuple[str, str, Any]]:
-        return carried(self.optimizers().objects)
+        return [*carried(self.optimizers().objects), ("steps", "zip", {"zip": self._zipped})]
+
+    def unchecked(self) -> list[str]:
+        return self.gradients.unchecked()
+
+    def enter(self, total: int) -> None:
+        """A call of `steps` begins to train."""
+        self.phases = {**self.phases, "now": (_call_site(), total)}
+        self._zipped = zipped()
+        kind, found = sys.modules["torch"].optim.Optimizer, (at.get(name) for _, name, at in self.variables())
+        self.gradients.add(item for item in found if issubclass(type(item), kind))
+
+    def leave(self, *, early: bool) -> None:
+        self._zipped = []
+        if early and self.phases["now"] not in (left := self.phases.get("left", [])):
+            self.phases["left"] = [*left, self.phases["now"]]
+
+    def has_left(self, total: int) -> bool:
+        """Whether this call of `steps` was ended by `break` before the loaded step, and another one has followed."""
+        this = (_call_site(), total)
+        return this in self.phases.get("left", ()) and this != self.phases["now"]
 
     def _other_schedules(self) -> dict[str, Any]:
         """Those that `keep` was not given. The search is slow, and only an optimizer with a schedule needs it."""
@@ -170,7 +195,7 @@ class LoopProgram(Program):
         for name, engine in self._engines.items():
             with trimmed(engine, first=False) if capturing() else contextlib.nullcontext():
                 engine.save_checkpoint(path, name, save_latest=False)
-        files: dict[str, dict[str, Any]] = {self._own: {"": random_state()}}
+        files: dict[str, dict[str, Any]] = {self._own: {"": random_state(), _PHASES: self.phases}}
         for name, item in self._objects.items():
             if self._first or name not in self._shared:
                 files.setdefault(self._file(name), {})[name] = _state_of(item)
@@ -195,6 +220,7 @@ class LoopProgram(Program):
                 }
             _restore(item, states[name])
         self._weights.restore(states.get(SUPPLEMENT, {}))
+        self.phases = states.get(_PHASES, {})
         return dict(states[""])
 
     def _file(self, name: str) -> str:
@@ -205,6 +231,10 @@ class LoopProgram(Program):
             if isinstance(self._objects[name], sys.modules["torch"].optim.Optimizer)
             else file
         )
+
+
+def _call_site() -> list[tuple[str, int]]:
+    return [(it.f_code.co_name, (it.f_lineno or 0) - it.f_code.co_firstlineno) for it in script_frames()]
 
 
 def _replicated(objects: Mapping[str, Any]) -> list[str]:

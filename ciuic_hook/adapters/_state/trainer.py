@@ -18,6 +18,7 @@ from ciuic_hook._runtime.snapshots.capture import Files, capture, replaced
 from ciuic_hook._runtime.snapshots.client import coded_reason
 from ciuic_hook._runtime.verification.optimizers import Optimizers
 from ciuic_hook._runtime.verification.tensors import local_bytes
+from ciuic_hook._runtime.workers import Workers
 from ciuic_hook.adapters._state.common import (
     by_class,
     engine_obstacle,
@@ -56,7 +57,8 @@ class TrainerProgram(Program):
         self.loss: Any = None
         self._unlogged: Any = None
         self.pending: dict[str, Any] = {}  # what a resume from the snapshot that is being taken must do first
-        self.uneven_epochs, self.prefetch = False, Prefetch()
+        self.uneven_epochs, self.prefetch, self.workers = False, Prefetch(), Workers()
+        self._in_resumed_epoch = False
         self.checkpoint = save.path if save else ""
         self.writes_beside = bool(save and save.source.get(BESIDE))
         self._paths: set[str] = set()  # of the last snapshot
@@ -306,6 +308,7 @@ class TrainerProgram(Program):
             "loss": self.loss,
             "pending": self.pending,
             "prefetch": self.prefetch.state(),
+            "workers": self.workers.state(),
             "counters": {name: own[name] for name in _COUNTERS if name in own},
             "callbacks": {key: item.state().get("attributes", {}) for key, item in self._callbacks().items()},
         }
@@ -316,11 +319,19 @@ class TrainerProgram(Program):
         own.update(private["counters"])
         for key, item in self._callbacks().items():
             vars(item).update(private["callbacks"].get(key, {}))
-        if (self._trainer.state.epoch or 0) % 1 and not self._trainer.args.ignore_data_skip:
-            self.prefetch.restore(private.get("prefetch", []))
+        continues = bool((self._trainer.state.epoch or 0) % 1 and not self._trainer.args.ignore_data_skip)
+        self.prefetch.restore(private.get("prefetch", []) if continues else [])
+        self.workers.restore(private.get("workers", {}), continues=continues)
+        self._in_resumed_epoch = continues
         self._unlogged = private["loss"] if private["loss"] is None else private["loss"].to(self.device)
         if "_tr_loss" in own:  # before transformers 5 it is a local variable
             self.note_loss(own["_tr_loss"])
+
+    def epoch_ends(self) -> None:
+        """Trainer has read the rest of a resumed epoch from a copy of its loader, whose workers end with it."""
+        if self._in_resumed_epoch:
+            self.workers.restore(self.workers.state(), continues=False)
+        self._in_resumed_epoch = False
 
     def note_loss(self, loss: Any) -> None:
         """Trainer's sum of the losses since its last log line."""

@@ -5,60 +5,43 @@ Between two steps, they are those that the script's running functions may read b
 
 from __future__ import annotations
 
-import dis
+import gc
 import sys
 from collections.abc import Collection, Iterator
-from functools import cache
-from types import CodeType, FrameType
+from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
-from ciuic_hook._runtime.verification.attributes import is_script, names_in
-
-_ENDS = ("RETURN_VALUE", "RETURN_CONST", "RAISE", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_ABSOLUTE")
-_JUMPS = {*dis.hasjrel, *dis.hasjabs}
-_SCOPES = ("_FAST", "_NAME", "_GLOBAL", "_DEREF", "_CLOSURE")
+from ciuic_hook._runtime.verification.attributes import is_script, live_names
 
 
 def carried(optimizers: Collection[Any]) -> Iterator[tuple[str, str, dict[str, Any]]]:
     """Their scope's name, their own, and their place. `optimizers` are restored in another way."""
+    for frame in script_frames():
+        code, place = frame.f_code, _Place(frame)
+        for name in live_names(code, frame.f_lasti):
+            value = place.get(name)
+            groups = getattr(value, "param_groups", ()) if hasattr(type(value), "load_state_dict") else ()
+            if not any(groups is getattr(it, "param_groups", None) for it in optimizers):
+                yield code.co_name if _is_local(code, name) else frame.f_globals["__name__"], name, place
+
+
+def zipped() -> list[Any]:
+    """The iterators that a running `zip` advances together with the loop's steps. No variable need hold them."""
+    if not any("zip" in frame.f_code.co_names for frame in script_frames()):
+        return []
+    found = (part for it in gc.get_objects() if type(it) is zip for part in gc.get_referents(it))
+    return next(([*it] for it in found if type(it) is tuple and any(map(_is_running, it))), [])
+
+
+def _is_running(item: Any) -> bool:
+    return type(item) is GeneratorType and item.gi_running
+
+
+def script_frames() -> Iterator[FrameType]:
     frame: FrameType | None = sys._getframe()  # noqa: SLF001
     while frame := frame and frame.f_back:
-        if is_script(module := frame.f_globals.get("__name__", "builtins")):
-            code, place = frame.f_code, _Place(frame)
-            for name in live_names(code, frame.f_lasti):
-                value = place.get(name)
-                groups = getattr(value, "param_groups", ()) if hasattr(type(value), "load_state_dict") else ()
-                wraps = any(groups is getattr(it, "param_groups", None) for it in optimizers)
-                if not (wraps or isinstance(value, Iterator)):  # the loader's position stands for an iterator
-                    yield code.co_name if _is_local(code, name) else module, name, place
-
-
-@cache
-def live_names(code: CodeType, offset: int) -> list[str]:
-    """Those that a path from this instruction reads before it assigns them."""
-    steps = list(dis.get_instructions(code))
-    index = {it.offset: at for at, it in enumerate(steps)}
-    live = [frozenset[str]()] * (len(steps) + 1)
-    before = None
-    while before != live:
-        before = live.copy()
-        for at, step in reversed(list(enumerate(steps))):
-            later = frozenset() if step.opname.startswith(_ENDS) else live[at + 1]
-            live[at] = _before(step, later | live[index[step.argval]] if step.opcode in _JUMPS else later)
-    return sorted(live[max(at for start, at in index.items() if start <= offset)])
-
-
-def _before(step: dis.Instruction, live: frozenset[str]) -> frozenset[str]:
-    """Since Python 3.13, one instruction may hold two, as STORE_FAST_LOAD_FAST does."""
-    if isinstance(step.argval, CodeType):
-        return live | names_in(step.argval, "LOAD_GLOBAL")
-    if not any(it in step.opname for it in _SCOPES) or "_CLEAR" in step.opname:
-        return live
-    actions = [word for word in step.opname.split("_") if word in {"LOAD", "STORE", "DELETE"}]
-    names = step.argval if isinstance(step.argval, tuple) else (step.argval,)
-    for action, name in reversed(list(zip(actions, names))):
-        live = live | {name} if action == "LOAD" else live - {name}
-    return live
+        if is_script(frame.f_globals.get("__name__", "builtins")):
+            yield frame
 
 
 def _is_local(code: CodeType, name: str) -> bool:

@@ -8,12 +8,14 @@ from ciuic_hook._runtime.verification.result import (
     BATCH,
     DATA,
     EVERYTHING,
+    GRADIENTS,
     LOSS,
     OPTIMIZER,
     POSITION,
     PROGRESS,
     RATE,
     SCHEDULE,
+    TOTAL,
     WEIGHTS,
     losses,
 )
@@ -23,7 +25,7 @@ from contract.journaling.history import History
 from contract.messages import Message, join
 from supervisor.core.messages.snapshots import resumed
 
-PARTS = {WEIGHTS, OPTIMIZER, SCHEDULE, RATE, DATA, POSITION, BATCH, LOSS, PROGRESS}
+PARTS = {WEIGHTS, OPTIMIZER, SCHEDULE, RATE, DATA, POSITION, BATCH, LOSS, PROGRESS, TOTAL, GRADIENTS}
 PARTS |= {"random state", "loss scale", "spike guard", "batch plan"}  # the built-in trainer's
 SHOWN = 8
 

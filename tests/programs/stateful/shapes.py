@@ -2,12 +2,15 @@
 
 import gc
 import json
+import multiprocessing
 import os
+import random
 import sys
 import weakref
 from pathlib import Path
 
 import gate
+import numpy as np
 import torch
 
 RESULT = Path("result.json")
@@ -36,6 +39,22 @@ def network():
 
 def rows(count):
     return torch.randn(count, 6, generator=torch.Generator().manual_seed(2))
+
+
+class Augmented(torch.utils.data.Dataset):
+    """For loader workers. It draws from the global generators, and from one that it makes at its first use."""
+
+    def __init__(self, count, wrap=lambda row: row):
+        multiprocessing.set_start_method("fork", force=True)
+        self.rows, self.wrap, self.generator = rows(count), wrap, None
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        self.generator = self.generator or np.random.default_rng(torch.initial_seed())
+        factor = random.random() + np.random.rand() + self.generator.random()  # noqa: NPY002
+        return self.wrap(self.rows[index] + torch.rand(6) * factor)
 
 
 def error(output, inputs):

@@ -10,6 +10,8 @@ from lightning.pytorch import callbacks
 from lightning.pytorch.tuner import Tuner
 from torch.utils.data import DataLoader
 
+SETTINGS = {"accelerator": "cpu", "max_epochs": 4, "logger": False, "enable_progress_bar": False}
+
 
 class Regression(lightning.LightningModule):
     def __init__(self):
@@ -38,8 +40,7 @@ class Regression(lightning.LightningModule):
 
 
 def fit(module, *given, tune=False, generator=None, **settings):
-    settings |= {"accelerator": "cpu", "max_epochs": 4, "logger": False, "enable_progress_bar": False}
-    trainer = lightning.Trainer(default_root_dir=shapes.name(), callbacks=list(given), **settings)
+    trainer = lightning.Trainer(default_root_dir=shapes.name(), callbacks=list(given), **SETTINGS, **settings)
     loader = DataLoader(shapes.rows(16), batch_size=4, shuffle=True, generator=generator)
     if tune:
         Tuner(trainer).lr_find(module, loader, num_training=20, early_stop_threshold=None)
@@ -50,6 +51,22 @@ def fit(module, *given, tune=False, generator=None, **settings):
 
 def plain():
     return fit(Regression())
+
+
+def workers(*given, **options):
+    trainer = lightning.Trainer(default_root_dir=shapes.name(), callbacks=list(given), **SETTINGS)
+    module, options = Regression(), {"batch_size": 4, "num_workers": 2, **options}
+    loader = DataLoader(shapes.Augmented(16), shuffle=True, **options)
+    trainer.fit(module, loader, DataLoader(shapes.rows(4), **options))
+    return [shapes.sums(module.state_dict().values()), module.means]
+
+
+def persistent_workers():
+    return workers(persistent_workers=True)
+
+
+def persistent_workers_within_epochs():
+    return workers(callbacks.ModelCheckpoint(every_n_train_steps=7), persistent_workers=True)
 
 
 def own_generator():

@@ -1,10 +1,12 @@
 """Loops with `keep` and state that it was not given. An epoch has six steps, and every fourth step is saved."""
 
 import collections
+import contextlib
 import copy
 import itertools
 import math
 import queue
+import random
 import threading
 import weakref
 
@@ -23,11 +25,13 @@ def endless(loader):
     return itertools.chain.from_iterable(itertools.repeat(loader))
 
 
-def train(model, optimizer=torch.optim.Adam, *, forgets="", every=1, read=endless, set_up=lambda: None):
+def train(model, optimizer=torch.optim.Adam, *, forgets="", every=1, read=endless, set_up=bool, **options):
     optimizer = optimizer(model.parameters(), lr=0.01 if shapes.is_edited() else 0.02)
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 5, 0.5)
     rows = shapes.rows(24) if read is endless else Noisy(shapes.rows(24))
-    loader = torch.utils.data.DataLoader(rows, batch_size=4, shuffle=True)
+    loader = torch.utils.data.DataLoader(
+        shapes.Augmented(24) if options else rows, 4, shuffle=True, **options
+    )
     objects = {"model": model, "optimizer": optimizer, "schedule": schedule, "loader": loader}
     objects.pop(forgets, None)
     loop = ciuic_progress.keep(folder=shapes.name(), save_steps=4, **objects)
@@ -49,6 +53,14 @@ def train(model, optimizer=torch.optim.Adam, *, forgets="", every=1, read=endles
 
 def plain():
     return train(shapes.network())
+
+
+def workers():
+    return train(shapes.network(), num_workers=2)
+
+
+def persistent_workers():
+    return train(shapes.network(), num_workers=2, persistent_workers=True)
 
 
 def accumulation():
@@ -159,6 +171,125 @@ def phases():
         optimizer.param_groups[0]["lr"] *= 0.5
         model[3].reset_parameters()
     return [shapes.sums(model.parameters()), shapes.sums(average.parameters())]
+
+
+def simple(steps, clears=lambda _: True, model=None, **others):
+    """`steps` gets the loop, and gives each step with its batch."""
+    model = model or shapes.network()
+    optimizer = torch.optim.Adam(model.parameters())
+    loop = ciuic_progress.keep(folder=shapes.name(), save_steps=4, model=model, optimizer=optimizer, **others)
+    for step, batch in steps(loop):
+        shapes.reach(step)
+        if clears(step):
+            optimizer.zero_grad()
+        shapes.error(model(batch), batch).backward()
+        optimizer.step()
+    return shapes.sums(model.parameters())
+
+
+def rare_clearing():
+    return simple(
+        lambda loop: ((step, shapes.rows(4)) for step in loop.steps(16)), lambda step: step in {7, 8}
+    )
+
+
+def second_optimizer():
+    model, critic, rows = shapes.network(), shapes.network(), shapes.rows(4)
+    optimizer, second = torch.optim.Adam(model.parameters()), torch.optim.Adam(critic.parameters())
+    loop = ciuic_progress.keep(folder=shapes.name(), save_steps=4, model=model, optimizer=optimizer)
+    for step in loop.steps(16):
+        shapes.reach(step)
+        shapes.error(model(rows) * critic(rows), rows).backward()
+        for each in (optimizer, second)[: 1 + (step % 7 == 6)]:
+            each.step()
+            each.zero_grad()
+    return shapes.sums(model.parameters())
+
+
+def phase_with_break():
+    def steps(loop):
+        for step in loop.steps(16):
+            if step == 3:
+                break
+            yield step, shapes.rows(4)
+        assert loop.step < 16
+        for step in loop.steps(16):
+            yield step, shapes.rows(8)
+
+    return simple(steps)
+
+
+def retried_phase():
+    def steps(loop):
+        nonlocal tries
+        while loop.step < 16:
+            with contextlib.suppress(MemoryError):
+                for step in loop.steps(16):
+                    if step == 3 and (tries := tries + 1) == 1:
+                        raise MemoryError
+                    yield step, shapes.rows(4)
+
+    tries = 0
+    return simple(steps)
+
+
+def relative_total():
+    return simple(lambda loop: ((step, shapes.rows(4)) for step in loop.steps(loop.step + 16)))
+
+
+def own_iterator(make):
+    def steps(loop):
+        batches = make(loop)
+        for step in loop.steps(16):
+            yield step, next(batches)
+
+    return simple(steps)
+
+
+def in_order(start=0):
+    while True:
+        yield from shapes.rows(28).split(4)[start % 7 :]
+        start = 0
+
+
+def iterator_without_state():
+    def draw(size):
+        while True:
+            first = random.randrange(2)
+            yield shapes.rows(8)[first : first + size]
+
+    random.seed(1)
+    return own_iterator(lambda _: draw(4))
+
+
+def iterator_class():
+    class Batches:
+        taken = 0
+
+        def __iter__(self):
+            return self
+
+        def __next__(self):
+            self.taken += 1
+            return shapes.rows(4) * self.taken
+
+    return own_iterator(lambda _: Batches())
+
+
+def positioned_iterator():
+    return own_iterator(lambda loop: in_order(loop.step))
+
+
+def restarted_iterator():
+    return own_iterator(lambda _: in_order())
+
+
+def zipped_iterator():
+    return simple(lambda loop: (yield from zip(loop.steps(16), in_order(), strict=False)))
+
+
+def cycled_loader():
+    return train(shapes.network(), read=itertools.cycle)
 
 
 def forgotten_loader():

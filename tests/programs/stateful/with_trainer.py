@@ -69,6 +69,28 @@ def plain():
     return train(gradient_accumulation_steps=2, per_device_train_batch_size=2)
 
 
+def workers(**changes):
+    return train(data=shapes.Augmented(24, lambda row: {"inputs": row}), dataloader_num_workers=2, **changes)
+
+
+def persistent_workers():
+    return workers(dataloader_persistent_workers=True)
+
+
+def persistent_workers_after_an_epoch():
+    return workers(dataloader_persistent_workers=True, per_device_train_batch_size=6)
+
+
+def stream_in_workers():
+    class Stream(torch.utils.data.IterableDataset):
+        data = shapes.Augmented(48, lambda row: {"inputs": row})
+
+        def __iter__(self):
+            return (self.data[index] for index in range(48))
+
+    return train(data=Stream(), dataloader_num_workers=2)
+
+
 def augmentation():
     class Noisy(list):
         def __getitem__(self, index):

@@ -1,0 +1,228 @@
+"""The random numbers that a DataLoader's workers draw, as for augmentation or masking.
+
+A resume skips the indices of the batches that were trained on, so new workers would draw other numbers for the rest.
+Each batch therefore arrives with the state of its worker's generators, and new workers continue from those states.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import pickle
+import random
+import sys
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterator
+from functools import partial
+from types import FunctionType, MethodType
+from typing import Any, NamedTuple
+
+from ciuic_hook._log import attempt
+from ciuic_hook._runtime.generators import set_state, state_of
+from ciuic_hook._runtime.snapshots.capture import replaced
+from ciuic_hook._runtime.verification.attributes import facts_of, is_script, read_variable, variables
+
+FEATURE = "keeping the random numbers of loader workers"
+_AHEAD = 2  # batches that a framework may have taken from the loader without training on them
+_MEMBERS, _SEARCHED = 64, 4096  # of one collection, and in all, in the search for generators
+# Persistent workers cost the program one random number when they start, also those of a validation.
+_started, _restarting = Counter[str](), set[str]()
+
+
+class Workers:
+    """Of one loader, in the rank's process. Follows the first iterator that is made while it is `expected`."""
+
+    expected: Workers | None = None
+
+    def __init__(self) -> None:
+        self._iterator: Callable[[], Any] = lambda: None
+        self._seed: Any = None  # the state of the generator that has seeded the workers
+        self._first: dict[int, bytes] = {}  # by worker: at the beginning of the pass
+        self._latest: dict[int, bytes] = {}
+        self._after: dict[int, bytes] = {}  # by the number of a recent batch in its pass
+        self._count = self._skipped = self._received = 0  # of workers; of batches, twice
+        self._reused = self._continues = False
+        self.restored: dict[str, Any] = {}  # until new workers have started with it
+
+    def state(self) -> dict[str, Any]:
+        iterator = self._iterator()
+        end = self._received if iterator is None else iterator._rcvd_idx + self._skipped  # noqa: SLF001
+        after = {at: it for at, it in self._after.items() if end - self._count - _AHEAD <= at < end}
+        own = {"seed": self._seed, "count": self._count, "reused": self._reused, "after": after}
+        own = self.restored or {**own, "first": dict(self._first), "latest": dict(self._latest)}
+        return {**own, "started": [*_restarting, *(name for name, count in _started.items() if count == 1)]}
+
+    @property
+    def loses_draws(self) -> bool:
+        """Whether persistent workers would begin another pass with draws for batches that nobody has taken."""
+        own = getattr(self._iterator(), "__dict__", {})
+        drawn = own.get("_persistent_workers") and any(self._latest.values())
+        return bool(drawn and own["_send_idx"] > own["_rcvd_idx"])
+
+    def restore(self, state: dict[str, Any], *, continues: bool) -> None:
+        """`continues`: the next pass is the one that was saved."""
+        self.restored, self._continues = state if state.get("count") else {}, continues
+        _restarting.update({*state.get("started", ())} - _started.keys())
+
+    @contextlib.contextmanager
+    def expecting(self) -> Iterator[None]:
+        Workers.expected = self
+        try:
+            yield
+        finally:
+            Workers.expected = None
+
+    def start(self, construct: Callable[[], None], iterator: Any, loader: Any) -> None:
+        saved, self.restored, self._count = self.restored, {}, loader.num_workers
+        self._skipped = skipped = getattr(loader._index_sampler, "skip_batches", 0)  # noqa: SLF001
+        self._first, self._after, self._reused = {}, {}, False
+        if resumes := saved.get("count") == self._count and (self._continues or loader.persistent_workers):
+            self._first = dict(saved["first" if self._continues else "latest"])
+            self._after = {at: it for at, it in saved["after"].items() if at < skipped}
+            self._reused = saved["reused"] or not self._continues
+        self._seed = saved["seed"] if resumes else _generator_of(loader).get_state()
+        self._latest = self._first | {at % self._count: self._after[at] for at in sorted(self._after)}
+        self._iterator, self._received = weakref.ref(iterator), skipped
+        vars(iterator)["_get_data"] = partial(self._receive, self._iterator)
+        worker = _Worker(loader, dict(self._latest))
+        with replaced(loader, collate_fn=worker.collate, worker_init_fn=worker.begin):
+            if resumes:
+                _restart(construct, iterator, loader, self._seed, draws=not self._reused, skipped=skipped)
+            else:
+                construct()
+
+    def _receive(self, reference: Callable[[], Any]) -> tuple[Any, Any]:
+        iterator = reference()
+        number, data = type(iterator)._get_data(iterator)  # noqa: SLF001
+        if type(data) is _Batch:
+            at, kept = number + self._skipped, _AHEAD + self._count * (1 + iterator._prefetch_factor)  # noqa: SLF001
+            self._latest[data.worker] = self._after[at] = data.generators
+            self._received = max(self._received, at + 1)
+            self._after.pop(at - kept, None)
+            return number, data.batch
+        if not isinstance(number, int):  # a persistent worker confirms a new pass
+            self._first, self._after, self.restored, self._reused = dict(self._latest), {}, {}, True
+            self._skipped = self._received = 0
+        return number, data
+
+
+def begin_training() -> None:
+    _started.clear()
+    _restarting.clear()
+
+
+def construct(original: Callable[..., None], iterator: Any, /, loader: Any) -> None:
+    """Surrounds the constructor of torch's iterator with workers."""
+    workers, Workers.expected = Workers.expected, None
+    begin = partial(original, iterator, loader)
+    if type(iterator).__module__ != "torch.utils.data.dataloader":
+        return begin()
+    if workers is not None:
+        return workers.start(begin, iterator, loader)
+    if loader.persistent_workers:
+        _started[name := _name_of(loader)] += 1
+        if name in _restarting:
+            _restarting.remove(name)
+            return _restart(begin, iterator, loader, _generator_of(loader).get_state(), draws=False)
+    return begin()
+
+
+def _name_of(loader: Any) -> str:
+    """The same in the next start."""
+    with contextlib.suppress(Exception):
+        return f"{type(loader.dataset).__name__} {len(loader.dataset)}"
+    return type(loader.dataset).__name__
+
+
+def _generator_of(loader: Any) -> Any:
+    return loader.generator or sys.modules["torch"].default_generator
+
+
+def _restart(
+    construct: Callable[[], None], iterator: Any, loader: Any, seed: Any, *, draws: bool, skipped: int = 0
+) -> None:
+    """Starts the workers as if they had served the `skipped` batches. `draws`: the first pass drew its seed here."""
+    torch = sys.modules["torch"]
+    copy = torch.Generator(_generator_of(loader).device).set_state(seed)
+    with (
+        replaced(loader, generator=copy),
+        replaced(iterator, _try_put_index=bool),
+    ):
+        construct()
+    if draws:
+        torch.empty((), dtype=torch.int64).random_(generator=loader.generator)
+    for _ in range(skipped % loader.num_workers):
+        next(iterator._worker_queue_idx_cycle)  # noqa: SLF001
+    for _ in range(loader.num_workers * loader.prefetch_factor):
+        iterator._try_put_index()  # noqa: SLF001
+
+
+class _Batch(NamedTuple):
+    batch: Any
+    worker: int
+    generators: bytes  # empty if it has never drawn
+
+
+class _Worker:
+    """In a worker's process: surrounds the loader's two functions."""
+
+    def __init__(self, loader: Any, states: dict[int, bytes]) -> None:
+        self._init, self._collate, self._states = loader.worker_init_fn, loader.collate_fn, states
+        self._number, self._initial = 0, dict[Any, bytes]()
+        self._generators: dict[Any, Any] | None = None
+
+    def begin(self, number: int) -> None:
+        if self._init is not None:
+            self._init(number)
+        self._number = number
+        attempt(FEATURE, self._restore)
+
+    def collate(self, samples: Any) -> _Batch:
+        return _Batch(self._collate(samples), self._number, attempt(FEATURE, self._drawn) or b"")
+
+    def _restore(self) -> None:
+        found, saved = self._members(), self._states.get(self._number)
+        self._initial = {path: pickle.dumps(it) for path, item in found.items() if (it := state_of(item))}
+        for path, (kind, state) in (pickle.loads(saved) if saved else {}).items():  # noqa: S301 - from the run's private files
+            if type(generator := found.get(path)) is not kind:  # it was made at its first use
+                generator = (
+                    sys.modules["numpy"].random.default_rng() if hasattr(kind, "bit_generator") else kind()
+                )
+                setattr(found[path[:-1]], path[-1], generator)
+            set_state(generator, pickle.loads(state))  # noqa: S301
+
+    def _drawn(self) -> bytes:
+        if self._generators is None:
+            self._generators = {path: item for path, item in self._members().items() if state_of(item)}
+        states = {path: (type(item), pickle.dumps(state_of(item))) for path, item in self._generators.items()}
+        drawn = {path: item for path, item in states.items() if item[1] != self._initial.get(path)}
+        return pickle.dumps(drawn) if drawn else b""
+
+    def _members(self) -> dict[Any, Any]:
+        """By path: the global generators, and what the data set and the collator refer to."""
+        torch, numpy = sys.modules["torch"], sys.modules.get("numpy")
+        own = (torch.utils.data.get_worker_info().dataset, self._collate)
+        shared = (vars(random)["_inst"], torch.default_generator, numpy and numpy.random.mtrand._rand)  # noqa: SLF001
+        found, seen = list[tuple[Any, Any]]([((), (*shared, *own))]), set[int]()
+        for path, item in itertools.islice(found, _SEARCHED):
+            if id(item) not in seen:
+                seen.add(id(item))
+                found += [((*path, key), it) for key, it in _members_of(item).items()]
+        return dict(found)
+
+
+def _members_of(item: Any) -> dict[Any, Any]:
+    """With the global and enclosing variables of the script's own code."""
+    kind = type(item)
+    if kind in (list, tuple, dict):
+        return dict(enumerate(item.values() if kind is dict else item)) if len(item) <= _MEMBERS else {}
+    if kind in (partial, MethodType):
+        return {
+            name: getattr(item, name, None) for name in ("func", "args", "keywords", "__func__", "__self__")
+        }
+    own = is_script(str(item.__module__ if kind is FunctionType else kind.__module__))
+    functions = () if not own else [item] if kind is FunctionType else facts_of(kind).functions
+    used = {name: read_variable(place, name) for it in functions for _, name, place in variables(it)}
+    is_object = kind.__dictoffset__ and not issubclass(kind, (type, type(sys)))
+    return {**used, **(vars(item) if is_object else {})}

@@ -1,0 +1,115 @@
+"""Which iterators have a place of their own, and which of them have begun again after a resume."""
+
+import io
+import itertools
+import random
+from functools import partial
+from operator import is_
+
+import pytest
+import torch
+from tqdm import tqdm
+
+from ciuic_hook._runtime.position import Position, follow
+from ciuic_hook._runtime.verification.iterators import Iterators, Place
+
+ITEMS = list(range(100, 107))
+
+
+def epochs(start=0):
+    for index in itertools.count(start):
+        yield ITEMS[index % 7]
+
+
+def lines(start=0):
+    for line in itertools.islice(io.StringIO("\n".join(map(str, range(50)))), start, None):
+        yield int(line)
+
+
+def draws():
+    generator = random.Random(0)
+    while True:
+        yield generator.random()
+
+
+def samples(size):
+    while True:
+        index = random.randrange(size)
+        yield ITEMS[index]
+
+
+def forever(loader):
+    while True:
+        yield from loader
+
+
+def numbered(loader):
+    for _epoch in range(100):
+        yield from loader
+
+
+def mixed(loader):
+    generator = random.Random(0)
+    for batch in forever(loader):
+        yield batch * generator.random()
+
+
+@pytest.fixture
+def loader():
+    follow(torch.utils.data.DataLoader)
+    position = Position(partial(is_, loader := torch.utils.data.DataLoader(ITEMS)))
+    yield loader
+    position.close()
+
+
+def train(iterator, steps, record=None):
+    """Whether it is found to have begun again, and the record after the last step."""
+    iterators, found = Iterators({"it": iterator}), []
+    iterators.continue_from(record or {})
+    for step in steps:
+        next(iterator)
+        found += iterators.restarted(step)
+    return found == ["it"], iterators.record({"it": Place(iterator)})
+
+
+@pytest.mark.parametrize("saved", [1, 2, 7, 8, 9])
+@pytest.mark.parametrize(
+    "make",
+    [
+        epochs,
+        lines,
+        draws,
+        itertools.count,
+        lambda: iter(range(50)),
+        lambda: itertools.cycle(ITEMS),
+        lambda: map(str, enumerate(samples(7))),
+        lambda: (item for _ in range(9) for item in ITEMS),
+        lambda: forever(torch.utils.data.DataLoader(ITEMS)),
+    ],
+)
+def test_an_iterator_that_begins_again_is_found(make, saved):
+    found, record = train(make(), range(saved))
+    assert not found
+    assert train(make(), range(saved, saved + 2), record)[0]
+
+
+@pytest.mark.parametrize("saved", [1, 2, 7, 9])
+@pytest.mark.parametrize("make", [epochs, lines, itertools.count, lambda start: iter(range(50)[start:])])
+def test_one_that_the_program_has_advanced_is_not(make, saved):
+    assert not train(make(saved), range(saved, saved + 3), train(make(0), range(saved))[1])[0]
+
+
+@pytest.mark.parametrize(
+    ("make", "has_state", "is_lost"),
+    [
+        (lambda _: samples(7), False, False),
+        (forever, False, False),
+        (lambda loader: iter(tqdm(forever(loader), file=io.StringIO())), False, False),
+        (numbered, True, False),
+        (mixed, True, True),
+    ],
+)
+def test_the_loader_and_the_global_generators_are_restored_elsewhere(loader, make, has_state, is_lost):
+    record = train(iterator := make(loader), range(9))[1]
+    assert bool(Place(iterator).parts) is has_state
+    assert train(make(loader), range(9, 11), record)[0] is is_lost
