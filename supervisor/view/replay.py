@@ -4,12 +4,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from contract.config import RunConfig
+from contract.decoding import from_json
 from contract.journaling._events import Event, Judged
 from contract.journaling.history import History
 from contract.journaling.replay import apply
 from contract.states import Cause
 from supervisor.core.detect.judge import judge
-from supervisor.core.model.serialization import observation_from
+from supervisor.core.model.observation import Observation
 from supervisor.core.model.verdict import Verdict
 from supervisor.view.outputs import ReplayedVerdict, rendered
 
@@ -76,7 +77,8 @@ def replay(events: Iterable[Event], config: RunConfig) -> list[Replayed]:
     for event in events:
         body = event.body
         if isinstance(body, Judged) and body.observation and event.epoch >= history.epoch:
-            again = judge(observation_from(body.observation), history, _as_then(config, body), event.time)
+            observation = from_json(Observation, body.observation)
+            again = judge(observation, history, _as_then(config, body), event.time)
             found.append(Replayed(seq=event.seq, recorded=body, again=again))
         history = apply(history, event)
     return found

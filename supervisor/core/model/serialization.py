@@ -1,4 +1,4 @@
-"""Observations to and from JSON, so that a verdict in the journal can be judged again."""
+"""Observations as JSON, so that a verdict in the journal can be judged again."""
 
 import math
 from collections.abc import Mapping
@@ -6,21 +6,10 @@ from dataclasses import fields, is_dataclass, replace
 from enum import Enum
 from typing import Any
 
-from contract.decoding import from_json
 from contract.journaling._events import Judged, Noticed
 from contract.protocol._gpu_recovery import GPUS
 from supervisor.core.model.observation import NodeSeen, Observation
 from supervisor.core.model.verdict import Verdict
-
-
-def observation_from(value: Mapping[str, Any]) -> Observation:
-    """The observation in this mapping. Keys that it does not know are skipped, missing ones get their defaults.
-
-    Raises:
-        ValueError: a value is none of those that its field takes.
-    """
-    return from_json(Observation, value)
-
 
 NODES = 24
 OTHERS = 4  # of the nodes, so many that have nothing to do with the verdict: absence shows against them

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from contract.config import RunConfig
+from contract.decoding import from_json
 from contract.protocol import heartbeat
 from contract.protocol._capabilities import Capability, flags_of, words_of
 from contract.protocol.requests import Request, RequestKind
@@ -12,7 +13,8 @@ from contract.states import Phase, Source, VerdictKind
 from supervisor.core.detect.judge import judge
 from supervisor.core.model._capabilities import capabilities
 from supervisor.core.model.actions import Answer
-from supervisor.core.model.serialization import bounded, observation_from
+from supervisor.core.model.observation import Observation
+from supervisor.core.model.serialization import bounded
 from supervisor.core.policy.decide import decide
 from supervisor.core.policy.resuming import resume_method
 from tests.supervisor.core.make import NOW, bare, history, node, seen, worker
@@ -57,7 +59,7 @@ def test_the_report_survives_the_heartbeat_and_the_journal():
     observation, settings = reporting(ALL, ALL), config("program")
     assert heartbeat.decode(heartbeat.encode(observation.nodes[0].beat)).capabilities == ALL
     stored = bounded(observation, judge(observation, history(), settings, NOW))
-    assert capabilities(observation_from(stored), settings) == flags_of(ALL)
+    assert capabilities(from_json(Observation, stored), settings) == flags_of(ALL)
 
 
 @pytest.mark.parametrize("command", [(), ("program",)])

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from contract.decoding import from_json
 from contract.journaling import _events as ev
 from contract.journaling.encoding import KINDS
 from contract.journaling.history import History
@@ -24,7 +25,7 @@ from contract.states import ControlPhase, JobState
 from supervisor.core.detect.judge import judge
 from supervisor.core.model import actions as do
 from supervisor.core.model.observation import JobLook, Observation
-from supervisor.core.model.serialization import judgement, observation_from, plain
+from supervisor.core.model.serialization import judgement, plain
 from supervisor.core.policy import notices
 from supervisor.core.policy.decide import decide
 from supervisor.core.policy.observed_events import news, recovered
@@ -74,7 +75,7 @@ class Scenario:
     def __init__(self, value: dict) -> None:
         self.config = small_config(**value["config"])
         self.now = value["now"]
-        self.observation = observation_from(value["observation"])
+        self.observation = from_json(Observation, value["observation"])
         self.history = History()
         self.seq, self.epoch = 0, 1
         for item in value["history"]:
@@ -207,7 +208,7 @@ def changed(observation: Observation, see: dict) -> Observation:
             if part.get("worker"):
                 new["beat"]["workers"] = [merged(new["beat"]["workers"][0], part["worker"])]
             item.update(new)
-    return observation_from(value)
+    return from_json(Observation, value)
 
 
 def whole(value: dict) -> dict:

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from contract.config import RunConfig
+from contract.decoding import from_json
 from contract.journaling import _events as ev
 from contract.journaling.replay import fold
 from contract.states import AgentPhase, Cause, ControlPhase, Phase, RunState, Source, VerdictKind
@@ -13,8 +14,8 @@ from supervisor.core.detect.exits import DEAF
 from supervisor.core.detect.judge import judge
 from supervisor.core.model._context import is_training
 from supervisor.core.model.metrics_window import Curve, row_from
-from supervisor.core.model.observation import CheckpointLook, ResumeFacts
-from supervisor.core.model.serialization import judgement, observation_from
+from supervisor.core.model.observation import CheckpointLook, Observation, ResumeFacts
+from supervisor.core.model.serialization import judgement
 from supervisor.core.policy import notices
 from supervisor.core.policy.observed_events import recovered
 from tests.supervisor.core.make import BEGUN, NOW, bare, control, events, exit_of, history, node, seen, worker
@@ -46,7 +47,7 @@ def verdict(*nodes, settings: RunConfig | None = None, past=None, **changes):
     observation = seen(*nodes, **({"watched_s": 1e5, "running_s": 1e5} | changes))
     settings, past = settings or config(), past or history()
     found = judge(observation, past, settings, NOW)
-    stored = observation_from(json.loads(json.dumps(judgement(observation, found).observation)))
+    stored = from_json(Observation, json.loads(json.dumps(judgement(observation, found).observation)))
     again = judge(stored, past, settings, NOW)
     assert (again.kind, again.reason) == (found.kind, found.reason)
     return found

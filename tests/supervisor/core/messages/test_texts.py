@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from contract.decoding import from_json
 from contract.journaling import _events as ev
 from contract.journaling.encoding import KINDS
 from contract.journaling.history import History
@@ -23,7 +24,7 @@ from supervisor.core.messages.truncate import size
 from supervisor.core.model.actions import Tell
 from supervisor.core.model.metrics_window import Curve, row_from
 from supervisor.core.model.observation import CheckpointLook, JobLook, Observation
-from supervisor.core.model.serialization import observation_from, plain
+from supervisor.core.model.serialization import plain
 from supervisor.core.policy.budget import Stop
 from supervisor.core.policy.decide import decide
 from supervisor.core.policy.nodes.node_exclusion import suspects
@@ -478,7 +479,7 @@ def test_status_has_the_promised_keys() -> None:
 
 def test_status_before_the_first_attempt() -> None:
     past = fold(events(BEGUN[0]))
-    observation = observation_from({"attempt": 0, "generation": 0, "job": {"state": "gone"}})
+    observation = from_json(Observation, {"attempt": 0, "generation": 0, "job": {"state": "gone"}})
     facts = status_of(past, observation, judge(observation, past, CONFIG, NOW), CONFIG, NOW)
     assert (facts["state"], facts["step"], facts["attempts"], facts["ettr"]) == ("pending", None, [], None)
 
@@ -615,7 +616,7 @@ def test_an_observation_comes_back_from_the_journal_and_is_judged_the_same() -> 
     observation = seen(
         *nodes, exits=(exit_of(0, 1, exception_type="ValueError", exception_text="x"),), checkpoint=SAVED
     )
-    again = observation_from(json.loads(json.dumps(plain(observation))))
+    again = from_json(Observation, json.loads(json.dumps(plain(observation))))
     first, second = (judge(item, history(), CONFIG, NOW) for item in (observation, again))
     assert first == second
     assert first.kind is VerdictKind.CRASHED

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from contract.decoding import from_json
 from contract.journaling import _events as ev
 from contract.journaling.replay import fold
 from contract.messages import Message, localize
@@ -14,8 +15,8 @@ from slurm.node.gpu_health import HARDWARE_XIDS
 from supervisor.core.detect.evidence import device_troubles
 from supervisor.core.detect.judge import judge
 from supervisor.core.model import actions as do
-from supervisor.core.model.observation import JobLook
-from supervisor.core.model.serialization import judgement, observation_from
+from supervisor.core.model.observation import JobLook, Observation
+from supervisor.core.model.serialization import judgement
 from supervisor.core.policy.commands._sigterm import lost_allocation
 from supervisor.core.policy.decide import decide
 from supervisor.core.policy.observed_events import news
@@ -76,7 +77,7 @@ def test_a_fault_outranks_the_crash_that_it_caused(kind):
     assert known_entry(verdict.entry).cause is Cause.GPU_HARDWARE
     assert "on node n1, GPU 3 " in verdict.reason
     assert "节点 n1 的 GPU 3 " in localize(verdict.reason, "zh")
-    recorded = observation_from(judgement(observation, verdict).observation)
+    recorded = from_json(Observation, judgement(observation, verdict).observation)
     assert judge(recorded, history(), config(), NOW) == verdict
 
 
@@ -184,7 +185,7 @@ def test_drain_p2p_restarts_on_the_same_nodes_unless_the_run_cannot_resume(execu
     assert answer(observation, settings, saved)[do.Prepare].members == ("n0", "n1")
     verdict = judge(observation, history(saved), settings, NOW)
     assert not verdict.nodes
-    recorded = observation_from(judgement(observation, verdict).observation)
+    recorded = from_json(Observation, judgement(observation, verdict).observation)
     assert judge(recorded, history(saved), settings, NOW) == verdict
     assert not judge(
         observation, history(saved, ev.ResumeMethodFound(method="none", reason="")), settings, NOW
