@@ -6,7 +6,7 @@ from itertools import groupby
 from contract.config import RunConfig
 from contract.errors import located, warning
 from contract.messages import Message
-from contract.messages.compose import aside
+from contract.messages.compose import aside, ranges
 from contract.shapes.choice import Rejected, Shape, rejections
 
 
@@ -14,7 +14,7 @@ def shape_lines(config: RunConfig, found: Sequence[Shape | Rejected]) -> Iterato
     """The possible sizes by micro-batch, then the largest ones that are not possible."""
     shapes = [item for item in found if isinstance(item, Shape)]
     for (micro, checked), group in groupby(shapes, lambda item: (item.micro_batch, item.checked)):
-        sizes = _ranges([item.nodes for item in group])
+        sizes = ", ".join(reversed(ranges(item.nodes for item in group)))
         line = Message("shapes.possible", sizes=sizes, total=config.job.nodes, micro=micro)
         yield aside(line, "" if checked else Message("shapes.unchecked"))
     if shapes and (why := rejections(found)):
@@ -26,8 +26,3 @@ def shape_warnings(config: RunConfig, found: Sequence[Shape | Rejected]) -> Iter
     if config.job.min_nodes and not any(isinstance(item, Shape) for item in found):
         why = rejections(found) or Message("shapes.equals_nodes")
         yield warning(located("job.min_nodes", Message("shapes.none", why=why)))
-
-
-def _ranges(descending: Sequence[int]) -> str:
-    runs = ([size for _, size in run] for _, run in groupby(enumerate(descending), sum))
-    return ", ".join(f"{run[-1]}-{run[0]}" if len(run) > 1 else str(run[0]) for run in runs)

@@ -169,10 +169,3 @@ class Machine:
                 if len(hca.ports) == 1 or port.number == interface.port:
                     return hca, port
         return None
-
-
-def natural(name: str) -> tuple[tuple[int, int, str], ...]:
-    """Sort key that puts mlx5_2 before mlx5_10."""
-    return tuple(
-        (0, int(digits), "") if digits else (1, 0, text) for digits, text in re.findall(r"(\d+)|(\D+)", name)
-    )

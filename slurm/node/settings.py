@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
+from contract.layout import by_number
 from contract.messages import Message, join
 from slurm.node.affinity import beside_gpus, written
-from slurm.node.machine import natural
 
 _THP = Path("kernel/mm/transparent_hugepage")
 _OPEN_FILES = 65_536
@@ -78,7 +78,7 @@ def _huge_pages(sys: Path) -> Iterator[Setting]:
     why = Message("tune.huge_pages_why")
     for name in ("enabled", "defrag"):
         yield _one(f"transparent_hugepage/{name}", sys / _THP / name, "never", why)
-    sizes = sorted((sys / _THP).glob("hugepages-*kB/enabled"), key=lambda path: natural(path.parent.name))
+    sizes = sorted((sys / _THP).glob("hugepages-*kB/enabled"), key=lambda path: by_number(path.parent.name))
     for path in sizes:
         item = _one(f"transparent_hugepage/{path.parent.name}", path, "never", why)
         if item.found != "inherit" and item.state is State.WRONG:

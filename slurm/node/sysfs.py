@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from contract.layout import by_number
 from contract.messages import Message
 from slurm.node.machine import (
     Bond,
@@ -17,7 +18,6 @@ from slurm.node.machine import (
     Port,
     PortState,
     Verbs,
-    natural,
 )
 from slurm.node.network.addresses import Addresses
 from slurm.node.tree import Tree, first_number, link_text, listed, path_of, raw, read, target, uevent
@@ -146,7 +146,7 @@ def _lower(entry: Path, bond: Bond | None) -> Iterable[str]:
     found = set(bond.slaves) if bond else set()
     found |= {item.name for item in listed(entry / "brif")}
     found |= {item.name.removeprefix("lower_") for item in listed(entry) if item.name.startswith("lower_")}
-    return sorted(found - {entry.name}, key=natural)
+    return sorted(found - {entry.name}, key=by_number)
 
 
 def _completed(links: Sequence[Interface]) -> Iterator[Interface]:
@@ -164,7 +164,7 @@ def _completed(links: Sequence[Interface]) -> Iterator[Interface]:
             below = {stem} if stem in names else {
                 other.name for other in links if other.index == link.linked > 0 and other.name != link.name
             }  # fmt: skip
-        yield replace(link, lower=tuple(sorted(below, key=natural)))
+        yield replace(link, lower=tuple(sorted(below, key=by_number)))
 
 
 def _down(entry: Path) -> str:

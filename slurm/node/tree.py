@@ -11,8 +11,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from contract.layout import by_number
 from contract.messages import Message
-from slurm.node.machine import Place, natural
+from slurm.node.machine import Place
 
 _FUNCTION = re.compile(r"[0-9a-f]{4,}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]")
 _ROOT_BUS = re.compile(r"pci[0-9a-f]{4,}:[0-9a-f]{2}")
@@ -67,7 +68,7 @@ class Tree:
         except FileNotFoundError:
             return []
         names = [item.name for item in found if item.is_symlink() or item.is_dir()]
-        return sorted(names, key=natural)
+        return sorted(names, key=by_number)
 
     def place(self, entry: Path) -> Place:
         """Where on PCI this entry of a class sits."""
@@ -146,7 +147,7 @@ def first_number(paths: Sequence[Path], default: int = -1) -> int:
 def listed(where: Path) -> list[Path]:
     """What is in this directory, empty without one."""
     try:
-        return sorted(where.iterdir(), key=lambda item: natural(item.name))
+        return sorted(where.iterdir(), key=lambda item: by_number(item.name))
     except OSError:
         return []
 

@@ -4,8 +4,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from contract.layout import by_number
 from contract.messages import Message, join, with_codes
-from slurm.node.machine import Interface, Kind, Machine, natural
+from slurm.node.machine import Interface, Kind, Machine
 from slurm.node.network.hcas import Rejected, choose_hcas
 from slurm.node.network.links import ASSUMED, Candidate, candidates, equals, rate_of, why_not
 from slurm.node.network.overrides import GLOO_SOCKET, NCCL_HCA, NCCL_SOCKET, Wanted, oddities
@@ -89,7 +90,7 @@ def choose(machine: Machine, wanted: Wanted | None = None) -> Choice:
         nccl_hca=wanted.nccl_hca or (hcas.setting if address else None),
         gloo_socket=wanted.gloo_socket or name or None,
         reason=join([why, set_hca, *warnings]),
-        rejected=(*sorted(rejected, key=lambda item: natural(item.name)), *hcas.rejected),
+        rejected=(*sorted(rejected, key=lambda item: by_number(item.name)), *hcas.rejected),
         warnings=tuple(warnings),
         undecided=tuple(item.name for item in alike),
         usable=tuple(usable),

@@ -6,6 +6,7 @@ Only active ports; those beside the GPUs where the topology shows any; one link 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
+from contract.layout import by_number
 from contract.messages import Message, join
 from slurm.node.machine import (
     FOR_STORAGE,
@@ -17,7 +18,6 @@ from slurm.node.machine import (
     Port,
     PortState,
     Verbs,
-    natural,
 )
 from slurm.node.network.pci_distance import Distance, beside
 
@@ -196,7 +196,7 @@ def _slower(port: Port, best: int) -> str:
 def _setting(left: _Ports) -> str:
     """Exact (`=`), because plain names are prefixes; the port only where its HCA has others that are not meant."""
     names = []
-    for hca in sorted({hca.name: hca for hca, _ in left}.values(), key=lambda item: natural(item.name)):
+    for hca in sorted({hca.name: hca for hca, _ in left}.values(), key=lambda item: by_number(item.name)):
         taken = [port.number for other, port in left if other is hca]
         whole = len(taken) == len(hca.ports)
         names += [hca.name] if whole else [f"{hca.name}:{number}" for number in taken]
@@ -242,7 +242,7 @@ def _warnings(left: _Ports, near: _Near | None, ports: _Ports, awake: _Ports) ->
     # Of cards with two ports often one is wired; where both ports of some are, one that is not is missing.
     one_each = set(cards) if len(set(cards)) == len(cards) else set()
     meant = {hca.name for hca, _ in ports if hca.place.card not in one_each}
-    missing = ", ".join(sorted(meant & near[0] - active, key=natural))
+    missing = ", ".join(sorted(meant & near[0] - active, key=by_number))
     if missing and left:
         yield Message("network.local_hcas_inactive", names=missing)
     elif missing and awake:
@@ -279,4 +279,4 @@ class _Sieve:
                 found += [Rejected(name=f"{name}:{number}", why=why) for number, why in ports.items()]
             else:
                 found.append(Rejected(name=name, why=join(dict.fromkeys(ports.values()))))
-        return tuple(sorted(found, key=lambda item: natural(item.name)))
+        return tuple(sorted(found, key=lambda item: by_number(item.name)))

@@ -5,8 +5,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 
+from contract.layout import by_number
 from contract.messages import Message
-from slurm.node.machine import FOR_STORAGE, Interface, Ip, Kind, Machine, PortState, natural
+from slurm.node.machine import FOR_STORAGE, Interface, Ip, Kind, Machine, PortState
 from slurm.node.network.hcas import HcaChoice, Rejected
 
 # What NCCL reckons with when a driver does not tell (10 Gb/s).
@@ -60,7 +61,7 @@ class Candidate:
             not self.near_default,
             not self.on_taken_hca,
             self.virtual_function,
-            natural(self.name),
+            by_number(self.name),
         )
 
 

@@ -6,11 +6,12 @@ from dataclasses import replace
 
 import pytest
 
+from contract.layout import by_number
 from contract.messages import Message
 from slurm.agent._network import Link
 from slurm.agent.startup.common_network import gone, idle_hcas
 from slurm.cli.tune import _choice
-from slurm.node.machine import Place, natural
+from slurm.node.machine import Place
 from slurm.node.network.addresses import kernel_addresses, parse_recorded
 from slurm.node.network.agree import agree
 from slurm.node.network.choose import Choice
@@ -244,7 +245,7 @@ def test_equal_networks_are_rivals_and_the_default_route_stands():
 
 def test_numbers_sort_as_numbers():
     names = ["mlx5_10", "mlx5_2", "mlx5_bond_0", "eth0", "mlx5_2f1"]
-    assert sorted(names, key=natural) == ["eth0", "mlx5_2", "mlx5_2f1", "mlx5_10", "mlx5_bond_0"]
+    assert sorted(names, key=by_number) == ["eth0", "mlx5_2", "mlx5_2f1", "mlx5_10", "mlx5_bond_0"]
 
 
 @pytest.mark.parametrize(
