@@ -23,11 +23,6 @@ class Window:
     taken: Taken
 
     @property
-    def tokens(self) -> int:
-        """Positions that this rank computes in this step, padding included."""
-        return self.counts[0]
-
-    @property
     def counts(self) -> list[int]:
         """This rank's positions in this step: all, not padding, supervised."""
         return [sum(column) for column in zip(*map(token_counts, self.micro_batches), strict=True)]
