@@ -58,6 +58,11 @@ class RunConfig(Section):
     _passed_over: tuple[str, ...] = PrivateAttr(default=())
 
     @property
+    def managed(self) -> bool:
+        """Whether a supervisor acts on the run and records its state: it is watched, and not only observed."""
+        return self.metadata.watched and not self.supervisor.observe_only
+
+    @property
     def passed_over(self) -> tuple[str, ...]:
         """Keys in the run's file that another version of ciuic wrote and this one does not know: no effect."""
         return self._passed_over

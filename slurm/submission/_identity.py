@@ -55,11 +55,8 @@ def choose_supervisor(run: RunDir, config: RunConfig) -> None:
         if files.lock_is_held(lock) and (holder := files.read_json(lock)):
             here = is_here(holder["host"], holder["boot"], holder.get("namespace", 0))
             own = not here or (own and bool(holder.get("command")))
-    executor, managed = (
-        executor_of(config.job),
-        config.metadata.watched and not config.supervisor.observe_only,
-    )
-    if not executor.scheduler and ((own or executor.nodes_join) if managed else has_id(run)):
+    executor = executor_of(config.job)
+    if not executor.scheduler and ((own or executor.nodes_join) if config.managed else has_id(run)):
         own_supervisor_folder(run).mkdir()
 
 

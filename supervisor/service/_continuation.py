@@ -52,7 +52,6 @@ from supervisor.core.policy.guards import ended, waits_for_variables
 from supervisor.service._takeover import Takeover, job_elsewhere, ran_here
 from supervisor.service.client import await_answer
 from supervisor.service.waiting_attempt import submit_after_resume, submit_waiting
-from supervisor.view.effective_state import kept_true
 
 _ANSWER_S, _SUBMIT_S = 600.0, 6.0
 _ORDER_S, _LEAVE_S = 5.0, 25.0  # after SIGTERM, for a supervisor to take the request
@@ -70,7 +69,7 @@ class Continuation:
         self._followed, self._run, self._say = followed, followed.run, say
         self._config = read_resolved(self._run.config)
         self._local, self._own = executor_of(self._config.job).one_machine, has_own_supervisor(self._run)
-        self.has_supervisor = self._own or kept_true(self._config)
+        self.has_supervisor = self._own or self._config.managed
         self.ours = owner_of(self._run.path) == os.getuid()
         self._journal, self._takeover = JournalReader(self._run.journal), Takeover(self._run)
         self._machine = f"{socket.gethostname()} {processes.boot_id()} {pid_namespace()}"

@@ -71,7 +71,7 @@ from supervisor.core.policy.tick_interval import SHORTEST_S, tick_interval, trai
 from supervisor.notify._dispatcher import AlertDispatcher
 from supervisor.notify.webhooks import robot_for
 from supervisor.service.full_disk import DiskWatch
-from supervisor.view.effective_state import kept_true, state_seen
+from supervisor.view.effective_state import state_seen
 from supervisor.view.snapshot import Shown
 from supervisor.view.unmanaged import shown_by_files
 
@@ -406,7 +406,7 @@ class Supervision:
         return over(history) and not active.copying
 
     def _only_continues(self, active: _Managed) -> bool:
-        return self._world.dedicated and not kept_true(active.config)
+        return self._world.dedicated and not active.config.managed
 
     # --- one iteration
 
@@ -512,9 +512,7 @@ class Supervision:
             verdict=verdict,
             actions=tuple(actions),
             config=config,
-            state=None
-            if kept_true(config)
-            else state_seen(journal.history, observation, verdict, config, now),
+            state=None if config.managed else state_seen(journal.history, observation, verdict, config, now),
         )
         return allowed(actions, observation, complete=active.complete)
 

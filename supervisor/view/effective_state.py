@@ -33,7 +33,7 @@ def coming(reading: Reading, now: float) -> tuple[Action, ...]:
 def snapshot(reading: Reading, now: float, *, supervised: bool = False) -> Shown:
     """A reading in the form that the daemon publishes. The recorded state counts only while a supervisor updates it."""
     history, observation, verdict = reading.history, reading.observation, reading.verdict
-    current = supervised and kept_true(reading.config)
+    current = supervised and reading.config.managed
     return Shown(
         at=now,
         observation=observation,
@@ -62,11 +62,6 @@ def state_seen(
         return states[-1]
     began = known.state in {RunState.PENDING, RunState.STARTING} and verdict.failed  # it waits no longer
     return RunState.RUNNING if began else None
-
-
-def kept_true(config: RunConfig) -> bool:
-    """Whether a supervisor records the run's state: not of one that it leaves alone, or only observes."""
-    return config.metadata.watched and not config.supervisor.observe_only
 
 
 def with_failure(history: History, observation: Observation, verdict: Verdict, now: float) -> History:

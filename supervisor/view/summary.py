@@ -17,7 +17,6 @@ from supervisor.core.model._replay import unrepaired
 from supervisor.core.model.actions import Action, SetState
 from supervisor.core.policy.commands._sigterm import pause_code
 from supervisor.core.policy.resuming import _advice, would_start_over
-from supervisor.view.effective_state import kept_true
 from supervisor.view.run_view import RunView
 
 _OWN_ERRORS = frozenset({Cause.TRACEBACK, Cause.UNEXPLAINED})
@@ -69,7 +68,7 @@ def recommendation(view: RunView, ciuic: str, options: str = "") -> str:
     failure, run = view.history.save_failure, f"{view.run} {options}".rstrip()
     if view.disk_problem:
         return Message("disk.advice")
-    if view.verdict.failed and not view.state.final and view.config and not kept_true(view.config):
+    if view.verdict.failed and not view.state.final and view.config and not view.config.managed:
         code = "view.restart_observed" if view.config.metadata.watched else "view.restart_unmanaged"
     elif failure and view.save_problem:
         return label("savefix", failure.cause)

@@ -13,8 +13,7 @@ _MARGIN_S = 60  # so that the supervisor judges first, and has the stacks
 def collective_timeout_s(config: RunConfig) -> int:
     """Ranks wait in a collective while another one compiles, saves or evaluates. A timeout that was set stays."""
     timeout_s, monitor = config.deepspeed.timeout_s, config.monitor
-    managed = config.metadata.watched and not config.supervisor.observe_only
-    if not managed or timeout_s != DeepSpeed().timeout_s:
+    if not config.managed or timeout_s != DeepSpeed().timeout_s:
         return timeout_s
     ceilings = (
         monitor.step_s,

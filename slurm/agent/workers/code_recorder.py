@@ -24,7 +24,7 @@ class CodeRecorder:
     def __init__(self, run: RunDir, attempt: int, config: RunConfig, tell: Callable[[str], None]) -> None:
         self.edited: tuple[str, ...] = ()
         self._run, self._attempt, self._job, self._tell = run, attempt, config.job, tell
-        self._managed = config.metadata.watched and not config.supervisor.observe_only
+        self._managed = config.managed
         self._code = Code()
         self._named: dict[str, str] = {}
         self._stored: dict[str, str] | None = None  # what code.json holds, if this node writes it
