@@ -135,7 +135,7 @@ def observe(
 
 def _stepped(observation: Observation) -> bool:
     """Whether an agent has timed a step of this generation."""
-    beats = (beat for _, beat in observation.agents if beat.generation == observation.generation)
+    beats = observation.current_beats.values()
     return observation.resume_step is not None and any(beat.usual for beat in beats)
 
 

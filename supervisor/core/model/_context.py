@@ -237,18 +237,18 @@ def rank_count(observation: Observation) -> int:
 
 def launched(observation: Observation) -> bool:
     """Whether an agent says that a launcher or script starts this generation's ranks."""
-    return any(beat.launched for _, beat in observation.agents if beat.generation == observation.generation)
+    return any(beat.launched for beat in observation.current_beats.values())
 
 
 def launched_ranks(observation: Observation) -> int:
     """The world size as the ranks report it, and at least the number of ranks that are seen."""
-    told = (beat.world_size for _, beat in observation.agents if beat.generation == observation.generation)
+    told = (beat.world_size for beat in observation.current_beats.values())
     return max(rank_count(observation), max(told, default=0))
 
 
 def output_idle_s(observation: Observation) -> float | None:
     """Seconds since this generation's last output on any node; None if no agent measures it."""
-    ours = (beat for _, beat in observation.agents if beat.generation == observation.generation)
+    ours = observation.current_beats.values()
     return min((beat.output_idle_s for beat in ours if beat.output_idle_s is not None), default=None)
 
 

@@ -8,8 +8,7 @@ from supervisor.core.model.observation import Observation
 
 def training_of(observation: Observation) -> Training | None:
     """None for the built-in trainer, and in older heartbeats and stored observations."""
-    beats = (beat for _, beat in observation.agents if beat.generation == observation.generation)
-    nodes = [beat.training for beat in beats if beat.training is not None]
+    nodes = [beat.training for beat in observation.current_beats.values() if beat.training is not None]
     if not nodes:
         return None
     # Ranks of one training end together, and the heartbeat of another node may be a moment older.

@@ -235,6 +235,11 @@ class Observation:
         )
 
     @cached_property
+    def current_beats(self) -> Mapping[str, Beat]:
+        """Node → its heartbeat, for the agents that are in this generation."""
+        return {seen.node: beat for seen, beat in self.agents if beat.generation == self.generation}
+
+    @cached_property
     def workers(self) -> tuple[tuple[NodeSeen, WorkerBeat], ...]:
         """Workers of this generation, with their nodes, by rank. Beats of other generations do not count."""
         found = [
@@ -248,11 +253,7 @@ class Observation:
     @cached_property
     def _reported_capabilities(self) -> set[tuple[str, ...]]:
         """The distinct reports of the nodes that run this generation's workers."""
-        return {
-            beat.capabilities
-            for _, beat in self.agents
-            if beat.generation == self.generation and beat.workers
-        }
+        return {beat.capabilities for beat in self.current_beats.values() if beat.workers}
 
     @cached_property
     def snapshots(self) -> Mapping[str, SnapshotReport]:
@@ -266,10 +267,8 @@ class Observation:
 
     @cached_property
     def _workers_by_node(self) -> dict[str, int]:
-        ours = (pair for pair in self.agents if pair[1].generation == self.generation)
-        return {seen.node: len(beat.workers) for seen, beat in ours if beat.workers}
+        return {node: len(beat.workers) for node, beat in self.current_beats.items() if beat.workers}
 
     @cached_property
     def _kinds(self) -> list[WorkerBeat]:
-        ours = (beat for _, beat in self.agents if beat.generation == self.generation)
-        return _distinct(chain.from_iterable(beat.workers for beat in ours))
+        return _distinct(chain.from_iterable(beat.workers for beat in self.current_beats.values()))
