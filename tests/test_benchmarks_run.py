@@ -20,6 +20,7 @@ ROOT = Path(__file__).resolve().parents[1]
         ("snapshots.py --tries 1 --only 94 --no-write", "| 1,131 |"),
         ("staging.py --megabytes 50 --samples 20 --no-write", "| p99 of 20 reads |"),
         (f"hook.py --turns 10 --python {os.path.relpath(sys.executable, ROOT)} --no-write", "| a rank |"),
+        ("loader_workers.py --turns 1 --no-write", "| 512 numbers |"),
         ("loading.py --tries 1 --ranks 3 --layers 1 --no-write", "| 3 |"),
         ("output.py --tries 1 --no-write", "| a million short lines | pipe |"),
         ("measurement.py --tries 1 --no-write", "| profiled step / unprofiled step |"),

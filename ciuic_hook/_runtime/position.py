@@ -13,6 +13,7 @@ from itertools import islice
 from typing import Any
 
 from ciuic_hook._runtime.batches import rereading
+from ciuic_hook._runtime.generators import Generators
 from ciuic_hook._runtime.read_ahead import ReadAhead
 from ciuic_hook._runtime.snapshots.capture import replaced
 from ciuic_hook._runtime.workers import Workers
@@ -50,8 +51,9 @@ class Position:
     any other loader has to read the batches that it skips.
     """
 
-    def __init__(self, owns: Callable[[Any], bool]) -> None:
-        self._owns = owns
+    def __init__(self, loader: Callable[[], Any]) -> None:
+        self._loader = loader
+        self._waiting: Callable[[], Any] = lambda: None  # the newest pass that was made while it `waits`
         self._pass: dict[str, Any] = {}
         self._restored: dict[str, Any] = {}  # until its first batch is taken
         self.waits = False  # for the training loop: a pass that is read before it is not the one to continue
@@ -63,6 +65,7 @@ class Position:
         self._shifts = False  # the program counts its epochs from 0 again
         self.fetched: Callable[[Any], object] | None = None  # sees each batch
         self.ahead: ReadAhead | None = None  # for a loop that may read ahead by itself
+        self._is_taken = False  # see `resume`
         self._passes = self._stepped = 0  # the numbers of the newest pass, and of the last step's
         self.discard = 0  # the batches of a skipped step that are yet to be taken
         self.workers = Workers()  # of the newest pass
@@ -73,9 +76,19 @@ class Position:
         running = self.running
         found = self._restored or (running.this if running else self._pass)
         state = {**found, "count": found["count"] - unused, "discard": self.discard} if found else {}
+        if state and not self._restored:
+            state.update(now={**_order(self._loader()), "random": None}, over=self._is_over())
         if state:
             state["workers"] = (running.workers if running and not self._restored else self.workers).state()
         return {**state, "ahead": self.ahead.state()} if state and self.ahead else state
+
+    def _is_over(self) -> bool:
+        """Whether a loop has no open pass, so that it will begin a new one."""
+        return not (self.running or (self.ahead and self.ahead.depth))
+
+    @property
+    def loses_draws(self) -> bool:
+        return not self._restored and self._is_over() and self.workers.loses_draws
 
     @property
     def running(self) -> _Batches | None:
@@ -83,9 +96,20 @@ class Position:
 
     def restore(self, state: dict[str, Any]) -> None:
         self._restored, self.discard = dict(state), state.get("discard", 0)
-        self.workers.restore(self._restored.pop("workers", {}), continues=True)
+        self.restore_draws(self._restored, continues=True)
+        self._restored.pop("workers", None)
         if (ahead := self._restored.pop("ahead", None)) and self.ahead:
             self.ahead.restore(ahead)
+
+    def restore_draws(self, state: dict[str, Any], *, continues: bool) -> None:
+        """The generators of the data set and the collator, here and in workers."""
+        self.workers.restore(state.get("workers", {}), continues=continues)
+        _draws(self._loader()).restore(state.get("now", {}).get("draws", {}))
+
+    def resume(self) -> None:
+        """A loop's steps begin. A pass that it has made and not read stands for the saved one."""
+        self._is_taken = getattr(self._waiting(), "gi_frame", None) is not None
+        self.waits = False
 
     def end_step(self) -> bool:
         """See `ReadAhead.end_step`."""
@@ -100,13 +124,19 @@ class Position:
     def _iterate(self, original: Callable[[], Iterator[Any]], loader: Any) -> Iterator[Any]:
         self._passes += 1
         if self.waits and self._restored and not (self.ahead and self.ahead.lead == self._passes):
-            return self._deferred(original, loader, self._passes)
+            self._waiting = weakref.ref(batches := self._deferred(original, loader, self._passes))
+            return batches
+        if self._is_taken and "now" in self._restored:  # the program has left that one
+            self._restored["over"] = True
         return self._begin(original, loader, self._passes)
 
     def _deferred(self, original: Callable[[], Iterator[Any]], loader: Any, number: int) -> Iterator[Any]:
         yield from original() if self.waits else self._begin(original, loader, number)
 
     def _begin(self, original: Callable[[], Iterator[Any]], loader: Any, number: int) -> Iterator[Any]:
+        if self._restored.get("over"):
+            _set_order(loader, self._restored["now"])
+            self._restored, self.workers.continues = {}, False
         given, restored = getattr(_sampler(loader), "epoch", None), self._restored
         if restored:
             self._pass, self._shifts = dict(restored), given != restored["epoch"]
@@ -181,7 +211,7 @@ def follow(loader_class: Any) -> None:
 
     @functools.wraps(original)
     def iterate(loader: Any) -> Any:
-        position = next((item for item in _positions if item._owns(loader)), None)  # noqa: SLF001
+        position = next((item for item in _positions[::-1] if item._loader() is loader), None)  # noqa: SLF001
         if position is None or id(loader) in _entered:
             return original(loader)
         _entered.add(id(loader))
@@ -295,11 +325,22 @@ def set_order(loaders: list[Any], states: list[Any]) -> None:
         generator.set_state(state)
 
 
+def _draws(loader: Any) -> Generators:
+    return Generators.of(loader, without=_generators(loader))
+
+
+def _set_order(loader: Any, order: dict[str, Any]) -> None:
+    set_order([loader], order["generators"])
+    if order["iteration"] is not None:
+        loader.iteration = order["iteration"]
+
+
 def _order(loader: Any) -> dict[str, Any]:
     """What decides the order of a pass. Accelerate's loaders count their passes in `iteration`."""
     return {
         "random": random_state(),
         "generators": order_of([loader]),
+        "draws": _draws(loader).state(),
         "reused": vars(loader).get("_iterator") is not None,
         "iteration": getattr(loader, "iteration", None),
     }
@@ -308,16 +349,16 @@ def _order(loader: Any) -> dict[str, Any]:
 @contextlib.contextmanager
 def _as_then(loader: Any, epoch: int | None, order: dict[str, Any] | None) -> Iterator[None]:
     """The loader's own generators keep what they draw here; the program's do not."""
-    sampler, now = _sampler(loader), order and random_state()
+    sampler, now = _sampler(loader), order and _order(loader)
     if order:
         set_random_state(order["random"])
-        set_order([loader], order["generators"])
-        if order["iteration"] is not None:
-            loader.iteration = order["iteration"]
+        _draws(loader).restore(order.get("draws", {}))
+        _set_order(loader, order)
     differs = sampler is not None and sampler.epoch != epoch and not hasattr(loader, "iteration")
     try:
         with replaced(sampler, epoch=epoch) if differs else contextlib.nullcontext():
             yield
     finally:
         if now:
-            set_random_state(now)
+            set_random_state(now["random"])
+            _draws(loader).restore(now["draws"])

@@ -28,7 +28,7 @@ class ReadAhead:
         self._counts, self._early = Counter[int](), set[int]()  # by pass: in this step; read before the loop
         self._first: int | None = None  # the count of the first step, and that of a usual one
         self._usual: int | None = None
-        self._held = self._depth = self._steady = 0
+        self._held = self.depth = self._steady = 0
         self._thread, self._threaded, self._resumed = threading.get_ident(), False, False
 
     def delivered(self, batch: Any, number: int) -> Any:
@@ -56,17 +56,17 @@ class ReadAhead:
             self.exact = None if self._usual is None and count > 1 else self.exact
         elif self._usual is None:
             self._usual, self.exact = count, True
-            self._held = self._depth = max(0, self._first - count) if count else 0
+            self._held = self.depth = max(0, self._first - count) if count else 0
             count = self._usual
         if self._usual is not None and self.exact:
-            self._held = self._held + count - self._usual if self._depth else 0
-            regular = self._held == self._depth or (not running and 0 <= self._held < self._depth)
-            if not (regular and (self._depth or ended or count == self._usual or not self._usual)):
+            self._held = self._held + count - self._usual if self.depth else 0
+            regular = self._held == self.depth or (not running and 0 <= self._held < self.depth)
+            if not (regular and (self.depth or ended or count == self._usual or not self._usual)):
                 self.exact, agrees = False if self._steady >= _STEADY else None, not self._resumed
-            self._steady += self._held == self._depth > 0
-            self._recent = deque(self._recent, maxlen=self._depth)
+            self._steady += self._held == self.depth > 0
+            self._recent = deque(self._recent, maxlen=self.depth)
         self._resumed = False
-        if self._threaded or self._depth > _MOST:
+        if self._threaded or self.depth > _MOST:
             self.exact = False
         return agrees
 
@@ -77,14 +77,14 @@ class ReadAhead:
             batches and self._fails(batches)
         ):
             self.exact, batches = False, []
-        facts = {"usual": self._usual, "depth": self._depth, "steady": self._steady, "lead": self.lead}
+        facts = {"usual": self._usual, "depth": self.depth, "steady": self._steady, "lead": self.lead}
         return {"batches": [*batches, *self.replay], "exact": self.exact, **facts}
 
     def restore(self, state: dict[str, Any]) -> None:
         self.replay, self.lead = deque(state["batches"]), state["lead"]
         self.exact, self._resumed = state["exact"] or None, bool(self.replay)
         if state["exact"]:
-            self._usual, self._depth, self._steady = state["usual"], state["depth"], state["steady"]
+            self._usual, self.depth, self._steady = state["usual"], state["depth"], state["steady"]
 
 
 def _versions(leaves: list[Any]) -> list[int]:

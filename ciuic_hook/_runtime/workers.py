@@ -7,7 +7,6 @@ Each batch therefore arrives with the state of its worker's generators, and new 
 from __future__ import annotations
 
 import contextlib
-import itertools
 import pickle
 import random
 import sys
@@ -15,17 +14,13 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
-from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
 from ciuic_hook._log import attempt
-from ciuic_hook._runtime.generators import set_state, state_of
+from ciuic_hook._runtime.generators import FEATURE, Generators
 from ciuic_hook._runtime.snapshots.capture import replaced
-from ciuic_hook._runtime.verification.attributes import facts_of, is_script, read_variable, variables
 
-FEATURE = "keeping the random numbers of loader workers"
 _AHEAD = 2  # batches that a framework may have taken from the loader without training on them
-_MEMBERS, _SEARCHED = 64, 4096  # of one collection, and in all, in the search for generators
 # Persistent workers cost the program one random number when they start, also those of a validation.
 _started, _restarting = Counter[str](), set[str]()
 
@@ -42,7 +37,7 @@ class Workers:
         self._latest: dict[int, bytes] = {}
         self._after: dict[int, bytes] = {}  # by the number of a recent batch in its pass
         self._count = self._skipped = self._received = 0  # of workers; of batches, twice
-        self._reused = self._continues = False
+        self._reused = self.continues = False
         self.restored: dict[str, Any] = {}  # until new workers have started with it
 
     def state(self) -> dict[str, Any]:
@@ -62,7 +57,7 @@ class Workers:
 
     def restore(self, state: dict[str, Any], *, continues: bool) -> None:
         """`continues`: the next pass is the one that was saved."""
-        self.restored, self._continues = state if state.get("count") else {}, continues
+        self.restored, self.continues = state if state.get("count") else {}, continues
         _restarting.update({*state.get("started", ())} - _started.keys())
 
     @contextlib.contextmanager
@@ -77,10 +72,10 @@ class Workers:
         saved, self.restored, self._count = self.restored, {}, loader.num_workers
         self._skipped = skipped = getattr(loader._index_sampler, "skip_batches", 0)  # noqa: SLF001
         self._first, self._after, self._reused = {}, {}, False
-        if resumes := saved.get("count") == self._count and (self._continues or loader.persistent_workers):
-            self._first = dict(saved["first" if self._continues else "latest"])
+        if resumes := saved.get("count") == self._count and (self.continues or loader.persistent_workers):
+            self._first = dict(saved["first" if self.continues else "latest"])
             self._after = {at: it for at, it in saved["after"].items() if at < skipped}
-            self._reused = saved["reused"] or not self._continues
+            self._reused = saved["reused"] or not self.continues
         self._seed = saved["seed"] if resumes else _generator_of(loader).get_state()
         self._latest = self._first | {at % self._count: self._after[at] for at in sorted(self._after)}
         self._iterator, self._received = weakref.ref(iterator), skipped
@@ -169,8 +164,7 @@ class _Worker:
 
     def __init__(self, loader: Any, states: dict[int, bytes]) -> None:
         self._init, self._collate, self._states = loader.worker_init_fn, loader.collate_fn, states
-        self._number, self._initial = 0, dict[Any, bytes]()
-        self._generators: dict[Any, Any] | None = None
+        self._number, self._initial, self._generators = 0, dict[Any, Any](), Generators()
 
     def begin(self, number: int) -> None:
         if self._init is not None:
@@ -182,47 +176,13 @@ class _Worker:
         return _Batch(self._collate(samples), self._number, attempt(FEATURE, self._drawn) or b"")
 
     def _restore(self) -> None:
-        found, saved = self._members(), self._states.get(self._number)
-        self._initial = {path: pickle.dumps(it) for path, item in found.items() if (it := state_of(item))}
-        for path, (kind, state) in (pickle.loads(saved) if saved else {}).items():  # noqa: S301 - from the run's private files
-            if type(generator := found.get(path)) is not kind:  # it was made at its first use
-                generator = (
-                    sys.modules["numpy"].random.default_rng() if hasattr(kind, "bit_generator") else kind()
-                )
-                setattr(found[path[:-1]], path[-1], generator)
-            set_state(generator, pickle.loads(state))  # noqa: S301
+        torch, numpy = sys.modules["torch"], sys.modules.get("numpy")
+        shared = (vars(random)["_inst"], torch.default_generator, numpy and numpy.random.mtrand._rand)  # noqa: SLF001
+        self._generators = Generators(torch.utils.data.get_worker_info().dataset, self._collate, *shared)
+        self._initial = self._generators.state()
+        if saved := self._states.get(self._number):
+            self._generators.restore(pickle.loads(saved))  # noqa: S301 - from the run's private files
 
     def _drawn(self) -> bytes:
-        if self._generators is None:
-            self._generators = {path: item for path, item in self._members().items() if state_of(item)}
-        states = {path: (type(item), pickle.dumps(state_of(item))) for path, item in self._generators.items()}
-        drawn = {path: item for path, item in states.items() if item[1] != self._initial.get(path)}
+        drawn = {at: it for at, it in self._generators.state().items() if it != self._initial.get(at)}
         return pickle.dumps(drawn) if drawn else b""
-
-    def _members(self) -> dict[Any, Any]:
-        """By path: the global generators, and what the data set and the collator refer to."""
-        torch, numpy = sys.modules["torch"], sys.modules.get("numpy")
-        own = (torch.utils.data.get_worker_info().dataset, self._collate)
-        shared = (vars(random)["_inst"], torch.default_generator, numpy and numpy.random.mtrand._rand)  # noqa: SLF001
-        found, seen = list[tuple[Any, Any]]([((), (*shared, *own))]), set[int]()
-        for path, item in itertools.islice(found, _SEARCHED):
-            if id(item) not in seen:
-                seen.add(id(item))
-                found += [((*path, key), it) for key, it in _members_of(item).items()]
-        return dict(found)
-
-
-def _members_of(item: Any) -> dict[Any, Any]:
-    """With the global and enclosing variables of the script's own code."""
-    kind = type(item)
-    if kind in (list, tuple, dict):
-        return dict(enumerate(item.values() if kind is dict else item)) if len(item) <= _MEMBERS else {}
-    if kind in (partial, MethodType):
-        return {
-            name: getattr(item, name, None) for name in ("func", "args", "keywords", "__func__", "__self__")
-        }
-    own = is_script(str(item.__module__ if kind is FunctionType else kind.__module__))
-    functions = () if not own else [item] if kind is FunctionType else facts_of(kind).functions
-    used = {name: read_variable(place, name) for it in functions for _, name, place in variables(it)}
-    is_object = kind.__dictoffset__ and not issubclass(kind, (type, type(sys)))
-    return {**used, **(vars(item) if is_object else {})}

@@ -24,14 +24,14 @@ EXACT = {
     "trainer": "plain average average_in_checkpoint average_by_parameter best_weights reference anchor rollouts "
     "generators critic variables own_format annealing epoch_ends freezing unfrozen_beside_adapter "
     "exported_checkpoints noise augmentation late_module late_average late_hook large_list repeated_stream "
-    "workers persistent_workers persistent_workers_after_an_epoch",
+    "workers persistent_workers persistent_workers_after_an_epoch seeded_collator seeded_collator_in_workers",
     "lightning": "plain own_generator saves_within_epochs backbone annealing outputs average "
     "stochastic_averaging tuned plateau saves_on_last_batch saves_after_validation manual reloaded_data "
     "late_teacher workers persistent_workers persistent_workers_within_epochs",
     "loop": "plain outside_state_dict accumulation forgotten_schedule ahead_in_each_epoch "
     "ahead_across_epochs late_layer set_up_after_keep local_state phases carried_values accelerated workers "
     "persistent_workers rare_clearing second_optimizer phase_with_break retried_phase iterator_without_state "
-    "iterator_class",
+    "iterator_class pass_in_each_step phase_for_each_epoch loader_of_an_earlier_training",
 }
 NAMED = {
     "trainer": {
@@ -49,6 +49,7 @@ NAMED = {
         "ahead_in_a_thread": "lost data position",
         "relative_total": "lost total of steps",
         "restarted_iterator": "lost steps.batches",
+        "open_file": "lost steps.file",
         "zipped_iterator": "lost steps.zip",
         "broken_optimizer": "lost optimizer",
     },

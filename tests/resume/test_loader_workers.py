@@ -4,7 +4,6 @@ import itertools
 import pickle
 import random
 from functools import partial, partialmethod
-from operator import is_
 
 import numpy as np
 import pytest
@@ -64,7 +63,7 @@ def train(data, saved=None, *, context="fork", steps=STEPS, own=False, **options
     generator = torch.Generator().manual_seed(5) if own else None
     loader = DataLoader(data(), 2, shuffle=data is Augmented, generator=generator, **options)
     validation = DataLoader(range(2), **options)
-    position, seen, states = Position(partial(is_, loader)), [], []
+    position, seen, states = Position(lambda: loader), [], []
     if saved:
         position.restore(saved[1])
         set_random_state(saved[2])

@@ -3,7 +3,6 @@
 import collections
 import itertools
 from functools import partial
-from operator import is_
 
 import pytest
 import torch
@@ -46,7 +45,7 @@ def train(read, takes=lambda _: 1, saved=None):
     torch.manual_seed(0)
     follow(torch.utils.data.DataLoader)
     loader = torch.utils.data.DataLoader(Noisy(range(12)), batch_size=2, shuffle=True)
-    position, seen, states = Position(partial(is_, loader)), [], []
+    position, seen, states = Position(lambda: loader), [], []
     position.ahead, position.waits = ReadAhead(pickle_error), bool(saved)
     if saved:
         position.restore(saved[1])

@@ -3,8 +3,6 @@
 import io
 import itertools
 import random
-from functools import partial
-from operator import is_
 
 import pytest
 import torch
@@ -48,6 +46,12 @@ def numbered(loader):
         yield from loader
 
 
+def counted(loader):
+    for epoch in range(100):
+        for batch in loader:
+            yield epoch, batch
+
+
 def mixed(loader):
     generator = random.Random(0)
     for batch in forever(loader):
@@ -57,7 +61,8 @@ def mixed(loader):
 @pytest.fixture
 def loader():
     follow(torch.utils.data.DataLoader)
-    position = Position(partial(is_, loader := torch.utils.data.DataLoader(ITEMS)))
+    loader = torch.utils.data.DataLoader(ITEMS)
+    position = Position(lambda: loader)
     yield loader
     position.close()
 
@@ -107,9 +112,18 @@ def test_one_that_the_program_has_advanced_is_not(make, saved):
         (lambda loader: iter(tqdm(forever(loader), file=io.StringIO())), False, False),
         (numbered, True, False),
         (mixed, True, True),
+        (counted, True, True),
+        (lambda loader: enumerate(forever(loader)), True, True),
     ],
 )
 def test_the_loader_and_the_global_generators_are_restored_elsewhere(loader, make, has_state, is_lost):
     record = train(iterator := make(loader), range(9))[1]
     assert bool(Place(iterator).parts) is has_state
     assert train(make(loader), range(9, 11), record)[0] is is_lost
+
+
+@pytest.mark.parametrize("make", [itertools.cycle, lambda loader: itertools.islice(loader, 3)])
+def test_what_counts_within_a_pass_of_the_loader_is_lost(loader, make):
+    assert Place(make(loader)).is_lost
+    assert not Place(make(ITEMS)).is_lost
+    assert not Place(itertools.islice(forever(loader), 3)).is_lost

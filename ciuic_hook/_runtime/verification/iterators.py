@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import io
 import itertools
 import operator
 import pickle
@@ -21,15 +22,8 @@ from typing import Any
 from ciuic_hook._runtime.generators import state_of
 from ciuic_hook._runtime.verification.attributes import is_script, live_names, names_in
 
-_WRAPPERS = (
-    map,
-    zip,
-    filter,
-    itertools.chain,
-    itertools.starmap,
-    tuple,
-    CellType,
-)  # without a place of their own
+# They have no place of their own.
+_WRAPPERS = (map, zip, filter, itertools.chain, itertools.starmap, tuple, CellType)
 _SCALARS, _SIZED = (bool, int, float, str, bytes), (list, dict, set, deque)
 _STEPS = 2  # that are watched after each start
 
@@ -38,56 +32,83 @@ class Place:
     """`parts` is empty if the iterator has no state of its own. `exact`: those of them that no loader restores."""
 
     def __init__(self, iterator: Any) -> None:
-        self.parts, self.exact, self.has_loader = list[Any](), list[Any](), False
-        self._sizes, self._scratch, self._seen = list[int](), list[Any](), set[int]()
-        self._opaque = self.cycles = False
-        self._add(iterator)
-        if not self.has_loader:  # else the counters are those of its epochs, and the collections its batches
-            self.exact = self.parts = [*self.parts, *self._sizes, *self._scratch * self._opaque]
+        self.exact, self.is_lost = list[Any](), False
+        # Around a loader, these count its epochs, hold its batches, and are its items.
+        self._counts, self._sizes, self._scratch = list[Any](), list[Any](), list[Any]()
+        self._seen, self._opaque = set[int](), False
+        if not self._add(iterator):
+            self.exact += [*self._counts, *self._sizes, *self._scratch * self._opaque]
+        self.parts = self.exact or self._counts
 
-    def _add(self, item: Any) -> None:
+    def _add(self, item: Any) -> bool:
+        """Whether it reads from a loader whose position is restored."""
         kind = type(item)
         if id(item) in self._seen or not (kind in _WRAPPERS or issubclass(kind, Iterator)):
-            return
+            return False
         self._seen.add(id(item))
         frame = item.gi_frame if kind is GeneratorType else None
         module = frame.f_globals.get("__name__", "") if frame else kind.__module__
         if module.startswith(("ciuic_hook", "ciuic_progress")) or hasattr(kind, "load_state_dict"):
-            self.has_loader |= not (frame and item.gi_running)  # which would be the loop's own steps
-            return
+            return not (frame and item.gi_running)  # which would be the loop's own steps
+        parts = gc.get_referents(item, *[frame] * bool(frame))
+        has_loader = bool(sum(map(self._add, parts)))
         if frame and is_script(module):
             self._add_variables(frame)
-        elif kind is itertools.cycle:
-            self.cycles = True
-            self._sizes += [len(it) for it in gc.get_referents(item) if type(it) is list]
+        elif kind is itertools.cycle:  # it repeats its first pass, which a resume does not read whole
+            self.is_lost |= has_loader
+            self._sizes += [len(it) for it in parts if type(it) is list]
+        elif kind is itertools.islice and any(type(it).__module__.startswith("ciuic_hook") for it in parts):
+            self.is_lost = True  # it would count from the resume
         elif kind not in _WRAPPERS and kind is not itertools.repeat:
             self._add_count(item)
-        for part in gc.get_referents(item, *[frame] * bool(frame)):
-            self._add(part)
+        return has_loader
 
     def _add_variables(self, frame: Any) -> None:
         code = frame.f_code
         live, assigned = live_names(code, max(0, frame.f_lasti)), names_in(code, "STORE_")
+        numbers = (
+            self._counts if "set_epoch" in code.co_names else self.exact
+        )  # a sampler's epoch is restored
         for name, value in dict(frame.f_locals).items():
             if type(value) in _SCALARS and name in assigned:
-                (self.parts if name in live else self._scratch).append(_digest(value))
+                (numbers if name in live else self._scratch).append(_digest(value))
             elif name in live and name in assigned and (state := state_of(value)) is not None:
                 self.exact.append(_digest(state))
-                self.parts.append(self.exact[-1])
             elif name in live and type(value) in _SIZED:
                 self._sizes.append(len(value))
 
     def _add_count(self, item: Any) -> None:
+        kind = type(item)
         count: Any = None
-        if type(item) in (enumerate, itertools.count):
-            count = item.__reduce__()[1][-1] if type(item) is enumerate else repr(item)
-        elif type(item).__module__ == "builtins":
+        if kind is enumerate:
+            self.exact.append(item.__reduce__()[1][-1])
+            return
+        if kind is itertools.count:
+            count = repr(item)
+        elif kind.__module__ == "builtins":
             count = operator.length_hint(item, -1)
         elif isinstance(item, sys.modules["torch"].utils.data.dataloader._BaseDataLoaderIter):  # noqa: SLF001
             count = item._num_yielded  # noqa: SLF001
+        elif is_input(item):
+            self._sizes.append(_offset(item))
         self._opaque |= count in (None, -1)
         # A library's generator, such as a progress bar's, only passes a loader's batches on.
-        (self._sizes if type(item) is GeneratorType else self.parts).append(count)
+        (self._sizes if kind is GeneratorType else self._counts).append(count)
+
+
+def is_input(item: Any) -> bool:
+    """Whether it is a file that is open only for reading."""
+    with contextlib.suppress(ValueError, OSError):
+        return (
+            issubclass(type(item), io.IOBase) and item.readable() and not item.writable() and item.seekable()
+        )
+    return False
+
+
+def _offset(file: Any) -> int:
+    with contextlib.suppress(OSError):  # a text file refuses once it has been iterated; its buffer is a part
+        return int(file.tell())
+    return 0
 
 
 def _digest(value: Any) -> int:
@@ -103,9 +124,7 @@ class Iterators:
         self._first: dict[Any, Any] = {}  # the places after this process's first step
         self._earlier: dict[Any, Any] = {}  # and after that of the training
         self._moved: set[Any] = set()
-        self.lost: set[Any] = (
-            set()
-        )  # `cycle` repeats a loader's first pass, which a resume does not read whole
+        self.lost: set[Any] = set()
 
     def record(self, places: Mapping[Any, Place]) -> dict[str, Any]:
         self._moved |= {path for path, it in places.items() if it.exact != self._first.get(path, it.exact)}
@@ -123,7 +142,7 @@ class Iterators:
         for path, item in self._watched.items():
             with contextlib.suppress(Exception):  # another thread uses it
                 places[path] = Place(item)
-        self.lost |= {path for path, it in places.items() if it.cycles and it.has_loader}
+        self.lost |= {path for path, it in places.items() if it.is_lost}
         self._first = self._first or {path: it.exact for path, it in places.items()}
         self.record(places)
         found = [it for it in self._moved & places.keys() if self._first.get(it, ()) == self._earlier.get(it)]

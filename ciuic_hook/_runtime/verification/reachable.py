@@ -25,7 +25,7 @@ from ciuic_hook._runtime.verification.attributes import (
     is_script,
     package,
 )
-from ciuic_hook._runtime.verification.iterators import Place
+from ciuic_hook._runtime.verification.iterators import Place, is_input
 from ciuic_hook._runtime.verification.tensors import local
 
 Path = tuple[Any, ...]  # the name of a root, then attributes, keys and indices
@@ -223,6 +223,8 @@ class Reachable:
         if issubclass(kind, Iterator) and not hasattr(kind, "fileno"):
             place = self.places[path] = Place(value)
             return (ITERATOR,) if place.exact else (IGNORED,)
+        if is_input(value):
+            self.places[path] = Place(value)
         if package(kind) in {"datetime", "time", "logging", "pathlib"}:
             return (IGNORED,)
         if any(hasattr(kind, name) for name in _CLOSES) and kind is not array:

@@ -74,7 +74,8 @@ def reported(check: Check, decision: Decision) -> Check:
     """With few enough names for a message. Those of a stop are all that has to be accepted."""
     stops = decision.outcome is Outcome.STOP
     lost = [name for name in check.lost if name in decision.names or not stops]
-    lists = (check.restored[:_NAMED], check.changed[:_NAMED], _short(lost), _short(check.unchecked))
+    more = _NAMED + 1  # a message shows that there are others
+    lists = (check.restored[:more], check.changed[:more], _short(lost), _short(check.unchecked))
     return replace(Check(check.step, *lists, check.repeated_step, check.differs), stops=stops)
 
 

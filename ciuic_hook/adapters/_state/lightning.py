@@ -54,7 +54,7 @@ class LightningProgram(Program):
         self.weights = TrainedWeights(trainer.lightning_module, lambda: trainer.optimizers)
         self.totals: dict[str, Any] = {}  # of the epoch's metrics, until they are logged again
         self._trainer, self.device = trainer, trainer.strategy.root_device
-        self.position = Position(self._is_train_loader)
+        self.position = Position(self._followed_loader)
         self._restored: dict[str, Any] = {}
         self.rates: dict[str, Any] = {}  # see `keep_rates`
         follow(sys.modules["torch"].utils.data.DataLoader)
@@ -185,9 +185,9 @@ class LightningProgram(Program):
         if private.get("ended"):
             set_random_state(private["random"])
             set_order(self._loaders, private.get("order", ()))
-            saved = private.get("position", {}).get("workers", {})
+            saved = private.get("position", {})
             own = {"count": 0} if self._trainer.reload_dataloaders_every_n_epochs else {}  # new ones follow
-            self.position.workers.restore({**saved, **own}, continues=False)
+            self.position.restore_draws({**saved, "workers": saved.get("workers", {}) | own}, continues=False)
 
     def keep_iterator(self) -> None:
         """A search between two epochs has made the next one's iterator, as it did before the restart."""
@@ -206,7 +206,8 @@ class LightningProgram(Program):
         else:
             if "loader" in restored:
                 self._loaders[0].load_state_dict(restored["loader"])
-            self.position.restore(restored.get("position", {}))
+            position = restored.get("position", {})
+            self.position.restore(position and {**position, "over": False})  # its fetcher may have read ahead
             if "loader" in restored or restored.get("position"):
                 iter(fetcher)
             set_random_state(restored["random"])
@@ -239,8 +240,8 @@ class LightningProgram(Program):
         """None unless the training has exactly one."""
         return loaders[0] if len(loaders := self._loaders) == 1 else None
 
-    def _is_train_loader(self, loader: Any) -> bool:
-        return self.loader() is loader and not is_stateful(loader)
+    def _followed_loader(self) -> Any:
+        return None if is_stateful(loader := self.loader()) else loader
 
     @cached_property
     def _unsupported(self) -> str:

@@ -9,7 +9,6 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from functools import cached_property, partial
 from itertools import chain
-from operator import is_
 from typing import Any
 
 from ciuic_hook._runtime.batches import skip_engine_step
@@ -43,7 +42,7 @@ class LoopProgram(Program):
         for name, item in self._objects.items():
             if isinstance(item, torch.utils.data.DataLoader) and not is_stateful(item):
                 follow(type(item))
-                self._objects[name] = Position(partial(is_, item))
+                self._objects[name] = Position(partial(lambda loader: loader, item))
         self._modules = [item for item in objects.values() if isinstance(item, torch.nn.Module)]
         parameters = chain.from_iterable(module.parameters() for module in self._modules)
         self.device = next((item.device for item in parameters if item.is_cuda), torch.device("cpu"))
@@ -72,7 +71,9 @@ class LoopProgram(Program):
         """`fetched` gets each batch, after whether it is one of `loader`."""
         for item in self._objects.values():
             if isinstance(item, Position):
-                item.waits, item.fetched = False, fetched and partial(fetched, item is self.position)
+                item.fetched = fetched and partial(fetched, item is self.position)
+                if item.waits:
+                    item.resume()
                 if fetched and item.ahead:
                     item.ahead.begin()
 
@@ -171,6 +172,8 @@ class LoopProgram(Program):
     def position_in_data(self) -> object:
         """A loader with a state of its own shows only in the losses."""
         ahead = self.position and self.position.ahead
+        if any(item.loses_draws for item in self._objects.values() if isinstance(item, Position)):
+            return POSITION
         # Without a state, its pass was begun before `keep`.
         if self.position and ahead and not (self.position.state() and ahead.exact):
             return POSITION if ahead.exact is False else None

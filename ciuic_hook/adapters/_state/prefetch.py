@@ -10,6 +10,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from ciuic_hook._log import attempt
+from ciuic_hook._runtime.generators import FEATURE, Generators
 from ciuic_hook._runtime.position import random_state, set_random_state
 from ciuic_hook.patching import wrap
 
@@ -23,6 +25,8 @@ class Prefetch:
         self._ahead: dict[str, Any] = {}  # before the last fetch
         self._restored: list[dict[str, Any]] = []
         self._after: dict[str, Any] = {}
+        self.draws: dict[Any, Any] = {}  # as `_ahead`, of the data set's and the collator's own generators
+        self._own: Generators | None = None
 
     def state(self) -> list[dict[str, Any]]:
         ahead = self._ahead or next(iter(self._restored), {})
@@ -37,6 +41,7 @@ class Prefetch:
 
     def begin(self, loader: Any) -> None:
         _follow_fetches()
+        self._own = self._own or Generators.of(loader)
         Prefetch.active = (
             self if type(loader).__name__ == "DataLoaderShard" and not loader.num_workers else None
         )
@@ -53,12 +58,16 @@ class Prefetch:
         self._after = {}
 
     def fetch(self, original: Callable[[], Any]) -> Any:
+        assert self._own is not None
+        now = attempt(FEATURE, self._own.state) or {}
         if repeats := self._restored and not self._ahead:
             set_random_state(self._restored[0])
-        self._ahead = random_state()
+            attempt(FEATURE, self._own.restore, self.draws)
+        self._ahead, self.draws = random_state(), self.draws if repeats else now
         batch = original()
         if repeats:
             set_random_state(self._restored[1])
+            attempt(FEATURE, self._own.restore, now)
         return batch
 
 

@@ -14,6 +14,7 @@ from functools import cached_property, partial
 from typing import Any
 
 from ciuic_hook._log import attempt
+from ciuic_hook._runtime.generators import Generators
 from ciuic_hook._runtime.snapshots.capture import Files, capture, replaced
 from ciuic_hook._runtime.snapshots.client import coded_reason
 from ciuic_hook._runtime.verification.optimizers import Optimizers
@@ -309,6 +310,8 @@ class TrainerProgram(Program):
             "pending": self.pending,
             "prefetch": self.prefetch.state(),
             "workers": self.workers.state(),
+            "draws": Generators.of(self._trainer.callback_handler.train_dataloader).state(),
+            "draws ahead": self.prefetch.draws,
             "counters": {name: own[name] for name in _COUNTERS if name in own},
             "callbacks": {key: item.state().get("attributes", {}) for key, item in self._callbacks().items()},
         }
@@ -321,6 +324,8 @@ class TrainerProgram(Program):
             vars(item).update(private["callbacks"].get(key, {}))
         continues = bool((self._trainer.state.epoch or 0) % 1 and not self._trainer.args.ignore_data_skip)
         self.prefetch.restore(private.get("prefetch", []) if continues else [])
+        self.prefetch.draws = private.get("draws ahead", {}) if continues else {}
+        Generators.of(self._trainer.callback_handler.train_dataloader).restore(private.get("draws", {}))
         self.workers.restore(private.get("workers", {}), continues=continues)
         self._in_resumed_epoch = continues
         self._unlogged = private["loss"] if private["loss"] is None else private["loss"].to(self.device)

@@ -9,6 +9,7 @@ import queue
 import random
 import threading
 import weakref
+from pathlib import Path
 
 import shapes
 import torch
@@ -185,6 +186,49 @@ def simple(steps, clears=lambda _: True, model=None, **others):
         shapes.error(model(batch), batch).backward()
         optimizer.step()
     return shapes.sums(model.parameters())
+
+
+def shuffled():
+    return torch.utils.data.DataLoader(
+        shapes.rows(12), 4, shuffle=True, generator=torch.Generator().manual_seed(3)
+    )
+
+
+def pass_in_each_step():
+    def steps(loop):
+        for step in loop.steps(16):
+            yield step, torch.cat([*loader, *second])[:20] * torch.arange(20)[:, None] / 20
+
+    loader, second = shuffled(), shuffled()
+    return simple(steps, loader=loader, second=second)
+
+
+def phase_for_each_epoch():
+    def steps(loop):
+        for total in range(3, 19, 3):
+            yield from zip(loop.steps(total), loader, strict=False)
+
+    return simple(steps, loader=(loader := shuffled()))
+
+
+def loader_of_an_earlier_training():
+    def steps(loop):
+        for step in loop.steps(16):
+            yield step, loop.batch()
+
+    ciuic_progress.keep(folder=f"{shapes.name()}-first", loader=(loader := shuffled()))
+    return simple(steps, loader=loader)
+
+
+def open_file():
+    Path("numbers").write_text("\n".join(map(str, range(20))))
+
+    def steps(loop):
+        with Path("numbers").open() as file:
+            for step in loop.steps(16):
+                yield step, shapes.rows(4) * int(file.readline())
+
+    return simple(steps)
 
 
 def rare_clearing():

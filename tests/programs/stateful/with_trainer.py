@@ -3,7 +3,9 @@
 import collections
 import copy
 import dataclasses
+import functools
 import itertools
+import multiprocessing
 import os
 import random
 import threading
@@ -13,8 +15,15 @@ from pathlib import Path
 import numpy as np
 import peft
 import shapes
+import tokenizers
 import torch
-from transformers import Trainer, TrainerCallback, TrainingArguments
+from transformers import (
+    DataCollatorForLanguageModeling,
+    PreTrainedTokenizerFast,
+    Trainer,
+    TrainerCallback,
+    TrainingArguments,
+)
 from transformers.trainer_utils import get_last_checkpoint
 
 
@@ -79,6 +88,28 @@ def persistent_workers():
 
 def persistent_workers_after_an_epoch():
     return workers(dataloader_persistent_workers=True, per_device_train_batch_size=6)
+
+
+def seeded_collator(**changes):
+    """The library's collator makes its generator at its first use, and the evaluation draws from it too."""
+
+    class Masked(Regression):
+        def forward(self, input_ids, labels, **_):
+            return super().forward((input_ids - labels.clamp(min=0)) / 9)
+
+    words = tokenizers.models.WordLevel({str(number): number for number in range(20)}, "0")
+    tokenizer = PreTrainedTokenizerFast(
+        tokenizer_object=tokenizers.Tokenizer(words), pad_token="0", mask_token="1"
+    )
+    collator = DataCollatorForLanguageModeling(tokenizer, mlm_probability=0.4, seed=5)
+    data = [{"input_ids": row} for row in (shapes.rows(24).abs() * 4 + 2).long().tolist()]
+    kind = functools.partial(Trainer, data_collator=collator, eval_dataset=data[:4])
+    multiprocessing.set_start_method("fork", force=True)
+    return train(kind=kind, model=Masked(), data=data, eval_strategy="steps", eval_steps=3, **changes)
+
+
+def seeded_collator_in_workers():
+    return seeded_collator(dataloader_num_workers=2)
 
 
 def stream_in_workers():
