@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import itertools
 import os
 import pickle
@@ -24,7 +25,8 @@ def state_of(value: Any) -> Any:
     if kind is random.Random:
         return value.getstate()
     if kind is sys.modules["torch"].Generator:
-        return bytes(value.get_state().tolist())
+        state = value.get_state()
+        return ctypes.string_at(state.data_ptr(), len(state))
     if numpy and kind in (numpy.RandomState, numpy.Generator):
         return value.get_state() if kind is numpy.RandomState else value.bit_generator.state
     return None

@@ -19,6 +19,12 @@ def epochs(start=0):
         yield ITEMS[index % 7]
 
 
+def rounds(start=0):
+    yield from ITEMS[start % 7 :] if start % 7 else ()
+    while True:
+        yield from ITEMS
+
+
 def lines(start=0):
     for line in itertools.islice(io.StringIO("\n".join(map(str, range(50)))), start, None):
         yield int(line)
@@ -99,7 +105,9 @@ def test_an_iterator_that_begins_again_is_found(make, saved):
 
 
 @pytest.mark.parametrize("saved", [1, 2, 7, 9])
-@pytest.mark.parametrize("make", [epochs, lines, itertools.count, lambda start: iter(range(50)[start:])])
+@pytest.mark.parametrize(
+    "make", [epochs, lines, rounds, itertools.count, lambda start: iter(range(50)[start:])]
+)
 def test_one_that_the_program_has_advanced_is_not(make, saved):
     assert not train(make(saved), range(saved, saved + 3), train(make(0), range(saved))[1])[0]
 
@@ -127,3 +135,16 @@ def test_what_counts_within_a_pass_of_the_loader_is_lost(loader, make):
     assert Place(make(loader)).is_lost
     assert not Place(make(ITEMS)).is_lost
     assert not Place(itertools.islice(forever(loader), 3)).is_lost
+
+
+@pytest.mark.parametrize("read", [next, lambda file: file.readline()])
+def test_an_input_file_that_begins_again_is_found(tmp_path, read):
+    (path := tmp_path / "lines").write_text(f"{'x' * 4000}\n" * 20)
+    record = {}
+    for steps in (range(9), range(9, 11)):
+        with path.open() as file:
+            iterators = Iterators({"file": file})
+            iterators.continue_from(record)
+            found = [name for step in steps if read(file) for name in iterators.restarted(step)]
+            assert found == ["file"] * bool(record)
+            record = iterators.record({"file": Place(file)})

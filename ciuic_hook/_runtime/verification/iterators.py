@@ -36,7 +36,11 @@ class Place:
         # Around a loader, these count its epochs, hold its batches, and are its items.
         self._counts, self._sizes, self._scratch = list[Any](), list[Any](), list[Any]()
         self._seen, self._opaque = set[int](), False
-        if not self._add(iterator):
+        has_loader = self._add(iterator)
+        self.is_at_end = (
+            self._counts == [0] and not self.exact
+        )  # of its only sequence, which it may then repeat
+        if not has_loader:
             self.exact += [*self._counts, *self._sizes, *self._scratch * self._opaque]
         self.parts = self.exact or self._counts
 
@@ -106,9 +110,9 @@ def is_input(item: Any) -> bool:
 
 
 def _offset(file: Any) -> int:
-    with contextlib.suppress(OSError):  # a text file refuses once it has been iterated; its buffer is a part
+    with contextlib.suppress(OSError):  # a text file refuses once it has been iterated
         return int(file.tell())
-    return 0
+    return int(file.buffer.tell())
 
 
 def _digest(value: Any) -> int:
@@ -124,14 +128,17 @@ class Iterators:
         self._first: dict[Any, Any] = {}  # the places after this process's first step
         self._earlier: dict[Any, Any] = {}  # and after that of the training
         self._moved: set[Any] = set()
+        self._ended: set[Any] = set()
         self.lost: set[Any] = set()
 
     def record(self, places: Mapping[Any, Place]) -> dict[str, Any]:
         self._moved |= {path for path, it in places.items() if it.exact != self._first.get(path, it.exact)}
-        return {"first": self._earlier or self._first, "moved": set(self._moved)}
+        ended = {path for path, it in places.items() if it.is_at_end}
+        return {"first": self._earlier or self._first, "moved": set(self._moved), "ended": ended}
 
     def continue_from(self, record: Mapping[str, Any]) -> None:
         self._earlier, self._moved = record.get("first", {}), set(record.get("moved", ()))
+        self._ended = record.get("ended", set())
 
     def restarted(self, step: int) -> list[Any]:
         """In each step, once it has its batch. Returns each path at most once."""
@@ -145,7 +152,8 @@ class Iterators:
         self.lost |= {path for path, it in places.items() if it.is_lost}
         self._first = self._first or {path: it.exact for path, it in places.items()}
         self.record(places)
-        found = [it for it in self._moved & places.keys() if self._first.get(it, ()) == self._earlier.get(it)]
+        moved = (self._moved - self._ended) & places.keys()
+        found = [it for it in moved if self._first.get(it, ()) == self._earlier.get(it)]
         self._watched = {
             at: it for at, it in self._watched.items() if at not in found and len(self._steps) < _STEPS
         }
