@@ -1,9 +1,12 @@
 """What keeping the random numbers of loader workers costs: python -P benchmarks/loader_workers.py [--no-write]
 
-One process reads passes of a loader with one worker, in turns with and without the hook's part.
+One process reads passes of a loader with one worker, in turns with and without the hook's part. The C library is
+told to keep freed memory: whether it returns that after each batch depends on the heap's layout, and changes the
+time of a pass by a quarter in either direction.
 """
 
 import argparse
+import ctypes
 import platform
 import statistics
 import sys
@@ -21,6 +24,7 @@ from benchmarks.hook import in_turns, median_with_interval
 from ciuic_hook._runtime import workers
 
 SAMPLES = {"512 numbers": ((512,), 300), "a 224 × 224 image": ((3, 224, 224), 30)}  # and batches in a pass
+MALLOC = {-1: 1 << 30, -3: 32 << 20}  # M_TRIM_THRESHOLD and M_MMAP_THRESHOLD
 
 
 class Noise:
@@ -46,6 +50,8 @@ def main():
     parser.add_argument("--turns", type=int, default=30)
     parser.add_argument("--no-write", action="store_true", help="print the table, leave the document alone")
     arguments = parser.parse_args()
+    for option, size in MALLOC.items():
+        ctypes.CDLL(None).mallopt(option, size)
     kind = dataloader._MultiProcessingDataLoaderIter
     kind.__init__ = partialmethod(lambda *given, original=kind.__init__: workers.construct(original, *given))
     lines = [
@@ -65,7 +71,7 @@ def main():
         lines += [f"| {name} | {statistics.median(it for it, _ in pairs) * 1e3:.2f} | {ratio} | {added} |"]
     print(text := "\n".join(lines))
     if not arguments.no_write:
-        put("workers", text)
+        put("loader_workers", text)
 
 
 if __name__ == "__main__":

@@ -92,7 +92,7 @@ def train(iterator, steps, record=None):
         draws,
         itertools.count,
         lambda: iter(range(50)),
-        lambda: itertools.cycle(ITEMS),
+        lambda: itertools.cycle(ITEMS[:5]),
         lambda: map(str, enumerate(samples(7))),
         lambda: (item for _ in range(9) for item in ITEMS),
         lambda: forever(torch.utils.data.DataLoader(ITEMS)),
