@@ -23,6 +23,7 @@ from ciuic_hook._runtime.verification.result import BATCH, TOTAL
 from ciuic_hook.adapters import _loss
 from ciuic_hook.adapters._state.identity import of_loop
 from ciuic_hook.adapters._state.loop import LoopProgram
+from ciuic_hook.adapters._state.passed_phases import PassedPhases
 from ciuic_hook.resume._checking import FEATURE as _CHECKING
 from ciuic_hook.resume._checking import STEPS
 from ciuic_hook.resume._entries import FLUSHED, Kind, of_kind
@@ -58,10 +59,11 @@ class Loop:
         self._training = Resumable(job, ranks, decision, self._program)
         self._snapshots, self._checker = self._training.snapshots, self._training.checker
         self._progress: Training | None = None
+        PassedPhases.active = None
         self.step, self._random, self._began = 0, dict[str, Any](), False
         attempt(_CHECKING, self._checker.before_load)
         self._load()
-        self._passed = False  # a phase that ended before the loaded step
+        self._passed: PassedPhases | None = None  # phases that ended before the loaded step
 
     def _load(self) -> None:
         if (source := self._training.source) is not None:
@@ -72,7 +74,10 @@ class Loop:
         attempt(_CHECKING, self._checker.note_position)  # the program may read ahead before its loop
 
     def _begin(self, other_total: bool) -> None:
-        """Not in `keep`, since what the program sets up before its loop would replace the restored values."""
+        """Not in `keep`, since what the program sets up before its loop would replace the restored values.
+
+        `other_total`: than at the save. A program that has skipped that phase has also skipped the code after it.
+        """
         attempt(_CHECKING, self._checker.begin, self.step)
         if other_total:
             self._checker.note_difference(TOTAL)
@@ -80,15 +85,19 @@ class Loop:
 
     def steps(self, total: int) -> Iterator[int]:
         if not self._began and (total < self.step or self._program.has_left(total)):
-            self._passed = True
+            refuse = partial(self._checker.note_overwrite, self.step)
+            self._passed = self._passed or PassedPhases(refuse)
+            # After a total that the user has lowered, the program's end follows for the first time.
+            PassedPhases.active = self._passed if total in self._program.phases.get("totals", ()) else None
             return
         if self._passed:  # the code between the phases has run again, on a state that has its effects
+            PassedPhases.active = None
             self._load()
         saved, began = self._program.phases.get("now"), self._began
-        self._passed, self._began = False, True
+        self._passed, self._began = None, True
         attempt(_CHECKING, self._program.enter, total)
         if not began:
-            self._begin(saved is not None and saved[1] not in (total, self.step))
+            self._begin(saved is not None and saved[1] != total)
         yield from self._train(total)
 
     def _train(self, total: int) -> Iterator[int]:

@@ -10,13 +10,14 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
-from ciuic_hook._log import attempt
+from ciuic_hook._log import attempt, note
 from ciuic_hook._runtime import activity, batches, workers
 from ciuic_hook._runtime.numerics import Watch, watch
 from ciuic_hook._runtime.snapshots import capture
 from ciuic_hook._runtime.trials import MAY_DIVERGE
 from ciuic_hook.adapters import _loss, _observed
 from ciuic_hook.adapters import _steps as counting
+from ciuic_hook.adapters._state.passed_phases import PassedPhases
 from ciuic_hook.adapters._steps import Steps, steps
 from ciuic_hook.imports import after_import
 from ciuic_hook.patching import _wrap_all, is_compiling, wrap
@@ -162,6 +163,9 @@ def _save(guarded: bool, function: str, original: Callable[..., Any], /, *args: 
         return original(*args, **kwargs)
     if capture.capturing():
         return None if capture.intercept(function, target, args, kwargs) else original(*args, **kwargs)
+    if PassedPhases.active is not None and PassedPhases.active.protects(target):
+        note(f"{target} stays as it is: this code had already run before the resume")
+        return None
     _before_use()
     guard = _guard if guarded else None
     watch.run(watch.saving)

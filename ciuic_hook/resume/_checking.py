@@ -202,6 +202,10 @@ class Checker:
         if not self._match.by_user:
             self._check = replace(self._check, lost=(*self._check.lost, name))
 
+    def note_overwrite(self, step: int, path: str) -> None:
+        """Code that runs again is about to replace this file from before the resume."""
+        self._report(Check(step, lost=(os.path.basename(path),)), conclusive=True, first_pass=[])
+
     def note_position(self) -> None:
         """`conclude` compares the present position in the data, not a later one."""
         position = self._program.position_in_data()
@@ -299,6 +303,7 @@ class Checker:
     def note_loss(self, step: int, loss: Any) -> None:
         if self._state and (paths := self._state.iterators.restarted(step)):
             self._report(Check(self._check.step, lost=(*names(paths),)), conclusive=True, first_pass=[])
+            self._exact = False  # that loss is accepted, and other batches follow from it
         self.steps.note(step, result.RATE, self._program.optimizers().rates())
         self.steps.note(step, result.LOSS, loss)
 

@@ -31,7 +31,8 @@ EXACT = {
     "loop": "plain outside_state_dict accumulation forgotten_schedule ahead_in_each_epoch "
     "ahead_across_epochs late_layer set_up_after_keep local_state phases carried_values accelerated workers "
     "persistent_workers rare_clearing second_optimizer phase_with_break retried_phase iterator_without_state "
-    "iterator_class pass_in_each_step phase_for_each_epoch loader_of_an_earlier_training",
+    "iterator_class pass_in_each_step phase_for_each_epoch loader_of_an_earlier_training "
+    "saves_after_each_phase",
 }
 NAMED = {
     "trainer": {
@@ -50,6 +51,7 @@ NAMED = {
         "relative_total": "lost total of steps",
         "restarted_iterator": "lost steps.batches",
         "open_file": "lost steps.file",
+        "writes_after_each_phase": "lost bias.txt",
         "zipped_iterator": "lost steps.zip",
         "broken_optimizer": "lost optimizer",
     },
@@ -167,12 +169,20 @@ def test_an_iterator_that_continues_is_no_loss(harness, program, shape, findings
 
 
 @slow
-def test_a_cycle_over_the_loader_is_named_before_the_first_step(harness):
-    run, _ = start(harness, "loop", ["cycled_loader"], MEMORY)
+@pytest.mark.parametrize(
+    ("shape", "name"),
+    [
+        ("cycled_loader", "train.batches"),
+        ("skipped_phases", "total of steps"),
+        ("writes_after_each_phase", "bias.txt"),
+    ],
+)
+def test_a_loop_that_cannot_continue_stops_before_its_first_step(harness, shape, name):
+    run, _ = start(harness, "loop", [shape], MEMORY)
     interrupt(harness, run, "memory")
     run.wait_for_end("failed")
     assert code_of(run.history().reason) == "resume_check.stopped"
-    assert checks(run)[1] == {"cycled_loader": {"lost train.batches"}}
+    assert f"lost {name}" in checks(run)[1][shape]
 
 
 @slow

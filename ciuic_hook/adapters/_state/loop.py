@@ -16,6 +16,7 @@ from ciuic_hook._runtime.position import Position, follow, is_stateful, random_s
 from ciuic_hook._runtime.read_ahead import ReadAhead
 from ciuic_hook._runtime.snapshots.capture import Files, capture, capturing
 from ciuic_hook._runtime.snapshots.client import coded_reason
+from ciuic_hook._runtime.verification.attributes import package
 from ciuic_hook._runtime.verification.optimizers import Gradients, Optimizers
 from ciuic_hook._runtime.verification.result import GRADIENTS, POSITION
 from ciuic_hook.adapters._state.common import by_class, engine_obstacle, trimmed
@@ -111,14 +112,19 @@ class LoopProgram(Program):
         }
 
     def variables(self) -> Iterable[tuple[str, str, Any]]:
-        return [*carried(self.optimizers().objects), ("steps", "zip", {"zip": self._zipped})]
+        """With the weights or indices of torch's own sampler, which a program may set for each epoch."""
+        sampler = getattr(self.loader, "sampler", None)
+        own = vars(sampler) if sampler is not None and package(type(sampler)) == "torch" else {}
+        drawn = (("sampler", name, own) for name in ("weights", "indices") if name in own)
+        return [*carried(self.optimizers().objects), *drawn, ("steps", "zip", {"zip": self._zipped})]
 
     def unchecked(self) -> list[str]:
         return self.gradients.unchecked()
 
     def enter(self, total: int) -> None:
         """A call of `steps` begins to train."""
-        self.phases = {**self.phases, "now": (_call_site(), total)}
+        totals = {total, *self.phases.get("totals", ())}
+        self.phases = {**self.phases, "now": (_call_site(), total), "totals": totals}
         self._zipped = zipped()
         kind, found = sys.modules["torch"].optim.Optimizer, (at.get(name) for _, name, at in self.variables())
         self.gradients.add(item for item in found if issubclass(type(item), kind))

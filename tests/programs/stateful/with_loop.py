@@ -220,6 +220,32 @@ def loader_of_an_earlier_training():
     return simple(steps, loader=loader)
 
 
+def after_each_phase(work=lambda model, _total: None, first=lambda _: 0):
+    def steps(loop):
+        for total in range(first(loop) + 3, 19, 3):
+            for step in loop.steps(total):
+                yield step, loop.batch()
+            work(model, total)
+            if total == 6:
+                sampler.weights = model[0].weight.detach()[:, 0].double().square()
+
+    sampler, model = torch.utils.data.WeightedRandomSampler([1] * 12, 12), shapes.network()
+    return simple(steps, model=model, loader=torch.utils.data.DataLoader(shapes.rows(12), 4, sampler=sampler))
+
+
+def saves_after_each_phase():
+    result = after_each_phase(lambda model, total: torch.save(model[0].bias, f"bias-{total}.pt"))
+    return [result, shapes.sums(map(torch.load, sorted(Path().glob("bias-*.pt"))))]
+
+
+def writes_after_each_phase():
+    return after_each_phase(lambda model, _: Path("bias.txt").write_text(str(model[0].bias)))
+
+
+def skipped_phases():
+    return after_each_phase(first=lambda loop: loop.step // 3 * 3)
+
+
 def open_file():
     Path("numbers").write_text("\n".join(map(str, range(20))))
 
