@@ -202,6 +202,11 @@ _positions: list[Position] = []
 _entered: set[int] = set()  # a loader's `__iter__` may call that of its base class
 
 
+def position_of(loader: Any) -> Position | None:
+    found = (item for item in _positions[::-1] if loader is not None and item._loader() is loader)  # noqa: SLF001
+    return next(found, None)
+
+
 def follow(loader_class: Any) -> None:
     """Let a `Position` see the passes over loaders of this class."""
     owner = next(item for item in loader_class.__mro__ if "__iter__" in vars(item))
@@ -211,7 +216,7 @@ def follow(loader_class: Any) -> None:
 
     @functools.wraps(original)
     def iterate(loader: Any) -> Any:
-        position = next((item for item in _positions[::-1] if item._loader() is loader), None)  # noqa: SLF001
+        position = position_of(loader)
         if position is None or id(loader) in _entered:
             return original(loader)
         _entered.add(id(loader))

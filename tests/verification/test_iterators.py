@@ -1,5 +1,6 @@
 """Which iterators have a place of their own, and which of them have begun again after a resume."""
 
+import collections
 import io
 import itertools
 import random
@@ -148,3 +149,15 @@ def test_an_input_file_that_begins_again_is_found(tmp_path, read):
             found = [name for step in steps if read(file) for name in iterators.restarted(step)]
             assert found == ["file"] * bool(record)
             record = iterators.record({"file": Place(file)})
+
+
+def test_batches_that_were_read_ahead_to_the_end_of_a_pass_are_the_loaders(loader):
+    def ahead(loader):
+        while True:
+            held = collections.deque(loader)
+            while held:
+                yield held.popleft()
+
+    record = train(iterator := ahead(loader), range(9))[1]
+    assert not Place(iterator).parts
+    assert not train(ahead(loader), range(9, 11), record)[0]

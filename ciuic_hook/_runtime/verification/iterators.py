@@ -20,6 +20,7 @@ from types import CellType, GeneratorType
 from typing import Any
 
 from ciuic_hook._runtime.generators import state_of
+from ciuic_hook._runtime.position import position_of
 from ciuic_hook._runtime.verification.attributes import is_script, live_names, names_in
 
 # They have no place of their own.
@@ -48,7 +49,7 @@ class Place:
         """Whether it reads from a loader whose position is restored."""
         kind = type(item)
         if id(item) in self._seen or not (kind in _WRAPPERS or issubclass(kind, Iterator)):
-            return False
+            return position_of(item) is not None  # its pass may have ended, with batches read ahead
         self._seen.add(id(item))
         frame = item.gi_frame if kind is GeneratorType else None
         module = frame.f_globals.get("__name__", "") if frame else kind.__module__
@@ -153,7 +154,7 @@ class Iterators:
         self._first = self._first or {path: it.exact for path, it in places.items()}
         self.record(places)
         moved = (self._moved - self._ended) & places.keys()
-        found = [it for it in moved if self._first.get(it, ()) == self._earlier.get(it)]
+        found = [it for it in moved if (self._first.get(it) or ()) == self._earlier.get(it)]
         self._watched = {
             at: it for at, it in self._watched.items() if at not in found and len(self._steps) < _STEPS
         }
