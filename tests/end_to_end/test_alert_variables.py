@@ -50,7 +50,7 @@ def test_a_repeated_command_refuses_and_goes_on_with_the_variable(harness):
     words = paused(harness)
     bare = harness.container(*BARE, *words)
     assert bare.exit_code() == 77
-    assert f"export {KEY}=" in bare.output()
+    assert f"export {KEY}, " in bare.output()
     assert "does not continue the run" not in bare.output()
     again = harness.container(*words)
     assert again.exit_code() == 0
@@ -78,7 +78,7 @@ def test_the_variable_of_a_running_supervisor_counts_and_that_of_the_shell_does_
     first.wait()
     second = harness.supervise(**{KEY: ""})
     wait_for(lambda: (holder := current_holder(harness.root)) and holder.pid == second.pid, what="its start")
-    assert f"export {KEY}=" in harness.ciuic("resume", run.id, check=False).stdout
+    assert f"export {KEY}, " in harness.ciuic("resume", run.id, check=False).stdout
 
 
 @slow
