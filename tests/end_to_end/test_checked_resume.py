@@ -154,7 +154,10 @@ def test_reachable_state_is_restored(harness, program, how, steps):
     interrupt(harness, run, how)
     unseen = how == "request" and "repeated_stream" in shapes  # no batch is repeated
     assert_exact(harness, run, command, {"repeated_stream": {"unchecked data position"}} if unseen else {})
-    assert [shape for shape, step in checks(run)[0].items() if step in steps] == shapes
+    saved = (
+        {"phase_for_each_epoch": {STEP}, "saves_after_each_phase": {STEP}} if how == "disk" else {}
+    )  # a phase ends
+    assert [shape for shape, step in checks(run)[0].items() if step in saved.get(shape, steps)] == shapes
 
 
 @slow

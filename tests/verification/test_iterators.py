@@ -13,6 +13,7 @@ from ciuic_hook._runtime.position import Position, follow
 from ciuic_hook._runtime.verification.iterators import Iterators, Place
 
 ITEMS = list(range(100, 107))
+SAMPLER = torch.utils.data.DistributedSampler(ITEMS, 1, 0)
 
 
 def epochs(start=0):
@@ -50,6 +51,20 @@ def forever(loader):
 
 def numbered(loader):
     for _epoch in range(100):
+        yield from loader
+
+
+def with_epochs(loader):
+    epoch = 0
+    while True:
+        SAMPLER.set_epoch(epoch)
+        yield from loader
+        epoch += 1
+
+
+def reported(loader):
+    for epoch in range(100):
+        print(epoch)
         yield from loader
 
 
@@ -95,7 +110,7 @@ def train(iterator, steps, record=None):
         lambda: iter(range(50)),
         lambda: itertools.cycle(ITEMS[:5]),
         lambda: map(str, enumerate(samples(7))),
-        lambda: (item for _ in range(9) for item in ITEMS),
+        lambda: (item for _ in range(9) for item in ITEMS[:5]),
         lambda: forever(torch.utils.data.DataLoader(ITEMS)),
     ],
 )
@@ -119,7 +134,9 @@ def test_one_that_the_program_has_advanced_is_not(make, saved):
         (lambda _: samples(7), False, False),
         (forever, False, False),
         (lambda loader: iter(tqdm(forever(loader), file=io.StringIO())), False, False),
-        (numbered, True, False),
+        (numbered, False, False),
+        (with_epochs, False, False),
+        (reported, True, False),
         (mixed, True, True),
         (counted, True, True),
         (lambda loader: enumerate(forever(loader)), True, True),

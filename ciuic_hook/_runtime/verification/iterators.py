@@ -7,6 +7,7 @@ So its place after the first resumed step is compared with that after the traini
 from __future__ import annotations
 
 import contextlib
+import dis
 import gc
 import io
 import itertools
@@ -16,7 +17,8 @@ import sys
 import zlib
 from collections import deque
 from collections.abc import Iterator, Mapping
-from types import CellType, GeneratorType
+from functools import cache
+from types import CellType, CodeType, GeneratorType
 from typing import Any
 
 from ciuic_hook._runtime.generators import state_of
@@ -26,6 +28,7 @@ from ciuic_hook._runtime.verification.attributes import is_script, live_names, n
 # They have no place of their own.
 _WRAPPERS = (map, zip, filter, itertools.chain, itertools.starmap, tuple, CellType)
 _SCALARS, _SIZED = (bool, int, float, str, bytes), (list, dict, set, deque)
+_COUNTERS = (itertools.count, type(iter(range(0))))
 _STEPS = 2  # that are watched after each start
 
 
@@ -56,6 +59,8 @@ class Place:
         if module.startswith(("ciuic_hook", "ciuic_progress")) or hasattr(kind, "load_state_dict"):
             return not (frame and item.gi_running)  # which would be the loop's own steps
         parts = gc.get_referents(item, *[frame] * bool(frame))
+        if frame and not any(type(frame.f_locals.get(name)) is int for name in _used(frame.f_code)):
+            parts = [it for it in parts if type(it) not in _COUNTERS]  # they only repeat something
         has_loader = bool(sum(map(self._add, parts)))
         if frame and is_script(module):
             self._add_variables(frame)
@@ -70,7 +75,7 @@ class Place:
 
     def _add_variables(self, frame: Any) -> None:
         code = frame.f_code
-        live, assigned = live_names(code, max(0, frame.f_lasti)), names_in(code, "STORE_")
+        live, assigned = live_names(code, max(0, frame.f_lasti)), _used(code)
         numbers = (
             self._counts if "set_epoch" in code.co_names else self.exact
         )  # a sampler's epoch is restored
@@ -99,6 +104,22 @@ class Place:
         self._opaque |= count in (None, -1)
         # A library's generator, such as a progress bar's, only passes a loader's batches on.
         (self._sizes if kind is GeneratorType else self._counts).append(count)
+
+
+@cache
+def _used(code: CodeType) -> set[str]:
+    """The variables that it assigns and reads, other than to pass them to `set_epoch` or to count on."""
+    steps, read = [*dis.get_instructions(code)], set[str]()
+    for at, step in enumerate(steps):
+        counts = any("STORE" in it.opname and it.argval == step.argval for it in steps[at + 3 : at + 4])
+        if (
+            "LOAD_" in step.opname
+            and "CONST" not in step.opname
+            and steps[at - 1].argval != "set_epoch"
+            and not (counts and steps[at + 1].argval == 1)
+        ):
+            read.update(step.argval if isinstance(step.argval, tuple) else [step.argval])
+    return read & names_in(code, "STORE_")
 
 
 def is_input(item: Any) -> bool:
