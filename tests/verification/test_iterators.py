@@ -171,9 +171,7 @@ def test_an_input_file_that_begins_again_is_found(tmp_path, read):
 def test_batches_that_were_read_ahead_to_the_end_of_a_pass_are_the_loaders(loader):
     def ahead(loader):
         while True:
-            held = collections.deque(loader)
-            while held:
-                yield held.popleft()
+            yield from collections.deque(loader)
 
     record = train(iterator := ahead(loader), range(9))[1]
     assert not Place(iterator).parts

@@ -29,6 +29,10 @@ from ciuic_hook._runtime.verification.attributes import is_script, live_names, n
 _WRAPPERS = (map, zip, filter, itertools.chain, itertools.starmap, tuple, CellType)
 _SCALARS, _SIZED = (bool, int, float, str, bytes), (list, dict, set, deque)
 _COUNTERS = (itertools.count, type(iter(range(0))))
+_BUFFERS = (
+    GeneratorType,
+    type(iter(deque[Any]())),
+)  # as a progress bar or a read-ahead, they pass batches on
 _STEPS = 2  # that are watched after each start
 
 
@@ -95,15 +99,14 @@ class Place:
             return
         if kind is itertools.count:
             count = repr(item)
-        elif kind.__module__ == "builtins":
+        elif kind.__module__ == "builtins" or kind in _BUFFERS:
             count = operator.length_hint(item, -1)
         elif isinstance(item, sys.modules["torch"].utils.data.dataloader._BaseDataLoaderIter):  # noqa: SLF001
             count = item._num_yielded  # noqa: SLF001
         elif is_input(item):
             self._sizes.append(_offset(item))
         self._opaque |= count in (None, -1)
-        # A library's generator, such as a progress bar's, only passes a loader's batches on.
-        (self._sizes if kind is GeneratorType else self._counts).append(count)
+        (self._sizes if kind in _BUFFERS else self._counts).append(count)
 
 
 @cache
