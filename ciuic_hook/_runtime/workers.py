@@ -116,7 +116,8 @@ def construct(original: Callable[..., None], iterator: Any, /, loader: Any) -> N
     if workers is not None:
         return workers.start(begin, iterator, loader)
     if loader.persistent_workers:
-        _started[name := _name_of(loader)] += 1
+        name = _name_of(loader)
+        _started[name] += 1
         if name in _restarting:
             _restarting.remove(name)
             return _restart(begin, iterator, loader, _generator_of(loader).get_state(), draws=False)
