@@ -21,7 +21,8 @@ from trainer.trackers.services import Rows
 @pytest.mark.train
 def test_tensorboard_shows_one_curve_over_a_restart(bench):
     accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
-    run = bench(trackers={"tensorboard": "on"}, data={"evaluate_interval_steps": 0})
+    saves = {"background": False}  # or the kill may precede the commit of step 3
+    run = bench(trackers={"tensorboard": "on"}, data={"evaluate_interval_steps": 0}, checkpoint=saves)
     first = run.start()
     first.until(lambda page: page.step >= 5)
     first.signal(signal.SIGKILL)
