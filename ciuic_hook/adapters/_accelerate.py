@@ -23,7 +23,8 @@ _trains: Callable[[], Any] = type(None)  # the accelerator of the last backward 
 
 @cache
 def instrument(module: Any) -> None:
-    _wrap_all(module.Accelerator, {"backward": _backward, "save_state": _save, "load_state": _load})
+    arounds = {"prepare_optimizer": _prepare, "backward": _backward, "save_state": _save, "load_state": _load}
+    _wrap_all(module.Accelerator, arounds)
 
 
 @cache
@@ -39,6 +40,12 @@ def _engine_step(accelerator: Any) -> int | None:
 def _step(accelerator: Any) -> int | None:
     step = _engine_step(accelerator)
     return steps.step if step is None else step
+
+
+def _prepare(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """The supervisor takes the first batch for training, and must know by then that the saves will be seen."""
+    _observed.tell(ACCELERATE, Observer.announce, ACCELERATE)
+    return original(*args, **kwargs)
 
 
 def _backward(original: Callable[..., Any], accelerator: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -18,10 +18,10 @@ from ciuic_hook.resume._entries import FABRIC
 
 @cache
 def instrument(module: Any) -> None:
-    _wrap_all(module.Fabric, {"backward": _backward, "save": _save, "load": _load})
+    _wrap_all(module.Fabric, {"setup": _trains, "backward": _trains, "save": _save, "load": _load})
 
 
-def _backward(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def _trains(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     _observed.tell(FABRIC, Observer.announce, FABRIC)
     return original(*args, **kwargs)
 

@@ -53,6 +53,8 @@ def save():
 accelerator.register_save_state_pre_hook(before_writing)
 while step < STEPS:
     for batch in accelerator.skip_first_batches(loader, step % EPOCH * ACCUMULATION):
+        if "slow-start" in OPTIONS and not step:
+            stepped(0)
         with accelerator.accumulate(model):
             loss = model(batch).square().mean()
             accelerator.backward(loss + (3 - loss.detach()))

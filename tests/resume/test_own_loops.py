@@ -113,6 +113,14 @@ def test_a_loop_resumes_after_a_kill_and_saves_on_each_pause(start, arguments, f
     assert_hook_worked(run)
 
 
+def test_a_slow_first_pass_is_not_taken_for_a_loop_that_cannot_resume(harness, start):
+    gate = harness.gate(0)
+    run = start("accelerate single slow-start", ARGUMENTS)
+    gate.wait()
+    found = wait_for(lambda: run.run.events(ev.ResumeMethodFound), what="the method")
+    assert [item.method for item in found] == ["arguments"]
+
+
 @pytest.mark.parametrize(
     ("arguments", "fault"),
     [

@@ -268,17 +268,17 @@ class CustomScript(Workload):
     ) -> list[WorkerExit]:
         super().poll(now, generation, peers, signalled=signalled)
         self._relay.peers, self._signalled = peers, signalled
-        self._relay.poll(now, generation, running=self._watch is not None or not self._prepared)
         if self._batch is not None:
             self._batch.poll(now, signalled=signalled)
         if self._watch is None or self._save is None or self._curve is None:
+            self._relay.poll(now, generation, running=self._watch is not None or not self._prepared)
             return []
         watch, known = self._watch, len(self._watch.exits)
         self.changed |= watch.poll(now, peers)
         if reader := self._input.reader(watch.survey.table):
             watch.fail_for_input(reader, now)
-        if len(watch.exits) > known:  # a rank's last reports are published before its exit
-            self._relay.poll(now, generation, running=True)
+        # A rank's reports are published before the progress or the exit that has followed them.
+        self._relay.poll(now, generation, running=True)
         if self._bar is not None:
             self._bar.keep()
         with contained("known programs"):
