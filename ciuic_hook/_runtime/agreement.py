@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import cached_property
 from typing import Any, TypeVar
 
 from ciuic_hook._log import exit_with_note
@@ -121,7 +122,13 @@ class Ranks:
         if self.size == 1:
             return values
         torch = sys.modules["torch"]
-        backends = str(torch.distributed.get_backend()).lower()
-        tensor = torch.tensor(values, device="cpu" if "gloo" in backends else device)
+        tensor = torch.tensor(values, device=device if device.type == self._carried else self._carried)
         torch.distributed.all_reduce(tensor, torch.distributed.ReduceOp.MAX)
         return list(tensor.tolist())
+
+    @cached_property
+    def _carried(self) -> str:
+        """The type of device whose tensors the group takes. Offloaded parameters are on the host under NCCL too."""
+        dist = sys.modules["torch"].distributed
+        types = dist.BackendConfig(dist.get_backend()).get_device_backend_map()
+        return "cpu" if "cpu" in types else str(next(iter(types)))
