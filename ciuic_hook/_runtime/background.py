@@ -7,6 +7,7 @@ and the writer cannot outlive or die without the rank.
 from __future__ import annotations
 
 import threading
+import traceback
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from typing import TypeVar
@@ -30,4 +31,6 @@ class Background(Future[T]):
         try:
             self.set_result(work())
         except BaseException as error:
+            del work  # the error keeps its frames until the next garbage collection, and they hold tensors
+            traceback.clear_frames(error.__traceback__)
             self.set_exception(error)

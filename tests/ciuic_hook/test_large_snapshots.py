@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from ciuic_hook._runtime.agreement import Votes
-from ciuic_hook._runtime.snapshots import transfer, writer
+from ciuic_hook._runtime.snapshots import arena, transfer, writer
 from ciuic_hook._runtime.snapshots.arena import Arena
 from ciuic_hook._runtime.snapshots.names import LARGE
 from ciuic_progress import NullPage
@@ -177,8 +177,8 @@ def test_checksums_cover_the_ends_of_any_tensor(dtype, start, length):
         source = torch.ones(start + length, dtype=dtype)[start:]
         part = transfer._Part(source.device, [(torch.empty_like(source), source)])
         source.data[index] = 0
-        part.complete()
-        return part.is_intact()
+        part.complete(iter)
+        return part.is_intact(iter)
 
     assert [intact(index) for index in (slice(0), slice(1), slice(-1, None))] == [
         True,
@@ -208,6 +208,34 @@ def test_a_rank_gives_its_memory_back_without_another_step(loop, servers):
     wait_for(lambda: not mappings())
     assert [os.fstat(file).st_blocks <= 8 for file in files] == [True, True]
     assert not any(map(os.close, files))
+
+
+@pytest.mark.parametrize("stage", ["complete", "is_intact"])
+def test_a_copy_does_not_allocate_memory_again_that_the_server_has_freed(loop, servers, monkeypatch, stage):
+    files = [os.open(path, os.O_PATH) for path in servers.files("0")]
+    reached, gate, original = threading.Event(), threading.Event(), getattr(transfer._Part, stage)
+    monkeypatch.setattr(
+        transfer._Part, stage, lambda *args: reached.set() or (gate.wait() and original(*args))
+    )
+    loop.step()
+    reached.wait()
+    client = SnapshotClient.connect(servers.environment("0"), 0)
+    client.switch_off("no memory")
+    client.close()
+    wait_for(lambda: all(os.fstat(file).st_blocks <= 8 for file in files))
+    gate.set()
+    wait_for(lambda: not mappings())
+    assert [os.fstat(file).st_blocks <= 8 for file in files] == [True, True]
+    assert not loop.writer._transfer.blocking
+    assert not any(map(os.close, files))
+
+
+def test_copies_that_are_split_into_pieces_arrive_whole(servers, monkeypatch):
+    for module in (arena, transfer):
+        monkeypatch.setattr(module, "PIECE", 1 << 20)
+    loop = Loop(servers)
+    assert all(loop.step() for _ in range(3))
+    assert loop.newest() == 3
 
 
 def test_room_is_kept_for_the_programs_own_save(servers):

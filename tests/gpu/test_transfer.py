@@ -11,7 +11,7 @@ def test_each_gpu_is_waited_for_and_its_copy_is_checked(on_device, written):
         import threading
 
         from ciuic_hook._runtime.snapshots.transfer import Transfer
-        from tests.gpu.simulated import streams
+        from tests.gpu.simulated import memory, streams
 
         # What is queued on a side stream arrives only when an event of that stream is waited for.
         queued, copy, gate, committed = {}, Transfer._copy, threading.Event(), []
@@ -51,5 +51,6 @@ def test_each_gpu_is_waited_for_and_its_copy_is_checked(on_device, written):
         assert all(map(torch.equal, targets, expected))
         assert (committed, transfer.blocking) == ([1] if written else [0, 1], written)
         assert transfer.gpu_s > 0
+        assert [bool(memory.block_of(item).recorded) for item in sources] == [True, True, False]
 
     on_device(check, written)

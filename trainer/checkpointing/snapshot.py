@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from ciuic_hook._runtime.snapshots.arena import ALIGNMENT, Arena, Identity, identity
+from ciuic_hook._runtime.snapshots.arena import ALIGNMENT, Arena, Identity, identity, pieces
 
 
 class HostCopies:
@@ -36,8 +36,9 @@ class HostCopies:
             key = identity(tensor)
             if key not in copies:  # tied weights stay tied
                 moved()
-                target = arena.tensor(offsets[key], tensor)
-                copies[key] = target.copy_(tensor.detach(), non_blocking=True)
+                copies[key] = arena.tensor(offsets[key], tensor)
+                for target, source in pieces(copies[key], tensor.detach()):
+                    target.copy_(source, non_blocking=True)
             return copies[key]
 
         found = _mapped(state, copied)

@@ -9,6 +9,7 @@ import mmap
 import os
 import stat
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from ciuic_hook._runtime.background import Background
@@ -19,6 +20,9 @@ log = logging.getLogger(__name__)
 ALIGNMENT = 64  # bytes; what vector instructions like
 _MADV_POPULATE_WRITE = 23  # Linux 5.14
 _TOUCHED = 1 << 20  # bytes at a time: other threads cannot map memory meanwhile
+# Memory is pinned, copied and checked in pieces that begin at multiples of this address. Pinning holds a lock of the
+# driver that stops the node's other CUDA calls, and Linux 6.11 to 6.13 refuse more than 2 GB.
+PIECE = 1 << 28
 Tensor = Any  # torch is imported on use
 Device = Any
 Identity = tuple[object, ...]
@@ -35,12 +39,14 @@ class Arena:
         self._memory = mmap.mmap(descriptor, size, flags=private if descriptor < 0 else shared)
         with contextlib.suppress(OSError):
             self._memory.madvise(mmap.MADV_DONTDUMP)
+        self._pinned: list[int] = []
         if descriptor >= 0:
             self._touch(descriptor)
         else:
             with contextlib.suppress(OSError):  # huge pages make the first copy several times faster
                 self._memory.madvise(mmap.MADV_HUGEPAGE)
-        self._pinned = device.type == "cuda" and self._registered()
+        if device.type == "cuda":
+            self._call(partial(self._pin, descriptor))
 
     def tensor(self, offset: int, like: Tensor) -> Tensor:
         """A contiguous tensor like this one, with a storage of its own: torch.save writes storages whole."""
@@ -55,24 +61,35 @@ class Arena:
 
     def release(self) -> None:
         if self._pinned:
-            self._call(lambda runtime: runtime.cudaHostUnregister(self._address()))
-            self._pinned = False
+            self._call(self._unpin)
 
     def _touch(self, descriptor: int) -> None:
-        """Without the interpreter's lock. It ends once the server has taken the memory back."""
+        """Without the interpreter's lock."""
         madvise, first = ctypes.CDLL(None).madvise, self._address()
         for at in range(0, self.size, _TOUCHED):
-            if not os.fstat(descriptor).st_mode & stat.S_IWUSR:  # see `Buffer._discard`
-                raise SnapshotError("the node needs the memory")
+            check_kept(descriptor)
             start, count = ctypes.c_void_p(first + at), min(_TOUCHED, self.size - at)
             if madvise(start, ctypes.c_size_t(count), _MADV_POPULATE_WRITE):
                 ctypes.memset(start, 0, count)
 
-    def _registered(self) -> bool:
-        error = self._call(lambda runtime: runtime.cudaHostRegister(self._address(), self.size, 0))
-        if int(error) != 0:
-            log.warning("%d MB of memory could not be pinned (%s): saves are slower", self.size >> 20, error)
-        return int(error) == 0
+    def _pin(self, descriptor: int, runtime: Any) -> None:
+        try:
+            for start, end in _spans(self._address(), self.size):
+                check_kept(descriptor)
+                if int(error := runtime.cudaHostRegister(start, end - start, 0)):
+                    megabytes = (self._address() + self.size - start) >> 20
+                    log.warning(
+                        "%d MB of memory could not be pinned (%s): saves are slower", megabytes, error
+                    )
+                    return
+                self._pinned.append(start)
+        except BaseException:
+            self._unpin(runtime)
+            raise
+
+    def _unpin(self, runtime: Any) -> None:
+        while self._pinned:
+            runtime.cudaHostUnregister(self._pinned.pop())
 
     def _call(self, call: Callable[[Any], Any]) -> Any:
         """The result of a call of the CUDA runtime that may fail, made in a thread of its own.
@@ -90,6 +107,26 @@ class Arena:
 
     def _address(self) -> int:
         return ctypes.addressof(ctypes.c_char.from_buffer(self._memory))
+
+
+def check_kept(descriptor: int) -> None:
+    """Raises once the server has taken a memory file back, since any access would allocate it again."""
+    if descriptor >= 0 and not os.fstat(descriptor).st_mode & stat.S_IWUSR:  # see `Buffer._discard`
+        raise SnapshotError("the node needs the memory")
+
+
+def pieces(target: Tensor, source: Tensor) -> list[tuple[Tensor, Tensor]]:
+    """The copy into an arena, as one for each piece: CUDA refuses a copy across two pinned ranges."""
+    address = target.data_ptr()
+    if address % PIECE + target.nbytes <= PIECE:
+        return [(target, source)]
+    counts = [(end - start) // target.element_size() for start, end in _spans(address, target.nbytes)]
+    return list(zip(target.view(-1).split(counts), source.reshape(-1).split(counts)))
+
+
+def _spans(address: int, size: int) -> list[tuple[int, int]]:
+    starts = range(address - address % PIECE, address + size, PIECE)
+    return [(max(start, address), min(start + PIECE, address + size)) for start in starts]
 
 
 def identity(tensor: Tensor) -> Identity:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ciuic_hook._runtime.background import Background
-from ciuic_hook._runtime.snapshots.arena import Device
+from ciuic_hook._runtime.snapshots.arena import Device, check_kept
 from ciuic_hook._runtime.snapshots.image import Image
 from ciuic_hook._runtime.snapshots.transfer import Copy
 
@@ -16,7 +16,7 @@ _POLL_S = 0.2
 
 
 class Buffers:
-    """For each snapshot: `describe`, `prepare`, and then `fill`, or `skip` and later `finish`."""
+    """For each snapshot: `describe`, `prepare`, then `fill` or `skip`, and `finish` once the copies are through."""
 
     def __init__(self, device: Device, waiting: Callable[[], None]) -> None:
         self.images: dict[str, Image] = {}
@@ -45,9 +45,11 @@ class Buffers:
 
     def fill(self) -> dict[str, list[Copy]]:
         self._join()
-        copies = {file: self.images[file].fill(descriptor) for file, descriptor in self._descriptors.items()}
-        self.finish()
-        return copies
+        return {file: self.images[file].fill(descriptor) for file, descriptor in self._descriptors.items()}
+
+    def check_kept(self) -> None:
+        for descriptor in self._descriptors.values():
+            check_kept(descriptor)
 
     def skip(self) -> None:
         """The server gives the same memory files to the next snapshot."""

@@ -11,16 +11,17 @@ import sys
 import threading
 import time
 from bisect import bisect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import accumulate
 from typing import Any
 
 from ciuic_hook._runtime.background import Background
-from ciuic_hook._runtime.snapshots.arena import Device, Tensor
+from ciuic_hook._runtime.snapshots.arena import PIECE, Device, Tensor, pieces
 from ciuic_hook._runtime.snapshots.names import LARGE
 
 Copy = tuple[Tensor, Tensor]  # target, source
-_PIECE = 1 << 28  # bytes between two signs of progress
+_Paced = Callable[[Iterable[Any]], Iterator[Any]]
 _SMALL = 1 << 16  # in host memory, the checksum of fewer bytes takes as long as their copy
 _BLOCK = 509  # words for each sum: too few for a change of all their exponents to wrap around
 
@@ -32,12 +33,15 @@ class Transfer:
     `gpu_s`, `cpu_s`: for how long the last set has occupied a GPU's own stream, and another core.
     """
 
-    def __init__(self, device: Device, moved: Callable[[], None]) -> None:
+    def __init__(
+        self, device: Device, moved: Callable[[], None], check_kept: Callable[[], object] = bool
+    ) -> None:
+        """`moved` reports progress. `check_kept` raises if the targets' memory has been freed."""
         self.blocking = False
         self._shares = False  # a second thread does half of a blocking copy
         self.gpu_s = self.cpu_s = 0.0
         self._device = device
-        self._moved = moved
+        self._moved, self._check_kept = moved, check_kept
         self._streams: dict[Device, Any] = {}
         self._job: Background[None] | None = None
         self._read = threading.Event()
@@ -66,12 +70,12 @@ class Transfer:
                 free_core and not at_once and source.nbytes >= _SMALL and source.device.type == "cpu"
             )
             late = possible and not self.blocking and source.data_ptr() not in urgent and _is_plain(source)
-            groups.setdefault(source.device, ([], []))[late].append((target, source))
+            groups.setdefault(source.device, ([], []))[late].extend(pieces(target, source))
         parts = [self._begin(device, *group) for device, group in groups.items()]
         self.gpu_s = self.cpu_s = 0.0
         if any(part.copies or part.events for part in parts):
             self._read.clear()
-            self._job = Background(lambda: self._finish(parts, sound, then), "snapshot")
+            self._job = Background(partial(self._finish, parts, sound, then), "snapshot")
         elif sound():
             then()
 
@@ -102,6 +106,8 @@ class Transfer:
             part = _Part(device, late)
             ended.record(own)
             side.wait_stream(own)
+            for _, source in late:  # with expandable segments, freed memory is unmapped without a wait for it
+                source.record_stream(side)
             with cuda.stream(side):
                 self._copy(part.copies)
             arrived.record(side)
@@ -114,23 +120,32 @@ class Transfer:
                 sys.modules["torch"].cuda.set_device(
                     self._device
                 )  # else the thread would open a context on GPU 0
-            self.gpu_s = max(part.complete() for part in sorted(parts, key=lambda part: bool(part.events)))
+            self.gpu_s = max(
+                part.complete(self._paced) for part in sorted(parts, key=lambda it: bool(it.events))
+            )
             accepted = sound()
         finally:
             self._read.set()
-        intact = all(part.is_intact() for part in parts)
+        intact = all(part.is_intact(self._paced) for part in parts)
+        self._check_kept()  # or the difference is not the program's doing
         self.blocking, self.cpu_s = self.blocking or not intact, time.thread_time()
         if accepted and intact:
             then()
 
     def _copy(self, copies: list[Copy]) -> None:
-        unmarked = 0
-        for target, source in copies:
+        for target, source in self._paced(copies):
             target.copy_(source, non_blocking=True)
-            unmarked += target.nbytes
-            if unmarked >= _PIECE:
-                unmarked = 0
+
+    def _paced(self, items: Iterable[Any]) -> Iterator[Any]:
+        """Tuples that begin with a target, for as long as its memory is kept."""
+        used = 0
+        self._check_kept()
+        for item in items:
+            if (used := used + item[0].nbytes) > PIECE:
+                used = item[0].nbytes
+                self._check_kept()
                 self._moved()
+            yield item
 
 
 class _Part:
@@ -154,11 +169,11 @@ class _Part:
             sizes = (source.nbytes for source, _ in sources)
             self._sums = sys.modules["torch"].cat(_on_two_cores(_checksums, sources, sizes))
 
-    def complete(self) -> float:
+    def complete(self, paced: _Paced) -> float:
         """Returns the seconds of a GPU's own stream."""
         if self.events:
             self.events[2].synchronize()
-        for (target, source), mark in zip(self.copies, self._marks):
+        for (target, source), mark in zip(paced(self.copies), self._marks):
             if not self.events and _mark(source) == mark:
                 ctypes.memmove(
                     target.data_ptr(), source.data_ptr(), source.nbytes
@@ -167,8 +182,8 @@ class _Part:
         self.copies = []  # only now may the allocator reuse the memory of temporary sources
         return self.events[0].elapsed_time(self.events[1]) / 1e3 if self.events else 0.0
 
-    def is_intact(self) -> bool:
-        return not self._written and (not self._targets or _checksums(self._targets).equal(self._sums))
+    def is_intact(self, paced: _Paced) -> bool:
+        return not self._written and (not self._targets or _checksums(paced(self._targets)).equal(self._sums))
 
 
 def _is_plain(tensor: Tensor) -> bool:
