@@ -36,13 +36,13 @@ class Workers:
         self._first: dict[int, bytes] = {}  # by worker: at the beginning of the pass
         self._latest: dict[int, bytes] = {}
         self._after: dict[int, bytes] = {}  # by the number of a recent batch in its pass
-        self._count = self._skipped = self._received = 0  # of workers; of batches, twice
+        self._count = self._skipped = self._received = self._kept = 0  # of workers; the others, of batches
         self._reused = self.continues = False
         self.restored: dict[str, Any] = {}  # until new workers have started with it
 
     def state(self) -> dict[str, Any]:
         iterator = self._iterator()
-        end = self._received if iterator is None else iterator._rcvd_idx + self._skipped  # noqa: SLF001
+        end = getattr(iterator, "_rcvd_idx", self._received - self._skipped) + self._skipped
         after = {at: it for at, it in self._after.items() if end - self._count - _AHEAD <= at < end}
         own = {"seed": self._seed, "count": self._count, "reused": self._reused, "after": after}
         own = self.restored or {**own, "first": dict(self._first), "latest": dict(self._latest)}
@@ -53,7 +53,7 @@ class Workers:
         """Whether persistent workers would begin another pass with draws for batches that nobody has taken."""
         own = getattr(self._iterator(), "__dict__", {})
         drawn = own.get("_persistent_workers") and any(self._latest.values())
-        return bool(drawn and own["_send_idx"] > own["_rcvd_idx"])
+        return bool(drawn and own.get("_send_idx", 0) > own.get("_rcvd_idx", 0))
 
     def restore(self, state: dict[str, Any], *, continues: bool) -> None:
         """`continues`: the next pass is the one that was saved."""
@@ -69,8 +69,27 @@ class Workers:
             Workers.expected = None
 
     def start(self, construct: Callable[[], None], iterator: Any, loader: Any) -> None:
-        saved, self.restored, self._count = self.restored, {}, loader.num_workers
-        self._skipped = skipped = getattr(loader._index_sampler, "skip_batches", 0)  # noqa: SLF001
+        """An error of ours leaves the iterator to torch, unless there are saved workers to continue."""
+        follow = partial(self._follow, iterator, loader)
+        if (resumes := follow() if self.restored else attempt(FEATURE, follow)) is None:
+            return construct()
+        worker = _Worker(loader, dict(self._latest))
+        with replaced(loader, collate_fn=worker.collate, worker_init_fn=worker.begin):
+            if not resumes:
+                return construct()
+            return _restart(
+                construct, iterator, loader, self._seed, draws=not self._reused, skipped=self._skipped
+            )
+
+    def _follow(self, iterator: Any, loader: Any) -> bool:
+        """Whether the workers continue from saved states."""
+        saved, self.restored = self.restored, {}
+        receive, sampler = type(iterator)._get_data, loader._index_sampler  # noqa: SLF001
+        self._count, self._kept = (
+            loader.num_workers,
+            _AHEAD + loader.num_workers * (1 + loader.prefetch_factor),
+        )
+        self._skipped = skipped = getattr(sampler, "skip_batches", 0)
         self._first, self._after, self._reused = {}, {}, False
         if resumes := saved.get("count") == self._count and (self.continues or loader.persistent_workers):
             self._first = dict(saved["first" if self.continues else "latest"])
@@ -79,22 +98,16 @@ class Workers:
         self._seed = saved["seed"] if resumes else _generator_of(loader).get_state()
         self._latest = self._first | {at % self._count: self._after[at] for at in sorted(self._after)}
         self._iterator, self._received = weakref.ref(iterator), skipped
-        vars(iterator)["_get_data"] = partial(self._receive, self._iterator)
-        worker = _Worker(loader, dict(self._latest))
-        with replaced(loader, collate_fn=worker.collate, worker_init_fn=worker.begin):
-            if resumes:
-                _restart(construct, iterator, loader, self._seed, draws=not self._reused, skipped=skipped)
-            else:
-                construct()
+        vars(iterator)["_get_data"] = partial(self._receive, receive, self._iterator)
+        return bool(resumes)
 
-    def _receive(self, reference: Callable[[], Any]) -> tuple[Any, Any]:
-        iterator = reference()
-        number, data = type(iterator)._get_data(iterator)  # noqa: SLF001
+    def _receive(self, receive: Callable[[Any], Any], reference: Callable[[], Any]) -> tuple[Any, Any]:
+        number, data = receive(reference())
         if type(data) is _Batch:
-            at, kept = number + self._skipped, _AHEAD + self._count * (1 + iterator._prefetch_factor)  # noqa: SLF001
+            at = number + self._skipped
             self._latest[data.worker] = self._after[at] = data.generators
             self._received = max(self._received, at + 1)
-            self._after.pop(at - kept, None)
+            self._after.pop(at - self._kept, None)
             return number, data.batch
         if not isinstance(number, int):  # a persistent worker confirms a new pass
             self._first, self._after, self.restored, self._reused = dict(self._latest), {}, {}, True
