@@ -13,8 +13,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from ciuic_hook._log import note
-from ciuic_hook._runtime.snapshots.capture import replaced
-from ciuic_hook.adapters._state.common import nothing
+from ciuic_hook._runtime.snapshots.capture import nothing, replaced
 from ciuic_hook.adapters._state.trainer import TrainerProgram
 from ciuic_hook.resume._training import Training
 

@@ -8,8 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ciuic_hook._runtime.batches import Batches, skip_engine_step
-from ciuic_hook._runtime.snapshots.capture import replaced
-from ciuic_hook.adapters._state.common import nothing
+from ciuic_hook._runtime.snapshots.capture import nothing, replaced
 
 
 class Skips:

@@ -37,7 +37,9 @@ class Boundaries:
     def around(self, original: Callable[..., Any], leaving: bool, args: Any, kwargs: Any) -> Any:
         """`leaving`: the save is one that ciuic has asked for."""
         step, snapshots = self._trainer.state.global_step, self._snapshots
-        attempt(FEATURE, self._program.note_loss, args[0] if args else kwargs.get("tr_loss"))
+        attempt(
+            "keeping the logged loss", self._program.note_loss, args[0] if args else kwargs.get("tr_loss")
+        )
         after_epoch, self._step = self._step == step, step
         if self._done and step == self.start:  # Trainer ends an epoch without steps, and would evaluate again
             vars(self._trainer.control).update(dict.fromkeys(_FLAGS, False))

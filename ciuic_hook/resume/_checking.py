@@ -169,6 +169,12 @@ class Checker:
         """The adapter's part of the record, if it applies."""
         return self.saved if self.restores else {}
 
+    @property
+    def unrestored(self) -> list[str]:
+        """After a failure that has kept `conclude` from running: what may lack the values that it had at the save."""
+        record = self.saved.get(_RECORD) if self.restores else None
+        return names(sorted(record["changed"] - record["weights"], key=str)) if record else []
+
     def before_load(self) -> None:
         """The optimizers exist, with the program's settings."""
         if self._settings is None:

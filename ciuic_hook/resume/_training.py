@@ -118,8 +118,9 @@ class Training:
     def _verify(self, step: int) -> None:
         """Ends the process unless training may continue."""
         job, save, own = self._job, self.decision.save, self.decision.own_save
-        unknown = Check(step, lost=(WEIGHTS,) * self.needs_check, unchecked=(WEIGHTS,))
-        found: Findings = attempt(_CHECKING, self.checker.conclude) or Findings(unknown)
+        found: Findings = attempt(_CHECKING, self.checker.conclude) or Findings(
+            Check(step, lost=(*[WEIGHTS] * self.needs_check, *self.checker.unrestored), unchecked=(WEIGHTS,))
+        )
         check, older = found.check, self.from_snapshot and own is not None and not damaged(own)
         elsewhere = found.in_checkpoint if older and own and WEIGHTS_ONLY not in own.source else ()
         if WEIGHTS in check.lost and (older or (self.snapshot and save)):  # nothing else can be trusted then

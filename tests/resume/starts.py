@@ -88,8 +88,8 @@ class Starts:
         create_go(self.run, Go(attempt=self.attempt, generation=1, members=("0",), master="here", port=1))
         return prepare_resume(self.run, self.config, self.attempt, self.generation)
 
-    def execute(self, *command: object, **variables: str) -> tuple[int, str]:
-        """One start, to its end: the exit code and the output."""
+    def execute(self, *command: object, failures: bool = False, **variables: str) -> tuple[int, str]:
+        """One start, to its end: the exit code and the output. `failures`: parts of the hook may fail."""
         resume = self.restart()
         pages = make_page_directory(self.run, self.attempt, self.generation)
         install_hook(pages.parent / "python")
@@ -112,13 +112,13 @@ class Starts:
                 arguments, cwd=self.work, env=environment, stdout=output, stderr=output
             )
         try:
-            self.until(lambda: process.poll() is not None, seconds=400)
+            self.until(lambda: process.poll() is not None, seconds=1500 if failures else 400)
         finally:
             process.terminate()
             process.wait()
         self.keeper.poll(time.monotonic(), self.generation, running=True)
         print(log.read_text()[-5000:])  # shown if the test fails
-        assert " is off in process " not in log.read_text()
+        assert failures or " is off in process " not in log.read_text()
         return process.returncode, log.read_text()
 
     def remove_shared_memory(self) -> None:

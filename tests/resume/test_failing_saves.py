@@ -79,7 +79,7 @@ def test_the_announced_error_is_that_of_the_save(make_starts, cases, python):
         found[Path(folder).relative_to(starts.work).parts[0]] = (entry.step, comparable(entry.reason))
     assert list(errors) == [name for name, step in cases.items() if step is not None]
     assert found == {name: (cases[name], comparable(error)) for name, error in errors.items()}
-    ended = len(re.findall(r"snapshots end:|snapshot \S+ failed", log))
+    ended = log.count("snapshots end:")
     assert ended == (len(cases) if cases is WITHOUT_SNAPSHOTS else 0)
 
 

@@ -6,6 +6,7 @@ import contextlib
 import logging
 import os
 import shutil
+import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -65,6 +66,43 @@ def replaced(owner: Any, **members: Any) -> Iterator[None]:
         for name in members:
             del own[name]
         own.update(before)
+
+
+@contextlib.contextmanager
+def on_its_own(engine: Any) -> Iterator[None]:
+    """Around DeepSpeed's save: without a collective, so that one rank may fail in it, and without clones on the GPU.
+
+    ZeRO 3 would partition the parameters that it has gathered, and gather them again. They are only hidden instead.
+    """
+    partitions = engine.zero_optimization_partition_weights()
+    parameters = engine.module.parameters() if partitions else ()
+    gathered = [(item, item.data) for item in parameters if hasattr(item, "ds_id") and item.numel()]
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(replaced(sys.modules["deepspeed.comm"], barrier=nothing))
+        stack.enter_context(replaced(engine, _checkpoint_tag_validation=nothing))
+        if partitions:
+            events = dict.fromkeys(("checkpoint_event_prologue", "checkpoint_event_epilogue"), nothing)
+            stack.enter_context(replaced(engine.optimizer, **events))
+        for parameter, data in gathered:
+            stack.callback(setattr, parameter, "data", data)
+            parameter.data = data.new_empty(0)
+        if engine.has_moe_layers:  # it clones each expert, and a snapshot would hold them all at once
+            stack.enter_context(_without_clones())
+        yield
+
+
+def _without_clones() -> Any:
+    import torch
+
+    class Mode(torch.overrides.TorchFunctionMode):
+        def __torch_function__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
+            return args[0] if func is torch.Tensor.clone else func(*args, **(kwargs or {}))
+
+    return Mode()
+
+
+def nothing(*_: object, **__: object) -> None:
+    pass
 
 
 class View:

@@ -18,7 +18,7 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
-from ciuic_hook._log import from_a_signal
+from ciuic_hook._log import from_a_signal, note
 from ciuic_hook._runtime.agreement import AnyVotes
 from ciuic_hook._runtime.background import Background
 from ciuic_hook._runtime.snapshots.arena import Device, Tensor
@@ -83,8 +83,8 @@ class SnapshotWriter:
         self._rank, self._device, self._page = rank, device, page
         self._fixed, self._every_step = bool(interval), interval == 1
         self.pace = Pace(interval or 0)
-        self._transfer = Transfer(device, self._moved)
         self._buffers = Buffers(device, self._moved)
+        self._transfer = Transfer(device, self._moved, self._buffers.check_kept)
         self._lock, self._pid = threading.RLock(), os.getpid()
         self._first_answer: Background[str] | None = None
         self.is_large = self._watched = self._free_core = self._demanded = self._said_blocking = False
@@ -153,7 +153,7 @@ class SnapshotWriter:
             except Exception as error:  # an optimization must not end the training
                 if from_a_signal(error):
                     raise
-                log.exception("snapshot %s failed", self._newest)
+                note(f"snapshots end: {type(error).__name__}: {error}")
                 self.give_up(self._client_type.failure(error))
 
     def _write(self, name: str, state: State) -> bool:

@@ -8,22 +8,18 @@ from collections.abc import Callable, Iterable, Iterator
 from types import MethodType
 from typing import Any
 
-from ciuic_hook._runtime.snapshots.capture import replaced
+from ciuic_hook._runtime.snapshots.capture import nothing, on_its_own, replaced
 from ciuic_hook._runtime.verification.attributes import FRAMEWORKS
 
 _LIBRARIES = {"transformers", "peft", "deepspeed", "lightning", "lightning_fabric", "pytorch_lightning"}
 
 
-def nothing(*_: object, **__: object) -> None:
-    pass
-
-
 @contextlib.contextmanager
 def trimmed(engine: Any, *, first: bool) -> Iterator[None]:
-    """DeepSpeed's save without its clones of the tensors and its check of the tag; later also without its scripts."""
-    skipped = ["_checkpoint_tag_validation", *([] if first else ["_copy_recovery_script"])]
+    """DeepSpeed's save without its clones of the tensors; later also without its scripts."""
     with (
-        replaced(engine, **dict.fromkeys(skipped, nothing)),
+        on_its_own(engine),
+        replaced(engine, **({} if first else {"_copy_recovery_script": nothing})),
         replaced(engine.checkpoint_engine, preserves_storage_sharing=lambda: False),
     ):
         yield

@@ -15,7 +15,7 @@ from typing import Any
 
 from ciuic_hook._log import attempt
 from ciuic_hook._runtime.generators import Generators
-from ciuic_hook._runtime.snapshots.capture import Files, capture, replaced
+from ciuic_hook._runtime.snapshots.capture import Files, capture, nothing, replaced
 from ciuic_hook._runtime.snapshots.client import coded_reason
 from ciuic_hook._runtime.verification.optimizers import Optimizers
 from ciuic_hook._runtime.verification.tensors import local_bytes
@@ -25,7 +25,6 @@ from ciuic_hook.adapters._state.common import (
     engine_obstacle,
     is_distributed_tensor,
     library_method,
-    nothing,
     overridden,
     persistent_buffers,
     trimmed,

@@ -11,9 +11,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from ciuic_hook._log import attempt
 from ciuic_hook.resume.snapshots.loader import Loaded, SnapshotLoader
 from ciuic_hook.resume.snapshots.schedule import Boundary
 from ciuic_hook.resume.snapshots.taker import SnapshotTaker
+
+_CLOSING = "closing a loaded snapshot"
 
 
 class Snapshots:
@@ -29,7 +32,7 @@ class Snapshots:
 
     def began(self, step: int, *, on_disk: bool) -> dict[str, Any]:
         """After the load and its check. Returns where the state came from, and why no snapshot was used."""
-        self._loader.close_large_files()
+        attempt(_CLOSING, self._loader.close_large_files)
         return self._loader.source(step, on_disk=on_disk)
 
     def between_steps(self, step: int, boundary: Boundary = Boundary.PLAIN) -> None:
@@ -39,10 +42,10 @@ class Snapshots:
         """
         if not self._stepped:
             self._stepped = True
-            self._loader.close()
+            attempt(_CLOSING, self._loader.close)
         self._taker.between_steps(step, boundary)
 
     def close(self) -> None:
         """When the training returns or raises. The node keeps the last snapshot."""
-        self._loader.close()
+        attempt(_CLOSING, self._loader.close)
         self._taker.close()

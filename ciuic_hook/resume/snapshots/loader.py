@@ -67,10 +67,13 @@ class SnapshotLoader:
             else:
                 self.close()
                 self._found, loaded = coded(coded_reason("snapshot_program.not_opened", step=step)), None
-        ranks.arrives_last("snapshots")
+        attempt("starting the snapshot server", self._wake_server)
+        ranks.arrives_last("snapshots")  # from here on, the others count on this rank's votes
+        return loaded
+
+    def _wake_server(self) -> None:
         with contextlib.suppress(OSError), contextlib.closing(self._connect()) as client:
             client.wake()
-        return loaded
 
     def source(self, step: int, *, on_disk: bool) -> Fields:
         """For the record of a generation that has begun at this step."""
@@ -134,7 +137,7 @@ class SnapshotLoader:
     def close_large_files(self) -> None:
         """A save may follow before the first step. Trainer has yet to read the state of the random generators."""
         if self._view is not None:
-            attempt("closing a loaded snapshot", self._view.close_large_files)
+            self._view.close_large_files()
 
     def close(self) -> None:
         if self._view is not None:

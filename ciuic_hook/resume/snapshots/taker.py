@@ -1,7 +1,9 @@
 """Takes the snapshots of one training of a custom script, between its steps.
 
-Ranks vote in one small all-reduce, and only at steps at which a snapshot may be due. A rank that fails keeps voting
-until the others know, so none of them waits in a collective alone.
+Ranks vote in one small all-reduce, and only at steps at which a snapshot may be due. It shares the training's process
+group, where a call that one rank omits or adds would meet the others' gradients. So whether a rank enters a collective
+depends only on the last vote, the step and its boundary. All else is guarded: after an error, a rank makes the same
+calls as the others until the next vote, which ends the snapshots.
 """
 
 from __future__ import annotations
@@ -66,8 +68,9 @@ class SnapshotTaker:
         self._boundary = Boundary.PLAIN  # of the last snapshot
         self._warned = False  # that the program's save will fail
         self._vote_at: float = float("inf") if decision.start.repeat else 0
-        self._voted = 0  # the step of the last vote
+        self._voted = -1  # the step of the last vote
         self._last = (0, 0.0)  # the last step, and when training went on after it
+        self._step_s = 0.0
         self._hook: Any = None
         self._host_bytes = 0
         self._dcp = DcpFiles(ranks.rank, partial(ranks.highest, device=program.device))
@@ -80,25 +83,26 @@ class SnapshotTaker:
             self._boundary if self._taken[0] == step else None,
             near_failure=self._decision.retry.approaches(step),
             large=self._writer is not None and self._writer.is_large,
-            complete=Boundary.WANTED in boundary and self._program.is_complete(),
+            complete=Boundary.WANTED in boundary and bool(self._guarded(self._program.is_complete)),
         )
         if due and self._vote_at < float("inf"):
             self._vote_at = step
-        if step >= self._vote_at and (self._session is not None or attempt(FEATURE, self._begin, step)):
-            assert self._writer is not None
-            if Boundary.SAVED in boundary:
-                self._writer.pace.advance()
-            if due is Urgency.REPEAT:
-                self._writer.pace.repeat()
-            elif due >= Urgency.DEMAND:
-                self._writer.pace.demand(always=due is Urgency.ALWAYS)
+        if step >= self._vote_at and (self._voted >= 0 or self._begin(step)):
             phase = self._page.read().phase
-            self._vote(step, boundary, at_once=due >= Urgency.REPEAT)
+            self._vote(step, boundary, due)
             self._page.enter(phase)  # its time limit depends on it
         self._last = (step, time.perf_counter())
 
     def _begin(self, step: int) -> bool:
-        """After the first step, so every rank has loaded."""
+        """After the first step, so every rank has loaded. False if one of them will never vote."""
+        self._guarded(self._open)
+        self._voted, self._last = step - 1, (step - 1, time.perf_counter())
+        if absent := self._guarded(self._ranks.all_arrived, "snapshots") is False:
+            self._ending = coded_reason("snapshot_program.not_all_ranks")
+            self._end()
+        return not absent
+
+    def _open(self) -> None:
         job, training = self._job, self._start.training
         # Had this start failed too, these would have remained the newest state.
         for name in self._decision.suspects if self._ranks.first else ():
@@ -112,61 +116,61 @@ class SnapshotTaker:
             resumed=self.resumed,
             environment=job.snapshot_variables(training),
         )
-        if not self._ranks.all_arrived("snapshots"):
-            writer.report(coded_reason("snapshot_program.not_all_ranks"))
-            self.close()
-            return False
-        self._session, self._voted = Session(page, 0, writer), step - 1
-        self._last = (step - 1, time.perf_counter())
+        self._session = Session(page, 0, writer)
         register = sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook
         self._hook = register(partial(_before_optimizer_step, writer))
-        return True
 
-    def _vote(self, step: int, boundary: Boundary, *, at_once: bool) -> None:
-        """`at_once`: a failure may follow, so the snapshot must be complete on all ranks before any goes on."""
-        assert self._writer is not None
-        assert self._session is not None
-        # The last step alone, so that a save or an evaluation spoils few of the samples.
-        pace, step_s = self._writer.pace, (time.perf_counter() - self._last[1]) / max(1, step - self._last[0])
-        step_s = pace.step_s if step == self._last[0] else step_s
-        pace.stepped(step_s, max(0, step - self._voted - 1))
-        waits = pace.demanded or not self._writer.is_large or Boundary.PENDING in boundary
-        votes, ends, remaining, interval = self._agree(max(1, int(_VOTE_S / max(step_s, 1e-3))))
-        if ends:
-            attempt(FEATURE, self._end)
-            return
-        if takes := self._session.after_step(votes, step_s, last=False).snapshot:
-            self._boundary = boundary
-            self._guarded(lambda: self._take(step))
-            if at_once and waits:
-                self._guarded(self._writer.finish_copy)
-            if at_once:
-                self._ranks.highest([0], self._program.device)
-        self._vote_at = step + (1 if self._ending else interval if takes else max(1, remaining))
-        self._voted = step
-
-    def _agree(self, most: int) -> tuple[Votes, int, int, int]:
-        """The collective: the votes, whether snapshots end, and the pace's `remaining` and `interval`, up to `most`."""
-        assert self._writer is not None
-        votes, pace = self._guarded(self._own_votes) or Votes(no_snapshot=True), self._writer.pace
-        self._ending = self._ending or self._writer.reason
-        if self._ending:
+    def _vote(self, step: int, boundary: Boundary, due: Urgency) -> None:
+        own = None if self._ending else self._guarded(self._own_vote, step, boundary, due)
+        if own is None:
             self._guarded(lambda: self._ranks.publish("snapshots/reason", coded(self._ending)))
-        own = [*astuple(votes), bool(self._ending), min(most, pace.remaining), min(most, pace.interval)]
-        *agreed, ends, remaining, interval = self._ranks.highest([*map(int, own)], self._program.device)
-        return Votes(*map(bool, agreed)), ends, remaining, interval
-
-    def _own_votes(self) -> Votes:
-        assert self._session is not None
-        reason = self._ending = self._ending or self._program.obstacle()
-        return Votes(no_snapshot=True) if reason else self._session.before_update(Votes())
-
-    def _take(self, step: int) -> None:
+            own = [*astuple(Votes()), 0, 0]
+        ballot = [*map(int, own), int(bool(self._ending))]
+        *agreed, remaining, interval, ends = self._ranks.highest(ballot, self._program.device)
+        if ends:
+            self._end()
+            return
         assert self._writer is not None
-        started, program, training = time.perf_counter(), self._program, self._start.training
+        votes, at_once = Votes(*map(bool, agreed)), due >= Urgency.REPEAT
+        waits = self._writer.pace.demanded or not self._writer.is_large or Boundary.PENDING in boundary
+        self._vote_at, self._voted = step + (max(1, remaining) if votes.no_snapshot else interval), step
+        self._guarded(self._writer.due, votes, self._step_s)
+        if votes.no_snapshot:
+            return
         if self._taken[0] < 0:  # as slow as a save, and its length has yet to be learned
             self._page.enter(Phase.SAVE)
-        self._taken = (step, self._taken[1] + 1 if self._taken[0] == step else 0)
+        self._boundary, self._taken = boundary, (step, self._taken[1] + 1 if self._taken[0] == step else 0)
+        self._guarded(self._take, step)
+        if at_once and waits:
+            self._guarded(self._writer.finish_copy)
+        if at_once:  # a failure may follow, so the snapshot must be complete on all ranks before any goes on
+            self._ranks.highest([0], self._program.device)
+
+    def _own_vote(self, step: int, boundary: Boundary, due: Urgency) -> list[int] | None:
+        """Its `Votes`, and the pace's `remaining` and `interval`. None if the snapshots must end."""
+        assert self._writer is not None
+        pace = self._writer.pace
+        if Boundary.SAVED in boundary:
+            pace.advance()
+        if due is Urgency.REPEAT:
+            pace.repeat()
+        elif due >= Urgency.DEMAND:
+            pace.demand(always=due is Urgency.ALWAYS)
+        # The last step alone, so that a save or an evaluation spoils few of the samples.
+        steps, seconds = step - self._last[0], time.perf_counter() - self._last[1]
+        self._step_s = seconds / steps if steps > 0 else pace.step_s
+        pace.stepped(self._step_s, max(0, step - self._voted - 1))
+        obstacle, most = self._program.obstacle(), max(1, int(_VOTE_S / max(self._step_s, 1e-3)))
+        votes = Votes() if obstacle else self._writer.before_update(Votes())
+        self._ending = obstacle or self._writer.reason
+        return (
+            None if self._ending else [*astuple(votes), min(most, pace.remaining), min(most, pace.interval)]
+        )
+
+    def _take(self, step: int) -> None:
+        """DCP's files need collectives, so nothing that can fail may precede them."""
+        assert self._writer is not None
+        started, program, training = time.perf_counter(), self._program, self._start.training
         collect = partial(program.collect, self._folder)
         given, files = self._dcp.collect(collect) if program.uses_dcp else (collect(),) * 2
         name = "step-{:09d}-a{:04d}-g{:04d}".format(step, *self._job.at) + AGAIN * self._taken[1]
@@ -238,9 +242,9 @@ class SnapshotTaker:
             "facts": {**facts, **place},
         }
 
-    def _guarded(self, work: Callable[[], Any]) -> Any:
+    def _guarded(self, work: Callable[..., Any], *arguments: Any) -> Any:
         try:
-            return work()
+            return work(*arguments)
         except Exception as error:  # the next vote ends the snapshots
             if from_a_signal(error):
                 raise
@@ -250,13 +254,13 @@ class SnapshotTaker:
 
     def _end(self) -> None:
         """Every node gives its part up, and shows the same reason."""
-        assert self._writer is not None
-        reason, self._vote_at = self._ending, float("inf")
+        reason = self._ending
         if not reason:
             with contextlib.suppress(Exception):
                 told = self._ranks.receive("snapshots/reason", _REASON_S)
                 reason = coded_reason(told["code"], **told["args"])
-        self._writer.give_up(reason)
+        if self._writer is not None:
+            self._guarded(self._writer.give_up, reason)
         self.close()
 
     def close(self) -> None:
@@ -267,9 +271,9 @@ class SnapshotTaker:
             self._writer and self._writer.close,
         ):
             if close:
-                close()
+                self._guarded(close)
 
 
 def _before_optimizer_step(writer: SnapshotWriter, *_: object) -> None:
     if not is_compiling():
-        attempt(FEATURE, partial(writer.finish_copy, wholly=False))
+        writer.finish_copy(wholly=False)

@@ -1,7 +1,7 @@
 """DeepSpeed's save under ZeRO 3, without its work on each parameter.
 
 The weights are in the optimizer's file, and the module's state has an empty tensor for each. To get those, DeepSpeed
-partitions all parameters, walks the model four times, and gathers the small parameters again.
+walks the model four times.
 """
 
 from collections import OrderedDict
@@ -47,14 +47,7 @@ class PartitionedState:
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Around `save_checkpoint`."""
-        if not self._complete:
-            yield
-            return
-        events = dict.fromkeys(("checkpoint_event_prologue", "checkpoint_event_epilogue"), lambda: None)
-        with (
-            replaced(self._engine.optimizer, **events),
-            replaced(self._engine.module, state_dict=self._state),
-        ):
+        with replaced(self._engine.module, **({"state_dict": self._state} if self._complete else {})):
             yield
 
     def _state(self, **_: object) -> dict[str, torch.Tensor]:

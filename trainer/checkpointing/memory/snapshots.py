@@ -9,7 +9,7 @@ from typing import Any
 
 from deepspeed.runtime.checkpoint_engine.torch_checkpoint_engine import TorchCheckpointEngine
 
-from ciuic_hook._runtime.snapshots.capture import replaced
+from ciuic_hook._runtime.snapshots.capture import on_its_own, replaced
 from ciuic_hook._runtime.snapshots.writer import SnapshotWriter, State
 from ciuic_progress import WorkerPage
 from contract.checkpoints.manifest import Manifest
@@ -66,13 +66,11 @@ class Snapshots(SnapshotWriter):
         """Every rank must call it. Weights that are not `sound` are left out, so that the snapshot never counts."""
         started = time.perf_counter()
         name = checkpoint_name(manifest.step, manifest.attempt, manifest.generation)
-        files = self._engine_files(name)
 
         def collect() -> State:
-            # A forward pass may change buffers, and needs the memory of the clones that DeepSpeed makes of experts.
-            experts = [file for file in files if "_expert_" in file]
+            # A forward pass may change buffers.
             buffers = (buffer for owner in self._buffer_owners for buffer in owner.buffers(recurse=False))
-            return State(encode_manifest(manifest), {**files, **own_files()}, experts, buffers)
+            return State(encode_manifest(manifest), {**self._engine_files(name), **own_files()}, (), buffers)
 
         self.store(name, collect if sound else None, started=started)
 
@@ -87,6 +85,6 @@ class Snapshots(SnapshotWriter):
     def _engine_files(self, name: str) -> dict[str, Any]:
         engine, collector = self._engine, _Collector()
         partitioned = self._partitioned.installed() if self._partitioned else nullcontext()
-        with replaced(engine, checkpoint_engine=collector), partitioned:
+        with on_its_own(engine), replaced(engine, checkpoint_engine=collector), partitioned:
             engine.save_checkpoint("memory", tag=name, save_latest=False)
         return collector.files
