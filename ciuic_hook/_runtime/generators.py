@@ -42,6 +42,13 @@ def set_state(generator: Any, state: Any) -> None:
         generator.set_state(torch.ByteTensor(list(state)) if isinstance(state, bytes) else state)
 
 
+def has_too_many(value: Any) -> bool:
+    """Whether it is a collection of generators, such as one for each sample, that is too large to be searched."""
+    if type(value) not in (list, tuple, dict) or len(value) <= _MEMBERS:
+        return False
+    return state_of(next(iter(value.values() if type(value) is dict else value))) is not None
+
+
 class Generators:
     """Those that some objects refer to, such as a data set and a collator, whichever library they are from.
 

@@ -57,6 +57,7 @@ class Checker:
         self._numbers: Groups = []
         self._before: dict[Any, Any] = {}
         self._check, self._restored, self._repeats = Check(0), list[Path](), False
+        self._applied = False  # the record's values are in place
         self._written: Any = None  # the optimizers as the newest checkpoint has them
         self._logs: list[str] = []
         self._position: Callable[[], object] = program.position_in_data
@@ -171,8 +172,8 @@ class Checker:
 
     @property
     def unrestored(self) -> list[str]:
-        """After a failure that has kept `conclude` from running: what may lack the values that it had at the save."""
-        record = self.saved.get(_RECORD) if self.restores else None
+        """After a failure of the check: what may lack the values that it had at the save."""
+        record = self.saved.get(_RECORD) if self.restores and not self._applied else None
         return names(sorted(record["changed"] - record["weights"], key=str)) if record else []
 
     def before_load(self) -> None:
@@ -244,11 +245,13 @@ class Checker:
             self._restore()
 
     def _restore(self) -> None:
+        self._applied = False
         if (record := self.saved.get(_RECORD)) and self._state and self.restores:
             # A program that has ended itself at this save would do so again with the same flags and counters.
             plain = not record.get("last") or self._program.is_complete()
             tensors = {**self.saved["tensors"], **self.saved.get(_FIXED, {})}
             self._restored += self._state.restore(record, tensors, self._program.device, plain=plain)
+        self._applied = True
 
     def conclude(self) -> Findings:
         record, check, program = self.saved.get(_RECORD), self._check, self._program

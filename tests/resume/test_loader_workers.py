@@ -115,3 +115,13 @@ def test_draws_for_an_abandoned_pass_of_persistent_workers_are_lost(hooked):
     assert followed.loses_draws
     list(batches)
     assert not followed.loses_draws
+
+
+def test_workers_that_cannot_be_followed_are_left_to_torch(hooked, monkeypatch, capfd):
+    """As with a torch whose iterator has other private names."""
+    alone, follow = train(Augmented, num_workers=2, steps=6)[0], workers.Workers._follow
+    hooked()
+    monkeypatch.setattr("ciuic_hook._log._failed", set())
+    monkeypatch.setattr(workers.Workers, "_follow", lambda self, _, loader: follow(self, object(), loader))
+    assert train(Augmented, num_workers=2, steps=6)[0] == alone
+    assert capfd.readouterr().err.count("is off in process") == 1

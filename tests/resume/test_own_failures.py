@@ -5,7 +5,8 @@ import sys
 
 import pytest
 
-from tests.resume.test_snapshots import ROOT, TORCHRUN, unsupervised
+from contract.states import ExitCode
+from tests.resume.test_snapshots import ROOT, TORCHRUN, slow, unsupervised
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(1800)]
 PROGRAM = ROOT / "tests/programs/failing_hook.py"
@@ -16,7 +17,7 @@ PROGRAM = ROOT / "tests/programs/failing_hook.py"
     [
         "loop every-23",
         *(
-            pytest.param(words, marks=pytest.mark.slow)
+            pytest.param(words, marks=slow)
             for words in (
                 "loop",
                 "loop zero2 every-7",
@@ -38,3 +39,39 @@ def test_an_error_on_one_rank_in_any_function_of_a_snapshot_a_vote_or_a_check(ma
     assert {case: digests for case, (_, digests) in results.items() if digests != control} == {}
     missed = [case for case, (raised, _) in results.items() if not raised]
     assert len(missed) < len(results) / 4, missed
+
+
+AVERAGING = """
+import os, signal, sys, torch, ciuic_progress
+from ciuic_hook.resume._checking import Checker
+if stage := os.environ.get("STAGE"):
+    setattr(Checker, stage, lambda *_: 1 / 0)
+torch.manual_seed(0)
+model, average = torch.nn.Linear(4, 1), torch.zeros(1, 4)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+state = ciuic_progress.keep(model=model, optimizer=optimizer, folder="out", save_steps=2)
+for step in state.steps(6):
+    if os.environ.get("DIE") == str(step):
+        os.kill(os.getpid(), signal.SIGKILL)
+    model(torch.randn(2, 4)).square().sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    average.lerp_(model.weight.detach(), 0.5)
+open("average", "w").write(repr(average.tolist()))
+"""
+
+
+@pytest.mark.parametrize(("stage", "stops"), [("begin", True), pytest.param("conclude", False, marks=slow)])
+def test_a_check_that_fails_before_it_has_restored_the_state_stops_the_resume(
+    make_starts, tmp_path, stage, stops
+):
+    starts, command = make_starts(), (sys.executable, tmp_path / "averaging.py")
+    command[1].write_text(AVERAGING)
+    assert starts.execute(*command, DIE="3")[0]
+    code, log = starts.execute(*command, failures=True, STAGE=stage)
+    assert (code, "another training (main.average)" in log) == (
+        (ExitCode.REFUSED, True) if stops else (0, False)
+    )
+    if stops:
+        assert starts.execute(*command)[0] == 0
+    assert (starts.work / "average").read_text() == (unsupervised(tmp_path, command) / "average").read_text()

@@ -234,3 +234,13 @@ def test_gradients_count_until_the_loop_is_seen_to_clear_them(monkeypatch, clear
         optimizer.step()
         found.append(gradients.unchecked() or len(gradients.state_dict()))
     assert found == ([["accumulated gradients"], *stored[1:]] if large else stored)
+
+
+def test_a_data_set_with_a_generator_for_each_sample_is_not_checked():
+    def data():
+        made = torch.utils.data.TensorDataset(torch.zeros(100))
+        made.draws, made.labels = [np.random.default_rng(seed) for seed in range(100)], list(range(100))
+        return made
+
+    record, _ = begun(data()).record()
+    assert [names(paths) for paths in begun(data()).compare(record)] == [[], ["owner.draws"]]

@@ -15,7 +15,7 @@ from itertools import islice
 from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
-from ciuic_hook._runtime.generators import state_of
+from ciuic_hook._runtime.generators import has_too_many, state_of
 from ciuic_hook._runtime.verification import attributes, pickles
 from ciuic_hook._runtime.verification.attributes import (
     ABSENT,
@@ -256,6 +256,7 @@ class Reachable:
             numbers = getattr(value, "__dict__", {}).items()  # the rest is samples, caches and handles
             children = {name: it for name, it in numbers if type(it) in (int, float) and name[0] != "_"}
             children.update({name: it for name, it in numbers if state_of(it) is not None})
+            self.passed.update((*path, name) for name, it in numbers if has_too_many(it))
             for name, item in numbers if is_script(kind.__module__) else ():
                 self.glances.update({} if name in children else {(*path, name): glance(item)})
         return self._parent(path, (OBJECT, name_of(kind)), children, timed=facts.timed)

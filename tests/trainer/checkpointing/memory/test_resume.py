@@ -8,6 +8,7 @@ from contract.checkpoints import manifest
 from contract.snapshots.records import DISK_ONLY_VARIABLE, FLUSHED, SOCKET_VARIABLE
 from tests.snapshots import Servers
 from tests.trainer.conftest import checks
+from tests.waiting import wait_for
 
 pytestmark = pytest.mark.train
 slow = pytest.mark.slow
@@ -325,3 +326,51 @@ def test_host_memory_is_copied_beside_the_next_passes(bench, deepspeed):
         generation(run, servers, ["0", "1"], "import tests.programs.as_large" + AFTER.format(step=2))
         assert where(generation(run, servers, ["0", "1"])) == ("memory", 2)
     assert_undisturbed(run, calm)
+
+
+# In the middle of DeepSpeed's save for the second snapshot.
+FAILS_ON_ONE_RANK = """
+from trainer.checkpointing.memory.snapshots import _Collector
+save = _Collector.save
+def saving(self, state_dict, path):
+    if rank == 1 and "step-000000002" in path:
+        raise torch.OutOfMemoryError("injected")
+    save(self, state_dict, path)
+_Collector.save = saving
+"""
+
+
+@slow
+@pytest.mark.parametrize("stage", [2, 3])
+def test_an_error_in_one_ranks_snapshot_leaves_the_training_as_it_is(bench, stage):
+    calm, run = (made(bench, name, deepspeed={"zero_stage": stage}) for name in ("calm", "run"))
+    calm.train()
+    with Servers(run.run, 2) as servers:
+        generation(run, servers, ["0", "1"], FAILS_ON_ONE_RANK)
+        assert "injected" in wait_for(lambda: servers.report("1").reason)
+    assert_undisturbed(run, calm)
+
+
+NO_CLONES = """
+from trainer.checkpointing.snapshot import _tensors
+engine_files = Snapshots._engine_files
+def compared(self, name):
+    files = engine_files(self, name)
+    place = lambda tensor: tensor.untyped_storage().data_ptr()
+    experts = {place(item) for file in files if "_expert_" in file for item in _tensors(files[file])}
+    print("experts in place:", bool(experts) and experts <= set(map(place, self._engine.parameters())))
+    return files
+Snapshots._engine_files = compared
+"""
+
+
+@slow
+def test_a_snapshot_holds_no_clones_of_the_experts(bench):
+    run = made(bench, deepspeed={"zero_stage": 2, "expert_parallel": 2}, run={"steps": 3})
+    with Servers(run.run, 2) as servers:
+        sockets = [servers.environment(node)[SOCKET_VARIABLE] for node in "01"]
+        servers.generation(1, ["0", "1"])
+        text = run.train(
+            CIUIC_TEST_BEFORE=PRELUDE.format(variable=SOCKET_VARIABLE, sockets=sockets) + NO_CLONES
+        ).text()
+    assert text.count("experts in place: True") == text.count("experts in place:") > 0
