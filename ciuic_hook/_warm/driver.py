@@ -72,9 +72,9 @@ class Driver:
         )
 
     def must_start_before(self, event: str, arguments: tuple[Any, ...]) -> bool:
-        """Whether the audit event is a direct call of the driver, or changes what CUDA would have read by now."""
+        """Whether the audit event leads to a direct call of the driver, or changes what CUDA would have read by now."""
         if event == "ctypes.dlsym":
-            return str(arguments[1]).startswith(("cuInit", "nvmlInit"))
+            return hasattr(arguments[0], "cuInit") or str(arguments[1]).startswith("nvmlInit")
         if event not in {"os.putenv", "os.unsetenv"} or not (name := arguments[0]).startswith(_VARIABLES):
             return False
         if os.environb.get(name) == (*arguments, None)[1]:

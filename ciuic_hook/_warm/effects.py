@@ -266,6 +266,11 @@ class Effects:
     def _import(self, module: str, extension_file: str | None) -> None:
         if extension_file:
             self.origins.mark("import")
+            if self._has_torch:
+                from ciuic_hook._warm import forking
+
+                if forking.links_driver(extension_file):  # like Triton's, it may expect a started driver
+                    self._park_now()
         elif not self._has_torch and module.partition(".")[0] == "torch":
             self._has_torch = True
             if self._at_torch():

@@ -8,6 +8,7 @@ import marshal
 import os
 import posix
 import signal
+import struct
 import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -21,6 +22,7 @@ from ciuic_hook._warm.protocol import coded_reason
 _PR_SET_PDEATHSIG, _PR_SET_NAME, _PR_SET_CHILD_SUBREAPER = 1, 15, 36
 _HARMLESS_THREADS = frozenset({"jemalloc_bg_thd"})  # pyarrow's; it only returns unused memory
 _CUDA_NOT_INITIALIZED = 3
+_SHT_DYNAMIC = 6
 _ANSWER_S = 60
 _ARGUMENTS = slice(45, 47)  # fields 48 and 49 of /proc/PID/stat, among those that follow the name
 _FIRST_NAME = lineage.status(os.getpid())[0]  # threads inherit it; torch 2.4 renames the main thread
@@ -185,6 +187,17 @@ def _cuda_started() -> bool:
         return bool(driver.cuCtxGetCurrent(ctypes.byref(ctypes.c_void_p())) != _CUDA_NOT_INITIALIZED)
     except (OSError, AttributeError):
         return False
+
+
+def links_driver(path: str) -> bool:
+    """Whether this 64-bit ELF file needs libcuda. It is not loaded, so none of its code runs."""
+    with contextlib.suppress(OSError, ValueError, IndexError, struct.error), open(path, "rb") as file:
+        table, count = struct.unpack("40xQ12xH", file.read(62))  # e_shoff, e_shnum
+        file.seek(table)
+        sections = list(struct.iter_unpack("4xI16xQQI20x", file.read(64 * count)))  # type, offset, size, link
+        names = (sections[link] for kind, _, _, link in sections if kind == _SHT_DYNAMIC)
+        return any(b"libcuda.so" in os.pread(file.fileno(), size, start) for _, start, size, _ in names)
+    return False
 
 
 def _other_threads() -> dict[int, str]:

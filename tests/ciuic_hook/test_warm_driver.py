@@ -1,5 +1,8 @@
 """Parking with a GPU driver, over a model of torch.cuda. `make test-driver` runs the real CUDA build."""
 
+import subprocess
+import sysconfig
+
 import pytest
 
 from tests.ciuic_hook.test_warm import TORCH, rank  # noqa: F401
@@ -45,6 +48,13 @@ def nvmlInit(): started.append(_C.thread())
 def _nvmlGetFunctionPointer(name): return len(started)
 """
 QUERY = "cuda.get_device_properties(1).major"
+LIBCUDA = "int cuInit(void) { return 0; } int cuDeviceGetCount(void) { return 0; }"
+EXTENSION = """
+#include <Python.h>
+static PyModuleDef module = {PyModuleDef_HEAD_INIT, "native"};
+const char *optional = "libcuda.so.1";  /* as in a module that opens and starts the driver itself */
+PyMODINIT_FUNC PyInit_native(void) { return PyModuleDef_Init(&module); }
+"""
 
 
 @pytest.fixture
@@ -80,6 +90,38 @@ def test_a_library_that_uses_the_driver_restarts_warm(gpu_rank, expression, answ
     gpu_rank.begin(script, library)
     assert gpu_rank.trains()[2] == gpu_rank.restart()[2] == [answer, visible]
     assert len(gpu_rank.lines("imported")) == imports
+
+
+def compile_library(path, source, *options):
+    command = ["gcc", "-shared", "-fPIC", f"-I{sysconfig.get_path('include')}", "-o", path, *options]
+    subprocess.run([*command, "-xc", "-"], input=source, text=True, check=True)
+
+
+@pytest.mark.parametrize(
+    ("line", "started"),
+    [
+        ("import linked.native", True),
+        ("ctypes.CDLL('site-packages/libcuda.so.1').cuDeviceGetCount()", True),
+        ("ctypes.CDLL('site-packages/linked/native.so').PyInit_native", True),
+        ("import unlinked.native", False),
+        ("ctypes.CDLL('site-packages/unlinked/native.so').PyInit_native", False),
+        ("with contextlib.suppress(ImportError): import damaged", False),
+    ],
+)
+def test_native_code_that_links_the_driver_finds_it_started(gpu_rank, line, started):
+    """As Triton's does, it may rely on torch's query for that. Other native code does not end the kept imports."""
+    folder = gpu_rank.folder / "site-packages"
+    compile_library(folder / "libcuda.so.1", LIBCUDA, "-Wl,-soname,libcuda.so.1")
+    link = ("-Wl,--no-as-needed", folder / "libcuda.so.1", f"-Wl,-rpath,{folder}")
+    for name, options in {"linked": link, "unlinked": ()}.items():
+        (folder / name).mkdir()
+        compile_library(folder / name / "native.so", EXTENSION, *options)
+    (folder / "damaged.so").write_bytes((folder / "linked/native.so").read_bytes()[:40])
+    library = f"import contextlib, ctypes; from torch import _C, cuda; {QUERY}\n{line}\n"
+    library += "seen = bool(_C.visible); print('imported x')"
+    gpu_rank.begin("import torch; from library import seen; open('out', 'w'); torch.cuda.init()", library)
+    assert gpu_rank.trains()[2] == gpu_rank.restart()[2] == started
+    assert len(gpu_rank.lines("imported")) == 1 + started
 
 
 def test_a_copy_in_which_torch_refuses_cuda_is_not_kept(gpu_rank):

@@ -22,6 +22,7 @@ ENVIRONMENTS = {
     "factory": "llamafactory==0.9.5 transformers==5.6.0 accelerate==1.11.0 peft==0.18.1 trl==0.24.0 "
     "datasets==4.0.0 torchaudio==2.11.0",
     "swift": "ms-swift==4.6.0 transformers==5.19.0 accelerate==1.16.0 peft==0.20.0 trl==0.29.1 datasets==4.8.4",
+    "fla": "fla-core==0.6.2",
 }
 LIBRARIES = {"libcuda.so.1": "cuda.c", "libnvidia-ml.so.1": "nvml.c", "runtime.so": "runtime.c"}
 OFFLINE = ("HF_HUB_OFFLINE", "HF_DATASETS_OFFLINE", "HF_HUB_DISABLE_TELEMETRY", "USE_HF")

@@ -56,10 +56,13 @@ CUresult cuInit(unsigned flags) {
 }
 
 static int attribute(const struct gpu *gpu, CUdevice_attribute which) {
-    return which == CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR ? gpu->major
-           : which == CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT   ? gpu->processors
-           : which == CU_DEVICE_ATTRIBUTE_WARP_SIZE              ? 32
-                                                                 : 0;
+    switch (which) {
+    case CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR: return gpu->major;
+    case CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT: return gpu->processors;
+    case CU_DEVICE_ATTRIBUTE_MAX_SHARED_MEMORY_PER_BLOCK_OPTIN: return gpu->shared_bytes;
+    case CU_DEVICE_ATTRIBUTE_WARP_SIZE: return 32;
+    default: return 0;
+    }
 }
 
 static CUcontext activate(CUcontext context) {

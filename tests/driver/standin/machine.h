@@ -16,10 +16,10 @@ enum { GPU_COUNT = 2, DRIVER_CUDA = 13000 };
 static const struct gpu {
     const char *name, *uuid;
     size_t bytes;
-    int major, processors;
+    int major, processors, shared_bytes;
 } GPUS[GPU_COUNT] = {
-    {"NVIDIA H100 80GB HBM3", "aaaaaaaa-aaaa-aaaa-aaaa-aaaaaaaaaaaa", 80UL << 30, 9, 132},
-    {"NVIDIA A100-SXM4-40GB", "bbbbbbbb-bbbb-bbbb-bbbb-bbbbbbbbbbbb", 40UL << 30, 8, 108},
+    {"NVIDIA H100 80GB HBM3", "aaaaaaaa-aaaa-aaaa-aaaa-aaaaaaaaaaaa", 80UL << 30, 9, 132, 232448},
+    {"NVIDIA A100-SXM4-40GB", "bbbbbbbb-bbbb-bbbb-bbbb-bbbbbbbbbbbb", 40UL << 30, 8, 108, 166912},
 };
 
 /* Like the real libraries, NVML and the runtime load libcuda only when they need it. */
