@@ -16,7 +16,7 @@ from collections.abc import Iterator
 # how many are added before rotation begins (None: it never does).
 PLAN = "plan"
 _QUOTACTL_FD, _GET_QUOTA = 443, 0x800007 << 8  # Linux 5.14; the same on x86-64, ARM and POWER
-_COMMANDS = (("lfs", "quota"), ("quota", "-ugwf"))
+_COMMANDS = (("lfs", "quota", "-u", "{0}"), ("lfs", "quota", "-g", "{1}"), ("quota", "-ugwf"))
 _COMMAND_S = 10.0
 # Below its two headings: the file system, KiB in use, the soft and the hard limit, and the grace time.
 _REPORT = r"\((?:uid {}|gid {})\): *\n.*\n\s*\S+\s+(\d+)\*?\s+(\d+)\s+(\d+)\s+(none|expired)?"
@@ -55,6 +55,7 @@ def _reported(folder: str, owners: tuple[int, int]) -> Iterator[tuple[int, int, 
     for command in _COMMANDS:
         with contextlib.suppress(OSError, subprocess.SubprocessError):
             plain = {**os.environ, "LC_ALL": "C"}
-            done = subprocess.run([*command, folder], capture_output=True, timeout=_COMMAND_S, env=plain)  # noqa: PLW1510
+            words = [word.format(*owners) for word in command]
+            done = subprocess.run([*words, folder], capture_output=True, timeout=_COMMAND_S, env=plain)  # noqa: PLW1510
             for used, _, hard, expired in re.findall(_REPORT.format(*owners), os.fsdecode(done.stdout)):
                 yield int(used) << 10, int(hard) << 10, bool(expired)

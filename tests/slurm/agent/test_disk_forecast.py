@@ -159,6 +159,21 @@ def test_lustres_report(command, row, quotas):
     assert list(_space._reported("/", (7, 8))) == quotas
 
 
+def test_lustre_is_asked_for_the_group_of_the_folder(tmp_path, monkeypatch):
+    """`lfs quota` takes only one of -u and -g. Without them it reports the process's own user and group."""
+    (tmp_path / "lfs").write_text(
+        f"""#!/bin/sh
+        case "$*" in
+        "quota -u 7 /" | "quota /") echo '{report("uid 7", "/lustre 1 0 2 -")}';;
+        "quota -g 8 /") echo '{report("gid 8", "/lustre 3 0 4 -")}';;
+        esac
+        """
+    )
+    (tmp_path / "lfs").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert list(_space._reported("/", (7, 8))) == [(1 << 10, 2 << 10, False), (3 << 10, 4 << 10, False)]
+
+
 def test_a_quota_command_that_hangs_is_ended(command, monkeypatch):
     monkeypatch.setattr(_space, "_COMMAND_S", 0.1)
     command("exec sleep 1000")
