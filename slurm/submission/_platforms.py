@@ -21,7 +21,7 @@ VARIABLES = {
     "LLaMA-Factory, ms-swift": Names("NODE_RANK", "NNODES", "MASTER_ADDR", "MASTER_PORT"),
     "Volcengine": Names("MLP_ROLE_INDEX", "MLP_WORKER_NUM", "MLP_WORKER_0_HOST", "MLP_WORKER_0_PORT"),
     "Volcano on ModelArts": Names("VC_TASK_INDEX", "MA_NUM_HOSTS", "VC_WORKER_HOSTS"),
-    "Volcano": Names("VC_TASK_INDEX", "VC_WORKER_NUM", "VC_WORKER_HOSTS"),
+    "Volcano": Names("VC_TASK_INDEX", "VC_{task}_NUM", "VC_{task}_HOSTS"),
     "SkyPilot": Names("SKYPILOT_NODE_RANK", "SKYPILOT_NUM_NODES", "SKYPILOT_NODE_IPS"),
     "PAI-DLC": Names("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
     "Kubernetes Indexed Job": Names("JOB_COMPLETION_INDEX", "", ""),
@@ -79,12 +79,18 @@ def _options(launcher: Launcher | None) -> Iterator[tuple[str, Names]]:
 
 
 def _variables(environment: Mapping[str, str]) -> Iterator[tuple[str, Names]]:
-    for names in VARIABLES.values():
+    counts = (re.fullmatch(r"VC_(\w+)_NUM=([1-9]\d*)", "=".join(item)) for item in environment.items())
+    tasks = {match[1]: int(match[2]) for match in counts if match}  # Volcano's, with their numbers of pods
+    for pattern in VARIABLES.values():
+        names = Names(*(name.format(task=min(tasks, default="WORKER")) for name in pattern))
         row = Names(*(environment.get(name, "").strip() for name in names))
-        if names.rank == "VC_TASK_INDEX" and "VC_MASTER_NUM" in environment:
-            continue  # each of the two tasks counts from 0
+        if names.rank == "VC_TASK_INDEX" and len(tasks) > 1:
+            continue  # each task counts from 0
         if names.nodes == "WORLD_SIZE" and "GROUP_WORLD_SIZE" in environment:  # a rank of torchrun
             row = row._replace(rank=environment.get("GROUP_RANK", ""), nodes=environment["GROUP_WORLD_SIZE"])
             yield "GROUP_WORLD_SIZE=", row
         elif names.nodes != "WORLD_SIZE" or row.rank:  # without RANK it may be a script's number of GPUs
             yield f"{names.nodes}=", row
+    if len(tasks) > 1:
+        source = "+".join(f"VC_{task}_NUM" for task in sorted(tasks))
+        yield f"{source}=", Names("", str(sum(tasks.values())), "")
