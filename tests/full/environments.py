@@ -7,13 +7,18 @@ from tests.cluster.site.build import require
 from tests.driver.build import build_part, packages, pip_install, run
 from tests.install.pins import CONSTRAINTS, pinned
 
-OLD_PYTHON = "python=3.9"
-# A bare name has its version in constraints.txt. All but `old` see the packages of `torch`.
+# From conda-forge. The import of DeepSpeed 0.18.4 fails on Python 3.14.
+OLDER_PYTHONS = {"old": "python=3.9", "factory": "python=3.13"}
+# A bare name has its version in constraints.txt. Those without an older Python see the packages of `torch`.
 ENVIRONMENTS = {
     "torch": "torch numpy deepspeed ninja",
     "programs": "transformers tokenizers accelerate peft trl datasets lightning "
     "wandb==0.32.0 swanlab==0.10.7 hjson tomli-w",
     "transformers4": "transformers==4.46.3 accelerate==1.1.1 peft==0.13.2",
+    # The newest that LLaMA-Factory's pyproject.toml and requirements/deepspeed.txt allow, as of October 2026.
+    "factory": "transformers==5.8.0 accelerate==1.11.0 peft==0.18.1 deepspeed==0.18.4",
+    # The same for the package ms-swift 4.6.0, and for DeepSpeed in its requirements/install_all.sh.
+    "swift": "transformers==5.19.0 accelerate==1.16.0 peft==0.20.0 deepspeed==0.19.9",
     "torchtitan": "torchtitan==0.4.0 tokenizers",
     "ray": "ray[train]==2.61.0",
     "old": "torch==2.4.1 transformers==4.37.2 accelerate==0.27.2 numpy==1.26.4",
@@ -25,14 +30,15 @@ def requirements(name: str) -> list[str]:
     wanted = (
         ENVIRONMENTS[name] if name in {"torch", "old"} else f"{ENVIRONMENTS['torch']} {ENVIRONMENTS[name]}"
     )
-    return [pins.get(word, word) for word in wanted.split()]
+    last = {word.partition("==")[0]: word for word in wanted.split()}  # its own pin replaces that of `torch`
+    return [pins.get(word, word) for word in last.values()]
 
 
 def install(home: Path) -> None:
-    if home.name == "old":
+    if python := OLDER_PYTHONS.get(home.name):
         require("micromamba")
         channel = ["--override-channels", "--channel", "conda-forge"]
-        run("micromamba", "create", "--yes", "--prefix", home, *channel, OLD_PYTHON, "pip")
+        run("micromamba", "create", "--yes", "--prefix", home, *channel, python, "pip")
     else:
         run(sys.executable, "-m", "venv", home)
         if home.name != "torch":
@@ -44,6 +50,6 @@ def build(cache: Path) -> dict[str, str]:
     """Builds what is missing or has other requirements, and returns the variables."""
     cache.mkdir(parents=True, exist_ok=True)
     for name in ENVIRONMENTS:
-        python = OLD_PYTHON if name == "old" else sys.version
+        python = OLDER_PYTHONS.get(name, sys.version)
         build_part(cache / name, install, " ".join([python, *requirements(name)]))
     return {f"CIUIC_{name.upper()}_PYTHON": str(cache / name / "bin/python") for name in ENVIRONMENTS}

@@ -335,17 +335,25 @@ def test_the_check_waits_for_the_gpu_only_at_a_start_and_a_save(make_starts, tmp
 
 
 @pytest.mark.parametrize(
-    ("launcher", "program", "words"),
+    ("python", "launcher", "program", "words"),
     [
-        ((), LOOP, ""),
-        *(pytest.param((), program, "", marks=slow) for program in (TRAINER, LIGHTNING)),
-        *(pytest.param(TORCHRUN, TRAINER, words, marks=slow) for words in ("zero2", "zero3", "fsdp", "lora")),
+        ("", (), LOOP, ""),
+        *(pytest.param("", (), program, "", marks=slow) for program in (TRAINER, LIGHTNING)),
+        *(
+            pytest.param("", TORCHRUN, TRAINER, words, marks=slow)
+            for words in ("zero2", "zero3", "fsdp", "lora")
+        ),
+        *(
+            pytest.param(python, TORCHRUN, TRAINER, words, marks=slow)
+            for python in ("CIUIC_FACTORY_PYTHON", "CIUIC_SWIFT_PYTHON")
+            for words in ("zero2", "zero3")
+        ),
     ],
     ids=lambda value: getattr(value, "stem", None),
 )
-def test_a_copy_beside_the_next_pass_resumes_exactly(starts, tmp_path, launcher, program, words):
+def test_a_copy_beside_the_next_pass_resumes_exactly(starts, tmp_path, python, launcher, program, words):
     """The kill may interrupt the copy of step 7."""
-    command = (sys.executable, *launcher, ROOT / "tests/programs/as_large.py", program, *words.split())
+    command = (python_of(python), *launcher, ROOT / "tests/programs/as_large.py", program, *words.split())
     (killed, first), (code, second) = starts.execute(*command, DIE="7"), starts.execute(*command)
     assert (bool(killed), code, starts.record["tier"]) == (True, 0, "memory")
     assert starts.record["step"] in {6, 7}
