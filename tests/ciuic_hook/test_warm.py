@@ -14,6 +14,7 @@ from ciuic_hook._warm import pids, protocol
 from ciuic_hook.lineage import _restart_path
 from ciuic_hook.record import read_records
 from ciuic_hook.resume._entries import EntryReader, described_program
+from contract import files
 from slurm.agent._custom.progress_module import install_hook
 from slurm.agent._custom.warm_restart import _message, order
 from slurm.process_tree import current, descendants, read_table
@@ -79,7 +80,7 @@ class Rank(HookedJob):
         self.directory = self.folder / f"ranks-{self.generation}"
         self.directory.mkdir()
         variables = f"CIUIC_GENERATION={self.generation}\0CIUIC_RANKS={self.directory}"
-        Path(_restart_path(str(self.hook), "n")).write_text(variables)
+        files.replace_file(Path(_restart_path(str(self.hook), "n")), variables.encode())
         order(self.hook, [self.keeper.pid], protocol.START, self.generation)
         return self.trains()
 
