@@ -34,6 +34,8 @@ spec:
           # A script that finds its own checkpoints needs --set=checkpoint.resume=self before --
           args: [--, torchrun, --nproc_per_node=8, train.py]
           resources:
+            # Pods without requests are evicted first. Snapshots and /dev/shm count as memory.
+            requests: {cpu: 32, memory: 256Gi}
             limits: {nvidia.com/gpu: 8}
           env:
             - name: NNODES

@@ -132,6 +132,7 @@ def test_the_guide_quotes_the_tested_kubernetes_job(language):
         r"```yaml\n(.*?)```", (ROOT / f"docs/{language}/without-slurm.md").read_text(), re.DOTALL
     )
     assert quoted in (ROOT / "configs/kubernetes-job.yaml").read_text()
+    assert re.search(r"requests: \{cpu: .+, memory: .+\}", quoted)
 
 
 def test_the_catalogue_says_once_only_where_a_repeated_failure_stops_the_run():

@@ -37,7 +37,7 @@ def with_node_files(pod: dict) -> None:
 
 
 class Job(ExitStack):
-    """In a namespace of its own. Only the image, the ranks per pod and one setting differ from the manifest."""
+    """In a namespace of its own. Only the image, the size of a pod and one setting differ from the manifest."""
 
     def __init__(self, harness):
         super().__init__()
@@ -46,6 +46,7 @@ class Job(ExitStack):
         self.template = self.manifest["spec"]["template"]
         (self.container,) = self.template["spec"]["containers"]
         self.container["command"].append("--set=monitor.hang_floor_s=300")  # a wait at a gate is no stall
+        self.container["resources"]["requests"].update(cpu="10m", memory="64Mi")
         with_node_files(self.template["spec"])
         self.run = Run(harness, Root(path=harness.project / "runs").run("sft"))
         self.kubectl("create", "namespace", self.namespace)
