@@ -114,6 +114,8 @@ def _moved(restarted: bool) -> None:
 
         _after_fork()
         register()
+    if not restarted:
+        attempt("reporting the parking", lambda: _load("resume._job").report_parking())
     for prepare in _each_start if restarted else ():
         attempt("resuming", prepare)
 

@@ -185,6 +185,11 @@ def current_job() -> Job | None:
     return _from_environment(os.environ.get("CIUIC_GENERATION"))
 
 
+def report_parking() -> None:
+    if (job := current_job()) is not None:
+        job.report(job.entry(Kind.PARKING, serial=0))
+
+
 @cache
 def _from_environment(_generation: str | None) -> Job | None:
     node = os.environ.get("CIUIC_NODE") or os.environ.get("SLURMD_NODENAME", "")

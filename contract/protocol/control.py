@@ -43,7 +43,7 @@ class Control:
 
     `disk_only`: this generation must not resume from a snapshot, and none from before it is written to disk.
     `warm`: the agents may keep the launchers, and restart only the ranks.
-    `after_oom`: no snapshots are taken, since they may have caused an out-of-memory kill.
+    `after_oom`, `no_parking`: no snapshots are taken, or no ranks parked, since that may have caused a failure.
     `nan_after`: NaN in a custom script earns a restart after this step; at any if it is 0, and never if it is -1.
     `failed_step`, `suspect_step` and `skips`: see `ciuic_hook._runtime.retry.Retry`.
     """
@@ -66,6 +66,7 @@ class Control:
     suspect_step: int = 0
     skips: tuple[tuple[Any, ...], ...] = ()
     after_oom: bool = False
+    no_parking: bool = False
     nan_after: int = 0
     reached_step: int = 0  # at which the previous start has ended
 

@@ -24,7 +24,7 @@ class SnapshotReport:
     """One node's snapshots. `reason`: why the mode is not ON. `step`: of the newest it holds a part of, -1 for none.
 
     `flushed_bytes` grows while the node writes a snapshot to disk. `full_folder` and `needed_bytes` are set while
-    that waits for room. `released_bytes`: what it held until seconds ago.
+    that waits for room. `released_bytes`: what it held until seconds ago. `near_limit`: the node is short of memory.
     """
 
     mode: Mode = Mode.ON
@@ -35,13 +35,15 @@ class SnapshotReport:
     full_folder: str = ""
     needed_bytes: int = 0
     released_bytes: int = 0
+    near_limit: bool = False
 
     def encode(self) -> dict[str, Any]:
         value = {**asdict(self), "reason": self.reason}
         if not self.full_folder:
             del value["full_folder"], value["needed_bytes"]
-        if not self.released_bytes:
-            del value["released_bytes"]
+        for key in ("released_bytes", "near_limit"):
+            if not value[key]:
+                del value[key]
         return with_codes(value)
 
 

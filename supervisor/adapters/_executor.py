@@ -35,10 +35,10 @@ from supervisor.adapters.requests import answer, reconfigure
 from supervisor.core.alerting.outbox import to_queue
 from supervisor.core.messages._labels import label
 from supervisor.core.model import actions as do
-from supervisor.core.model._snapshot_oom import after_oom
 from supervisor.core.model._snapshots import distrust, retry_steps
 from supervisor.core.model._warm import is_warm
 from supervisor.core.model.actions import _StartCold
+from supervisor.core.model.precautions import PARKING, SNAPSHOTS, goes_without
 from supervisor.core.policy._non_finite import nan_after
 from supervisor.core.policy.nodes.placement import affordable
 
@@ -431,7 +431,8 @@ class ActionExecutor:
             max_step=self.history.max_step,
             skip_windows=self.history.skip_windows,
             disk_only=bool(distrust(self.history, control.at)),
-            after_oom=after_oom(self.history, control.at),
+            after_oom=goes_without(SNAPSHOTS, self.history, control.at),
+            no_parking=goes_without(PARKING, self.history, control.at),
             reached_step=next(
                 (item.step for item in earlier if (item.attempt, item.generation) < control.at), 0
             ),

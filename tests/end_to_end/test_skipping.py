@@ -83,7 +83,7 @@ def test_the_batch_is_named_and_its_step_is_skipped_on_request(harness, words, b
 
 @slow
 def test_a_bad_sample_just_before_the_first_save_costs_no_step(harness):
-    words = ["trainer", "long"]
+    words = ["trainer", "long", "refused"]  # a lack of GPU memory would turn snapshots off
     run = begin(harness, words, "997", STEPS="510", SAVE_STEPS="500")
     run.wait_for_end("failed")
     assert (len(run.events(ev.Judged)), saved_step(run)) == (2, 498)

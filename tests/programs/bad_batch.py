@@ -49,6 +49,8 @@ class Model(torch.nn.Module):
         self.layer = torch.nn.Linear(8, 1)
 
     def forward(self, values):
+        if values.shape[1] > 8 and "refused" in WANTED:
+            raise RuntimeError("the sample is too long")
         if values.shape[1] > 8:
             raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 12.50 GiB")
         step, optimizer = place()

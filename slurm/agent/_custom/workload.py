@@ -195,7 +195,8 @@ class CustomScript(Workload):
         if self._hook is not None:
             environment = with_hook(self._hook, environment)
             wanted = protocol.DIRECT if job.launch_mode == "rank" else protocol.ANY
-            environment[protocol.VARIABLE] = wanted if job.warm else ""
+            parks = job.warm and not (launch.control and launch.control.no_parking)
+            environment[protocol.VARIABLE] = wanted if parks else ""
         else:
             environment, module = self._with_progress_module(environment)
         if job.workdir and os.path.realpath(environment.get("PWD", "/")) != job.workdir:

@@ -154,6 +154,7 @@ class Server:
                 full_folder=full_folder,
                 needed_bytes=needed_bytes,
                 released_bytes=self._held[1] if off and time.monotonic() - self._held[0] < _RECENT_S else 0,
+                near_limit=state.near_limit,
             )
             report(
                 report=current.encode() | {SERVER: self._peers.published},

@@ -32,6 +32,7 @@ _FROZEN_WAIT_S, _FRESH_WAIT_S = 30.0, 10.0
 _AWAITS_CHECKPOINT = "snapshot_program.awaits_checkpoint"  # from ranks of 0.2; it ends within a training
 _AFTER_OOM = Message("snapshot_server.after_oom", advice=Message("snapshot_server.raise_request"))
 _GROWTH = 1.05  # of a part, before it must be admitted again
+_NEAR_SHARE = 0.1  # of a limit; more than the margin, since a heartbeat is seconds older than a kill
 
 
 class NoRoomError(SnapshotError):
@@ -50,6 +51,7 @@ class State:
         self.store = Store()
         self.progress = Progress()
         self.off = ""
+        self.near_limit = False
         self.notes: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._own: dict[int, int] = {}  # rank → admitted bytes of one snapshot
         self._reserves: dict[int, int] = {}  # rank → bytes for its own saves and loads
@@ -174,6 +176,7 @@ class State:
     def _avert_oom(self) -> float:
         """The same for the kernel's limits alone, which are quick to read. Returns when to look again, in seconds."""
         held, limits = self.store.held_bytes, _enforced_limits()
+        self.near_limit = any(limit.left < limit.total * _NEAR_SHARE for limit in limits)
         if held >= LARGE:
             self._relieve(limits, held, urgent=_is_critical(limits, held))
         grows = not self.off and sum(self._own.values()) >= LARGE

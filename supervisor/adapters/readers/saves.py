@@ -130,6 +130,7 @@ class SavesReader:
         split = Kind.SPLIT.value if newest(self.entries, Kind.SPLIT) and not save else ""
         return ResumeFacts(
             expected=newest(self.entries, Kind.IMPORTED) is not None,
+            parking=self._newest_in(at, Kind.PARKING) is not None,
             framework=start.framework if start else "",
             obstacle=split or (start.reason if start and not overcome else ""),
             given=self._given_in(self._newest_in(at, Kind.RESTART)),

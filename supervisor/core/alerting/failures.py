@@ -31,6 +31,7 @@ from supervisor.core.model._goodput import fault_cost, seconds_lost, steps_recor
 from supervisor.core.model._replay import Answer, answer_of, blames_node, open_replay
 from supervisor.core.model._snapshots import cannot_write, distrust, resumed_by_user
 from supervisor.core.model.observation import CheckpointLook
+from supervisor.core.model.precautions import WITHOUT
 from supervisor.core.model.status import failed_step
 from supervisor.core.model.verdict import Stop, Suspect
 
@@ -288,9 +289,10 @@ def _awaited(history: History) -> str:
 
 
 def _precautions(config: RunConfig, failure: Judged, avoided: tuple[Suspect, ...]) -> list[str]:
-    """The samples and the nodes that the restart does without."""
+    """The feature, the samples and the nodes that the restart does without."""
     window, hours = jumped_window(failure, config), config.supervisor.blame_hours
     return [
+        Message(f"alert.without_{failure.limits[WITHOUT]}") if WITHOUT in failure.limits else "",
         Message("alert.samples_skipped", start=window[0], end=window[1]) if window else "",
         *(
             Message("alert.node_avoided", node=item.node, count=item.failures, hours=hours)

@@ -41,10 +41,10 @@ from supervisor.core.messages._labels import cause_label, label
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model._context import Look, distinct_workers, is_training, rank_count, some, worker_count
-from supervisor.core.model._snapshot_oom import with_snapshot_memory
 from supervisor.core.model._snapshots import LOADING
 from supervisor.core.model._training import training_of
 from supervisor.core.model.observation import Observation
+from supervisor.core.model.precautions import with_precaution
 from supervisor.core.model.signals import has_signal, witnesses
 from supervisor.core.model.verdict import Verdict
 
@@ -65,7 +65,7 @@ def judge(observation: Observation, history: History, config: RunConfig, now: fl
         verdict = rule(look)
         if verdict is not None:
             verdict = with_exited_rank(look, with_logs(qualified(verdict, observation), observation))
-            verdict = with_batch(look, _after_load(look, with_snapshot_memory(verdict, observation)))
+            verdict = with_batch(look, with_precaution(look, _after_load(look, verdict)))
             return with_unwatched(look, confirmed(look, with_total(look, verdict)))
     return with_unwatched(look, _healthy(look))
 

@@ -6,6 +6,7 @@ from contract.journaling.history import History
 from contract.messages import Message
 from contract.states import Cause
 from supervisor.core.model._capabilities import presumed
+from supervisor.core.model.precautions import PARKING, goes_without
 
 
 def applies(config: RunConfig) -> bool:
@@ -34,7 +35,7 @@ def why_cold(history: History, at: tuple[int, int]) -> str:
     if len(failed) > 1 and all(item and item.cause != Cause.SIGNAL for item in failed):
         return Message("warm.keeps_failing")
     if not failed or (last := failed[-1]) is None:
-        return ""
+        return Message("warm.no_parking") if goes_without(PARKING, history, at) else ""
     if before is warm[-1]:
         return Message("warm.failed")
     return Message("warm.recurs") if _is_same(last, before.failure) else ""

@@ -110,6 +110,7 @@ class ResumeFacts:
     """What the agents know about resuming a custom script. The notes are about the observed generation."""
 
     expected: bool = False  # it has imported a framework that the hook can resume
+    parking: bool = False  # a process of this generation was to be parked
     framework: str = ""  # of its newest training
     obstacle: str = ""  # why that training cannot be resumed
     unmatched: str = ""  # a file that it has saved, while `foreign_glob` matches nothing

@@ -13,6 +13,7 @@ from contract.states import Cause, VerdictKind
 from supervisor.core.messages._labels import cause_label
 from supervisor.core.model._snapshots import IN_MEMORY, failed_from_snapshot, is_own_failure, newest_first
 from supervisor.core.model._warm import failed_warm_start
+from supervisor.core.model.precautions import WITHOUT
 from supervisor.core.model.reduced import shape_failed
 from supervisor.core.model.status import failed_step
 from supervisor.core.model.verdict import Stop
@@ -39,6 +40,8 @@ def stop_reason(history: History, failure: Judged, policy: Supervisor) -> Stop |
         return Stop.of(Message("completion.stopped"), failure.reason)
     if rule.retry == "never":
         return Stop.of(Message("policy.never_retry", cause=cause), failure.reason)
+    if WITHOUT in failure.limits:
+        return None
     if cause is Cause.CONFIG and rule.retry == "catalogue":
         return Stop.of(Message("policy.config_error"), failure.reason)
     repeated = _repeated(history, failure, policy) if proves and rule.retry != "always" else None
@@ -118,8 +121,9 @@ def _all_is_spent(history: History, failure: Judged, policy: Supervisor) -> Stop
 
 
 def counted(history: History) -> list[Judged]:
-    """The failures that use up a number of restarts. An outage is bounded by time."""
-    return [item.verdict for item in history.failures if not is_outage(item.verdict)]
+    """The failures that use up a number of restarts. An outage is bounded by time; what may be ours is free."""
+    failures = (item.verdict for item in history.failures)
+    return [item for item in failures if not (is_outage(item) or WITHOUT in item.limits)]
 
 
 def infrastructure(failure: Judged) -> bool:
@@ -134,7 +138,7 @@ def restart_at(history: History, failure: Judged, failed_at: float, policy: Supe
     """
     if failure.verdict in {VerdictKind.SAVED, VerdictKind.DIVERGED, VerdictKind.TOO_SLOW}:
         return now  # planned, or it trains until it is ended: nothing is gained by waiting
-    if failed_warm_start(history, failure) or "rejected" in failure.limits:
+    if failed_warm_start(history, failure) or "rejected" in failure.limits or WITHOUT in failure.limits:
         return now
     tries = outage(history)
     before = len(tries or counted(history)) - 1

@@ -14,6 +14,7 @@ from supervisor.core.model._capabilities import Capability, can, presumed
 from supervisor.core.model._context import FIRST_STEP_S, is_training
 from supervisor.core.model.actions import Action, Wait
 from supervisor.core.model.observation import CheckpointNote, Observation, ResumeFacts
+from supervisor.core.model.precautions import PARKING, WITHOUT
 from supervisor.core.model.signals import has_signal, signal_of
 from supervisor.core.model.status import failed_step
 from supervisor.core.policy._flush import flush_first, lost_work
@@ -148,7 +149,10 @@ def stop_without_method(case: Case, failure: Judged) -> tuple[Action, ...]:
         return ()
     method, why = _method(case.observation, case.history, config)
     facts = case.observation.resume or ResumeFacts()
-    if method not in {NONE, ""} or (not method and (facts.expected or _lost_at_start(case, failure))):
+    unparked = failure.limits.get(WITHOUT) == PARKING and not facts.wrote
+    if method not in {NONE, ""} or (
+        not method and (facts.expected or unparked or _lost_at_start(case, failure))
+    ):
         return ()
     reason = Message("resume.not_restarted", why=why or _undeclared(config), failure=failure.reason)
     harmless = not method and not would_start_over(case.observation, case.history, config)

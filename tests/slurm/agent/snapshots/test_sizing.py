@@ -259,6 +259,15 @@ def test_under_pressure_the_newest_stays_until_it_is_written_or_no_time_is_left(
     assert not state.store.held_bytes
 
 
+@pytest.mark.parametrize(("left", "near"), [(9 * GB, True), (11 * GB, False)])
+def test_a_node_is_near_its_limit_before_it_gives_memory_back(pressed, monkeypatch, left, near):
+    state, _ = pressed
+    limit = Limit(source=Source.JOB, total=100 * GB, left=left)
+    monkeypatch.setattr(state_module, "_enforced_limits", lambda: [limit])
+    state._avert_oom()
+    assert (state.near_limit, state.off) == (near, "")
+
+
 def test_a_restart_under_pressure_can_load_what_it_has_opened(pressed):
     state, _ = pressed
     state.follow(Plan(generation=2, running=True))

@@ -11,16 +11,14 @@ from contract.protocol.control import Order, OrderKind
 from contract.protocol.gpu_health import FaultKind, GpuFault
 from contract.protocol.requests import Request, RequestKind
 from contract.snapshots.report import SNAPSHOTS, Mode, SnapshotReport
-from contract.states import Cause, ControlPhase, JobState, RunState, VerdictKind
+from contract.states import ControlPhase, JobState, RunState
 from supervisor.core.detect.judge import judge
 from supervisor.core.model import actions as do
 from supervisor.core.model._goodput import lost_time
-from supervisor.core.model._snapshot_oom import after_oom, with_snapshot_memory
 from supervisor.core.model._snapshots import distrust, retry_steps
 from supervisor.core.model.observation import CheckpointLook, JobLook, NodeSeen, Observation
 from supervisor.core.model.serialization import judgement
 from supervisor.core.model.status import step_of
-from supervisor.core.model.verdict import Verdict
 from supervisor.core.policy._flush import PATIENCE_S
 from supervisor.core.policy.observed_events import news
 from supervisor.core.policy.rollback import stop_or_go
@@ -427,27 +425,3 @@ def test_a_lack_of_memory_for_replicas_raises_one_warning_with_the_largest_need(
 def test_a_server_that_is_replaced_at_once_raises_no_alert(code: str, alerts: list[str]) -> None:
     off = health(-1, mode=Mode.OFF, reason=Message(f"snapshot_server.{code}", reason="killed", seconds=8))
     assert names(act(history(), seen(node(0, health=off), node(1, health=health())))) == alerts
-
-
-@pytest.mark.parametrize(
-    ("cause", "report", "off"),
-    [
-        (Cause.HOST_OOM, {"held_bytes": 10**9}, True),
-        (Cause.HOST_OOM, {"released_bytes": 10**9}, True),
-        (Cause.HOST_OOM, {"held_bytes": 10**6}, False),
-        (Cause.GPU_OOM, {"held_bytes": 10**9}, False),
-    ],
-)
-def test_snapshots_stay_off_after_an_oom_that_they_may_have_caused(cause, report, off):
-    verdict = Verdict(kind=VerdictKind.CRASHED, cause=cause, reason="killed", signature="oom")
-    judged = with_snapshot_memory(verdict, look(holder(0), holder(1, **report)))
-    bodies = story(failure(cause=cause, limits=judged.limits), ("memory", 57, KILL))
-    assert bool(judged.signature) != off
-    assert [after_oom(history(*bodies), at) for at in ((1, 1), (1, 2), (1, 3), (2, 1))] == [
-        False,
-        off,
-        off,
-        off,
-    ]
-    resumed = ev.AttemptIntended(attempt=2, reason=Message("request.resumed_by", by="user"), tag="t")
-    assert not after_oom(history(*bodies, resumed), (2, 1))
