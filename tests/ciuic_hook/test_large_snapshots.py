@@ -238,6 +238,14 @@ def test_copies_that_are_split_into_pieces_arrive_whole(servers, monkeypatch):
     assert loop.newest() == 3
 
 
+def test_after_an_oom_that_snapshots_may_have_caused_the_state_is_not_read(servers):
+    servers.generation(2, after_oom=True)
+    loop = Loop(servers)
+    assert not any(loop.step() for _ in range(3))
+    assert code_of(wait_for(lambda: servers.report("0").reason)) == "snapshot_server.after_oom"
+    loop.writer.close()
+
+
 def test_room_is_kept_for_the_programs_own_save(servers):
     loop = Loop(servers)
     loop.options = {"reserve": lambda _: 1 << 50}

@@ -194,8 +194,8 @@ class Checkpoints:
             self._settle(must=False)
         except StuckWriteError:  # the others wait for us: this process must end
             raise
-        except Exception:  # the error that ends us is the one to be told
-            log.exception("the save in flight failed")
+        except Exception as error:  # without its traceback, which would be taken for the cause
+            log.warning("the save in flight failed: %s", error)
 
     def _take_over(self, engine: Any, progress: Progress, name: str) -> None:
         """Everything of this rank, copied where it must be."""

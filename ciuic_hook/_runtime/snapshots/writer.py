@@ -249,10 +249,18 @@ class SnapshotWriter:
                 self._first_answer = Background(partial(client.await_off, 0.0), "snapshot-server")
                 self._first_answer.wait(_BUFFERS_WAIT_S)
 
+    def _is_admitted(self) -> bool:
+        """False while the server starts. Raises if it takes no snapshots, so that the state is not even read."""
+        assert self._first_answer is not None
+        while (self._fixed or self.pace.demanded) and not self._first_answer.wait(_BUFFERS_WAIT_S):
+            self._moved()
+        if (answered := self._first_answer.done()) and (reason := self._first_answer.result()):
+            raise SnapshotError(reason)
+        return answered
+
     def _ready(self, *, hurried: bool) -> bool:
         self._connect()
-        starting = self._first_answer is not None and not self._first_answer.done()
-        if self._client is None or hurried or (starting and not (self._fixed or self.pace.demanded)):
+        if self._client is None or hurried or not self._is_admitted():
             return False
         self._client.waiting = self._moved
         due, wait_s = self.pace.due, 0.0

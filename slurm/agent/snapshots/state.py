@@ -203,7 +203,11 @@ class State:
                     self.switch_off(reason)
 
     def _await_off(self, wait_s: float) -> str:
+        """A rank asks once it has loaded, and before it reads its state for a snapshot."""
         with self._changed:
+            if self.plan.after_oom and not self.off:
+                self._write_first()
+                self.switch_off(_AFTER_OOM)
             return self._changed.wait_for(lambda: self.off, wait_s)
 
     def switch_off(self, reason: str) -> None:

@@ -1,5 +1,6 @@
 """A snapshot server that is frozen or dies costs neither the job nor its steps."""
 
+import contextlib
 import time
 from types import SimpleNamespace
 
@@ -31,6 +32,7 @@ def taken(tmp_path, monkeypatch):
         for name, value in servers.environment("0").items():
             monkeypatch.setenv(name, value)
         monkeypatch.setattr("trainer.checkpointing.memory.snapshots._remember_structure", lambda _: None)
+        monkeypatch.setattr("trainer.checkpointing.memory.snapshots.on_its_own", contextlib.nullcontext)
         engine = SimpleNamespace(module=torch.nn.Identity(), checkpoint_engine=None)
         engine.zero_optimization_stage = lambda: 0
         engine.save_checkpoint = lambda *_, **__: None
