@@ -213,14 +213,6 @@ def deepspeed():
     }
 
 
-if "cuda" in WANTED:  # the simulated device has them under their public names alone
-    torch.cuda.random.get_rng_state, torch.cuda.random.set_rng_state = (
-        torch.cuda.get_rng_state,
-        torch.cuda.set_rng_state,
-    )
-    os.environ["ACCELERATE_TORCH_DEVICE"] = (
-        "cuda:0"  # Accelerate asks torch.accelerator, which is not simulated
-    )
 transformers.set_seed(0)
 data = [{"input_ids": row, "labels": row} for row in torch.randint(64, (64, 8))]
 evaluation = "eval_strategy" if hasattr(TrainingArguments, "eval_strategy") else "evaluation_strategy"

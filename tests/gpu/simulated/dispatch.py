@@ -1,6 +1,7 @@
 """The rules that every operator obeys, forward and backward: one device per operation, and results stay on it."""
 
 import torch
+from torch._guards import active_fake_mode
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from tests.gpu.simulated import collectives, kernels
@@ -14,6 +15,7 @@ _SYNCING = {
 }
 _INDEXING = {"index", "index_put", "index_put_", "_index_put_impl_"}  # indices may be on the host
 _NO_HOST_SCALARS = {"stack", "cat", "_fused_adam_", "_fused_adamw_"}
+_LOCAL = {"wait_tensor", "_wrap_tensor_autograd"}  # among the functional collectives
 _UNCHECKED = {"set_", "_has_compatible_shallow_copy_type", "is_same_size", "lift_fresh"}
 
 
@@ -27,9 +29,11 @@ def _tensors(values):
 
 class DeviceRules(TorchDispatchMode):
     def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+        kwargs = kwargs or {}
+        if active_fake_mode():  # DTensor computes the shapes of its results in it
+            return operator(*args, **kwargs)
         if any(kind.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__ for kind in types):
             return NotImplemented  # a subclass unwraps itself and comes back
-        kwargs = kwargs or {}
         name = operator._opname
         if operator.is_view or name in _UNCHECKED:
             return operator(*args, **kwargs)
@@ -39,25 +43,29 @@ class DeviceRules(TorchDispatchMode):
         for _, block in placed:
             if block.is_cuda:
                 block.use()
-        if operator.namespace == "c10d":
+        if operator.namespace in {"c10d", "_c10d_functional"} and name not in _LOCAL:
             collectives.check(name, args, [block for _, block in placed])
-            return operator(*args, **kwargs)
         if name == "copy_":
             _copy(*args, **kwargs)
+        if name == "copy_" or operator.namespace == "c10d":
             return operator(*args, **kwargs)
-        device = kernels.creation.device or _common_device(name, args, placed)
-        if "device" in kwargs and str(kwargs["device"]).startswith("cuda"):
-            device, kwargs = resolve(kwargs["device"]), {**kwargs, "device": HOST}
-        if device is not None and device.type == "cuda":
-            if _syncs(operator, name, args, kwargs):
-                host_sync(name)
-            result = kernels.run(operator, name, args, kwargs)
-        else:
-            result = operator(*args, **kwargs)
-        if device is not None:
-            for tensor in _tensors((result,)):
-                place(tensor, device)
-        return result
+        return _compute(operator, name, args, kwargs, placed)
+
+
+def _compute(operator, name, args, kwargs, placed):
+    device = kernels.creation.device or _common_device(name, args, placed)
+    if "device" in kwargs and str(kwargs["device"]).startswith("cuda"):
+        device, kwargs = resolve(kwargs["device"]), {**kwargs, "device": HOST}
+    if device is not None and device.type == "cuda":
+        if _syncs(operator, name, args, kwargs):
+            host_sync(name)
+        result = kernels.run(operator, name, args, kwargs)
+    else:
+        result = operator(*args, **kwargs)
+    if device is not None:
+        for tensor in _tensors((result,)):
+            place(tensor, device)
+    return result
 
 
 def _common_device(name, args, placed):

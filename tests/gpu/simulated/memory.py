@@ -104,7 +104,7 @@ def on_device(tensor):
 def place(tensor, device):
     """Put a tensor that has no place yet on this device."""
     storage = _storage_of(tensor)
-    if storage is not None and real_device(tensor) == HOST:
+    if storage is not None and storage.device == HOST:
         if not hasattr(storage, "block"):
             storage.block = Block(device)
         storage.block.resize(storage.nbytes())

@@ -88,8 +88,27 @@ def install():
     }
     for name, member in members.items():
         setattr(torch.cuda, name, member)
+    for name in (
+        "get_rng_state",
+        "set_rng_state",
+        "device_count",
+    ):  # for `get_rng_state_all`, which Trainer calls
+        setattr(torch.cuda.random, name, members[name])
     torch.cuda.nvtx.range_push = torch.cuda.nvtx.range_pop = nothing
     torch.cuda.nccl.version = lambda: (2, 29, 7)
-    # As in the CPU build. In a CUDA build, torch.accelerator would call the real driver.
-    torch._C._accelerator_getAccelerator = lambda: None
+    _install_accelerator(members)
     trace.follow_progress()
+
+
+def _install_accelerator(members):
+    """torch.accelerator, which a DataLoader, FSDP2 and Accelerate ask. Its own functions would call the real driver."""
+    renamed = {
+        "current_device_index": members["current_device"],
+        "set_device_index": set_device,
+        "device_index": DeviceGuard,
+        "get_memory_info": members["mem_get_info"],
+    }
+    for name, member in (members | renamed).items():
+        if hasattr(torch.accelerator, name):
+            setattr(torch.accelerator, name, member)
+    torch._C._accelerator_getAccelerator = torch._C._get_accelerator = lambda: torch.device("cuda")

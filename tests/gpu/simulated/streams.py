@@ -61,6 +61,9 @@ class Stream:
     def synchronize(self):
         host_sync("stream.synchronize", self.clock)
 
+    def is_capturing(self):
+        return False
+
     def query(self):
         _merge(_host_clock, self.clock)
         return True
