@@ -5,11 +5,13 @@ DCP's own save plans it once, and again when the state no longer fits. After tha
 
 from __future__ import annotations
 
+import contextlib
 import io
 import os
 import pickle
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -20,6 +22,7 @@ from ciuic_hook._runtime.snapshots.names import PRIVATE, READS
 
 _GROWTH, _SPARE = 4, 256  # a value that is no tensor gets so many times its size, and so many bytes more
 _PLAIN = (int, float, bool, str, type(None))
+_GLOO_TIMEOUT = timedelta(seconds=60)  # well below NCCL's, in which other ranks may wait meanwhile
 
 
 class DcpState(dict[str, Any]):
@@ -48,7 +51,8 @@ class DcpFiles:
         if failed:
             raise RuntimeError("another rank could not read its state")
         if outgrown:
-            self._layouts = {path: _Layout(self._rank, state) for path, state in states.items()}
+            with self._host_group() as group:
+                self._layouts = {path: _Layout(self._rank, state, group) for path, state in states.items()}
         files = {path: item for path, item in given.items() if path not in states}
         reads: list[str] = []
         for path, layout in self._layouts.items():
@@ -58,6 +62,25 @@ class DcpFiles:
             files.update({os.path.join(path, name): item for name, item in own.items() if item})
             reads += [os.path.join(path, name) for name in layout.reads]
         return given, {**files, f"{PRIVATE}{self._rank}-{READS}": {READS: reads}}
+
+    @contextlib.contextmanager
+    def _host_group(self) -> Iterator[Any]:
+        """For DCP's gather and scatter. NCCL would connect rank 0 to every rank, and keep GPU memory for each."""
+        dist, group = sys.modules["torch"].distributed, None
+        if not dist.is_initialized() or dist.get_world_size() == 1 or "cpu:" in dist.get_backend_config():
+            yield None
+            return
+        try:
+            group = dist.new_group(backend="gloo", timeout=_GLOO_TIMEOUT)
+            yield group
+        except RuntimeError as error:
+            if group is not None:
+                raise
+            raise RuntimeError(f"Gloo cannot connect the ranks; check GLOO_SOCKET_IFNAME: {error}") from None
+        finally:
+            self._highest([0])  # closing a connection discards what the peer has yet to receive
+            if group is not None:
+                dist.destroy_process_group(group)
 
 
 class _File(Records):
@@ -73,7 +96,7 @@ class _File(Records):
 class _Layout:
     """Creating it is a collective. `reads`: the files that hold this rank's state, of which it writes only a part."""
 
-    def __init__(self, rank: int, state: DcpState) -> None:
+    def __init__(self, rank: int, state: DcpState, group: Any) -> None:
         from torch.distributed import checkpoint
 
         self._rank, self._files, self._own = rank, (_File(), _File()), list[Any]()
@@ -83,7 +106,7 @@ class _Layout:
         writer.prepare_local_plan, writer.prepare_global_plan = self._note_items, list
         writer.write_data, writer.finish = self._place_items, partial(self._finish, writer)
         try:
-            metadata = checkpoint.save(state, storage_writer=writer, planner=planner)
+            metadata = checkpoint.save(state, storage_writer=writer, planner=planner, process_group=group)
         except checkpoint.CheckpointException as error:  # on all ranks, and no `Exception`
             raise RuntimeError(next(iter(error.failures.values()))[0]) from None
         self._kinds = _kinds(planner.state_dict)
