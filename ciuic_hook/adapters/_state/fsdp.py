@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 import os
+import warnings
 from typing import Any
 
-from ciuic_hook._runtime.snapshots.capture import Files
+from ciuic_hook._runtime.snapshots.capture import Files, nothing, replaced
 from ciuic_hook._runtime.snapshots.dcp_files import DcpState
 
 _MODEL, _OPTIMIZER = "pytorch_model_fsdp_0", "optimizer_0"
@@ -35,28 +37,42 @@ class Fsdp2:
     def _is_adapter(self) -> bool:
         return bool(getattr(self._trainer.model, "peft_config", None))
 
+    @property
+    def _optimizer(self) -> Any:
+        """Without Accelerate's wrapper, whose step also updates the loss scaler."""
+        return getattr(self._trainer.optimizer, "optimizer", self._trainer.optimizer)
+
     def collect(self) -> Files:
-        return {_MODEL: DcpState(model=self._model()), _OPTIMIZER: DcpState(optimizer=self._optimizer())}
+        model = self._model()  # first: it shards the parameters that an evaluation has left gathered
+        with replaced(self._optimizer, step=nothing):  # torch steps an optimizer that has no state yet
+            optimizer = self._states.get_optimizer_state_dict(self._trainer.model, self._optimizer)
+        return {_MODEL: DcpState(model=model), _OPTIMIZER: DcpState(optimizer=optimizer)}
 
     def _model(self) -> Any:
         options = self._states.StateDictOptions(ignore_frozen_params=self._is_adapter)
         return self._states.get_model_state_dict(self._trainer.model, options=options)
 
-    def _optimizer(self) -> Any:
-        return self._states.get_optimizer_state_dict(self._trainer.model, self._trainer.optimizer)
-
     def load_model(self, snapshot: str) -> Any:
-        self._dcp.load(state := {"model": self._model()}, checkpoint_id=os.path.join(snapshot, _MODEL))
+        self._load(
+            state := {"model": self._model()}, self._dcp.FileSystemReader(os.path.join(snapshot, _MODEL))
+        )
         options = self._states.StateDictOptions(strict=not self._is_adapter)
         return self._states.set_model_state_dict(self._trainer.model, state["model"], options=options)
 
     def load_optimizer(self, snapshot: str) -> None:
         """A parameter that has had no gradient has no state."""
-        reader, state = self._dcp.FileSystemReader(os.path.join(snapshot, _OPTIMIZER)), self._optimizer()
+        reader = self._dcp.FileSystemReader(os.path.join(snapshot, _OPTIMIZER))
+        state = self._states.get_optimizer_state_dict(self._trainer.model, self._optimizer)
         saved = {path[2] for path in reader.read_metadata().planner_data.values() if path[1] == "state"}
         state["state"] = {name: item for name, item in state["state"].items() if name in saved}
-        self._dcp.load({"optimizer": state}, storage_reader=reader)
+        self._load({"optimizer": state}, reader)
         options = self._states.StateDictOptions(strict=False)
-        self._states.set_optimizer_state_dict(
-            self._trainer.model, self._trainer.optimizer, state, options=options
-        )
+        self._states.set_optimizer_state_dict(self._trainer.model, self._optimizer, state, options=options)
+
+    def _load(self, state: dict[str, Any], reader: Any) -> None:
+        """Each rank reads its shards alone. In older versions of torch, only the deprecated function can."""
+        alone = "no_dist" in inspect.signature(self._dcp.load).parameters
+        load: Any = self._dcp.load if alone else self._dcp.load_state_dict
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # that there is only one process
+            load(state, storage_reader=reader, no_dist=True)
