@@ -1,4 +1,4 @@
-"""`make test-gpu`: runs the GPU recipes, a kill, a freeze and two benchmarks on this machine, and writes a report."""
+"""`make test-gpu`: runs the GPU recipes, scripts, kills, a freeze and two benchmarks here, and writes a report."""
 
 import argparse
 import json
@@ -16,7 +16,7 @@ from benchmarks.gpu import numerics
 from contract.cuda_version import judge_cuda, measure_cuda
 from tests.gpu.device import ENVIRONMENT, REPOSITORY, VARIABLE, Device
 
-TESTS = ("tests/gpu/test_recipes.py", "tests/gpu/test_recovery.py", "tests/gpu/test_varlen.py")
+TESTS = tuple(f"tests/gpu/test_{name}.py" for name in ("recipes", "recovery", "scripts", "varlen"))
 FP8_CASES = ("fp16", "fp8 + ZeRO 3", "ciuic, tuned", numerics.TUNED_FP8)
 BENCHMARK_S = 330
 SIMULATED_FINE_TUNING = (

@@ -84,6 +84,7 @@ def test_the_whole_command_on_one_simulated_device(tmp_path):
         *ROWS,
     ):
         assert f"{case} | passed |" in text
+    assert "[keep fsdp] | skipped: needs two GPUs |" in text
     assert "- GPU: Simulated CUDA device" in text
     assert "of plain restart; ft_launcher not run" in text
     assert text.count("| identical |") == 2
