@@ -16,7 +16,11 @@ from benchmarks.gpu import numerics
 from contract.cuda_version import judge_cuda, measure_cuda
 from tests.gpu.device import ENVIRONMENT, REPOSITORY, VARIABLE, Device
 
-TESTS = tuple(f"tests/gpu/test_{name}.py" for name in ("recipes", "recovery", "scripts", "varlen"))
+TESTS = (
+    *(f"tests/gpu/test_{name}.py" for name in ("recipes", "recovery", "scripts", "varlen")),
+    "tests/resume/test_own_failures.py::test_an_error_on_one_gpu",
+    "tests/driver/test_native_queries.py",
+)
 FP8_CASES = ("fp16", "fp8 + ZeRO 3", "ciuic, tuned", numerics.TUNED_FP8)
 BENCHMARK_S = 330
 SIMULATED_FINE_TUNING = (

@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from contract.journaling._events import GenerationResumed
+from contract.messages import code_of
 from contract.snapshots.report import snapshot_report
 from tests.gpu.device import DEVICE, TRACE, Trace
 from tests.harness.harness import TORCHRUN
@@ -72,6 +73,7 @@ def kill_and_compare(harness, words, step):
             pytest.param(words, marks=slow)
             for words in (
                 "keep ddp",
+                "keep ddp large",
                 "keep fsdp",
                 "keep fsdp offload",
                 "keep ddp pinned",
@@ -108,3 +110,18 @@ def test_without_gloo_the_snapshots_end_and_the_training_goes_on(harness, words)
 @slow
 def test_a_loop_needs_no_gloo(harness):
     kill_and_compare(harness, "keep fsdp no-gloo-0 no-gloo-1", 5)
+
+
+@slow
+def test_after_a_lack_of_gpu_memory_the_next_start_takes_no_snapshots(harness):
+    before, later = harness.gate(5, "updated", generation=1), harness.gate(7)
+    run, command = start(harness, "keep ddp oom")
+    run.wait_at(before, 2)
+    run.wait_for_snapshot(5)
+    before.open()
+    run.wait_at(later, 2)
+    reason = run.wait(lambda: (it := snapshot_report(run.heartbeats()[0])) and it.reason, "a reason")
+    assert code_of(reason) == "snapshot_server.after_oom"
+    later.open()
+    assert_ends_as_without_ciuic(harness, run, command)
+    assert [(it.step, it.tier) for it in run.events(GenerationResumed) if it.step] == [(5, "memory")]

@@ -15,6 +15,7 @@ def test_each_gpu_is_waited_for_and_its_copy_is_checked(on_device, written):
 
         # What is queued on a side stream arrives only when an event of that stream is waited for.
         queued, copy, gate, committed = {}, Transfer._copy, threading.Event(), []
+        waited_on = []
 
         def copying(self, copies):
             if streams.current() is streams.DEFAULT:
@@ -25,6 +26,7 @@ def test_each_gpu_is_waited_for_and_its_copy_is_checked(on_device, written):
 
         def synchronize(event):
             gate.wait()
+            waited_on.append(torch.cuda.current_device())
             copy(transfer, [item for stream in event.clock for item in queued.pop(stream, [])])
 
         Transfer._copy, streams.Event.synchronize = copying, synchronize
@@ -32,7 +34,7 @@ def test_each_gpu_is_waited_for_and_its_copy_is_checked(on_device, written):
             torch.ones(9999, device=f"cuda:{index}").bfloat16() for index in (0, 1, 1)
         ]
         targets = [torch.zeros(9999).bfloat16() for _ in sources]
-        transfer = Transfer(weights[0].device, lambda: None)
+        transfer = Transfer(lambda: None)
         for number in range(2):
             gate.clear()
             torch.cuda.set_sync_debug_mode("error")
@@ -51,6 +53,7 @@ def test_each_gpu_is_waited_for_and_its_copy_is_checked(on_device, written):
         assert all(map(torch.equal, targets, expected))
         assert (committed, transfer.blocking) == ([1] if written else [0, 1], written)
         assert transfer.gpu_s > 0
+        assert waited_on == [0, 1, 0, 1]
         assert [bool(memory.block_of(item).recorded) for item in sources] == [True, True, False]
 
     on_device(check, written)

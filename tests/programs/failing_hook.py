@@ -18,6 +18,7 @@ import torch.distributed as dist
 
 WANTED, RANK, STEPS = set(sys.argv[1:]), int(os.environ["RANK"]), 9
 EVERY = next((int(word[6:]) for word in WANTED if word.startswith("every-")), 1)
+DEVICE = f"cuda:{RANK}" if "cuda" in WANTED else "cpu"
 FEATURES = ("/interface.py", "/taker.py", "/writer.py", "/transfer.py", "/buffers.py", "/_checking.py")
 # These are the guards, return an attribute, or decide from what all ranks share when they enter a collective.
 ORDERING = {
@@ -25,6 +26,8 @@ ORDERING = {
     *(f"SnapshotTaker.{name}" for name in ("between_steps", "_begin", "_vote", "_guarded", "close")),
     *("Ranks.highest", "Ranks._carried", "_before_optimizer_step", "SnapshotWriter.finish_copy"),
     *("SnapshotWriter._guard", "attempt", "outlives_run", "is_compiling", "Background._run"),
+    "DcpFiles.collect",
+    "DcpFiles._host_group",
     *("Snapshots.began", "SnapshotLoader.source", "Checker.private", "Checker.restores"),
 }
 
@@ -56,7 +59,7 @@ class Fault:
 def build():
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Dropout(0.2), torch.nn.Linear(16, 1))
-    return model, torch.randn(64, 8)
+    return model.to(DEVICE), torch.randn(64, 8)
 
 
 def loop(folder):
@@ -77,7 +80,7 @@ def loop(folder):
         model=model, optimizer={} if stage else optimizer, folder=folder, save_steps=5
     )
     for step in state.steps(STEPS):
-        loss = model(data[4 * step + RANK :][:4]).square().mean()
+        loss = model(data[4 * step + RANK :][:4].to(DEVICE)).square().mean()
         if stage:
             model.backward(loss)
             model.step()
@@ -106,8 +109,8 @@ def trainer(folder):
         max_steps=STEPS,
         save_steps=5,
         per_device_train_batch_size=2,
-        use_cpu=True,
-        ddp_backend="gloo",
+        **({"use_cpu": True, "ddp_backend": "gloo"} if DEVICE == "cpu" else {}),
+        **({"fsdp": True, "fsdp_config": {"version": 2}} if "fsdp" in WANTED else {}),
         report_to=[],
         disable_tqdm=True,
     )
@@ -139,6 +142,12 @@ def lightning(folder):
     return layers
 
 
+def shard_of(parameter):
+    return (
+        parameter.to_local() if hasattr(parameter, "to_local") else getattr(parameter, "ds_tensor", parameter)
+    )
+
+
 def train(fault):
     """On all ranks: whether an error was raised, the digests, and the calls of each function by rank."""
     if log := sys.modules.get("ciuic_hook._log"):
@@ -148,7 +157,7 @@ def train(fault):
     model = globals()[sys.argv[1]](f"out/{len(results)}")
     sys.settrace(None)
     threading.settrace(None)
-    parts = (getattr(item, "ds_tensor", item).detach().numpy().tobytes() for item in model.parameters())
+    parts = (shard_of(item).detach().cpu().numpy().tobytes() for item in model.parameters())
     own = (
         bool(fault and fault.raised),
         hashlib.sha256(b"".join(parts)).hexdigest(),
@@ -160,7 +169,9 @@ def train(fault):
 
 
 torch.set_num_threads(1)
-dist.init_process_group("gloo", timeout=dt.timedelta(seconds=120))
+if DEVICE != "cpu":
+    torch.cuda.set_device(DEVICE)
+dist.init_process_group("gloo" if DEVICE == "cpu" else "nccl", timeout=dt.timedelta(seconds=120))
 results = {}
 *results["calm"], calls = train(Fault())
 cases = [

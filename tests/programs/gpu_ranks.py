@@ -36,6 +36,8 @@ def loop():
     torch.manual_seed(0)
     nn = torch.nn
     model = nn.Sequential(nn.Linear(8, 15), nn.BatchNorm1d(15), nn.Dropout(0.2), nn.Linear(15, 3))
+    if "large" in WANTED:  # more than is pinned at a time
+        model.ballast = nn.Parameter(torch.rand(70_000_000), requires_grad=False)
     if "fsdp" in WANTED:
         policy = {"offload_policy": CPUOffloadPolicy()} if "offload" in WANTED else {}
         for module in (model[0], model[3], model):
@@ -58,6 +60,10 @@ def loop():
         optimizer.step()
         state.report(loss)
         gate.reach(step, "updated")
+        if "oom" in WANTED and (step, RANK, os.environ.get("CIUIC_GENERATION")) == (5, 1, "1"):
+            if "simulated" in torch.cuda.get_device_name().lower():
+                raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 4096.00 GiB")
+            torch.empty(1 << 40, device="cuda")
     return model, optimizer
 
 

@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from contract.states import ExitCode
+from tests.gpu.device import DEVICE
 from tests.resume.test_snapshots import ROOT, TORCHRUN, slow, unsupervised
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(1800)]
@@ -29,13 +30,26 @@ PROGRAM = ROOT / "tests/programs/failing_hook.py"
     ],
 )
 def test_an_error_on_one_rank_in_any_function_of_a_snapshot_a_vote_or_a_check(make_starts, tmp_path, words):
+    assert_unchanged(make_starts, tmp_path, words)
+
+
+@slow
+@pytest.mark.skipif(DEVICE.count < 2, reason="needs two GPUs")
+@pytest.mark.parametrize("words", ["loop cuda every-7", "trainer cuda fsdp every-7"])
+def test_an_error_on_one_gpu(make_starts, tmp_path, words):
+    assert_unchanged(make_starts, tmp_path, words, **DEVICE.environment)
+
+
+def assert_unchanged(make_starts, tmp_path, words, **variables):
     starts = make_starts(snapshots=True, memory_interval_steps=2)
     command = (sys.executable, *TORCHRUN, PROGRAM, *words.split())
-    code, log = starts.execute(*command, failures=True)
+    code, log = starts.execute(*command, failures=True, **variables)
     assert code == 0
     assert "Traceback" not in log
     results = json.loads((starts.work / "results.json").read_text())
-    _, control = json.loads((unsupervised(tmp_path, command) / "results.json").read_text())["calm"]
+    _, control = json.loads((unsupervised(tmp_path, command, **variables) / "results.json").read_text())[
+        "calm"
+    ]
     assert {case: digests for case, (_, digests) in results.items() if digests != control} == {}
     missed = [case for case, (raised, _) in results.items() if not raised]
     assert len(missed) < len(results) / 4, missed

@@ -94,7 +94,7 @@ def on_its_own(engine: Any) -> Iterator[None]:
 def _without_clones() -> Any:
     import torch
 
-    class Mode(torch.overrides.TorchFunctionMode):
+    class Mode(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
         def __torch_function__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
             return args[0] if func is torch.Tensor.clone else func(*args, **(kwargs or {}))
 

@@ -65,9 +65,12 @@ class DcpFiles:
 
     @contextlib.contextmanager
     def _host_group(self) -> Iterator[Any]:
-        """For DCP's gather and scatter. NCCL would connect rank 0 to every rank, and keep GPU memory for each."""
+        """For DCP's gather and scatter, which a rank that has failed may omit.
+
+        NCCL would also connect rank 0 to every rank, and keep GPU memory for each.
+        """
         dist, group = sys.modules["torch"].distributed, None
-        if not dist.is_initialized() or dist.get_world_size() == 1 or "cpu:" in dist.get_backend_config():
+        if not dist.is_initialized() or dist.get_world_size() == 1:
             yield None
             return
         try:

@@ -33,14 +33,11 @@ class Transfer:
     `gpu_s`, `cpu_s`: for how long the last set has occupied a GPU's own stream, and another core.
     """
 
-    def __init__(
-        self, device: Device, moved: Callable[[], None], check_kept: Callable[[], object] = bool
-    ) -> None:
+    def __init__(self, moved: Callable[[], None], check_kept: Callable[[], object] = bool) -> None:
         """`moved` reports progress. `check_kept` raises if the targets' memory has been freed."""
         self.blocking = False
         self._shares = False  # a second thread does half of a blocking copy
         self.gpu_s = self.cpu_s = 0.0
-        self._device = device
         self._moved, self._check_kept = moved, check_kept
         self._streams: dict[Device, Any] = {}
         self._job: Background[None] | None = None
@@ -116,10 +113,6 @@ class Transfer:
 
     def _finish(self, parts: list[_Part], sound: Callable[[], bool], then: Callable[[], None]) -> None:
         try:
-            if self._device.type == "cuda":
-                sys.modules["torch"].cuda.set_device(
-                    self._device
-                )  # else the thread would open a context on GPU 0
             self.gpu_s = max(
                 part.complete(self._paced) for part in sorted(parts, key=lambda it: bool(it.events))
             )
@@ -152,7 +145,7 @@ class _Part:
     """The copies from one device that run beside the training."""
 
     def __init__(self, device: Device, copies: list[Copy]) -> None:
-        self.copies = copies
+        self.copies, self._device = copies, device
         self.events: list[Any] = []
         self._marks = [_mark(source) for _, source in self.copies]
         widths = [_word_size(*copy) for copy in self.copies]
@@ -172,6 +165,9 @@ class _Part:
     def complete(self, paced: _Paced) -> float:
         """Returns the seconds of a GPU's own stream."""
         if self.events:
+            sys.modules["torch"].cuda.set_device(
+                self._device
+            )  # else the thread would open a context on GPU 0
             self.events[2].synchronize()
         for (target, source), mark in zip(paced(self.copies), self._marks):
             if not self.events and _mark(source) == mark:

@@ -84,7 +84,7 @@ class SnapshotWriter:
         self._fixed, self._every_step = bool(interval), interval == 1
         self.pace = Pace(interval or 0)
         self._buffers = Buffers(device, self._moved)
-        self._transfer = Transfer(device, self._moved, self._buffers.check_kept)
+        self._transfer = Transfer(self._moved, self._buffers.check_kept)
         self._lock, self._pid = threading.RLock(), os.getpid()
         self._first_answer: Background[str] | None = None
         self.is_large = self._watched = self._free_core = self._demanded = self._said_blocking = False
