@@ -3,6 +3,7 @@
 Each rank ends by writing its weights, its optimizer's counts and its number of open ports to `final-RANK.json`.
 """
 
+import hashlib
 import json
 import os
 import sys
@@ -122,7 +123,7 @@ if __name__ == "__main__":
     model, optimizer = trainer() if "trainer" in WANTED else loop()
     shards = {name: getattr(item, "to_local", item.detach)() for name, item in model.state_dict().items()}
     final = {
-        "weights": {name: item.tolist() for name, item in shards.items()},
+        "weights": {name: hashlib.sha256(item.cpu().numpy()).hexdigest() for name, item in shards.items()},
         "counts": sorted({int(item["step"]) for item in optimizer.state.values()}),
         "ports": sum(item.status == "LISTEN" for item in psutil.Process().net_connections("tcp")),
     }

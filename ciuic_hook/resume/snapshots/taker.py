@@ -140,7 +140,13 @@ class SnapshotTaker:
         if self._taken[0] < 0:  # as slow as a save, and its length has yet to be learned
             self._page.enter(Phase.SAVE)
         self._boundary, self._taken = boundary, (step, self._taken[1] + 1 if self._taken[0] == step else 0)
-        self._guarded(self._take, step)
+        started, collect = time.perf_counter(), partial(self._program.collect, self._folder)
+        if not self._program.uses_dcp:
+            collected = self._guarded(lambda: (collect(),) * 2)
+        else:  # it has collectives, and makes them after an error too
+            collected = self._guarded(self._dcp.collect, collect)
+        if collected:
+            self._guarded(self._take, step, started, *collected)
         if at_once and waits:
             self._guarded(self._writer.finish_copy)
         if at_once:  # a failure may follow, so the snapshot must be complete on all ranks before any goes on
@@ -167,12 +173,10 @@ class SnapshotTaker:
             None if self._ending else [*astuple(votes), min(most, pace.remaining), min(most, pace.interval)]
         )
 
-    def _take(self, step: int) -> None:
-        """DCP's files need collectives, so nothing that can fail may precede them."""
+    def _take(self, step: int, started: float, given: Files, files: Files) -> None:
+        """`given`: by the program. `files`: the same, with DCP's own files."""
         assert self._writer is not None
-        started, program, training = time.perf_counter(), self._program, self._start.training
-        collect = partial(program.collect, self._folder)
-        given, files = self._dcp.collect(collect) if program.uses_dcp else (collect(),) * 2
+        program, training = self._program, self._start.training
         name = "step-{:09d}-a{:04d}-g{:04d}".format(step, *self._job.at) + AGAIN * self._taken[1]
         os.makedirs(logs := os.path.join(self._job.mailbox, "steps"), exist_ok=True)
         own = self._checker.files(given, os.path.join(logs, f"{training}-{name}-{self._ranks.rank}"), step)
