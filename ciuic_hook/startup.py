@@ -102,8 +102,14 @@ def _write_by_line() -> None:
 def _prepare_warm_restart() -> None:
     global _warm  # noqa: PLW0603
     if warm_process.is_wanted():
-        _warm = warm_process.Process(_moved, lambda: _current() and register())
+        _warm = warm_process.Process(_moved, _parked)
         _warm.start()
+
+
+def _parked() -> None:
+    attempt("reporting the parking", lambda: _load("resume._job").report_parking(over=True))
+    if _current():
+        register()
 
 
 def _moved(restarted: bool) -> None:
@@ -115,7 +121,7 @@ def _moved(restarted: bool) -> None:
         _after_fork()
         register()
     if not restarted:
-        attempt("reporting the parking", lambda: _load("resume._job").report_parking())
+        attempt("reporting the parking", lambda: _load("resume._job").report_parking(over=False))
     for prepare in _each_start if restarted else ():
         attempt("resuming", prepare)
 

@@ -46,7 +46,7 @@ class Kind(str, Enum):
     """What an entry says."""
 
     IMPORTED = "imported"  # a framework that the hook can resume was imported
-    PARKING = "parking"  # a process is about to import torch, and to be parked after its imports
+    PARKING = "parking"  # a process is about to import torch; with `serial` 1, it has done more than import
     STARTED = "started"  # a training began at `step`; `reason` says why it cannot be resumed
     FINISHED = "finished"  # at `step`
     SAVING = "saving"  # `path` is being written; with `files`, only callbacks are still to run

@@ -185,9 +185,9 @@ def current_job() -> Job | None:
     return _from_environment(os.environ.get("CIUIC_GENERATION"))
 
 
-def report_parking() -> None:
+def report_parking(*, over: bool) -> None:
     if (job := current_job()) is not None:
-        job.report(job.entry(Kind.PARKING, serial=0))
+        job.report(job.entry(Kind.PARKING, serial=int(over)))
 
 
 @cache

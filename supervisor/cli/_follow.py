@@ -49,6 +49,7 @@ from supervisor.core.messages._checks import lasting, resume_lines
 from supervisor.core.messages.events import DESCRIPTIONS
 from supervisor.core.messages.truncate import duration, one_line
 from supervisor.core.model._goodput import seconds_lost, steps_recorded
+from supervisor.core.model.precautions import precaution
 from supervisor.core.model.serialization import judgement
 from supervisor.core.policy.budget import restart_at
 from supervisor.core.policy.commands._sigterm import LEFT_TO_PLATFORM
@@ -318,8 +319,9 @@ class _Follower:
             if type(event.body) is ev.Judged:
                 self._failure = event.body
             restarted = isinstance(event.body, ev.GenerationWent) and self._history.open_failure
-            if restarted and event.seq > self._followed.seq and not steps_recorded(self._history):
-                news.append(Message("follow.restarted"))
+            if restarted and event.seq > self._followed.seq:
+                news += filter(None, [precaution(restarted.verdict)])
+                news += [] if steps_recorded(self._history) else [Message("follow.restarted")]
             if event.seq > self._followed.seq and event.epoch and _is_news(event.body) and self._answered < 2:
                 body = replace(event.body, happened_at=0.0)  # its output has only just been shown
                 costed = _in_context(event.body, self._history, counted=steps_recorded(self._history))

@@ -19,9 +19,8 @@ OOM = """
         raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB")
 """
 NOT_IF_PARKED = """
-from pathlib import Path
 import posix
-if Path(f"/proc/{posix.getppid()}/comm").read_text() == "ciuic-keeper\\n":
+if posix.getppid() != os.getppid():
     raise RuntimeError("this library does not work in a fork")
 """
 
@@ -53,7 +52,7 @@ def test_after_a_gpu_oom_the_run_resumes_from_its_snapshot_and_takes_no_more(har
     run.wait(lambda: run.status()["snapshots"]["problems"], "snapshots that are off")
     shown = " ".join(harness.ciuic("status", run.id, "--lang", "en").stdout.split())
     assert "Resumed at step 7, from memory" in shown
-    assert "pause and resume the run to get them back" in shown
+    assert "stay off until the run is next resumed" in shown
     assert "snapshots may have caused this" in alert_with(harness, "restart in place")
     later.open()
     assert_undisturbed(harness, run)
@@ -68,6 +67,15 @@ def test_a_script_that_fails_when_it_is_parked_starts_again_without(harness) -> 
     assert "parks no ranks" in alert_with(harness, "restart in place")
     gate.open()
     assert_undisturbed(harness, run)
+
+
+def test_a_script_that_cannot_resume_is_not_started_again_once_it_has_written(harness) -> None:
+    run = start(
+        harness, "import torch", '\nopen("cache", "a").write("half")\nraise ValueError("a bad row")\n'
+    )
+    run.wait(lambda: run.history().state.final, "the end")
+    assert (run.history().state, (harness.project / "cache").read_text()) == ("failed", "half")
+    assert "ValueError" in alert_with(harness, "job.warm=false")
 
 
 @pytest.mark.slow

@@ -30,7 +30,7 @@ from slurm.agent.snapshots.store import Copy, Store, check_files, position
 _PLAN_WAIT_S = 5.0  # a worker may be faster than the agent's message about its generation
 _FROZEN_WAIT_S, _FRESH_WAIT_S = 30.0, 10.0
 _AWAITS_CHECKPOINT = "snapshot_program.awaits_checkpoint"  # from ranks of 0.2; it ends within a training
-_AFTER_OOM = Message("snapshot_server.after_oom", advice=Message("snapshot_server.raise_request"))
+_AFTER_OOM = Message("snapshot_server.after_oom")
 _GROWTH = 1.05  # of a part, before it must be admitted again
 _NEAR_SHARE = 0.1  # of a limit; more than the margin, since a heartbeat is seconds older than a kill
 

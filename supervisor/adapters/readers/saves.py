@@ -128,9 +128,11 @@ class SavesReader:
         start, save = newest(self.entries, Kind.STARTED), newest(self.entries, Kind.SAVED)
         overcome = start is not None and save is not None and save.training == start.training
         split = Kind.SPLIT.value if newest(self.entries, Kind.SPLIT) and not save else ""
+        parking = {item.serial for item in of_kind(self.entries, Kind.PARKING) if item.at == at}
         return ResumeFacts(
             expected=newest(self.entries, Kind.IMPORTED) is not None,
-            parking=self._newest_in(at, Kind.PARKING) is not None,
+            parking=0 in parking,
+            only_imported=parking == {0},
             framework=start.framework if start else "",
             obstacle=split or (start.reason if start and not overcome else ""),
             given=self._given_in(self._newest_in(at, Kind.RESTART)),

@@ -31,7 +31,7 @@ from supervisor.core.model._goodput import fault_cost, seconds_lost, steps_recor
 from supervisor.core.model._replay import Answer, answer_of, blames_node, open_replay
 from supervisor.core.model._snapshots import cannot_write, distrust, resumed_by_user
 from supervisor.core.model.observation import CheckpointLook
-from supervisor.core.model.precautions import WITHOUT
+from supervisor.core.model.precautions import precaution
 from supervisor.core.model.status import failed_step
 from supervisor.core.model.verdict import Stop, Suspect
 
@@ -292,7 +292,7 @@ def _precautions(config: RunConfig, failure: Judged, avoided: tuple[Suspect, ...
     """The feature, the samples and the nodes that the restart does without."""
     window, hours = jumped_window(failure, config), config.supervisor.blame_hours
     return [
-        Message(f"alert.without_{failure.limits[WITHOUT]}") if WITHOUT in failure.limits else "",
+        precaution(failure),
         Message("alert.samples_skipped", start=window[0], end=window[1]) if window else "",
         *(
             Message("alert.node_avoided", node=item.node, count=item.failures, hours=hours)

@@ -15,6 +15,7 @@ from supervisor.core.detect._non_finite import KEY
 from supervisor.core.messages._labels import cause_label
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model.observation import CheckpointNote
+from supervisor.core.model.precautions import PARKING, WITHOUT
 
 NO_METHOD = "resume:none"
 
@@ -95,6 +96,7 @@ def not_restarted(
         Message("alert.fix", fix=_fix(config, failure))
         if harmless or failure.signature or KEY in failure.limits
         else "",
+        Message("alert.try_without_parking") if failure.limits.get(WITHOUT) == PARKING else "",
         *([Message("resume.failed_at_start", run=history.run)] if harmless else policy),
         location(history, config, failure),
     ]

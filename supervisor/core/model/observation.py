@@ -111,6 +111,7 @@ class ResumeFacts:
 
     expected: bool = False  # it has imported a framework that the hook can resume
     parking: bool = False  # a process of this generation was to be parked
+    only_imported: bool = False  # none of them has done more, so another start repeats nothing
     framework: str = ""  # of its newest training
     obstacle: str = ""  # why that training cannot be resumed
     unmatched: str = ""  # a file that it has saved, while `foreign_glob` matches nothing

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from contract.journaling._events import Judged
 from contract.journaling.history import History
+from contract.messages import Message
 from contract.states import Cause, Source
 from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model._context import Look
@@ -36,6 +37,11 @@ def with_precaution(look: Look, verdict: Verdict) -> Verdict:
         return verdict
     nodes = () if verdict.cause == Cause.GPU_HARDWARE else verdict.nodes  # not to blame yet
     return replace(verdict, nodes=nodes, limits={**verdict.limits, WITHOUT: feature})
+
+
+def precaution(failure: Judged) -> str:
+    """What the restart after this failure goes without, and why."""
+    return Message(f"alert.without_{failure.limits[WITHOUT]}") if WITHOUT in failure.limits else ""
 
 
 def goes_without(feature: str, history: History, at: tuple[int, int]) -> bool:

@@ -149,7 +149,9 @@ def stop_without_method(case: Case, failure: Judged) -> tuple[Action, ...]:
         return ()
     method, why = _method(case.observation, case.history, config)
     facts = case.observation.resume or ResumeFacts()
-    unparked = failure.limits.get(WITHOUT) == PARKING and not facts.wrote and _at_start(case.history, failure)
+    unparked = (
+        failure.limits.get(WITHOUT) == PARKING and facts.only_imported and _at_start(case.history, failure)
+    )
     if method not in {NONE, ""} or (
         not method and (facts.expected or unparked or _lost_at_start(case, failure))
     ):

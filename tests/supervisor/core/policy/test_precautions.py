@@ -42,7 +42,7 @@ def in_training(end, past=None, settings=CONFIG, **report):
 
 
 def starting(*ends, parking=True, generation=1):
-    facts = ResumeFacts(parking=parking)
+    facts = ResumeFacts(parking=parking, only_imported=parking)
     found = running(generation, facts=facts, step=0, source=Source.PROCESS, phase=Phase.UNKNOWN)
     return replace(found, exits=tuple(replace(it, source=Source.PROCESS, phase=Phase.UNKNOWN) for it in ends))
 
@@ -198,5 +198,5 @@ def test_a_script_that_has_not_shown_how_it_resumes_starts_again_without_parking
     assert "parks no ranks" in alert_of(actions)
     past = history(AT_START, ev.GenerationIntended(attempt=1, generation=2, members=MEMBERS, reason=""))
     assert code_of(why_cold(past, (1, 2))) == "warm.no_parking"
-    saved = replace(starting(), resume=ResumeFacts(parking=True, wrote="best.pt"))
+    saved = replace(starting(), resume=ResumeFacts(parking=True, only_imported=False))
     assert only(act(history(AT_START), saved, SCRIPT), do.SetState).state is RunState.FAILED
