@@ -48,7 +48,13 @@ def timed(owner, name, record):
 if hook := sys.modules.get("ciuic_hook.resume._training"):
     writer = sys.modules["ciuic_hook._runtime.snapshots.writer"]
     writer.has_free_core, writer._BUFFERS_WAIT_S = lambda _: False, 60  # so that the stall is the whole copy
-    timed(hook.SnapshotTaker, "_take", found["stalls"].append)
+    take = hook.SnapshotTaker._take
+
+    def stalled(taker, step, started, *files):  # `started` precedes the reading of the state
+        take(taker, step, started, *files)
+        found["stalls"].append(time.perf_counter() - started)
+
+    hook.SnapshotTaker._take = stalled
     for owner, name in ((hook.SnapshotLoader, "open"), (Trainer, "_load_from_checkpoint"), (Trainer, "_load_optimizer_and_scheduler")):
         timed(owner, name, lambda seconds: found.update(restore=found["restore"] + seconds))
     timed(hook.Checker, "files", found["fingerprints"].append)

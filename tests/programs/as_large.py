@@ -21,11 +21,11 @@ def precede(name, before):
     setattr(transfer.Transfer, name, lambda *args, **kwargs: before() or method(*args, **kwargs))
 
 
-def late(part):
+def late(part, paced):
     awaited.wait()
     if part.copies:
         print("copied beside the training", flush=True)
-    return complete(part)
+    return complete(part, paced)
 
 
 precede("start", awaited.clear)

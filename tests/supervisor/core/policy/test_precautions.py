@@ -154,6 +154,7 @@ def test_snapshots_come_back_if_a_gpu_error_recurs_in_training(cause, step, off)
         ("ImportError: libcudnn.so.9: cannot open shared object file: No such file or directory", False),
         ("FileNotFoundError: [Errno 2] No such file or directory: 'data/train.json'", False),
         ("SyntaxError: invalid syntax", False),
+        ("NameError: name 'modle' is not defined", False),
         (OOM, False),
     ],
 )
