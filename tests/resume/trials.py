@@ -34,7 +34,7 @@ class Trials:
         monkeypatch.setenv("CIUIC_RUN_DIR", str(self.run.path))
         monkeypatch.setenv("CIUIC_ATTEMPT", "1")
         monkeypatch.setattr("ciuic_hook.resume.saves.watch", Mock(broken=False))
-        checker = Mock(saved={}, **{"conclude.return_value": None, "read.return_value": {}})
+        checker = Mock(saved={}, unrestored=[], **{"conclude.return_value": None, "read.return_value": {}})
         monkeypatch.setattr("ciuic_hook.resume._training.Checker", lambda *_: checker)
         monkeypatch.setattr("atexit.register", lambda *_: None)
         monkeypatch.setattr("ciuic_hook.resume._job.exit_with_note", self._refuse)

@@ -23,7 +23,9 @@ _ENTRIES_OF_PARKING = frozenset(
     {"exit-crashed", "exit-aborted", "python-fatal", "gpu-not-usable", "likely-no-device"}
     | {"cuda-wrong-build", "triton-or-jit", "config-refused", "likely-setting"}
 )
-_PLAIN_MISTAKE = re.compile(r"No module named|cannot import name|cannot open shared object|(Syntax|Name)Error")
+_PLAIN_MISTAKE = re.compile(
+    r"No module named|cannot import name|cannot open shared object|(Syntax|Name)Error"
+)
 
 
 def with_precaution(look: Look, verdict: Verdict) -> Verdict:
