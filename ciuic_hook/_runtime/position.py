@@ -92,7 +92,9 @@ class Position:
 
     @property
     def running(self) -> _Batches | None:
-        return next((it for it in (item() for item in self._open) if it and not it.ended), None)
+        """The oldest open pass that has been read. One that was replaced unread may not have been freed yet."""
+        passes = [it for it in (item() for item in self._open) if it and not it.ended]
+        return min(passes, key=lambda it: not it.this["count"], default=None)
 
     def restore(self, state: dict[str, Any]) -> None:
         self._restored, self.discard = dict(state), state.get("discard", 0)

@@ -125,3 +125,13 @@ def test_workers_that_cannot_be_followed_are_left_to_torch(hooked, monkeypatch, 
     monkeypatch.setattr(workers.Workers, "_follow", lambda self, _, loader: follow(self, object(), loader))
     assert train(Augmented, num_workers=2, steps=6)[0] == alone
     assert capfd.readouterr().err.count("is off in process") == 1
+
+
+def test_a_pass_that_was_replaced_unread_is_not_taken_for_the_training(hooked):
+    """Lightning makes one before a resume, which a reference cycle may keep."""
+    hooked()
+    loader = DataLoader(range(8))
+    position = Position(lambda: loader)
+    _unread, batches = iter(loader), iter(loader)
+    assert [next(batches).item(), next(batches).item(), position.state()["count"]] == [0, 1, 2]
+    position.close()
