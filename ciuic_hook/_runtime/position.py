@@ -173,12 +173,13 @@ class Position:
                 inner = original()
         first = functools.partial(self._first, inner, loader, self._pass, skipping)
         # Accelerate's loaders start their workers with the first batch.
-        batches = _Batches(
-            self,
-            inner,
-            self._pass,
-            workers.expecting()(first) if "base_dataloader" in vars(loader) else first,
+        return self._opened(
+            inner, workers.expecting()(first) if "base_dataloader" in vars(loader) else first, number
         )
+
+    def _opened(self, inner: Iterator[Any], first: Callable[[], Any], number: int) -> _Batches:
+        """Not in the frame that starts the workers: a traceback from there may keep it, and the pass would stay open."""
+        batches = _Batches(self, inner, self._pass, first)
         batches.number = number
         self._open = [*(item for item in self._open if item() is not None), weakref.ref(batches)]
         return batches

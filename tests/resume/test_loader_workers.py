@@ -3,6 +3,7 @@
 import itertools
 import pickle
 import random
+import sys
 from functools import partial, partialmethod
 
 import numpy as np
@@ -134,4 +135,22 @@ def test_a_pass_that_was_replaced_unread_is_not_taken_for_the_training(hooked):
     position = Position(lambda: loader)
     _unread, batches = iter(loader), iter(loader)
     assert [next(batches).item(), next(batches).item(), position.state()["count"]] == [0, 1, 2]
+    position.close()
+
+
+def test_a_pass_that_was_left_ends_although_its_start_has_left_a_traceback(hooked):
+    """As the first start of workers may."""
+    frames = []
+
+    class Loader(DataLoader):
+        def _get_iterator(self):
+            frames.append(sys._getframe())
+            return super()._get_iterator()
+
+    hooked()
+    loader = Loader(range(8))
+    position = Position(lambda: loader)
+    assert len(list(itertools.islice(loader, 3))) == 3
+    next(batches := iter(loader))
+    assert (position.state()["count"], position.running) == (1, batches)
     position.close()
