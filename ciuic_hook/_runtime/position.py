@@ -51,8 +51,9 @@ class Position:
     any other loader has to read the batches that it skips.
     """
 
-    def __init__(self, loader: Callable[[], Any]) -> None:
-        self._loader = loader
+    def __init__(self, loader: Callable[[], Any], in_use: Callable[[], Any] = tuple) -> None:
+        """`in_use`: the iterators that a framework trains on, if it is known."""
+        self._loader, self._in_use = loader, in_use
         self._waiting: Callable[[], Any] = lambda: None  # the newest pass that was made while it `waits`
         self._pass: dict[str, Any] = {}
         self._restored: dict[str, Any] = {}  # until its first batch is taken
@@ -92,9 +93,9 @@ class Position:
 
     @property
     def running(self) -> _Batches | None:
-        """The oldest open pass that has been read. One that was replaced unread may not have been freed yet."""
+        """The framework's pass, or else the oldest open one that has been read. One that was left may not be freed yet."""
         passes = [it for it in (item() for item in self._open) if it and not it.ended]
-        return min(passes, key=lambda it: not it.this["count"], default=None)
+        return min(passes, key=lambda it: (it not in self._in_use(), not it.this["count"]), default=None)
 
     def restore(self, state: dict[str, Any]) -> None:
         self._restored, self.discard = dict(state), state.get("discard", 0)

@@ -154,3 +154,15 @@ def test_a_pass_that_was_left_ends_although_its_start_has_left_a_traceback(hooke
     next(batches := iter(loader))
     assert (position.state()["count"], position.running) == (1, batches)
     position.close()
+
+
+def test_a_frameworks_own_pass_counts_although_an_earlier_one_is_still_open(hooked):
+    """As after an epoch with Lightning's `limit_train_batches`."""
+    hooked()
+    loader, in_use = DataLoader(range(8)), []
+    position = Position(lambda: loader, lambda: in_use)
+    assert len(list(itertools.islice(_left := iter(loader), 3))) == 3
+    in_use.append(iter(loader))
+    next(in_use[0])
+    assert position.state()["count"] == 1
+    position.close()

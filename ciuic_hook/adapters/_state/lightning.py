@@ -54,7 +54,7 @@ class LightningProgram(Program):
         self.weights = TrainedWeights(trainer.lightning_module, lambda: trainer.optimizers)
         self.totals: dict[str, Any] = {}  # of the epoch's metrics, until they are logged again
         self._trainer, self.device = trainer, trainer.strategy.root_device
-        self.position = Position(self._followed_loader)
+        self.position = Position(self._followed_loader, self._iterators)
         self._restored: dict[str, Any] = {}
         self.rates: dict[str, Any] = {}  # see `keep_rates`
         follow(sys.modules["torch"].utils.data.DataLoader)
@@ -239,6 +239,10 @@ class LightningProgram(Program):
     def loader(self) -> Any:
         """None unless the training has exactly one."""
         return loaders[0] if len(loaders := self._loaders) == 1 else None
+
+    def _iterators(self) -> Any:
+        combined = getattr(self._trainer.fit_loop, "_combined_loader", None)
+        return getattr(getattr(combined, "_iterator", None), "iterators", ())
 
     def _followed_loader(self) -> Any:
         return None if is_stateful(loader := self.loader()) else loader
