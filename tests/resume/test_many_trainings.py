@@ -10,6 +10,7 @@ import pytest
 
 from ciuic_hook.resume import _entries as entries
 from ciuic_hook.resume._entries import Entry, EntryReader, Kind, write_entry
+from slurm.agent._custom.checkpoints import protector
 from supervisor.adapters.readers.saves import SavesReader
 
 pytestmark = pytest.mark.quick
@@ -19,6 +20,8 @@ pytestmark = pytest.mark.quick
 def clock(monkeypatch):
     clock = SimpleNamespace(now=100.0)
     monkeypatch.setattr(entries, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    # The free space is measured for a share of the real time, which would fall into a counted poll by chance.
+    monkeypatch.setattr(protector, "_MEASURING", 1e-9)
     monkeypatch.setattr(os, "fsync", lambda _: None)
     return clock
 
