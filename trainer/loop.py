@@ -10,7 +10,6 @@ from typing import Any
 
 from ciuic_hook._progress import Capability
 from ciuic_hook._runtime.batches import Record
-from ciuic_hook._runtime.retry import Retry
 from ciuic_hook._runtime.session import Session
 from ciuic_progress import StopFlag, WorkerPage
 from contract.config import RunConfig
@@ -82,10 +81,6 @@ class Training:
     def _session(self) -> Session:
         """The ranks' votes travel with the step's own all-reduce."""
         return Session(self.page, _CAPABILITIES, self.snapshots)
-
-    @cached_property
-    def _retry(self) -> Retry:
-        return Retry.from_environment()
 
     @cached_property
     def _batch_record(self) -> Record:
@@ -191,13 +186,13 @@ class Training:
                 return window, rates, outcome
 
     def _demand_snapshot(self, before: Progress, *, saves: bool) -> None:
-        """Of the coming step, if a save follows it, or an evaluation or the end follows the step after it."""
+        """Of the coming step, if the first save follows it, or the first evaluation or the end follows the next."""
         tokens = 2 * self.control.plan.global_batch * self.config.batch.sequence_length
         later = replace(before, step=before.step + 2, tokens=before.tokens + tokens)
         evaluates = self.evaluation is not None and not later.step % self.config.data.evaluate_interval_steps
-        urgent = self._retry.approaches(before.step + 1) or self.finished(later)
-        if urgent or saves or evaluates:
-            self.snapshots.pace.demand(always=urgent)
+        snapshots, step = self.snapshots, before.step + 1
+        snapshots.count_save(step, self.checkpoints.saved_step)
+        snapshots.demand(step, saves=saves, evaluates=evaluates, ends=self.finished(later))
 
     def _window_of(self, position: int, rank: int) -> Window:
         return self.batches.window(position, self.control.plan, rank)

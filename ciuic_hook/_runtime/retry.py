@@ -1,4 +1,4 @@
-"""What a restart is told about the failure before it."""
+"""What a restart is told about the failures before it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,13 @@ import json
 import os
 from typing import Any, NamedTuple
 
-_VARIABLES = ("CIUIC_FAILED_STEP", "CIUIC_SUSPECT_STEP", "CIUIC_SKIP_STEPS")
+_VARIABLES = (
+    "CIUIC_FAILED_STEP",
+    "CIUIC_SUSPECT_STEP",
+    "CIUIC_SKIP_STEPS",
+    "CIUIC_TRAINED_S",
+    "CIUIC_FAULTS",
+)
 _APPROACH = 4  # steps
 
 
@@ -15,12 +21,14 @@ class Retry(NamedTuple):
 
     `suspect_step`: a script must not resume from what was written of a snapshot of this step or a later one.
     Each is 0 if there is none. `skips`: a training, its step to skip, the checksum of the indices that cannot be read,
-    and the number of batches in a step.
+    and the number of batches in a step. `trained_s` and `faults`: of all earlier starts together.
     """
 
     failed_step: int = 0
     suspect_step: int = 0
     skips: Any = ()
+    trained_s: int = 0
+    faults: int = 0
 
     @classmethod
     def from_environment(cls) -> Retry:

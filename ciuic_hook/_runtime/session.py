@@ -36,7 +36,9 @@ class Session:
         return self._snapshots.before_update(votes) if self._snapshots else votes
 
     def after_step(self, agreed: Any, step_s: float, *, last: bool) -> Decision:
-        due = self._snapshots is not None and self._snapshots.due(agreed, step_s)
+        if self._snapshots is not None:
+            self._snapshots.pace.stepped(step_s)
+        due = self._snapshots is not None and self._snapshots.due(agreed)
         # No snapshot of the last step: a generation that resumed there would end without a checkpoint.
         return Decision(snapshot=due and not (last or agreed.stop), leave=agreed.stop and not last)
 

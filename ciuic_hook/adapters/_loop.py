@@ -31,7 +31,7 @@ from ciuic_hook.resume._job import Job, current_job, in_framework
 from ciuic_hook.resume._space import PLAN
 from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.selection import choose
-from ciuic_hook.resume.snapshots.schedule import Boundary
+from ciuic_hook.resume.snapshots.schedule import Boundary, following
 from ciuic_hook.training import Training
 from ciuic_progress import Phase
 
@@ -126,8 +126,8 @@ class Loop:
                 )
                 if self._snapshots is not None and not (leaves or outlives_run()):
                     self._mark(Phase.UNKNOWN)
-                    boundary = Boundary.PENDING if self._saves(total) else Boundary.PLAIN
-                    self._snapshots.between_steps(self.step, boundary)
+                    ahead = following(save=self._saves(total), end=self.step == total)
+                    self._snapshots.between_steps(self.step, ahead and ahead | Boundary.PENDING)
                 if (leaves or self._saves(total)) and not outlives_run():
                     self._save(whole=bool(leaves))
                 if leaves and request is not None:

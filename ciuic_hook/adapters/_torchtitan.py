@@ -24,7 +24,7 @@ from ciuic_hook.resume._entries import Kind, of_kind
 from ciuic_hook.resume._job import Job, current_job, in_framework
 from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.selection import choose
-from ciuic_hook.resume.snapshots.schedule import Boundary
+from ciuic_hook.resume.snapshots.schedule import Boundary, following
 from ciuic_hook.training import Training
 from ciuic_progress import Phase
 
@@ -146,19 +146,20 @@ class _Call:
     def _train_step(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """A snapshot follows the save and the validation of the step before, and precedes a step that has them."""
         if self._snapshots is not None and self._step > self._start:
-            wanted = attempt(_RESUMING, self._leads_to_more, self._step + 1)
+            ahead = attempt(_RESUMING, self._following, self._step + 1) or Boundary.PLAIN
             saved = Boundary.PLAIN if self._step % self._manager.interval else Boundary.SAVED
-            self._snapshots.between_steps(self._step, saved | Boundary.WANTED if wanted else saved)
+            self._snapshots.between_steps(self._step, saved | ahead)
         self._mark(Phase.FORWARD)
         result = original(*args, **kwargs)
         self._mark(Phase.UNKNOWN)
         return result
 
-    def _leads_to_more(self, step: int) -> bool:
+    def _following(self, step: int) -> Boundary:
         validator = getattr(self._trainer, "validator", None)
-        validates = validator is not None and validator.should_validate(step)
-        return bool(
-            validates or step == self._trainer.config.training.steps or not step % self._manager.interval
+        return following(
+            save=not step % self._manager.interval,
+            evaluation=validator is not None and validator.should_validate(step),
+            end=step == self._trainer.config.training.steps,
         )
 
     def _forward_backward(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -15,7 +15,7 @@ from ciuic_hook._log import attempt
 from ciuic_hook._runtime.position import random_state, set_random_state
 from ciuic_hook.adapters._state.trainer import TrainerProgram
 from ciuic_hook.resume.snapshots.interface import Snapshots
-from ciuic_hook.resume.snapshots.schedule import Boundary
+from ciuic_hook.resume.snapshots.schedule import Boundary, following
 from ciuic_hook.resume.snapshots.taker import FEATURE
 
 METHOD = "_maybe_log_save_evaluate"
@@ -47,11 +47,15 @@ class Boundaries:
             return original(*args, **kwargs)
         self._saved = step if attempt(FEATURE, self._saves, after_epoch) else self._saved
         if not leaving and (call := attempt(FEATURE, self._pending_call, args, kwargs, after_epoch)):
-            self._take(snapshots, call, Boundary.PENDING)
+            control = self._trainer.control
+            ahead = following(
+                save=self._saved == step, evaluation=control.should_evaluate, end=control.should_training_stop
+            )
+            self._take(snapshots, call, Boundary.PENDING | ahead)
         result = original(*args, **kwargs)
         if self._trainer.control.should_training_stop:
             if after_epoch and self._can_stop:
-                self._take(snapshots, {"stops": self._stops_early(), "done": True}, Boundary.WANTED)
+                self._take(snapshots, {"stops": self._stops_early(), "done": True}, Boundary.END)
         elif attempt(FEATURE, self._can_resume_here, after_epoch):
             snapshots.between_steps(step, Boundary.SAVED if self._saved == step else Boundary.PLAIN)
         return result

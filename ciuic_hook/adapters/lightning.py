@@ -35,7 +35,7 @@ from ciuic_hook.resume._job import Job, current_job, in_framework
 from ciuic_hook.resume._space import PLAN
 from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.selection import choose
-from ciuic_hook.resume.snapshots.schedule import Boundary
+from ciuic_hook.resume.snapshots.schedule import Boundary, following
 from ciuic_hook.resume.snapshots.taker import FEATURE as _SNAPSHOTS
 from ciuic_hook.training import Training
 from ciuic_progress import Phase
@@ -223,20 +223,22 @@ class _Fit:
         ends = trainer.should_stop or loop.done or trainer.is_last_batch
         return self._step > max(0, previous) and not (validated or ends)
 
-    def leads_to_more(self, loop: Any) -> bool:
-        """Whether a save, a validation or the end of the epoch or the training follows the next step.
-
-        Lightning cannot resume between the two, so the snapshot for them is taken one step earlier.
-        """
+    def following(self, loop: Any) -> Boundary:
+        """What follows the next step. Lightning cannot resume between the two, so the snapshot is one step earlier."""
         trainer, step, done = self._trainer, self._trainer.global_step + 1, loop.batch_idx + 1
         batches = range(done + 1, done + 1 + trainer.accumulate_grad_batches)
-        every = [getattr(item, "_every_n_train_steps", 0) for item in trainer.checkpoint_callbacks]
-        validates = trainer.enable_validation and trainer.val_check_batch
-        return (
-            step == trainer.max_steps
-            or batches[-1] >= trainer.num_training_batches
-            or any(count and not step % count for count in every)
-            or any(validates and not batch % validates for batch in batches)
+        epoch, last = trainer.current_epoch + 1, batches[-1] >= trainer.num_training_batches
+        periods = [
+            (count, getattr(item, name, 0))
+            for item in trainer.checkpoint_callbacks
+            for count, name in [(step, "_every_n_train_steps"), *[(epoch, "every_n_epochs")] * last]
+        ]
+        validates = trainer.enable_validation and not epoch % (trainer.check_val_every_n_epoch or 1)
+        every = trainer.val_check_batch
+        return following(
+            save=any(period and not count % period for count, period in periods),
+            evaluation=validates and (last or any(every and not batch % every for batch in batches)),
+            end=step == trainer.max_steps or (last and epoch == trainer.max_epochs),
         )
 
     def close(self) -> None:
@@ -336,8 +338,8 @@ def _end_batch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs:
         fit.record_again()
     result = original(loop, *args, **kwargs)
     if fit is not None and fit.snapshots is not None and attempt(_SNAPSHOTS, fit.can_resume_here, loop):
-        wanted = attempt(_SNAPSHOTS, fit.leads_to_more, loop)
-        fit.snapshots.between_steps(loop.trainer.global_step, Boundary.WANTED if wanted else Boundary.PLAIN)
+        ahead = attempt(_SNAPSHOTS, fit.following, loop) or Boundary.PLAIN
+        fit.snapshots.between_steps(loop.trainer.global_step, ahead)
     return result
 
 

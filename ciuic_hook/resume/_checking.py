@@ -71,10 +71,10 @@ class Checker:
         self._before = sample(Reachable(self._program.models()).tensors)
         self._written = None
 
-    def write(self, folder: str, step: int, *, whole: bool) -> None:
-        """For a checkpoint. `whole`: whatever room it leaves, since the program has not chosen this step."""
+    def write(self, folder: str, step: int, *, whole: bool) -> bool:
+        """For a checkpoint; False if a part is missing. `whole`: whatever room it leaves, as ciuic chose the step."""
         if self._state is None:
-            return
+            return False
         log, path = os.path.join(folder, f"{self._file}.steps"), os.path.join(folder, self._file)
         content, tensors = self._record(self._state, log, set(map(id, self._program.unsaved().values())))
         now = content[_RECORD]["optimizers"]  # it is written again after the hooks that follow the save
@@ -82,9 +82,10 @@ class Checker:
         content[_RECORD].update(before=self._before, optimizers=self._written, later=now["numbers"])
         spare = 0 if whole else 2 * self._size  # checkpoints of one rank's size, for the program's next saves
         tensors = _without(tensors, lambda: [self._saved_tensors(), self._program.saved_state()], self._state)
-        record_files.write(path, content, tensors, lambda: spare * self._program.host_bytes())
+        complete = record_files.write(path, content, tensors, lambda: spare * self._program.host_bytes())
         self.steps.record(log, step)
         self._log = "" if whole else log
+        return complete
 
     def exited(self) -> None:
         """The program ends itself."""

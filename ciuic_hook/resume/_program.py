@@ -33,6 +33,10 @@ class Program:
         """Whether that save pickles all that `collect` returns."""
         return True
 
+    def saves_suffice(self) -> bool:
+        """Whether a resume from that save is known to be as exact as one from a snapshot."""
+        return self.saves_optimizer()
+
     def obstacle(self) -> str:
         """Why there can be no snapshot, if so."""
         raise NotImplementedError

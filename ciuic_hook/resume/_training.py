@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from dataclasses import asdict, replace
-from functools import partial
 from typing import Any, NoReturn
 
 from ciuic_hook._log import attempt, exit_with_note, note
@@ -22,7 +21,7 @@ from ciuic_hook.resume._job import Job, stop
 from ciuic_hook.resume._program import Program
 from ciuic_hook.resume._protection import damaged
 from ciuic_hook.resume._records import find_record
-from ciuic_hook.resume.saves import Order, SaveRecorder
+from ciuic_hook.resume.saves import SaveRecorder
 from ciuic_hook.resume.selection import ResumeDecision
 from ciuic_hook.resume.snapshots.interface import Snapshots
 from ciuic_hook.resume.snapshots.loader import Loaded, SnapshotLoader
@@ -59,9 +58,8 @@ class Training:
         job, ranks, decision = self._job, self._ranks, self.decision
         if not job.settings.snapshot_socket or decision.start.reason or decision.start.again:
             return None
-        serial = partial(self.saves.serial, Order.FLUSHED)
         loader = SnapshotLoader(job, ranks, decision, program)
-        taker = SnapshotTaker(job, ranks, decision, program, self.checker, serial)
+        taker = SnapshotTaker(job, ranks, decision, program, self.checker, self.saves)
         snapshots = Snapshots(loader, taker)
         found, self.snapshots = snapshots.open(), snapshots
         taker.resumed = found.name if found else ""

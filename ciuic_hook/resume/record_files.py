@@ -24,8 +24,8 @@ def load_own(path: str) -> Any:
         return sys.modules["torch"].serialization.load(file, "cpu", weights_only=False, **options)
 
 
-def write(path: str, content: dict[str, Any], tensors: Mapping[Path, Any], spare: Callable[[], int]) -> None:
-    """Large tensors are left out unless `spare()` bytes stay free beside them. Their resume then stops."""
+def write(path: str, content: dict[str, Any], tensors: Mapping[Path, Any], spare: Callable[[], int]) -> bool:
+    """Large tensors are left out unless `spare()` bytes stay free beside them. It then returns False."""
     folder, room = os.path.dirname(path), _INLINE
     content = {**content, "tensors": {}, "shared": {}}
     os.makedirs(folder, exist_ok=True)
@@ -41,6 +41,8 @@ def write(path: str, content: dict[str, Any], tensors: Mapping[Path, Any], spare
         os.replace(f"{path}.partial", path)
     except (OSError, RuntimeError):  # the disk is full, and the program's next save needs the room
         shutil.rmtree(folder, ignore_errors=True)
+        return False
+    return len(content["tensors"]) + sum(map(len, content["shared"].values())) == len(tensors)
 
 
 def read(folder: str, *names: str) -> dict[str, Any]:

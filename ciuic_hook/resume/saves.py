@@ -46,6 +46,8 @@ class SaveRecorder:
         self._start, self._resumed = decision.start, decision.save is not None
         self._folders: set[str] = set()
         self._saves = 0
+        self.step = 0  # of the last save that this rank has reported
+        self.lacks_state = False  # the last save, as far as this rank knows
         self._newest: Entry | None = None  # on rank 0: the last save, with its files as last seen
         self._key = ""  # of that save, if another rank may report it
 
@@ -67,12 +69,14 @@ class SaveRecorder:
     def record(self, path: str, step: int, *, whole: bool = False) -> dict[str, Any]:
         """On every rank: write its record of the newest save. Returns the source for `saved`."""
         self._job.protection.reattach()
+        self.lacks_state = True
         name = record_name(*self._job.at, self.serial(Order.SAVING))
 
         def write() -> None:
             with contextlib.suppress(OSError):  # the resume is then not checked
                 place = (os.environ["CIUIC_RUN_DIR"], os.path.dirname(path), self._start.training, name)
-                self._checker.write(new_record(*place, prune=self._ranks.first), step, whole=whole)
+                folder = new_record(*place, prune=self._ranks.first)
+                self.lacks_state = not self._checker.write(folder, step, whole=whole)
 
         attempt("recording the state at a save", write)
         return {RECORD: name}
@@ -84,6 +88,8 @@ class SaveRecorder:
         save = replace(self._entry(Kind.SAVED, path, Order.SAVED), step=step, source=source or {})
         save = replace(save, files=stamps(save.folder, [path]) if shared else {})
         self._job.saved(save)
+        self.lacks_state |= watch.broken or any(map(save.source.get, (WEIGHTS_ONLY, EDITED)))
+        self.step = step
         self._newest, self._key = save if self._ranks.first and shared else None, ""
         if self._resumed and WEIGHTS_ONLY not in save.source and not watch.broken:
             for old in filter(is_stand_in, of_kind(self._job.entries(), Kind.SAVED, save.training)):

@@ -1,9 +1,10 @@
 """How long to train between two saves: what a save costs against what a failure loses. Pure."""
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
+from contract.journaling._events import Judged
 from contract.journaling.history import AttemptHistory, History
 from contract.snapshots.records import Tier
 from contract.states import Cause
@@ -53,8 +54,19 @@ class Failures:
 
 
 def failures_of(history: History) -> Failures:
-    """What the journal tells. Only the journal's own times are compared."""
-    trained = 0.0
+    """Those that needed a checkpoint."""
+    return Failures(count=_rollbacks(history.attempts), trained_s=sum(it[2] for it in _stretches(history)))
+
+
+def faults_before(history: History, at: tuple[int, int]) -> Failures:
+    """All that lost steps before this attempt and generation, also if a snapshot answered them."""
+    earlier = [(failure, seconds) for start, failure, seconds in _stretches(history) if start < at]
+    count = sum(failure is not None and failure.cause not in _SAVED_FIRST for failure, _ in earlier)
+    return Failures(count=count, trained_s=sum(seconds for _, seconds in earlier))
+
+
+def _stretches(history: History) -> Iterator[tuple[tuple[int, int], Judged | None, float]]:
+    """Each generation that has trained, its failure, and for how long. Only the journal's own times are compared."""
     last = _last_time(history.attempts)
     for attempt in history.attempts:
         for number, generation in enumerate(attempt.generations):
@@ -62,8 +74,8 @@ def failures_of(history: History) -> Failures:
                 continue
             later = attempt.generations[number + 1 : number + 2]
             ends = (generation.failed_at, *(item.intended_at for item in later), attempt.ended_at, last)
-            trained += max(0.0, next(end for end in ends if end is not None) - generation.resumed_at)
-    return Failures(count=_rollbacks(history.attempts), trained_s=trained)
+            seconds = max(0.0, next(end for end in ends if end is not None) - generation.resumed_at)
+            yield (attempt.number, generation.number), generation.failure, seconds
 
 
 def _rollbacks(attempts: Iterable[AttemptHistory]) -> int:

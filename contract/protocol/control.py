@@ -45,7 +45,7 @@ class Control:
     `warm`: the agents may keep the launchers, and restart only the ranks.
     `after_oom`, `no_parking`: no snapshots are taken, or no ranks parked, since that may have caused a failure.
     `nan_after`: NaN in a custom script earns a restart after this step; at any if it is 0, and never if it is -1.
-    `failed_step`, `suspect_step` and `skips`: see `ciuic_hook._runtime.retry.Retry`.
+    `failed_step`, `suspect_step`, `skips`, `trained_s` and `faults`: see `ciuic_hook._runtime.retry.Retry`.
     """
 
     attempt: int
@@ -65,6 +65,8 @@ class Control:
     failed_step: int = 0
     suspect_step: int = 0
     skips: tuple[tuple[Any, ...], ...] = ()
+    trained_s: int = 0
+    faults: int = 0
     after_oom: bool = False
     no_parking: bool = False
     nan_after: int = 0

@@ -9,10 +9,11 @@ from ciuic_hook._runtime.choice import Candidate, Rules, resolve
 from contract.checkpoints.manifest import Bounds
 from contract.decoding import Text
 from contract.layout import by_number
-from contract.messages import Message, join
+from contract.messages import Message, code_of, join
 from contract.messages.compose import aside
 from contract.snapshots.records import Located, Part, Search, Tier
 
+SAVES_OFTEN = "snapshot_program.saves_often"  # why snapshots that nobody needs were given up
 _LISTED = 8
 
 
@@ -108,6 +109,8 @@ def choose(
     else:
         return Search()
     freed = next((inventory.freed for inventory in inventories.values() if inventory.freed), "")
+    if code_of(freed) == SAVES_OFTEN:
+        return Search()
     unanswered = Message("snapshot_server.no_answer", nodes=_listed(silent)) if silent else ""
     return Search(problem=aside(loss, join([unanswered, freed])))
 

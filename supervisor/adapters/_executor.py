@@ -10,6 +10,7 @@ from threading import Thread
 from typing import Any, assert_type
 
 from contract._executors import executor_of
+from contract.checkpoints.interval import faults_before
 from contract.config import RunConfig
 from contract.config._receivers import in_effect
 from contract.journaling import _events as ev
@@ -424,6 +425,7 @@ class ActionExecutor:
         generation = self.history.generation(*control.at)
         failed_step, suspect_step = retry_steps(self.history, control.at)
         earlier = (item.verdict for item in reversed(self.history.failures))
+        faults = faults_before(self.history, control.at)
         wanted = replace(
             control,
             micro_batch=generation.micro_batch if generation else 0,
@@ -440,6 +442,8 @@ class ActionExecutor:
             warm=is_warm(self.history, self.config, control.at),
             failed_step=failed_step,
             suspect_step=suspect_step,
+            trained_s=round(faults.trained_s),
+            faults=faults.count,
             skips=tuple(
                 (it["training"], it["step"], it["checksum"], it["per_step"]) for it in self.history.skips
             ),

@@ -47,7 +47,8 @@ def memory_costs(scenario: Scenario) -> MemoryCosts | None:
     else:
         cpu_s, sending_s = (_CPU_S_PER_GB * memory.node_gb, transfer_s) if replicated else (checksum_s, 0.0)
         rest_s = max(cycle_s, cpu_s / wanted.memory_cpu_cores, sending_s / wanted.memory_network_share)
-        steps = snapshot_interval(stall_s, scenario.step_s, rest_s)
+        trained_s = scenario.horizon_s / 2  # the interval in the middle of the run stands for all
+        steps = snapshot_interval(stall_s, scenario.step_s, trained_s, trained_s / scenario.mtbf_s, rest_s)
     local_s = memory.restore_s + checksum_s + copy_s
     save_s = scenario.checkpoint_cost + scenario.checkpoint_lag
     return MemoryCosts(

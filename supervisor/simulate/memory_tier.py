@@ -55,8 +55,10 @@ class MemoryTier:
             head_s + length, every_s / self._pace, scenario.checkpoint_cost, scenario.checkpoint_lag
         )
         running_s = length - disk.stall_s
-        own = segment(running_s, self._period_s, costs.stall_s, costs.held_s)
-        sealed = segment(running_s, self._period_s, costs.stall_s, costs.sealed_s)
+        needless = self._period_s > every_s and not self._wanted.memory_interval_steps
+        period_s = length + 1 if needless else self._period_s
+        own = segment(running_s, period_s, costs.stall_s, costs.held_s)
+        sealed = segment(running_s, period_s, costs.stall_s, costs.sealed_s)
         if sealed.durable_s:
             self._held = [
                 Snapshot(work_s=work_s + sealed.durable_s, ring=members, replicated=costs.replicated)

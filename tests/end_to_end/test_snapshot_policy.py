@@ -2,6 +2,7 @@
 
 import os
 import signal
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from contract.journaling import _events as ev
 from contract.journaling.replay import fold
 from contract.messages import code_of
+from contract.protocol.control import read_control
 from contract.protocol.metrics import row_of
 from supervisor.view.load import read_journal
 from tests.end_to_end.baseline import undisturbed_losses
@@ -120,3 +122,19 @@ def test_an_error_that_repeats_stops_the_run_with_the_step_before_it_on_disk(har
     assert [tier for _, tier, _ in resumes(run)] == ["", "memory"]
     assert run.status()["newest_checkpoint"]["step"] == 10
     assert "newest checkpoint: step 10" in alert_with(harness, "Stopped because")
+
+
+def test_frequent_saves_replace_snapshots_and_a_restart_knows_of_the_fault(harness, train) -> None:
+    gate, later = harness.gate(14), harness.gate(17)
+    rarely = ("checkpoint.memory_cpu_cores=0.0001", "checkpoint.background=false")
+    run = train(*SETTINGS[1:], *rarely, "run.steps=100000", "checkpoint.interval_steps=3")
+    harness.supervise()
+    run.wait_at(gate, ranks=2)
+    status = partial(harness.ciuic, "status", run.id, "--lang", "en")
+    wait_for(lambda: "saves more often" in " ".join(status().stdout.split()), 60, lambda: status().stdout)
+    gate.kill(rank=1)
+    run.wait_at(later, ranks=2)
+    assert resumes(run)[1:] == [(12, "disk", "")]
+    assert "napshot" not in alert_with(harness, "Training resumed")
+    assert not [text for text in harness.bot.texts() if "saves more often" in text]
+    assert read_control(run.directory).faults == 1

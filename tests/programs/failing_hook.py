@@ -22,8 +22,11 @@ DEVICE = f"cuda:{RANK}" if "cuda" in WANTED else "cpu"
 FEATURES = ("/interface.py", "/taker.py", "/writer.py", "/transfer.py", "/buffers.py", "/_checking.py")
 # These are the guards, return an attribute, or decide from what all ranks share when they enter a collective.
 ORDERING = {
-    *("Snapshots.between_steps", "Snapshots.close", "urgency", "Retry.approaches"),
-    *(f"SnapshotTaker.{name}" for name in ("between_steps", "_begin", "_vote", "_guarded", "close")),
+    *("Snapshots.between_steps", "Snapshots.close", "urgency", "following", "Retry.approaches"),
+    *(
+        f"SnapshotTaker.{name}"
+        for name in ("between_steps", "_begin", "_vote", "_collect", "_guarded", "close")
+    ),
     *("Ranks.highest", "Ranks._carried", "_before_optimizer_step", "SnapshotWriter.finish_copy"),
     *("SnapshotWriter._guard", "attempt", "outlives_run", "is_compiling", "Background._run"),
     "DcpFiles.collect",

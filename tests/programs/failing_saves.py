@@ -81,12 +81,18 @@ def deepspeed_options(words):
     }
 
 
+def die_at(step):
+    if os.environ.get("DIE") == str(step):
+        os._exit(9)
+
+
 def with_trainer(case, words):
     import transformers
 
     class Events(transformers.TrainerCallback):
         def on_step_begin(self, _args, state, _control, **_):
             gate.reach(state.global_step)
+            die_at(state.global_step)
             if "scheduler" in words:
                 trainer.lr_scheduler.lock = threading.Lock()
             if state.global_step == 2 and "repaired" in words:
@@ -179,7 +185,8 @@ def with_keep(case, words):
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     extra = {"item": threading.Lock() if "lock" in words else torch.ones(1).as_subclass(Tagged)}
     state = ciuic_progress.keep(model=model, optimizer=optimizer, extra=extra, folder=case, save_steps=4)
-    for _ in state.steps(6):
+    for step in state.steps(6):
+        die_at(step)
         model(torch.ones(2)).sum().backward()
         optimizer.step()
 

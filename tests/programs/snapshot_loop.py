@@ -66,7 +66,12 @@ if "accelerate" in WANTED:
 totals, batches = {"loss": 0.0}, epochs()
 
 state = ciuic_progress.keep(
-    model=model, optimizer=optimizer, loader=loader, totals=totals, folder="out", save_steps=10
+    model=model,
+    optimizer=optimizer,
+    loader=loader,
+    totals=totals,
+    folder="out",
+    save_steps=int(os.environ.get("SAVE_STEPS", "10")),
 )
 if os.environ.get("FAIL"):
     Path("out").mkdir(exist_ok=True)

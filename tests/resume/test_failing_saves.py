@@ -2,6 +2,7 @@
 
 import json
 import re
+import sys
 from pathlib import Path
 
 import pytest
@@ -81,6 +82,16 @@ def test_the_announced_error_is_that_of_the_save(make_starts, cases, python):
     assert found == {name: (cases[name], comparable(error)) for name, error in errors.items()}
     ended = log.count("snapshots end:")
     assert ended == (len(cases) if cases is WITHOUT_SNAPSHOTS else 0)
+
+
+@pytest.mark.train
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("case", ["generation", pytest.param("keep-lock", marks=pytest.mark.slow)])
+def test_the_save_is_tried_after_the_first_step_although_no_snapshot_is_due(make_starts, case):
+    starts = make_starts(snapshots=True, memory_interval_steps=1000)
+    assert starts.execute(sys.executable, PROGRAM, case, DIE="2")[0] == 9
+    assert [entry.step for entry in starts.entries(Kind.SAVE_ERROR)] == [4]
+    assert starts.servers.report("0").step == -1
 
 
 @pytest.mark.parametrize(

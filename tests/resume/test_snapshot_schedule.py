@@ -2,30 +2,32 @@
 
 import pytest
 
-from ciuic_hook.resume.snapshots.schedule import Boundary, Urgency, urgency
+from ciuic_hook.resume.snapshots.schedule import Boundary, Urgency, following, urgency
 
-PLAIN, SAVED, WANTED, PENDING = Boundary.PLAIN, Boundary.SAVED, Boundary.WANTED, Boundary.PENDING
+PLAIN, SAVED, PENDING = Boundary.PLAIN, Boundary.SAVED, Boundary.PENDING
+SAVE, EVALUATION, END = Boundary.SAVE, Boundary.EVALUATION, Boundary.END
 
 
 @pytest.mark.parametrize(
-    ("boundary", "earlier", "facts", "expected"),
+    ("boundary", "earlier", "risky", "large", "expected"),
     [
-        (PLAIN, None, "large complete", Urgency.PACED),
-        (PLAIN, PLAIN, "", Urgency.VOTE),
-        (PLAIN, PENDING, "", Urgency.VOTE),
-        (SAVED, None, "", Urgency.VOTE),
-        (SAVED, PLAIN, "", Urgency.VOTE),
-        (SAVED, PENDING, "", Urgency.ALWAYS),
-        (SAVED, PENDING, "large", Urgency.REPEAT),
-        (SAVED, PENDING, "large near_failure", Urgency.ALWAYS),
-        (SAVED | WANTED, PENDING, "large", Urgency.ALWAYS),
-        (SAVED | WANTED, None, "", Urgency.DEMAND),
-        (PENDING, None, "complete", Urgency.DEMAND),
-        (WANTED, None, "large", Urgency.DEMAND),
-        (WANTED, None, "large complete", Urgency.ALWAYS),
-        (PLAIN, None, "near_failure", Urgency.ALWAYS),
+        (PLAIN, None, SAVE | EVALUATION | END, True, Urgency.PACED),
+        (PLAIN, PENDING, END, False, Urgency.PACED),
+        (SAVED, None, SAVE, False, Urgency.VOTE),
+        (SAVED, PLAIN, END, False, Urgency.VOTE),
+        (SAVED, PENDING | SAVE, END, False, Urgency.DEMAND),
+        (SAVED, PENDING | SAVE, END, True, Urgency.REPEAT),
+        (SAVED | END, PENDING, END, True, Urgency.DEMAND),
+        (PENDING | SAVE, None, SAVE | END, True, Urgency.DEMAND),
+        (PENDING | SAVE, None, EVALUATION | END, False, Urgency.VOTE),
+        (SAVE | EVALUATION, None, EVALUATION | END, False, Urgency.DEMAND),
+        (PENDING | EVALUATION, None, END, False, Urgency.PACED),
     ],
 )
-def test_urgency(boundary, earlier, facts, expected):
-    flags = {name: name in facts.split() for name in ("near_failure", "large", "complete")}
-    assert urgency(boundary, earlier, **flags) is expected
+def test_urgency(boundary, earlier, risky, large, expected):
+    assert urgency(boundary, earlier, risky=risky, large=large) is expected
+
+
+def test_following():
+    assert following(save=0, end=False) is PLAIN
+    assert following(save=1, evaluation=True, end=None) == SAVE | EVALUATION

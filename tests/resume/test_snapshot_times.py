@@ -1,4 +1,4 @@
-"""Snapshots before a save, an evaluation and the end, and near a failed step. The interval alone would take none."""
+"""Snapshots before the first save or evaluation, the end and a failed step. The interval alone would take none."""
 
 import json
 import re
@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from ciuic_hook.resume._entries import Kind
+from contract.messages import code_of
 from tests.disks import fill, small_disk
 from tests.resume.test_snapshots import (
     LIGHTNING,
@@ -19,6 +20,7 @@ from tests.resume.test_snapshots import (
     python_of,
     unsupervised,
 )
+from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(900)]
 slow = pytest.mark.slow
@@ -42,12 +44,12 @@ def resumed(starts):
     ("python", "words", "places"),
     [
         ("", (TRAINER, "evaluating"), "save-10"),
-        pytest.param("", (TRAINER, "evaluating"), "evaluate-5 save-20 end-24", marks=slow),
+        pytest.param("", (TRAINER, "evaluating"), "evaluate-5 save-10 end-24", marks=slow),
         pytest.param("", (TRAINER,), "evaluate-16 save-24", marks=slow),
         pytest.param("", (TRAINER, "unsaved"), "evaluate-24 end-24", marks=slow),
         pytest.param("", (TRAINER, "evaluating", "stopping"), "evaluate-15 end-15", marks=slow),
         pytest.param("", (*TORCHRUN, TRAINER), "evaluate-8 save-10 evaluate-16 save-24", marks=slow),
-        pytest.param("", (*TORCHRUN, TRAINER, "zero2", "evaluating"), "evaluate-5 save-20", marks=slow),
+        pytest.param("", (*TORCHRUN, TRAINER, "zero2", "evaluating"), "evaluate-5 save-10", marks=slow),
         pytest.param("", (TRAINER, "lora", "evaluating"), "save-10", marks=slow),
         pytest.param(
             "CIUIC_TRANSFORMERS4_PYTHON", (TRAINER, "evaluating"), "evaluate-5 save-10 end-24", marks=slow
@@ -79,6 +81,59 @@ def test_a_trainer_repeats_the_evaluation_or_save_that_failed_and_no_step(
         [(row["step"], row.get("loss"), row.get("eval_loss")) for log in item for row in log] for item in logs
     )
     assert ours == theirs
+
+
+@slow
+@pytest.mark.parametrize(
+    ("words", "place", "step"),
+    [
+        ((TRAINER, "evaluating"), "evaluate-15", 10),
+        ((TRAINER, "evaluating"), "save-20", 10),
+        ((LOOP,), "save-20", 10),
+        ((TRAINER, "evaluating", "model-only"), "save-20", 20),
+        ((TRAINER, "evaluating", "counting"), "save-20", 20),
+        ((TRAINER, "evaluating", "extra"), "save-20", 20),
+    ],
+)
+def test_later_ones_get_no_snapshot_unless_the_programs_saves_may_lack_state(starts, words, place, step):
+    assert starts.execute(sys.executable, *words, FAIL=place)[0]
+    starts.execute(sys.executable, *words, DIE="21")
+    assert resumed(starts)[0] == step
+
+
+RELIABLE = {"CIUIC_TRAINED_S": str(10**12)}  # no snapshot is due once its cost is known
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        (TRAINER, "evaluating"),
+        pytest.param((*TORCHRUN, TRAINER, "evaluating"), marks=slow),
+        pytest.param((LOOP,), marks=slow),
+    ],
+    ids=["trainer", "ranks", "loop"],
+)
+def test_a_program_that_saves_more_often_gets_its_memory_back(make_starts, tmp_path, words):
+    starts, command = make_starts(snapshots=True), (sys.executable, *words)
+    assert starts.execute(*command, DIE="22", SAVE_STEPS="4", **RELIABLE)[0]
+    wait_for(lambda: not starts.servers.report("0").held_bytes, 30, "the memory")
+    assert code_of(starts.servers.report("0").reason) == "snapshot_program.saves_often"
+    assert (starts.execute(*command, SAVE_STEPS="4")[0], resumed(starts)) == (0, (20, "disk"))
+    assert not starts.record["fallback"]
+    assert once_each(starts.work) == once_each(unsupervised(tmp_path, command, SAVE_STEPS="4"))
+
+
+@slow
+def test_the_end_gets_a_snapshot_after_the_memory_was_freed(make_starts):
+    starts, command = make_starts(snapshots=True), (sys.executable, TRAINER, "evaluating")
+    assert starts.execute(*command, FAIL="save-24", SAVE_STEPS="4", **RELIABLE)[0]
+    assert (starts.execute(*command, SAVE_STEPS="4")[0], resumed(starts)) == (0, (24, "memory"))
+
+
+def test_saves_without_the_optimizer_do_not_replace_snapshots(make_starts):
+    starts, command = make_starts(snapshots=True), (sys.executable, TRAINER, "model-only")
+    assert starts.execute(*command, DIE="22", SAVE_STEPS="4", **RELIABLE)[0]
+    assert (starts.execute(*command, SAVE_STEPS="4")[0], resumed(starts)) == (0, (20, "memory"))
 
 
 @slow

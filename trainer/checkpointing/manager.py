@@ -89,7 +89,7 @@ class Checkpoints:
         self._kept: Mapping[str, Kept] = {}
         self._skip_windows: tuple[tuple[int, int], ...] = ()
         self._job: Background[Saved] | None = None
-        self._proven = False  # a save has been written whole: its longest standstill says what is usual here
+        self.saved_step = self._saving_step = 0  # of this generation's last complete save, and its last one
         self._stuck_told = False
         self._verified: int | None = None
         self.jumps = Jumps(worker) if worker.leads and config.monitor.on_loss_spike != "ignore" else None
@@ -179,7 +179,7 @@ class Checkpoints:
         self._verified = (
             self._kept["cross_check"].state().get("verified") if "cross_check" in self._kept else None
         )
-        self._job = Background(partial(self._write, name, content))
+        self._job, self._saving_step = Background(partial(self._write, name, content)), progress.step
         if must or not self._wanted.background:
             self._wait()
             self._settle(must=must)
@@ -315,7 +315,7 @@ class Checkpoints:
         if self._worker.leads:
             self._page.report_save(saved.error)
         if not saved.error:
-            self._proven = True
+            self.saved_step = self._saving_step
             self._remember(saved.name)
             log.info("saved %s: %s", saved.name, saved.told)
             return
@@ -344,7 +344,7 @@ class Checkpoints:
 
     def _patience_s(self, *, waiting: bool = False) -> float:
         """How long a write may stand still. `waiting`: training cannot go on without it."""
-        longest_s = self._writer.longest_s if self._proven else None
+        longest_s = self._writer.longest_s if self.saved_step else None
         fatal = waiting or self._wanted.on_error == "stop"
         return write_timeout_s(self._config.monitor, longest_s, fatal=fatal)
 

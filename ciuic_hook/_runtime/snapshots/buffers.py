@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -23,6 +24,7 @@ class Buffers:
         self._device, self._waiting = device, waiting
         self._descriptors: dict[str, int] = {}
         self._job: Background[None] | None = None
+        self._seconds = 0.0
 
     def describe(self, files: Mapping[str, Any]) -> dict[str, int]:
         for file in files.keys() - self.images.keys():
@@ -31,14 +33,21 @@ class Buffers:
 
     def prepare(self, allocate: Callable[[], dict[str, int]], *, at_once: bool) -> None:
         def work() -> None:
+            started = time.perf_counter()
             self._descriptors = allocate()
             for file, descriptor in self._descriptors.items():
                 self.images[file].map(descriptor)
+            self._seconds += 0.0 if at_once else time.perf_counter() - started
 
         if at_once:
             work()
         else:
             self._job = Background(work, "mapping")
+
+    def take_seconds(self) -> float:
+        """For how long a thread has prepared buffers since the last call."""
+        seconds, self._seconds = self._seconds, 0.0
+        return seconds
 
     def is_done(self, wait_s: float = 0.0) -> bool:
         return (job := self._job) is None or job.wait(wait_s)

@@ -110,6 +110,10 @@ class Client:
         """A descriptor of a verified copy of the file, fetched once per node if need be. Unchanged while open or mapped."""
         return self._ask("open", name=name, file=file, holders=holders)[1][0]
 
+    def free(self) -> None:
+        """Give up the node's snapshots, which are older than a checkpoint. A later `begin` allocates anew."""
+        self._ask("free")
+
     def switch_off(self, reason: str) -> None:
         """No more snapshots in this generation: free the node's memory and report the reason, unless one is known."""
         self._ask("switch_off", reason=reason, **coded(reason))

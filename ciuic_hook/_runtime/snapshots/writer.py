@@ -21,12 +21,13 @@ from typing import Any
 from ciuic_hook._log import from_a_signal, note
 from ciuic_hook._runtime.agreement import AnyVotes
 from ciuic_hook._runtime.background import Background
+from ciuic_hook._runtime.retry import Retry
 from ciuic_hook._runtime.snapshots.arena import Device, Tensor
 from ciuic_hook._runtime.snapshots.buffers import Buffers
 from ciuic_hook._runtime.snapshots.client import SOCKET_VARIABLE, Client, Reason
-from ciuic_hook._runtime.snapshots.cores import delay_s, has_free_core
+from ciuic_hook._runtime.snapshots.cores import has_free_core
 from ciuic_hook._runtime.snapshots.names import LARGE
-from ciuic_hook._runtime.snapshots.pace import Pace
+from ciuic_hook._runtime.snapshots.pace import Cost, Pace
 from ciuic_hook._runtime.snapshots.transfer import Transfer
 from ciuic_hook._runtime.snapshots.wire import Fields, SnapshotError
 from ciuic_progress import Phase, WorkerPage
@@ -37,7 +38,6 @@ _BUFFERS_WAIT_S = 0.05  # buffers that exist already take a few milliseconds
 _WATCH_S, _REPORT_WAIT_S, _EXIT_WAIT_S = 5.0, 2.0, 60.0
 _FIXED_WAIT_S = 60.0  # for a replication, where the interval is fixed or a snapshot is demanded
 _PAUSE_FACTOR = 4  # so that a silent server has been replaced before it is asked again
-_UNTYPICAL = 3  # snapshots in a row that map memory; with more, the state keeps changing its shape
 _FIRST_RETRY_S, _LAST_RETRY_S = 0.5, 3600.0
 
 
@@ -62,6 +62,7 @@ class SnapshotWriter:
     """This rank's snapshots. A framework's adapter collects the state, and passes it to `store`."""
 
     _client_type: type[Client] = Client
+    _votes_ahead = False  # within a step, not after it
 
     def __init__(
         self,
@@ -81,26 +82,23 @@ class SnapshotWriter:
         self.reason = ""  # why it has given up
         self._environment = environment
         self._rank, self._device, self._page = rank, device, page
-        self._fixed, self._every_step = bool(interval), interval == 1
-        self.pace = Pace(interval or 0)
+        self._every_step = interval == 1
+        self._earlier = earlier = Retry.from_environment()
+        self.pace = Pace(interval or 0, earlier.trained_s, earlier.faults, ahead=self._votes_ahead)
         self._buffers = Buffers(device, self._moved)
         self._transfer = Transfer(self._moved, self._buffers.check_kept)
         self._lock, self._pid = threading.RLock(), os.getpid()
         self._first_answer: Background[str] | None = None
         self.is_large = self._watched = self._free_core = self._demanded = self._said_blocking = False
         self._repeats = self._repeated = False  # the next one, and the newest, replace one that did not count
-        self._delay_s: float | None = None
         self._client: Client | None = None
         self._complete = self._newest = resumed
         self._missed = False  # this rank's part of the newest one is missing
         self._waited = False  # for the newest one's replication
-        self._blocked_s: float | None = None  # by the newest one so far, if that is typical
-        self._measures = (
-            False  # whether the server's work on the newest one is typical, and yet to be learned
-        )
+        self._first = True  # that one runs code for the first time, which says nothing about later ones
         self._retry_at = 0.0 if self.enabled else float("inf")
         self._retry_s = _FIRST_RETRY_S
-        self._logged_interval = self._fresh = 0
+        self._logged_interval = 0
         self._uncommitted = False  # the copy of the newest one is running, or was refused
 
     @property
@@ -112,20 +110,30 @@ class SnapshotWriter:
         """Finish the copy, as the weights are about to change, and add whether this rank is ready for another."""
         ready = False
         with self._guard(time.perf_counter()):
-            needed = not wishes.stop and (self.pace.demanded or (self._fixed and self.pace.due))
+            needed = not wishes.stop and (self.pace.demanded or (self.pace.fixed > 0 and self.pace.due))
             ready = self._finish(wholly=needed) and self._ready(hurried=wishes.stop)
         return replace(wishes, no_snapshot=not ready, snapshot_missed=self._missed)
 
-    def due(self, agreed: Any, step_s: float) -> bool:
-        """Call after each step. The answer is the same on all ranks."""
-        self.pace.stepped(step_s)
+    def due(self, agreed: Any) -> bool:
+        """Call after each vote. The answer is the same on all ranks."""
         self._demanded, self.pace.demanded = self.pace.demanded, False
         if agreed.snapshot_missed and not self._repeated:
             self._repeats = True
-            self.pace.repeat()
+            self.pace.hurry()
         if not agreed.no_snapshot and not agreed.snapshot_missed:
             self._complete = self._newest
+        if agreed.no_snapshot and self.pace.needless and self._buffers.images:
+            self._free()
         return not agreed.no_snapshot
+
+    def _free(self) -> None:
+        """No rank begins another snapshot before the next vote."""
+        with self._guard(time.perf_counter()):
+            self._finish(wholly=True)
+            self._buffers.release()
+            self._complete, self._newest, self.pace.running = "", "", None
+            if self._client is not None:
+                self._client.free()
 
     def store(self, name: str, collect: Callable[[], State] | None, *, started: float) -> None:
         """Every rank must call it. A rank whose weights are not finite passes None, so that the snapshot never counts.
@@ -134,14 +142,13 @@ class SnapshotWriter:
         """
         self._newest, self._missed, self._waited = name, True, False
         self._repeated, self._repeats = self._repeats, False
-        self.pace.taken()
+        cost, first, self._first = self.pace.begin(), self._first, False
         with self._guard(started):
-            if collect is not None and self._client is not None and self._write(name, collect()):
-                self._missed = False
-                self._fresh = self._fresh + 1 if any(it.fresh for it in self._buffers.images.values()) else 0
-                self._measures = not 0 < self._fresh <= _UNTYPICAL
-                self._blocked_s = time.perf_counter() - started if self._measures else None
-                self._delay_s = delay_s() if self._free_core else None
+            self._missed = collect is None or self._client is None or not self._write(name, collect())
+        cost.stall_s += 0.0 if first else time.perf_counter() - started
+        cost.prepared |= any(image.fresh for image in self._buffers.images.values())
+        if collect is None or self._client is None or (first and not self._missed):
+            self.pace.running = None
 
     @contextlib.contextmanager
     def _guard(self, started: float) -> Iterator[None]:
@@ -224,8 +231,8 @@ class SnapshotWriter:
         if done := wholly or not self.is_large or transfer.is_done():
             transfer.wait()
         transfer.wait_for_sources()
-        if self._blocked_s is not None:
-            self._blocked_s += time.perf_counter() - started
+        if self.pace.running is not None:
+            self.pace.running.waited_s += time.perf_counter() - started
         if not (done and (self.pace.demanded or self._buffers.is_done())):
             return False
         self._buffers.finish()
@@ -236,9 +243,6 @@ class SnapshotWriter:
                 "ciuic discarded a snapshot, since the program changes its state between optimizer steps; "
                 "training now waits for each snapshot, and no action is needed"
             )
-        if self._blocked_s is not None:
-            self.pace.measured(self._blocked_s + transfer.gpu_s)
-            self._blocked_s, self._retry_s = None, _FIRST_RETRY_S
         return True
 
     def _connect(self) -> None:
@@ -249,10 +253,15 @@ class SnapshotWriter:
                 self._first_answer = Background(partial(client.await_off, 0.0), "snapshot-server")
                 self._first_answer.wait(_BUFFERS_WAIT_S)
 
+    @property
+    def is_served(self) -> bool:
+        """Whether the server had agreed to take snapshots at the last vote."""
+        return self._client is not None and self._first_answer is not None and self._first_answer.done()
+
     def _is_admitted(self) -> bool:
         """False while the server starts. Raises if it takes no snapshots, so that the state is not even read."""
         assert self._first_answer is not None
-        while (self._fixed or self.pace.demanded) and not self._first_answer.wait(_BUFFERS_WAIT_S):
+        while (self.pace.fixed or self.pace.demanded) and not self._first_answer.wait(_BUFFERS_WAIT_S):
             self._moved()
         if (answered := self._first_answer.done()) and (reason := self._first_answer.result()):
             raise SnapshotError(reason)
@@ -266,23 +275,24 @@ class SnapshotWriter:
         due, wait_s = self.pace.due, 0.0
         if self.pace.demanded or (due and not self._waited):
             self._waited = True
-            wait_s = _FIXED_WAIT_S if self._fixed or self.pace.demanded else self.pace.spare_s
+            wait_s = _FIXED_WAIT_S if self.pace.fixed or self.pace.demanded else self.pace.spare_s
         if not self._client.sealed(wait_s):  # also asked if none is due: the server may want its memory back
             return False
-        if self._measures and (load := self._client.load):
-            self.pace.served(self._shared_s(load), load["rest_s"])
-            self._measures = False
-            self._log_interval()
+        if self.pace.running is not None and not self._missed and (load := self._client.load):
+            self._measure(self.pace.running, load)
         return self.pace.due or bool(self._client.load.get("wanted"))  # the server asks for one now
 
-    def _shared_s(self, load: Fields) -> float:
-        """The time that the server and the copying thread have taken from training."""
+    def _measure(self, cost: Cost, load: Fields) -> None:
+        """Add the work of the server and of this rank's threads."""
         used_s = float(load["cpu_s"]) + self._transfer.cpu_s
+        cost.most_s = used_s + self._buffers.take_seconds()
         if self._device.type == "cuda":
-            return used_s / int(load["cores"])
-        if self._delay_s is None or (now_s := delay_s()) is None:
-            return used_s  # every rank waits for the one that they delay
-        return min(used_s, now_s - self._delay_s)
+            cost.least_s = self._transfer.gpu_s + used_s / int(load["cores"])
+        elif not self._free_core:
+            cost.least_s = used_s  # every rank waits for the one that they delay
+        self.pace.end(load["rest_s"])
+        self._retry_s = _FIRST_RETRY_S
+        self._log_interval()
 
     def report(self, reason: str) -> None:
         """Have the node show why there are no snapshots. Its server may still be starting."""
@@ -317,7 +327,7 @@ class SnapshotWriter:
             self._client.close()
         self._buffers.release()
         atexit.unregister(self._await_threads)
-        self._client, self._missed, self._blocked_s, self._watched = None, True, None, False
+        self._client, self._missed, self.pace.running, self._watched = None, True, None, False
 
     def _suspend(self, reason: str, lost_s: float = 0.0) -> None:
         """Free the memory, and try again later: the agent replaces a server that is dead or silent.
@@ -335,7 +345,7 @@ class SnapshotWriter:
         if self._rank == 0 and not logged / 2 < interval < logged * 2:
             self._logged_interval = interval
             cost_ms = self.pace.cost_s * 1e3
-            log.info("snapshot interval in steps: %d; each blocks training for %.0f ms", interval, cost_ms)
+            log.info("snapshot interval in steps: %d; each costs the training %.0f ms", interval, cost_ms)
 
 
 def _in_words(reason: str) -> str:

@@ -102,10 +102,8 @@ class TrainerProgram(Program):
         return os.path.join(folder, f"ciuic-{name}" if unusual or taken else name)
 
     def next_save(self, step: int) -> int | None:
-        trainer, state, args = self._trainer, self._trainer.state, self._trainer.args
-        module = type(trainer)._save_checkpoint.__module__  # noqa: SLF001 - TRL's only adds a model card
-        own = not module.startswith("trl.") and overridden(trainer, "_save_checkpoint")
-        if own or self._own_model_save or overridden(state, "save_to_json") or args.save_strategy == "no":
+        state, args = self._trainer.state, self._trainer.args
+        if self._own_checkpoints or overridden(state, "save_to_json") or args.save_strategy == "no":
             return None
         whole = args.save_strategy == "epoch" and args.max_steps <= 0 and not args.num_train_epochs % 1
         epoch = state.max_steps // state.num_train_epochs if whole else 0
@@ -113,6 +111,9 @@ class TrainerProgram(Program):
         if due <= state.max_steps:
             return due
         return int(state.max_steps) if hasattr(state, "stateful_callbacks") else None  # transformers 4.41
+
+    def saves_suffice(self) -> bool:
+        return self.saves_optimizer() and not self._own_checkpoints
 
     def saves_optimizer(self) -> bool:
         return not (vars(self._trainer.args).get("save_only_model") or overridden(self._trainer, *_SAVES))
@@ -221,6 +222,12 @@ class TrainerProgram(Program):
     def _own_model_save(self) -> str:
         trainer = self._trainer
         return overridden(trainer, "save_model", "_save") or overridden(trainer.model, "save_pretrained")
+
+    @cached_property
+    def _own_checkpoints(self) -> bool:
+        module = type(self._trainer)._save_checkpoint.__module__  # noqa: SLF001 - TRL's only adds a model card
+        own = not module.startswith("trl.") and overridden(self._trainer, "_save_checkpoint")
+        return bool(own or self._own_model_save)
 
     @cached_property
     def _own_format(self) -> str:

@@ -13,9 +13,8 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import astuple
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from ciuic_hook import startup
 from ciuic_hook._log import attempt, from_a_signal, note
@@ -35,6 +34,7 @@ from ciuic_hook.resume._entries import Kind
 from ciuic_hook.resume._job import Job
 from ciuic_hook.resume._program import Program
 from ciuic_hook.resume._save_errors import TRIAL, pickle_error
+from ciuic_hook.resume.saves import Order, SaveRecorder
 from ciuic_hook.resume.selection import ResumeDecision
 from ciuic_hook.resume.snapshots.schedule import Boundary, Urgency, urgency
 from ciuic_progress import NullPage, Phase, WorkerPage
@@ -42,6 +42,19 @@ from ciuic_progress import NullPage, Phase, WorkerPage
 FEATURE = "taking snapshots"
 _VOTE_S = 2.0  # at least so often, as the server may want its memory back
 _REASON_S = 10.0
+
+
+class _Ballot(NamedTuple):
+    """The ranks agree on the highest value of each. For the first four, see `Votes` and `Pace`."""
+
+    no_snapshot: int = False
+    snapshot_missed: int = False
+    remaining: int = 0
+    interval: int = 0
+    saved: int = 0  # the step of the newest complete save, which one rank knows
+    lacking: int = False  # a resume from it may lose state
+    unserved: int = False  # the node's server has not agreed to take snapshots, so the state is not read
+    ends: int = False
 
 
 class SnapshotTaker:
@@ -54,11 +67,11 @@ class SnapshotTaker:
         decision: ResumeDecision,
         program: Program,
         checker: Checker,
-        serial: Callable[[], int],
+        saves: SaveRecorder,
     ) -> None:
-        """`serial`: that of the entry for a checkpoint written now."""
         self._job, self._ranks, self._decision, self._start = job, ranks, decision, decision.start
-        self._program, self._checker, self._serial = program, checker, serial
+        self._program, self._checker, self._saves = program, checker, saves
+        self._serial = partial(saves.serial, Order.FLUSHED)  # of the entry for a checkpoint written now
         self.resumed = ""  # the name of the snapshot that was loaded
         self._folder = os.path.join(job.mailbox, f"snapshot-{os.getpid()}-{job.trainings}")
         self._writer: SnapshotWriter | None = None
@@ -66,11 +79,12 @@ class SnapshotTaker:
         self._ending = ""  # why this rank votes to end the snapshots
         self._taken = (-1, 0)  # the step of the last snapshot, and the number of earlier ones of that step
         self._boundary = Boundary.PLAIN  # of the last snapshot
-        self._warned = False  # that the program's save will fail
+        self._tried = self._warned = False  # the program's save, and that it will fail
+        self._saved = 0  # the step of the newest save that all ranks know of
+        self._risky = Boundary.SAVE | Boundary.EVALUATION | Boundary.END
         self._vote_at: float = float("inf") if decision.start.repeat else 0
         self._voted = -1  # the step of the last vote
         self._last = (0, 0.0)  # the last step, and when training went on after it
-        self._step_s = 0.0
         self._hook: Any = None
         self._host_bytes = 0
         self._dcp = DcpFiles(ranks.rank, partial(ranks.highest, device=program.device))
@@ -78,13 +92,13 @@ class SnapshotTaker:
         self._place: Any = None  # a directory by which an agent can tell that it sees the same file system
 
     def between_steps(self, step: int, boundary: Boundary) -> None:
-        due = urgency(
-            boundary,
-            self._boundary if self._taken[0] == step else None,
-            near_failure=self._decision.retry.approaches(step),
-            large=self._writer is not None and self._writer.is_large,
-            complete=Boundary.WANTED in boundary and bool(self._guarded(self._program.is_complete)),
-        )
+        earlier = self._boundary if self._taken[0] == step else None
+        large = self._writer is not None and self._writer.is_large
+        due = urgency(boundary, earlier, risky=self._risky, large=large)
+        due = Urgency.DEMAND if self._decision.retry.approaches(step) else due
+        self._risky &= ~(boundary & Boundary.EVALUATION)
+        if self._writer is not None and self._vote_at < float("inf") and step > self._last[0]:
+            self._guarded(self._count_steps, step - self._last[0], time.perf_counter() - self._last[1])
         if due and self._vote_at < float("inf"):
             self._vote_at = step
         if step >= self._vote_at and (self._voted >= 0 or self._begin(step)):
@@ -93,10 +107,16 @@ class SnapshotTaker:
             self._page.enter(phase)  # its time limit depends on it
         self._last = (step, time.perf_counter())
 
+    def _count_steps(self, count: int, seconds: float) -> None:
+        assert self._writer is not None
+        for _ in range(count):
+            self._writer.pace.stepped(seconds / count)
+
     def _begin(self, step: int) -> bool:
         """After the first step, so every rank has loaded. False if one of them will never vote."""
         self._guarded(self._open)
-        self._voted, self._last = step - 1, (step - 1, time.perf_counter())
+        self._guarded(self._count_steps, 1, 0.0)
+        self._voted = step - 1
         if absent := self._guarded(self._ranks.all_arrived, "snapshots") is False:
             self._ending = coded_reason("snapshot_program.not_all_ranks")
             self._end()
@@ -121,57 +141,81 @@ class SnapshotTaker:
         self._hook = register(partial(_before_optimizer_step, writer))
 
     def _vote(self, step: int, boundary: Boundary, due: Urgency) -> None:
-        own = None if self._ending else self._guarded(self._own_vote, step, boundary, due)
+        own = None if self._ending else self._guarded(self._own_vote, due)
         if own is None:
             self._guarded(lambda: self._ranks.publish("snapshots/reason", coded(self._ending)))
-            own = [*astuple(Votes()), 0, 0]
-        ballot = [*map(int, own), int(bool(self._ending))]
-        *agreed, remaining, interval, ends = self._ranks.highest(ballot, self._program.device)
-        if ends:
+        ballot = [*map(int, own or _Ballot(ends=True))]
+        agreed = _Ballot(*self._ranks.highest(ballot, self._program.device))
+        if agreed.ends:
             self._end()
             return
         assert self._writer is not None
-        votes, at_once = Votes(*map(bool, agreed)), due >= Urgency.REPEAT
-        waits = self._writer.pace.demanded or not self._writer.is_large or Boundary.PENDING in boundary
-        self._vote_at, self._voted = step + (max(1, remaining) if votes.no_snapshot else interval), step
-        self._guarded(self._writer.due, votes, self._step_s)
-        if votes.no_snapshot:
-            return
-        if self._taken[0] < 0:  # as slow as a save, and its length has yet to be learned
+        waits = due is Urgency.DEMAND or not self._writer.is_large or Boundary.PENDING in boundary
+        self._vote_at = step + (max(1, agreed.remaining) if agreed.no_snapshot else agreed.interval)
+        self._voted = step
+        if agreed.saved > self._saved:
+            self._saved, self._vote_at = agreed.saved, step + 1 if agreed.lacking else self._vote_at
+            self._risky = self._risky | Boundary.SAVE if agreed.lacking else self._risky & ~Boundary.SAVE
+            self._guarded(self._count_save, step, agreed)
+        self._guarded(self._writer.due, agreed)
+        if not agreed.no_snapshot or not (self._tried or agreed.unserved):
+            self._collect(step, boundary, takes=not agreed.no_snapshot)
+        if due >= Urgency.REPEAT and not agreed.no_snapshot:
+            if waits:
+                self._guarded(self._writer.finish_copy)
+            # A failure may follow, so the snapshot must be complete on all ranks before any goes on.
+            self._ranks.highest([0], self._program.device)
+
+    def _collect(self, step: int, boundary: Boundary, *, takes: bool) -> None:
+        """Without `takes`, only to try the program's save."""
+        if not self._tried:  # as slow as a save, and its length has yet to be learned
             self._page.enter(Phase.SAVE)
-        self._boundary, self._taken = boundary, (step, self._taken[1] + 1 if self._taken[0] == step else 0)
+        self._tried = True
         started, collect = time.perf_counter(), partial(self._program.collect, self._folder)
         if not self._program.uses_dcp:
             collected = self._guarded(lambda: (collect(),) * 2)
         else:  # it has collectives, and makes them after an error too
             collected = self._guarded(self._dcp.collect, collect)
-        if collected:
+        if takes:
+            self._taken = (step, self._taken[1] + 1 if self._taken[0] == step else 0)
+            self._boundary = boundary
+        if takes and collected:
             self._guarded(self._take, step, started, *collected)
-        if at_once and waits:
-            self._guarded(self._writer.finish_copy)
-        if at_once:  # a failure may follow, so the snapshot must be complete on all ranks before any goes on
-            self._ranks.highest([0], self._program.device)
+        if collected and self._ranks.first and not self._warned:
+            before = step - (Boundary.PENDING in boundary)
+            attempt(TRIAL, self._report_save_error, before, collected[0], takes)
 
-    def _own_vote(self, step: int, boundary: Boundary, due: Urgency) -> list[int] | None:
-        """Its `Votes`, and the pace's `remaining` and `interval`. None if the snapshots must end."""
+    def _own_vote(self, due: Urgency) -> _Ballot | None:
+        """None if the snapshots must end."""
         assert self._writer is not None
-        pace = self._writer.pace
-        if Boundary.SAVED in boundary:
-            pace.advance()
+        pace, saves = self._writer.pace, self._saves
         if due is Urgency.REPEAT:
-            pace.repeat()
-        elif due >= Urgency.DEMAND:
-            pace.demand(always=due is Urgency.ALWAYS)
-        # The last step alone, so that a save or an evaluation spoils few of the samples.
-        steps, seconds = step - self._last[0], time.perf_counter() - self._last[1]
-        self._step_s = seconds / steps if steps > 0 else pace.step_s
-        pace.stepped(self._step_s, max(0, step - self._voted - 1))
-        obstacle, most = self._program.obstacle(), max(1, int(_VOTE_S / max(self._step_s, 1e-3)))
+            pace.hurry()
+        pace.demanded = due is Urgency.DEMAND
+        obstacle, most = self._program.obstacle(), max(1, int(_VOTE_S / max(pace.step_s, 1e-3)))
         votes = Votes() if obstacle else self._writer.before_update(Votes())
         self._ending = obstacle or self._writer.reason
-        return (
-            None if self._ending else [*astuple(votes), min(most, pace.remaining), min(most, pace.interval)]
+        lacking = saves.lacks_state or not self._program.saves_suffice()
+        spared = saves.step > self._saved and due < Urgency.REPEAT and not (lacking or pace.fixed)
+        ballot = _Ballot(
+            no_snapshot=votes.no_snapshot or spared,
+            snapshot_missed=votes.snapshot_missed,
+            remaining=min(most, pace.remaining),
+            interval=min(most, pace.interval),
+            saved=saves.step,
+            lacking=lacking,
+            unserved=not self._writer.is_served,
         )
+        return None if self._ending else ballot
+
+    def _count_save(self, step: int, agreed: _Ballot) -> None:
+        """A restart prefers a checkpoint to an older snapshot, so one that may lack state needs a newer snapshot."""
+        assert self._writer is not None
+        pace = self._writer.pace
+        if not agreed.lacking:
+            pace.saved(step - agreed.saved)
+        elif self._taken[0] < agreed.saved and not pace.fixed:
+            pace.hurry()
 
     def _take(self, step: int, started: float, given: Files, files: Files) -> None:
         """`given`: by the program. `files`: the same, with DCP's own files."""
@@ -199,15 +243,13 @@ class SnapshotTaker:
         self._writer.store(name, None if broken else lambda: state, started=started)
         if not self._writer.enabled:
             self._ending = self._writer.reason
-        if self._ranks.first and not self._warned:
-            attempt(TRIAL, self._report_save_error, step, given)
 
-    def _report_save_error(self, step: int, files: Files) -> None:
-        """A snapshot also fails for reasons of its own, so the program's files are then pickled as in a save."""
+    def _report_save_error(self, step: int, files: Files, taken: bool) -> None:
+        """Unless a snapshot of the program's files has succeeded, they are pickled as in a save."""
         program, error = self._program, self._program.save_error
-        if self._ending and not error and program.saves_optimizer():
+        if (self._ending or not taken) and not error and program.saves_optimizer():
             error = pickle_error([item for item in files.values() if isinstance(item, dict)])
-        if error and (due := program.next_save(step - (Boundary.PENDING in self._boundary))) is not None:
+        if error and (due := program.next_save(step)) is not None:
             self._warned = True
             self._job.report(self._job.entry(Kind.SAVE_ERROR, serial=self._serial(), step=due, reason=error))
 

@@ -43,7 +43,7 @@ class Checkpoint(Section):
     """Keep snapshots of the training state in the nodes' memory, and restart from them. This covers the built-in
     trainer, Trainer, Lightning and loops that use `ciuic_progress.keep`."""
     memory_interval_steps: Annotated[int, ALL] = Field(default=0, ge=0)
-    """Steps between snapshots. 0 takes them as often as 1 % of the training time and the next two limits allow. With
+    """Steps between snapshots. 0 spends up to 1 % of the training time on them, and less in a run with few faults. With
     a fixed interval, training waits for the replication of the previous snapshot."""
     memory_cpu_cores: Annotated[float, ALL] = Field(default=1.0, gt=0)
     """CPU cores that a node's checksums and replication may use on average, at the automatic interval."""

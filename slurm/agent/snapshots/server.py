@@ -55,6 +55,7 @@ class Server:
             "commit": self._writing.commit,
             "sealed": self._writing.sealed,
             "await_off": lambda request: Reply({"reason": state._await_off(request["wait_s"])}),  # noqa: SLF001
+            "free": self._free,
             "switch_off": self._switch_off,
             "find": restoring.find,
             "open": restoring.open,
@@ -101,6 +102,10 @@ class Server:
     def _handle(self, request: Fields, _: Channel) -> Reply:
         self._state.check_worker(request["generation"], request.get("training", ""))
         return self._handlers[request["op"]](request)
+
+    def _free(self, _: Fields) -> Reply:
+        self._state.free()
+        return Reply()
 
     def _switch_off(self, request: Fields) -> Reply:
         reason = Message(request["code"], **request["args"]) if "code" in request else request["reason"]

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from ciuic_hook._runtime.snapshots.names import LARGE
 from contract.messages import Message, code_of
-from contract.snapshots.choice import Inventory
+from contract.snapshots.choice import SAVES_OFTEN, Inventory
 from contract.snapshots.wire import SnapshotError
 from slurm.agent.snapshots.plan import Plan, Settings
 from slurm.agent.snapshots.serving import Progress
@@ -209,6 +209,13 @@ class State:
                 self._write_first()
                 self.switch_off(_AFTER_OOM)
             return self._changed.wait_for(lambda: self.off, wait_s)
+
+    def free(self) -> None:
+        """The program saves more often than a snapshot is due. The next one must be admitted again."""
+        with self._changed:
+            if not (self.off or self._frozen):
+                self._own, self._replicas = {}, {}
+                self.store.clear(Message(SAVES_OFTEN))
 
     def switch_off(self, reason: str) -> None:
         with self._changed:

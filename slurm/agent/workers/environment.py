@@ -151,4 +151,4 @@ def worker_environment(
 
 
 def _retry_variables(control: Control | None) -> dict[str, str]:
-    return Retry(control.failed_step, control.suspect_step, control.skips).variables() if control else {}
+    return Retry(*(getattr(control, name) for name in Retry._fields)).variables() if control else {}

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from contract.checkpoints.interval import Failures, best_interval, failures_of
+from contract.checkpoints.interval import Failures, best_interval, failures_of, faults_before
 from contract.journaling import _events as ev
 from contract.journaling.replay import fold
 
@@ -32,11 +32,11 @@ def test_expectation_gives_way_to_history() -> None:
     assert Failures(count=0, trained_s=50_000.0).mtbf_s(1000.0) == 51_000.0, "no failure for long is news too"
 
 
-def _fold(*timed: tuple[float, ev.Body]) -> Failures:
+def _fold(*timed: tuple[float, ev.Body], read=failures_of) -> Failures:
     found = [
         ev.Event(seq=number, time=at, epoch=1, body=body) for number, (at, body) in enumerate(timed, start=1)
     ]
-    return failures_of(fold(found))
+    return read(fold(found))
 
 
 def _judged(generation: int, cause: str, attempt: int = 1) -> ev.Judged:
@@ -70,6 +70,22 @@ def test_a_journal_is_read_as_trained_time_and_failures() -> None:
         (5000.0, _resumed(1, attempt=2)),  # the queue's time is no training
     )
     assert found == Failures(count=1, trained_s=800.0)
+
+
+@pytest.mark.parametrize(
+    ("at", "count", "trained_s"), [((1, 1), 0, 0), ((1, 2), 1, 300), ((1, 3), 1, 800), ((2, 1), 1, 800)]
+)
+def test_faults_count_up_to_a_start_also_if_a_snapshot_answered_them(at, count, trained_s) -> None:
+    found = _fold(
+        (0.0, ev.AttemptIntended(attempt=1, tag="t", reason="")),
+        (100.0, _resumed(1)),
+        (400.0, _judged(1, "signal")),
+        (410.0, ev.GenerationIntended(attempt=1, generation=2, members=(), reason="")),
+        (420.0, _resumed(2, tier="memory")),
+        (920.0, _judged(2, "time-limit")),
+        read=lambda history: faults_before(history, at),
+    )
+    assert found == Failures(count=count, trained_s=trained_s)
 
 
 @pytest.mark.parametrize(("tier", "count"), [("memory", 1), ("peer", 1), ("disk", 3), ("copy", 3), ("", 3)])

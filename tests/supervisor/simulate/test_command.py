@@ -222,7 +222,7 @@ def test_snapshot_options_and_their_origins():
         "given",
         "implied",
     ]
-    assert (found["snapshots"]["interval_steps"], found["snapshots"]["stall_s"]) == (8, pytest.approx(0.01))
+    assert (found["snapshots"]["interval_steps"], found["snapshots"]["stall_s"]) == (13, pytest.approx(0.01))
     found = facts(*week, "--state-gb", "16", "--device-bandwidth", "2", "--storage-bandwidth", "4")
     assert (found["snapshots"]["held_s"], found["snapshots"]["flush_s"]) == (1, 4)
     printed = call(*week, "--lang", "en").stdout

@@ -22,7 +22,7 @@ MEMORY = {
     "overhead_s": 0.05,
     "restore_s": 1,
 }
-NO_CAPS = {"memory_cpu_cores": 16, "memory_network_share": 1}
+NO_CAPS = {"memory_cpu_cores": 16, "memory_network_share": 1, "memory_interval_steps": 1}
 RING = ("n0", "n1", "n2", "n3")
 
 
@@ -47,6 +47,11 @@ def costs(**changes) -> MemoryCosts:
     return found
 
 
+def automatic(checkpoint: dict | None = None, **changes) -> MemoryCosts:
+    """In a run's first minute, unless `days` is given."""
+    return costs(checkpoint={"memory_interval_steps": 0} | (checkpoint or {}), **{"days": 0.001} | changes)
+
+
 def after(*kinds: str, **changes) -> World:
     """A day with these faults; the first comes about 1,000 s after a checkpoint."""
     trace = [{"at_s": 29_900 + 10_000 * number, "kind": kind} for number, kind in enumerate(kinds)]
@@ -63,7 +68,7 @@ def trained(seconds: float, **changes) -> MemoryTier:
 
 
 def test_costs_follow_from_bytes_and_bandwidths() -> None:
-    assert costs() == MemoryCosts(
+    assert automatic() == MemoryCosts(
         interval_steps=1,
         stall_s=pytest.approx(0.05),
         held_s=0.5,
@@ -77,19 +82,28 @@ def test_costs_follow_from_bytes_and_bandwidths() -> None:
 
 
 def test_a_copy_that_outlasts_the_passes_stalls_training_and_widens_the_interval() -> None:
-    found = costs(memory={"device_gb_s": 0.5})
+    found = automatic(memory={"device_gb_s": 0.5})
     assert (found.stall_s, found.interval_steps) == (pytest.approx(1.05), 11)
 
 
 def test_the_caps_on_the_server_widen_the_automatic_interval() -> None:
-    assert costs(checkpoint={"memory_cpu_cores": 1}).interval_steps == 4
-    assert costs(checkpoint={"memory_network_share": 0.25}).interval_steps == 2
+    assert automatic(checkpoint={"memory_cpu_cores": 1}).interval_steps == 4
+    assert automatic(checkpoint={"memory_network_share": 0.25}).interval_steps == 2
     assert costs(checkpoint={"memory_cpu_cores": 1, "memory_interval_steps": 1}).interval_steps == 1
+
+
+def test_the_automatic_interval_widens_with_the_time_between_faults() -> None:
+    assert [automatic(days=8, stops=stops).interval_steps for stops in (0, 8, 2000)] == [19, 9, 1]
+
+
+def test_a_run_that_saves_more_often_takes_no_snapshots() -> None:
+    world = after("crash", interval=60, checkpoint={"memory_interval_steps": 0}, memory={"overhead_s": 1})
+    assert (world.ledger.lost_s[Loss.SNAPSHOT], world.counts.resumes) == (0, {Tier.DISK: 1})
 
 
 def test_slow_replication_puts_snapshots_off_unless_their_interval_is_fixed() -> None:
     slow = {"network_gb_s": 1}
-    assert (costs(memory=slow).interval_steps, costs(memory=slow).stall_s) == (5, pytest.approx(0.05))
+    assert (automatic(memory=slow).interval_steps, automatic(memory=slow).stall_s) == (5, pytest.approx(0.05))
     fixed = costs(memory=slow, checkpoint={"memory_interval_steps": 2})
     assert (fixed.interval_steps, fixed.stall_s) == (2, pytest.approx(23.55))
 

@@ -53,6 +53,7 @@ class Snapshots(SnapshotWriter):
     """This rank's snapshots of a DeepSpeed engine."""
 
     _client_type = SnapshotClient
+    _votes_ahead = True
 
     def __init__(
         self, wanted: Checkpoint, engine: Any, ranks: Ranks, page: WorkerPage, *, resumed: str = ""
@@ -60,7 +61,20 @@ class Snapshots(SnapshotWriter):
         interval = wanted.memory_interval_steps if wanted.memory else None
         super().__init__(ranks.rank, ranks.device, page, interval=interval, resumed=resumed)
         self._engine = engine
+        self._saved_step, self._evaluated = 0, False
         _remember_structure(engine)
+
+    def count_save(self, step: int, saved_step: int) -> None:
+        """Before this step. `saved_step`: of this generation's last complete save, or 0."""
+        if saved_step > self._saved_step:
+            self._saved_step = saved_step
+            self.pace.saved(step - 1 - saved_step)
+
+    def demand(self, step: int, *, saves: bool, evaluates: bool, ends: bool) -> None:
+        """One of this step, if what follows it is likely to fail."""
+        first = (saves and not self._saved_step) or (evaluates and not self._evaluated)
+        self._evaluated |= evaluates
+        self.pace.demanded |= first or ends or self._earlier.approaches(step)
 
     def take(self, manifest: Manifest, own_files: Callable[[], Mapping[str, Any]], *, sound: bool) -> None:
         """Every rank must call it. Weights that are not `sound` are left out, so that the snapshot never counts."""

@@ -1,66 +1,191 @@
-"""The interval between snapshots keeps their cost within 1 % of the training time."""
+"""The interval between snapshots follows from their whole cost, the run's faults and its saves."""
 
 import itertools
+import math
+import random
 
 import pytest
 
-from ciuic_hook._runtime.snapshots.pace import Pace
+from ciuic_hook._runtime.snapshots.pace import Cost, Pace, snapshot_interval
 from contract.checkpoints.interval import Failures
 from contract.config.sections.checkpoint import Checkpoint
 from trainer.checkpointing.interval import Cadence
 
+DAY = 86400
 
-def snapshots(pace, costs, *, step_s, steps):
-    """The steps after which a snapshot is taken."""
+
+def snapshots(pace, costs, *, step_s, steps, rest_s=0.0, saves=0):
+    """The steps after which a snapshot is taken. `costs`: stalls."""
     taken = []
     for step in range(1, steps + 1):
-        due = pace.due
         pace.stepped(step_s)
-        if due:
-            pace.taken()
-            pace.measured(next(costs))
+        if saves and not step % saves:
+            pace.saved(0)
+        if pace.due:
+            pace.begin().stall_s = next(costs)
+            pace.end(rest_s)
             taken.append(step)
     return taken
 
 
+def take(pace, beside, **cost):
+    """One snapshot, with the times of the steps beside its work."""
+    vars(pace.begin()).update(cost)
+    for seconds in beside:
+        pace.stepped(seconds)
+    pace.end(0.0)
+
+
+def train(pace, seconds):
+    for item in seconds:
+        pace.stepped(item)
+
+
+@pytest.mark.parametrize(
+    ("cost_s", "trained_s", "faults", "rest_s", "steps"),
+    [
+        (0.5, 0, 0, 0, 25),  # young
+        (0.5, 3 * DAY, 200, 0, 25),  # troubled
+        (0.5, 3 * DAY, 2, 0, 147),
+        (0.5, 3 * DAY, 0, 0, 255),
+        (0.5, 3 * DAY, 0, 600, 300),
+        (0.0, 3 * DAY, 0, 0, 1),
+    ],
+)
+def test_the_interval(cost_s, trained_s, faults, rest_s, steps):
+    assert snapshot_interval(cost_s, 2.0, trained_s, faults, rest_s) == steps
+
+
 @pytest.mark.parametrize("step_s", [0.03, 1.0, 30.0])
 @pytest.mark.parametrize("cost_s", [0.001, 0.019, 0.021, 0.29, 4.0])
-def test_as_often_as_one_percent_allows(cost_s, step_s):
-    taken = snapshots(Pace(0), itertools.repeat(cost_s), step_s=step_s, steps=30_000)
+def test_a_troubled_run_gets_them_as_often_as_one_percent_allows(cost_s, step_s):
+    taken = snapshots(Pace(0, faults=10**9), itertools.repeat(cost_s), step_s=step_s, steps=30_000)
     [interval] = {later - earlier for earlier, later in itertools.pairwise(taken)}
-    if cost_s < 0.01 * step_s:
-        assert interval == 1
-    else:
-        assert (
-            cost_s / (interval * step_s)
-            <= 0.01 * (1 + 1e-9)
-            < cost_s / ((interval - 1) * step_s) * (1 + 2e-9)
-        )
+    assert interval == math.ceil(cost_s / 0.01 / step_s)
+
+
+def test_a_reliable_run_pays_ever_less():
+    taken = snapshots(Pace(0), itertools.repeat(0.5), step_s=10.0, steps=3 * DAY // 10)
+    gaps = [later - earlier for earlier, later in itertools.pairwise(taken)]
+    assert gaps == sorted(gaps)
+    assert (gaps[0], gaps[-1]) == (5, 51)
+    assert 0.5 * len(taken) / (3 * DAY) < 0.002
+
+
+def test_earlier_starts_count_with_their_faults():
+    reliable, troubled = Pace(0, 3 * DAY, 0), Pace(0, 3 * DAY, 500)
+    first, second = (
+        snapshots(it, itertools.repeat(0.5), step_s=10.0, steps=60) for it in (reliable, troubled)
+    )
+    assert (first, second[:3]) == ([1, 52], [1, 6, 11])
 
 
 def test_a_busy_moment_does_not_stretch_the_interval():
     costs = itertools.cycle([0.0004, 0.3, 0.0003, 0.0002])
-    assert snapshots(Pace(0), costs, step_s=0.05, steps=50) == list(range(1, 51))
+    assert snapshots(Pace(0, faults=10**9), costs, step_s=0.05, steps=50) == list(range(1, 51))
 
 
-@pytest.mark.parametrize(
-    ("shared_s", "rest_s", "interval"), [(0, 0, 1), (0.0395, 0, 5), (0, 29.5, 30), (0.0395, 2, 5)]
-)
-def test_the_servers_work_counts_and_its_caps_hold(shared_s, rest_s, interval):
-    pace = Pace(0)
-    pace.served(shared_s, rest_s)
-    assert snapshots(pace, itertools.repeat(0.01), step_s=1.0, steps=100)[-1] > 100 - interval
-    assert pace.interval == interval
+def test_the_servers_caps_hold():
+    assert snapshots(Pace(0), itertools.repeat(0.01), step_s=1.0, steps=70, rest_s=29.5) == [1, 31, 61]
 
 
-def test_a_fixed_interval_ignores_the_cost():
-    assert snapshots(Pace(3), itertools.repeat(9.0), step_s=0.05, steps=10) == [3, 6, 9]
+@pytest.mark.parametrize("ahead", [False, True])
+def test_a_fixed_interval_ignores_the_cost_and_the_saves(ahead):
+    pace, taken = Pace(3, ahead=ahead), []
+    for step in range(1, 11):
+        before = pace.due
+        pace.stepped(0.05)
+        if before if ahead else pace.due:
+            pace.begin().stall_s = 9.0
+            pace.end(0.0)
+            taken.append(step)
+        pace.saved(0)
+    assert (taken, pace.needless) == ([3, 6, 9], False)
 
 
 def test_waiting_for_a_replica_uses_only_what_the_copy_leaves_of_the_budget():
     pace = Pace(0)
-    snapshots(pace, itertools.repeat(0.04), step_s=10.0, steps=3)
+    snapshots(pace, itertools.repeat(0.04), step_s=10.0, steps=1)
+    pace.stepped(10.0)
     assert pace.spare_s == pytest.approx(0.06)
+
+
+def test_the_interval_counts_from_a_save():
+    taken = snapshots(Pace(0), itertools.repeat(0.3), step_s=1.0, steps=150, saves=50)
+    assert taken == [1, 31, 80, 130]
+
+
+def test_none_is_taken_between_frequent_saves_and_their_memory_is_needless():
+    pace = Pace(0)
+    assert snapshots(pace, itertools.repeat(0.3), step_s=1.0, steps=39, saves=20) == [1]
+    assert not pace.needless
+    assert snapshots(pace, itertools.repeat(0.3), step_s=1.0, steps=1000, saves=1) == []
+    assert pace.needless
+    assert snapshots(pace, itertools.repeat(0.3), step_s=1.0, steps=31) == [30]
+    assert not pace.needless
+
+
+def test_a_save_that_is_older_than_the_snapshot_does_not_count():
+    pace = Pace(0)
+    snapshots(pace, itertools.repeat(0.3), step_s=1.0, steps=11)
+    pace.saved(15)
+    pace.saved(12)
+    assert (pace.remaining, pace.needless) == (20, False)
+
+
+@pytest.mark.parametrize(
+    ("beside", "cost", "whole_s"),
+    [
+        ([1.3, 1.2], {"most_s": 2.0}, 0.6),
+        ([1.3, 1.2], {"most_s": 2.0, "waited_s": 0.2}, 0.6),  # that wait is part of a step
+        ([1.0, 9.0], {"most_s": 2.0}, 2.1),  # an evaluation
+        ([0.7, 1.0], {"most_s": 2.0, "least_s": 0.05}, 0.15),
+    ],
+)
+def test_the_slowing_of_steps_beside_a_copy_counts(beside, cost, whole_s):
+    pace = Pace(0)
+    train(pace, [1.0] * 5)
+    take(pace, beside, stall_s=0.1, **cost)
+    train(pace, [1.0] * 5 + [3.0] * 20)  # later steps say nothing about it
+    assert pace.cost_s == pytest.approx(whole_s)
+
+
+def test_the_step_in_which_the_trainer_learns_of_the_end_is_beside_it():
+    pace = Pace(0, ahead=True)
+    train(pace, [1.0] * 5)
+    take(pace, [], most_s=2.0)
+    train(pace, [1.4, 1.0, 1.0])
+    assert pace.cost_s == pytest.approx(0.4)
+
+
+def test_without_a_calm_step_all_of_the_work_counts_until_there_is_one():
+    pace = Pace(0)
+    take(pace, [1.2], most_s=2.0)
+    assert pace.cost_s == 2.0
+    train(pace, [1.0])
+    assert pace.cost_s == pytest.approx(0.2)
+
+
+def test_uneven_steps_are_not_taken_for_a_cost():
+    draw = random.Random(0).uniform
+    costs = [
+        Cost(most_s=60.0, steps=[draw(5, 15)]).whole_s([draw(5, 15) for _ in range(10)]) for _ in range(200)
+    ]
+    assert sum(map(bool, costs)) < 70  # so the median of five is mostly 0
+
+
+def test_the_preparation_of_buffers_counts_for_one_interval():
+    pace = Pace(0)
+    pace.begin().stall_s = 0.5  # it has only begun to prepare them
+    pace.hurry()
+    assert pace.due
+    cost = pace.begin()
+    cost.stall_s, cost.prepared = cost.stall_s + 1.5, True
+    pace.end(0.0)
+    train(pace, [1.0])
+    assert pace.interval == 200
+    take(pace, [], stall_s=0.3)
+    assert pace.interval == 30
 
 
 def test_restarts_from_snapshots_do_not_put_off_a_timed_checkpoint():
@@ -82,15 +207,3 @@ def test_a_checkpoint_that_a_failure_interrupted_is_made_up_for(on_disk, owed):
     assert after.due() == owed
     after.saved(0.1, 204)
     assert not after.due()
-
-
-@pytest.mark.parametrize(("every", "always", "taken"), [(100, False, 10), (1, False, 29), (1, True, 1000)])
-def test_snapshots_before_evaluations_cost_a_twentieth_of_the_training_at_most(every, always, taken):
-    pace, count = Pace(0), 0
-    pace.measured(2.0)
-    for step in range(1, 1001):
-        pace.stepped(1.0)
-        if not step % every:
-            pace.demand(always=always)
-        count, pace.demanded = count + pace.demanded, False
-    assert count == taken
