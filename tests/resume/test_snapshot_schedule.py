@@ -12,7 +12,7 @@ SAVE, EVALUATION, END = Boundary.SAVE, Boundary.EVALUATION, Boundary.END
     ("boundary", "earlier", "risky", "large", "expected"),
     [
         (PLAIN, None, SAVE | EVALUATION | END, True, Urgency.PACED),
-        (PLAIN, PENDING, END, False, Urgency.PACED),
+        (PLAIN, PENDING, END, False, Urgency.VOTE),
         (SAVED, None, SAVE, False, Urgency.VOTE),
         (SAVED, PLAIN, END, False, Urgency.VOTE),
         (SAVED, PENDING | SAVE, END, False, Urgency.DEMAND),

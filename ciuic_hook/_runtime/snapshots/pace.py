@@ -121,6 +121,11 @@ class Pace:
             self._awaited -= 1
             self._around.append(seconds)
 
+    def passed(self, seconds: float) -> None:
+        """Work between two steps, such as an evaluation, which a restart would repeat too."""
+        self._trained_s += seconds
+        self._since += self.fixed == 1 if self.fixed else int(seconds / max(self.step_s, 1e-3))
+
     def saved(self, steps_ago: int) -> None:
         """The training can continue from a new checkpoint as well as from a snapshot."""
         if not self.fixed and steps_ago <= self._since:

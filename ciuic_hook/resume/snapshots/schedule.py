@@ -41,4 +41,5 @@ def urgency(boundary: Boundary, earlier: Boundary | None, *, risky: Boundary, la
         return Urgency.DEMAND
     if Boundary.SAVED in boundary and earlier is not None and Boundary.PENDING in earlier:
         return Urgency.REPEAT if large else Urgency.DEMAND
-    return Urgency.VOTE if boundary & (Boundary.SAVE | Boundary.SAVED) else Urgency.PACED
+    votes = earlier is not None or boundary & (Boundary.SAVE | Boundary.SAVED)
+    return Urgency.VOTE if votes else Urgency.PACED

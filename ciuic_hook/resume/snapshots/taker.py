@@ -97,7 +97,7 @@ class SnapshotTaker:
         due = urgency(boundary, earlier, risky=self._risky, large=large)
         due = Urgency.DEMAND if self._decision.retry.approaches(step) else due
         self._risky &= ~(boundary & Boundary.EVALUATION)
-        if self._writer is not None and self._vote_at < float("inf") and step > self._last[0]:
+        if self._writer is not None and self._vote_at < float("inf"):
             self._guarded(self._count_steps, step - self._last[0], time.perf_counter() - self._last[1])
         if due and self._vote_at < float("inf"):
             self._vote_at = step
@@ -109,6 +109,8 @@ class SnapshotTaker:
 
     def _count_steps(self, count: int, seconds: float) -> None:
         assert self._writer is not None
+        if not count:
+            self._writer.pace.passed(seconds)
         for _ in range(count):
             self._writer.pace.stepped(seconds / count)
 

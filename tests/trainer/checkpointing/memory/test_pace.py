@@ -125,6 +125,17 @@ def test_none_is_taken_between_frequent_saves_and_their_memory_is_needless():
     assert not pace.needless
 
 
+@pytest.mark.parametrize(
+    ("fixed", "seconds", "due"), [(0, 10, False), (0, 40, True), (1, 0, True), (5, 40, False)]
+)
+def test_an_evaluation_counts_as_work(fixed, seconds, due):
+    pace = Pace(fixed)
+    train(pace, [1.0])
+    take(pace, [], stall_s=0.3)
+    pace.passed(seconds)
+    assert pace.due == due
+
+
 def test_a_save_that_is_older_than_the_snapshot_does_not_count():
     pace = Pace(0)
     snapshots(pace, itertools.repeat(0.3), step_s=1.0, steps=11)
