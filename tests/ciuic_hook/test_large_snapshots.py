@@ -14,6 +14,7 @@ import torch
 from ciuic_hook._runtime.agreement import Votes
 from ciuic_hook._runtime.snapshots import arena, transfer, writer
 from ciuic_hook._runtime.snapshots.arena import Arena
+from ciuic_hook._runtime.snapshots.buffers import Buffers
 from ciuic_hook._runtime.snapshots.names import LARGE
 from ciuic_progress import NullPage
 from contract.checkpoints.manifest import Bounds, Manifest
@@ -38,12 +39,13 @@ class Loop:
             0, torch.device("cpu"), NullPage(), interval=interval, environment=servers.environment("0")
         )
 
-    def step(self):
+    def step(self, seconds=0.1):
+        self.writer.pace.stepped(seconds)
         votes = self.writer.before_update(Votes())
         self.steps += 1
         for tensor in self.state.values():
             tensor.fill_(self.steps)
-        if due := self.writer.due(votes, 0.1):
+        if due := self.writer.due(votes):
             state = writer.State(
                 encode_manifest(replace(MANIFEST, step=self.steps)),
                 {"state.pt": self.state},
@@ -118,6 +120,30 @@ def test_an_interval_of_one_leaves_out_no_step_for_slow_buffers(servers, monkeyp
     loop = Loop(servers)
     assert all(loop.step() for _ in range(steps))
     assert loop.newest() == steps
+
+
+def test_the_slow_steps_beside_the_first_buffers_put_the_next_snapshot_off(servers, monkeypatch):
+    monkeypatch.setattr(Buffers, "take_seconds", lambda _: 100.0)
+    gate, loop = held(monkeypatch, Arena, "_touch"), Loop(servers, interval=0)
+    wait_for(loop.step)
+    assert not any(loop.step(1.1) for _ in range(3))
+    gate.set()
+    wait_for(lambda: (loop.step(), loop.writer.pace.cost_s)[1])
+    assert not any(loop.step() for _ in range(100))
+    assert loop.writer.pace.cost_s >= 3.0 - 1e-6
+    assert loop.newest() > 4
+
+
+def test_two_saves_in_a_row_free_the_memory_until_a_snapshot_is_demanded(servers):
+    loop = Loop(servers, interval=0)
+    wait_for(lambda: (loop.step(1e-3), loop.writer.pace.cost_s)[1])
+    for mapped in (True, False):
+        loop.writer.pace.saved(0)
+        assert (loop.step(1e-3), bool(mappings())) == (False, mapped)
+    wait_for(lambda: not servers.report("0").held_bytes)
+    loop.writer.pace.demanded = True
+    assert loop.step()
+    assert loop.newest() == loop.steps
 
 
 def test_training_does_not_wait_for_the_server_to_start(servers, caplog):

@@ -40,7 +40,7 @@ def taken(tmp_path, monkeypatch):
         snapshots = Snapshots(
             Checkpoint(memory_interval_steps=1), engine, ranks, SimpleNamespace(enter=marks.append)
         )
-        assert snapshots.due(snapshots.before_update(Wishes()), 0.1)
+        assert snapshots.due(snapshots.before_update(Wishes()))
         snapshots.take(MANIFEST, lambda: {"file.pt": torch.arange(5)}, sound=True)
         assert snapshots.before_update(Wishes()) == Wishes()
         marks.clear()
