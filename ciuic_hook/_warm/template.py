@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import gc
 import json
@@ -39,6 +40,7 @@ def park(keeper: int, requests: int, replies: int, effects: Effects, since: floa
             undo = forking.rename(TEMPLATE)
             stamps = _stamps(effects, since)
             gc.freeze()  # a rank's collector would otherwise copy the pages of everything imported
+            atexit.register(gc.unfreeze)  # or a file in a global variable would never be flushed
             _serve(keeper, requests, lambda: _changed(stamps, effects.early), reply)
             undo()
             for descriptor, position in positions.items():  # the earlier rank has moved them

@@ -375,3 +375,21 @@ def test_a_thread_that_starts_without_an_event_is_not_blamed_on_the_module_impor
     rank.begin("import torch, library, decimal", f"import ctypes\nfrom native import c\n{NATIVE_THREAD}")
     rank.trains()
     assert rank.record.cold["where"] == "library.py:2"
+
+
+@pytest.mark.parametrize("end", ["raise SystemExit", "raise ValueError"])
+def test_a_restarted_rank_flushes_the_files_that_it_has_left_open(rank, end):
+    program = f"""
+import torch, os, ciuic_progress
+def cycle(): pass
+results = open("results", "w")
+results.write("complete")
+if os.environ["CIUIC_GENERATION"] == "2":
+    ciuic_progress.page_from_environment()
+    print("trains", [os.getpid()], flush=True)
+    {end}
+"""
+    rank.begin(program)
+    pid = rank.restart()[0]
+    wait_for(lambda: not Path(f"/proc/{pid}").exists())
+    assert (rank.folder / "results").read_text() == "complete"
