@@ -46,7 +46,7 @@ from supervisor.core.alerting.variables import lost_alerts
 from supervisor.core.detect.judge import judge
 from supervisor.core.messages._labels import verdict_label
 from supervisor.core.model import actions as do
-from supervisor.core.model._context import Look, with_recorded_resume
+from supervisor.core.model._context import Look, launched_ranks, with_recorded_resume
 from supervisor.core.model._dating import dated
 from supervisor.core.model.observation import JobLook, Neighbour, Observation
 from supervisor.core.model.serialization import judgement
@@ -177,9 +177,10 @@ class Supervision:
         return active.config.job.nodes if active and training_at(active.journal.history) else 0
 
     def probe(self) -> None:
-        """Between two iterations: bring the next one forward if a worker was killed."""
+        """Between two iterations: bring the next one forward if a worker was killed, or all have failed."""
         at = training_at(self.history)
-        if at is not None and self._kills.killed(*at):
+        ranks = launched_ranks(self.shown.observation) if self.shown else 0
+        if at is not None and self._kills.killed(*at, ranks):
             # Not at once: workers that were killed together belong in one verdict.
             self.due_at = min(self.due_at, self._world.monotonic() + SHORTEST_S)
 

@@ -11,22 +11,23 @@ from contract.protocol.exits import read_exits
 
 
 class KillProbe:
-    """Only SIGKILL counts. Any other error may be about to end more ranks, and its verdict should name them all."""
+    """SIGKILL counts at once. Any other error may be about to end more ranks, and its verdict should name them all."""
 
     def __init__(self, run: RunDir) -> None:
         self._run = run
         self._seen = (0, 0)  # attempt, and the modification time of its exit records' directory
         self._reported = (0, 0)
 
-    def killed(self, attempt: int, generation: int) -> bool:
-        """True once a generation, when one of its workers was killed by somebody other than its agent."""
+    def killed(self, attempt: int, generation: int, ranks: int) -> bool:
+        """True once a generation, when a worker was killed from outside, or all `ranks` have failed."""
         try:
             if self._reported == (attempt, generation) or not self._changed(attempt):
                 return False
             exits = read_exits(self._run, attempt, generation)
         except (OSError, ValueError):  # no exits yet, or a problem that the poll reports
             return False
-        if not any(item.code == -signal.SIGKILL and not item.ordered for item in exits):
+        codes = [item.code for item in exits if item.code and not item.ordered]
+        if not (-signal.SIGKILL in codes or 0 < ranks <= len(codes)):
             return False
         self._reported = (attempt, generation)
         return True

@@ -29,6 +29,17 @@ def test_no_stage_of_a_restart_waits_for_the_polling_interval(harness):
     assert [item.cause for item in run.events(ev.Judged)] == ["signal"]
 
 
+def test_an_error_of_all_ranks_does_not_wait_for_the_polling_interval(harness):
+    run, gate = harness.standin_at(2, "--fail-once-at=3", ranks=1)
+    settings = run.directory.config.read_text()
+    run.directory.config.write_text(settings.replace("tick_s = 0.1", "tick_s = 300.0"))
+    harness.supervise()
+    wait_for(lambda: run.events(ev.GenerationResumed))
+    gate.open()
+    wait_for(lambda: run.events(ev.Judged))
+    assert [item.cause for item in run.events(ev.Judged)] == ["traceback"]
+
+
 def record(run: RunDir, generation: int, rank: int, code: int, **changes) -> None:
     """With a later modification time of the directory, however coarse the file system's clock is."""
     directory = run.attempt(1).exits
@@ -40,17 +51,28 @@ def record(run: RunDir, generation: int, rank: int, code: int, **changes) -> Non
 def test_only_a_kill_from_outside_is_reported_and_only_once(tmp_path):
     run = RunDir(path=tmp_path)
     probe = kill_probe.KillProbe(run)
-    assert not probe.killed(1, 1)
+    assert not probe.killed(1, 1, 8)
     for rank, (code, ordered) in enumerate([(1, False), (-signal.SIGTERM, False), (-signal.SIGKILL, True)]):
         record(run, 1, rank, code, ordered=ordered)
-        assert not probe.killed(1, 1)
+        assert not probe.killed(1, 1, 8)
     record(run, 1, 3, -signal.SIGKILL)
-    assert probe.killed(1, 1)
+    assert probe.killed(1, 1, 8)
     record(run, 1, 4, -signal.SIGKILL)
-    assert not probe.killed(1, 1)
-    assert not probe.killed(1, 2)
+    assert not probe.killed(1, 1, 8)
+    assert not probe.killed(1, 2, 8)
     record(run, 2, 0, -signal.SIGKILL)
-    assert probe.killed(1, 2)
+    assert probe.killed(1, 2, 8)
+
+
+def test_an_error_is_reported_once_every_rank_has_failed(tmp_path):
+    run = RunDir(path=tmp_path)
+    probe = kill_probe.KillProbe(run)
+    record(run, 1, 0, 1)
+    assert not probe.killed(1, 1, 2)
+    record(run, 1, 1, 1)
+    assert probe.killed(1, 1, 2)
+    record(run, 2, 0, 1)
+    assert not probe.killed(1, 2, 0)  # their number is not known
 
 
 def test_records_are_read_only_after_a_change_and_a_damaged_one_is_left_to_the_poll(tmp_path, monkeypatch):
@@ -60,7 +82,7 @@ def test_records_are_read_only_after_a_change_and_a_damaged_one_is_left_to_the_p
     read = kill_probe.read_exits
     monkeypatch.setattr(kill_probe, "read_exits", lambda *at: reads.append(at) or read(*at))
     probe = kill_probe.KillProbe(run)
-    assert [probe.killed(1, 1) for _ in range(5)] == [False] * 5
+    assert [probe.killed(1, 1, 8) for _ in range(5)] == [False] * 5
     assert len(reads) == 1
 
 
