@@ -16,6 +16,7 @@ from ciuic_hook._runtime.verification import optimizers
 from ciuic_hook._runtime.verification.optimizers import Optimizers, changed_settings
 from ciuic_hook._runtime.verification.reachable import Reachable
 from ciuic_hook._runtime.verification.state import State, names
+from ciuic_hook._runtime.verification.tensors import sample
 
 
 class Pair(NamedTuple):
@@ -93,6 +94,23 @@ def test_an_entry_of_a_defaultdict_keeps_what_only_its_factory_can_make():
 def test_a_change_of_one_value_that_no_sample_meets_is_restored():
     owner, lost, _ = resume({"queue": torch.zeros(100_000)}, lambda it: it.queue[5].fill_(1))
     assert (owner.queue.sum(), lost) == (1, [])
+
+
+def test_constant_tensors_are_sampled_once_and_a_hidden_write_is_still_restored(monkeypatch):
+    def make():
+        return SimpleNamespace(table={at: torch.full((2, 500), float(at)).t() for at in range(50)})
+
+    state, sampled = begun(first := make()), []
+    monkeypatch.setattr(
+        "ciuic_hook._runtime.verification.state.sample", lambda it: sampled.extend(it) or sample(it)
+    )
+    assert state.record()[0]["samples"] == sample(Reachable({"owner": first}).tensors)
+    assert sampled == []
+    first.table[3].data[0, 1] = first.table[7].numpy()[0, 1] = -1
+    state.record()
+    assert [path[-1] for path in sampled] == [3, 7]
+    assert restart(state, second := make())[1] == []
+    assert all(map(torch.equal, first.table.values(), second.table.values()))
 
 
 def test_what_changed_in_an_earlier_start_is_still_restored():

@@ -69,8 +69,14 @@ class State:
             live = self._describe(self._data - awake)  # it is no data, so it gets the higher limit
         self._data, self._latest = live.data, live.nodes
         self._doubtful |= {path for path in live.glances if self._has_moved(path, live)}
-        samples: dict[Any, Any] = sample(live.tensors)
         changed.intersection_update(live.nodes)
+        sums = checksums({at: live.tensors[at] for at in (self._sums.keys() & live.tensors.keys()) - changed})
+        changed.update(path for path, value in sums.items() if value != self._sums[path])
+        # A GPU's sum is weaker than a checksum, and does not replace the samples.
+        samples = {
+            at: self._samples[at] for at in sums.keys() - changed if live.tensors[at].device.type == "cpu"
+        }
+        samples.update(sample({at: it for at, it in live.tensors.items() if at not in samples}))
         for path, node in live.nodes.items():
             if path not in changed and (
                 node != self._nodes.get(path)
@@ -78,8 +84,6 @@ class State:
                 or (node[0] == kinds.TENSOR and _version(live.tensors[path]) != self._versions.get(path))
             ):
                 changed.add(path)
-        sums = checksums({at: live.tensors[at] for at in (self._sums.keys() & live.tensors.keys()) - changed})
-        changed.update(path for path, value in sums.items() if value != self._sums[path])
         tensors = {path: item for path, item in live.tensors.items() if path in changed}
         needed = changed | {path[:depth] for path in changed for depth in range(2, len(path))}
         unsummed = (at for at, it in live.tensors.items() if _is_too_large(it) and at not in changed)

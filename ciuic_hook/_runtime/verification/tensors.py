@@ -72,11 +72,11 @@ def checksums(tensors: Mapping[Any, Any], *, exact: bool = False) -> dict[Any, i
     torch, found, sums = sys.modules["torch"], {}, dict[Any, Tensor]()
     for name, whole in tensors.items():
         if (part := local(whole)) is not None and part.numel():
-            part = part.detach().contiguous().reshape(-1)
             if exact or part.device.type == "cpu":
-                part = part.cpu()
+                part = (part if part.is_contiguous() else part.detach().contiguous()).cpu()
                 found[name] = zlib.crc32((ctypes.c_char * part.nbytes).from_address(part.data_ptr()))
             else:
+                part = part.detach().contiguous().reshape(-1)
                 words = part.view((torch.int8, torch.int16, torch.int32)[min(2, part.element_size() // 2)])
                 sums[name] = words.sum(dtype=words.dtype).long().to(next(iter(sums.values()), words).device)
     return found | dict(zip(sums, torch.stack([*sums.values()]).tolist() if sums else ()))
