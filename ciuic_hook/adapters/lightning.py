@@ -494,7 +494,10 @@ def _restore(original: Callable[..., None], connector: Any, /, *args: Any, **kwa
         training = attempt(_RESUMING, _choose, job, connector.trainer, bound)
         if training is None:
             attempt("checking the resume", job.stop_if_saved, "lightning")
-    original(*bound.args, **bound.kwargs)
+    # Lightning gives `torch.load` an open file, which fails if the program has made mapping the default.
+    config = training and sys.modules.get("torch.utils.serialization.config")
+    with config.patch({"load.mmap": False}) if config else contextlib.nullcontext():
+        original(*bound.args, **bound.kwargs)
 
 
 def _restore_callbacks(original: Callable[..., None], connector: Any, /) -> None:

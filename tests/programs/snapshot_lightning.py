@@ -12,6 +12,10 @@ sys.path.append(str(Path(__file__).parent))
 import gate
 
 WANTED = set(sys.argv[1:])
+if "mmap" in WANTED:
+    from torch.utils.serialization import config as serialization
+
+    serialization.load.mmap = True
 
 
 class Regression(lightning.LightningModule):

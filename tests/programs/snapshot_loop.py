@@ -17,6 +17,10 @@ sys.path.append(str(Path(__file__).parent))
 import gate
 
 WANTED = set(sys.argv[1:])
+if "mmap" in WANTED:
+    from torch.utils.serialization import config as serialization
+
+    serialization.load.mmap = True
 rank = int(os.environ.get("RANK", "0"))
 device = "cuda" if "cuda" in WANTED else "cpu"
 

@@ -18,6 +18,10 @@ sys.path.append(str(Path(__file__).parent))
 import gate
 
 WANTED = set(sys.argv[1:])
+if "mmap" in WANTED:
+    from torch.utils.serialization import config as serialization
+
+    serialization.load.mmap = True
 FIRST = os.environ.get("RANK", "0") == "0"
 LAST = int(os.environ.get("RANK", "0")) == int(os.environ.get("WORLD_SIZE", "1")) - 1
 

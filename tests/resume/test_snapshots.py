@@ -221,6 +221,17 @@ def test_a_trainer_that_restarts_its_epoch_takes_none(starts):
     assert "ignore_data_skip" in reason_of(starts)
 
 
+@pytest.mark.parametrize(
+    "program",
+    [LOOP, pytest.param(TRAINER, marks=slow), pytest.param(LIGHTNING, marks=slow)],
+    ids=lambda it: it.stem,
+)
+def test_a_program_that_maps_the_files_that_it_loads_resumes_exactly(starts, tmp_path, program):
+    command = (sys.executable, program, "mmap")
+    assert kill_and_resume(starts, command, (7, 13)) == [(7, "memory"), (13, "memory")]
+    assert events(starts.work) == events(unsupervised(tmp_path, command))
+
+
 @slow
 def test_a_damaged_snapshot_gives_way_to_the_one_before(starts):
     command = (sys.executable, TRAINER)
