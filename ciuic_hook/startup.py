@@ -76,6 +76,7 @@ def start() -> None:
     _environment.update(os.environ)
     _watch_children()
     _watch_exceptions()
+    atexit.register(attempt, "shortening the exit", _shorten_exit)  # it runs after the program's handlers
     atexit.register(_clear_uncaught)
     atexit.register(attempt, "exit reporting", _leave_status)
     _await_frameworks(_PROCESSES)
@@ -238,6 +239,11 @@ def _end_soon(error: BaseException) -> None:
     ends = current() is not None or (not is_child() and sum(not item.daemon for item in threads) > 1)
     if ends and (uncaught := _load("_runtime.uncaught")).exception() is error:
         uncaught.end_in_background()
+
+
+def _shorten_exit() -> None:
+    if _current() is not None and (uncaught := _load("_runtime.uncaught")).exception() is not None:
+        uncaught.skip_collections()
 
 
 def _report(error: BaseException) -> None:

@@ -1,18 +1,26 @@
-"""Ends a process that a thread or an exit handler keeps alive after an uncaught exception."""
+"""Shortens the exit after an uncaught exception, also if a thread or an exit handler keeps the process alive."""
 
 from __future__ import annotations
 
 import _thread
+import contextlib
+import gc
+import inspect
+import io
 import os
 import sys
 import time
 
 from ciuic_hook._log import exit_with_note
 from ciuic_hook._proc import read_file
+from ciuic_hook._runtime.verification.attributes import FRAMEWORKS
 from ciuic_hook.exits import _reached_the_top
 
 _WAIT_S, _MOST_S = 5.0, 600.0
 _WRITING = 1 << 18  # bytes in one wait; logs are less
+# Their finalizers write nothing but buffered output. A loop's `steps` report their end in theirs.
+_RELEASING = FRAMEWORKS - {"ciuic_progress"}
+_RELEASING |= {"_io", "multiprocess", "multiprocessing", "socket", "ssl", "tqdm"}
 
 
 def exception() -> BaseException | None:
@@ -20,6 +28,21 @@ def exception() -> BaseException | None:
     error = getattr(sys, "last_value", None)  # also set if the program has replaced `sys.excepthook`
     interactive = sys.flags.inspect or hasattr(sys, "ps1")
     return error if error is not None and _reached_the_top(error) and not interactive else None
+
+
+def skip_collections() -> None:
+    """Most of Python's exit is spent on garbage collections, which matter only for the finalizers that they call."""
+    objects = gc.get_objects()
+    kinds = {kind for kind in set(map(type, objects)) if hasattr(kind, "__del__")}
+    for item in (item for item in objects if type(item) in kinds):
+        frame = item.gi_frame if inspect.isgenerator(item) else None
+        module = frame.f_globals.get("__name__") if frame else type(item).__module__
+        if str(module).partition(".")[0] not in _RELEASING:
+            return
+        if isinstance(item, io.IOBase):
+            with contextlib.suppress(OSError, ValueError):
+                item.flush()
+    gc.freeze()
 
 
 def end_in_background() -> None:

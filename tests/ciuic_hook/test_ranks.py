@@ -1,5 +1,6 @@
 """Which processes register as ranks, and what they leave when they end. Launchers are imitated here."""
 
+import gzip
 import os
 import shutil
 import signal
@@ -125,6 +126,52 @@ def test_the_thread_that_follows_an_exception_runs_before_the_program_can_exit(j
     """
     done = job.python(program, **RANK)
     assert (done.returncode, done.stdout) == (1, "1\n"), done.stderr
+
+
+ENDS = """
+import atexit, gc, os
+gc.disable()
+def count(phase, _, write=os.write, frozen=gc.get_freeze_count):
+    write(1, b"searches\\n" * (phase == "start" and not frozen()))
+gc.callbacks.append(count)
+class Log:
+    def __del__(self):
+        self.write(1, b"finalized")
+def lines():
+    try:
+        yield
+    finally:
+        os.write(1, b"finalized")
+log = open("log", "w")
+log.write("written ")
+atexit.register(log.write, "at exit")
+atexit.register(gc.enable)
+"""
+
+
+def test_the_exit_after_an_exception_skips_the_search_for_cycles_and_flushes_files(job):
+    done = job.python(ENDS + "raise ValueError('x')", **RANK)
+    assert (done.returncode, done.stdout, done.stderr.splitlines()[-1]) == (1, "", "ValueError: x")
+    assert [record.exit_code for record in job.records()] == [1]
+    assert job.log() == "written at exit"
+
+
+@pytest.mark.parametrize(
+    "end", ["", "raise SystemExit(1)", "import threading; threading.Thread(target=int, args='x').start()"]
+)
+def test_any_other_exit_is_unchanged(job, end):
+    assert "searches" in job.python(ENDS + end, **RANK).stdout
+
+
+@pytest.mark.parametrize("line", ["kept = Log(); kept.write = os.write", "next(kept := lines())"])
+def test_the_programs_finalizers_run_after_an_exception(job, line):
+    program = f"{ENDS}{line}\ngc.callbacks.clear()\nraise ValueError"  # the callback keeps the globals alive
+    assert job.python(program, **RANK).stdout == "finalized"
+
+
+def test_a_compressed_file_is_completed_after_an_exception(job):
+    job.python("import gzip; kept = gzip.open('log.gz', 'wb'); kept.write(b'x'); raise ValueError", **RANK)
+    assert gzip.decompress((job.folder / "log.gz").read_bytes()) == b"x"
 
 
 def test_a_failing_helper_command_of_a_script_is_no_rank(job):
