@@ -58,9 +58,9 @@ def end_in_background() -> None:
 
 
 def end_process() -> None:
-    """One that still writes, perhaps a checkpoint, gets time."""
+    """One that still writes or reads files, perhaps to save or upload a checkpoint, gets time."""
     began, written = time.monotonic(), -_WRITING
-    while (now := _bytes_written()) - written >= _WRITING and time.monotonic() - began < _MOST_S:
+    while (now := _bytes_moved()) - written >= _WRITING and time.monotonic() - began < _MOST_S:
         written = now
         time.sleep(_WAIT_S)
     exit_with_note(
@@ -68,6 +68,7 @@ def end_process() -> None:
     )
 
 
-def _bytes_written() -> int:
+def _bytes_moved() -> int:
+    """What a socket sends is not counted, but the file that it comes from is."""
     counts = read_file(os.getpid(), "io").split()
-    return int(counts[3]) if counts else 0
+    return int(counts[1]) + int(counts[3]) if counts else 0

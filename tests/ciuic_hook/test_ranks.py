@@ -128,6 +128,28 @@ def test_the_thread_that_follows_an_exception_runs_before_the_program_can_exit(j
     assert (done.returncode, done.stdout) == (1, "1\n"), done.stderr
 
 
+def test_an_exit_handler_that_uploads_a_file_is_not_cut_off(job):
+    """Each of the hook's waits ends when the handler has sent another part."""
+    job.write("checkpoint", "x" * (4 << 20))
+    program = """
+        import atexit, socket, threading, time
+        near, far = socket.socketpair()
+        asked, sent = threading.Semaphore(0), threading.Semaphore(0)
+        time.sleep = lambda _: (asked.release(), sent.acquire())
+        def upload():
+            with open("checkpoint", "rb") as file:
+                while asked.acquire() and (part := file.read(1 << 20)):
+                    for at in range(0, len(part), 4096):
+                        far.recv(near.send(part[at : at + 4096]))
+                    sent.release()
+            print("uploaded")
+        atexit.register(upload)
+        raise ValueError
+    """
+    done = job.python(program, **RANK)
+    assert (done.returncode, done.stdout) == (1, "uploaded\n"), done.stderr
+
+
 ENDS = """
 import atexit, gc, os
 gc.disable()
