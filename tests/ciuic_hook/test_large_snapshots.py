@@ -40,11 +40,11 @@ class Loop:
         )
 
     def step(self, seconds=0.1):
-        self.writer.pace.stepped(seconds)
         votes = self.writer.before_update(Votes())
         self.steps += 1
         for tensor in self.state.values():
             tensor.fill_(self.steps)
+        self.writer.pace.stepped(seconds)
         if due := self.writer.due(votes):
             state = writer.State(
                 encode_manifest(replace(MANIFEST, step=self.steps)),

@@ -62,7 +62,6 @@ class SnapshotWriter:
     """This rank's snapshots. A framework's adapter collects the state, and passes it to `store`."""
 
     _client_type: type[Client] = Client
-    _votes_ahead = False  # within a step, not after it
 
     def __init__(
         self,
@@ -73,10 +72,11 @@ class SnapshotWriter:
         interval: int | None,
         resumed: str = "",
         environment: Mapping[str, str] = os.environ,
+        ahead: bool = True,
     ) -> None:
         """`interval`: in steps; 0 adapts it, and None takes no snapshots.
 
-        `resumed`: the snapshot that this generation has loaded, which must stay until the next.
+        `resumed`: the snapshot that this generation has loaded, which must stay until the next. `ahead`: see `Pace`.
         """
         self.enabled = interval is not None and SOCKET_VARIABLE in environment
         self.reason = ""  # why it has given up
@@ -84,7 +84,7 @@ class SnapshotWriter:
         self._rank, self._device, self._page = rank, device, page
         self._every_step = interval == 1
         self._earlier = earlier = Retry.from_environment()
-        self.pace = Pace(interval or 0, earlier.trained_s, earlier.faults, ahead=self._votes_ahead)
+        self.pace = Pace(interval or 0, earlier.trained_s, earlier.faults, ahead=ahead)
         self._buffers = Buffers(device, self._moved)
         self._transfer = Transfer(self._moved, self._buffers.check_kept)
         self._lock, self._pid = threading.RLock(), os.getpid()

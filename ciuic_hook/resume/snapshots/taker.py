@@ -137,6 +137,7 @@ class SnapshotTaker:
             interval=job.settings.snapshot_interval,
             resumed=self.resumed,
             environment=job.snapshot_variables(training),
+            ahead=False,
         )
         self._session = Session(page, 0, writer)
         register = sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook

@@ -53,7 +53,6 @@ class Snapshots(SnapshotWriter):
     """This rank's snapshots of a DeepSpeed engine."""
 
     _client_type = SnapshotClient
-    _votes_ahead = True
 
     def __init__(
         self, wanted: Checkpoint, engine: Any, ranks: Ranks, page: WorkerPage, *, resumed: str = ""
