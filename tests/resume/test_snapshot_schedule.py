@@ -19,7 +19,7 @@ SAVE, EVALUATION, END = Boundary.SAVE, Boundary.EVALUATION, Boundary.END
         (SAVED, PENDING | SAVE, END, True, Urgency.REPEAT),
         (SAVED | END, PENDING, END, True, Urgency.DEMAND),
         (PENDING | SAVE, None, SAVE | END, True, Urgency.DEMAND),
-        (PENDING | SAVE, None, EVALUATION | END, False, Urgency.VOTE),
+        (PENDING | SAVE, None, EVALUATION | END, False, Urgency.PACED),
         (SAVE | EVALUATION, None, EVALUATION | END, False, Urgency.DEMAND),
         (PENDING | EVALUATION, None, END, False, Urgency.PACED),
     ],

@@ -62,7 +62,8 @@ def test_a_trainer_repeats_the_evaluation_or_save_that_failed_and_no_step(
 ):
     command, found = (python_of(python), *words), []
     for place in (*places.split(), ""):
-        code, output = starts.execute(*command, FAIL=place)
+        failed_before = {"CIUIC_FAILED_STEP": "15"} if place == "evaluate-15" else {}  # it is not the first
+        code, output = starts.execute(*command, FAIL=place, **failed_before)
         assert bool(code) == bool(place)
         assert "no snapshots for now" not in output
         found += re.findall(r"resuming from a snapshot in memory \(step (\d+)", output)

@@ -41,5 +41,4 @@ def urgency(boundary: Boundary, earlier: Boundary | None, *, risky: Boundary, la
         return Urgency.DEMAND
     if Boundary.SAVED in boundary and earlier is not None and Boundary.PENDING in earlier:
         return Urgency.REPEAT if large else Urgency.DEMAND
-    votes = earlier is not None or boundary & (Boundary.SAVE | Boundary.SAVED)
-    return Urgency.VOTE if votes else Urgency.PACED
+    return Urgency.VOTE if earlier is not None or Boundary.SAVED in boundary else Urgency.PACED

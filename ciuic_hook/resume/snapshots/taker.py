@@ -105,6 +105,8 @@ class SnapshotTaker:
             phase = self._page.read().phase
             self._vote(step, boundary, due)
             self._page.enter(phase)  # its time limit depends on it
+        if Boundary.SAVE in boundary and self._vote_at < float("inf"):
+            self._vote_at = step + 1  # to learn of the save
         self._last = (step, time.perf_counter())
 
     def _count_steps(self, count: int, seconds: float) -> None:
