@@ -177,9 +177,10 @@ def test_a_loop_repeats_the_save_that_failed_and_no_step(starts, tmp_path, step)
 
 
 @slow
-def test_lightning_has_a_snapshot_of_the_step_before_the_end_of_an_epoch(starts):
-    assert starts.execute(sys.executable, LIGHTNING, DIE="15")[0]
-    assert (starts.execute(sys.executable, LIGHTNING)[0], resumed(starts)) == (0, (15, "memory"))
+@pytest.mark.parametrize(("step", "expected"), [(7, (7, "memory")), (15, (8, "disk")), (23, (23, "memory"))])
+def test_lightning_has_a_snapshot_of_the_step_before_the_first_save_and_the_end(starts, step, expected):
+    assert starts.execute(sys.executable, LIGHTNING, DIE=str(step))[0]
+    assert (starts.execute(sys.executable, LIGHTNING)[0], resumed(starts)) == (0, expected)
 
 
 @slow
