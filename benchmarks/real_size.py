@@ -1,45 +1,48 @@
-"""Time lost to a kill, throughput and the longest step, while a stock Trainer fine-tunes a published model.
+"""The time to finish, with and without kills, while a stock Trainer fine-tunes a published model.
 
-    python -P benchmarks/real_size.py --nvrx VENV   # about 17 minutes; rewrites the table in docs/benchmarks.md
-    python -P benchmarks/real_size.py --only ciuic --kills 0 --steps 20 --each-step
+    python -P benchmarks/real_size.py --nvrx VENV   # about 45 minutes; rewrites the tables in docs/benchmarks.md
+    python -P benchmarks/real_size.py --kills 0 --calm-steps 40 --each-step
     python -P benchmarks/real_size.py --model tiny --save-steps 40 --no-write
 
-Kills are spread evenly over the second save interval and over the moment within a step. The peers start from the
-unsupervised run's first checkpoint. A restart also restarts the snapshot interval, so use --gap if that interval is
-longer than the distance between two kills.
-
-Steps are timed before the first kill, without the program's own saves. Since a CPU's speed drifts, throughput counts
-each step in units of the median CPU time of the forward and backward passes around it. That would hide a slowdown of
-most passes, so the wall-clock ratio is given too. Exits with 1 if losses differ on the CPU.
+The jobs take turns (see turns.py), and all times are read from each job's own clock. A job that restarts has the machine
+to itself, so that its waits count in full. Exits with 1 if losses differ on the CPU.
 """
 
 import argparse
+import math
 import os
 import platform
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
-from dataclasses import dataclass, replace
+import time
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from pathlib import Path
-from statistics import mean, median
+from statistics import mean, median, stdev
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
 
-from benchmarks import runs
+from benchmarks import fault_rates, runs
 from benchmarks.document import put
-from benchmarks.lost_time import INTERVAL, Loss
-from benchmarks.runs import Launched, newest_step, rows
-from benchmarks.unchanged.lost_time import NVIDIA, PLAIN, Result, one_fault
-from benchmarks.unchanged.stock import SCRIPT, TORCHRUN, Training, warm_starts
+from benchmarks.lost_time import INTERVAL
+from benchmarks.runs import Launched, Supervised, newest_step, rows
+from benchmarks.turns import Turns
+from benchmarks.unchanged.lost_time import NVIDIA, PLAIN
+from benchmarks.unchanged.stock import SCRIPT, TORCHRUN, Training
+from ciuic_hook._runtime.snapshots.pace import SHARE
+from contract.snapshots.report import snapshot_report
 
 COMMAND = "python -P benchmarks/real_size.py"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-CIUIC, UNSUPERVISED = "ciuic", "unsupervised"
-ROWS = ("mean time lost to a kill", "throughput against unsupervised", "longest step, in median steps")
+CIUIC, MONITORING, UNSUPERVISED = "ciuic", "ciuic without snapshots", "unsupervised"
+ROWS = ("throughput", "restart", "time lost to a kill", "time to finish with kills")
 NO_MODEL = 3  # exit code
-NEIGHBORS, BLOCKS = 10, 5
+TURN_S, BLOCKS = 0.05, 8
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,30 +58,73 @@ class FineTuning(Training):
         words = (self.folder, self.model, self.device, self.tokens, self.steps, self.save_steps)
         return list(map(str, (SCRIPT.with_name("train_pretrained.py"), *words)))
 
-    def reach(self, launched: Launched, step: int) -> None:
-        launched.until(self.starts, "the first step", 0.05)
-        trace = self.starts()[-1]
-        for each in range(newest_step(trace), step):  # the time limit applies to each step
-            launched.until(lambda each=each: newest_step(trace) > each, f"step {each + 1}", 0.05)
 
-    def checkpoint(self, step: int) -> Path:
-        return self.folder / "out" / f"checkpoint-{step}"
+@dataclass
+class Job:
+    training: FineTuning
+    launched: Launched
+    turns: Turns
+    kills: list[int]  # the steps after which it is yet to be killed
+    restarts_s: list[float] = field(default_factory=list)
+    snapshots: dict[int, float] = field(default_factory=dict)  # by step: when it was first seen complete
 
-    def seconds(self, count: int) -> list[float]:
-        """Of the first steps. A save is left out, from its first file to its last."""
-        found = [row["seconds"] for row in rows(self.starts()[0])[:count]]
-        for step in range(self.save_steps, count, self.save_steps):
-            first, last = (self.checkpoint(step) / name for name in ("config.json", "trainer_state.json"))
-            found[step] -= last.stat().st_mtime - first.stat().st_mtime
-        return found
+    @property
+    def step(self) -> int:
+        return newest_step(starts[-1]) if (starts := self.training.starts()) else 0
 
-    def costs(self, count: int) -> list[float]:
-        """`seconds`, corrected for drift. CPU time says nothing about a GPU's speed."""
-        passes = [row["passes_cpu_s"] if self.device == "cpu" else 1 for row in rows(self.starts()[0])]
-        return [
-            seconds / median(passes[max(0, index - NEIGHBORS) : index + NEIGHBORS + 1])
-            for index, seconds in enumerate(self.seconds(count))
+    @property
+    def ends(self) -> dict[int, float]:
+        """When each step was first completed. Step 0 ends when the training begins."""
+        found = [row for path in self.training.starts() for row in rows(path)]
+        ends = {row["step"]: self.turns.clock(row["time"]) for row in reversed(found)}
+        return {0: self.turns.clock(found[0]["time"] - found[0]["seconds"]), **dict(sorted(ends.items()))}
+
+    def take_turn(self) -> None:
+        self.turns.run(TURN_S)
+        if self.launched.process.poll() is not None:
+            raise SystemExit(f"{self.training.folder}: the launcher has ended")
+        if isinstance(self.launched, Supervised):
+            for report in filter(None, map(snapshot_report, self.launched.beats((1, 1)))):
+                self.snapshots.setdefault(report.step, self.turns.clock())
+        if self.kills and self.step >= self.kills[0]:
+            self._kill()
+
+    def _kill(self) -> None:
+        """A restart counts until the first new step begins."""
+        del self.kills[0]
+        old, killed_s, step_s = self.training.starts()[-1], self.turns.clock(), self.step_s
+        os.kill(rows(old)[-1]["pid"], signal.SIGKILL)
+        while (new := self.training.starts()[-1]) == old:
+            if self.turns.clock() - killed_s > runs.GIVE_UP_S:
+                raise SystemExit(f"{self.training.folder}: gave up waiting for a restart")
+            self.turns.run(TURN_S)
+        self.restarts_s.append(self.turns.clock(rows(new)[0]["time"]) - step_s - killed_s)
+        print(f"  {self.training.folder.name}: restart {self.restarts_s[-1]:.1f} s", flush=True)
+
+    @property
+    def step_s(self) -> float:
+        return median(after - before for before, after in pairwise(self.ends.values()))
+
+    def seconds(self, first: int, last: int) -> float:
+        ends = self.ends
+        return ends[last] - ends[first]
+
+    def replay_s(self, last: int) -> float:
+        """The work since the newest complete snapshot or save, as a mean over all moments up to this step."""
+        ends, every = self.ends, self.training.save_steps
+        safe = [
+            (ends[0], ends[0]),
+            *((seen_s, ends[step]) for step, seen_s in self.snapshots.items() if step > 0),
         ]
+        safe += [(ends[step + 1] - self.step_s,) * 2 for step in range(every, last, every)]
+        moments = (ends[0] + (ends[last] - ends[0]) * (index + 0.5) / 1000 for index in range(1000))
+        return mean(now - max(kept_s for seen_s, kept_s in safe if seen_s <= now) for now in moments)
+
+    def has_losses_of(self, reference: "Job") -> bool:
+        """Repeated steps included."""
+        expected = {row["step"]: row["loss"] for row in rows(reference.training.starts()[0])}
+        done = [row for path in self.training.starts() for row in rows(path) if row["step"] in expected]
+        return all(row["loss"] == expected[row["step"]] for row in done)
 
 
 def model_folder(name: str, scratch: Path) -> Path:
@@ -98,99 +144,99 @@ def model_folder(name: str, scratch: Path) -> Path:
         raise SystemExit(NO_MODEL) from error
 
 
-def moments(kills: int, interval: int, gap: int = 0) -> list[float]:
-    """In completed steps: 125.25 is a quarter into step 126."""
-    shares = [(index + 0.5) / kills for index in range(kills)]
-    return [int(interval * (1 + index * gap + share)) + share for index, share in enumerate(shares)]
+def kill_steps(kills: int, interval: int) -> list[int]:
+    """One in each save interval, and together spread evenly over its length."""
+    return [int(interval * (index + (index + 0.5) / kills)) for index in range(kills)]
 
 
-def kill(launched: Launched, training: FineTuning, moment: float) -> Loss:
-    """Counts until the same point of the interrupted step, not until its end."""
-    training.reach(launched, int(moment) - 1)
-    old = training.starts()[-1]
-    step_s = median(row["seconds"] for row in rows(old))
-    loss = one_fault(launched, training, moment, step_s)
-    killed = rows(training.starts()[-1])[0]["time"] - loss.restart_s
-    done_s = min(step_s, killed - rows(old)[-1]["time"])
-    loss = replace(loss, restart_s=loss.restart_s - step_s, replay_s=loss.replay_s + done_s)
-    print(f"  {training.folder.name}, killed at {moment:.2f}: {loss}", flush=True)
-    return loss
+def launch(name: str, training: FineTuning, options: argparse.Namespace, stack: ExitStack) -> Launched:
+    if name in {CIUIC, MONITORING}:
+        settings = [
+            *runs.NO_BUDGET,
+            "node.interface=lo",
+            *["job.gpus_per_node=1"] * (options.device == "cuda"),
+        ]
+        settings += [*options.set, *["checkpoint.memory=false"] * (name == MONITORING)]
+        return stack.enter_context(training.supervised(settings))
+    command = [*TORCHRUN[:-1], "1", f"--max-restarts={options.kills}", *training.script]
+    if name == NVIDIA:
+        command = runs.ft_launcher(options.nvrx, options.kills, training.script)
+        command[command.index("--nproc-per-node=2")] = "--nproc-per-node=1"
+    return stack.enter_context(training.under(command))
 
 
-def measure(base: FineTuning, options: argparse.Namespace) -> dict[str, Result]:
-    interval, torchrun = base.save_steps, [*TORCHRUN[:-1], "1"]
-    ours, reference = (replace(base, folder=base.folder / name) for name in (CIUIC, UNSUPERVISED))
-    settings = [*runs.NO_BUDGET, "node.interface=lo", *["job.gpus_per_node=1"] * (base.device == "cuda")]
-    with ours.supervised([*settings, *options.set]) as launched:
-        ours.reach(launched, options.steps)
-        losses = [kill(launched, ours, moment) for moment in moments(options.kills, interval, options.gap)]
-    found = {CIUIC: Result(training=ours, losses=losses, warm=warm_starts(launched.run))}
-    if options.only == CIUIC:
-        return found
-    when = moments(options.peer_kills, interval) if options.kills and not options.only else []
-    with reference.under([*torchrun, *reference.script]) as launched:
-        reference.reach(launched, max([*map(newest_step, ours.starts()), *(int(at) + 1 for at in when)]))
-    found[UNSUPERVISED] = Result(training=reference, losses=[], warm=None)
-    for name in [PLAIN, *[NVIDIA] * bool(options.nvrx)] if when else []:
-        peer = replace(base, folder=base.folder / name.split()[0])
-        shutil.copytree(reference.checkpoint(interval), peer.checkpoint(interval), copy_function=os.link)
-        command = [*torchrun, f"--max-restarts={len(when)}", *peer.script]
-        if name == NVIDIA:
-            command = runs.ft_launcher(options.nvrx, len(when), peer.script)
-            command[command.index("--nproc-per-node=2")] = "--nproc-per-node=1"
-        with peer.under(command) as launched:
-            found[name] = Result(training=peer, losses=[kill(launched, peer, at) for at in when], warm=None)
-    return found
+def train(
+    base: FineTuning, names: list[str], steps: int, kills: list[int], options: argparse.Namespace
+) -> dict[str, Job]:
+    """The job that is furthest behind has the next turn, so all do the same step at about the same time."""
+    jobs: dict[str, Job] = {}
+    with ExitStack() as stack:
+        stack.callback(lambda: [shutil.rmtree(it, ignore_errors=True) for it in base.folder.glob("*/out")])
+        for name in names:
+            training = replace(base, folder=base.folder / name.replace(" ", "-"))
+            launched = launch(name, training, options, stack)
+            jobs[name] = Job(
+                training, launched, Turns(training.folder), [] if name == UNSUPERVISED else [*kills]
+            )
+            stack.callback(jobs[name].turns.release)
+        reached, moved = dict.fromkeys(names, 0), time.monotonic()
+        while (least := min(reached.values())) < steps:
+            for name in [
+                name for name in names if reached[name] <= min(least + 1 if least else 0, steps - 1)
+            ]:
+                jobs[name].take_turn()
+                if (step := jobs[name].step) > reached[name]:
+                    reached[name], moved = step, time.monotonic()
+            if time.monotonic() - moved > runs.GIVE_UP_S:
+                raise SystemExit(f"{base.folder}: gave up waiting for step {least + 1}")
+    return jobs
 
 
-def same_losses(training: Training, reference: Training) -> bool:
-    """Repeated steps included. A peer may pass the reference's last step before it is stopped."""
-    expected = {row["step"]: row["loss"] for row in rows(reference.starts()[0])}
-    done = [row for path in training.starts() for row in rows(path) if row["step"] in expected]
-    return bool(done) and all(row["loss"] == expected[row["step"]] for row in done)
+def throughput(job: Job, reference: Job, steps: int) -> str:
+    """With the standard error of consecutive blocks of steps."""
+    blocks = list(pairwise(steps * index // BLOCKS for index in range(BLOCKS + 1)))
+    error = stdev(reference.seconds(*it) / job.seconds(*it) for it in blocks) / math.sqrt(BLOCKS)
+    return f"{reference.seconds(0, steps) / job.seconds(0, steps):.3f} ± {error:.3f}"
 
 
-def throughput(ours: FineTuning, reference: FineTuning, count: int) -> str:
-    mine, theirs = ours.costs(count), reference.costs(count)
-    blocks = [slice(count * index // BLOCKS, count * (index + 1) // BLOCKS) for index in range(BLOCKS)]
-    spread = ", ".join(f"{sum(theirs[block]) / sum(mine[block]):.3f}" for block in blocks)
-    wall = sum(reference.seconds(count)) / sum(ours.seconds(count))
-    return (
-        f"{sum(theirs) / sum(mine):.3f} (in {BLOCKS} consecutive blocks: {spread}; by wall clock: {wall:.3f})"
-    )
-
-
-def longest(seconds: list[float]) -> str:
-    """Step 1 is given separately, because it also allocates the optimizer's state."""
-    first, *rest = (each / median(seconds) for each in seconds)
-    return f"{max(rest):.2f} at step {rest.index(max(rest)) + 2} (step 1: {first:.2f})"
-
-
-def tables(found: dict[str, Result], same: dict[str, bool], count: int) -> str:
-    ours, reference = found[CIUIC], found.get(UNSUPERVISED)
-    cells = [
-        "; ".join(
-            f"{ours.mean_s / found[peer].mean_s:.3f} of {peer}" if peer in found else f"{peer} not run{hint}"
-            for peer, hint in ((PLAIN, ""), (NVIDIA, " (needs `--nvrx VENV`)"))
-        ),
-        throughput(ours.training, reference.training, count) if reference else "not measured",
-        longest(ours.training.seconds(count))
-        + (f"; unsupervised: {longest(reference.training.seconds(count))}" if reference else ""),
+def calm_table(jobs: dict[str, Job], steps: int) -> str:
+    lines = [
+        f"| {steps} steps without a fault | time | throughput | snapshots after steps |",
+        "|---" * 4 + "|",
     ]
-    lines = ["| measure | ciuic |", "|---|---|"]
-    lines += [f"| {name} | {cell} |" for name, cell in zip(ROWS, cells, strict=True)]
-    lines += ["", "| launcher | step | kills | restart, s | steps repeated | time lost, s | losses |"]
-    lines.append("|---" * 7 + "|")
-    for name, result in found.items():
-        step_s = median(row["seconds"] for row in rows(result.training.starts()[0]))
-        cells = [name, f"{step_s:.3f} s", str(len(result.losses))]
-        cells[-1] += "" if result.warm is None else f", {result.warm} warm"
-        for field in ("restart_s", "repeated", "total_s"):
-            values = [getattr(loss, field) for loss in result.losses]
-            cells.append(f"{mean(values):.1f} ({round(max(values), 1)})" if values else "–")
-        cells.append({True: "identical", False: "**differ**", None: "–"}[same.get(name)])
-        lines.append(f"| {' | '.join(cells)} |")
+    for name, job in jobs.items():
+        ratio = "1" if name == UNSUPERVISED else throughput(job, jobs[UNSUPERVISED], steps)
+        taken = ", ".join(str(step) for step in job.snapshots if step > 0) or "–"
+        lines.append(f"| {name} | {job.seconds(0, steps):.1f} s | {ratio} | {taken} |")
     return "\n".join(lines)
+
+
+def kill_table(jobs: dict[str, Job], calm: dict[str, Job], steps: int, calm_steps: int) -> str:
+    base_s, found = jobs[UNSUPERVISED].seconds(0, steps), {}
+    for name in [name for name in jobs if name != UNSUPERVISED]:
+        job, restart_s = jobs[name], mean(jobs[name].restarts_s)
+        lost_s = restart_s + calm[CIUIC if name == CIUIC else UNSUPERVISED].replay_s(calm_steps)
+        found[name] = (job.seconds(0, steps), job.seconds(0, steps) - base_s, restart_s, lost_s)
+    ours, *peers = found.values()
+    ratios = [ours[index] / min(peer[index] for peer in peers) for index in range(4)]
+    head = f"| {steps} steps with {len(jobs[CIUIC].restarts_s)} kills | time to finish | excess | restart "
+    lines = [head + "| time lost to a kill |", "|---" * 5 + "|", f"| no kill | {base_s:.1f} s | – | – | – |"]
+    lines += [f"| {name} | {' | '.join(f'{it:.1f} s' for it in row)} |" for name, row in found.items()]
+    return "\n".join([*lines, f"| ciuic / best peer | {' | '.join(f'{it:.2f}' for it in ratios)} |"])
+
+
+def simulated(jobs: dict[str, Job], calm: dict[str, Job], steps: int) -> str:
+    """A snapshot's cost is read from the longest interval that ciuic has chosen."""
+    ours, step_s, every = calm[CIUIC], calm[UNSUPERVISED].step_s, calm[CIUIC].training.save_steps
+    marks = sorted({*(step for step in ours.snapshots if step > 0), *range(every, steps, every), steps})
+    cost_s = SHARE * step_s * max(after - before for before, after in pairwise(marks))
+    share = max(0.0, calm[MONITORING].seconds(0, steps) / calm[UNSUPERVISED].seconds(0, steps) - 1)
+    plain = fault_rates.Launcher(step_s=step_s, restart_s=mean(jobs[PLAIN].restarts_s))
+    supervised = replace(plain, restart_s=mean(jobs[CIUIC].restarts_s), monitoring=share, snapshot_s=cost_s)
+    return (
+        f"Simulated from these restarts, {cost_s:.2f} s for a snapshot and {share:.2%} for monitoring: the time to "
+        "finish three days of work, relative to a run without faults or ciuic, by the mean time between faults.\n\n"
+    ) + fault_rates.table({PLAIN: plain, CIUIC: supervised}, [120, 1800])
 
 
 def arguments() -> argparse.Namespace:
@@ -202,19 +248,16 @@ def arguments() -> argparse.Namespace:
     add("--device", choices=("cpu", "cuda"), default="cpu")
     add("--tokens", type=int, default=16, help="in each step")
     add("--save-steps", type=int, default=INTERVAL)
-    add("--steps", type=int, help="timed steps; default: until just after the first save")
-    add("--kills", type=int, default=6, help="under ciuic; 0 also leaves out the peers")
-    add("--peer-kills", type=int, default=2)
-    add("--gap", type=int, default=0, help="additional save intervals between two kills under ciuic")
-    add("--only", choices=(CIUIC, UNSUPERVISED), help="stop after this run; ciuic's is the first")
+    add("--calm-steps", type=int, help="of the jobs without a fault; default: two save intervals")
+    add("--kills", type=int, default=3, help="one in each save interval; 0 leaves those jobs out")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting of ciuic")
     add("--nvrx", type=Path, help="environment with nvidia-resiliency-ext: adds ft_launcher")
-    add("--each-step", action="store_true", help="print each step's time, saves included")
+    add("--each-step", action="store_true", help="print each step's time")
     add("--no-write", action="store_true", help="leave the document alone, as a partial run does")
     options = parser.parse_args()
-    options.steps = options.steps or options.save_steps + options.save_steps // 20
-    if not BLOCKS <= options.steps <= min(moments(options.kills, options.save_steps), default=options.steps):
-        parser.error(f"--steps must be at least {BLOCKS} and end before the first kill")
+    options.calm_steps = options.calm_steps or 2 * options.save_steps
+    if options.calm_steps < BLOCKS:
+        parser.error(f"--calm-steps must be at least {BLOCKS}")
     if options.nvrx and not (options.nvrx / "bin" / NVIDIA).exists():
         print(f"{options.nvrx} has no bin/{NVIDIA}, so it is left out", file=sys.stderr)
         options.nvrx = None
@@ -225,31 +268,33 @@ def main() -> int:
     options, scratch = arguments(), Path(tempfile.mkdtemp(prefix="ciuic-real-size-"))
     print(f"logs: {scratch}", flush=True)
     shape = {name: getattr(options, name) for name in ("device", "tokens", "save_steps")}
-    try:
-        found = measure(
-            FineTuning(folder=scratch, model=model_folder(options.model, scratch), **shape), options
+    base = FineTuning(folder=scratch / "calm", model=model_folder(options.model, scratch), **shape)
+    calm = train(base, [UNSUPERVISED, MONITORING, CIUIC], options.calm_steps, [], options)
+    tables, groups = [calm_table(calm, options.calm_steps)], [calm]
+    print(tables[0], flush=True)
+    if kills := kill_steps(options.kills, options.save_steps):
+        names, steps = [UNSUPERVISED, CIUIC, PLAIN, *[NVIDIA] * bool(options.nvrx)], kills[-1] + 2
+        groups.append(jobs := train(replace(base, folder=scratch / "killed"), names, steps, kills, options))
+        tables += [
+            kill_table(jobs, calm, steps, options.calm_steps),
+            simulated(jobs, calm, options.calm_steps),
+        ]
+    for name, job in (item for group in groups for item in group.items()) if options.each_step else ():
+        print(
+            f"{name}:", *(f"{step}={b - a:.2f}" for step, (a, b) in enumerate(pairwise(job.ends.values()), 1))
         )
-        compared = found.keys() - {UNSUPERVISED} if UNSUPERVISED in found else ()
-        same = {name: same_losses(found[name].training, found[UNSUPERVISED].training) for name in compared}
-        text = tables(found, same, options.steps)
-    finally:
-        for checkpoints in scratch.glob("*/out"):
-            shutil.rmtree(checkpoints, ignore_errors=True)
-    for name, result in found.items() if options.each_step else ():
-        for path in result.training.starts():
-            print(f"{name}:", *(f"{row['step']}={row['seconds']:.3f}" for row in rows(path)))
+    same = all(job.has_losses_of(group[UNSUPERVISED]) for group in groups for job in group.values())
     command = re.sub(r"--nvrx[ =]\S+", "--nvrx VENV", " ".join([COMMAND, *sys.argv[1:]]))
-    peer = f", {NVIDIA} {runs.version(options.nvrx, 'nvidia-resiliency-ext')}" if NVIDIA in found else ""
+    peer = f", {NVIDIA} {runs.version(options.nvrx, 'nvidia-resiliency-ext')}" if options.nvrx else ""
     text = (
-        f"`{command}` on {os.cpu_count()} cores ({platform.machine()}): {options.model} in float32, one rank on "
+        f"`{command.removesuffix(' --each-step')}` on {os.cpu_count()} cores ({platform.machine()}): {options.model} in float32, one rank on "
         f"{options.device.upper()}, {options.tokens} tokens a step, a save every {options.save_steps} steps{peer}. "
-        f"Throughput and the longest step cover steps 1 to {options.steps}, without the program's own saves. "
-        f"Figures for kills are means, with the maximum in parentheses.\n\n{text}"
+        f"Kills follow steps {', '.join(map(str, kills))}. The losses of all jobs {'are identical' if same else '**differ**'}."
     )
-    print(text)
-    if PLAIN in found and not options.no_write:
+    print(text := "\n\n".join([text, *tables]))
+    if kills and not options.no_write:
         put("real_size", text)
-    return int(options.device == "cpu" and not all(same.values()))
+    return int(options.device == "cpu" and not same)
 
 
 if __name__ == "__main__":

@@ -27,7 +27,6 @@ SIMULATED_FINE_TUNING = (
     "--model=tiny",
     "--save-steps=20",
     "--kills=2",
-    "--peer-kills=1",
     "--set=node.preflight=false",
 )
 PROBE = """

@@ -86,6 +86,6 @@ def test_the_whole_command_on_one_simulated_device(tmp_path):
         assert f"{case} | passed |" in text
     assert "[keep fsdp] | skipped: needs two GPUs |" in text
     assert "- GPU: Simulated CUDA device" in text
-    assert "of plain restart; ft_launcher not run" in text
-    assert text.count("| identical |") == 2
+    assert "| ciuic / best peer |" in text
+    assert "The losses of all jobs are identical" in text
     assert "tokens/s" not in text

@@ -32,12 +32,6 @@ class Trace(TrainerCallback):
         self.path = folder / "trace" / f"0-{time.monotonic_ns():020}.jsonl"
         clock["logged"] = time.monotonic()
 
-    def on_step_begin(self, *_, **__):
-        clock["forward"] = time.thread_time()
-
-    def on_pre_optimizer_step(self, *_, **__):
-        clock["optimizer"] = time.thread_time()
-
     def on_log(self, _args, state, _control, logs, **_):
         if "loss" in logs:
             previous, clock["logged"] = clock["logged"], time.monotonic()
@@ -47,7 +41,6 @@ class Trace(TrainerCallback):
                 "loss": logs["loss"],
                 "time": clock["logged"],
                 "seconds": clock["logged"] - previous,
-                "passes_cpu_s": clock["optimizer"] - clock["forward"],
             }
             with self.path.open("a") as file:
                 file.write(json.dumps(row) + "\n")
