@@ -68,7 +68,9 @@ def _tell_version(wanted: bool) -> None:
 
 def pin_packages() -> None:
     """Import ciuic's packages from this installation, even if the project has modules of the same names."""
-    run_path(str(Path(__file__).with_name("ciuic_bootstrap.py")))["pin"]()
+    bootstrap = run_path(str(Path(__file__).with_name("ciuic_bootstrap.py")))
+    bootstrap["pin"]()
+    bootstrap["collect_less"]()
 
 
 def _anchor_python_path() -> None:

@@ -70,6 +70,12 @@ def pin() -> None:
     sys.meta_path.insert(0, _Installation())
 
 
+def collect_less() -> None:
+    """Garbage collection during imports and at exit takes up to a quarter of a short-lived process's time."""
+    gc.set_threshold(20_000)
+    atexit.register(gc.freeze)
+
+
 def initialize(package: ModuleSpec) -> None:
     """Outside ciuic's processes: give way to the project."""
     # Python prefers an installed package to a folder without __init__.py, wherever that is on the path.
@@ -84,7 +90,5 @@ def initialize(package: ModuleSpec) -> None:
 if __name__ == "__main__":
     pin()
     del sys.argv[:2]
-    # Most children are short-lived. Garbage collection during imports and at exit takes up to a quarter of their time.
-    gc.set_threshold(20_000)
-    atexit.register(gc.freeze)
+    collect_less()
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

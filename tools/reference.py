@@ -3,12 +3,15 @@
 `python -P tools/reference.py` writes docs/reference.md and docs/{en,zh}/failures.md; a test compares them with this.
 """
 
+import ast
 import inspect
 import json
 import re
 import types
 import typing
 from collections.abc import Iterator
+from functools import cache
+from itertools import pairwise
 from pathlib import Path
 
 import typer
@@ -21,6 +24,7 @@ from contract.config import RunConfig
 from contract.config._everyday import EVERYDAY
 from contract.config._ineffective import scopes
 from contract.config.sections._scope import ALL, Scope
+from contract.config.sections.base import Section
 from contract.states import Cause
 from supervisor.core.detect.causes import _OF_THE_NODE
 from supervisor.diagnose.catalogue import Retry, load
@@ -103,8 +107,21 @@ def _scope(scope: Scope) -> str:
 
 def _description(kind: type[BaseModel], key: str) -> str:
     """A field that only overrides a default inherits its description."""
-    fields = (base.model_fields.get(key) for base in kind.__mro__ if issubclass(base, BaseModel))
-    return next((field.description for field in fields if field and field.description), "")
+    found = (_docstrings(base).get(key) for base in kind.__mro__ if issubclass(base, Section))
+    return next(filter(None, found), "")
+
+
+@cache
+def _docstrings(kind: type) -> dict[str, str]:
+    """Of the fields. pydantic's `use_attribute_docstrings` would parse the source in every process of ciuic."""
+    [definition] = ast.parse(inspect.getsource(kind)).body
+    assert isinstance(definition, ast.ClassDef)
+    found = {}
+    for statements in pairwise(definition.body):
+        match statements:
+            case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(text))):
+                found[name] = inspect.cleandoc(text)
+    return found
 
 
 def _model(annotation: object) -> type[BaseModel] | None:

@@ -65,7 +65,7 @@ def check(
     Prints the resulting settings, or lists every problem and exits with 78.
     """
     from slurm.cli.command_warnings import resume_warnings
-    from slurm.cli.submission import warn, without_secrets
+    from slurm.cli.settings import warn, without_secrets
     from slurm.cli.summary import summary
 
     if json_output and not plot:
@@ -105,7 +105,8 @@ def submit(  # noqa: PLR0913 - each is an option of the command
     """Create a run from a recipe or sbatch script and submit it. The last line of the output is the run id."""
     from slurm.cli._allocation import enclosing, placed_in
     from slurm.cli._nodes import joining_recipe, refuse_missing_nodes, settings_for
-    from slurm.cli.submission import refusing, submit_run
+    from slurm.cli.settings import refusing
+    from slurm.cli.submission import submit_run
 
     node = None
     with refusing():
@@ -162,7 +163,7 @@ def _load_file(
     from slurm.cli.memory import _v4_problem
     from slurm.cli.recipe import load_recipe
     from slurm.cli.script import load_script
-    from slurm.cli.submission import refusing, warn_of_setting
+    from slurm.cli.settings import refusing, warn_of_setting
     from slurm.submission._platforms import label_overrides
 
     overrides = [*label_overrides(os.environ), *(overrides or ())]
@@ -180,7 +181,7 @@ def _load_file(
 
 def _load(path: Path, overrides: list[str] | None, *, only: frozenset[str]) -> "RunConfig":
     from contract.config import load
-    from slurm.cli.submission import refusing, warn_of_setting
+    from slurm.cli.settings import refusing, warn_of_setting
 
     with refusing():
         return load(path, overrides or (), only=only, warn=warn_of_setting)

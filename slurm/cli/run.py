@@ -78,7 +78,8 @@ def run(  # noqa: PLR0913 - each is an option of the command
     from slurm.cli._nodes import joining, refuse_missing_nodes, settings_for, started_by_platform
     from slurm.cli.command_warnings import _require_script
     from slurm.cli.job_defaults import launcher_in
-    from slurm.cli.submission import refusing, submit_run
+    from slurm.cli.settings import refusing
+    from slurm.cli.submission import submit_run
     from slurm.submission._platforms import label_overrides
 
     job: dict[str, Any] = {
@@ -146,7 +147,7 @@ def _load(
     from contract.config.load import as_problems
     from slurm.cli._allocation import enclosing, placed_in
     from slurm.cli.recipe_warnings import program_exists
-    from slurm.cli.submission import load_settings
+    from slurm.cli.settings import load_settings
 
     allocation = None
 
@@ -178,7 +179,7 @@ def _complete(job: dict[str, Any]) -> None:
     """The defaults that depend on other settings, which `--set` may have changed."""
     from slurm.cli.job_defaults import launcher_in
     from slurm.cli.sbatch_variables import apply_variables
-    from slurm.cli.submission import warn_of_setting
+    from slurm.cli.settings import warn_of_setting
 
     for problem in apply_variables(job, os.environ):
         warn_of_setting(problem)

@@ -7,8 +7,8 @@ from pathlib import Path
 from contract.config import RunConfig
 from contract.layout import RunDir
 from contract.options import echo
+from slurm.cli.settings import load_settings
 from slurm.cli.site_check import _check_spares
-from slurm.cli.submission import load_settings
 from slurm.limits.demand import demand_of
 from slurm.sbatch.recipe import from_script
 

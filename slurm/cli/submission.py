@@ -1,16 +1,15 @@
-"""What `ciuic submit` and `ciuic run` share: load the settings, create the run, submit it and report."""
+"""What `ciuic submit` and `ciuic run` share: create the run, submit it and report."""
 
 import errno
 import os
 import shlex
 import shutil
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
 
 import typer
 
@@ -18,24 +17,21 @@ from ciuic_hook.resume.ownership import record_owner
 from contract import _nfs, files, spool
 from contract._executors import executor_of
 from contract._run_id import SIGTERM_MARKER, has_id, has_own_supervisor, normalized, supervisor_root
-from contract.config import ConfigError, Problem, RunConfig, parse
-from contract.config.load import override
-from contract.errors import plainly, warning
+from contract.config import ConfigError, RunConfig
+from contract.errors import plainly
 from contract.installation import TRAINER_MODULES
 from contract.layout import Root, RunDir
 from contract.messages import Message
 from contract.options import echo
-from contract.secrets import conceal_words, concealed_names, escape, is_secret
+from contract.secrets import concealed_names
 from contract.states import ExitCode
-from contract.variables import referenced
 from slurm import standard_input
 from slurm._machine import wrappers
 from slurm.cli._existing import run_with_id, warn_of_same_command
 from slurm.cli._follow import Followed, Interrupts
 from slurm.cli.command_warnings import _restart_warnings
-from slurm.cli.job_defaults import with_defaults
-from slurm.cli.memory import MemoryReport
-from slurm.cli.recipe_warnings import doubts, missing_in_job
+from slurm.cli.recipe_warnings import missing_in_job
+from slurm.cli.settings import refusing, warn, without_secrets
 from slurm.cli.site_check import check_site
 from slurm.scheduler.timeouts import telling
 from slurm.submission import environment
@@ -45,88 +41,6 @@ from slurm.submission._platforms import Position
 from slurm.submission.create import FIND_S, Outcome, create_run, first_attempt, submission_problems
 from slurm.submission.request import build_request
 from slurm.submission.submit import local_dry_run, render_dry_run
-
-
-@contextmanager
-def refusing() -> Iterator[None]:
-    """Print the problems of a configuration and exit with 78."""
-    try:
-        yield
-    except ConfigError as error:
-        typer.echo(error.told(), err=True)
-        raise typer.Exit(ExitCode.CONFIG) from error
-
-
-def warn_of_setting(problem: Problem) -> None:
-    """For the `warn` argument of `load` and `parse`."""
-    echo(warning(str(problem)), err=True)
-
-
-def load_settings(
-    settings: Mapping[str, Any],
-    overrides: Sequence[str],
-    *,
-    source: str,
-    complete: Callable[[dict[str, Any]], None] = lambda _: None,
-) -> RunConfig:
-    """The configuration of a job without a recipe, which runs here, with this environment and its arguments as given.
-
-    `complete` adds to the [job] table after the overrides.
-
-    Raises:
-        ConfigError: with every problem found.
-    """
-    try:
-        here = Path.cwd()
-        "".join([str(here), *overrides, *settings.get("job", {}).get("command", ())]).encode()
-    except FileNotFoundError:
-        raise ConfigError(
-            source, [Problem(where="job.workdir", what=Message("run_command.no_directory"))]
-        ) from None
-    except UnicodeEncodeError:
-        raise ConfigError(
-            source, [Problem(where="job.command", what=Message("run_command.not_utf8"))]
-        ) from None
-    defaults: dict[str, dict[str, Any]] = {
-        "job": {"workdir": str(here), "inherit_environment": True, "expand_variables": False},
-    }
-    value = {name: {**defaults.get(name, {}), **settings.get(name, {})} for name in (*defaults, *settings)}
-    if problems := [problem for item in overrides if (problem := override(value, item))]:
-        raise ConfigError(source, problems)
-    if isinstance(value["job"], dict):
-        complete(value["job"])
-        value["job"] = with_defaults(value["job"])
-    return parse(value, source=source, bases=[here], warn=warn_of_setting)
-
-
-def without_secrets(config: RunConfig) -> RunConfig:
-    """Move the secrets in the job's settings to this process's environment, from which the job takes them."""
-    job = config.job
-    if not job.inherit_environment:
-        literal = {"command": [*map(escape, job.command)], "setup": [*map(escape, job.setup)]}
-        return config.model_copy(update={"job": job.model_copy(update=literal)})
-    written = {
-        name: value
-        for name, value in job.environment.items()
-        if is_secret(name, value) and not referenced(value)
-    }
-    os.environ.update(written)
-    words, secrets = conceal_words([*job.command, *job.setup], os.environ)
-    os.environ.update(secrets)
-    update = {
-        "command": words[: len(job.command)],
-        "setup": words[len(job.command) :],
-        "environment": {name: value for name, value in job.environment.items() if name not in written},
-    }
-    return config.model_copy(update={"job": job.model_copy(update=update)})
-
-
-def warn(config: RunConfig) -> MemoryReport:
-    """Print the warnings; returns the memory report that some of them come from."""
-    memory = MemoryReport(config)
-    for doubt in [*doubts(config), *memory.warnings()]:
-        echo(doubt, err=True)
-    return memory
 
 
 def submit_run(  # noqa: PLR0913 - the options of two commands

@@ -9,15 +9,14 @@ from concurrent import futures
 from dataclasses import dataclass, field, replace
 
 from contract.config._receivers import in_effect
-from contract.config.sections.alerts import _DEFAULTS, Receiver
+from contract.config.sections.alerts import Receiver
 from contract.journaling import _events as ev
-from contract.journaling.history import History
 from contract.language import spoken
 from contract.messages import Message, code_of
 from contract.messages.compose import aside
 from supervisor.adapters.journal import EventLog
 from supervisor.adapters.leadership import OvertakenError
-from supervisor.core.alerting.outbox import Deliver, Waiting, next_delivery, waiting
+from supervisor.core.alerting.outbox import Deliver, Waiting, channel_key, names_of, next_delivery, waiting
 from supervisor.core.alerting.providers import Fate, classify
 from supervisor.core.model.actions import Wait
 from supervisor.notify.http import Answer, Letter
@@ -236,7 +235,7 @@ class AlertDispatcher:
                 )
 
     def _channel(self, receiver: Receiver) -> _Channel:
-        return self._channels.setdefault(_channel_key(receiver), _Channel(receiver=receiver))
+        return self._channels.setdefault(channel_key(receiver), _Channel(receiver=receiver))
 
     def _log_once(self, key: str, text: str) -> None:
         """Until a delivery works again."""
@@ -251,33 +250,3 @@ def _post(bot: Robot, message: Letter, answer: futures.Future[Answer]) -> None:
         answer.set_result(bot.send(message))
     except Exception as error:  # a thread that dies silently would keep the channel busy for ever
         answer.set_result(Answer(errcode=None, status=0, reason=type(error).__name__))
-
-
-def names_of(receivers: Sequence[Receiver], robot: Receiver) -> frozenset[str]:
-    """Under which names a run's outbox holds the alerts for this receiver; "" (older versions) is the first one."""
-    found = [number for number, item in enumerate(receivers) if _channel_key(item) == _channel_key(robot)]
-    return frozenset({receivers[number].name for number in found} | ({""} if 0 in found else set()))
-
-
-def held_back(history: History, receivers: Sequence[Receiver], now: float) -> Wait | None:
-    """Until when and why an alert of this run is delayed; None for no more than a short delay.
-
-    From this run's journal alone: what other runs have sent to the same receiver is not in it.
-    """
-    # Which variables the supervisor has is not known here; a receiver that is off has nothing waiting.
-    named = {receiver.name for receiver in receivers}
-    receivers = (*receivers, *(receiver for receiver in _DEFAULTS if receiver.name not in named))
-    for receiver in receivers:
-        names = names_of(receivers, receiver)
-        mine = waiting(history.run, history, names)
-        sent = sorted(at for name, at in history.sent_at if name in names)
-        delivered = [at for name, at in history.delivered_at if name in names]
-        effective = in_effect([receiver], {})[0]
-        planned = next_delivery([mine], sent, effective, now, delivered_at=delivered) if mine else None
-        if isinstance(planned, Wait) and planned.reason:
-            return planned
-    return None
-
-
-def _channel_key(receiver: Receiver) -> tuple[str, str]:
-    return (receiver.base_url, receiver.name)

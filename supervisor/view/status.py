@@ -2,18 +2,20 @@
 
 from collections.abc import Sequence
 
+from contract.config._receivers import in_effect
+from contract.config.sections.alerts import _DEFAULTS, Receiver
 from contract.copies.report import Report
 from contract.copies.target import Kind
-from contract.journaling.history import AttemptHistory, GenerationHistory
+from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from contract.messages import join
 from contract.protocol._capabilities import words_of
+from supervisor.core.alerting.outbox import names_of, next_delivery, waiting
 from supervisor.core.messages._checks import inexact
 from supervisor.core.model._capabilities import capabilities
 from supervisor.core.model._goodput import reached_step
-from supervisor.core.model.actions import Action
+from supervisor.core.model.actions import Action, Wait
 from supervisor.core.model.signals import knows_step, signal_of
 from supervisor.core.model.status import failed_step
-from supervisor.notify._dispatcher import held_back
 from supervisor.view.outputs import (
     Alerts,
     Attempt,
@@ -216,3 +218,23 @@ def _generation(attempt: AttemptHistory, generation: GenerationHistory, view: Ru
             "last_step": step if counted else None,
         }
     return result
+
+
+def held_back(history: History, receivers: Sequence[Receiver], now: float) -> Wait | None:
+    """Until when and why an alert of this run is delayed; None for no more than a short delay.
+
+    From this run's journal alone: what other runs have sent to the same receiver is not in it.
+    """
+    # Which variables the supervisor has is not known here; a receiver that is off has nothing waiting.
+    named = {receiver.name for receiver in receivers}
+    receivers = (*receivers, *(receiver for receiver in _DEFAULTS if receiver.name not in named))
+    for receiver in receivers:
+        names = names_of(receivers, receiver)
+        mine = waiting(history.run, history, names)
+        sent = sorted(at for name, at in history.sent_at if name in names)
+        delivered = [at for name, at in history.delivered_at if name in names]
+        effective = in_effect([receiver], {})[0]
+        planned = next_delivery([mine], sent, effective, now, delivered_at=delivered) if mine else None
+        if isinstance(planned, Wait) and planned.reason:
+            return planned
+    return None

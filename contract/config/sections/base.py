@@ -12,7 +12,6 @@ class Section(BaseModel):
         frozen=True,
         extra="forbid",
         strict=True,
-        use_attribute_docstrings=True,
         allow_inf_nan=False,
         protected_namespaces=(),  # pydantic before 2.10 warns about `model_change`
     )

@@ -9,16 +9,19 @@ import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from contract.layout import AttemptDir
 from contract.masking import masker, strip_escapes
 from supervisor.adapters.readers.tail import Tail, by_turns
-from supervisor.adapters.watcher import Watched, Watcher
 from supervisor.core.model.observation import LogLine
 from supervisor.diagnose.catalogue import Tier, load
 from supervisor.diagnose.findings import Event
 from supervisor.diagnose.live import the_gate
 from supervisor.diagnose.scan import Scanner
+
+if TYPE_CHECKING:
+    from supervisor.adapters.watcher import Watched, Watcher
 
 FILES_AT_ONCE = 256
 BYTES_AT_ONCE = 4 * 1024 * 1024
@@ -57,7 +60,7 @@ class _Log:
 class LogReader:
     """The logs of the newest attempt, tick after tick."""
 
-    def __init__(self, watcher: Watcher) -> None:
+    def __init__(self, watcher: "Watcher") -> None:
         self._watcher = watcher
         self._place: Path | None = None
         self._watched: Watched | None = None

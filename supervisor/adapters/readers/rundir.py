@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from ciuic_hook.resume._entries import is_resumed
 from contract import _nfs
@@ -38,7 +38,6 @@ from supervisor.adapters.readers.log_reader import LogReader
 from supervisor.adapters.readers.metrics_reader import CurveReader
 from supervisor.adapters.readers.model_facts import ModelFactsReader
 from supervisor.adapters.readers.saves import SavesReader
-from supervisor.adapters.watcher import Watcher
 from supervisor.core.detect.slurm_output import _out_of_memory, last_output, slurms_own
 from supervisor.core.model.observation import (
     CheckpointLook,
@@ -49,6 +48,9 @@ from supervisor.core.model.observation import (
     ResumeFacts,
 )
 from supervisor.core.model.signals import has_signal
+
+if TYPE_CHECKING:
+    from supervisor.adapters.watcher import Watcher
 
 T = TypeVar("T")
 _STALL_S = (
@@ -77,7 +79,7 @@ class Observer:
         self,
         run: RunDir,
         read: Callable[[Path], Beat | None] = read_beat,
-        watcher: Watcher | None = None,
+        watcher: "Watcher | None" = None,
     ) -> None:
         """`watcher`: for the logs to be read as they grow; without it they are left alone."""
         self._run = run

@@ -106,6 +106,16 @@ def _rank(severity: str) -> int:
     return SEVERITIES.index(severity) if severity in SEVERITIES else 0
 
 
+def channel_key(receiver: Receiver) -> tuple[str, str]:
+    return (receiver.base_url, receiver.name)
+
+
+def names_of(receivers: Sequence[Receiver], robot: Receiver) -> frozenset[str]:
+    """Under which names a run's outbox holds the alerts for this receiver; "" (older versions) is the first one."""
+    found = [number for number, item in enumerate(receivers) if channel_key(item) == channel_key(robot)]
+    return frozenset({receivers[number].name for number in found} | ({""} if 0 in found else set()))
+
+
 def waiting(run: str, history: History, names: frozenset[str]) -> Waiting | None:
     """What this run has for the robot that it knows under these names; None: nothing."""
     mine = tuple(state for state in history.outbox.values() if state.receiver in names)

@@ -14,7 +14,8 @@ from supervisor.adapters.journal import JournalWriter
 from supervisor.adapters.leadership import take
 from supervisor.cli.tables import alert_notes
 from supervisor.core.alerting.outbox import addressed
-from supervisor.notify._dispatcher import AlertDispatcher, held_back
+from supervisor.notify._dispatcher import AlertDispatcher
+from supervisor.view.status import held_back
 from tests.matrix import cases
 from tests.supervisor.conftest import bare_run, config_of
 from tests.supervisor.robots import DingTalkRobot, FeishuRobot, JsonServer

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from contract.journaling import _events as ev
-from supervisor.notify._dispatcher import held_back
+from supervisor.view.status import held_back
 from tests.supervisor.notify.test_dispatcher import Office, _alert, _bodies
 from tests.webhook_server import Answer
 

@@ -7,7 +7,7 @@ import pytest
 
 from contract.config._receivers import in_effect
 from contract.journaling import _events as ev
-from supervisor.notify._dispatcher import held_back
+from supervisor.view.status import held_back
 from tests.cli import run_ciuic
 from tests.supervisor.conftest import config_of
 from tests.supervisor.notify.test_dispatcher import Office, _alert
