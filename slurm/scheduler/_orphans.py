@@ -7,6 +7,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from contract.layout import Root, RunDir
+from contract.messages import Message, join
+from slurm.location import run_arguments
 from slurm.process_tree import environment_of
 from slurm.processes import agents
 from slurm.scheduler import _steps, squeue
@@ -31,6 +33,11 @@ class Orphan:
         if "." in self.job_id:
             return _steps.cancel(self.run, self.attempt, Patience(ASK_S), force=force)
         return (SlurmQueue() if self.job_id else LocalQueue()).cancel(job, force=force)
+
+
+def still_running(run: RunDir) -> str:
+    """What happened, and the command that ends the job."""
+    return join([Message("removal.job_runs", name=run.run_id), f"ciuic cancel {run_arguments(run)}"], "space")
 
 
 def find_orphans(root: Root, *, slurm: bool, known: Sequence[Orphan] = ()) -> list[Orphan]:

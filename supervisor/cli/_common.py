@@ -83,9 +83,8 @@ def find(root: Path | None, name: str) -> Any:
 
 def report_deleted(root: Path | None) -> None:
     """Slurm is asked only if a job has left files behind, as it does when it goes on writing."""
-    from slurm.scheduler._orphans import find_orphans
+    from slurm.scheduler._orphans import find_orphans, still_running
     from supervisor.adapters._runs import root_of
-    from supervisor.service._deleted import still_running
 
     place = root_of(root)
     remains = (place.run(path.name) for path in place.path.glob("[!.]*-*t*-????"))

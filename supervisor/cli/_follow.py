@@ -34,6 +34,7 @@ from contract.states import ExitCode, RunState
 from slurm._machine import reap_orphans, sigterm_is_lost, wrappers
 from slurm.cli._follow import Followed, Interrupts
 from slurm.location import run_arguments
+from slurm.scheduler._orphans import still_running
 from slurm.scheduler.timeouts import Patience
 from supervisor.adapters.adoption import displacement
 from supervisor.adapters.leadership import current_holder
@@ -56,7 +57,6 @@ from supervisor.core.policy.commands._sigterm import LEFT_TO_PLATFORM
 from supervisor.core.policy.guards import ended
 from supervisor.core.policy.rollback import stop_or_go
 from supervisor.service._continuation import Continuation
-from supervisor.service._deleted import still_running
 from supervisor.service._foreground import ForegroundSupervisor
 from supervisor.service._node.continuation import NodeContinuation
 from supervisor.service._takeover import ran_here

@@ -6,9 +6,8 @@ from collections.abc import Callable, Sequence
 from contract.config import RunConfig
 from contract.journaling.history import History
 from contract.layout import Root, RunDir
-from contract.messages import Message, join
-from slurm.location import run_arguments
-from slurm.scheduler._orphans import Orphan, find_orphans
+from contract.messages import Message
+from slurm.scheduler._orphans import Orphan, find_orphans, still_running
 from supervisor.adapters._runs import match_ids
 from supervisor.adapters.journal import MemoryJournal
 from supervisor.core.alerting.alert import build_alert
@@ -17,11 +16,6 @@ from supervisor.notify._dispatcher import AlertDispatcher
 from supervisor.service.full_disk import _tell
 
 _POLL_S = 1.0
-
-
-def still_running(run: RunDir) -> str:
-    """What happened, and the command that ends the job."""
-    return join([Message("removal.job_runs", name=run.run_id), f"ciuic cancel {run_arguments(run)}"], "space")
 
 
 class DeletedRuns:
