@@ -64,6 +64,7 @@ class CheckpointPattern:
         real = {parent: parent.resolve() for parent in {path.parent for path in paths}}
         # Of a folder and the links to it, such as those named after later jobs, only one counts.
         first = {real[parent]: parent for parent in sorted(real, key=_directness, reverse=True)}
+        counted = {parent for parent in first.values() if not parent.is_relative_to(self._kept)}
         return [
             Match(
                 path=path.joinpath(*marker),
@@ -71,7 +72,7 @@ class CheckpointPattern:
                 step=self._step_in(str(path.joinpath(*marker))),
             )
             for path in paths
-            if not path.is_relative_to(self._kept) and first[real[path.parent]] == path.parent
+            if path.parent in counted and path != self._kept
         ]
 
     def _masked(self, path: str) -> tuple[str, set[int]]:

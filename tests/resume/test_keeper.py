@@ -92,7 +92,7 @@ def test_a_file_that_was_cut_short_in_place_is_put_back(make_starts, data, left)
 
 def test_a_file_of_full_size_does_not_count_if_its_writer_died_with_it_open(make_starts, monkeypatch):
     starts, seen, writers = make_starts(foreign_glob="state", resume="self"), set(), scanner._writers
-    monkeypatch.setattr(scanner, "_writers", lambda paths: seen.update(found := writers(paths)) or found)
+    monkeypatch.setattr(scanner, "_writers", lambda *given: seen.update(found := writers(*given)) or found)
     starts.restart()
     path = save(starts, "state", b"old state")
     code = "file = open('state', 'r+b', 0); file.write(b'new'); input()"

@@ -4,8 +4,11 @@ import os
 
 import pytest
 
-from ciuic_hook.resume._entries import Kind, newest
+from ciuic_hook.resume._entries import Kind, newest, of_kind, trusted_saves
+from contract.checkpoints.pattern import CheckpointPattern
 from contract.layout import RunDir
+from slurm.agent._custom.checkpoints import scanner
+from slurm.agent._custom.checkpoints._trust import Finiteness
 from slurm.agent._custom.checkpoints.ledger import Ledger
 from slurm.agent._custom.checkpoints.protector import CheckpointProtector
 from supervisor.adapters.readers.saves import SavesReader
@@ -142,3 +145,61 @@ def test_a_job_that_never_started_its_program_has_no_checkpoint(tmp_path):
     script.guardian.leave()
     script.touch(3)
     assert script.guardian.prepare((3, 1))
+
+
+BACKLOG = 200
+
+
+def backlog(folder, steps=range(1, BACKLOG + 1)):
+    """Checkpoints that were all written between two scans."""
+    script = Script(folder)
+    for step in steps:
+        (script.out / f"step-{step}.json").write_text(f"[{step}]")
+        script.touch(step)
+    return script
+
+
+def test_a_backlog_is_recorded_with_few_entries_and_all_of_it_stays_known(tmp_path, monkeypatch):
+    script, written, write = backlog(tmp_path), [], Ledger._write
+    monkeypatch.setattr(Ledger, "_write", lambda ledger, entry: written.append(entry) or write(ledger, entry))
+    script.guardian.watch()
+    assert len(written) < 25
+    saves = of_kind(Ledger(script.run).read(), Kind.SAVED)
+    assert [(item.step, item.rewritten) for item in saves] == [(step, False) for step in range(196, 201)]
+    script.touch(50)
+    script.guardian.watch()
+    assert of_kind(Ledger(script.run).read(), Kind.SAVED) == saves
+
+
+def test_a_backlog_in_which_the_steps_go_back_shows_that_names_are_reused(tmp_path):
+    script = backlog(tmp_path, [*range(1, 50), 51, 50, *range(52, BACKLOG)])
+    script.guardian.watch()
+    assert newest(Ledger(script.run).read(), Kind.SAVED).rewritten
+
+
+def test_the_last_finite_checkpoint_of_a_backlog_keeps_its_entry(tmp_path):
+    script = backlog(tmp_path)
+    script.guardian._finiteness = lambda: Finiteness(finite_at=0.0, finite_step=60, doubtful=True)
+    script.guardian.watch()
+    assert trusted_saves(Ledger(script.run).read())[-1].step == 59
+
+
+def test_a_scan_lists_the_open_files_once_and_finds_the_checkpoint_that_is_being_written(
+    tmp_path, monkeypatch
+):
+    for step in range(BACKLOG):
+        (tmp_path / f"step-{step}").mkdir()
+        (tmp_path / f"step-{step}/state").write_text("state")
+    listings = []
+    monkeypatch.setattr(scanner, "all_pids", lambda: listings.append(1) or [os.getpid()])
+    watched = scanner.PatternScanner(CheckpointPattern("step-*", r"(\d+)", tmp_path, tmp_path / "run"))
+
+    def incomplete():
+        return [
+            it.match.step for it in watched.scan(0.0) if not scanner.is_complete(it, (), 1.0, ended=False)
+        ]
+
+    with (tmp_path / "step-100/state").open("a"):
+        assert incomplete() == [100]
+    assert len(listings) == 1
+    assert incomplete() == []

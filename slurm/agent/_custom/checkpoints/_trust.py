@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from ciuic_hook.resume._entries import Entry
 
 _LATE_S = 2.0  # a checkpoint is seen at most this long after it was written
-_REMEMBERED = 16  # more than the run directory has entries for
+REMEMBERED = 16  # more than the run directory has entries for
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,6 +39,9 @@ class Finiteness:
             and not self._checked(save)
         )
 
+    def confirms(self, save: Entry, seen_at: float) -> bool:
+        return self.covers(save, seen_at) and not self.gives_up(save, seen_at)
+
     def _checked(self, save: Entry) -> bool:
         return not self.files.isdisjoint(map(tuple, save.files.values()))
 
@@ -57,7 +60,7 @@ class Trust:
     def add(self, save: Entry, seen_at: float, known: Finiteness) -> None:
         if known.finite_at is None and not known.doubtful:  # it may never give a sign
             self.finite, self._open = save, []
-        self._open = [*self._open[-_REMEMBERED:], (save, seen_at)]
+        self._open = [*self._open[-REMEMBERED:], (save, seen_at)]
 
     def review(self, known: Finiteness) -> tuple[list[Entry], list[Entry]]:
         """The checkpoints that are now in doubt, and those that no longer are."""

@@ -55,7 +55,7 @@ from contract.protocol._non_finite import alerts_only
 from contract.snapshots.records import FLUSHED
 from slurm.agent._custom.checkpoints._arguments import arguments_for
 from slurm.agent._custom.checkpoints._recall import Recall
-from slurm.agent._custom.checkpoints._trust import Finiteness, Trust
+from slurm.agent._custom.checkpoints._trust import REMEMBERED, Finiteness, Trust
 from slurm.agent._custom.checkpoints.ledger import Ledger
 from slurm.agent._custom.checkpoints.pointers import repoint
 from slurm.agent._custom.checkpoints.scanner import (
@@ -98,6 +98,7 @@ class CheckpointProtector:
             base = Path(config.job.workdir or run.path)
             pattern = CheckpointPattern(settings.foreign_glob, settings.foreign_step, base, run.path)
             self._scanner = PatternScanner(pattern)
+        self._skipped: dict[str, str] = {}  # the digests of checkpoints without an entry, for the next entry
         self._tried = ""  # the newest save whose protection was tried
         self._failing = self._started = False
         self._moved: Moved | None = None
@@ -329,13 +330,32 @@ class CheckpointProtector:
         rapid = bool(complete) and not ended and now - found[-1].since < _RAPID_S and _is_tight(complete[-1])
         complete, self.saving = ([], True) if rapid else (complete, self.saving)
         complete.sort(key=lambda item: not _same_content(item.match, previous))
-        for candidate in complete:
+        if self._record_all(complete, entries, copy=not ended):
+            self._review()
+            self._protect_finite(ended=ended)
+
+    def _record_all(self, complete: list[Candidate], entries: list[Entry], *, copy: bool) -> bool:
+        """As `_record`. Of a backlog, most checkpoints get no entry: the newer ones would displace it at once."""
+        for index, candidate in enumerate(complete):
             candidate.settled = True
-            if not self._record(candidate, entries, protect=candidate is complete[-1], copy=not ended):
-                return
-            entries = self._ledger.read()
-        self._review()
-        self._protect_finite(ended=ended)
+            previous = newest(entries, Kind.SAVED, PATTERN)
+            old = 0 < index < len(complete) - REMEMBERED - 1
+            if old and previous and self._is_superseded(previous, candidate, complete[index + 1]):
+                self._skipped[str(candidate.match.checkpoint)] = _digest(candidate.match)
+            elif self._record(candidate, entries, protect=candidate is complete[-1], copy=copy):
+                entries = self._ledger.read()
+            else:
+                return False
+        return True
+
+    def _is_superseded(self, previous: Entry, candidate: Candidate, successor: Candidate) -> bool:
+        """False if it shows that the program reuses names, or may be the last one that is known to be finite."""
+        steps = [previous.step or 0, candidate.match.step or 0, successor.match.step or 0]
+        finite, successor_finite = (
+            self._finiteness().confirms(replace(previous, step=item.match.step, files=item.files), item.since)
+            for item in (candidate, successor)
+        )
+        return (previous.rewritten or steps == sorted(steps)) and (successor_finite or not finite)
 
     def _record(self, candidate: Candidate, entries: list[Entry], *, protect: bool, copy: bool) -> bool:
         """False if the program has started over. Without `copy`, that is left to the next start."""
@@ -352,8 +372,8 @@ class CheckpointProtector:
             again = save.path == previous.path and changed and not _same_content(candidate.match, previous)
             save = replace(save, rewritten=previous.rewritten or (not first and (lower or again)))
         if _has_own_name(save):
-            known = saves[-1].source.get(_DIGESTS, {}) if saves else {}
-            digests = {path: value for path, value in known.items() if os.path.lexists(path)}
+            known = (saves[-1].source.get(_DIGESTS, {}) if saves else {}) | self._skipped
+            digests = {path: value for path, value in known.items() if not protect or os.path.lexists(path)}
             save = replace(save, source={_DIGESTS: digests | {save.path: _digest(candidate.match)}})
         link = _may_link(save, saves)
         if protect and (link or copy) and self._protect(save, link=link, release=False) is None:
@@ -361,6 +381,7 @@ class CheckpointProtector:
         self._trust.add(save, candidate.since, self._finiteness())
         self._review()  # first, so that it never counts as trusted in between
         self._ledger.add(save)
+        self._skipped = {}
         if protect:
             self._protect_finite(ended=not copy)
         self._release_before(save)

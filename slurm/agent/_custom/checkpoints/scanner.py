@@ -4,8 +4,9 @@ import hashlib
 import itertools
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 
 from ciuic_hook.resume._entries import Entry
@@ -23,6 +24,11 @@ _SHRINKS_TO = 0.9
 _SAMPLED_FILES, _SAMPLES, _SAMPLE = 4, 64, 65_536  # at each end of the sizes; in each file; bytes
 
 
+def _open_files() -> dict[int, set[str]]:
+    """The processes on this node, each with the files that it has open for writing."""
+    return {pid: {path for _, path in written_by(pid, os.path.isabs)} for pid in all_pids()}
+
+
 @dataclass(kw_only=True)
 class Candidate:
     """A match with the state of its files, and since when they are unchanged."""
@@ -31,6 +37,7 @@ class Candidate:
     files: dict[str, list[int]]
     since: float
     writers: set[int] = field(default_factory=set)  # those that have a file open, or died with it open
+    open_files: Callable[[], dict[int, set[str]]] = _open_files  # listed at most once after each scan
     at_rest: bool = False  # no file is open or visibly cut short
     closed: bool = False  # it was seen at rest, and without a writer, while the program ran
     verified: bool = False  # every file's format shows that it is whole
@@ -60,9 +67,10 @@ class PatternScanner:
         """The matches that are not settled, the oldest first."""
         known, self._known = self._known, {}
         matches = self.pattern.matches()
-        real = {match.checkpoint.resolve() for match in matches if not match.checkpoint.is_symlink()}
+        links = {match.checkpoint for match in matches if match.checkpoint.is_symlink()}
+        real = {match.checkpoint.resolve() for match in matches if links and match.checkpoint not in links}
         for match in matches:
-            if match.checkpoint.is_symlink() and match.checkpoint.resolve() in real:
+            if match.checkpoint in links and match.checkpoint.resolve() in real:
                 continue
             before, top = known.get(match.path), stamp(str(match.path))
             unchanged = before is not None and before.settled and self._tops.get(match.path) == top
@@ -79,7 +87,9 @@ class PatternScanner:
         unsettled = sorted(
             (item for item in self._known.values() if not item.settled), key=lambda item: item.order
         )
+        open_files = cache(_open_files)
         for item in unsettled:
+            item.open_files = open_files
             if isinstance(self.pattern, MarkedPattern):
                 item.marker, item.vouched = self.pattern.marker.name, self.pattern.vouches_for(item.files)
         for item, later in itertools.pairwise(unsettled):
@@ -119,7 +129,7 @@ def _inspect(candidate: Candidate, quiet_s: float, *, ended: bool) -> None:
     candidate.verified = all(verdicts)
     if ended or (candidate.verified and candidate.match.checkpoint.is_file()):
         candidate.at_rest = True
-    elif writers := _writers(paths):
+    elif writers := _writers(paths, candidate.open_files()):
         candidate.writers = writers
     else:
         candidate.writers = {pid for pid in candidate.writers if not _lives(pid)}
@@ -190,10 +200,9 @@ def _files(match: Match) -> dict[str, list[int]]:
     }
 
 
-def _writers(paths: list[str]) -> set[int]:
-    """The processes on this node that have one of the files open for writing."""
+def _writers(paths: list[str], open_files: dict[int, set[str]]) -> set[int]:
     wanted = {os.path.realpath(path) for path in paths}
-    return {pid for pid in all_pids() if any(written_by(pid, wanted.__contains__))}
+    return {pid for pid, written in open_files.items() if not wanted.isdisjoint(written)}
 
 
 def _lives(pid: int) -> bool:
