@@ -2,7 +2,9 @@
 
 import os
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 
 _OWN = Path("/proc/self/mountinfo")
@@ -29,7 +31,8 @@ def read_mountinfo(path: Path = _OWN) -> str:
         return ""
 
 
-def parse_mounts(mountinfo: str) -> list[MountEntry]:
+@lru_cache(maxsize=1)  # the text is read for each directory, and rarely changes
+def parse_mounts(mountinfo: str) -> Sequence[MountEntry]:
     return [
         MountEntry(
             device=os.makedev(int(major), int(minor)),

@@ -100,3 +100,9 @@ def test_a_task_that_a_signal_has_ended(ending, code, entry):
     failure = reported_failure(line)
     assert (failure.node, failure.task, failure.code) == ("gpu-3", 4, code)
     assert diagnose_lines((line,)).entry.name == entry
+
+
+def test_the_mount_table_is_parsed_again_only_when_it_has_changed():
+    table = "1 0 8:1 / / rw - ext4 /dev/a rw\n"
+    assert _mounts.parse_mounts(table) is _mounts.parse_mounts(table)
+    assert [mount.kind for mount in _mounts.parse_mounts(table.replace("ext4", "nfs4"))] == ["nfs4"]
