@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import contract
-from contract.config import RunConfig, read_resolved
+from contract.config import RunConfig
 from contract.copies.report import read_report
 from contract.copies.target import Kind, wanted
 from contract.installation import module_command
@@ -35,9 +35,8 @@ class LastCopies:
         self._run = run
         self._checkpoints, self._saves = CheckpointReader(run), SavesReader(run)
 
-    def missing(self) -> bool:
+    def missing(self, config: RunConfig) -> bool:
         """By the same look as a supervision's, so that both always agree."""
-        config = read_resolved(self._run.config)
         if not (kinds := made(config)):
             return False
         self._saves.refresh(doubted=alerts_only(config))

@@ -138,7 +138,7 @@ class Supervision:
         self._failures = 0
         self._last_logged = ""
         self.shown: Shown | None = None  # the last iteration, for the dashboard and the metrics
-        self._config: RunConfig | None = None  # of a run that is over: read once
+        self._config: RunConfig | None = None  # of a run that is over
         self._onlooker: Observer | None = None
         self._last_known: tuple[RunConfig, History] | None = None  # outlasts a deletion of the directory
 
@@ -368,8 +368,10 @@ class Supervision:
         if waiting or self._lost_job.alive or self._disk.suspended:
             return True
         if over(history):
-            recent = 0 <= self._world.clock() - history.state_at < replication.LINGER_S
-            return (recent and self._last_copies.missing()) or self._digest_waits(history)
+            if 0 <= self._world.clock() - history.state_at < replication.LINGER_S:
+                self._config = read_resolved(self.run.config)
+                return self._last_copies.missing(self._config) or self._digest_waits(history)
+            return self._digest_waits(history)
         watched = self._world.dedicated or read_resolved(self.run.config).metadata.watched
         if not watched:
             self._log_once(Message("daemon.disabled"))

@@ -13,7 +13,7 @@ from ciuic_hook.resume._entries import Entry, doubt_entry, newest
 from ciuic_hook.resume._entries import Kind as Said
 from ciuic_hook.resume._protection import Protection, stamps
 from contract.checkpoints.manifest import decode
-from contract.config import RunConfig, dump
+from contract.config import RunConfig, dump, read_resolved
 from contract.config.recipe.overrides import parse_override
 from contract.copies._saves import copies_in, copy_name
 from contract.copies.report import read_report
@@ -101,9 +101,9 @@ def make(request, tmp_path, proxy, monkeypatch):
 def test_a_lost_checkpoint_comes_back_with_its_marker(make):
     script = make()
     save = script.save(10)
-    assert LastCopies(script.run).missing()
+    assert LastCopies(script.run).missing(read_resolved(script.run.config))
     assert script.copy()
-    assert not LastCopies(script.run).missing()
+    assert not LastCopies(script.run).missing(read_resolved(script.run.config))
     script.lose()
     assert script.start() == 10
     assert stamps(save.folder, [save.folder]) == save.files
@@ -149,7 +149,7 @@ def test_saves_without_steps_are_told_apart_and_the_newest_stay(make):
     script, saves = make(keep_last=2), []
     for step in (1, 2, 3):
         saves.insert(0, script.save(step, numbered=False))
-        assert LastCopies(script.run).missing()
+        assert LastCopies(script.run).missing(read_resolved(script.run.config))
         assert script.copy()
     assert copies_in(script.store) == [copy_name(save) for save in saves[:2]]
 

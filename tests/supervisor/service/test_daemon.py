@@ -5,6 +5,7 @@ import random
 import signal
 import socket
 import subprocess
+import sys
 import time
 
 import pytest
@@ -18,6 +19,7 @@ from slurm.submission.submit import Submitted, submit_attempt
 from tests.harness.harness import UNMANAGED
 from tests.matrix import cases
 from tests.standin import expected_losses
+from tests.supervisor.conftest import bare_run
 from tests.waiting import wait_for
 
 
@@ -258,3 +260,18 @@ def test_a_damaged_line_is_among_the_facts(harness) -> None:
     facts = run.status()
     assert (facts["run"], facts["state"]) == (run.id, "pending")
     assert "at byte" in facts["journal_problems"][0]
+
+
+def test_the_settings_of_a_run_that_has_just_ended_are_parsed_once(root) -> None:
+    journal = Journal(bare_run(root).journal, clock=time.time, epoch=0)
+    journal.replay()
+    journal.append(ev.StateChanged(state="completed", reason="test"))
+    journal.close()
+    program = (
+        "import sys, ciuic\n"
+        "sys.addaudithook(lambda event, args: event == 'open' and print(args[0], file=sys.stderr))\n"
+        "ciuic.main()"
+    )
+    command = [sys.executable, "-P", "-c", program, "supervise", "--until-done", "--root", root.path]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert done.stderr.count("/run.toml\n") == 1
