@@ -7,14 +7,16 @@ import shutil
 import stat
 import time
 from collections import Counter
+from functools import cache
 from pathlib import Path
 
 from ciuic_hook.resume._entries import EntryReader
 from ciuic_hook.resume._protection import damaged
 from ciuic_hook.resume.moved import Moved
 from ciuic_hook.resume.ownership import owner_of
+from contract import _nfs
 from contract.files import FileLock
-from contract.layout import Root, RunDir
+from contract.layout import RUN_ID, Root, RunDir
 from contract.messages import Message
 from contract.states import RunState
 from slurm.location import Kind, locate, run_arguments
@@ -120,11 +122,19 @@ def _refuse_in_use(run: RunDir) -> None:
         if jobs or not (state.final or unmanaged):
             why = describe(jobs, run) if state.final else label("state", state)
             raise ValueError(Message("removal.active", name=run.run_id, why=why, run=run_arguments(run)))
-    for other in runs_under(Root(path=run.path.parent)):
+    root, config, named = Root(path=run.path.parent), run.config.name, os.fsencode(f"{run.path}/")
+    for name in sorted(filter(RUN_ID.match, _nfs.names(root.path))):
         with contextlib.suppress(OSError):
-            reads = other != run and os.fsencode(f"{run.path}/") in other.config.read_bytes()
-            if reads and not _state(other).final:
-                raise ValueError(Message("removal.used_by", run=run.run_id, other=other.run_id))
+            status = os.stat(path := f"{root.path}/{name}/{config}")  # noqa: PTH116
+            reads = named in _content(path, status.st_ino, status.st_ctime_ns) and name != run.run_id
+            if reads and not _state(root.run(name)).final:
+                raise ValueError(Message("removal.used_by", run=run.run_id, other=name))
+
+
+@cache
+def _content(path: str, *_version: int) -> bytes:
+    """`rm --ended` searches the settings of all runs for each run."""
+    return Path(path).read_bytes()
 
 
 def _freed_bytes(top: Path) -> int:

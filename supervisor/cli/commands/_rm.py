@@ -37,7 +37,7 @@ def rm(
     place, freed, failed = root_of(root), [], False
     for name in dict.fromkeys(runs or [run.run_id for run in ended_runs(place)]):
         try:
-            run = find_run(place, name)
+            run = place.run(name) if ended else find_run(place, name)
             if (held := ", ".join(models(run))) and ended:
                 echo(Message("removal.kept", name=run.run_id, names=held, run=run_arguments(run)))
                 continue

@@ -4,13 +4,19 @@ import os
 import shutil
 import subprocess
 import time
+from pathlib import Path
 
 import pytest
 
+from contract.config import dump
+from contract.files import replace_file
 from contract.journaling import _events as ev
 from contract.journaling.journal import Journal
 from contract.layout import Root
+from supervisor.adapters import _runs
 from supervisor.adapters._runs import NoSuchRunError, find_active, find_newest, find_run, runs_under
+from supervisor.cli.commands._rm import rm
+from supervisor.service._removal import remove
 from tests.cli import run_ciuic
 from tests.slurm.cli.test_commands import clients
 from tests.supervisor.conftest import bare_run, config_of
@@ -192,3 +198,22 @@ def test_rm_does_not_wait_for_a_job_that_was_given_up_with_its_lost_node(
     monkeypatch.setenv("PATH", clients(tmp_path / "bin", squeue=row))
     done = run_ciuic("rm", OLD, "--root", root.path)
     assert (done.returncode, "marked them down" in done.stderr) == (code, not ended), done.stderr
+
+
+def test_rm_of_all_ended_runs_reads_the_settings_of_each_a_fixed_number_of_times(root, monkeypatch):
+    runs = [
+        stopped(bare_run(root, f"train-20260101t000000-{number:04}"), "completed") for number in range(20)
+    ]
+    opened, path_open = [], Path.open
+    monkeypatch.setattr(Path, "open", lambda path, *a, **k: opened.append(path) or path_open(path, *a, **k))
+    monkeypatch.setattr(_runs, "find_run", lambda *_: pytest.fail("each call lists the root"))
+    rm(root=root.path, ended=True, dry_run=True)
+    assert 0 < opened.count(runs[0].config) <= 3
+
+
+def test_rm_sees_settings_that_changed_since_it_read_them(root):
+    base, other = stopped(bare_run(root, OLD), "completed"), bare_run(root, NEW)
+    assert remove(base, dry_run=True) > 0
+    replace_file(other.config, dump(config_of(job={"command": ["train", str(base.exports)]})).encode())
+    with pytest.raises(ValueError, match=NEW):
+        remove(base, dry_run=True)
