@@ -208,7 +208,7 @@ def test_rm_of_all_ended_runs_reads_the_settings_of_each_a_fixed_number_of_times
     monkeypatch.setattr(Path, "open", lambda path, *a, **k: opened.append(path) or path_open(path, *a, **k))
     monkeypatch.setattr(_runs, "find_run", lambda *_: pytest.fail("each call lists the root"))
     rm(root=root.path, ended=True, dry_run=True)
-    assert 0 < opened.count(runs[0].config) <= 3
+    assert 0 < opened.count(runs[0].config) < len(runs) / 2
 
 
 def test_rm_sees_settings_that_changed_since_it_read_them(root):
