@@ -6,9 +6,8 @@ from pathlib import Path
 import pytest
 
 from contract.config import RunConfig
-from contract.config._everyday import EVERYDAY
 from tests.stored.interfaces import settings
-from tools.reference import documents
+from tools.reference import EVERYDAY, documents
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"
 MADE = documents()

@@ -21,7 +21,6 @@ from pydantic_core import PydanticUndefined
 
 from ciuic import application
 from contract.config import RunConfig
-from contract.config._everyday import EVERYDAY
 from contract.config._ineffective import scopes
 from contract.config.sections._scope import ALL, Scope
 from contract.config.sections.base import Section
@@ -31,6 +30,37 @@ from supervisor.diagnose.catalogue import Retry, load
 
 HERE = Path(__file__).resolve().parents[1]
 _MADE = "<!-- Written by `make reference`; change the code instead. -->"
+# The settings that recipes, guides and error messages commonly ask for. Every other setting is advanced.
+EVERYDAY = {
+    "run": ("name", "steps", "tokens", "epochs"),
+    "metadata": ("labels",),
+    "job": (
+        *("executor", "nodes", "spare_nodes", "gpus_per_node", "ranks_per_node", "cpus_per_node"),
+        *("time_limit_min", "signal_before_limit_s", "partition", "account", "qos", "sbatch", "image"),
+        *("command", "launch", "workdir", "setup", "export", "environment"),
+    ),
+    "node": ("interface", "stage"),
+    "model": ("preset", "hf_config", "init_from"),
+    "data": ("path", "evaluate_interval_steps"),
+    "optimizer": ("name", "lr", "weight_decay"),
+    "schedule": ("kind", "warmup"),
+    "batch": ("global_batch_size", "micro_batch_size", "sequence_length"),
+    "precision": ("dtype",),
+    "memory": ("recompute", "loss_chunk_tokens"),
+    "numerics": ("on_nan", "cross_check"),
+    "deepspeed": ("zero_stage", "config"),
+    "checkpoint": ("interval_steps", "memory", "keep_last", "foreign_glob", "resume", "resume_args"),
+    "mirror": ("endpoint",),
+    "backup": ("directory",),
+    "monitor": ("hang_floor_s", "hang_grace_s"),
+    "trackers": ("wandb_project", "swanlab_project"),
+    "supervisor": ("max_failures",),
+    "alerts.wecom": ("key_env", "mention"),
+    "alerts.feishu": ("key_env",),
+    "alerts.dingtalk": ("key_env",),
+    "alerts.webhook": ("key_env",),
+    "alerts.apprise": ("key_env",),
+}
 _RETRY = {
     "en": {Retry.YES: "yes", Retry.ONCE: "once", Retry.NO: "no"},
     "zh": {Retry.YES: "是", Retry.ONCE: "一次", Retry.NO: "否"},
