@@ -7,7 +7,7 @@ from contextlib import suppress
 from io import TextIOWrapper
 from pathlib import Path
 from runpy import run_path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 if TYPE_CHECKING:
     from typer import Typer
@@ -15,8 +15,6 @@ if TYPE_CHECKING:
 
 def application() -> "Typer":
     """All commands."""
-    from typing import Annotated
-
     from typer import Option, Typer
 
     from contract.messages import text

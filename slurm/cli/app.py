@@ -1,8 +1,8 @@
 """`ciuic check`, `submit` and `run`. Mounted by the command line; what they need is imported when they run."""
 
-import os
+import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -16,12 +16,6 @@ from slurm.cli.options import DryRun, Overrides, RootPath
 from slurm.cli.run import run
 from slurm.cli.script_arguments import SBATCH_OPTION, ScriptCommand, is_script
 from slurm.cli.tune import tune
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from contract.config import RunConfig
-    from contract.layout import RunDir
 
 ConfigPath = Annotated[
     Path,
@@ -65,7 +59,7 @@ def check(
     Prints the resulting settings, or lists every problem and exits with 78.
     """
     from slurm.cli.command_warnings import resume_warnings
-    from slurm.cli.settings import warn, without_secrets
+    from slurm.cli.settings import load_file, warn, without_secrets
     from slurm.cli.summary import summary
 
     if json_output and not plot:
@@ -73,7 +67,7 @@ def check(
     if plot:
         _plot(config, overrides, json_output=json_output)
         return
-    loaded = without_secrets(_load_file(config, sbatch_options, arguments, overrides)[0])
+    loaded = without_secrets(load_file(config, sbatch_options, arguments, overrides)[0])
     memory = warn(loaded)
     job = loaded.job
     if job.launch_mode == "rank":
@@ -105,7 +99,7 @@ def submit(  # noqa: PLR0913 - each is an option of the command
     """Create a run from a recipe or sbatch script and submit it. The last line of the output is the run id."""
     from slurm.cli._allocation import enclosing, placed_in
     from slurm.cli._nodes import joining_recipe, refuse_missing_nodes, settings_for
-    from slurm.cli.settings import refusing
+    from slurm.cli.settings import load_file, refusing
     from slurm.cli.submission import submit_run
 
     node = None
@@ -117,7 +111,7 @@ def submit(  # noqa: PLR0913 - each is an option of the command
                 *(overrides or ()),
                 *(f"job.{key}={value}" for key, value in settings_for(node).items()),
             ]
-        loaded, store = _load_file(config, sbatch_options, arguments, overrides)
+        loaded, store = load_file(config, sbatch_options, arguments, overrides)
         refuse_missing_nodes(
             loaded.job, node, has_id=bool(run_id), options=node_rank is not None or bool(master_addr)
         )
@@ -137,12 +131,13 @@ def submit(  # noqa: PLR0913 - each is an option of the command
 
 def _plot(path: Path, overrides: list[str] | None, *, json_output: bool) -> None:
     """The schedule alone: of the recipe's problems only those matter that bend the curves."""
-    import json
-
+    from contract.config import load
     from contract.schedule import sampled
     from slurm.cli.plot import NEEDED, drawn
+    from slurm.cli.settings import refusing, warn_of_setting
 
-    loaded = _load(path, overrides, only=NEEDED)
+    with refusing():
+        loaded = load(path, overrides or (), only=NEEDED, warn=warn_of_setting)
     if loaded.job.command:
         echo(warning(Message("check.plot_custom_script")), err=True)
     curves = sampled(loaded)
@@ -153,35 +148,3 @@ def _plot(path: Path, overrides: list[str] | None, *, json_output: bool) -> None
     typer.echo(pictures)
     for line in words:
         echo(line)
-
-
-def _load_file(
-    path: Path, options: list[str] | None, arguments: list[str] | None, overrides: list[str] | None
-) -> "tuple[RunConfig, Callable[[RunDir], None]]":
-    """A recipe or a script, and the function that stores the files that its run needs."""
-    from contract.config import ConfigError
-    from slurm.cli.memory import _v4_problem
-    from slurm.cli.recipe import load_recipe
-    from slurm.cli.script import load_script
-    from slurm.cli.settings import refusing, warn_of_setting
-    from slurm.submission._platforms import label_overrides
-
-    overrides = [*label_overrides(os.environ), *(overrides or ())]
-    if is_script(path):
-        with refusing():
-            return load_script(path, options or (), arguments or (), overrides)
-    with refusing():
-        loaded = load_recipe(path, overrides, warn_of_setting)
-        if problem := _v4_problem(loaded):
-            raise ConfigError(str(path), [problem])
-    if options or arguments:
-        raise typer.BadParameter(localize(Message("run_command.recipe_takes_no_arguments", recipe=path)))
-    return loaded, lambda _: None
-
-
-def _load(path: Path, overrides: list[str] | None, *, only: frozenset[str]) -> "RunConfig":
-    from contract.config import load
-    from slurm.cli.settings import refusing, warn_of_setting
-
-    with refusing():
-        return load(path, overrides or (), only=only, warn=warn_of_setting)

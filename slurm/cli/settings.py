@@ -7,18 +7,30 @@ from pathlib import Path
 from typing import Any
 
 import typer
+from pydantic import ValidationError
 
-from contract.config import ConfigError, Problem, RunConfig, parse
-from contract.config.load import override
-from contract.errors import warning
-from contract.messages import Message
+from contract._executors import executor_of
+from contract.config import ConfigError, Problem, RunConfig, load, parse
+from contract.config.load import as_problems, override, problem_of
+from contract.config.recipe.values import coerce
+from contract.errors import warning, within
+from contract.layout import RunDir
+from contract.messages import Message, localize
 from contract.options import echo
 from contract.secrets import conceal_words, escape, is_secret
 from contract.states import ExitCode
 from contract.variables import referenced
-from slurm.cli.job_defaults import with_defaults
-from slurm.cli.memory import MemoryReport
+from slurm.cli.job_defaults import with_defaults, with_time_limit
+from slurm.cli.memory import MemoryReport, _v4_problem
 from slurm.cli.recipe_warnings import doubts
+from slurm.cli.sbatch_variables import apply_variables
+from slurm.cli.script_arguments import is_script
+from slurm.cli.site_check import _check_spares
+from slurm.limits.demand import demand_of
+from slurm.limits.site import SLURM_S
+from slurm.sbatch.recipe import from_script
+from slurm.scheduler.timeouts import Patience
+from slurm.submission._platforms import label_overrides
 
 
 @contextmanager
@@ -71,6 +83,70 @@ def load_settings(
         complete(value["job"])
         value["job"] = with_defaults(value["job"])
     return parse(value, source=source, bases=[here], warn=warn_of_setting)
+
+
+def load_recipe(
+    path: Path, overrides: Sequence[str] = (), warn: Callable[[Problem], None] = lambda _: None
+) -> RunConfig:
+    """The run that `ciuic submit` would create: with sbatch's variables and a time limit that the site grants.
+
+    Raises:
+        ConfigError: with every problem found.
+    """
+    config = load(path, overrides, warn=warn)
+    table = config.job.model_dump(exclude_unset=True)
+    if executor_of(config.job).scheduler:
+        for problem in apply_variables(table, os.environ):
+            warn(problem)
+    else:
+        table.setdefault("time_limit_min", "unlimited")
+    if "time_limit_min" not in config.job.model_fields_set:
+        table = with_time_limit(coerce({"job": table}, RunConfig)["job"], Patience(SLURM_S))
+    try:
+        job = RunConfig.model_validate({"job": table}).job
+    except ValidationError as error:
+        problems = [problem_of(item, {"job": table}) for item in error.errors(include_url=False)]
+        raise ConfigError(str(path), problems) from error
+    if problems := as_problems(within("job", text) for text in job.contradictions()):
+        raise ConfigError(str(path), problems)
+    return config.model_copy(update={"job": job})
+
+
+def load_script(
+    path: Path, options: Sequence[str], arguments: Sequence[str], overrides: Sequence[str]
+) -> tuple[RunConfig, Callable[[RunDir], None]]:
+    """The configuration, and the function that copies the script into the run directory.
+
+    Raises:
+        ConfigError: the script cannot be supervised, or a setting is wrong.
+    """
+    recipe = from_script(path, options, arguments)
+    os.environ.update(recipe.secrets)
+    settings = {
+        **recipe.settings,
+        "job": {"executor": "slurm", "launch": "once", **recipe.settings.get("job", {})},
+    }
+    config = load_settings(settings, overrides, source=str(path))
+    _check_spares(config.job, demand_of(config.job, recipe.submission), recipe.text, str(path))
+    for text in recipe.warnings:
+        echo(text, err=True)
+    return config, recipe.store
+
+
+def load_file(
+    path: Path, options: list[str] | None, arguments: list[str] | None, overrides: list[str] | None
+) -> tuple[RunConfig, Callable[[RunDir], None]]:
+    """A recipe or a script, and the function that stores the files that its run needs."""
+    overrides = [*label_overrides(os.environ), *(overrides or ())]
+    with refusing():
+        if is_script(path):
+            return load_script(path, options or (), arguments or (), overrides)
+        loaded = load_recipe(path, overrides, warn_of_setting)
+        if problem := _v4_problem(loaded):
+            raise ConfigError(str(path), [problem])
+    if options or arguments:
+        raise typer.BadParameter(localize(Message("run_command.recipe_takes_no_arguments", recipe=path)))
+    return loaded, lambda _: None
 
 
 def without_secrets(config: RunConfig) -> RunConfig:

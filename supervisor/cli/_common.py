@@ -10,6 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
+from contract._run_id import has_id, has_own_supervisor, supervisor_root
+from contract.errors import plainly
+from contract.language import spoken
 from contract.messages import code_of, text
 from contract.options import echo
 
@@ -97,7 +100,6 @@ def report_deleted(root: Path | None) -> None:
 
 def unwatched_s(reading: Any, now: float) -> float | None:
     """The age of the last journal entry if no supervisor is running; None if one is, or the run has finished."""
-    from contract._run_id import supervisor_root
     from supervisor.adapters.leadership import current_holder
 
     if reading.history.state.final or current_holder(supervisor_root(reading.run)) is not None:
@@ -108,7 +110,6 @@ def unwatched_s(reading: Any, now: float) -> float | None:
 
 def own_supervisor_advice(run: "RunDir", lang: str) -> str:
     """Advice for a run that `ciuic supervise` would not manage; empty for any other."""
-    from contract._run_id import has_id, has_own_supervisor
     from slurm.location import run_arguments
     from supervisor.view.labels import command_name
 
@@ -123,7 +124,6 @@ def own_supervisor_advice(run: "RunDir", lang: str) -> str:
 
 def view_for(reading: "Reading", now: float) -> "RunView":
     """The view of a run, by whether a supervisor runs for it."""
-    from contract._run_id import supervisor_root
     from supervisor.adapters.leadership import current_holder
     from supervisor.view.run_view import view_of
 
@@ -137,9 +137,6 @@ def wait(seconds: float) -> bool:
 
 
 def fail(what: str, error: Exception) -> NoReturn:
-    from contract.errors import plainly
-    from contract.language import spoken
-
     typer.echo(f"{what}: {plainly(error, spoken())}", err=True)
     raise typer.Exit(1) from None
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from contract.config import RunConfig, load
 from contract.messages import with_codes
-from slurm.cli.recipe import load_recipe
+from slurm.cli.settings import load_recipe
 from slurm.node._logind import read_logind, shm_is_private
 from supervisor.doctor._logout import judge_logout
 from supervisor.doctor.collisions import check_collisions

@@ -1,5 +1,6 @@
 """`ciuic logs`: print or follow the merged logs of a run."""
 
+import re
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated
@@ -32,8 +33,6 @@ def logs(  # noqa: PLR0913, PLR0917 - each is an option of the command
 ) -> None:
     """Print the logs of all nodes of an attempt, merged by time."""
     del lang  # its messages ask what is spoken
-    import re
-
     from supervisor.cli.log_merge import NoSuchLogError, Wanted, follow, merged
 
     try:

@@ -16,7 +16,7 @@ import typer
 from ciuic_hook.resume.ownership import owner_of
 from contract._executors import executor_of
 from contract._run_id import has_id, has_own_supervisor
-from contract.errors import plainly
+from contract.errors import plainly, warning
 from contract.language import language
 from contract.messages import Message, join, localize, text
 from contract.options import Lang, exit_on
@@ -291,7 +291,6 @@ def _tried(run: "RunDir", settings: Sequence[str], saved: int | None) -> tuple[l
     """The settings of a resume as the supervisor needs them, and what they change. Raises ConfigError."""
     from contract.config import read_resolved
     from contract.config.amend import amended, anchored, expanded
-    from contract.errors import warning
     from slurm.cli.recipe_warnings import missing_files
 
     stored = read_resolved(run.config)

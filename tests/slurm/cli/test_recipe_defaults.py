@@ -3,7 +3,7 @@
 import pytest
 
 from contract.config import ConfigError
-from slurm.cli.recipe import load_recipe
+from slurm.cli.settings import load_recipe
 from slurm.submission.create import create_run
 from supervisor.demo import starter
 

@@ -5,8 +5,9 @@ import pytest
 from contract.config import ConfigError, parse
 from contract.config.sections.job import Job
 from contract.messages import code_of
-from slurm.cli import job_defaults, recipe
+from slurm.cli import job_defaults
 from slurm.cli.sbatch_variables import apply_variables
+from slurm.cli.settings import load_recipe
 from slurm.limits.defaults import too_few_cpus, too_little_memory
 from slurm.limits.demand import demand_of
 from slurm.limits.review import objections, possible_spares
@@ -173,13 +174,13 @@ def test_small_defaults_are_warned_of(job, warnings):
 
 @pytest.fixture
 def load(tmp_path, monkeypatch):
-    monkeypatch.setattr(recipe, "Patience", lambda _: slurm())
+    monkeypatch.setattr("slurm.cli.settings.Patience", lambda _: slurm())
 
     def job_of(*lines, **variables):
         for name, value in variables.items():
             monkeypatch.setenv(name, value)
         (tmp_path / "a.toml").write_text('[job]\nexecutor = "slurm"\ncommand = ["true"]\n' + "\n".join(lines))
-        return recipe.load_recipe(tmp_path / "a.toml").job
+        return load_recipe(tmp_path / "a.toml").job
 
     return job_of
 

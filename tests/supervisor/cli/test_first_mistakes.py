@@ -13,7 +13,7 @@ from contract.journaling import _events as ev
 from contract.journaling.replay import fold
 from contract.layout import RunDir
 from slurm.cli.command_warnings import _require_script, _restart_warnings, command_warnings
-from slurm.cli.script import load_script
+from slurm.cli.settings import load_script
 from supervisor.core.alerting.alert import advice
 from supervisor.core.detect.causes import End, explain
 from supervisor.core.policy.resuming import would_start_over
