@@ -23,6 +23,7 @@ ROOT = Path(__file__).resolve().parents[1]
         ("loader_workers.py --turns 1 --no-write", "| 512 numbers |"),
         ("loading.py --tries 1 --ranks 3 --layers 1 --no-write", "| 3 |"),
         ("output.py --tries 1 --no-write", "| a million short lines | pipe |"),
+        ("commands.py --tries 1 --runs 3 --steps 200 --no-write", "| `status RUN` |"),
         ("measurement.py --tries 1 --no-write", "| profiled step / unprofiled step |"),
     ],
 )
