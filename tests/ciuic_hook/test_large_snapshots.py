@@ -125,6 +125,8 @@ def test_an_interval_of_one_leaves_out_no_step_for_slow_buffers(servers, monkeyp
 def test_the_slow_steps_beside_the_first_buffers_put_the_next_snapshot_off(servers, monkeypatch):
     monkeypatch.setattr(Buffers, "take_seconds", lambda _: 100.0)
     gate, loop = held(monkeypatch, Arena, "_touch"), Loop(servers, interval=0)
+    for _ in range(5):
+        loop.writer.pace.stepped(0.1)
     wait_for(loop.step)
     assert not any(loop.step(1.1) for _ in range(3))
     gate.set()

@@ -38,10 +38,11 @@ class Cost:
     most_s: float = 0.0
     steps: list[float] = field(default_factory=list)  # those beside it
     prepared: bool = False  # new buffers, which later snapshots use again
+    early: bool = False  # among the first steps of a start, which are slow anyway
 
     def whole_s(self, calm: Sequence[float]) -> float:
         """`calm`: the times of steps without a snapshot, before and after."""
-        slowed_s = self.most_s
+        slowed_s = 0.0 if self.early else self.most_s
         if calm:
             usual_s, count = statistics.median(calm), len(self.steps)
             noise_s = _DEVIATION * statistics.median(abs(it - usual_s) for it in calm) * math.sqrt(count)
@@ -138,7 +139,7 @@ class Pace:
     def begin(self) -> Cost:
         """One is taken, or its buffers are prepared. The caller adds to its cost."""
         self._since, self._saves, self._hurried = 0, 0, False
-        self.running = self.running or Cost()
+        self.running = self.running or Cost(early=len(self._steps) < _SAMPLES)
         return self.running
 
     def end(self, rest_s: float) -> None:

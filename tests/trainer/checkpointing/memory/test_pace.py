@@ -170,11 +170,16 @@ def test_the_step_in_which_the_trainer_learns_of_the_end_is_beside_it():
 
 
 def test_without_a_calm_step_all_of_the_work_counts_until_there_is_one():
+    cost = Cost(most_s=2.0, steps=[1.2])
+    assert (cost.whole_s([]), cost.whole_s([1.0])) == (2.0, pytest.approx(0.2))
+
+
+def test_the_slow_first_steps_of_a_start_are_not_taken_for_a_cost():
     pace = Pace(0)
-    take(pace, [1.2], most_s=2.0)
-    assert pace.cost_s == 2.0
-    train(pace, [1.0])
-    assert pace.cost_s == pytest.approx(0.2)
+    train(pace, [9.0])
+    take(pace, [5.0, 3.0], stall_s=0.1, most_s=4.0)
+    train(pace, [1.0] * 5)
+    assert pace.cost_s == pytest.approx(0.1)
 
 
 def test_uneven_steps_are_not_taken_for_a_cost():
