@@ -18,7 +18,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
@@ -43,6 +42,9 @@ CIUIC, MONITORING, UNSUPERVISED = "ciuic", "ciuic without snapshots", "unsupervi
 ROWS = ("throughput", "restart", "time lost to a kill", "time to finish with kills")
 NO_MODEL = 3  # exit code
 TURN_S, BLOCKS = 0.05, 8
+# Like a GPU's allocator, malloc keeps freed memory. Otherwise page faults make equal jobs differ by a third.
+MALLOC = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(1 << 40)}
+HEAP = "BENCHMARK_HEAP_BYTES"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -168,7 +170,6 @@ def launch(name: str, training: FineTuning, options: argparse.Namespace, stack: 
 def train(
     base: FineTuning, names: list[str], steps: int, kills: list[int], options: argparse.Namespace
 ) -> dict[str, Job]:
-    """The job that is furthest behind has the next turn, so all do the same step at about the same time."""
     jobs: dict[str, Job] = {}
     with ExitStack() as stack:
         stack.callback(lambda: [shutil.rmtree(it, ignore_errors=True) for it in base.folder.glob("*/out")])
@@ -179,16 +180,14 @@ def train(
                 training, launched, Turns(training.folder), [] if name == UNSUPERVISED else [*kills]
             )
             stack.callback(jobs[name].turns.release)
-        reached, moved = dict.fromkeys(names, 0), time.monotonic()
-        while (least := min(reached.values())) < steps:
-            for name in [
-                name for name in names if reached[name] <= min(least + 1 if least else 0, steps - 1)
-            ]:
-                jobs[name].take_turn()
-                if (step := jobs[name].step) > reached[name]:
-                    reached[name], moved = step, time.monotonic()
-            if time.monotonic() - moved > runs.GIVE_UP_S:
-                raise SystemExit(f"{base.folder}: gave up waiting for step {least + 1}")
+        reached = dict.fromkeys(names, (0, 0.0))  # a step, and when the job had it
+        while running := [name for name in names if reached[name][0] < steps]:
+            for name in running:
+                (job := jobs[name]).take_turn()
+                if (step := job.step) != reached[name][0]:
+                    reached[name] = (step, job.turns.clock())
+                elif job.turns.clock() - reached[name][1] > runs.GIVE_UP_S:
+                    raise SystemExit(f"{job.training.folder}: gave up waiting for step {step + 1}")
     return jobs
 
 
@@ -267,18 +266,20 @@ def arguments() -> argparse.Namespace:
 def main() -> int:
     options, scratch = arguments(), Path(tempfile.mkdtemp(prefix="ciuic-real-size-"))
     print(f"logs: {scratch}", flush=True)
+    os.environ.update(MALLOC)
     shape = {name: getattr(options, name) for name in ("device", "tokens", "save_steps")}
     base = FineTuning(folder=scratch / "calm", model=model_folder(options.model, scratch), **shape)
+    if (options.device, options.model) == ("cpu", MODEL):
+        os.environ[HEAP] = str(3 << 30)
     calm = train(base, [UNSUPERVISED, MONITORING, CIUIC], options.calm_steps, [], options)
+    os.environ.pop(HEAP, None)  # it would lengthen each restart
     tables, groups = [calm_table(calm, options.calm_steps)], [calm]
     print(tables[0], flush=True)
     if kills := kill_steps(options.kills, options.save_steps):
         names, steps = [UNSUPERVISED, CIUIC, PLAIN, *[NVIDIA] * bool(options.nvrx)], kills[-1] + 2
         groups.append(jobs := train(replace(base, folder=scratch / "killed"), names, steps, kills, options))
-        tables += [
-            kill_table(jobs, calm, steps, options.calm_steps),
-            simulated(jobs, calm, options.calm_steps),
-        ]
+        tables.append(kill_table(jobs, calm, steps, options.calm_steps))
+        tables += [] if options.no_write else [simulated(jobs, calm, options.calm_steps)]
     for name, job in (item for group in groups for item in group.items()) if options.each_step else ():
         print(
             f"{name}:", *(f"{step}={b - a:.2f}" for step, (a, b) in enumerate(pairwise(job.ends.values()), 1))
