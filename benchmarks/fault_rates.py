@@ -1,10 +1,16 @@
-"""The time to finish a long job by the rate of its faults, simulated from the costs that real_size.py measures."""
+"""The time to finish a long job by the rate of its faults, simulated from costs that other benchmarks have measured."""
 
+import argparse
 import math
 import random
-from dataclasses import dataclass
+import sys
+from dataclasses import dataclass, replace
+from pathlib import Path
 from statistics import mean
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
+
+from benchmarks.document import put
 from ciuic_hook._runtime.snapshots.pace import snapshot_interval
 
 DAY_S = 86400.0
@@ -46,3 +52,22 @@ def table(launchers: dict[str, Launcher], saves_s: list[int]) -> str:
             found = (mean(finish(launcher, save_s, it, n) for n in range(_RUNS)) for it in RATES.values())
             lines.append(f"| {save_s / 60:.0f} min | {name} | {' | '.join(f'{it:.3f}' for it in found)} |")
     return "\n".join(lines)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    for name in ("step", "snapshot", "restart", "plain-restart"):
+        parser.add_argument(f"--{name}", type=float, required=True, help="seconds")
+    parser.add_argument("--monitoring", type=float, required=True, help="share of the time")
+    parser.add_argument("--no-write", action="store_true", help="print the table, leave the document alone")
+    given = parser.parse_args()
+    plain = Launcher(step_s=given.step, restart_s=given.plain_restart)
+    ours = replace(plain, restart_s=given.restart, monitoring=given.monitoring, snapshot_s=given.snapshot)
+    text = table({"plain restart": plain, "ciuic": ours}, [120, 1800])
+    print(text := f"`python -P benchmarks/fault_rates.py {' '.join(sys.argv[1:])}`\n\n{text}")
+    if not given.no_write:
+        put("fault_rates", text)
+
+
+if __name__ == "__main__":
+    main()

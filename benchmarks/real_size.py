@@ -1,6 +1,6 @@
 """The time to finish, with and without kills, while a stock Trainer fine-tunes a published model.
 
-    python -P benchmarks/real_size.py --nvrx VENV   # about 45 minutes; rewrites the tables in docs/benchmarks.md
+    python -P benchmarks/real_size.py --nvrx VENV   # about 30 minutes; rewrites the tables in docs/benchmarks.md
     python -P benchmarks/real_size.py --kills 0 --calm-steps 40 --each-step
     python -P benchmarks/real_size.py --model tiny --save-steps 40 --no-write
 
@@ -26,14 +26,13 @@ from statistics import mean, median, stdev
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
 
-from benchmarks import fault_rates, runs
+from benchmarks import runs
 from benchmarks.document import put
 from benchmarks.lost_time import INTERVAL
 from benchmarks.runs import Launched, Supervised, newest_step, rows
 from benchmarks.turns import Turns
 from benchmarks.unchanged.lost_time import NVIDIA, PLAIN
 from benchmarks.unchanged.stock import SCRIPT, TORCHRUN, Training
-from ciuic_hook._runtime.snapshots.pace import SHARE
 from contract.snapshots.report import snapshot_report
 
 COMMAND = "python -P benchmarks/real_size.py"
@@ -224,20 +223,6 @@ def kill_table(jobs: dict[str, Job], calm: dict[str, Job], steps: int, calm_step
     return "\n".join([*lines, f"| ciuic / best peer | {' | '.join(f'{it:.2f}' for it in ratios)} |"])
 
 
-def simulated(jobs: dict[str, Job], calm: dict[str, Job], steps: int) -> str:
-    """A snapshot's cost is read from the longest interval that ciuic has chosen."""
-    ours, step_s, every = calm[CIUIC], calm[UNSUPERVISED].step_s, calm[CIUIC].training.save_steps
-    marks = sorted({*(step for step in ours.snapshots if step > 0), *range(every, steps, every), steps})
-    cost_s = SHARE * step_s * max(after - before for before, after in pairwise(marks))
-    share = max(0.0, calm[MONITORING].seconds(0, steps) / calm[UNSUPERVISED].seconds(0, steps) - 1)
-    plain = fault_rates.Launcher(step_s=step_s, restart_s=mean(jobs[PLAIN].restarts_s))
-    supervised = replace(plain, restart_s=mean(jobs[CIUIC].restarts_s), monitoring=share, snapshot_s=cost_s)
-    return (
-        f"Simulated from these restarts, {cost_s:.2f} s for a snapshot and {share:.2%} for monitoring: the time to "
-        "finish three days of work, relative to a run without faults or ciuic, by the mean time between faults.\n\n"
-    ) + fault_rates.table({PLAIN: plain, CIUIC: supervised}, [120, 1800])
-
-
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -279,7 +264,6 @@ def main() -> int:
         names, steps = [UNSUPERVISED, CIUIC, PLAIN, *[NVIDIA] * bool(options.nvrx)], kills[-1] + 2
         groups.append(jobs := train(replace(base, folder=scratch / "killed"), names, steps, kills, options))
         tables.append(kill_table(jobs, calm, steps, options.calm_steps))
-        tables += [] if options.no_write else [simulated(jobs, calm, options.calm_steps)]
     for name, job in (item for group in groups for item in group.items()) if options.each_step else ():
         print(
             f"{name}:", *(f"{step}={b - a:.2f}" for step, (a, b) in enumerate(pairwise(job.ends.values()), 1))

@@ -24,6 +24,10 @@ ROOT = Path(__file__).resolve().parents[1]
         ("loading.py --tries 1 --ranks 3 --layers 1 --no-write", "| 3 |"),
         ("output.py --tries 1 --no-write", "| a million short lines | pipe |"),
         ("commands.py --tries 1 --runs 3 --steps 200 --no-write", "| `status RUN` |"),
+        (
+            "fault_rates.py --step 9 --snapshot 9 --restart 9 --plain-restart 9 --monitoring 0 --no-write",
+            "| 2 min | ciuic | 1.0",
+        ),
         ("measurement.py --tries 1 --no-write", "| profiled step / unprofiled step |"),
     ],
 )
