@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ciuic_hook._log import attempt
+from ciuic_hook._runtime.snapshots.capture import replaced
 from ciuic_hook._runtime.snapshots.names import WEIGHTS_ONLY
 from ciuic_hook.adapters._state.trainer import BESIDE, TrainerProgram
 from ciuic_hook.adapters._state.weights import SUPPLEMENT
@@ -112,11 +113,13 @@ class Saves:
     def after_event(self, event: str) -> None:
         state = self._trainer.state
         if event == "on_epoch_end" and self._step == state.global_step and not state.epoch % 1:
-            self._recorder.record(self._program.checkpoint, self._step)  # a resume skips these callbacks
+            with replaced(self._program, after_callbacks=True):
+                self._recorder.record(self._program.checkpoint, self._step)
         if event == "on_step_end" and self._unconfirmed and state.global_step > self._step:
             self._confirm(*self._unconfirmed)
         if event == "on_save":
-            self.complete()
+            with replaced(self._program, after_callbacks=True):
+                self.complete()
         elif event in _EACH_STEP or event in _RARE:
             self._recorder.after_callbacks(None if event in _RARE else self._trainer.state.global_step)
 

@@ -311,7 +311,7 @@ class _Call:
         self._observe("_load_optimizer_and_scheduler", before=lambda *_: self.checker.before_load())
         prefetch, handler = self._program.prefetch, self._trainer.callback_handler
         self._observe("get_batch_samples", lambda *_: prefetch.begin(handler.train_dataloader), self._fetched)
-        self._observe("_load_rng_state", after=lambda *_: prefetch.generators_loaded())
+        self._observe("_load_rng_state", after=lambda *_: self._program.generators_loaded())
         self._observe("training_step", self._before_step, self.checker.note_loss)
         if self._batches.skips:  # outermost, so that a skipped step is not compared with its first pass
             skip = functools.partial(self._skipping.training_step, self._trainer.training_step)

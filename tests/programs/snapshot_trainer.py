@@ -55,6 +55,8 @@ class Events(TrainerCallback):
 
     def on_save(self, _args, state, _control, **_):
         self.record(f"save {state.global_step}")
+        if "sampling" in WANTED:
+            torch.rand(3)
 
     def on_evaluate(self, _args, state, _control, **_):
         self.record(f"evaluate {state.global_step}")

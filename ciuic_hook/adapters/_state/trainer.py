@@ -15,6 +15,7 @@ from typing import Any
 
 from ciuic_hook._log import attempt
 from ciuic_hook._runtime.generators import Generators
+from ciuic_hook._runtime.position import random_state, set_random_state
 from ciuic_hook._runtime.snapshots.capture import Files, capture, nothing, replaced
 from ciuic_hook._runtime.snapshots.client import coded_reason
 from ciuic_hook._runtime.verification.optimizers import Optimizers
@@ -60,6 +61,8 @@ class TrainerProgram(Program):
         self.uneven_epochs, self.prefetch, self.workers = False, Prefetch(), Workers()
         self._in_resumed_epoch = False
         self.checkpoint = save.path if save else ""
+        self.after_callbacks = False  # the save is being recorded again, just after those that a resume skips
+        self._random: dict[str, Any] = {}
         self.writes_beside = bool(save and save.source.get(BESIDE))
         self._paths: set[str] = set()  # of the last snapshot
         self._loaded: list[str] = []  # of the one that was loaded
@@ -314,6 +317,7 @@ class TrainerProgram(Program):
         return {
             "loss": self.loss,
             "pending": self.pending,
+            "random": random_state() if self.after_callbacks else {},
             "prefetch": self.prefetch.state(),
             "workers": self.workers.state(),
             "draws": Generators.of(self._trainer.callback_handler.train_dataloader).state(),
@@ -326,6 +330,7 @@ class TrainerProgram(Program):
         """As training begins. Logged means and early stopping then go on as without the restart."""
         own = vars(self._trainer)
         own.update(private["counters"])
+        self._random = private.get("random", {})
         for key, item in self._callbacks().items():
             vars(item).update(private["callbacks"].get(key, {}))
         continues = bool((self._trainer.state.epoch or 0) % 1 and not self._trainer.args.ignore_data_skip)
@@ -337,6 +342,13 @@ class TrainerProgram(Program):
         self._unlogged = private["loss"] if private["loss"] is None else private["loss"].to(self.device)
         if "_tr_loss" in own:  # before transformers 5 it is a local variable
             self.note_loss(own["_tr_loss"])
+
+    def generators_loaded(self) -> None:
+        """The checkpoint has their state from before the callbacks that follow a save."""
+        if self._random:
+            set_random_state(self._random)
+        self._random = {}
+        self.prefetch.generators_loaded()
 
     def epoch_ends(self) -> None:
         """Trainer has read the rest of a resumed epoch from a copy of its loader, whose workers end with it."""
