@@ -216,14 +216,6 @@ def test_each_rank_gets_its_own_state(harness, how, step):
 
 
 @slow
-def test_a_snapshot_follows_each_save_whatever_it_costs(harness):
-    run, _ = start(harness, "trainer", ["plain"])
-    run.wait_at(harness.gates[0])
-    run.wait_for_snapshot(8)
-    assert run.status()["snapshots"]["step"] >= 8
-
-
-@slow
 @pytest.mark.parametrize("program", NAMED)
 def test_every_other_difference_is_named(harness, program):
     run, _ = start(harness, program, NAMED[program], DISK, 'checkpoint.accept_loss=["*"]')

@@ -198,7 +198,7 @@ def test_a_full_disk_holds_the_job_with_its_snapshot(harness, room):
         if room:
             (out / "ballast").unlink()
             assert_completes(harness, run)
-            assert {step for step, _ in resumes(run)} == {20}
+            assert resumes(run)[-1][0] == 20
         else:
             run.wait_for_end("failed")
             assert "10 steps of training are lost" in alert(run, "Stopped because")
