@@ -166,6 +166,7 @@ class _Fit:
         self.begun = self._checked = self._has_metrics = False
         self.batches = training.follow_batches(self.program.loader, lambda: trainer.global_step)
         self.skipping = False  # the current batch
+        self.owes_batch_end = self.owes_epoch_start = False  # after the save that it resumes from
         attempt(_SEARCHES, self.keep_rates)
 
     def keep_rates(self) -> None:
@@ -215,6 +216,15 @@ class _Fit:
         elif event == "on_before_backward":
             self.training.checker.note_loss(self.batch_step, arguments[0])
 
+    def reopen_batch(self, loop: Any) -> None:
+        """After a save at a batch's end, Lightning's resume skips the validation, the epoch's end and the next start."""
+        batches, in_epoch = loop.epoch_loop.batch_progress, self.training.checker.private.get("in epoch")
+        own = self.checkpoint and not os.path.basename(self.checkpoint).startswith(PREFIX)
+        if own and hasattr(loop, "restarted_mid_epoch") and batches.total.completed < batches.total.processed:
+            self.owes_batch_end, self.owes_epoch_start = bool(in_epoch), in_epoch is False
+            if self.owes_batch_end:
+                batches.increment_completed()
+
     def can_resume_here(self, loop: Any) -> bool:
         """Not between accumulated batches, and not where a resume would repeat or skip a validation or an epoch's end."""
         trainer = self._trainer
@@ -251,6 +261,7 @@ class _Fit:
 def _run_loop(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
     if (fit := _fits.get(id(loop.trainer))) is not None:
         attempt(_RESUMING, fit.training.loaded, loop.trainer.global_step)
+        attempt(_RESUMING, fit.reopen_batch, loop)
         attempt("log resume", continue_lightning, loop.trainer, current_job())
     result = original(loop, *args, **kwargs)
     if fit is not None:
@@ -300,6 +311,12 @@ def _begin_epoch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwarg
             attempt(_CHECKING, undo)
             attempt(_CHECKING, fit.training.checker.restore)
         attempt(_RESUMING, fit.check)
+    if fit is not None and fit.owes_epoch_start:
+        fit.owes_epoch_start, calls = False, sys.modules[type(loop).__module__].call
+        trainer.fit_loop.epoch_progress.increment_ready()
+        calls._call_callback_hooks(trainer, "on_train_epoch_start")  # noqa: SLF001
+        calls._call_lightning_module_hook(trainer, "on_train_epoch_start")  # noqa: SLF001
+        trainer.fit_loop.epoch_progress.increment_started()
     if fit is not None:
         rest = bool(loop.batch_progress.current.ready)
         attempt("restoring the data position", partial(fit.program.before_epoch, rest=rest))
@@ -309,7 +326,10 @@ def _begin_epoch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwarg
 def _run_batch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
     """A skipped step has no pass and no update. Of its hooks, which expect an output, only those that save run."""
     trainer = loop.trainer
-    if (fit := _fits.get(id(trainer))) is None or not fit.batches.skipped(trainer.global_step + 1):
+    if (fit := _fits.get(id(trainer))) is not None and fit.owes_batch_end:
+        fit.owes_batch_end = loop.val_loop.restarting = False
+        return None
+    if fit is None or not fit.batches.skipped(trainer.global_step + 1):
         return original(loop, *args, **kwargs)
     module, calls = trainer.lightning_module, sys.modules[type(loop).__module__].call
     call_hook = calls._call_lightning_module_hook  # noqa: SLF001

@@ -37,7 +37,11 @@ class Regression(lightning.LightningModule):
         return loss
 
     def validation_step(self, _batch, _index):
+        if os.environ.get("DIE") == f"evaluate-{self.global_step}":
+            os.kill(os.getpid(), signal.SIGKILL)
         self.record(f"evaluate {self.global_step}")
+        if "validating" in WANTED and not self.trainer.sanity_checking:
+            self.scale *= 1 + torch.rand(()).item()
 
     def configure_optimizers(self):
         optimizer = torch.optim.AdamW(self.parameters(), lr=0.01)
@@ -59,6 +63,7 @@ if __name__ == "__main__":
     ranks = 2 if "ddp" in WANTED else 1
     data = torch.randn(64 * ranks, 8)
     workers = {"num_workers": 2, "persistent_workers": True} if "workers" in WANTED else {}
+    every = 2 if "validating" in WANTED else None  # steps between saves, each followed by a validation
     lightning.Trainer(
         accelerator="cpu",
         strategy="ddp" if ranks > 1 else "auto",
@@ -66,7 +71,8 @@ if __name__ == "__main__":
         max_steps=24,
         accumulate_grad_batches=2,
         logger=False,
-        callbacks=[lightning.pytorch.callbacks.ModelCheckpoint("out")],
+        callbacks=[lightning.pytorch.callbacks.ModelCheckpoint("out", every_n_train_steps=every)],
+        val_check_interval=every and 2 * every,
         enable_progress_bar="bar" in WANTED,
     ).fit(
         Exporting() if "exporting" in WANTED else Regression(),

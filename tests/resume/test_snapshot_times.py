@@ -124,6 +124,22 @@ def test_a_program_that_saves_more_often_gets_its_memory_back(make_starts, tmp_p
     assert once_each(starts.work) == once_each(unsupervised(tmp_path, command, SAVE_STEPS="4"))
 
 
+@pytest.mark.parametrize(
+    ("words", "places"),
+    [
+        ((TRAINER, "sampling", "evaluating"), "12 20"),
+        ((LIGHTNING, "validating"), "4 evaluate-10 16 evaluate-18"),
+        ((LIGHTNING, "validating"), "evaluate-8"),
+    ],
+    ids=["on_save", "validation", "epoch"],
+)
+def test_a_resume_from_disk_includes_what_follows_the_save(make_starts, tmp_path, words, places):
+    starts, command = make_starts(), (sys.executable, *words)
+    for place in (*places.split(), ""):
+        assert bool(starts.execute(*command, DIE=place, SAVE_STEPS="4")[0]) == bool(place)
+    assert once_each(starts.work) == once_each(unsupervised(tmp_path, command, SAVE_STEPS="4"))
+
+
 @slow
 def test_the_end_gets_a_snapshot_after_the_memory_was_freed(make_starts):
     starts, command = make_starts(snapshots=True), (sys.executable, TRAINER, "evaluating")

@@ -151,6 +151,8 @@ class LightningProgram(Program):
     def private(self) -> dict[str, Any]:
         trainer, loaders = self._trainer, self._loaders
         found: dict[str, Any] = {"random": random_state(), "ended": trainer.is_last_batch}
+        epochs = trainer.fit_loop.epoch_progress.current
+        found["in epoch"] = epochs.completed < epochs.ready
         found["metrics"] = dict(trainer._logger_connector._callback_metrics)  # noqa: SLF001
         found["totals"], found["rates"] = {}, self.rates
         found["reloaded"] = getattr(trainer.fit_loop, "_last_train_dl_reload_epoch", None)
