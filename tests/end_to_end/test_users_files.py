@@ -83,7 +83,7 @@ def test_a_script_that_clears_its_folder_continues_and_keeps_its_earlier_checkpo
     assert tree(harness.project / "out") == before
     restarted.open()
     run.wait_for_end()
-    run.wait(lambda: harness.ciuic("rm", "--ended", check=False) and not run.directory.path.exists(), "rm")
+    wait_for(lambda: harness.ciuic("rm", "--ended", check=False) and not run.directory.path.exists())
 
 
 @slow

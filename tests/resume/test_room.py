@@ -7,6 +7,7 @@ import zipfile
 import pytest
 
 from ciuic_hook.resume._entries import Kind
+from slurm.agent._custom.checkpoints.protector import CheckpointProtector
 from tests.disks import small_disk
 from tests.resume.test_keeper import impatient  # noqa: F401
 
@@ -37,10 +38,24 @@ def rotate(folder, step, kept):
             old.unlink()
 
 
+@pytest.fixture
+def handled(monkeypatch):
+    """The steps whose saves the agent has finished with. Their entries appear earlier."""
+    steps, record = [], CheckpointProtector._record
+
+    def noted(self, candidate, *arguments, **options):
+        recorded = record(self, candidate, *arguments, **options)
+        steps.append(candidate.match.step)
+        return recorded
+
+    monkeypatch.setattr(CheckpointProtector, "_record", noted)
+    return steps
+
+
 @pytest.mark.parametrize("spare", [0.3, 1.3])
 @pytest.mark.parametrize(("kept", "deletes_first"), [(1, True), (1, False), (2, True), (3, True)])
 @pytest.mark.parametrize("writer", ["hook", "pattern"])
-def test_a_rotation_that_fits_alone(request, tmp_path, disk, writer, kept, deletes_first, spare):
+def test_a_rotation_that_fits_alone(request, tmp_path, disk, handled, writer, kept, deletes_first, spare):
     (top := tmp_path / "project/disk").mkdir(parents=True)
     disk(top, 8)
     leave(top, kept + (not deletes_first) + spare)
@@ -60,7 +75,7 @@ def test_a_rotation_that_fits_alone(request, tmp_path, disk, writer, kept, delet
             training.saves.saved(str(path), step)
         rotate(path.parent, step, kept)
         if writer == "pattern":
-            starts.until(lambda step=step: step in [item.step for item in starts.entries(Kind.SAVED)])
+            starts.until(lambda step=step: step in handled)
 
 
 def test_a_link_goes_when_something_else_takes_the_room(make_starts, disk):
