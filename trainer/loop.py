@@ -11,6 +11,7 @@ from typing import Any
 from ciuic_hook._progress import Capability
 from ciuic_hook._runtime.batches import Record
 from ciuic_hook._runtime.session import Session
+from ciuic_hook._runtime.snapshots.schedule import following
 from ciuic_progress import StopFlag, WorkerPage
 from contract.config import RunConfig
 from contract.data.sampling import Taken
@@ -190,9 +191,8 @@ class Training:
         tokens = 2 * self.control.plan.global_batch * self.config.batch.sequence_length
         later = replace(before, step=before.step + 2, tokens=before.tokens + tokens)
         evaluates = self.evaluation is not None and not later.step % self.config.data.evaluate_interval_steps
-        snapshots, step = self.snapshots, before.step + 1
-        snapshots.count_save(step, self.checkpoints.saved_step)
-        snapshots.demand(step, saves=saves, evaluates=evaluates, ends=self.finished(later))
+        boundary = following(save=saves, evaluation=evaluates, end=self.finished(later))
+        self.snapshots.before_step(before.step + 1, boundary, self.checkpoints.saved_step)
 
     def _window_of(self, position: int, rank: int) -> Window:
         return self.batches.window(position, self.control.plan, rank)

@@ -19,6 +19,7 @@ from ciuic_hook._runtime.batches import FEATURE as _BATCHES
 from ciuic_hook._runtime.batches import Batches
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.position import set_random_state
+from ciuic_hook._runtime.snapshots.schedule import Boundary, following
 from ciuic_hook._runtime.verification.result import BATCH, TOTAL
 from ciuic_hook.adapters import _loss
 from ciuic_hook.adapters._state.identity import of_loop
@@ -31,7 +32,6 @@ from ciuic_hook.resume._job import Job, current_job, in_framework
 from ciuic_hook.resume._space import PLAN
 from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.selection import choose
-from ciuic_hook.resume.snapshots.schedule import Boundary, following
 from ciuic_hook.training import Training
 from ciuic_progress import Phase
 

@@ -14,6 +14,7 @@ from ciuic_hook._log import attempt
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.position import set_random_state
 from ciuic_hook._runtime.snapshots.capture import replaced
+from ciuic_hook._runtime.snapshots.schedule import Boundary, following
 from ciuic_hook.adapters import _observed, _settings
 from ciuic_hook.adapters._state.identity import of_torchtitan
 from ciuic_hook.adapters._state.torchtitan import TorchtitanProgram
@@ -24,7 +25,6 @@ from ciuic_hook.resume._entries import Kind, of_kind
 from ciuic_hook.resume._job import Job, current_job, in_framework
 from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.selection import choose
-from ciuic_hook.resume.snapshots.schedule import Boundary, following
 from ciuic_hook.training import Training
 from ciuic_progress import Phase
 

@@ -13,9 +13,9 @@ from typing import Any
 
 from ciuic_hook._log import attempt
 from ciuic_hook._runtime.position import random_state, set_random_state
+from ciuic_hook._runtime.snapshots.schedule import Boundary, following
 from ciuic_hook.adapters._state.trainer import TrainerProgram
 from ciuic_hook.resume.snapshots.interface import Snapshots
-from ciuic_hook.resume.snapshots.schedule import Boundary, following
 from ciuic_hook.resume.snapshots.taker import FEATURE
 
 METHOD = "_maybe_log_save_evaluate"

@@ -21,6 +21,7 @@ from ciuic_hook._runtime.batches import FEATURE as _BATCHES
 from ciuic_hook._runtime.numerics import Ending, watch
 from ciuic_hook._runtime.position import random_state, set_random_state
 from ciuic_hook._runtime.snapshots.capture import replaced
+from ciuic_hook._runtime.snapshots.schedule import Boundary, following
 from ciuic_hook.adapters._state.identity import is_search, of_lightning
 from ciuic_hook.adapters._state.lightning import PREFIX, LightningProgram, add_supplement, checkpoint_path
 from ciuic_hook.adapters._state.searches import keep_rates, pending_resume, record_search
@@ -35,7 +36,6 @@ from ciuic_hook.resume._job import Job, current_job, in_framework
 from ciuic_hook.resume._space import PLAN
 from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.selection import choose
-from ciuic_hook.resume.snapshots.schedule import Boundary, following
 from ciuic_hook.resume.snapshots.taker import FEATURE as _SNAPSHOTS
 from ciuic_hook.training import Training
 from ciuic_progress import Phase

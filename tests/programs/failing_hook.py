@@ -22,7 +22,7 @@ DEVICE = f"cuda:{RANK}" if "cuda" in WANTED else "cpu"
 FEATURES = ("/interface.py", "/taker.py", "/writer.py", "/transfer.py", "/buffers.py", "/_checking.py")
 # These are the guards, return an attribute, or decide from what all ranks share when they enter a collective.
 ORDERING = {
-    *("Snapshots.between_steps", "Snapshots.close", "urgency", "following", "Retry.approaches"),
+    *("Snapshots.between_steps", "Snapshots.close", "urgency", "following", "Risks.follow"),
     *(
         f"SnapshotTaker.{name}"
         for name in ("between_steps", "_begin", "_vote", "_collect", "_guarded", "close")

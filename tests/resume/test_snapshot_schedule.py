@@ -2,7 +2,8 @@
 
 import pytest
 
-from ciuic_hook.resume.snapshots.schedule import Boundary, Urgency, following, urgency
+from ciuic_hook._runtime.retry import Retry
+from ciuic_hook._runtime.snapshots.schedule import Boundary, Risks, Urgency, following, urgency
 
 PLAIN, SAVED, PENDING = Boundary.PLAIN, Boundary.SAVED, Boundary.PENDING
 SAVE, EVALUATION, END = Boundary.SAVE, Boundary.EVALUATION, Boundary.END
@@ -11,21 +12,37 @@ SAVE, EVALUATION, END = Boundary.SAVE, Boundary.EVALUATION, Boundary.END
 @pytest.mark.parametrize(
     ("boundary", "earlier", "risky", "large", "expected"),
     [
-        (PLAIN, None, SAVE | EVALUATION | END, True, Urgency.PACED),
-        (PLAIN, PENDING, END, False, Urgency.VOTE),
-        (SAVED, None, SAVE, False, Urgency.VOTE),
-        (SAVED, PLAIN, END, False, Urgency.VOTE),
-        (SAVED, PENDING | SAVE, END, False, Urgency.DEMAND),
-        (SAVED, PENDING | SAVE, END, True, Urgency.REPEAT),
-        (SAVED | END, PENDING, END, True, Urgency.DEMAND),
-        (PENDING | SAVE, None, SAVE | END, True, Urgency.DEMAND),
-        (PENDING | SAVE, None, EVALUATION | END, False, Urgency.PACED),
-        (SAVE | EVALUATION, None, EVALUATION | END, False, Urgency.DEMAND),
-        (PENDING | EVALUATION, None, END, False, Urgency.PACED),
+        (PLAIN, None, False, True, Urgency.PACED),
+        (PLAIN, PENDING, False, False, Urgency.VOTE),
+        (SAVED, None, False, False, Urgency.VOTE),
+        (SAVED, PLAIN, False, False, Urgency.VOTE),
+        (SAVED, PENDING | SAVE, False, False, Urgency.DEMAND),
+        (SAVED, PENDING | SAVE, False, True, Urgency.REPEAT),
+        (SAVED | END, PENDING, True, True, Urgency.DEMAND),
+        (PENDING | SAVE, None, True, True, Urgency.DEMAND),
+        (PENDING | SAVE, None, False, False, Urgency.PACED),
     ],
 )
 def test_urgency(boundary, earlier, risky, large, expected):
     assert urgency(boundary, earlier, risky=risky, large=large) is expected
+
+
+def test_the_first_evaluation_the_end_and_saves_until_a_whole_one_are_risks():
+    risks = Risks(Retry())
+
+    def found(*boundaries):
+        return [risks.follow(7, boundary) for boundary in boundaries]
+
+    assert found(PLAIN, SAVED, PENDING | SAVE, SAVE) == [False, False, True, True]
+    risks.saved()
+    assert found(SAVE, SAVE | EVALUATION, EVALUATION, END, END) == [False, True, False, True, True]
+    risks.saved(lacking=True)
+    assert found(SAVE) == [True]
+
+
+def test_the_steps_around_an_earlier_failure_are_risks():
+    risks = Risks(Retry(failed_step=20))
+    assert [step for step in range(40) if risks.follow(step, PLAIN)] == [17, 18, 19, 20, 21]
 
 
 def test_following():

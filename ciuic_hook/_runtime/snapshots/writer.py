@@ -83,7 +83,7 @@ class SnapshotWriter:
         self._environment = environment
         self._rank, self._device, self._page = rank, device, page
         self._every_step = interval == 1
-        self._earlier = earlier = Retry.from_environment()
+        earlier = Retry.from_environment()
         self.pace = Pace(interval or 0, earlier.trained_s, earlier.faults, ahead=ahead)
         self._buffers = Buffers(device, self._moved)
         self._transfer = Transfer(self._moved, self._buffers.check_kept)

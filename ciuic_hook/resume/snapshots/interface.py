@@ -12,8 +12,8 @@ from __future__ import annotations
 from typing import Any
 
 from ciuic_hook._log import attempt
+from ciuic_hook._runtime.snapshots.schedule import Boundary
 from ciuic_hook.resume.snapshots.loader import Loaded, SnapshotLoader
-from ciuic_hook.resume.snapshots.schedule import Boundary
 from ciuic_hook.resume.snapshots.taker import SnapshotTaker
 
 _CLOSING = "closing a loaded snapshot"

@@ -25,6 +25,7 @@ from ciuic_hook._runtime.snapshots.capture import Files
 from ciuic_hook._runtime.snapshots.client import Client, coded, coded_reason
 from ciuic_hook._runtime.snapshots.dcp_files import DcpFiles
 from ciuic_hook._runtime.snapshots.names import AGAIN, stored_name, tag_of
+from ciuic_hook._runtime.snapshots.schedule import Boundary, Risks, Urgency, urgency
 from ciuic_hook._runtime.snapshots.wire import Fields
 from ciuic_hook._runtime.snapshots.writer import SnapshotWriter, State
 from ciuic_hook._runtime.verification.tensors import addresses
@@ -36,7 +37,6 @@ from ciuic_hook.resume._program import Program
 from ciuic_hook.resume._save_errors import TRIAL, pickle_error
 from ciuic_hook.resume.saves import Order, SaveRecorder
 from ciuic_hook.resume.selection import ResumeDecision
-from ciuic_hook.resume.snapshots.schedule import Boundary, Urgency, urgency
 from ciuic_progress import NullPage, Phase, WorkerPage
 
 FEATURE = "taking snapshots"
@@ -81,7 +81,7 @@ class SnapshotTaker:
         self._boundary = Boundary.PLAIN  # of the last snapshot
         self._tried = self._warned = False  # the program's save, and that it will fail
         self._saved = 0  # the step of the newest save that all ranks know of
-        self._risky = Boundary.SAVE | Boundary.EVALUATION | Boundary.END
+        self._risks = Risks(decision.retry)
         self._vote_at: float = float("inf") if decision.start.repeat else 0
         self._voted = -1  # the step of the last vote
         self._last = (0, 0.0)  # the last step, and when training went on after it
@@ -94,9 +94,7 @@ class SnapshotTaker:
     def between_steps(self, step: int, boundary: Boundary) -> None:
         earlier = self._boundary if self._taken[0] == step else None
         large = self._writer is not None and self._writer.is_large
-        due = urgency(boundary, earlier, risky=self._risky, large=large)
-        due = Urgency.DEMAND if self._decision.retry.approaches(step) else due
-        self._risky &= ~(boundary & Boundary.EVALUATION)
+        due = urgency(boundary, earlier, risky=self._risks.follow(step, boundary), large=large)
         if self._writer is not None and self._vote_at < float("inf"):
             self._guarded(self._count_steps, step - self._last[0], time.perf_counter() - self._last[1])
         if due and self._vote_at < float("inf"):
@@ -160,7 +158,7 @@ class SnapshotTaker:
         self._voted = step
         if agreed.saved > self._saved:
             self._saved, self._vote_at = agreed.saved, step + 1 if agreed.lacking else self._vote_at
-            self._risky = self._risky | Boundary.SAVE if agreed.lacking else self._risky & ~Boundary.SAVE
+            self._risks.saved(lacking=bool(agreed.lacking))
             self._guarded(self._count_save, step, agreed)
         self._guarded(self._writer.due, agreed)
         if not agreed.no_snapshot or not (self._tried or agreed.unserved):

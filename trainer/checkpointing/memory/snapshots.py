@@ -9,7 +9,9 @@ from typing import Any
 
 from deepspeed.runtime.checkpoint_engine.torch_checkpoint_engine import TorchCheckpointEngine
 
+from ciuic_hook._runtime.retry import Retry
 from ciuic_hook._runtime.snapshots.capture import on_its_own, replaced
+from ciuic_hook._runtime.snapshots.schedule import Boundary, Risks
 from ciuic_hook._runtime.snapshots.writer import SnapshotWriter, State
 from ciuic_progress import WorkerPage
 from contract.checkpoints.manifest import Manifest
@@ -60,20 +62,16 @@ class Snapshots(SnapshotWriter):
         interval = wanted.memory_interval_steps if wanted.memory else None
         super().__init__(ranks.rank, ranks.device, page, interval=interval, resumed=resumed)
         self._engine = engine
-        self._saved_step, self._evaluated = 0, False
+        self._saved_step, self._risks = 0, Risks(Retry.from_environment())
         _remember_structure(engine)
 
-    def count_save(self, step: int, saved_step: int) -> None:
-        """Before this step. `saved_step`: of this generation's last complete save, or 0."""
+    def before_step(self, step: int, boundary: Boundary, saved_step: int) -> None:
+        """`boundary`: what follows the step. `saved_step`: of this generation's last complete save, or 0."""
         if saved_step > self._saved_step:
             self._saved_step = saved_step
+            self._risks.saved()
             self.pace.saved(step - 1 - saved_step)
-
-    def demand(self, step: int, *, saves: bool, evaluates: bool, ends: bool) -> None:
-        """One of this step, if what follows it is likely to fail."""
-        first = (saves and not self._saved_step) or (evaluates and not self._evaluated)
-        self._evaluated |= evaluates
-        self.pace.demanded |= first or ends or self._earlier.approaches(step)
+        self.pace.demanded |= self._risks.follow(step, boundary)
 
     def take(self, manifest: Manifest, own_files: Callable[[], Mapping[str, Any]], *, sound: bool) -> None:
         """Every rank must call it. Weights that are not `sound` are left out, so that the snapshot never counts."""

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from enum import Flag, IntEnum, auto
 
+from ciuic_hook._runtime.retry import Retry
+
 
 class Boundary(Flag):
     """What surrounds a point between two steps."""
@@ -26,6 +28,22 @@ def following(*, save: object, evaluation: object = False, end: object) -> Bound
     return Boundary(sum(flag.value for flag, wanted in flags.items() if wanted))
 
 
+class Risks:
+    """Where this start is still likely to fail. A save stays among them until one is complete and lacks no state."""
+
+    def __init__(self, retry: Retry) -> None:
+        self._retry, self._open = retry, Boundary.SAVE | Boundary.EVALUATION | Boundary.END
+
+    def follow(self, step: int, boundary: Boundary) -> bool:
+        """Whether one follows this point, which the training then passes."""
+        found = bool(boundary & self._open) or self._retry.approaches(step)
+        self._open &= ~(boundary & Boundary.EVALUATION)
+        return found
+
+    def saved(self, *, lacking: bool = False) -> None:
+        self._open = self._open | Boundary.SAVE if lacking else self._open & ~Boundary.SAVE
+
+
 class Urgency(IntEnum):
     """From REPEAT on, the snapshot is complete on all ranks before any of them goes on."""
 
@@ -35,9 +53,9 @@ class Urgency(IntEnum):
     DEMAND = 3
 
 
-def urgency(boundary: Boundary, earlier: Boundary | None, *, risky: Boundary, large: bool) -> Urgency:
-    """`earlier`: that of a snapshot of the same step. `risky`: what needs one first. `large`: a copy takes long."""
-    if boundary & risky:
+def urgency(boundary: Boundary, earlier: Boundary | None, *, risky: bool, large: bool) -> Urgency:
+    """`earlier`: that of a snapshot of the same step. `risky`: see `Risks`. `large`: a copy takes long."""
+    if risky:
         return Urgency.DEMAND
     if Boundary.SAVED in boundary and earlier is not None and Boundary.PENDING in earlier:
         return Urgency.REPEAT if large else Urgency.DEMAND
