@@ -39,6 +39,12 @@ def initialize():
     context["pid"] = os.getpid()
 
 
+def start():
+    """Through the function that torch calls at the first use, where the hook parks a rank."""
+    if context["pid"] != os.getpid():
+        torch.cuda._lazy_init()
+
+
 def resolve(device):
     """The complete device for anything that torch accepts as one."""
     if device is None:
@@ -46,7 +52,7 @@ def resolve(device):
     device = torch.device("cuda", device) if isinstance(device, int) else torch.device(device)
     if device.type != "cuda":
         return HOST if device.type == "cpu" else device
-    initialize()
+    start()
     index = thread.index if device.index is None else device.index
     if index >= device_count():
         raise RuntimeError("CUDA error: invalid device ordinal")

@@ -30,7 +30,7 @@ class DeviceGuard:
 
 
 def properties(device=None):
-    memory.initialize()
+    memory.start()
     return types.SimpleNamespace(name=NAME, total_memory=TOTAL, major=9, minor=0, multi_processor_count=132)
 
 
