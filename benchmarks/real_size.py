@@ -1,11 +1,13 @@
 """The time to finish, with and without kills, while a stock Trainer fine-tunes a published model.
 
     python -P benchmarks/real_size.py --nvrx VENV   # about 30 minutes; rewrites the tables in docs/benchmarks.md
-    python -P benchmarks/real_size.py --kills 0 --calm-steps 40 --each-step
-    python -P benchmarks/real_size.py --model tiny --save-steps 40 --no-write
+    python -P benchmarks/real_size.py --kills 0     # about 10 minutes; only the table without faults
+    python -P benchmarks/real_size.py --model tiny --save-steps 40 --each-step --no-write
 
 The jobs take turns (see turns.py), and all times are read from each job's own clock. A job that restarts has the machine
-to itself, so that its waits count in full. Exits with 1 if losses differ on the CPU.
+to itself, so that its waits count in full. Each turn wakes all of a job's processes, which costs more than monitoring
+does. So on the CPU monitoring is measured side by side, and snapshots against a job that is monitored too.
+Exits with 1 if losses differ on the CPU.
 """
 
 import argparse
@@ -30,7 +32,7 @@ from benchmarks import runs
 from benchmarks.document import put
 from benchmarks.lost_time import INTERVAL
 from benchmarks.runs import Launched, Supervised, newest_step, rows
-from benchmarks.turns import Turns
+from benchmarks.turns import Processes, SideBySide, Turns
 from benchmarks.unchanged.lost_time import NVIDIA, PLAIN
 from benchmarks.unchanged.stock import SCRIPT, TORCHRUN, Training
 from contract.snapshots.report import snapshot_report
@@ -43,7 +45,7 @@ NO_MODEL = 3  # exit code
 TURN_S, BLOCKS = 0.05, 8
 # Like a GPU's allocator, malloc keeps freed memory. Otherwise page faults make equal jobs differ by a third.
 MALLOC = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(1 << 40)}
-HEAP = "BENCHMARK_HEAP_BYTES"
+HEAP, BARRIER = "BENCHMARK_HEAP_BYTES", "BENCHMARK_BARRIER"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,10 +66,13 @@ class FineTuning(Training):
 class Job:
     training: FineTuning
     launched: Launched
-    turns: Turns
+    turns: Turns | SideBySide
     kills: list[int]  # the steps after which it is yet to be killed
     restarts_s: list[float] = field(default_factory=list)
     snapshots: dict[int, float] = field(default_factory=dict)  # by step: when it was first seen complete
+    others_s: list[float] = field(
+        default_factory=list
+    )  # CPU time outside the rank, at the first and last step
 
     @property
     def step(self) -> int:
@@ -167,7 +172,12 @@ def launch(name: str, training: FineTuning, options: argparse.Namespace, stack: 
 
 
 def train(
-    base: FineTuning, names: list[str], steps: int, kills: list[int], options: argparse.Namespace
+    base: FineTuning,
+    names: list[str],
+    steps: int,
+    kills: list[int],
+    options: argparse.Namespace,
+    beside: SideBySide | None = None,
 ) -> dict[str, Job]:
     jobs: dict[str, Job] = {}
     with ExitStack() as stack:
@@ -175,45 +185,66 @@ def train(
         for name in names:
             training = replace(base, folder=base.folder / name.replace(" ", "-"))
             launched = launch(name, training, options, stack)
-            jobs[name] = Job(
-                training, launched, Turns(training.folder), [] if name == UNSUPERVISED else [*kills]
-            )
-            stack.callback(jobs[name].turns.release)
-        reached = dict.fromkeys(names, (0, 0.0))  # a step, and when the job had it
+            turns = beside or Turns(training.folder)
+            jobs[name] = Job(training, launched, turns, [] if name == UNSUPERVISED else [*kills])
+            stack.callback(turns.release)
+        reached = {name: (0, job.turns.clock()) for name, job in jobs.items()}  # a step, and when it was seen
         while running := [name for name in names if reached[name][0] < steps]:
             for name in running:
                 (job := jobs[name]).take_turn()
                 if (step := job.step) != reached[name][0]:
+                    if beside and not 0 < reached[name][0] < step < steps:
+                        job.others_s.append(Processes(job.training.folder).cpu_s(beside.ranks))
                     reached[name] = (step, job.turns.clock())
                 elif job.turns.clock() - reached[name][1] > runs.GIVE_UP_S:
                     raise SystemExit(f"{job.training.folder}: gave up waiting for step {step + 1}")
     return jobs
 
 
-def throughput(job: Job, reference: Job, steps: int) -> str:
+def monitor(base: FineTuning, options: argparse.Namespace) -> dict[str, Job]:
+    beside, barrier = None, base.folder / "barrier"
+    if options.device == "cpu":  # jobs cannot use a GPU at once without delaying each other
+        beside, os.environ[BARRIER] = SideBySide(barrier), str(barrier)
+    jobs = train(base, [UNSUPERVISED, MONITORING], options.calm_steps, [], options, beside)
+    os.environ.pop(BARRIER, None)
+    return jobs
+
+
+def throughput(job: Job, reference: Job, steps: int) -> tuple[float, float]:
     """With the standard error of consecutive blocks of steps."""
     blocks = list(pairwise(steps * index // BLOCKS for index in range(BLOCKS + 1)))
     error = stdev(reference.seconds(*it) / job.seconds(*it) for it in blocks) / math.sqrt(BLOCKS)
-    return f"{reference.seconds(0, steps) / job.seconds(0, steps):.3f} ± {error:.3f}"
+    return reference.seconds(0, steps) / job.seconds(0, steps), error
 
 
-def calm_table(jobs: dict[str, Job], steps: int) -> str:
-    lines = [
-        f"| {steps} steps without a fault | time | throughput | snapshots after steps |",
-        "|---" * 4 + "|",
-    ]
-    for name, job in jobs.items():
-        ratio = "1" if name == UNSUPERVISED else throughput(job, jobs[UNSUPERVISED], steps)
-        taken = ", ".join(str(step) for step in job.snapshots if step > 0) or "–"
-        lines.append(f"| {name} | {job.seconds(0, steps):.1f} s | {ratio} | {taken} |")
-    return "\n".join(lines)
+def calm_table(monitored: dict[str, Job], calm: dict[str, Job], steps: int) -> str:
+    pairs = {
+        "monitoring": (monitored[MONITORING], monitored[UNSUPERVISED]),
+        "snapshots": (calm[CIUIC], calm[MONITORING]),
+    }
+    lines = [f"| {steps} steps without a fault | time without | time with | throughput |", "|---" * 4 + "|"]
+    total, errors = 1.0, []
+    for name, (job, reference) in pairs.items():
+        ratio, error = throughput(job, reference, steps)
+        total, errors = total * ratio, [*errors, error]
+        times = f"{reference.seconds(0, steps):.1f} s | {job.seconds(0, steps):.1f} s"
+        lines.append(f"| {name} | {times} | {ratio:.3f} ± {error:.3f} |")
+    lines += [f"| both, as a product | – | – | {total:.3f} ± {math.hypot(*errors):.3f} |", ""]
+    taken = ", ".join(str(step) for step in calm[CIUIC].snapshots if step > 0)
+    note = f"Snapshots follow steps {taken}."
+    if monitored[MONITORING].others_s:
+        ours, theirs = (
+            (job.others_s[-1] - job.others_s[0]) / job.seconds(1, steps) for job in pairs["monitoring"]
+        )
+        note += f" The agent and the supervisor use {100 * (ours - theirs):.1f} % of another core."
+    return "\n".join([*lines, note])
 
 
 def kill_table(jobs: dict[str, Job], calm: dict[str, Job], steps: int, calm_steps: int) -> str:
     base_s, found = jobs[UNSUPERVISED].seconds(0, steps), {}
     for name in [name for name in jobs if name != UNSUPERVISED]:
         job, restart_s = jobs[name], mean(jobs[name].restarts_s)
-        lost_s = restart_s + calm[CIUIC if name == CIUIC else UNSUPERVISED].replay_s(calm_steps)
+        lost_s = restart_s + calm[CIUIC if name == CIUIC else MONITORING].replay_s(calm_steps)
         found[name] = (job.seconds(0, steps), job.seconds(0, steps) - base_s, restart_s, lost_s)
     ours, *peers = found.values()
     ratios = [ours[index] / min(peer[index] for peer in peers) for index in range(4)]
@@ -237,7 +268,7 @@ def arguments() -> argparse.Namespace:
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting of ciuic")
     add("--nvrx", type=Path, help="environment with nvidia-resiliency-ext: adds ft_launcher")
     add("--each-step", action="store_true", help="print each step's time")
-    add("--no-write", action="store_true", help="leave the document alone, as a partial run does")
+    add("--no-write", action="store_true", help="leave the document alone")
     options = parser.parse_args()
     options.calm_steps = options.calm_steps or 2 * options.save_steps
     if options.calm_steps < BLOCKS:
@@ -256,29 +287,38 @@ def main() -> int:
     base = FineTuning(folder=scratch / "calm", model=model_folder(options.model, scratch), **shape)
     if (options.device, options.model) == ("cpu", MODEL):
         os.environ[HEAP] = str(3 << 30)
-    calm = train(base, [UNSUPERVISED, MONITORING, CIUIC], options.calm_steps, [], options)
+    monitored = monitor(replace(base, folder=scratch / "monitored"), options)
+    calm = train(base, [MONITORING, CIUIC], options.calm_steps, [], options)
     os.environ.pop(HEAP, None)  # it would lengthen each restart
-    tables, groups = [calm_table(calm, options.calm_steps)], [calm]
+    tables, groups = [calm_table(monitored, calm, options.calm_steps)], [monitored, calm]
     print(tables[0], flush=True)
     if kills := kill_steps(options.kills, options.save_steps):
         names, steps = [UNSUPERVISED, CIUIC, PLAIN, *[NVIDIA] * bool(options.nvrx)], kills[-1] + 2
         groups.append(jobs := train(replace(base, folder=scratch / "killed"), names, steps, kills, options))
-        tables.append(kill_table(jobs, calm, steps, options.calm_steps))
+        table = kill_table(jobs, calm, steps, options.calm_steps)
+        tables.append(f"{table}\n\nKills follow steps {', '.join(map(str, kills))}.")
     for name, job in (item for group in groups for item in group.items()) if options.each_step else ():
         print(
             f"{name}:", *(f"{step}={b - a:.2f}" for step, (a, b) in enumerate(pairwise(job.ends.values()), 1))
         )
-    same = all(job.has_losses_of(group[UNSUPERVISED]) for group in groups for job in group.values())
+    same = all(
+        job.has_losses_of(group.get(UNSUPERVISED, monitored[UNSUPERVISED]))
+        for group in groups
+        for job in group.values()
+    )
     command = re.sub(r"--nvrx[ =]\S+", "--nvrx VENV", " ".join([COMMAND, *sys.argv[1:]]))
     peer = f", {NVIDIA} {runs.version(options.nvrx, 'nvidia-resiliency-ext')}" if options.nvrx else ""
     text = (
         f"`{command.removesuffix(' --each-step')}` on {os.cpu_count()} cores ({platform.machine()}): {options.model} in float32, one rank on "
         f"{options.device.upper()}, {options.tokens} tokens a step, a save every {options.save_steps} steps{peer}. "
-        f"Kills follow steps {', '.join(map(str, kills))}. The losses of all jobs {'are identical' if same else '**differ**'}."
+        f"The losses of all jobs {'are identical' if same else '**differ**'}."
     )
-    print(text := "\n\n".join([text, *tables]))
+    print("\n\n".join([text, *tables]))
+    without_faults, with_kills = f"{text}\n\n{tables[0]}", f"{text}\n\n{tables[-1]}"
+    if not options.no_write:
+        put("real_size_calm", without_faults, script="real_size")
     if kills and not options.no_write:
-        put("real_size", text)
+        put("real_size", with_kills)
     return int(options.device == "cpu" and not same)
 
 

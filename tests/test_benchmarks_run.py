@@ -23,6 +23,7 @@ ROOT = Path(__file__).resolve().parents[1]
         ("loader_workers.py --turns 1 --no-write", "| 512 numbers |"),
         ("loading.py --tries 1 --ranks 3 --layers 1 --no-write", "| 3 |"),
         ("output.py --tries 1 --no-write", "| a million short lines | pipe |"),
+        ("real_size.py --model tiny --save-steps 20 --kills 1 --no-write", "| both, as a product |"),
         ("commands.py --tries 1 --runs 3 --steps 200 --no-write", "| `status RUN` |"),
         (
             "fault_rates.py --step 9 --snapshot 9 --restart 9 --plain-restart 9 --monitoring 0 --no-write",

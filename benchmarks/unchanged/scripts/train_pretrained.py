@@ -30,6 +30,10 @@ class Trace(TrainerCallback):
 
     def on_train_begin(self, *_, **__):
         self.path = folder / "trace" / f"0-{time.monotonic_ns():020}.jsonl"
+        if barrier := os.environ.get("BENCHMARK_BARRIER"):  # two jobs begin together
+            Path(barrier, str(os.getpid())).touch()
+            while len(list(Path(barrier).iterdir())) < 2:
+                time.sleep(0.005)
         clock["logged"] = time.monotonic()
 
     def on_log(self, _args, state, _control, logs, **_):
