@@ -81,8 +81,8 @@ def warn(case: Case) -> tuple[Action, ...]:
     history, facts = case.history, case.observation.resume
     told: tuple[Action, ...] = ()
     if history.resume_method == NONE and case.config.checkpoint.without_resume == "stop":
-        advice = _advice(case.observation, history, case.config)
-        told += case.tell(alerts.no_method(history, advice)) if case.failure is None else ()
+        if case.failure is None and alerts.NO_METHOD not in history.open_keys:
+            told += case.tell(alerts.no_method(history, _advice(case.observation, history, case.config)))
     elif alerts.NO_METHOD in history.open_keys:
         told += case.tell(alerts.method_found(history))
     if facts is not None and facts.unprotected is not None:
