@@ -18,6 +18,7 @@ from ciuic_hook._runtime.snapshots.names import WEIGHTS_ONLY
 from ciuic_hook.adapters._state.trainer import BESIDE, TrainerProgram
 from ciuic_hook.adapters._state.weights import SUPPLEMENT
 from ciuic_hook.adapters._trainer_loads import has_optimizer
+from ciuic_hook.adapters._trainer_snapshots import stops_early
 from ciuic_hook.resume._access import make_private
 from ciuic_hook.resume._protection import files_under
 from ciuic_hook.resume._space import PLAN
@@ -67,16 +68,20 @@ class _Save:
 
 
 class Saves:
-    """Every rank makes the same calls. Without `usable`, Trainer could not resume from them."""
+    """Every rank makes the same calls. Without `usable`, Trainer could not resume from them.
+
+    `automatic`: a resume is ciuic's, and makes what was left of the call that saved.
+    """
 
     def __init__(
-        self, trainer: Any, recorder: SaveRecorder, program: TrainerProgram, *, usable: bool
+        self, trainer: Any, recorder: SaveRecorder, program: TrainerProgram, *, usable: bool, automatic: bool
     ) -> None:
         self._trainer, self._recorder, self._program, self._usable = trainer, recorder, program, usable
         self._shared = not trainer.args.save_on_each_node
         self._counts: Counter[int] = Counter()
         self._open: _Save | None = None
         self._step = -1  # of the last complete one
+        self._automatic, self._has_call = automatic, False
         self._unconfirmed: tuple[str, int, dict[str, Any]] | None = None  # others may still write
 
     def before_save(self, requested: bool) -> None:
@@ -95,7 +100,9 @@ class Saves:
         if (save := self._open) is None or not self._usable:
             return
         path = self._program.path(save.step)
-        save.written = True
+        save.written, self._has_call = True, bool(call := self._program.call)
+        if call:  # by the evaluation; any other stop may be meant only for this job
+            call["stopped"] = not call["stops"] and stops_early(self._trainer)
         if save.requested is not None:
             attempt(_REQUESTED, save.requested.before_callbacks)
         if self._program.first and os.path.isdir(path):
@@ -112,7 +119,8 @@ class Saves:
 
     def after_event(self, event: str) -> None:
         state = self._trainer.state
-        if event == "on_epoch_end" and self._step == state.global_step and not state.epoch % 1:
+        skipped = event == "on_epoch_end" and not (self._automatic and self._has_call)  # by a resume
+        if skipped and self._step == state.global_step and not state.epoch % 1:
             with replaced(self._program, after_callbacks=True):
                 self._recorder.record(self._program.checkpoint, self._step)
         if event == "on_step_end" and self._unconfirmed and state.global_step > self._step:

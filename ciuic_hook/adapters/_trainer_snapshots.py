@@ -1,7 +1,7 @@
 """When a Trainer's snapshots are taken, and how it continues from one that preceded an evaluation or a save.
 
 Trainer's own resume begins with the next step. So such a snapshot records the call that was about to be made, and the
-resume makes it.
+resume makes it. A checkpoint's record has the call that wrote it, and the resume makes what was left of it.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Any
 
 from ciuic_hook._log import attempt
 from ciuic_hook._runtime.position import random_state, set_random_state
+from ciuic_hook._runtime.snapshots.capture import replaced
 from ciuic_hook._runtime.snapshots.schedule import Boundary, following
 from ciuic_hook.adapters._state.trainer import TrainerProgram
 from ciuic_hook.resume.snapshots.interface import Snapshots
@@ -43,19 +44,26 @@ class Boundaries:
         after_epoch, self._step = self._step == step, step
         if self._done and step == self.start:  # Trainer ends an epoch without steps, and would evaluate again
             vars(self._trainer.control).update(dict.fromkeys(_FLAGS, False))
-        if snapshots is None or self.start is None or step <= self.start:
+        if self.start is None:
             return original(*args, **kwargs)
-        self._saved = step if attempt(FEATURE, self._saves, after_epoch) else self._saved
-        if not leaving and (call := attempt(FEATURE, self._pending_call, args, kwargs, after_epoch)):
+        call = None if leaving else attempt(FEATURE, self._pending_call, args, kwargs, after_epoch)
+        if step <= self.start:
+            snapshots = None
+        else:
+            self._saved = step if attempt(FEATURE, self._saves, after_epoch) else self._saved
+        if call and snapshots is not None:
             control = self._trainer.control
             ahead = following(
                 save=self._saved == step, evaluation=control.should_evaluate, end=control.should_training_stop
             )
             self._take(snapshots, call, Boundary.PENDING | ahead)
-        result = original(*args, **kwargs)
+        with replaced(self._program, call=call if call and "flags" in call else {}):
+            result = original(*args, **kwargs)
+        if snapshots is None:
+            return result
         if self._trainer.control.should_training_stop:
             if after_epoch and self._can_stop:
-                self._take(snapshots, {"stops": self._stops_early(), "done": True}, Boundary.END)
+                self._take(snapshots, {"stops": stops_early(self._trainer), "done": True}, Boundary.END)
         elif attempt(FEATURE, self._can_resume_here, after_epoch):
             snapshots.between_steps(step, Boundary.SAVED if self._saved == step else Boundary.PLAIN)
         return result
@@ -74,9 +82,9 @@ class Boundaries:
             return None
         whole = (state.epoch or 0) % 1 == 0
         if not whole and (after_epoch or control.should_epoch_stop):  # a resume goes on within the epoch
-            return {"stops": self._stops_early()} if control.should_training_stop else None
+            return {"stops": stops_early(self._trainer)} if control.should_training_stop else None
         return {
-            "stops": self._stops_early(),
+            "stops": stops_early(self._trainer),
             "flags": {name: getattr(control, name) for name in _FLAGS},
             "args": [_plain(item) for item in args],
             "kwargs": {name: _plain(item) for name, item in kwargs.items()},
@@ -93,11 +101,6 @@ class Boundaries:
             return bool(args.save_strategy == "epoch")
         due = args.save_strategy == "steps" and state.save_steps and not state.global_step % state.save_steps
         return bool(due or (args.save_strategy != "no" and state.global_step >= state.max_steps))
-
-    def _stops_early(self) -> bool:
-        """The last step is left to the resume, whose settings may ask for more."""
-        state = self._trainer.state
-        return bool(self._trainer.control.should_training_stop and state.global_step < state.max_steps)
 
     def _can_resume_here(self, after_epoch: bool) -> bool:
         """A resume from an epoch's last step would skip what follows the epoch, so that snapshot waits for it."""
@@ -131,6 +134,7 @@ class Boundaries:
             kwargs["tr_loss"] = self._program.running_loss()
         method = functools.partial(getattr(trainer, METHOD), *args, **kwargs)
         vars(control).update(call["flags"])
+        self._step = trainer.state.global_step if call["done"] and not call["ends_epoch"] else -1
         method()
         if call["ends_epoch"]:
             trainer.control = trainer.callback_handler.on_epoch_end(
@@ -145,6 +149,19 @@ class Boundaries:
             prefetch.generators_loaded()
 
         patch("_load_rng_state", load)
+
+
+def stops_early(trainer: Any) -> bool:
+    """The last step is left to the resume, whose settings may ask for more."""
+    return bool(trainer.control.should_training_stop and trainer.state.global_step < trainer.state.max_steps)
+
+
+def left_to_do(private: dict[str, Any], *, interrupted: bool) -> dict[str, Any]:
+    """For `repeat`, from the record of a snapshot or a checkpoint. `interrupted`: the save's callbacks did not return."""
+    if not (call := private.get("call")):
+        return dict(private.get("pending", {}))
+    flags, stops = {**dict.fromkeys(_FLAGS, False), "should_save": interrupted}, call.get("stopped", False)
+    return {**call, "flags": flags, "stops": stops} if interrupted or stops or call["ends_epoch"] else {}
 
 
 def _plain(value: Any) -> Any:

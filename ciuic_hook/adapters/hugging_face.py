@@ -27,12 +27,13 @@ from ciuic_hook.adapters._trainer_loads import SHARD_LOADS, Loads
 from ciuic_hook.adapters._trainer_saves import FEATURE as _SAVES
 from ciuic_hook.adapters._trainer_saves import Saves
 from ciuic_hook.adapters._trainer_skips import Skips
-from ciuic_hook.adapters._trainer_snapshots import METHOD, Boundaries
+from ciuic_hook.adapters._trainer_snapshots import METHOD, Boundaries, left_to_do
 from ciuic_hook.patching import _wrap_all, wrap
 from ciuic_hook.resume import listing
 from ciuic_hook.resume._checking import FEATURE as _CHECKING
 from ciuic_hook.resume._checking import STEPS
 from ciuic_hook.resume._entries import Kind
+from ciuic_hook.resume._interrupted import INTERRUPTED
 from ciuic_hook.resume._job import Job, current_job, in_framework
 from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.selection import choose
@@ -253,7 +254,13 @@ class _Call:
         self._own = training.source is not None and job.settings.automatic
         source = training.source if self._own else training.snapshot
         self.checkpoint = source.path if source else decision.start.path or None
-        self.saves = Saves(trainer, training.saves, self._program, usable=not self._obstacle)
+        self.saves = Saves(
+            trainer,
+            training.saves,
+            self._program,
+            usable=not self._obstacle,
+            automatic=job.settings.automatic,
+        )
         self.loads = Loads(trainer, training, self._program, str(self.checkpoint), self._patch)
         self._unchecked = False  # until the epoch's callbacks have run again
         self._result: dict[str, Any] = {}
@@ -395,7 +402,7 @@ class _Call:
         return self._boundaries.around(original, bool(listener and listener.leaving), args, kwargs)
 
     def repeat_pending(self, listener: _Listener | None) -> None:
-        """Once the resume is checked: the evaluation or the save that its snapshot preceded."""
+        """Once the resume is checked: the evaluation, the save or the end of an epoch that was yet to follow."""
         if self._unchecked or not self._pending:
             return
         pending, self._pending, self._skips = self._pending, {}, False
@@ -456,7 +463,8 @@ class _Call:
         self._began = self._unchecked = True
         if self.checker.private:
             attempt(_CHECKING, self._program.restore, self.checker.private)
-            self._pending = self.checker.private.get("pending", {})
+            interrupted = (save := self._decision.own_save) is not None and INTERRUPTED in save.source
+            self._pending = left_to_do(self.checker.private, interrupted=interrupted)
         if self._own and last is None and step > state.max_steps:
             self._training.refuse("shortened")
         attempt("log resume", continue_trainer, self._trainer, self._job.starts[-1].training, self._pending)

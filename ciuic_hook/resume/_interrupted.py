@@ -8,6 +8,7 @@ from ciuic_hook.resume._entries import Entry, Kind
 from ciuic_hook.resume._protection import stamps
 
 EDITED = "edited"  # in the source of a save: callbacks have changed its files
+INTERRUPTED = "interrupted"  # the same: they have not returned
 
 
 def complete_saves(entries: list[Entry]) -> list[Entry]:
@@ -16,7 +17,7 @@ def complete_saves(entries: list[Entry]) -> list[Entry]:
     edited = {item.training for item in saves if item.source.get(EDITED)}
     newest = {item.training: item for item in saves if item.training not in edited}
     return [
-        replace(item, kind=Kind.SAVED, serial=item.serial + 1)
+        replace(item, kind=Kind.SAVED, serial=item.serial + 1, source={**item.source, INTERRUPTED: True})
         for item in newest.values()
         if item.kind is Kind.SAVING and item.files and item.files == stamps(item.folder, [item.path])
     ]

@@ -22,7 +22,8 @@ DEVICE = f"cuda:{RANK}" if "cuda" in WANTED else "cpu"
 FEATURES = ("/interface.py", "/taker.py", "/writer.py", "/transfer.py", "/buffers.py", "/_checking.py")
 # These are the guards, return an attribute, or decide from what all ranks share when they enter a collective.
 ORDERING = {
-    *("Snapshots.between_steps", "Snapshots.close", "urgency", "following", "Risks.follow"),
+    *("Snapshots.between_steps", "Snapshots.close", "urgency", "following"),
+    *("Risks.follow", "Risks.saved", "Retry.approaches"),
     *(
         f"SnapshotTaker.{name}"
         for name in ("between_steps", "_begin", "_vote", "_collect", "_guarded", "close")

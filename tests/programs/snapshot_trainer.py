@@ -1,4 +1,4 @@
-"""A Trainer script that knows nothing of snapshots. Arguments choose its variants; DIE: the step of rank 0's death.
+"""A Trainer script that knows nothing of snapshots. Arguments choose its variants; DIE: rank 0's death, as `12` or `on_save-12`.
 
 FAIL: where the last rank raises an error until the file `fixed` exists, as `step-12`, `save-10`, `evaluate-16`,
 `end-24` (after the training) or `resume` (in the first step of one).
@@ -54,7 +54,15 @@ class Events(TrainerCallback):
             os.kill(os.getpid(), signal.SIGKILL)
 
     def on_save(self, _args, state, _control, **_):
+        self.sample(f"on_save-{state.global_step}")
         self.record(f"save {state.global_step}")
+
+    def on_epoch_end(self, _args, state, _control, **_):
+        self.sample(f"on_epoch_end-{state.global_step}")
+
+    def sample(self, place):
+        if FIRST and os.environ.get("DIE") == place:
+            os.kill(os.getpid(), signal.SIGKILL)
         if "sampling" in WANTED:
             torch.rand(3)
 
@@ -84,7 +92,7 @@ class Stateful(TrainerCallback, getattr(transformers.trainer_callback, "Exportab
 
 class Stopping(TrainerCallback):
     def on_evaluate(self, _args, state, control, **_):
-        control.should_training_stop = state.global_step >= 15
+        control.should_training_stop = state.global_step >= (20 if "sampling" in WANTED else 15)
 
 
 def masking(rows):
@@ -241,6 +249,7 @@ arguments = TrainingArguments(
     disable_tqdm=True,
     **({evaluation: "steps", "eval_steps": 5} if "evaluating" in WANTED else {evaluation: "epoch"}),
     **({"save_strategy": "no"} if "unsaved" in WANTED else {}),
+    **({"save_strategy": "epoch"} if "each-epoch" in WANTED else {}),
     **deepspeed(),
     **fsdp(),
 )

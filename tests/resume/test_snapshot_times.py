@@ -127,11 +127,25 @@ def test_a_program_that_saves_more_often_gets_its_memory_back(make_starts, tmp_p
 @pytest.mark.parametrize(
     ("words", "places"),
     [
-        ((TRAINER, "sampling", "evaluating"), "12 20"),
+        ((TRAINER, "sampling", "evaluating"), "on_save-8 12 20"),
+        ((TRAINER, "sampling"), "on_epoch_end-16 16"),
+        pytest.param((TRAINER, "sampling"), "on_save-16 on_save-24", marks=slow),
+        pytest.param((TRAINER, "sampling", "each-epoch"), "on_save-16 18", marks=slow),
+        pytest.param((*TORCHRUN, TRAINER, "sampling"), "on_save-12 on_epoch_end-16", marks=slow),
+        pytest.param((TRAINER, "sampling", "evaluating", "stopping"), "on_save-20", marks=slow),
         ((LIGHTNING, "validating"), "4 evaluate-10 16 evaluate-18"),
         ((LIGHTNING, "validating"), "evaluate-8"),
     ],
-    ids=["on_save", "validation", "epoch"],
+    ids=[
+        "on_save",
+        "epoch's end",
+        "last saves",
+        "epoch's save",
+        "two ranks",
+        "early stop",
+        "validation",
+        "epoch",
+    ],
 )
 def test_a_resume_from_disk_includes_what_follows_the_save(make_starts, tmp_path, words, places):
     starts, command = make_starts(), (sys.executable, *words)

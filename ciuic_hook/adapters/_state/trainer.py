@@ -61,6 +61,7 @@ class TrainerProgram(Program):
         self.uneven_epochs, self.prefetch, self.workers = False, Prefetch(), Workers()
         self._in_resumed_epoch = False
         self.checkpoint = save.path if save else ""
+        self.call: dict[str, Any] = {}  # as `pending`, while Trainer evaluates and saves
         self.after_callbacks = False  # the save is being recorded again, just after those that a resume skips
         self._random: dict[str, Any] = {}
         self.writes_beside = bool(save and save.source.get(BESIDE))
@@ -317,6 +318,7 @@ class TrainerProgram(Program):
         return {
             "loss": self.loss,
             "pending": self.pending,
+            "call": self.call,
             "random": random_state() if self.after_callbacks else {},
             "prefetch": self.prefetch.state(),
             "workers": self.workers.state(),
