@@ -109,7 +109,8 @@ class Saves:
             save.folder, save.beside = os.open(path, os.O_RDONLY), _beside(path)
         save.source = self._recorder.record(path, save.step, whole=save.whole)
         if self._shared:
-            self._recorder.written(path, save.step, save.key, save.source, needs=_STATE)
+            again = not save.whole and self._program.saves_more()
+            self._recorder.written(path, save.step, save.key, save.source, needs=_STATE, again=again)
 
     def before_event(self, event: str) -> None:
         if event in {"on_step_begin", "on_train_end"}:  # a program's own call of the save has no `on_save`

@@ -464,6 +464,8 @@ class _Call:
         if self.checker.private:
             attempt(_CHECKING, self._program.restore, self.checker.private)
             interrupted = (save := self._decision.own_save) is not None and INTERRUPTED in save.source
+            if self._trainer.args.world_size == 1 and self.checker.private.get("random"):
+                interrupted = False  # the record follows the callbacks, so only their report was lost
             self._pending = left_to_do(self.checker.private, interrupted=interrupted)
         if self._own and last is None and step > state.max_steps:
             self._training.refuse("shortened")
