@@ -270,6 +270,11 @@ def _run_loop(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: 
     return result
 
 
+def _is_done(original: Callable[..., bool], loop: Any, /) -> bool:
+    """The last step's validation and the training's end may be yet to follow."""
+    return not ((fit := _fits.get(id(loop.trainer))) and fit.owes_batch_end) and original(loop)
+
+
 def _set_up_data(original: Callable[..., None], loop: Any, /) -> None:
     """A resume asks for the loader as in the epoch of its last reload, which Lightning does not save."""
     fit, progress = _fits.get(id(loop.trainer)), loop.epoch_progress.current
@@ -368,6 +373,7 @@ def _end_epoch(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs:
         loop._restarting = False  # noqa: SLF001 - or Lightning would not step its plateau schedulers
     result = original(loop, *args, **kwargs)
     if fit is not None:
+        fit.owes_batch_end = False  # a callback may have stopped the training before it
         fit.record_again()
     return result
 
@@ -424,6 +430,7 @@ def instrument(module: Any) -> None:
     )
     fit_loop = vars(module).get("_FitLoop") or module.FitLoop
     _wrap_all(fit_loop, {"run": _run_loop, "on_run_start": _begin_training, "on_advance_end": _end_epoch})
+    fit_loop.done = property(partial(_is_done, fit_loop.done.fget))
     if hasattr(fit_loop, "setup_data"):
         _wrap_all(fit_loop, {"setup_data": _set_up_data})
     if hasattr(evaluation := vars(module).get("_EvaluationLoop"), "increment_progress_to_evaluation_end"):
