@@ -74,14 +74,21 @@ class Saves:
     """
 
     def __init__(
-        self, trainer: Any, recorder: SaveRecorder, program: TrainerProgram, *, usable: bool, automatic: bool
+        self,
+        trainer: Any,
+        recorder: SaveRecorder,
+        program: TrainerProgram,
+        *,
+        size: int,
+        usable: bool,
+        automatic: bool,
     ) -> None:
         self._trainer, self._recorder, self._program, self._usable = trainer, recorder, program, usable
         self._shared = not trainer.args.save_on_each_node
         self._counts: Counter[int] = Counter()
         self._open: _Save | None = None
         self._step = -1  # of the last complete one
-        self._automatic, self._has_call = automatic, False
+        self._size, self._automatic, self._has_call = size, automatic, False
         self._unconfirmed: tuple[str, int, dict[str, Any]] | None = None  # others may still write
 
     def before_save(self, requested: bool) -> None:
@@ -109,8 +116,10 @@ class Saves:
             save.folder, save.beside = os.open(path, os.O_RDONLY), _beside(path)
         save.source = self._recorder.record(path, save.step, whole=save.whole)
         if self._shared:
-            again = not save.whole and self._program.saves_more()
-            self._recorder.written(path, save.step, save.key, save.source, needs=_STATE, again=again)
+            # Each rank replaces its record after the program's callbacks, so those of several may disagree.
+            repeats = self._program.can_repeat and self._size == 1
+            counts = repeats or save.whole or not self._program.saves_more()
+            self._recorder.written(path, save.step, save.key, save.source, needs=_STATE, counts=counts)
 
     def before_event(self, event: str) -> None:
         if event in {"on_step_begin", "on_train_end"}:  # a program's own call of the save has no `on_save`

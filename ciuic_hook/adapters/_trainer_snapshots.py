@@ -32,8 +32,6 @@ class Boundaries:
         self.start: int | None = None  # the step at which Trainer's own loop has begun
         self._several = size > 1
         self._done = False  # what follows the step of the resume, its epoch's end included
-        # Before 4.46, a training that has ended cannot be kept from doing one more step.
-        self._can_stop = hasattr(trainer, "get_batch_samples")
 
     def around(self, original: Callable[..., Any], leaving: bool, args: Any, kwargs: Any) -> Any:
         """`leaving`: the save is one that ciuic has asked for."""
@@ -62,7 +60,7 @@ class Boundaries:
         if snapshots is None:
             return result
         if self._trainer.control.should_training_stop:
-            if after_epoch and self._can_stop:
+            if after_epoch and self._program.can_repeat:
                 self._take(snapshots, {"stops": stops_early(self._trainer), "done": True}, Boundary.END)
         elif attempt(FEATURE, self._can_resume_here, after_epoch):
             snapshots.between_steps(step, Boundary.SAVED if self._saved == step else Boundary.PLAIN)
@@ -78,7 +76,7 @@ class Boundaries:
     def _pending_call(self, args: Any, kwargs: Any, after_epoch: bool) -> dict[str, Any] | None:
         """None unless it evaluates or saves, and a resume can repeat it."""
         state, control = self._trainer.state, self._trainer.control
-        if not (self._can_stop and (control.should_evaluate or self._saves(after_epoch))):
+        if not (self._program.can_repeat and (control.should_evaluate or self._saves(after_epoch))):
             return None
         whole = (state.epoch or 0) % 1 == 0
         if not whole and (after_epoch or control.should_epoch_stop):  # a resume goes on within the epoch

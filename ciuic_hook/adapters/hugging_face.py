@@ -258,6 +258,7 @@ class _Call:
             trainer,
             training.saves,
             self._program,
+            size=ranks.size,
             usable=not self._obstacle,
             automatic=job.settings.automatic,
         )

@@ -97,18 +97,17 @@ class SaveRecorder:
                     remove(old.path)
 
     def written(
-        self, path: str, step: int, key: str, source: dict[str, Any], *, needs: str, again: bool
+        self, path: str, step: int, key: str, source: dict[str, Any], *, needs: str, counts: bool
     ) -> None:
         """On every rank, between the framework's save and its callbacks. `needs`: a file that a resume reads.
 
-        `again`: each rank replaces its record after the callbacks. Until all have, the records of several disagree.
+        `counts`: a resume may use it although the callbacks have not returned.
         """
         save = replace(self._entry(Kind.SAVING, path, Order.WRITTEN), step=step)
         if self._ranks.first:
             self._newest = replace(save, files=stamps(save.folder, [path]))
         last = self._ranks.if_reachable(self._ranks.arrives_last, f"written/{key}")
-        agree = self._ranks.size == 1 or not again
-        if last and agree and not watch.broken and os.path.exists(os.path.join(path, needs)):
+        if last and counts and not watch.broken and os.path.exists(os.path.join(path, needs)):
             self._job.report(replace(save, files=stamps(save.folder, [path]), source=source))
 
     def callbacks_done(

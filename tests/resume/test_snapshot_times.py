@@ -134,7 +134,7 @@ def test_a_program_that_saves_more_often_gets_its_memory_back(make_starts, tmp_p
         pytest.param((*TORCHRUN, TRAINER, "sampling"), "on_save-12 on_epoch_end-16", marks=slow),
         pytest.param((TRAINER, "sampling", "evaluating", "stopping"), "on_save-20", marks=slow),
         ((LIGHTNING, "validating"), "4 evaluate-10 16 evaluate-18"),
-        ((LIGHTNING, "validating"), "evaluate-8"),
+        ((LIGHTNING, "validating"), "evaluate-8 evaluate-24"),
     ],
     ids=[
         "on_save",
@@ -151,6 +151,14 @@ def test_a_resume_from_disk_includes_what_follows_the_save(make_starts, tmp_path
     starts, command = make_starts(), (sys.executable, *words)
     for place in (*places.split(), ""):
         assert bool(starts.execute(*command, DIE=place, SAVE_STEPS="4")[0]) == bool(place)
+    assert once_each(starts.work) == once_each(unsupervised(tmp_path, command, SAVE_STEPS="4"))
+
+
+@slow
+def test_an_old_trainer_resumes_from_before_an_interrupted_save(make_starts, tmp_path):
+    starts, command = make_starts(), (python_of("CIUIC_OLD_PYTHON"), TRAINER, "sampling")
+    assert starts.execute(*command, DIE="on_save-8", SAVE_STEPS="4")[0]
+    assert (starts.execute(*command, SAVE_STEPS="4")[0], resumed(starts)) == (0, (4, "disk"))
     assert once_each(starts.work) == once_each(unsupervised(tmp_path, command, SAVE_STEPS="4"))
 
 

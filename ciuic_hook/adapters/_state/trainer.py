@@ -62,6 +62,8 @@ class TrainerProgram(Program):
         self._in_resumed_epoch = False
         self.checkpoint = save.path if save else ""
         self.call: dict[str, Any] = {}  # as `pending`, while Trainer evaluates and saves
+        # Before 4.46, a training that has ended cannot be kept from doing one more step.
+        self.can_repeat = hasattr(trainer, "get_batch_samples")
         self.after_callbacks = False  # the save is being recorded again, just after those that a resume skips
         self._random: dict[str, Any] = {}
         self.writes_beside = bool(save and save.source.get(BESIDE))
